@@ -60,7 +60,7 @@ class LineWorkload(Workload):
                 self.acknowledged[body] = time.monotonic()
             self._stop_putting.wait(pause.random() * self._pause_s)
 
-    def _work(self, number: int) -> None:
+    def _run_worker(self, number: int) -> None:
         client = None
         while not self._stop_working.is_set():
             client = client or self._connect(number, self._stop_working)
