@@ -485,7 +485,7 @@ def test_certificate_authority_is_replaced_under_load(tmp_path):
         assert (load.failed, new_load.failed) == ([], [])
         assert load.acknowledged
         assert new_load.acknowledged
-        assert "none of the authorities" in get_refusal_log(cluster)
+        assert "not signed by an authority" in get_refusal_log(cluster)
 
 
 def reload_certificates(cluster: SecureCluster, times: int) -> None:
