@@ -46,7 +46,7 @@ from raftd.raft.messages import (
 )
 from raftd.raft.quorum import has_majority
 from raftd.raft.ready import Base, Persist
-from raftd.sim.compare import describe_machine, describe_model, difference
+from raftd.sim.compare import Description, describe_machine, describe_model, difference
 from raftd.sim.disk import Disk
 from raftd.sim.model import Model
 from raftd.sim.process import Process
@@ -976,6 +976,7 @@ class Checks:
         I24).
         """
         digests: dict[int, tuple[str, int]] = {}
+        model: list[Description] = []
         for process in self._records:
             if not process.alive:
                 continue
@@ -989,7 +990,8 @@ class Checks:
                 f"at entry {machine.applied_index}",
             )
             if machine.applied_index == len(self.committed):
-                self._compare_with_model(machine, process.node_id)
+                model = model or describe_model(self.model)
+                self._compare_with_model(machine, model, process.node_id)
         self._compare_recent()
 
     def _compare_recent(self) -> None:
@@ -1017,10 +1019,11 @@ class Checks:
                 f"nodes {other} and {node} have different job events for entries {first} to {last}",
             )
 
-    def _compare_with_model(self, machine: StateMachine, node: int) -> None:
-        for ours, model in zip(describe_machine(machine), describe_model(self.model), strict=True):
-            if ours != model:
-                difference_at, own, expected = difference(ours, model)
+    @staticmethod
+    def _compare_with_model(machine: StateMachine, model: list[Description], node: int) -> None:
+        for machine_part, model_part in zip(describe_machine(machine), model, strict=True):
+            if machine_part != model_part:
+                difference_at, own, expected = difference(machine_part, model_part)
                 raise Violation(
                     f"I17 to I24: node {node} at entry {machine.applied_index} has "
                     f"{difference_at} {own}, not {expected}"
