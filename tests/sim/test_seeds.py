@@ -66,6 +66,7 @@ CAUGHT_BY = {
     "job delivered to a detached session": attempts.test_session_without_a_connection_receives_no_jobs,
     "occurrence put by each leader": schedules.test_each_occurrence_is_put_once_despite_leader_changes,
     "cycle of dead letter tubes accepted": policies.test_cycles_of_dead_letter_tubes_are_rejected,
+    "size limit of dead letter tubes ignored": policies.test_a_dead_job_is_buried_if_the_dead_letter_tube_is_full,
     "snapshot removes a matching log tail": raft.test_r29_log_with_the_last_entry_of_the_snapshot_stays,
     "received snapshot without a directory fsync": lambda: crash_states.check_all(
         crash_states.crash_points(crash_states.snapshot_received), Random(1)

@@ -60,7 +60,9 @@ def _number_of_dead_jobs_never_decreases(original: Any) -> Any:
     return lambda machine, tube, change: original(machine, tube, max(change, 0))
 
 
-@mutant("size limit of dead letter tubes ignored", policies, "_make_dead_letter_room", seed=181)
+@mutant(
+    "size limit of dead letter tubes ignored", policies, "_make_dead_letter_room", by_seeds=False
+)
 def _size_limit_of_dead_letter_tubes_ignored(original: Any) -> Any:
     return lambda machine, tube, jobs: True
 
