@@ -1,4 +1,4 @@
-# Configuration of the cluster in conf/compose.yaml. Each host is the name of a container.
+# Cluster configuration for conf/compose.yaml. Each host is a container name.
 cluster: demo
 data: /data
 tls:

@@ -1,8 +1,8 @@
 # Three nodes, each with its own volume: docker compose -f conf/compose.yaml up --build
-# Their line listeners are on ports 11311, 11321 and 11331 of the host, on loopback only.
+# The beanstalkd ports are published on localhost only, as 11311, 11321 and 11331.
 name: raftd
 
-# At the first start, the service `certificates` creates certificates for the nodes and for you
+# On first startup, the `certificates` service creates the node and operator certificates
 # (docs/security.md).
 
 x-node: &node
@@ -16,9 +16,12 @@ x-node: &node
 services:
   certificates:
     image: raftd
-    build: {context: .., dockerfile: Dockerfile}  # this service builds the image for all
+    build: {context: .., dockerfile: Dockerfile}  # builds the shared image
     configs: [{source: cluster, target: /etc/raftd/raftd.yaml}]
-    entrypoint: [sh, -c, "test -e /tls/ca.pem || raftd tls init --config /etc/raftd/raftd.yaml --directory /tls"]
+    entrypoint:
+      - sh
+      - -c
+      - test -e /tls/ca.pem || raftd tls init --config /etc/raftd/raftd.yaml --directory /tls
     volumes: ["tls:/tls"]
   raftd1:
     <<: *node

@@ -1,6 +1,7 @@
-# One node in a container that other containers and the host can reach (see the Dockerfile).
+# A single node, reachable from the host and other containers (see the Dockerfile).
 cluster: raftd
 data: /data
-insecure: true  # only for tests: publish the ports on loopback. For TLS, see conf/compose.yaml
+# For testing only; publish the ports only on localhost. For TLS, see conf/compose.yaml.
+insecure: true
 nodes:
   1: {host: 0.0.0.0, line: 11300, client: 11301, peer: 11302, http: 11303}

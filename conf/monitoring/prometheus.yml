@@ -1,4 +1,4 @@
-# Monitors the nodes of conf/cluster.yaml:
+# Scrapes the nodes in conf/cluster.yaml:
 #   prometheus --config.file=conf/monitoring/prometheus.yml
 global:
   scrape_interval: 5s
