@@ -8,6 +8,7 @@ new examples.
 
 from __future__ import annotations
 
+import gc
 import os
 import shutil
 import subprocess
@@ -77,6 +78,11 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker(pytest.mark.random)
         if is_random or path.parts[0] in _SLOW or str(path) in _SLOW:
             item.add_marker(pytest.mark.slow)
+
+
+def pytest_collection_finish() -> None:
+    """Exclude the loaded modules and tests from garbage collection, which they slow down."""
+    gc.freeze()
 
 
 @pytest.hookimpl(tryfirst=True)
