@@ -8,12 +8,12 @@ ReadIndex.
         ▲                             │                      │                   │
         └── leader found, higher term, election lost, no contact with a quorum ──┘
 
-Methods that receive input queue effects, which `ready()` returns. `ready.py` defines the contract
-with the caller. No method reads a clock: `set_time()` sets the time of all following calls.
-Election timeouts count ticks, not milliseconds. A process that was suspended therefore handles the
-messages that have arrived before it assumes that the leader has failed.
+Input methods queue effects, which `ready()` returns. `ready.py` defines the contract with the
+caller. No method reads a clock: `set_time()` sets the time for subsequent calls. Election timeouts
+count ticks, not milliseconds. A process that resumes after a pause therefore handles pending
+messages before concluding that the leader has failed.
 
-PreVote and CheckQuorum are always enabled. `docs/rules.md` has the rules with an R number.
+PreVote and CheckQuorum are always enabled. R numbers refer to `docs/rules.md`.
 """
 
 from __future__ import annotations
@@ -123,10 +123,10 @@ class Raft(RaftState):
     # -- input --------------------------------------------------------------------------------
 
     def set_time(self, now_ms: int, wall_ms: int) -> None:
-        """Set the time of all following calls.
+        """Set the time for subsequent calls.
 
-        `now_ms` is the caller's monotonic clock, `wall_ms` log time according to the clocks of the
-        machine.
+        `now_ms` is the caller's monotonic time. `wall_ms` is log time derived from the system
+        clocks.
         """
         self.now_ms = max(self.now_ms, now_ms)
         self.wall_ms = wall_ms
@@ -142,7 +142,7 @@ class Raft(RaftState):
 
     @property
     def idle_ticks(self) -> int:
-        """The number of ticks until the next one that may have an effect.
+        """The number of ticks until `tick` may have an effect.
 
         It is at least 1, and at most half an election timeout on a follower.
         """
@@ -160,7 +160,7 @@ class Raft(RaftState):
     def step(self, sender: int, message: Message) -> None:
         """Handle a message from `sender`.
 
-        The sender may be missing from the configuration of this node, which can be outdated.
+        The sender may be missing from this node's configuration, which can be out of date.
         """
         if sender == self.node:
             return
@@ -208,7 +208,7 @@ class Raft(RaftState):
         """Append entries as the leader and return the index of the last one.
 
         Raises NotLeader, or Overloaded if too many bytes are uncommitted (R19) or leadership is
-        being transferred. After an exception nothing has been appended.
+        being transferred. In either case, nothing is appended.
         """
         if self._leader is None:
             raise NotLeader(self.leader)
@@ -217,9 +217,9 @@ class Raft(RaftState):
     def read_index(self, context: int) -> None:
         """Start a linearizable read.
 
-        When it may be served, `ready` returns a ReadState with `context`. If the leader or the term
-        changes, this may never happen, and the caller must start the read again. Raises NotLeader
-        if no leader is known.
+        Once the read can be served, `ready` returns a ReadState with `context`. If the leader or
+        the term changes, this may never happen, and the caller must retry. Raises NotLeader if no
+        leader is known.
         """
         if self._leader is not None:
             self._leader.reads.add(self.node, context)
@@ -239,7 +239,7 @@ class Raft(RaftState):
             self._leader.replication.schedule_messages(nodes)
 
     def partial_message_received(self, sender: int) -> None:
-        """Reset the election timeout, because a part of a long message of the leader has arrived.
+        """Reset the election timeout when part of a long message arrives from the leader.
 
         This applies only after an AppendEntries on the same connection. A restarted leader may be
         requesting votes. A follower that mistook these bytes for a heartbeat would never elect a
@@ -274,7 +274,7 @@ class Raft(RaftState):
             )
 
     def begin_installation(self, snapshot: Snapshot) -> bool:
-        """Begin to install a complete, verified snapshot of the leader.
+        """Start installing a complete, verified snapshot received from the leader.
 
         Until `installed` is called, this node does not campaign, append entries or apply entries
         (R30). Return False if the snapshot is obsolete or cannot be installed now.
@@ -325,7 +325,7 @@ class Raft(RaftState):
         )
 
     def ready(self) -> Ready:
-        """Return everything that must happen now."""
+        """Return the pending effects."""
         fetches = self._leader.advance() if self._leader is not None else []
         ready, self.output = self.output, Ready()
         ready.fetches = fetches
@@ -348,15 +348,15 @@ class Raft(RaftState):
     # -- leadership ---------------------------------------------------------------------------
 
     def _elected(self) -> None:
-        """Start as the leader, and append an entry of the new term.
+        """Become leader and append the first entry of the new term.
 
-        Entries of earlier terms are committed only together with an entry of this term (R9).
+        Entries from earlier terms are committed only together with an entry from this term (R9).
         """
         self._leader = Leader(self)
         if self.log.last_index:
             self._leader.append([(EntryKind.NOOP, b"")])
         else:
-            # The first entry of a cluster contains its random id.
+            # A cluster's first entry contains the random cluster id.
             configuration = msgspec.structs.replace(
                 self.membership.latest, cluster_id=self._random.randbytes(16)
             )

@@ -1,4 +1,4 @@
-"""Elections: the votes of this node, and its own campaigns (§5.2, thesis §9.6)."""
+"""Elections: voting and campaigning (§5.2, thesis §9.6)."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from raftd.raft.quorum import Tally
 from raftd.raft.ready import Role
 from raftd.raft.state import RaftState
 
-#: Limits of the election timeout T: a minimum in round trips of the last election, and a maximum as
-#: a multiple of the configured value. If T is too short for the network or the disk, no candidate
-#: wins an election and no leader stays in contact with a majority.
+#: Bounds on the election timeout T: the minimum is a multiple of the last election's round-trip
+#: time, and the maximum is a multiple of the configured value. If T is too short for the network or
+#: the disk, no candidate wins an election and no leader stays in contact with a majority.
 _MIN_ROUND_TRIPS = 4
 _MAX_TIMEOUT_FACTOR = 8
 
@@ -25,13 +25,13 @@ class Election:
         self._random = random
         self._on_won = on_won
         self._tally = Tally(raft.membership.voter_sets)
-        # Log time of the voters that have replied: their estimates, and their wall clocks.
+        # Log time estimates and wall clock readings reported by the voters.
         self._estimates: list[int | None] = []
         self._wall_clocks_ms: list[int] = []
         self._pre_votes_requested_tick = 0
         # Tick at which this candidate's own vote became durable and the other votes were requested.
         self._votes_requested_tick = 0
-        #: Ticks without contact to a leader after which this node campaigns.
+        #: Ticks without contact with a leader before this node campaigns.
         self.timeout_ticks = 0
         self._randomize_timeout()
         if raft.voters == {raft.node}:
@@ -87,11 +87,11 @@ class Election:
 
     @property
     def _is_promotable(self) -> bool:
-        """Whether this node is a voter of a configuration that can be in effect.
+        """Whether this node is a voter in any configuration that may be in effect.
 
-        A node that is being removed may have the only copy of the configuration that removes it.
-        Then no other node can win an election (R27, thesis §4.2.2). The node does not count its own
-        vote.
+        A node that is being removed may have the only copy of the configuration that removes it, in
+        which case no other node can win an election (R27, thesis §4.2.2). The node does not count
+        its own vote.
         """
         raft = self._raft
         return raft.membership.can_be_voter(raft.node, raft.log.commit_index)
@@ -138,7 +138,7 @@ class Election:
             message.granted and message.term != raft.term + 1
         ):
             return
-        # A pre-vote counts in full even if the voter has an uncertain log tail, because a
+        # A pre-vote counts normally even if the voter has an uncertain log tail, because a
         # pre-election does not elect a leader.
         self._tally.count(sender, message.granted)
         if self._tally.won:
@@ -166,8 +166,9 @@ class Election:
     def _conclude(self) -> None:
         """End the election if it is won or lost.
 
-        If it is won but no voter that has replied knows log time, wait for the replies of the other
-        voters, up to one heartbeat interval after the vote requests. Only then use the wall clocks.
+        If the election is won but no log time estimate is available, wait for the remaining
+        replies. Fall back to the wall clocks at most one heartbeat interval after requesting the
+        votes.
         """
         raft = self._raft
         if self._tally.won:

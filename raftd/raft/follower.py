@@ -14,7 +14,7 @@ from raftd.raft.state import RaftState
 
 
 class Follower:
-    """The handling of AppendEntries and InstallSnapshot."""
+    """Handlers for AppendEntries and InstallSnapshot."""
 
     def __init__(self, raft: RaftState) -> None:
         self._raft = raft
@@ -22,7 +22,7 @@ class Follower:
         self.is_leader_confirmed = False
 
     def _accept_leader(self, sender: int, term: int) -> None:
-        """Follow `sender`, the leader of `term`, which is not lower than the current term."""
+        """Follow `sender` as the leader of `term`, which must be at least the current term."""
         raft = self._raft
         if term > raft.term:
             raft.adopt_term(term, f"node {sender} is the leader of a higher term")
@@ -50,7 +50,7 @@ class Follower:
         prev = message.prev_log_index
         if prev < 0 or not is_valid_sequence(prev, message.entries):
             return  # a correct node never sends this
-        # Up to the commit index both logs are equal, even if the entry has been purged here (R16).
+        # The logs match up to the commit index, even if the entry was purged locally (R16).
         if prev > log.commit_index and log.term_at(prev) != message.prev_log_term:
             self._refuse(sender, message)
             return
@@ -82,7 +82,7 @@ class Follower:
             raft.send(leader, self._reply(True, index, read_round))
 
     def _refuse(self, sender: int, message: AppendEntries) -> None:
-        """Refuse an AppendEntries, with the last index at which the logs may match (R13)."""
+        """Refuse an AppendEntries and report the last index at which the logs may match (R13)."""
         log, prev = self._raft.log, message.prev_log_index
         hint_index = log.find_conflict_by_term(message.prev_log_term, prev)
         hint_term = log.term_at(hint_index) or 0

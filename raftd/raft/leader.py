@@ -1,4 +1,4 @@
-"""The leader of one term: proposals, heartbeats, commits and reads."""
+"""The leader role: proposals, heartbeats, commits and reads."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from raftd.raft.state import RaftState
 
 
 class Leader:
-    """The state of a leader. It is discarded when the node is no longer the leader."""
+    """Leader state, discarded when the node steps down."""
 
     def __init__(self, raft: RaftState) -> None:
         self._raft = raft
@@ -84,7 +84,7 @@ class Leader:
         raft = self._raft
         self.leadership.tick()
         if raft.is_disk_stalled and raft.peers:
-            # R34: the heartbeats of a leader that cannot commit would prevent an election. A single
+            # R34: heartbeats from a leader that cannot commit would prevent an election. A single
             # node remains the leader.
             raft.become(
                 Role.FOLLOWER, 0, "a disk write has taken longer than two election timeouts"
@@ -111,7 +111,7 @@ class Leader:
     # -- replies and commits ------------------------------------------------------------------
 
     def append_reply_received(self, sender: int, message: AppendEntriesReply) -> None:
-        """Handle a reply of this term."""
+        """Handle a reply from the current term."""
         raft, replication = self._raft, self.replication
         progress = replication.reply_received(sender, message.incarnation, raft.tick_count)
         if progress is None:
@@ -126,7 +126,7 @@ class Leader:
             self.advance_commit()
 
     def snapshot_reply_received(self, sender: int, message: InstallSnapshotReply) -> None:
-        """Handle a reply of this term."""
+        """Handle a reply from the current term."""
         progress = self.replication.reply_received(
             sender, message.incarnation, self._raft.tick_count
         )
@@ -136,7 +136,7 @@ class Leader:
     def advance_commit(self) -> None:
         """Commit the entries that a majority has on disk (§5.3).
 
-        Only entries of the current term are committed by counting replicas (§5.4.2, R9).
+        Only entries from the current term are committed by counting replicas (§5.4.2, R9).
         """
         raft, log = self._raft, self._raft.log
         match_indexes = {

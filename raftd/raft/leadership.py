@@ -13,7 +13,7 @@ from raftd.raft.quorum import has_majority
 from raftd.raft.replication import Replication
 from raftd.raft.state import RaftState
 
-#: Returns the new configuration for the current one, or raises Refused.
+#: Maps the current configuration to a new one, or raises Refused.
 Change = Callable[[Configuration], Configuration]
 
 
@@ -40,7 +40,7 @@ class Leadership:
         # Commit index at the previous heartbeat.
         self._previous_commit_index = 0
         #: Whether the removal of this node as a voter has been committed. The node steps down after
-        #: it has sent the messages of this loop iteration (R27).
+        #: sending this loop iteration's messages (R27).
         self.must_step_down = False
 
     # -- transfer (R32) -----------------------------------------------------------------------
@@ -128,8 +128,8 @@ class Leadership:
     def has_space(self) -> bool | None:
         """Whether the active nodes with enough disk space can commit without the other nodes.
 
-        None if unknown: too few nodes are active, or this leader is so new that more nodes may
-        still reply.
+        None if unknown: too few nodes are active, or this leader was just elected and more replies
+        may arrive.
         """
         raft, followers = self._raft, self._replication.progress
         active = {peer for peer in followers if self._is_active(peer)} | {raft.node}
@@ -165,7 +165,7 @@ class Leadership:
     # -- membership ---------------------------------------------------------------------------
 
     def change(self, make: Change) -> int:
-        """Append the configuration that `make` returns for the current one, and return its index.
+        """Append the result of applying `make` to the current configuration. Return its index.
 
         Raises Refused if `make` raises it, if no change is allowed now (R23, R24), or if too few of
         the new voters are active.

@@ -1,6 +1,6 @@
-"""The log in memory: the newest entries, the terms of all entries, and the progress of each stage.
+"""The in-memory log: recent entries, the term of every entry, and progress indexes.
 
-Entries are appended (`last_index`), passed to the storage (`submitted_index`), and become durable
+Entries are appended (`last_index`), passed to storage (`submitted_index`), and become durable
 (`durable_index`). Independently, they are committed (`commit_index`) and applied (`applied_index`).
 An entry can be committed before it is durable on this node, because a majority of other nodes has
 stored it.
@@ -8,9 +8,9 @@ stored it.
     1 ……… offset ……… evicted_index ……… applied_index ……… commit_index ……… last_index
     in a snapshot │ only on disk         │ in memory
 
-Applied entries are evicted from memory when they exceed a size; a follower that still needs them
-gets them from the disk. Terms never decrease in the log, so one pair of numbers for each term is
-enough to store the terms of all entries.
+Applied entries are evicted from memory when they exceed a size limit; a follower that still needs
+them is served from disk. Terms never decrease in the log, so one pair of numbers per term is enough
+to store the terms of all entries.
 """
 
 from __future__ import annotations
@@ -44,8 +44,8 @@ class Log:
     ) -> None:
         """`base` is the last entry of the snapshot. `entries` follow it and are already durable.
 
-        `older` are the runs of entries up to `base` that are still on disk, as (first index, term).
-        `memory_bytes` is described in `Limits`.
+        `older` lists the runs of entries up to `base` that are still on disk, as (first index,
+        term). `memory_bytes` is described in `Limits`.
         """
         self._memory_bytes = memory_bytes
         # The term before the first entry is unknown, so the first entry counts as purged too.
@@ -72,7 +72,7 @@ class Log:
         self.applied_index = base.index
         # Size of the applied entries in memory.
         self._applied_bytes = 0
-        # [number of a write, last index that it makes durable]
+        # [write number, last index that the write makes durable]
         self._writes: deque[list[int]] = deque()
 
     def _add_runs(self, entries: Sequence[Entry]) -> None:
@@ -86,7 +86,7 @@ class Log:
 
     @property
     def last_time_ms(self) -> int:
-        """The time stamp of the last entry, or 0 if the log has always been empty."""
+        """The timestamp of the last entry, or 0 if no entry was ever appended."""
         return self._entries[-1].time_ms if self._entries else self._base_time_ms
 
     def term_at(self, index: int) -> int | None:
@@ -113,7 +113,7 @@ class Log:
         return self._entries[first - self.evicted_index - 1 : last - self.evicted_index]
 
     def bounded_slice(self, first: int, last: int, size_bytes: int) -> tuple[Entry, ...]:
-        """Return entries from `first` to `last`, as many as fit in `size_bytes`.
+        """Return as many entries from `first` to `last` as fit in `size_bytes`.
 
         The result has at least one entry, unless `first` is greater than `last`. `first` must be in
         memory.
@@ -154,7 +154,7 @@ class Log:
     def merge(self, entries: Sequence[Entry]) -> Sequence[Entry]:
         """Append the entries that are missing, and return them.
 
-        Existing entries are skipped. The log is truncated only if an entry has another term (R10).
+        Existing entries are skipped. The log is truncated only on a term conflict (R10).
         """
         for position, entry in enumerate(entries):
             if entry.index <= self.offset:
@@ -169,7 +169,7 @@ class Log:
         return ()
 
     def _truncate(self, index: int) -> None:
-        """Remove the entries from `index` on. Pending writes no longer make them durable (R14)."""
+        """Remove entry `index` and all later ones, and exclude them from pending writes (R14)."""
         if index <= self.commit_index:
             raise AssertionError(
                 f"cannot truncate committed entry {index} (commit index {self.commit_index})"
@@ -186,8 +186,8 @@ class Log:
     def take_unsubmitted(self, number: int) -> list[Entry]:
         """Return the entries for write number `number`.
 
-        If the index of the first entry has been returned before, the entries replace that entry and
-        all later ones.
+        If the first index was already submitted, the entries overwrite the log from that index
+        onward.
         """
         entries = self.slice(self.submitted_index + 1, self.last_index)
         self.submitted_index = self.last_index
@@ -213,7 +213,7 @@ class Log:
         return True
 
     def next_to_apply(self, count: int, size_bytes: int) -> list[Entry]:
-        """Return the next committed entries to apply, up to a number and a total size."""
+        """Return the next committed entries to apply, limited by count and total size."""
         last = min(self.commit_index, self.applied_index + count)
         return list(self.bounded_slice(self.applied_index + 1, last, size_bytes))
 

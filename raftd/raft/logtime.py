@@ -1,15 +1,15 @@
 """Log time: the clock of the replicated state.
 
-The state receives log time only through the time stamps of entries. When a leader is elected, its
-log clock starts at the maximum of the last time stamp in its log and all estimates, and then
-follows its monotonic clock. Every AppendEntries contains the leader's log time. Every other node
-estimates log time as the newest value received plus the time since then on its own monotonic clock.
-Therefore an election does not shorten reservations, time passes during an outage, and a change of
-the wall clock has no effect while at least one node is running.
+The state machine sees log time only through entry timestamps. When a leader is elected, its log
+clock starts at the maximum of the last timestamp in its log and all estimates, and then follows its
+monotonic clock. Every AppendEntries contains the leader's log time. Every other node estimates log
+time as the newest value received plus the time elapsed on its own monotonic clock. As a result, an
+election does not shorten reservations, time passes during an outage, and changing the wall clock
+has no effect while at least one node is running.
 
-If no voter has an estimate, all of them have just started. Then each voter provides log time
-according to the clocks of its machine (`raftd/node/wall_clock.py`), and the leader uses the lower
-median: a clock that is far ahead or behind has no effect while the other voters agree.
+If no voter has an estimate, all of them have just started. Each voter then derives log time from
+its system clocks (`raftd/node/wall_clock.py`), and the leader uses the lower median: a clock that
+is far ahead or behind has no effect while the other voters agree.
 
 An estimate never decreases. A delayed message can contain a value that is older than the estimate,
 and a fast clock can be ahead of the leader's. In both cases the estimate does not change until the
@@ -47,7 +47,7 @@ class LogClock:
         return max(self._min_ms, self._received_ms + max(0, now_ms - self._received_at_ms))
 
     def leader_clock_received(self, term: int, clock_ms: int, now_ms: int) -> None:
-        """Update the estimate with the log time of an AppendEntries. Older values are ignored."""
+        """Update the estimate with the log time in an AppendEntries. Older values are ignored."""
         if self._received_ms is not None and (term, clock_ms) < (self._term, self._received_ms):
             return
         self._min_ms = self.estimate_ms(now_ms) or 0
@@ -63,7 +63,7 @@ class LogClock:
     ) -> None:
         """Start the clock of a new leader.
 
-        `wall_clocks_ms` are log times according to the clocks of the voters' machines. They count
+        `wall_clocks_ms` holds the log times derived from the voters' system clocks. They are used
         only if no node has an estimate.
         """
         known = [estimate for estimate in estimates if estimate is not None]

@@ -1,8 +1,8 @@
 """Membership: the configurations in the log, including joint ones (paper §6, thesis §4.3).
 
-A configuration takes effect when it is appended, and is undone if its entry is truncated (R24). A
-change of the voters first creates a joint configuration, in which the old and the new voters are
-counted separately (R25). When it is committed, the leader appends the configuration with only the
+A configuration takes effect when it is appended, and is undone if its entry is truncated (R24).
+Changing the voters first creates a joint configuration, in which the old and the new voters are
+counted separately (R25). Once that is committed, the leader appends the configuration with only the
 new voters. Learners receive the log but do not vote (R26).
 """
 
@@ -43,7 +43,7 @@ def is_valid_sequence(prev: int, entries: Iterable[Entry]) -> bool:
 
 
 class Membership:
-    """The configurations in the log, starting with the last one that is certainly committed."""
+    """The configurations in the log, starting with the last one known to be committed."""
 
     def __init__(self, configuration: Configuration, index: int, entries: Iterable[Entry]) -> None:
         """`configuration` is in effect at `index`, and `entries` follow it.
@@ -87,10 +87,10 @@ class Membership:
         return node in configuration.voters or node in configuration.outgoing
 
     def can_be_voter(self, node: int, commit_index: int) -> bool:
-        """Return whether `node` is a voter of a configuration that can be in effect.
+        """Return whether `node` is a voter in any configuration that may be in effect.
 
-        This is the configuration at `commit_index`, or any later one: after a restart, more entries
-        may be committed than this node knows.
+        That means the configuration at `commit_index`, or any later one: after a restart, this
+        node's commit index may be out of date.
         """
         later = [index for index, _ in self._history if index > commit_index]
         return any(self.is_voter(node, index) for index in (commit_index, *later))
@@ -118,7 +118,7 @@ class Membership:
         return bool(found)
 
     def truncated(self, index: int) -> bool:
-        """Record that the log was truncated from `index` on.
+        """Record that the log was truncated at `index`.
 
         Return whether the configuration has changed.
         """
@@ -219,8 +219,8 @@ def promote(configuration: Configuration, node: int, is_caught_up: bool) -> Conf
 def remove(configuration: Configuration, node: int) -> Configuration:
     """Remove `node` permanently. If it is a voter, the result is a joint configuration.
 
-    The address of a voter stays until the joint configuration is left. The other nodes need it to
-    connect, and without the vote of the removed node they might be unable to commit (R27).
+    A voter's address is kept until the cluster leaves the joint configuration. The other nodes must
+    still reach that voter, because they might be unable to commit without it (R27).
     """
     removed = tuple(sorted((*configuration.removed, node)))
     if node in configuration.learners:

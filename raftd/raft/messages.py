@@ -1,9 +1,8 @@
-"""The messages of Raft nodes, and the entries of the log.
+"""Raft messages and log entries.
 
-The names are those of the paper ("In Search of an Understandable Consensus Algorithm", extended
-version). The sender is known from the connection and is not part of a message. Every message has
-the sender's term. The exceptions are a PreVote and its grant, which have the term of the planned
-election.
+Names follow the paper ("In Search of an Understandable Consensus Algorithm", extended version). The
+sender is known from the connection and is not part of a message. Every message carries the sender's
+term. The exceptions are a PreVote and its grant, which carry the proposed term.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ class EntryKind(IntEnum):
 class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
     """A log entry.
 
-    `time_ms` is the leader's log time, and never less than in the previous entry.
+    `time_ms` is the leader's log time. It never decreases from one entry to the next.
     """
 
     term: int
@@ -44,7 +43,7 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkno
 class MemberAddress(
     msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True
 ):
-    """The address of a node, with its ports for nodes and for clients (0 if closed)."""
+    """A node's host, peer port and client port (0 if disabled)."""
 
     host: str
     peer: int
@@ -54,9 +53,9 @@ class MemberAddress(
 class Configuration(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """The members of the cluster: the data of a CONFIG entry.
 
-    `cluster_id` is random and created with the first entry of the cluster. `outgoing` are the old
-    voters in a joint configuration. `removed` are the ids of former members, which are never used
-    again.
+    `cluster_id` is generated randomly for the cluster's first entry. `outgoing` lists the old
+    voters in a joint configuration. `removed` lists the ids of former members, which are never
+    reused.
     """
 
     cluster_id: bytes
@@ -81,7 +80,7 @@ class PreVote(_Message, frozen=True, tag=1):
 class PreVoteReply(_Message, frozen=True, tag=2):
     """Reply to a PreVote.
 
-    A grant has the term of the request, a rejection the voter's own term (R4).
+    A grant carries the request's term; a rejection carries the voter's term (R4).
     """
 
     granted: bool
@@ -90,8 +89,7 @@ class PreVoteReply(_Message, frozen=True, tag=2):
 class RequestVote(_Message, frozen=True, tag=3):
     """Request a vote (§5.2, §5.4.1).
 
-    `transfer` is whether the leader has requested this election. If so, voters do not ignore it
-    (R5).
+    `transfer` is true if the leader requested the election, so voters must not ignore it (R5).
     """
 
     last_log_index: int
@@ -102,9 +100,9 @@ class RequestVote(_Message, frozen=True, tag=3):
 class RequestVoteReply(_Message, frozen=True, tag=4):
     """Reply to a RequestVote.
 
-    `uncertain` is whether the voter has an uncertain log tail (see `quorum.py`). `clock_ms` is the
+    `uncertain` is true if the voter has an uncertain log tail (see `quorum.py`). `clock_ms` is the
     voter's estimate of log time, or None if it has received none since it started. `wall_ms` is log
-    time according to the clocks of its machine.
+    time derived from its system clocks.
     """
 
     granted: bool
@@ -114,12 +112,12 @@ class RequestVoteReply(_Message, frozen=True, tag=4):
 
 
 class AppendEntries(_Message, frozen=True, tag=5):
-    """Replicate entries (§5.3). Without entries, it is a heartbeat or announces the commit index.
+    """Replicate entries (§5.3). An empty message is a heartbeat or a commit index update.
 
-    `clock_ms` is the leader's log time. `read_round` is the latest round of ReadIndex, which the
-    reply confirms. `known_incarnation` is the latest incarnation of the receiver that has replied
-    to the leader (0 before the first reply). `first_contact_index` was the last index of the
-    leader's log when that incarnation first replied.
+    `clock_ms` is the leader's log time. `read_round` is the latest ReadIndex round, which the reply
+    confirms. `known_incarnation` is the latest incarnation of the receiver that has replied to the
+    leader (0 before the first reply). `first_contact_index` is the leader's last log index from
+    when that incarnation first replied.
     """
 
     prev_log_index: int
@@ -135,10 +133,10 @@ class AppendEntries(_Message, frozen=True, tag=5):
 class AppendEntriesReply(_Message, frozen=True, tag=6):
     """Reply to an AppendEntries.
 
-    If `success`, the follower's log equals the leader's up to `index` and is durable up to there.
-    Otherwise `index` is the refused `prev_log_index`, and (`hint_index`, `hint_term`) is the last
-    position at which the logs may match (R13). `uncertain` is whether the follower has an uncertain
-    log tail, and `is_low_on_disk` whether its disk space is low.
+    On success, the follower's log is durable and matches the leader's up to `index`. Otherwise
+    `index` is the refused `prev_log_index`, and (`hint_index`, `hint_term`) is the last position at
+    which the logs may match (R13). `uncertain` indicates whether the follower has an uncertain log
+    tail, and `is_low_on_disk` whether its disk space is low.
     """
 
     success: bool
@@ -152,7 +150,7 @@ class AppendEntriesReply(_Message, frozen=True, tag=6):
 
 
 class Snapshot(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A snapshot file: its last entry, its size, and the CRC at its end."""
+    """Snapshot metadata: the last included entry, the file size and the trailing CRC."""
 
     index: int
     term: int
@@ -163,7 +161,7 @@ class Snapshot(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class InstallSnapshot(_Message, frozen=True, tag=9):
     """Send a chunk of a snapshot, starting at `offset` (§7).
 
-    Without data, it asks how much of the snapshot the receiver already has.
+    An empty chunk asks how much of the snapshot the receiver already has.
     """
 
     snapshot: Snapshot
@@ -232,7 +230,7 @@ class PromoteMember(
 class RemoveMember(
     msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False, forbid_unknown_fields=True
 ):
-    """Remove `node` permanently. Its id is never used again."""
+    """Remove `node` permanently. Its id is never reused."""
 
     node: int
 

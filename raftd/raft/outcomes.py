@@ -1,4 +1,4 @@
-"""Results of administrative requests: numbers for programs and texts for users."""
+"""Results of administrative requests: codes for programs and messages for users."""
 
 from __future__ import annotations
 
@@ -12,20 +12,20 @@ from raftd.errors import RaftdError
 class Outcome(IntEnum):
     """The outcome of an administrative request.
 
-    Programs compare outcomes, never texts. The numbers are part of the peer and the client
-    protocol, so a released number keeps its meaning.
+    Programs compare codes, never messages. The codes are part of the peer and client protocols, so
+    their meaning must not change once released.
     """
 
     DONE = 0
-    #: The request may have been carried out. The list of members shows whether it was.
+    #: The request may have taken effect. Check the member list to find out.
     UNKNOWN = 1
-    #: The request is invalid. After this and all following outcomes, nothing was changed.
+    #: The request is invalid. This and all later outcomes mean that nothing was changed.
     INVALID = 2
     BUSY = 3
     DRAINING = 4
     NO_LEADER = 5
     NOT_LEADER = 6
-    #: The leader has not committed an entry of its term yet (R23).
+    #: The leader has not committed an entry in its term yet (R23).
     LEADER_NOT_READY = 7
     CHANGE_IN_PROGRESS = 8
     TRANSFER_IN_PROGRESS = 9
@@ -39,7 +39,7 @@ class Outcome(IntEnum):
     ID_USED_BEFORE = 16
     ADDRESS_IN_USE = 17
     NOT_CAUGHT_UP = 18
-    #: The leader has not received a reply of the node within an election timeout.
+    #: The node has not replied to the leader within an election timeout.
     NOT_ACTIVE = 19
     LAST_VOTER = 20
     #: The remaining voters could not commit.
@@ -50,7 +50,7 @@ class Outcome(IntEnum):
 
 
 class AdminResult(msgspec.Struct, frozen=True, gc=False):
-    """An outcome and its explanation, which is empty if the request was carried out."""
+    """An outcome and its explanation, which is empty on success."""
 
     outcome: Outcome
     text: str = ""

@@ -8,10 +8,9 @@
       │                                            │  └─ follower has reached the leader's log
       └── refusal, lost connection, restart ───────┘
 
-In PROBE, the leader sends one message at a time to find the last common entry, and repeats it with
-each heartbeat. In REPLICATE, it sends messages without waiting for replies, up to a number and a
-total size. In SNAPSHOT, it sends chunks of the newest snapshot, a few at a time, and heartbeats
-detect lost chunks.
+In PROBE, the leader sends one message at a time to find the last common entry, and resends it with
+each heartbeat. In REPLICATE, it pipelines messages, limited by count and total size. In SNAPSHOT,
+it sends chunks of the newest snapshot, a few at a time, and heartbeats detect lost chunks.
 """
 
 from __future__ import annotations
@@ -77,7 +76,7 @@ class SnapshotTransfer:
         return self._reading
 
     def fetched(self, fetch: ChunkFetch, size_bytes: int) -> bool:
-        """Record that a chunk was read. Return whether it must be sent."""
+        """Record that a chunk was read. Return whether it should be sent."""
         if fetch is not self._reading:
             return False
         self._reading = None
@@ -99,8 +98,8 @@ class Progress:
         self.state = State.PROBE
         self.match_index = 0
         self.next_index = next_index
-        #: The latest incarnation of the follower that has replied (0 if none has), and the last
-        #: index of the leader's log at its first reply.
+        #: The latest incarnation of the follower that has replied (0 if none has), and the leader's
+        #: last log index when it first replied.
         self.incarnation = 0
         self.first_contact_index = 0
         #: A new peer counts as recently active. Otherwise a new leader would step down immediately
@@ -113,7 +112,7 @@ class Progress:
         #: Whether to send an AppendEntries even without entries: a heartbeat, a new commit index or
         #: a read round.
         self.is_message_due = True
-        #: Entries that are being read from the disk for this follower, and those that were read.
+        #: The pending disk read for this follower, and the entries already read.
         self.fetching: EntriesFetch | None = None
         self.fetched: tuple[Entry, ...] = ()
         self.transfer: SnapshotTransfer | None = None
@@ -123,7 +122,7 @@ class Progress:
 
     @property
     def messages_in_flight(self) -> int:
-        """The number of AppendEntries without a reply."""
+        """The number of unacknowledged AppendEntries."""
         return len(self._in_flight)
 
     @property
@@ -160,7 +159,7 @@ class Progress:
         self.transfer = None
 
     def send_snapshot(self, snapshot: Snapshot) -> SnapshotTransfer:
-        """Start to send a snapshot, because the log no longer has the next entries."""
+        """Start sending a snapshot, because the log no longer has the next entries."""
         self.state = State.SNAPSHOT
         self._clear()
         self.transfer = SnapshotTransfer(snapshot, self._limits.snapshot_chunk_bytes)
@@ -175,10 +174,10 @@ class Progress:
             self.probe(self.match_index + 1 if self.match_index else self.next_index)
 
     def decrease_next(self, next_index: int) -> None:
-        """Probe at `next_index`, the hint of a refusal, if it is lower than before.
+        """Probe at the follower's hint, `next_index`, if it is below the current next index.
 
         Other hints are ignored until the next heartbeat. Otherwise two nodes could exchange
-        requests and refusals continuously.
+        requests and refusals in a tight loop.
         """
         if next_index < self.next_index:
             self.probe(next_index)
@@ -186,8 +185,8 @@ class Progress:
     def acknowledged(self, index: int, first_index: int) -> bool:
         """Record that the follower's log is durable up to `index`.
 
-        Return whether `match_index` has grown. Any acknowledgement ends the PROBE state, even if
-        the follower was already up to date (R33). A snapshot transfer ends when the follower has
+        Return whether `match_index` advanced. Any acknowledgement ends the PROBE state, even if the
+        follower was already up to date (R33). A snapshot transfer ends when the follower has
         reached `first_index`, the start of the leader's log (R30).
         """
         has_advanced = index > self.match_index
@@ -204,7 +203,7 @@ class Progress:
         return has_advanced
 
     def is_new_refusal(self, refused_index: int) -> bool:
-        """Return whether a refusal of the previous index `refused_index` is not outdated (R12)."""
+        """Return whether a refusal at `refused_index` is current rather than stale (R12)."""
         if self.state is State.PROBE:
             return refused_index == self.next_index - 1
         return self.state is State.REPLICATE and refused_index > self.match_index

@@ -1,10 +1,10 @@
 """ReadIndex on the leader (thesis §6.4).
 
-A read may be served at the commit index of the time when it was requested, after a majority has
-confirmed that this node was still the leader after that time.
+A read records the current commit index. It may be served at that index once a majority confirms
+that this node was still the leader after the read was requested.
 
-Confirmations are counted in rounds. Every AppendEntries contains the number of the current round,
-and its reply repeats it. The number only increases, so a late reply confirms no later read (R21).
+Confirmations are counted in rounds. Every AppendEntries contains the current round number, which
+the reply echoes. The number only increases, so a late reply cannot confirm a newer read (R21).
 There are no leases: reads do not depend on clocks (R22).
 """
 
@@ -17,7 +17,7 @@ from raftd.raft.quorum import VoterSets, majority_value
 
 
 class PendingReads:
-    """Reads that wait for the confirmation of their round. `requester` is the requesting node."""
+    """Reads waiting for their round to be confirmed. `requester` is a node id."""
 
     def __init__(self) -> None:
         self.round = 0
@@ -49,7 +49,7 @@ class PendingReads:
     ) -> list[tuple[int, int, int]]:
         """Remove and return the reads whose round a majority has confirmed.
 
-        The result has the form (requester, context, index).
+        Each item is (requester, context, index).
         """
         if not self._waiting:
             return []

@@ -31,8 +31,7 @@ class HardState(msgspec.Struct, frozen=True):
 class Persist(msgspec.Struct, frozen=True):
     """A write that follows all writes with lower numbers. `hard_state` is None if it is unchanged.
 
-    If the index of the first entry was in an earlier write, the entries replace that entry and all
-    later ones.
+    If an earlier write included the first index, the entries overwrite the log from there.
     """
 
     number: int
@@ -49,7 +48,7 @@ class ReadState(msgspec.Struct, frozen=True):
 
 
 class Base(msgspec.Struct, frozen=True):
-    """The last entry of a snapshot; all 0 without one. `time_ms` is the log time of its state."""
+    """The last entry in a snapshot and its log time. All zero if there is no snapshot."""
 
     index: int = 0
     term: int = 0
@@ -60,9 +59,9 @@ NO_BASE = Base()
 
 
 class EntriesFetch(msgspec.Struct, frozen=True):
-    """Entries, starting with `first`, that must be read from the disk for a follower.
+    """A request to read entries from disk for a follower, starting at `first`.
 
-    The caller passes them to `raft.replication.entries_fetched`.
+    The caller passes the result to `raft.replication.entries_fetched`.
     """
 
     peer: int
@@ -81,7 +80,7 @@ class ChunkFetch(msgspec.Struct, frozen=True):
 
 
 class RoleChange(msgspec.Struct, frozen=True):
-    """A change of the role or the leader, with its reason for the log. `leader` is 0 if unknown."""
+    """A role or leader change, and the reason to log. `leader` is 0 if unknown."""
 
     role: Role
     term: int
@@ -97,12 +96,11 @@ class Ready(msgspec.Struct):
     3. When write number `after` is durable, send `send_after_persist`. 0 means immediately.
     4. Apply the entries in `apply` in order, and serve `reads`. Neither has to wait for step 2.
     5. Before the next `ready()`, call `raft.applied` with the last applied index. The caller may
-       apply only the first entries of `apply`. If `apply` was not empty, the next `ready()` may
-       return more.
-    6. Read `fetches` from the disk at any time. No other step depends on them.
-    7. Store the `chunks` of a snapshot, which are pairs of a sender and a message, and call
-       `raft.chunk_stored` with the stored size. When the snapshot is complete and verified, call
-       `raft.begin_installation`. When its state is loaded and the file durable, call
+       apply just a prefix of `apply`. If `apply` was not empty, the next `ready()` may return more.
+    6. Read `fetches` from disk at any time. No other step depends on them.
+    7. Store the snapshot `chunks`, given as (sender, message) pairs, and call `raft.chunk_stored`
+       with the stored size. When the snapshot is complete and verified, call
+       `raft.begin_installation`. When its state is loaded and the file is durable, call
        `raft.installed`.
     """
 

@@ -1,4 +1,4 @@
-"""Replication to followers with AppendEntries and InstallSnapshot, by the leader of one term."""
+"""Replication from the leader to its followers, using AppendEntries and InstallSnapshot."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class Replication:
     ) -> None:
         self.progress = {peer: Progress(log.last_index + 1, limits) for peer in peers}
         self._limits = limits
-        #: Data to read from the disk. The caller removes it from the list.
+        #: Pending disk reads. The caller drains this list.
         self.fetches: list[EntriesFetch | ChunkFetch] = []
         self._term = term
         self._log = log
@@ -105,7 +105,7 @@ class Replication:
     def replicate(self, snapshot: Snapshot | None, clock_ms: int, read_round: int) -> None:
         """Send each follower as much as its window allows.
 
-        `snapshot` is the newest snapshot, `clock_ms` log time.
+        `snapshot` is the latest snapshot. `clock_ms` is log time.
         """
         log = self._log
         for peer, progress in self.progress.items():
@@ -141,8 +141,7 @@ class Replication:
         clock_ms: int,
         read_round: int,
     ) -> None:
-        # While a follower receives a snapshot, its heartbeats have the previous index 0, which is
-        # in every log.
+        # Heartbeats sent during a snapshot transfer use previous index 0, which matches any log.
         prev = progress.next_index - 1 if progress.state is not State.SNAPSHOT else 0
         prev_term = self._log.term_at(prev) if prev else 0
         if prev_term is None:
@@ -193,7 +192,7 @@ class Replication:
             progress.is_message_due = True
 
     def reply_received(self, sender: int, incarnation: int, tick: int) -> Progress | None:
-        """Record a reply of `sender`. Return its progress, or None if it is from an old process."""
+        """Record a reply and return the sender's progress, or None if the reply is stale."""
         progress = self.progress.get(sender)
         if progress is None or incarnation < progress.incarnation:
             return None
@@ -204,7 +203,7 @@ class Replication:
         return progress
 
     def append_reply_received(self, progress: Progress, message: AppendEntriesReply) -> bool:
-        """Handle an AppendEntriesReply. Return whether the follower's match_index has grown."""
+        """Handle an AppendEntriesReply. Return whether the follower's match_index advanced."""
         log = self._log
         progress.read_round = max(progress.read_round, message.read_round)
         progress.is_low_on_disk = message.is_low_on_disk
@@ -235,8 +234,8 @@ class Replication:
     def take_active_peers(self, tick: int) -> set[int]:
         """Return the peers that have replied since the last call.
 
-        Also reset snapshot transfers without progress, and delete removed peers whose grace period
-        has ended.
+        Also reset stalled snapshot transfers, and delete removed peers whose grace period has
+        expired.
         """
         for peer in [peer for peer, until in self._removed_peers.items() if tick >= until]:
             del self._removed_peers[peer], self.progress[peer]

@@ -1,4 +1,4 @@
-"""The state of a node that elections, the follower and the leader share."""
+"""Node state shared by the election, follower and leader code."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from raftd.raft.writes import Writes
 class RaftConfig(msgspec.Struct, frozen=True):
     """Configuration of Raft on one node.
 
-    Each election timeout is random in [T, 2T). T is `election_ticks`, or more while elections are
-    slow.
+    Each election timeout is chosen randomly from [T, 2T). T is `election_ticks`, or more while
+    elections are slow.
     """
 
     node: int
@@ -27,11 +27,11 @@ class RaftConfig(msgspec.Struct, frozen=True):
 
 
 class RaftState:
-    """Term, role, log and membership of a node, and the effects of input.
+    """A node's term, role, log, membership and pending effects.
 
     `incarnation` counts the processes that have used the data directory; the first is 1.
-    `hard_state` never has an uncertain log tail on the only voter, which could not win an election
-    with it.
+    `hard_state.uncertain` is never set on a sole voter, which would then be unable to win an
+    election.
     """
 
     def __init__(
@@ -63,16 +63,16 @@ class RaftState:
         self.elapsed_ticks = 0
         #: The current T.
         self.election_ticks = config.election_ticks
-        #: The index of the first entry that this node has appended as the leader of its last term.
+        #: The index of the first entry this node appended in its latest term as leader.
         self.first_index_in_term = 0
         #: The log tail is certain again once this index is committed and durable here; 0 if
         #: unknown.
         self.tail_certain_index = 0
         #: The newest durable snapshot, for followers that need one.
         self.snapshot: Snapshot | None = None
-        #: Whether a complete snapshot of the leader is being installed (R30).
+        #: Whether a complete snapshot from the leader is being installed (R30).
         self.is_installing = False
-        #: Whether disk space is low. Set by the caller; each reply to the leader contains it.
+        #: Whether disk space is low. Set by the caller and reported to the leader.
         self.is_low_on_disk = False
         #: Effects that `Raft.ready` has not returned yet.
         self.output = Ready()
@@ -80,7 +80,7 @@ class RaftState:
 
     @property
     def voters(self) -> frozenset[int]:
-        """The voters; in a joint configuration the old and the new voters."""
+        """The voters, including the old voters in a joint configuration."""
         return self.membership.voters
 
     @property
@@ -94,7 +94,7 @@ class RaftState:
 
     @property
     def has_committed_in_term(self) -> bool:
-        """Whether this leader has committed an entry of its term.
+        """Whether this leader has committed an entry in its term.
 
         Until then it serves no reads (R20).
         """
@@ -128,7 +128,7 @@ class RaftState:
     def adopt_term(self, term: int, reason: str) -> None:
         """Adopt a higher term and clear the vote. Adopting a term does not grant a vote (R2)."""
         self.set_vote(term, 0)
-        # R14: entries of an earlier leader may be replaced before they are written, so they must
+        # R14: entries from an earlier leader may be replaced before they are written, so they must
         # not be acknowledged.
         self.output.send_after_persist = [
             (to, message)

@@ -6,13 +6,13 @@ from collections import deque
 
 
 class Writes:
-    """The writes of a node, numbered from 1. They become durable in order."""
+    """A node's writes, numbered from 1. They become durable in order."""
 
     def __init__(self) -> None:
         #: Whether the hard state has changed since the last write.
         self.is_hard_state_new = False
         self._last_number = 0
-        # Number of the last write with a hard state.
+        # Number of the last write that included the hard state.
         self._hard_state_number = 0
         # (number, tick at which it was submitted)
         self._in_flight: deque[tuple[int, int]] = deque()
