@@ -1,4 +1,4 @@
-"""The replicated state machine of the queue. Deterministic, and without I/O.
+"""The queue's replicated state machine. It is deterministic and performs no I/O.
 
 The same log entries produce the same state and the same replies on every node, byte for byte.
 `commands.py` defines the input, `replies.py` the output, `machine.py` the transitions, `model.py`

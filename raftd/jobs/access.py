@@ -22,7 +22,7 @@ _ALL, _NONE = (
 
 
 class Token(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """An API token. `expires_ms` 0 means that it does not expire."""
+    """An API token. It never expires if `expires_ms` is 0."""
 
     digest: bytes
     created_ms: int
@@ -34,7 +34,7 @@ class User(msgspec.Struct, gc=False):
 
     `since` is the index of the log entry that added the user. It distinguishes users that had the
     same name at different times. `jobs_us` and `bytes_us` are the log times in microseconds at
-    which the full quota is available.
+    which the quota is fully replenished.
     """
 
     name: str
@@ -54,7 +54,7 @@ class User(msgspec.Struct, gc=False):
         )
 
     def copy(self) -> User:
-        """Return a copy to which changes can be applied without affecting this user."""
+        """Return a copy that can be modified independently."""
         return msgspec.structs.replace(self, grants=list(self.grants), tokens=dict(self.tokens))
 
 
@@ -65,16 +65,16 @@ class Access:
         #: Whether authentication is required.
         self.is_on = False
         self.users: dict[str, User] = {}
-        #: The audit log: changes of users and members, and changes of tubes. They are separate, so
-        #: that many changes of tubes do not displace records about permissions.
+        #: The audit log. User and membership changes are kept apart from tube changes, so that
+        #: frequent tube changes cannot evict permission records.
         self.records: deque[Record] = deque(maxlen=AUDIT_RECORDS)
         self.tube_records: deque[Record] = deque(maxlen=AUDIT_RECORDS)
         #: User (`identity`) that reserved each job, by job id. Reservations that were made before
-        #: the first user was added or before `HOLDERS_LEVEL` are missing.
+        #: the first user was added or before `HOLDERS_LEVEL` are not tracked.
         self.holders: dict[int, str] = {}
         #: Number of declared tubes for each user (`identity`).
         self.declared_counts: Counter[str] = Counter()
-        #: Increases with each change of users.
+        #: Incremented whenever a user is added, changed or removed.
         self.generation = 0
         self._by_digest: dict[bytes, tuple[str, Token]] = {}
         self._operators: set[str] = set()
@@ -125,14 +125,14 @@ class Access:
         return user.name
 
     def has_right(self, login: Login | None, right: Right, tube: str, now_ms: int) -> bool:
-        """Return whether the login has the permission for the tube. Requires authentication."""
+        """Return whether the login has `right` on the tube. Assumes authentication is enabled."""
         name = self.find_user(login, now_ms)
         if name is None or login is None:
             return False
-        return login.how == "node" or tube in self._tubes_of(name, right)
+        return login.how == "node" or tube in self._permitted_tubes(name, right)
 
     def allows(self, login: Login | None, right: Right, tube: str, now_ms: int) -> bool:
-        """Return whether the login has the permission for the tube. True without authentication."""
+        """Return whether the login has `right` on the tube, or authentication is disabled."""
         return not self.is_on or self.has_right(login, right, tube, now_ms)
 
     def knows(self, login: Login | None, now_ms: int) -> bool:
@@ -144,22 +144,22 @@ class Access:
         name = self.find_user(login, now_ms)
         if name is None or login is None:
             return _NONE
-        return _ALL if login.how == "node" else self._tubes_of(name, right)
+        return _ALL if login.how == "node" else self._permitted_tubes(name, right)
 
-    def _tubes_of(self, name: str, right: Right) -> Tubes:
+    def _permitted_tubes(self, name: str, right: Right) -> Tubes:
         found = self._tubes.get((name, right))
         if found is None:
             found = self._tubes[name, right] = Tubes(self.users[name].grants, right)
         return found
 
     def identity(self, login: Login | None, now_ms: int) -> str:
-        """Return a name that no other user has or will have, or "" if the login is invalid."""
+        """Return a unique, never reused identifier for the user, or "" for an invalid login."""
         name = self.find_user(login, now_ms)
         user = self.users.get(name or "")
         return f"{name} {user.since}" if user is not None else name or ""
 
     def scope_key(self, login: Login | None, key: str, now_ms: int) -> str:
-        """Return the idempotency key as it is stored: each user has separate keys."""
+        """Return the stored form of an idempotency key, which is scoped to the user."""
         return f"{self.identity(login, now_ms)}\n{key}" if self.is_on and key else key
 
     def is_allowed_everywhere(self, login: Login | None, right: Right, now_ms: int) -> bool:
@@ -172,7 +172,7 @@ class Access:
     def change(
         self, changes: list[g.Change], now_ms: int, index: int
     ) -> r.AccessChanged | r.AccessRefused:
-        """Apply all changes, or none. `index` is the index of the log entry."""
+        """Apply the changes atomically. `index` is the index of the log entry."""
         changed: dict[str, User | None] = {}
         digests: set[bytes] = set()
         for change in changes:
@@ -206,7 +206,7 @@ class Access:
         return r.AccessChanged()
 
     def can_declare_tube(self, login: Login | None, now_ms: int) -> bool:
-        """Return whether the quota of the user permits another declared tube."""
+        """Return whether the user's quota allows declaring another tube."""
         user = self.users.get(self.find_user(login, now_ms) or "")
         return (
             user is None
@@ -215,7 +215,7 @@ class Access:
         )
 
     def charge_quota(self, login: Login | None, jobs: int, size_bytes: int, now_ms: int) -> bool:
-        """Subtract jobs and bytes from the quota of the user. Return False if it is exhausted."""
+        """Charge jobs and bytes to the user's quota. Return False if it is exhausted."""
         name = self.find_user(login, now_ms)
         user = self.users.get(name) if name is not None else None
         if user is None or not (user.quota.jobs_per_s or user.quota.bytes_per_s):
@@ -226,7 +226,7 @@ class Access:
             jobs_us += jobs * _US // quota.jobs_per_s
         if quota.bytes_per_s:
             bytes_us += size_bytes * _US // quota.bytes_per_s
-        # A put that exceeds the burst is accepted if nothing was put for the duration of the burst.
+        # A put larger than the burst size is accepted if the quota is fully replenished.
         latest_us = now_us + QUOTA_BURST_S * _US
         if any(
             after > latest_us and before > now_us
@@ -240,7 +240,7 @@ class Access:
 def _apply_change(
     user: User | None, change: g.Change, now_ms: int, index: int
 ) -> User | g.AccessProblem | None:
-    """Return the changed user, None if the user was removed, or the problem."""
+    """Return the updated user, None if the user was removed, or an error code."""
     if isinstance(change, g.AddUser):
         return User(change.user, index) if user is None else "user-exists"
     if user is None:

@@ -1,4 +1,4 @@
-"""The audit log: changes of users and members, and changes of tubes."""
+"""The audit log of user, membership and tube changes."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from raftd.jobs.queue import Queue
 
 
 def find_user(queue: Queue, session: AnySession) -> str:
-    """Return the name of the user, or "" without authentication."""
+    """Return the user's name, or "" if the session is unauthenticated."""
     return queue.access.find_user(session.login, queue.now_ms) or ""
 
 
@@ -24,9 +24,9 @@ def record(
     user: str | None = None,
     log: deque[g.Record] | None = None,
 ) -> None:
-    """Add a record. By default, it is about a tube and the user of the session.
+    """Add a record. By default, it goes in the tube log and names the session's user.
 
-    `user` is the user before the action was applied, if the action can remove that user.
+    If the action can remove the acting user, look up the name first and pass it as `user`.
     """
     if queue.level < ACCESS_LEVEL:
         return
@@ -43,7 +43,7 @@ def record(
 
 
 def was_recorded_last(queue: Queue, session: AnySession, action: str, target: str) -> bool:
-    """Return whether the newest record of tubes is the same action by the same user."""
+    """Return whether the latest tube record is for the same user, action and target."""
     records = queue.access.tube_records
     if not records:
         return False
@@ -52,7 +52,7 @@ def was_recorded_last(queue: Queue, session: AnySession, action: str, target: st
 
 
 def describe_changes(changes: list[g.Change]) -> Iterator[tuple[str, str]]:
-    """Yield the action and the object of each change of users and permissions."""
+    """Yield the action and target of each user or permission change."""
     for change in changes:
         match change:
             case g.AddUser():

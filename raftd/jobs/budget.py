@@ -1,19 +1,19 @@
-"""Limits on the work of a log entry and of an iteration of the node's loop.
+"""Limits on the work done per log entry and per iteration of the node's loop.
 
 Work is counted in steps. A step is the cost of accessing one item of a table, about 0.1 µs on a
 small virtual machine. Counting instead of measuring gives the same result on all nodes: the point
 at which an entry stops is part of the replicated state.
-- The commands of a batch have up to `commands` steps, or the batch has only one command. The
-  gateway that creates the batch ensures this.
-- All other work of an entry has up to `entry - commands` steps: timers, closed sessions, kicked
-  jobs, and jobs for waiting sessions. Work that earlier entries left can use `left_over` of them.
-  The remaining work is done by later entries, which the leader appends. In addition, each job that
-  is put into a full tube can drop one job.
-- In each loop iteration, entries, reads and replies of the node have separate budgets, so that none
-  of them delays the others. The remaining work is done in later iterations.
+- The commands in a batch cost at most `commands` steps, unless there is only one. The gateway that
+  creates the batch enforces this.
+- All other work in an entry is limited to `entry - commands` steps: timers, closed sessions, kicked
+  jobs, and jobs for waiting sessions. Work carried over from earlier entries can use `left_over` of
+  these steps. The remaining work is done by later entries, which the leader appends. In addition,
+  each job that is put into a full tube can drop one job.
+- In each loop iteration, entries, reads and local replies have separate budgets, so that none of
+  them delays the others. The remaining work is done in later iterations.
 
-The longest entry thus has `entry` steps and one operation. `tests/jobs/test_budget.py` tests the
-worst cases, and `raftd bench entries` measures their duration.
+An entry therefore costs at most `entry` steps plus one operation. `tests/jobs/test_budget.py` tests
+the worst cases, and `raftd bench entries` measures their duration.
 """
 
 from __future__ import annotations
@@ -28,9 +28,8 @@ from raftd.limits import REPLAY_JOBS, REPLAY_SCANNED, SESSION_TUBES, Limits
 class Costs(msgspec.Struct, frozen=True):
     """Costs in steps.
 
-    `tube` is the cost of each tube of a watch list, `job` of each job of a put with several jobs,
-    `paused` of removing a paused tube, and `died` of each job that a policy moves or drops, in
-    addition to its other costs.
+    `tube` is charged per watched tube, `job` per job in a bulk put, and `paused` for removing a
+    paused tube. `died` is an extra charge for each job that a policy moves or drops.
     """
 
     entry: int
@@ -48,7 +47,7 @@ class Costs(msgspec.Struct, frozen=True):
     died: int
 
     def of(self, command: c.Command, watched: int) -> int:
-        """Return the steps of `command` in a session that watches up to `watched` tubes."""
+        """Return the cost of `command` in a session that watches up to `watched` tubes."""
         match command:
             case c.Reserve():
                 steps = self.granted + 2 * watched * self.tube
@@ -70,7 +69,7 @@ class Costs(msgspec.Struct, frozen=True):
         return self.command + steps
 
     def of_operation(self, operation: o.Operation | o.ConnectionOperation | c.Command) -> int:
-        """Return the steps of an operation, without those of the command that contains it."""
+        """Return the cost of an operation, excluding the enclosing command."""
         match operation:
             case o.Put(jobs=items) | c.PutMany(jobs=items):
                 return len(items) * self.job
@@ -91,7 +90,7 @@ class Costs(msgspec.Struct, frozen=True):
         return len(operation.jobs) * self.command if isinstance(operation, o.JobsOperation) else 0
 
 
-#: Costs from feature level 2. An operation consists of many small steps: 40 steps are 4 µs.
+#: Costs since feature level 2. An operation takes many small steps; 40 steps is about 4 µs.
 COSTS = Costs(
     entry=50_000,
     commands=20_000,
@@ -127,18 +126,17 @@ COSTS_BEFORE_LEVEL_2 = Costs(
 )
 
 
-#: The most frequent commands, which have only the basic cost.
+#: The most frequent commands, which incur only the base cost.
 PLAIN = frozenset({c.Put, c.Delete, c.Release, c.Bury, c.Use, c.Watch, c.Ignore})
 
-#: Replies of the node itself: a line, and a long reply such as `stats`.
+#: Locally generated replies: a single line, and a long reply such as `stats`.
 LINE_STEPS = 100
 LONG_REPLY_STEPS = 600
 
-#: Evaluation of a cron expression: up to ten milliseconds if it never matches, so one per
-#: iteration.
+#: Evaluating a cron expression takes up to 10 ms if it never matches, so allow one per iteration.
 CALENDAR_STEPS = 25_000
 
-#: Closing the connection of a client after the cluster has closed the gateway of the node.
+#: Closing a client connection after the cluster has closed this node's gateway.
 ABANDONED_STEPS = 300
 
 #: A read with its reply, each item in the reply, and each item that is only scanned.
@@ -154,7 +152,7 @@ class StepBudget:
 
     def __init__(self) -> None:
         self.left = 0
-        #: Total since the start of the node.
+        #: Total since the node started.
         self.used = 0
 
     def spend(self, steps: int) -> None:
@@ -163,7 +161,7 @@ class StepBudget:
 
 
 class LoopBudgets:
-    """Budgets of an iteration of the node's loop."""
+    """Budgets for one iteration of the node's loop."""
 
     __slots__ = ("_limits", "answers", "entries", "reads")
 
@@ -184,5 +182,5 @@ class LoopBudgets:
 
     @property
     def used(self) -> int:
-        """Total number of steps since the start of the node."""
+        """Total steps used since the node started."""
         return self.entries.used + self.reads.used + self.answers.used

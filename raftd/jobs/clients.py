@@ -1,8 +1,8 @@
 """Client sessions, which outlive connections.
 
-A client session is identified by a token that its client has chosen. One connection at a time is
-attached to it; a newer connection replaces it. While no connection is attached, the session
-receives no jobs but keeps its reservations. It ends after the session timeout.
+A client session is identified by a token chosen by the client. One connection at a time is attached
+to it; a newer connection replaces the old one. While no connection is attached, the session
+receives no jobs but keeps its reservations. It expires after the session timeout.
 
                 Attach                connection lost, gateway closed
           new ─────────▶ attached ─────────────────────────────────▶ detached ──── timeout ──▶ ended
@@ -63,7 +63,7 @@ def detach(queue: Queue, gateway: Gateway, number: int) -> None:
 
 
 def suspend_detached(queue: Queue) -> None:
-    """Stop the waits of sessions without a connection, up to the step limit."""
+    """Suspend the waits of detached sessions, up to the step limit."""
     detaching = queue.clients.detaching
     while detaching and queue.steps < queue.limit:
         session = detaching.pop(next(iter(detaching)))

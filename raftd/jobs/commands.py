@@ -1,7 +1,7 @@
-"""Commands of clients as stored in the log, and the entries of gateways and of the leader.
+"""Client commands as stored in the log, and the entries proposed by gateways and the leader.
 
-Times are in milliseconds of log time, relative. A command identifies its session (the connection)
-by the number within its gateway. The first command of a session opens it.
+Times are durations in milliseconds of log time. A command identifies its session (the connection)
+by a per-gateway number. A session is opened by its first command.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ class _Command(
 
 
 class Put(_Command, frozen=True, tag=1):
-    """Put a job into `tube` or, if that is empty, into the tube that the session uses."""
+    """Put a job into `tube`, or into the session's current tube if `tube` is ""."""
 
     pri: int
     delay_ms: int
@@ -44,7 +44,7 @@ class Ignore(_Command, frozen=True, tag=4):
 
 
 class Reserve(_Command, frozen=True, tag=5):
-    """Reserve a job. `timeout_ms` None waits without limit, and 0 does not wait."""
+    """Reserve a job. A `timeout_ms` of None waits indefinitely; 0 returns immediately."""
 
     timeout_ms: int | None
 
@@ -56,8 +56,8 @@ class ReserveJob(_Command, frozen=True, tag=6):
 class Delete(_Command, frozen=True, tag=7):
     """Delete a job.
 
-    `token`, here and below, identifies a reservation of any session. 0 stands for a reservation of
-    this session.
+    Here and below, `token` identifies a reservation held by any session. 0 means this session's
+    reservation.
     """
 
     id: int
@@ -65,7 +65,7 @@ class Delete(_Command, frozen=True, tag=7):
 
 
 class Release(_Command, frozen=True, tag=8):
-    """Release a job. `pri` None, here and below, leaves the priority unchanged."""
+    """Release a job. Here and below, a `pri` of None leaves the priority unchanged."""
 
     id: int
     pri: int | None
@@ -93,7 +93,7 @@ class KickJob(_Command, frozen=True, tag=12):
 
 
 class PauseTube(_Command, frozen=True, tag=13):
-    """Pause a tube. `pause_ms` 0 resumes it."""
+    """Pause a tube, or resume it if `pause_ms` is 0."""
 
     tube: str
     pause_ms: int
@@ -104,13 +104,13 @@ class CloseSession(_Command, frozen=True, tag=14):
 
 
 class Declare(_Command, frozen=True, tag=15):
-    """Declare a tube as a topic: it is listed as such, even without jobs."""
+    """Declare a tube as a topic, which is listed even when it is empty."""
 
     tube: str
 
 
 class PutBack(_Command, frozen=True, tag=16):
-    """Restore a deleted job, because the reply could not be sent to the client in time."""
+    """Restore a deleted job when the reply could not be sent to the client in time."""
 
     id: int
     tube: str
@@ -120,11 +120,11 @@ class PutBack(_Command, frozen=True, tag=16):
 
 
 class PutMany(_Command, frozen=True, tag=17):
-    """Put all jobs, or none.
+    """Put several jobs atomically.
 
-    If the idempotency `key` was used recently, nothing is put. The reply is then that of the first
-    request, provided that `fingerprint`, a digest of the request, is the same. With `only_topic`,
-    the tube must be declared.
+    If the idempotency `key` was used recently, no jobs are created and the original reply is
+    returned, provided that `fingerprint`, a digest of the request, matches. With `only_topic`, the
+    tube must be declared.
     """
 
     tube: str
@@ -135,7 +135,7 @@ class PutMany(_Command, frozen=True, tag=17):
 
 
 class Leave(_Command, frozen=True, tag=18):
-    """End the session without its reservations: they last until their time to run expires."""
+    """End the session but keep its reservations until their time to run expires."""
 
 
 class Undeclare(_Command, frozen=True, tag=19):
@@ -145,24 +145,24 @@ class Undeclare(_Command, frozen=True, tag=19):
 
 
 class Attach(_Command, frozen=True, tag=20):
-    """Attach the connection to the client session with this `token`. From feature level 3.
+    """Attach the connection to the client session with this `token`. Since feature level 3.
 
-    The token is 16 random bytes that the client has chosen. The session is created if it does not
-    exist. A connection that was attached to it is detached.
+    The token is 16 random bytes chosen by the client. The session is created if it does not exist.
+    Any previous connection is detached.
     """
 
     token: bytes
 
 
 class Detach(_Command, frozen=True, tag=21):
-    """Detach a closed connection. From feature level 3.
+    """Detach a closed connection. Since feature level 3.
 
     Its client session is kept for the session timeout.
     """
 
 
 class SessionRequest(_Command, frozen=True, tag=22):
-    """A request of the client session to which the connection is attached. From feature level 3.
+    """A request in the connection's client session. Since feature level 3.
 
     The client has received the replies to all requests before `answered`, except those in
     `waiting`.
@@ -175,7 +175,7 @@ class SessionRequest(_Command, frozen=True, tag=22):
 
 
 class SetPolicies(_Command, frozen=True, tag=23):
-    """Apply all policy changes, or none. From feature level 4.
+    """Apply policy changes atomically. Since feature level 4.
 
     Each change must be for a different tube.
     """
@@ -184,9 +184,9 @@ class SetPolicies(_Command, frozen=True, tag=23):
 
 
 class PutUnique(_Command, frozen=True, tag=24):
-    """Put a job, unless one with the same unique key exists. From feature level 4.
+    """Put a job, unless one with the same unique key exists. Since feature level 4.
 
-    In that case the reply has the id of the existing job. Otherwise this is `PutMany` with one job.
+    For a duplicate, the reply contains the existing job's id. Otherwise, this acts like `PutMany`.
     """
 
     tube: str
@@ -197,35 +197,35 @@ class PutUnique(_Command, frozen=True, tag=24):
 
 
 class Replay(_Command, frozen=True, tag=25):
-    """Perform one step of a replay. From feature level 4."""
+    """Perform one step of a replay. Since feature level 4."""
 
     what: operations.Replay
 
 
 class ChangeSchedule(_Command, frozen=True, tag=26):
-    """Change or run a schedule. From feature level 4."""
+    """Change or run a schedule. Since feature level 4."""
 
     what: operations.ScheduleOperation
 
 
 class AttachAs(_Command, frozen=True, tag=27):
-    """Attach an authenticated client to a session of the same user. From feature level 5."""
+    """Attach an authenticated client to one of its user's sessions. Since feature level 5."""
 
     token: bytes
     login: Login
 
 
 class LogIn(_Command, frozen=True, tag=28):
-    """Authenticate the session. From feature level 5."""
+    """Authenticate the session. Since feature level 5."""
 
     login: Login
 
 
 class Operate(_Command, frozen=True, tag=29):
-    """Check the permission to operate the cluster, and record the action. From feature level 5.
+    """Authorize and audit a cluster operation. Since feature level 5.
 
-    The audit log stores the action `what` and its object `to`. The action itself is not a command:
-    members are changed by entries of their own.
+    The audit log stores the action `what` and its target `to`. The action itself is not a command:
+    membership changes have their own entries.
     """
 
     what: str
@@ -233,20 +233,20 @@ class Operate(_Command, frozen=True, tag=29):
 
 
 class ChangeAccess(_Command, frozen=True, tag=30):
-    """Apply all changes of users and permissions, or none. From feature level 5."""
+    """Apply user and permission changes atomically. Since feature level 5."""
 
     changes: list[Change]
 
 
 class ReleaseSessions(_Command, frozen=True, tag=31):
-    """End the sessions of all connections to a node that is shutting down. From feature level 7.
+    """End all connection sessions on a node that is shutting down. Since feature level 7.
 
-    Their jobs are released, which counts no failed attempt. `session` is ignored.
+    Their jobs are released without recording a failed attempt. `session` is ignored.
     """
 
 
 class Perform(_Command, frozen=True, tag=32):
-    """Perform an operation that has no command of its own. From feature level 7."""
+    """Perform an operation that has no command of its own. Since feature level 7."""
 
     what: operations.ConnectionOperation
 
@@ -294,9 +294,9 @@ class _Payload(
 
 
 class Batch(_Payload, frozen=True, tag=1):
-    """Commands of one gateway, numbered without gaps from 1 within its incarnation.
+    """Commands from one gateway. Batches are numbered consecutively from 1 in each incarnation.
 
-    A numbered batch never changes. It can be in the log several times, and is applied once.
+    A numbered batch never changes. It may be logged several times but is applied only once.
     """
 
     node: int
@@ -320,14 +320,14 @@ class CloseGateway(_Payload, frozen=True, tag=3):
 
 
 class Settings(_Payload, frozen=True, tag=4):
-    """Configuration on which all nodes must agree. The settings of the newest leader apply."""
+    """Configuration on which all nodes must agree. The latest leader's settings apply."""
 
     max_job_size: int
     session_timeout_ms: int
 
 
 class DiskSpace(_Payload, frozen=True, tag=5):
-    """Whether puts are rejected because too many disks of the cluster are nearly full."""
+    """Whether puts are rejected because too many disks in the cluster are nearly full."""
 
     is_scarce: bool
 
@@ -339,9 +339,9 @@ class Features(_Payload, frozen=True, tag=6):
 
 
 class Directory(_Payload, frozen=True, tag=7):
-    """Register the random id of a node's data directory. From feature level 2.
+    """Register the random id of a node's data directory. Since feature level 2.
 
-    The first id of a node is permanent (R28).
+    The first id registered for a node is permanent (R28).
     """
 
     node: int
@@ -349,11 +349,10 @@ class Directory(_Payload, frozen=True, tag=7):
 
 
 class Tick(_Payload, frozen=True, tag=8):
-    """An occurrence of a schedule is due, or the next one was determined. From feature level 4.
+    """Fire a schedule's due occurrence or set its next one. Since feature level 4.
 
-    `due_ms` is the due occurrence (0: none), and `next_ms` the next one (0: none). Both are on the
-    wall clock of the leader, in milliseconds since 1970. With `puts` False, the occurrence was
-    missed.
+    `due_ms` is the due occurrence and `next_ms` is the next one, or 0 if there is none. Both are
+    Unix times in milliseconds on the leader's clock. `puts` is False for a missed occurrence.
     """
 
     name: str
@@ -364,7 +363,7 @@ class Tick(_Payload, frozen=True, tag=8):
 
 
 #: The newest feature level that this version supports. A feature that an older version would reject
-#: or apply differently has a level, and is used only when the cluster has reached it
+#: or apply differently is assigned a level, and is used only when the cluster has reached it
 #: (docs/operations.md: Upgrade).
 FEATURE_LEVEL = 7
 
@@ -377,30 +376,28 @@ POLICIES_LEVEL = 4
 #: Minimum feature level for users and permissions.
 ACCESS_LEVEL = 5
 
-#: Minimum feature level for the exchange of node status.
+#: Minimum feature level for exchanging node status.
 STATUS_LEVEL = 6
 
-#: Minimum feature level for the time of burying, and for audit records of replays that start at any
-#: job.
+#: Minimum feature level for burial timestamps and for auditing replays that start at any job.
 REPLAYS_LEVEL = 6
 
-#: From this level, an attempt counts as failed only if the program received the job, and a planned
-#: shutdown of a node counts no failed attempt.
+#: From this level on, an attempt counts as failed only if the program received the job, and a
+#: planned node shutdown does not count as a failure.
 ATTEMPTS_LEVEL = 7
 
-#: From this level, a reservation belongs to the user that made it, and a command for a job that the
-#: user can only read is not authorized. Before, the job was not found.
+#: From this level on, a reservation belongs to the user who made it, and a command on a job that
+#: the user can only read fails as not authorized rather than not found.
 HOLDERS_LEVEL = 7
 
-#: From this level, the next occurrence of a schedule follows a corrected clock, and dead jobs do
-#: not count as running.
+#: From this level on, schedules adjust to clock corrections, and dead jobs do not count as running.
 SCHEDULES_LEVEL = 7
 
-#: From this level, a dead job keeps its unique key for a replay, and the audit log does not contain
-#: a replay that could not process any selected job.
+#: From this level on, a dead job keeps its unique key for a replay, and the audit log omits a
+#: replay that could not process any selected job.
 UNIQUE_LEVEL = 7
 
-#: Minimum feature level for the deletion of all jobs of a tube.
+#: Minimum feature level for deleting all jobs in a tube.
 CLEAR_LEVEL = 7
 
 #: The data of an entry. An entry without data only advances log time.
@@ -426,7 +423,7 @@ class _ToLeader(msgspec.Struct, frozen=True, array_like=True, tag=True, gc=False
 class Forward(_ToLeader, frozen=True, tag=20):
     """A payload that a gateway forwards to the leader.
 
-    `attempt` increases each time the gateway starts to send all unapplied payloads again.
+    `attempt` is incremented each time the gateway starts resending its unapplied payloads.
     """
 
     incarnation: int
@@ -435,9 +432,9 @@ class Forward(_ToLeader, frozen=True, tag=20):
 
 
 class ForwardRefused(_ToLeader, frozen=True, tag=21):
-    """The leader refused a payload, and refuses all later ones of the same attempt.
+    """The leader refused a payload and will refuse all later ones in the same attempt.
 
-    The gateway sends all unapplied payloads again after a delay.
+    The gateway resends all unapplied payloads after a delay.
     """
 
     incarnation: int

@@ -1,6 +1,6 @@
-"""Sessions of connections, and the gateways of the nodes to which they belong.
+"""Connection sessions and the gateways that own them.
 
-A session has a used tube and a watch list. Its reserves wait in the queues of the watched tubes.
+A session has a current tube and a watch list. A blocked reserve is queued on every watched tube.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ def open_session(queue: Queue, gateway: Gateway, number: int) -> Session:
 
 
 def log_in(queue: Queue, session: Session, command: c.LogIn) -> r.LoggedIn | r.NotAuthorized:
-    """Authenticate the session. If the login is invalid, the session is not authenticated."""
+    """Authenticate the session. An invalid login leaves it unauthenticated."""
     name = queue.access.find_user(command.login, queue.now_ms)
     session.login = command.login if name is not None or not queue.access.is_on else None
     session.permitted_tubes = None
@@ -57,7 +57,7 @@ def watch(queue: Queue, session: Session, watch: c.Watch) -> r.Watching | r.OutO
             return r.OutOfMemory()
         tube = session.watched[watch.tube] = queue.tube(watch.tube)
         if session.permitted_tubes is not None:
-            session.permitted_tubes[1].append(tube)  # the command required the permission
+            session.permitted_tubes[1].append(tube)  # permission was already checked
         tube.watching += 1
         queue.watches += 1
     return r.Watching(len(session.watched))
@@ -114,11 +114,11 @@ def reserve_job(queue: Queue, session: Session, reserve: c.ReserveJob) -> r.Repl
     return reservations.reserve_and_reply(queue, session, job)
 
 
-# -- timers of waiting sessions -----------------------------------------------------------------
+# -- wait timers --------------------------------------------------------------------------------
 
 
 def _find_deadline_soon(queue: Queue, session: Session) -> int | None:
-    """Return the log time of the next deadline warning, or None without reservations."""
+    """Return the log time of the next deadline warning, or None if no job is reserved."""
     first_ms = session.first_deadline_ms(queue.jobs)
     return None if first_ms is None else first_ms - _DEADLINE_SOON_MS
 
@@ -130,7 +130,7 @@ def _schedule_deadline_soon(queue: Queue, session: Session, deadline_soon_ms: in
 
 
 def wait_timed_out(queue: Queue, timer: Timer, id: tuple[int, int, int]) -> None:
-    """Reply to a waiting reserve whose timeout has expired, or whose session has a deadline."""
+    """Reply to a blocked reserve when it times out or a reservation is about to expire."""
     node, number, incarnation = id
     session = queue.session(node, number)
     if session is None or session.incarnation != incarnation:
@@ -166,13 +166,13 @@ def close_gateway(queue: Queue, node: int, incarnation: int) -> None:
         return
     gateway.is_open = False
     close_connections(queue, gateway)
-    # The order in the dict differs on nodes that have loaded a snapshot.
+    # Dict order differs on nodes that have loaded a snapshot.
     for number in sorted(gateway.attached):
         clients.detach(queue, gateway, number)
 
 
 def close_connections(queue: Queue, gateway: Gateway, *, releases: bool = False) -> None:
-    """Close all sessions of connections. Client sessions are not affected."""
+    """Close all connection sessions. Client sessions are not affected."""
     gateway.waiting = 0
     for session in gateway.sessions.values():
         session.releases = releases

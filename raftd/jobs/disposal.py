@@ -1,4 +1,4 @@
-"""Deletion of a whole state in small steps. Freeing all objects at once would stop the node."""
+"""Incremental teardown of the state. Freeing all objects at once would stall the node."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ _FREED_PER_STEP = 64
 
 
 def clear_in_steps(queue: Queue) -> Iterator[None]:
-    """Delete the state, a limited part per iteration."""
+    """Clear the state incrementally."""
     yield from queue.jobs.clear_in_steps()
     yield from queue.timers.clear_in_steps()
     # Tubes and their waiting sessions refer to each other.
@@ -46,6 +46,6 @@ def clear_in_steps(queue: Queue) -> Iterator[None]:
 
 
 def _pop_in_steps(table: MutableMapping[Any, Any]) -> Iterator[list[Any]]:
-    """Remove all items, and yield the values that each step has removed."""
+    """Remove all items, yielding the removed values in batches."""
     while table:
         yield [table.popitem()[1] for _ in range(min(_FREED_PER_STEP, len(table)))]

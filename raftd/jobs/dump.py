@@ -1,7 +1,7 @@
 """Write a snapshot.
 
-New kinds of state have pieces of their own, which are written only if there is such state. Older
-versions can thus load the snapshot otherwise.
+Each new kind of state gets its own piece type, which is written only when needed. Older versions
+can therefore load any snapshot that does not use the new state.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from raftd.jobs.timers import Kind
 from raftd.limits import ERROR_CHARACTERS, KEY_CHARACTERS, LIMITS
 
 _T = TypeVar("_T")
-_ITEM_BYTES = 64  # overhead of an item
+_ITEM_BYTES = 64  # per-item overhead
 
 #: Index of `deadline_ms` in a row, after the id and the tube.
 _DEADLINE = Job.__struct_fields__.index("deadline_ms") - 2
@@ -28,7 +28,7 @@ _DEADLINE = Job.__struct_fields__.index("deadline_ms") - 2
 def dump(queue: Queue, piece_bytes: int = LIMITS.snapshot_piece_bytes) -> Iterator[bytes]:
     """Yield the state of `queue`, which must not change during the iteration.
 
-    A piece has up to `piece_bytes` bytes, or a single item.
+    A piece holds at most `piece_bytes` bytes, unless it is a single item.
     """
     return map(p.encode, _dump(queue, piece_bytes))
 
@@ -73,7 +73,7 @@ def _dump(queue: Queue, piece_bytes: int) -> Iterator[p.Piece]:
     if schedules.last_version:
         yield p.Schedules(schedules.last_version, [])
     yield from _dump_access(queue, sessions, max_named_items)
-    for schedule in schedules.by_name.values():  # one piece each, because of the bodies
+    for schedule in schedules.by_name.values():  # one piece each: bodies can be large
         yield p.Schedules(schedules.last_version, [msgspec.structs.astuple(schedule)])
     if queue.directories:
         yield p.Directories(sorted(queue.directories.items()))
@@ -129,7 +129,7 @@ def _dump_policies(policies: Policies, max_items: int) -> Iterator[p.Piece]:
         for id, record in sorted(policies.policy_records.items())
     )
     yield from map(p.PolicyRecords, _batches(records, max_items))
-    # A result can have 4 KiB.
+    # A result can be up to 4 KiB.
     yield from map(p.Finished, _batches(policies.finished.jobs.items(), max(1, max_items // 64)))
 
 
@@ -166,7 +166,7 @@ def _dump_clients(clients: Clients, max_items: int, piece_bytes: int) -> Iterato
             (id, None, reply) if isinstance(reply, list) else (id, reply, [])
             for id, reply in session.answers.items()
         )
-        # A reply can have hundreds of jobs.
+        # A reply can contain hundreds of jobs.
         for rows in _batches(replies, max(1, max_items // 64)):
             yield p.Replies(rows, [])
         if session.late_replies:
@@ -181,7 +181,7 @@ def _dump_closing(queue: Queue, session: AnySession) -> Iterator[p.Piece]:
     if not isinstance(session, Session) or not session.watched:
         yield p.Ended(session.key) if session.releases else p.Closing(session.key)
         return
-    # A timer of a closed session that has already fired is not restored.
+    # Do not restore a closed session's timer if it has already fired.
     wait_until_ms, deadline_soon_ms = (
         due_ms if (due_ms, kind, session.id) in queue.timers else 0
         for due_ms, kind in (

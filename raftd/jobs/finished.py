@@ -1,7 +1,6 @@
 """Results of finished jobs in tubes whose policy retains them (docs/queues.md).
 
-They are limited by the retention time of the policy, by their number, and by the total size of the
-results.
+Retention is limited by age (set by the policy), count and total size.
 """
 
 from __future__ import annotations
@@ -11,15 +10,14 @@ from typing import NamedTuple
 
 from raftd.limits import FINISHED_BYTES, FINISHED_JOBS
 
-#: Maximum number of results that are removed when one is added, to limit the work of an entry.
+#: Maximum number of results evicted per insertion, to bound the work per entry.
 MAX_FORGOTTEN = 16
 
 
 class FinishedJob(NamedTuple):
     """A finished job.
 
-    `attempts` is the number of failed attempts. The result can be read until `until_ms` of log
-    time.
+    `attempts` is the number of failed attempts. The result can be read until log time `until_ms`.
     """
 
     tube: str
@@ -36,15 +34,15 @@ class FinishedJobs:
         self._max_jobs = max_jobs
         self._max_bytes = max_bytes
         self.jobs: OrderedDict[int, FinishedJob] = OrderedDict()
-        self.bytes = 0  # of results
+        self.bytes = 0  # total size of the results
 
     def find(self, id: int, now_ms: int) -> FinishedJob | None:
         job = self.jobs.get(id)
         return job if job is not None and now_ms < job.until_ms else None
 
     def remember(self, id: int, job: FinishedJob) -> None:
-        """Add a job, and remove some that have expired or exceed the limits."""
-        self.forget(id)  # the job can have been restored and finished again
+        """Add a job, and evict old jobs that have expired or exceed the limits."""
+        self.forget(id)  # the job may have been restored and finished again
         self.add(id, job)
         for _ in range(MAX_FORGOTTEN):
             oldest, oldest_job = next(iter(self.jobs.items()))

@@ -1,7 +1,7 @@
 """Operations on jobs: put, delete, release, fail, bury, touch and kick.
 
-A function that changes one job has its `id`, the `token` of its reservation, and the fields of the
-operation after `jobs`, in the same order.
+Functions that change one job take its `id`, its reservation `token`, and then the operation's
+fields after `jobs`, in order.
 """
 
 from __future__ import annotations
@@ -89,9 +89,9 @@ def put_back(queue: Queue, session: AnySession, put: c.PutBack) -> r.Reply:
 
 
 def find_reserved_job(queue: Queue, session: AnySession, id: int, token: int) -> Job | Refusal:
-    """Return the reserved job `id`, or the reply if the session may not change it.
+    """Return the reserved job `id`, or an error reply if the session may not change it.
 
-    The session must have reserved the job, or have the `token` of a reservation of the same user.
+    The session must hold the reservation, or belong to the same user and supply its `token`.
     """
     job = queue.jobs.get(id)
     if job is None:
@@ -213,9 +213,9 @@ def touch(queue: Queue, session: AnySession, id: int, token: int) -> r.Touched |
 
 
 def kick(queue: Queue, session: AnySession, kick: o.Kick) -> r.Kicked:
-    """Kick up to `count` jobs, limited by the remaining steps of the entry.
+    """Kick up to `count` jobs, limited by the entry's remaining budget.
 
-    If the tube has such jobs, at least one is kicked.
+    If the tube has buried or delayed jobs, at least one is kicked.
     """
     tube = queue.tubes.get(kick.tube)
     if tube is None:
@@ -224,7 +224,7 @@ def kick(queue: Queue, session: AnySession, kick: o.Kick) -> r.Kicked:
     count, max_jobs = 0, min(kick.count, KICKED_JOBS)
     while count < max_jobs and (first := jobs.min()) is not None:
         if count == 0:
-            queue.limit += queue.costs.kicked  # a reply of 0 means that the tube has no such jobs
+            queue.limit += queue.costs.kicked  # a reply of 0 must mean "nothing to kick"
         elif queue.steps >= queue.limit and queue.costs.kicked:
             break
         _kick(queue, session, queue.jobs[first[1]])

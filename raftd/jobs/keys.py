@@ -1,7 +1,7 @@
-"""Idempotency keys that were used recently, and the replies to their requests.
+"""Recently used idempotency keys and their replies.
 
-They are replicated, so that any node recognizes a repeated request, also after an election or a
-restart. They are limited by age, in log time, and by number.
+Keys are replicated, so any node recognizes a retried request, even after an election or a restart.
+Retention is limited by age (in log time) and by count.
 """
 
 from __future__ import annotations
@@ -12,10 +12,10 @@ from typing import NamedTuple
 from raftd.jobs.replies import InsertedMany, KeyReused
 from raftd.limits import KEYS_KEPT
 
-#: Lifetime of an idempotency key in milliseconds of log time: an hour. Producers repeat requests
-#: within seconds or minutes.
+#: Lifetime of an idempotency key in milliseconds of log time (one hour). Producers retry within
+#: seconds or minutes.
 KEY_WINDOW_MS = 3_600_000
-#: Maximum number of keys that are removed when one is added, to limit the work of an entry.
+#: Maximum number of keys evicted per insertion, to bound the work per entry.
 MAX_FORGOTTEN = 16
 
 
@@ -39,12 +39,12 @@ class Keys:
         self.used: OrderedDict[str, KeyUse] = OrderedDict()
 
     def find(self, key: str, now_ms: int) -> KeyUse | None:
-        """Return the use of `key` if it has not expired."""
+        """Return the record for `key` if it has not expired."""
         used = self.used.get(key)
         return used if used is not None and now_ms - used.time_ms < KEY_WINDOW_MS else None
 
     def reply(self, key: str, fingerprint: bytes, now_ms: int) -> InsertedMany | KeyReused | None:
-        """Return the reply to a repeated request, or None for a new one."""
+        """Return the reply to a retried request, or None for a new one."""
         used = self.find(key, now_ms)
         if used is None:
             return None
@@ -55,8 +55,8 @@ class Keys:
         )
 
     def remember(self, key: str, used: KeyUse) -> None:
-        """Add a key, and remove some that have expired or exceed the limit."""
-        self.used.pop(key, None)  # add it at the end, not at the position of its previous use
+        """Add a key, and evict old keys that have expired or exceed the limit."""
+        self.used.pop(key, None)  # a reused key moves to the end
         self.used[key] = used
         for _ in range(MAX_FORGOTTEN):
             oldest = next(iter(self.used.values()))

@@ -1,9 +1,9 @@
-"""The state machine of the queue. It depends on no clock, configuration, hash order or randomness.
+"""The queue's state machine, independent of clocks, configuration, hash order and randomness.
 
-Before an entry executes its own commands, it continues the work that earlier entries left: it
-dispatches jobs of tubes with waiting sessions, fires the timers that are due at its timestamp, and
-closes sessions. All effects of an entry have its timestamp. The work of an entry is limited
-(`budget.py`); for the rest, the leader appends another entry.
+Before executing its own commands, an entry resumes work left over from earlier entries: it
+dispatches jobs to waiting sessions, fires due timers, and closes sessions. All effects occur at the
+entry's timestamp. Work per entry is limited (`budget.py`); if any remains, the leader appends
+another entry.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ class StateMachine(Queue):
     def apply(self, index: int, time_ms: int, data: bytes) -> Effects:
         """Apply an entry. `data` is empty for an entry that only advances log time.
 
-        Invalid data has no other effect either. Any exception is a bug and must stop the node.
+        Invalid data is treated as empty. Any exception is a bug and must stop the node.
         """
         if index != self.applied_index + 1 or time_ms < self.now_ms:
             raise AssertionError(
@@ -73,7 +73,7 @@ class StateMachine(Queue):
         reservations.dispatch_remaining(self)
         fire_timers(self)
         connections.close_sessions(self)
-        # Steps of `charge_to_batch` are already included in the limit.
+        # Steps charged by `charge_to_batch` are already included in the limit.
         self.limit += costs.entry - costs.commands - costs.left_over
         if data:
             self._apply_payload(c.decode_payload(data), effects)
@@ -137,8 +137,8 @@ class StateMachine(Queue):
                     continue
                 session = connections.open_session(self, gateway, number)
             elif session.waiting:
-                # Gateways delay the commands of a waiting session. A command that arrives
-                # nevertheless ends the wait.
+                # Gateways hold back commands from a waiting session. If one arrives anyway, it ends
+                # the wait.
                 reservations.end_wait(self, session)
                 answers.append((node, number, r.TimedOut()))
             if row is None or self.access.is_on:
@@ -198,13 +198,13 @@ class StateMachine(Queue):
         self.space_is_scarce = False
 
     def clear_in_steps(self) -> Iterator[None]:
-        """Delete the state, a limited part per iteration: another state has replaced it."""
+        """Clear the state incrementally after it has been replaced."""
         return clear_in_steps(self)
 
     def digest(self) -> str:
         """Return a hash of the whole state, equal on nodes that applied the same entries (I12).
 
-        Only the simulator and tests use it. Its content can change between versions.
+        Only the simulator and tests use it. The hash can change between versions.
         """
         derived = [
             [
@@ -233,7 +233,7 @@ def fire_timers(queue: Queue) -> None:
 
 
 def fire(queue: Queue, timer: Timer) -> None:
-    """Fire a timer. Timers of deleted or changed objects no longer exist."""
+    """Fire a timer. Timers are never stale: they are removed when their object changes."""
     _, kind, id = timer
     if kind is Kind.DELAY:
         job = queue.jobs[cast(int, id)]

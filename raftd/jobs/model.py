@@ -13,7 +13,7 @@ They hold data and keep their own counts. The transitions are in `machine.py`.
                                        kick   │ └ delete ▶ removed     │
                                      buried ──┘◀──────── bury ─────────┘
 
-Queues are `SortedPages` of plain tuples. Jobs are in no reference cycle and are not tracked by the
+Queues are `SortedPages` of plain tuples. Jobs form no reference cycles and are not tracked by the
 garbage collector, which would otherwise scan up to a million of them.
 """
 
@@ -38,7 +38,7 @@ URGENT_PRI = 1024
 _MAX_UNSORTED_RESERVATIONS = 16
 
 
-#: Node and number of a session.
+#: (node id, session number)
 SessionKey = tuple[int, int]
 #: Node number in the key of a client session, which belongs to no node.
 NO_NODE = 0
@@ -51,17 +51,17 @@ class State(IntEnum):
     BURIED = 3
 
 
-#: Greater than the number of jobs that can be buried in one millisecond of log time: all entries of
-#: a group have the same timestamp, and that many bury commands would be megabytes.
+#: Exceeds the number of jobs that can be buried in one millisecond of log time. Entries appended
+#: together share a timestamp, but this many bury commands would take up megabytes.
 BURIALS_PER_MS = 100_000
 
 
 class Job(msgspec.Struct, gc=False):
     """A job.
 
-    `deadline_ms` is the log time at which the delay or the time to run ends. For a buried job it is
-    the position in the order of burying. From feature level 6 this position also contains the time
-    of burying: each millisecond of log time has `BURIALS_PER_MS` positions. `holder` and `token`
+    `deadline_ms` is the log time at which the delay or the time to run expires. For a buried job it
+    is the job's position in burial order. Since feature level 6 this position also encodes the
+    burial time: each millisecond of log time has `BURIALS_PER_MS` positions. `holder` and `token`
     identify the last reservation.
     """
 
@@ -94,14 +94,14 @@ class Job(msgspec.Struct, gc=False):
 
     @property
     def burial_number(self) -> int:
-        """Position of a buried job in the order of burying, or 0 if it contains no time."""
+        """The job's position in burial order, or 0 if the position has no timestamp."""
         return (
             self.deadline_ms if self.deadline_ms >= max(1, self.created_ms) * BURIALS_PER_MS else 0
         )
 
     @property
     def buried_ms(self) -> int:
-        """Log time at which a buried job was buried, or 0 if that was before feature level 6."""
+        """Log time at which the job was buried, or 0 if that was before feature level 6."""
         return self.burial_number // BURIALS_PER_MS
 
     @property
@@ -111,18 +111,18 @@ class Job(msgspec.Struct, gc=False):
 
 
 class PolicyRecord(msgspec.Struct, gc=False):
-    """State of a job that exists only because of a tube policy or a unique key.
+    """Per-job state needed only for a tube policy or a unique key.
 
     `ignored_attempts` is the number of failed attempts that no longer count. `expires_ms` is the
-    end of the time to live, or 0. `is_over` means that the time to live ended while the job was
-    reserved or buried.
+    expiry time, or 0. `is_over` means that the time to live expired while the job was reserved or
+    buried.
 
-    For a dead job, the record has the reason (`death`, "" for other jobs), the time, the number of
-    failed attempts, and the tube in which the job died (`origin`).
+    For a dead job, the record holds the reason (`death`, "" for other jobs), the time, the number
+    of failed attempts, and the tube in which the job died (`origin`).
 
-    `unique` is the unique key of the job: its tube accepts no other job with this key until
-    `unique_until_ms` (0: no limit) or, with `until_reserved`, until the first reservation. The key
-    of a dead job is free, but applies again after a replay.
+    `unique` is the job's unique key. Its tube rejects other jobs with this key until
+    `unique_until_ms` (0 for no limit) or, if `until_reserved` is set, until the first reservation.
+    A dead job gives up its key and reclaims it when replayed.
     """
 
     ignored_attempts: int = 0
@@ -137,7 +137,7 @@ class PolicyRecord(msgspec.Struct, gc=False):
     until_reserved: bool = False
 
 
-#: Stands for the record of a job that has none. Must not be changed.
+#: Placeholder for jobs without a record. Must not be modified.
 NO_POLICY_RECORD = PolicyRecord()
 
 
@@ -153,21 +153,22 @@ class JobEventKind(StrEnum):
     TOUCHED = "touched"
     TIMED_OUT = "timed-out"  # time to run expired
     DELAY_EXPIRED = "delay-over"
-    REQUEUED = "given-back"  # session of the worker ended
+    REQUEUED = "given-back"  # the worker's session ended
     FAILED = "failed"  # reported by the worker
-    DEAD = "dead"  # dead-lettered by the policy of the tube, or buried by it
-    EXPIRED = "expired"  # removed at the end of its time to live
-    MOVED = "moved"  # from a dead letter tube, or after it was buried
+    DEAD = "dead"  # dead-lettered or buried by the tube's policy
+    EXPIRED = "expired"  # removed when its time to live expired
+    MOVED = "moved"  # a dead letter or buried job was moved to another tube
     DROPPED = "dropped"  # removed from a full tube
     RESTORED = "put-back"  # restored: the reply to the delete could not be sent
 
 
-#: Called with each event, the job after the event, and the session that caused it: None for timers.
+#: Called with each event, the job after the event, and the session that caused it (None for
+#: timers).
 JobListener = Callable[[JobEventKind, Job, SessionKey | None], None]
 
 
 class Counts:
-    """Number of jobs in each state, in all tubes."""
+    """Number of jobs in each state, across all tubes."""
 
     __slots__ = ("buried", "delayed", "ready", "reserved", "urgent")
 
@@ -207,7 +208,7 @@ class Tube:
         self.name = name
         self.ready: SortedPages[tuple[int, int]] = SortedPages()  # (priority, id)
         self.delayed: SortedPages[tuple[int, int]] = SortedPages()  # (deadline_ms, id)
-        #: (position in the order of burying, id)
+        #: (position in burial order, id)
         self.buried: SortedPages[tuple[int, int]] = SortedPages()
         self.waiters: OrderedDict[Session | Wait, None] = OrderedDict()  # in order of arrival
         self.is_declared = False
@@ -224,15 +225,15 @@ class Tube:
         self.cmd_delete = 0
         self.cmd_pause_tube = 0
         self.policy: Policy | None = None
-        self.version = 0  # of the policy
+        self.version = 0  # policy version
         #: State of the rate limit: log time in microseconds at which the token bucket is full.
         self.next_us = 0
-        #: Log time at which the bucket has a token again, or 0 if the tube is not limited.
+        #: Log time at which the next token is available, or 0 if the tube is not throttled.
         self.limited_until_ms = 0
 
     @property
     def is_limited(self) -> bool:
-        """Whether the rate or the concurrency limit of the policy blocks reservations now."""
+        """Whether the policy's rate or concurrency limit currently blocks reservations."""
         policy = self.policy
         return self.limited_until_ms != 0 or (
             policy is not None and 0 < policy.concurrency <= self.reserved
@@ -240,7 +241,7 @@ class Tube:
 
     @property
     def is_referenced(self) -> bool:
-        """Whether the tube must be kept. A tube with a declaration or a policy can be empty."""
+        """Whether the tube must be kept. A declaration or policy keeps even an empty tube."""
         return bool(
             self.using or self.watching or self.jobs or self.is_declared or self.policy is not None
         )
@@ -255,9 +256,9 @@ class AnySession:
         self.key = key
         self.login: Login | None = None  # None: not authenticated
         self.is_closed = False
-        #: Whether its jobs are released when it is closed, which counts no failed attempt.
+        #: Whether closing the session releases its jobs without recording a failed attempt.
         self.releases = False
-        #: (token, job id), in the order of the reservations.
+        #: (token, job id), in reservation order.
         self.reserved: SortedPages[tuple[int, int]] = SortedPages()
 
     def holds(self, job: Job) -> bool:
@@ -265,18 +266,18 @@ class AnySession:
         return (job.token, job.id) in self.reserved
 
     def add_reservation(self, job: Job, jobs: Mapping[int, Job]) -> None:
-        """Add the newest reservation, that of `job`. `jobs` are all jobs of the queue."""
+        """Record a new reservation of `job`. `jobs` is the queue's job table."""
         self.reserved.add((job.token, job.id))
 
     def remove_reservation(self, job: Job) -> None:
-        """Remove the reservation of `job`, if this session has it.
+        """Remove the reservation of `job`, if this session holds it.
 
-        The deadline of `job` must not have changed yet.
+        Call this before changing the job's deadline.
         """
         raise NotImplementedError
 
     def job_touched(self, job: Job, before_ms: int) -> None:
-        """Update the deadline of `job`, if this session has reserved it and needs the deadline."""
+        """Update the deadline of `job`, if this session holds it and tracks deadlines."""
 
     def detach_reservations(self) -> None:
         """Drop all reservations. Their jobs stay reserved by token."""
@@ -284,9 +285,9 @@ class AnySession:
 
 
 class Session(AnySession):
-    """The session of a connection to any node of the cluster.
+    """The session for one connection to any node in the cluster.
 
-    `key` is (node, number within the gateway of that node).
+    `key` is (node, session number within that node's gateway).
     """
 
     __slots__ = (
@@ -302,7 +303,7 @@ class Session(AnySession):
 
     def __init__(self, key: SessionKey, incarnation: int, used: Tube) -> None:
         super().__init__(key)
-        self.incarnation = incarnation  # of the gateway; numbers can be reused after a restart
+        self.incarnation = incarnation  # a restarted gateway can reuse session numbers
         #: Cache of `permissions.permitted_tubes` and its generation. Not part of the replicated
         #: state.
         self.permitted_tubes: tuple[int, list[Tube]] | None = None
@@ -347,7 +348,7 @@ class Session(AnySession):
         self.deadlines = None
 
     def first_deadline_ms(self, jobs: Mapping[int, Job]) -> int | None:
-        """Return the earliest deadline of the reserved jobs, or None without reservations."""
+        """Return the earliest reservation deadline, or None if no job is reserved."""
         if self.deadlines is not None:
             first = self.deadlines.min()
             return first[0] if first is not None else None
@@ -355,7 +356,7 @@ class Session(AnySession):
 
 
 class ClientSession(AnySession):
-    """The session of a client that is identified by a token. It outlives its connections.
+    """A client session, which is identified by a token and outlives its connections.
 
     One connection at a time is attached to it. `key` is (NO_NODE, number).
     """
@@ -378,19 +379,19 @@ class ClientSession(AnySession):
         super().__init__((NO_NODE, number))
         self.token = token
         self.owner = ""  # user that created it (`Access.identity`)
-        self.epoch = 0  # number of attached connections since it was created
+        self.epoch = 0  # incremented on every attach
         #: The attached connection: its node, and its number within the gateway.
         self.attached_to: SessionKey | None = None
-        self.until_ms = 0  # log time at which it ends; 0 while a connection is attached
+        self.until_ms = 0  # log time at which it expires; 0 while attached
         self.last_id = 0  # last applied request
-        #: Replies by request id. Of replies with jobs, only (id, token).
+        #: Replies by request id. Jobs in a reply are stored as (id, token) only.
         self.answers: OrderedDict[int, OperationReply | list[tuple[int, int]]] = OrderedDict()
         #: Replies to reserves that had to wait.
         self.late_replies: dict[int, list[tuple[int, int]]] = {}
         self.waits: dict[int, Wait] = {}  # by request id
-        #: Number of jobs of each subscription that timed out while the client worked on them, since
-        #: its last request. Until the next request, the client has not started other jobs in their
-        #: place.
+        #: Per subscription, the number of in-progress jobs that have timed out since the client's
+        #: last request. Until its next request, the client is assumed not to have started
+        #: replacements.
         self.overdue: dict[int, int] = {}
         self.watching = 0  # number of tubes in all waits
 
@@ -411,7 +412,7 @@ class ClientSession(AnySession):
         while answers and next(iter(answers)) < answered:
             id, kept = answers.popitem(last=False)
             if id in waiting and isinstance(kept, list):
-                #: ^The reserve did not have to wait, but the client does not know that.
+                #: The reserve did not have to wait, but the client does not know that.
                 self.late_replies[id] = kept
         if self.late_replies:
             for id in [id for id in self.late_replies if id < answered and id not in waiting]:
@@ -424,7 +425,7 @@ class ClientSession(AnySession):
 
 
 class Wait:
-    """A waiting reserve, or a subscription, of a client session."""
+    """A client session's blocked reserve or subscription."""
 
     __slots__ = (
         "ask",
@@ -458,11 +459,11 @@ class Wait:
         #: Whether the connection was lost and the client has not resumed this wait.
         self.is_suspended = False
         self.pushed = 0  # number of delivered jobs
-        #: The last deliveries, whose arrival is unconfirmed: (job id, token, size in bytes).
+        #: Unconfirmed deliveries: (job id, token, size in bytes).
         self.unconfirmed: deque[tuple[int, int, int]] = deque()
         self.unconfirmed_bytes = 0
-        #: Number of jobs that the program works on at the same time. 0 means that it is unknown,
-        #: and that all jobs count as being worked on.
+        #: Number of jobs the application processes concurrently. If 0 (unknown), all jobs count as
+        #: in progress.
         self.concurrency = 0
         #: Tokens of delivered jobs that are still reserved, in order of delivery, if `concurrency`
         #: is known. The dict serves as an ordered set.
@@ -470,12 +471,12 @@ class Wait:
 
     @property
     def id(self) -> tuple[int, int, int]:
-        """Id in timers."""
+        """The id used in timers."""
         return (*self.session.key, self.ask)
 
     @property
     def in_progress(self) -> int:
-        """Number of jobs at the beginning of `unfinished` that the program works on."""
+        """Number of jobs at the front of `unfinished` that are in progress."""
         return max(0, self.concurrency - self.session.overdue.get(self.ask, 0))
 
     @property
@@ -487,7 +488,7 @@ class Wait:
 
 
 class Gateway:
-    """The gateway of a node. A closed gateway is kept to reject late copies of its batches."""
+    """A node's gateway. It is kept after closing so that late duplicate batches are rejected."""
 
     __slots__ = ("attached", "incarnation", "is_open", "node", "seq", "sessions", "waiting")
 

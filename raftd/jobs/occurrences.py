@@ -1,8 +1,8 @@
-"""Occurrences of schedules, and operations on schedules (docs/queues.md).
+"""Schedule occurrences and schedule operations (docs/queues.md).
 
-Log time is not wall time. Therefore the leader evaluates the calendar with its clock, and proposes
-a `Tick` for each due occurrence. The state stores the next occurrence of each schedule and accepts
-no other, so each is put once, regardless of leader changes.
+Log time is not wall time, so the leader evaluates schedules against its own clock and proposes a
+`Tick` for each due occurrence. The state machine accepts a tick only for the next occurrence it has
+stored, so each job is put once, regardless of leader changes.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ from raftd.jobs.schedules import Schedule
 def tick(queue: Queue, tick: Tick) -> None:
     """Apply a tick: an occurrence is due, or the leader has determined when the next one is.
 
-    From `SCHEDULES_LEVEL` a tick whose next occurrence is before the due one moves it: the clock
-    was corrected. A tick has no effect if it comes twice or the schedule has changed.
+    Since `SCHEDULES_LEVEL`, a tick with `next_ms` before `due_ms` reschedules the occurrence after
+    a clock correction. A tick is ignored if it is a duplicate or the schedule has changed.
     """
     schedules = queue.schedules
     schedule = schedules.by_name.get(tick.name)
@@ -76,7 +76,7 @@ def pause(queue: Queue, session: AnySession, operation: o.PauseSchedule) -> r.Sc
 
 
 def run(queue: Queue, session: AnySession, operation: o.RunSchedule) -> r.ScheduleReply:
-    """Put the job of a schedule now, independently of its occurrences."""
+    """Put a schedule's job now, without affecting its occurrences."""
     schedule = queue.schedules.by_name.get(operation.name)
     size_bytes = len(schedule.plan.job.body) if schedule is not None else 0
     if not permissions.charge_quota(queue, session, 1, size_bytes):
@@ -90,7 +90,7 @@ def run(queue: Queue, session: AnySession, operation: o.RunSchedule) -> r.Schedu
 
 
 def _put(queue: Queue, schedule: Schedule) -> bool:
-    """Put the job of a schedule. Return False if the tube or the disks are full."""
+    """Put a schedule's job. Return False if the tube or the disks are full."""
     plan, tube = schedule.plan, queue.tube(schedule.plan.tube)
     if queue.space_is_scarce or not policies.make_room(queue, tube, 1, len(plan.job.body)):
         queue.drop_if_unused(tube)

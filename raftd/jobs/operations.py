@@ -1,8 +1,8 @@
-"""Operations of client sessions, as they are sent and stored in the log.
+"""Client session operations, as sent on the wire and stored in the log.
 
-Unlike the commands of the line protocol, an operation names its tubes, and several operations can
-be in progress. Each has a request id and is executed once, even if the client sends it over several
-connections (docs/protocol.md: Sessions). Times are in milliseconds of log time, relative.
+Unlike a line protocol command, an operation names its tubes, and several operations can be in
+progress. Each has a request id and is executed once, even if the client sends it over several
+connections (docs/protocol.md: Sessions). Times are durations in milliseconds of log time.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ from raftd.jobs.policy import PolicyChange
 
 Action = Literal["move", "kick", "delete"]
 
-#: State of jobs that are in a queue of their tube.
+#: The states in which a job is in one of its tube's queues.
 QueuedState = Literal["ready", "delayed", "buried"]
 
-#: A job id and the token of its reservation. Token 0 means that the session has reserved the job,
-#: or that the job is not reserved.
+#: A job id and its reservation token. Token 0 means that the session has reserved the job, or that
+#: the job is not reserved.
 Held = tuple[int, int]
 
 
@@ -33,13 +33,13 @@ class NewJob(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkn
 
 
 class _Operation(msgspec.Struct, frozen=True, array_like=True, tag=True, gc=False):
-    """Base class of operations. Unknown fields are from a newer protocol and are ignored."""
+    """Base class for operations. Unknown fields from newer protocol versions are ignored."""
 
 
 class Unique(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
-    """A unique key: the tube accepts no other job with this `key` until the job is deleted or dead.
+    """A unique key. The tube rejects other jobs with this `key` until the job is deleted or dead.
 
-    With `until_reserved`, the key is free after the first reservation. It expires after `for_ms`
+    With `until_reserved`, the key is released on the first reservation. It expires after `for_ms`
     (0: never).
     """
 
@@ -49,14 +49,14 @@ class Unique(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkn
 
 
 class Put(_Operation, frozen=True, tag=1):
-    """Put all jobs, or none.
+    """Put several jobs atomically.
 
-    If the idempotency `key` was used recently, nothing is put. The reply is then that of the first
-    request, provided that `fingerprint`, a digest of the request, is the same.
+    If the idempotency `key` was used recently, no jobs are created and the original reply is
+    returned, provided that `fingerprint`, a digest of the request, matches.
 
-    From feature level 4: if a job with the same `unique` key exists, nothing is put, and the reply
-    has the id of that job. With `takes_default_pri` and `takes_default_ttr`, the policy of the tube
-    sets the priority and the time to run, if it defines them.
+    Since feature level 4, if a job with the same `unique` key exists, its id is returned instead.
+    `takes_default_pri` and `takes_default_ttr` select the tube policy's default priority and time
+    to run, if any.
     """
 
     tube: str
@@ -71,7 +71,7 @@ class Put(_Operation, frozen=True, tag=1):
 class Reserve(_Operation, frozen=True, tag=2):
     """Reserve up to `count` ready jobs, the most urgent first.
 
-    If no job is ready, wait up to `timeout_ms` (None: without limit) for one job.
+    If no job is ready, wait up to `timeout_ms` (indefinitely if None) for one job.
     """
 
     tubes: list[str]
@@ -80,11 +80,11 @@ class Reserve(_Operation, frozen=True, tag=2):
 
 
 class Subscribe(_Operation, frozen=True, tag=3):
-    """Deliver jobs of these tubes, in the order of the list. Each job uses one unit of credit.
+    """Deliver jobs from these tubes, in the order listed. Each job uses one credit.
 
-    `concurrency` (from feature level 7) is the number of jobs that the program works on at the same
-    time. The other jobs are prefetched: if the worker is lost, they count no failed attempt. With
-    0, all jobs count.
+    `concurrency` (since feature level 7) is the number of jobs the application processes at once.
+    Any others are prefetched and incur no failed attempt if the worker is lost. If it is 0, all
+    jobs count as in progress.
     """
 
     tubes: list[str]
@@ -93,11 +93,11 @@ class Subscribe(_Operation, frozen=True, tag=3):
 
 
 class Flow(_Operation, frozen=True, tag=4):
-    """Confirm jobs of a subscription, and add credit.
+    """Confirm a subscription's deliveries and add credit.
 
     Deliveries up to number `received` have arrived, and `credit` more jobs may be delivered. After
-    a reconnect, this resumes the subscription and delivers the missing jobs again. `concurrency`
-    (from feature level 7) replaces the value of `Subscribe`; 0 leaves it unchanged.
+    a reconnect, this resumes the subscription and redelivers missing jobs. `concurrency` (since
+    feature level 7) replaces the value set by `Subscribe`; 0 leaves it unchanged.
     """
 
     subscription: int
@@ -109,7 +109,7 @@ class Flow(_Operation, frozen=True, tag=4):
 class Cancel(_Operation, frozen=True, tag=5):
     """Cancel a waiting reserve or a subscription.
 
-    The reply has the delivered jobs whose arrival the client has not confirmed.
+    The reply lists the deliveries that the client has not confirmed.
     """
 
     ask: int
@@ -118,7 +118,7 @@ class Cancel(_Operation, frozen=True, tag=5):
 class Delete(_Operation, frozen=True, tag=6):
     """Delete jobs.
 
-    `result` (from feature level 4) is stored if the policy of the tube retains finished jobs.
+    `result` (since feature level 4) is stored if the tube's policy retains finished jobs.
     """
 
     jobs: list[Held]
@@ -126,7 +126,7 @@ class Delete(_Operation, frozen=True, tag=6):
 
 
 class Release(_Operation, frozen=True, tag=7):
-    """Release jobs. `pri` None, here and below, leaves the priority unchanged."""
+    """Release jobs. Here and below, a `pri` of None leaves the priority unchanged."""
 
     jobs: list[Held]
     delay_ms: int = 0
@@ -136,7 +136,7 @@ class Release(_Operation, frozen=True, tag=7):
 class Fail(_Operation, frozen=True, tag=8):
     """Release jobs after a failed attempt, and store `error` with them.
 
-    With `unless_backoff` (from feature level 4), a backoff of the tube policy replaces `delay_ms`.
+    With `unless_backoff` (since feature level 4), the policy's backoff overrides `delay_ms`.
     """
 
     jobs: list[Held]
@@ -158,7 +158,7 @@ class Touch(_Operation, frozen=True, tag=10):
 
 
 class Kick(_Operation, frozen=True, tag=11):
-    """Kick buried jobs of the tube or, if it has none, delayed jobs."""
+    """Kick the tube's buried jobs or, if there are none, its delayed jobs."""
 
     tube: str
     count: int
@@ -169,7 +169,7 @@ class KickJobs(_Operation, frozen=True, tag=12):
 
 
 class Pause(_Operation, frozen=True, tag=13):
-    """Pause a tube. `pause_ms` 0 resumes it."""
+    """Pause a tube, or resume it if `pause_ms` is 0."""
 
     tube: str
     pause_ms: int
@@ -184,7 +184,7 @@ class Undeclare(_Operation, frozen=True, tag=15):
 
 
 class SetPolicies(_Operation, frozen=True, tag=17):
-    """Apply all policy changes, or none. From feature level 4.
+    """Apply policy changes atomically. Since feature level 4.
 
     Each change must be for a different tube.
     """
@@ -193,12 +193,11 @@ class SetPolicies(_Operation, frozen=True, tag=17):
 
 
 class Selection(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
-    """A selection of dead letters and buried jobs of a tube.
+    """A filter on a tube's dead letters and buried jobs.
 
-    `error` is part of the last error. `origin` is the tube in which the job died. `from_ms` and
-    `before_ms` are limits in log time for when the job died or was buried; for a job that was
-    buried before feature level 6, for when it was put. `up_to` is the greatest job id. "" and 0
-    select all jobs.
+    `error` matches a substring of the last error. `origin` is the tube in which the job died.
+    `from_ms` and `before_ms` bound the log time at which the job died or was buried (or was put, if
+    it was buried before feature level 6). `up_to` is the maximum job id. "" and 0 match all jobs.
     """
 
     tube: str
@@ -210,10 +209,10 @@ class Selection(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_u
 
 
 class Replay(_Operation, frozen=True, tag=18):
-    """Perform one step of a replay. From feature level 4.
+    """Perform one step of a replay. Since feature level 4.
 
     The step processes the next selected jobs with ids greater than `after`. It moves them to the
-    tube `to` ("": to the tube in which each died), kicks buried jobs, or deletes them.
+    tube `to` (by default, their source tubes), kicks buried jobs, or deletes them.
     """
 
     which: Selection
@@ -223,10 +222,10 @@ class Replay(_Operation, frozen=True, tag=18):
 
 
 class Clear(_Operation, frozen=True, tag=22):
-    """Perform one step of the deletion of all jobs of a tube in one state. From feature level 7.
+    """Perform one step of deleting a tube's jobs in a given state. Since feature level 7.
 
-    The step deletes the next jobs with ids greater than `after`, and up to `up_to` (0: any). The
-    reply is that of a replay.
+    The step deletes the next jobs with ids greater than `after` and at most `up_to` (0: no limit).
+    The reply is the same as for a replay.
     """
 
     tube: str
@@ -236,10 +235,10 @@ class Clear(_Operation, frozen=True, tag=22):
 
 
 class Plan(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
-    """The job that a schedule puts, and the times, on the wall clock of the leader.
+    """The job that a schedule puts, and when to put it, by the leader's wall clock.
 
-    The times are those of a `cron` expression in a time `zone`, or every `every_ms`, or once at
-    `at_ms` (milliseconds since 1970). With `puts_missed`, one job is put for all missed
+    The schedule fires according to a `cron` expression in time zone `zone`, every `every_ms`, or
+    once at `at_ms` (milliseconds since 1970). With `puts_missed`, one job is put for all missed
     occurrences. With `skips_overlap`, an occurrence is skipped while the previous job is unfinished
     and neither dead nor buried.
     """
@@ -255,9 +254,9 @@ class Plan(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknow
 
 
 class SetSchedule(_Operation, frozen=True, tag=19):
-    """Create or replace a schedule, or remove it if `plan` is None. From feature level 4.
+    """Create or replace a schedule, or remove it if `plan` is None. Since feature level 4.
 
-    Fails if the schedule does not have this `version` (0: it must not exist; None: any).
+    Fails unless the current version is `version` (0: must not exist; None: any).
     """
 
     name: str
@@ -266,23 +265,23 @@ class SetSchedule(_Operation, frozen=True, tag=19):
 
 
 class PauseSchedule(_Operation, frozen=True, tag=20):
-    """Pause or resume a schedule. From feature level 4."""
+    """Pause or resume a schedule. Since feature level 4."""
 
     name: str
     is_paused: bool
 
 
 class RunSchedule(_Operation, frozen=True, tag=21):
-    """Put the job of a schedule now. From feature level 4."""
+    """Put a schedule's job now. Since feature level 4."""
 
     name: str
 
 
 class End(_Operation, frozen=True, tag=16):
-    """End the session. Its jobs are released, which counts no failed attempt.
+    """End the session and release its jobs without recording a failed attempt.
 
-    With `keeps_jobs` they stay reserved until their time to run expires. Any client with the token
-    of a reservation can then finish its job.
+    With `keeps_jobs` they stay reserved until their time to run expires. Any client with the
+    reservation token can then finish a job.
     """
 
     keeps_jobs: bool = False
@@ -300,7 +299,7 @@ TubeOperation = Kick | Pause | Declare | Undeclare | SetPolicies | Replay | Clea
 #: Operations for which a connection can use `commands.Perform`.
 ConnectionOperation = JobsOperation | TubeOperation | ScheduleOperation
 
-#: Operations of the client protocol.
+#: Client protocol operations.
 Operation = (
     Put
     | Reserve

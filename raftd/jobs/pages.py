@@ -1,9 +1,9 @@
-"""A sorted collection in which the work of each operation is limited.
+"""A sorted collection with bounded work per operation.
 
 A heap with lazy removal is fast on average, but a single call can skip or rebuild half a million
 removed items, on all nodes in the same entry. Here, removed items are deleted immediately. The
-items are in sorted pages of up to `PAGE_ITEMS` items. Adding and removing use binary search for the
-page and for the position in it, and move at most one page in memory. A list of a thousand pages has
+items are kept in sorted pages of up to `PAGE_ITEMS` items. Adding and removing use binary search
+for the page and for the position in it, and move at most one page in memory. A thousand pages hold
 up to half a million items.
 """
 
@@ -14,8 +14,8 @@ from collections.abc import Iterator
 from itertools import chain, islice
 from typing import Any, Generic, TypeVar
 
-#: Moving half a page takes about 0.1 µs. Larger pages would increase this time, smaller pages the
-#: length of the list of pages.
+#: Moving half a page takes about 0.1 µs. Larger pages take longer; smaller ones lengthen the page
+#: list.
 PAGE_ITEMS = 512
 #: A page with fewer items is merged with a neighbor if both are small.
 _SMALL_PAGE = PAGE_ITEMS // 4
@@ -35,9 +35,8 @@ class SortedPages(Generic[T]):
     __slots__ = ("_count", "_lasts", "_pages")
 
     def __init__(self) -> None:
-        # The lists are created with the first item: each tube has three collections, most of which
-        # stay empty.
-        self._pages: list[list[T]] = _NONE  # without empty pages
+        # The lists are created lazily: each tube has three collections, most of which stay empty.
+        self._pages: list[list[T]] = _NONE  # no page is ever empty
         self._lasts: list[T] = _NONE  # last item of each page
         self._count = 0
 
@@ -160,7 +159,7 @@ class SortedPages(Generic[T]):
         self._count = 0
 
     def _merge_small_page(self, page_index: int) -> None:
-        """Remove an empty page, or merge a small one with a neighbor to limit their number."""
+        """Remove an empty page, or merge a small one with a neighbor to limit the page count."""
         pages, lasts = self._pages, self._lasts
         page = pages[page_index]
         if not page:

@@ -1,7 +1,7 @@
-"""Permissions of sessions (docs/security.md).
+"""Session permission checks (docs/security.md).
 
-They are checked when a command is applied. A change of permissions thus affects all later commands
-in the log, on all nodes. For a session without any permission for a tube, its jobs do not exist.
+Permissions are checked when a command is applied, so a change affects all later commands in the
+log, on all nodes. Jobs are invisible to a session that has no permissions on their tube.
 """
 
 from __future__ import annotations
@@ -17,22 +17,22 @@ from raftd.jobs.queue import Queue
 from raftd.jobs.rights import ALL_TUBES, Right
 
 Refusal = r.NotAuthorized | r.NotFound
-#: Returns the reply to a command or operation that is not permitted, or None if it is.
+#: Returns an error reply if a command or operation is not permitted, otherwise None.
 Check = Callable[[Queue, Any, Any], Refusal | None]
 
 
 def has_right(queue: Queue, session: AnySession, right: Right, tube: Tube) -> bool:
-    """Return whether the session has the permission for the tube."""
+    """Return whether the session has `right` on the tube."""
     return queue.access.allows(session.login, right, tube.name, queue.now_ms)
 
 
 def identity(queue: Queue, session: AnySession) -> str:
-    """Return the user of the session (`Access.identity`)."""
+    """Return the session's user (`Access.identity`)."""
     return queue.access.identity(session.login, queue.now_ms)
 
 
 def charge_quota(queue: Queue, session: AnySession, jobs: int, size_bytes: int) -> bool:
-    """Subtract jobs and bytes from the quota of the user. Return False if it is exhausted."""
+    """Charge jobs and bytes to the user's quota. Return False if it is exhausted."""
     access = queue.access
     return not access.is_on or access.charge_quota(session.login, jobs, size_bytes, queue.now_ms)
 
@@ -40,7 +40,7 @@ def charge_quota(queue: Queue, session: AnySession, jobs: int, size_bytes: int) 
 def permitted_tubes(queue: Queue, session: Session) -> list[Tube]:
     """Return the watched tubes from which the session may reserve jobs.
 
-    They are cached until users change.
+    The result is cached until a user changes.
     """
     access = queue.access
     if session.permitted_tubes is None or session.permitted_tubes[0] != access.generation:
@@ -58,7 +58,7 @@ def permitted_tubes(queue: Queue, session: Session) -> list[Tube]:
 def refuse_job(queue: Queue, session: AnySession, job: Job) -> Refusal:
     """Return the reply to a session that may not change `job`.
 
-    A job that the session cannot read does not exist for it.
+    A job that the session cannot read is reported as not found.
     """
     can_read = has_right(queue, session, Right.READ, job.tube)
     return r.NotAuthorized() if can_read and queue.level >= c.HOLDERS_LEVEL else r.NotFound()
@@ -71,7 +71,7 @@ def job_reserved(queue: Queue, session: AnySession, job: Job) -> None:
 
 
 def has_reserved(queue: Queue, session: AnySession, job: Job) -> bool:
-    """Return whether the reservation of `job` belongs to the user of the session, or to no user."""
+    """Return whether `job` was reserved by the session's user or has no recorded owner."""
     holder = queue.access.holders.get(job.id)
     if holder is None or (session.login is not None and session.login.how == "node"):
         return True
@@ -95,7 +95,7 @@ def require_user(queue: Queue, session: AnySession, command: Any) -> None:
 
 
 def require(right: Right) -> Check:
-    """Require a permission for the tube or the tubes of the command."""
+    """Require a permission on every tube that the command names."""
 
     def check(queue: Queue, session: AnySession, command: Any) -> Refusal | None:
         tubes = command.tubes if hasattr(command, "tubes") else [command.tube]
@@ -109,7 +109,7 @@ def require_put(queue: Queue, session: Session, put: c.Put) -> Refusal | None:
 
 
 def require_use(queue: Queue, session: Session, use: c.Use) -> Refusal | None:
-    """Require any permission that concerns the used tube."""
+    """Require put, read or manage permission on the tube."""
     rights = (Right.PUT, Right.READ, Right.MANAGE)
     is_permitted = any(_require(queue, session, (right, use.tube)) is None for right in rights)
     return None if is_permitted else r.NotAuthorized()
@@ -120,7 +120,7 @@ def require_operator(queue: Queue, session: AnySession, command: Any) -> Refusal
 
 
 def require_policies(queue: Queue, session: AnySession, operation: o.SetPolicies) -> Refusal | None:
-    """Require permission to put jobs into the dead letter tubes, too."""
+    """Require manage permission on the tubes and put permission on their dead letter tubes."""
     policies = [change.policy for change in operation.changes if change.policy is not None]
     return _require(
         queue,
@@ -133,7 +133,7 @@ def require_policies(queue: Queue, session: AnySession, operation: o.SetPolicies
 def require_replay(queue: Queue, session: AnySession, operation: o.Replay) -> Refusal | None:
     """Require permission to put jobs into the target tube, but not into the source tubes.
 
-    The policies of the source tubes have moved the jobs here.
+    The source tubes are exempt because their own policies moved the jobs here.
     """
     target = operation.to if operation.action == "move" else ""
     required = [(Right.MANAGE, operation.which.tube), *([(Right.PUT, target)] if target else [])]
@@ -143,10 +143,10 @@ def require_replay(queue: Queue, session: AnySession, operation: o.Replay) -> Re
 def require_schedule(
     queue: Queue, session: AnySession, operation: o.ScheduleOperation
 ) -> Refusal | None:
-    """Require permission to manage the tube of the schedule, and to put jobs into it.
+    """Require manage and put permissions on the schedule's tube.
 
-    Pausing does not require the latter. A schedule of a tube that the user cannot manage does not
-    exist for this user.
+    Pausing requires only manage permission. If the user cannot manage the tube, the schedule is
+    reported as not found.
     """
     existing = queue.schedules.by_name.get(operation.name)
     plan = operation.plan if isinstance(operation, o.SetSchedule) else None

@@ -25,8 +25,8 @@ class Piece(
 ):
     """Base class of pieces.
 
-    Tags up to 35 are used; the next is 36. `dump` yields a piece after those to which it refers,
-    and `End` last.
+    Tags up to 35 are used; the next is 36. `dump` yields a piece after the pieces it refers to, and
+    `End` last.
     """
 
 
@@ -45,7 +45,7 @@ class Head(Piece, frozen=True, tag=1):
 
 #: name, pause_ms, pause_until_ms, total_jobs, cmd_delete, cmd_pause_tube
 TubeRow = tuple[str, int, int, int, int, int]
-#: The fields of `Job`. The tube is its number, in order of creation.
+#: The fields of `Job`. The tube is stored as its index in creation order.
 JobRow = tuple[
     int, int, int, int, int, bytes, int, State, int, tuple[int, int], int, int, int, int, int, int
 ]
@@ -60,7 +60,7 @@ class Jobs(Piece, frozen=True, tag=3):
 
 
 class Buried(Piece, frozen=True, tag=4):
-    """Buried jobs of a tube, in order of burying."""
+    """A tube's buried jobs, in burial order."""
 
     tube: str
     ids: list[int]
@@ -84,13 +84,13 @@ class Session(Piece, frozen=True, tag=6):
 
 
 class Reservations(Piece, frozen=True, tag=7):
-    """Reservations of the last loaded session: (job, token), in order. There can be a million."""
+    """The preceding session's reservations, possibly a million: (job, token), in order."""
 
     reserved: list[tuple[int, int]]
 
 
 class Waiters(Piece, frozen=True, tag=8):
-    """Waiting sessions of a tube, in order of arrival."""
+    """Sessions waiting on a tube, in order of arrival."""
 
     tube: str
     ids: list[tuple[int, int]]
@@ -103,13 +103,13 @@ class Closing(Piece, frozen=True, tag=9):
 
 
 class Ended(Piece, frozen=True, tag=23):
-    """A client session that its client has ended. Its reservations follow. From feature level 3."""
+    """A client session ended by its client. Its reservations follow. Since feature level 3."""
 
     key: tuple[int, int]
 
 
 class Closed(Piece, frozen=True, tag=13):
-    """A closed session that still watches tubes. Its reservations follow. From feature level 2."""
+    """A closed session that still watches tubes. Its reservations follow. Since feature level 2."""
 
     key: tuple[int, int]
     incarnation: int
@@ -121,11 +121,11 @@ class Closed(Piece, frozen=True, tag=13):
 
 
 class Releases(Piece, frozen=True, tag=34):
-    """The jobs of the last loaded `Closed` session must be released. From feature level 7."""
+    """Marks the preceding `Closed` session's jobs for release. Since feature level 7."""
 
 
 class AllWaiters(Piece, frozen=True, tag=14):
-    """Waiting sessions of a tube if some are closed. From feature level 2.
+    """Sessions waiting on a tube, used when some are closed. Since feature level 2.
 
     They are in order of arrival: (node, session, incarnation).
     """
@@ -135,9 +135,9 @@ class AllWaiters(Piece, frozen=True, tag=14):
 
 
 class Clients(Piece, frozen=True, tag=17):
-    """State of all client sessions. From feature level 3.
+    """State of all client sessions. Since feature level 3.
 
-    It has the last number, and the sessions that lost their connection but are not detached yet.
+    Holds the last session number and the sessions that are disconnected but not yet detached.
     """
 
     last_number: int
@@ -145,7 +145,7 @@ class Clients(Piece, frozen=True, tag=17):
 
 
 class Client(Piece, frozen=True, tag=18):
-    """A client session. Its waits, replies and reservations follow. From feature level 3."""
+    """A client session. Its waits, replies and reservations follow. Since feature level 3."""
 
     number: int
     token: bytes
@@ -156,7 +156,7 @@ class Client(Piece, frozen=True, tag=18):
 
 
 class Wait(Piece, frozen=True, tag=19):
-    """A wait of the last loaded client session."""
+    """A wait belonging to the preceding client session."""
 
     ask: int
     tubes: list[str]
@@ -169,7 +169,7 @@ class Wait(Piece, frozen=True, tag=19):
 
 
 class Unfinished(Piece, frozen=True, tag=32):
-    """Jobs of a subscription with a concurrency. From feature level 7.
+    """Unfinished jobs for a subscription with known concurrency. Since feature level 7.
 
     The subscription belongs to the last loaded client session. See `Wait` and
     `ClientSession.overdue`.
@@ -182,24 +182,24 @@ class Unfinished(Piece, frozen=True, tag=32):
 
 
 class Prefetched(Piece, frozen=True, tag=33):
-    """See `Clients.prefetched`. From feature level 7."""
+    """See `Clients.prefetched`. Since feature level 7."""
 
     tokens: list[int]
 
 
-#: Request id and reply. For a reply with jobs, None and their (id, token).
+#: (request id, reply, jobs). A reply with jobs is stored as None plus (id, token) pairs.
 ReplyRow = tuple[int, OperationReply | None, list[tuple[int, int]]]
 
 
 class Replies(Piece, frozen=True, tag=20):
-    """Replies of the last loaded client session, and replies to reserves that had to wait."""
+    """The preceding client session's stored replies, including replies to blocked reserves."""
 
     rows: list[ReplyRow]
     late: list[tuple[int, list[tuple[int, int]]]]
 
 
 class Waiting(Piece, frozen=True, tag=21):
-    """Waiters of a tube if there are client sessions among them. From feature level 3.
+    """A tube's waiters, used when they include client sessions. Since feature level 3.
 
     They are in order of arrival: (node, session, incarnation), or (0, client session, request).
     """
@@ -209,7 +209,7 @@ class Waiting(Piece, frozen=True, tag=21):
 
 
 class Errors(Piece, frozen=True, tag=22):
-    """Errors of the last failed attempts: (job, error). From feature level 3."""
+    """Each job's last error: (job, error). Since feature level 3."""
 
     rows: list[tuple[int, str]]
 
@@ -221,7 +221,7 @@ PolicyRecordRow = tuple[int, int, int, bool, Death | Literal[""], int, int, str,
 
 
 class Policies(Piece, frozen=True, tag=24):
-    """Tube policies, in the order in which they were set. From feature level 4."""
+    """Tube policies, in the order in which they were set. Since feature level 4."""
 
     last_version: int
     died: int
@@ -231,13 +231,13 @@ class Policies(Piece, frozen=True, tag=24):
 
 
 class PolicyRecords(Piece, frozen=True, tag=25):
-    """Policy records of jobs. From feature level 4."""
+    """Per-job policy records. Since feature level 4."""
 
     rows: list[PolicyRecordRow]
 
 
 class Finished(Piece, frozen=True, tag=26):
-    """Finished jobs, in order of completion. From feature level 4."""
+    """Finished jobs, in order of completion. Since feature level 4."""
 
     rows: list[tuple[int, FinishedJob]]
 
@@ -247,7 +247,7 @@ ScheduleRow = tuple[str, int, Plan, bool, int, int, int, int, int]
 
 
 class Schedules(Piece, frozen=True, tag=27):
-    """Schedules, in order of the last change. From feature level 4."""
+    """Schedules, least recently changed first. Since feature level 4."""
 
     last_version: int
     rows: list[ScheduleRow]
@@ -258,35 +258,35 @@ UserRow = tuple[str, int, Password | None, list[Grant], list[tuple[str, Token]],
 
 
 class User(Piece, frozen=True, tag=28):
-    """A user. Users are in order of creation. From feature level 5."""
+    """A user. Users are in order of creation. Since feature level 5."""
 
     row: UserRow
 
 
 class Logins(Piece, frozen=True, tag=29):
-    """Logins of sessions: ((node, session), login, owner). From feature level 5.
+    """Session logins: ((node, session), login, owner). Since feature level 5.
 
-    The node of a client session is 0.
+    Client sessions use node 0.
     """
 
     rows: list[tuple[tuple[int, int], Login | None, str]]
 
 
 class Holders(Piece, frozen=True, tag=35):
-    """Users that reserved jobs: (job, user). From feature level 7."""
+    """Users that reserved jobs: (job, user). Since feature level 7."""
 
     rows: list[tuple[int, str]]
 
 
 class Records(Piece, frozen=True, tag=30):
-    """Audit records of users and members, or of tubes. From feature level 5."""
+    """Records from either the user and member log or the tube log. Since feature level 5."""
 
     is_of_tubes: bool
     rows: list[Record]
 
 
 class Unmatched(Piece, frozen=True, tag=15):
-    """Tubes that must be dispatched, in order. From feature level 2."""
+    """Tubes that must be dispatched, in order. Since feature level 2."""
 
     tubes: list[str]
 
@@ -298,7 +298,7 @@ class Topics(Piece, frozen=True, tag=11):
 
 
 class Owners(Piece, frozen=True, tag=31):
-    """Tubes declared by users: (tube, user). From feature level 5."""
+    """Tubes declared by users: (tube, user). Since feature level 5."""
 
     rows: list[tuple[str, str]]
 
@@ -314,12 +314,12 @@ class End(Piece, frozen=True, tag=10):
 
 
 class Directories(Piece, frozen=True, tag=16):
-    """Data directories: (node, id). From feature level 2."""
+    """Data directories: (node, id). Since feature level 2."""
 
     rows: list[tuple[int, bytes]]
 
 
-#: Pieces with state of sessions.
+#: Pieces that hold session state.
 SessionPiece = (
     Session
     | Reservations

@@ -1,10 +1,9 @@
 """Tube policies (docs/queues.md).
 
 A policy applies at the time of each event, so a change also affects existing jobs. The exception is
-the time to live of a job, which is fixed when the job enters the tube.
+a job's time to live, which is fixed when the job enters the tube.
 
-Functions that move, requeue or dead-letter a job expect that the caller has removed it from its
-queue.
+Functions that move, requeue or dead-letter a job expect the caller to have dequeued it.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ from raftd.limits import POLICIES
 
 
 def apply_changes(queue: Queue, changes: list[PolicyChange]) -> r.PoliciesSet | r.PolicyRefused:
-    """Apply all policy changes, or none. Each change must be for a different tube."""
+    """Apply policy changes atomically. Each change must be for a different tube."""
     policies = queue.policies
     current, new = policies.tubes, {change.tube: change.policy for change in changes}
 
@@ -78,8 +77,8 @@ def make_room(queue: Queue, tube: Tube, jobs: int, size_bytes: int) -> bool:
     """Make room for `jobs` new jobs of `size_bytes` in total. Return whether they fit.
 
     Depending on `overflow`, this removes the oldest of the least urgent ready jobs: one for each
-    new job, and more while the step budget of the log entry lasts. If that does not make enough
-    room, no job is removed.
+    new job, and more while the entry's step budget lasts. If that does not make enough room, no job
+    is removed.
     """
     policy = tube.policy
     if policy is None:
@@ -146,7 +145,7 @@ def _make_dead_letter_room(queue: Queue, tube: Tube, jobs: list[Job]) -> bool:
     return fits and (not policy.max_bytes or target.bytes + size_bytes <= policy.max_bytes)
 
 
-# -- events of a job ----------------------------------------------------------------------------
+# -- job events ---------------------------------------------------------------------------------
 
 
 def job_failed(
@@ -158,8 +157,8 @@ def job_failed(
 ) -> None:
     """Requeue `job` after a failed attempt, or dead-letter it if that was the last attempt.
 
-    `delay_ms` is the delay that the worker requested; 0 selects the backoff of the policy. `event`
-    and `session` are passed to the job listener.
+    `delay_ms` is the delay that the worker requested; 0 selects the policy's backoff. `event` and
+    `session` are passed to the job listener.
     """
     policy = job.tube.policy
     if policy is not None:
@@ -180,7 +179,7 @@ def requeue(
     event: JobEventKind,
     session: SessionKey | None,
 ) -> None:
-    """Return `job` to its tube, or expire it if its time to live ended while it was reserved."""
+    """Return `job` to its tube, or expire it if its time to live elapsed while it was reserved."""
     policy = job.tube.policy
     if policy is not None and policy.ttl_ms and queue.policy_record(job).is_over:
         _report_event(queue, job, event, session)
@@ -190,7 +189,7 @@ def requeue(
 
 
 def _report_event(queue: Queue, job: Job, event: JobEventKind, session: SessionKey | None) -> None:
-    """Report an event of a job that is in no queue. The listener must not see it as reserved."""
+    """Report an event for a dequeued job. The listener must not see it as reserved."""
     job.state = State.READY
     queue.on_job_event(event, job, session)
 

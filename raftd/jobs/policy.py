@@ -8,10 +8,10 @@ from zlib import crc32
 
 import msgspec
 
-#: Maximum length of a chain of dead letter tubes. In a cycle, jobs would be moved forever.
+#: Maximum length of a chain of dead letter tubes. A cycle would move jobs forever.
 DEAD_LETTER_TUBES = 8
-#: Maximum deviation of a delay from the policy, in thousandths. It spreads the retries of jobs that
-#: failed at the same time.
+#: Maximum retry jitter, in thousandths of the delay. It spreads out the retries of jobs that failed
+#: together.
 _JITTER = 100
 #: Unit of the backoff factor.
 THOUSANDTHS = 1_000
@@ -23,7 +23,7 @@ Overflow = Literal["reject", "drop_oldest", "dead_letter_oldest"]
 class Policy(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
     """A tube policy. 0 or an empty value disables a rule.
 
-    `backoff_ms` has the delays after the first failed attempt, the second, and so on; the last
+    `backoff_ms` lists the delays after the first failed attempt, the second, and so on; the last
     value applies to all further attempts. With a `backoff_factor` (in thousandths) it has a single
     value, which is multiplied by the factor after each attempt, up to `backoff_max_ms`. `rate` is
     in thousandths of a job per second.
@@ -47,7 +47,7 @@ class Policy(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkn
     default_pri: int | None = None
 
     def delay_ms(self, job: int, attempts: int) -> int:
-        """Return the delay of `job` after its failed `attempts`. It is the same on all nodes."""
+        """Return the deterministic retry delay for `job` after `attempts` failures."""
         if not self.backoff_ms:
             return 0
         if self.backoff_factor:
@@ -66,9 +66,9 @@ class Policy(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkn
 class PolicyChange(
     msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True
 ):
-    """A change of the policy of a tube. `policy` None removes it.
+    """A change to a tube's policy. If `policy` is None, the policy is removed.
 
-    The change fails if the policy does not have this `version` (0: no policy; None: any).
+    The change fails unless the current version is `version` (0: no policy; None: any).
     """
 
     tube: str
@@ -76,13 +76,13 @@ class PolicyChange(
     version: int | None = None
 
 
-#: Reason why a job was dead-lettered or buried by a policy: the maximum number of attempts, the end
-#: of its time to live, or a full tube.
+#: Why a policy dead-lettered or buried a job: it ran out of attempts, it expired, or its tube was
+#: full.
 Death = Literal["attempts", "expired", "overflow"]
 
 
 def forms_cycle(tube: str, find_policy: Callable[[str], Policy | None]) -> bool:
-    """Return whether dead jobs of `tube` would return to it, or pass through too many tubes."""
+    """Return whether dead jobs from `tube` would return to it, or pass through too many tubes."""
     policy = find_policy(tube)
     for _ in range(DEAD_LETTER_TUBES):
         if policy is None or not policy.dead_letter:

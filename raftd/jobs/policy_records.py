@@ -1,4 +1,4 @@
-"""Policy records of jobs: unique keys, attempts, time to live, and the state of dead jobs."""
+"""Per-job policy records: unique keys, attempts, time to live, and the state of dead jobs."""
 
 from __future__ import annotations
 
@@ -43,10 +43,10 @@ def set_unique_key(queue: Queue, job: Job, unique: Unique) -> None:
     queue.policies.unique[job.tube.name, unique.key] = job
 
 
-def free_unique_key(queue: Queue, job: Job, *, is_suspended: bool = False) -> None:
-    """Let the tube accept other jobs with the unique key of `job`, if it has one.
+def free_unique_key(queue: Queue, job: Job, *, keep_key: bool = False) -> None:
+    """Release the job's unique key, if any, so that other jobs in the tube can use it.
 
-    With `is_suspended` (from `UNIQUE_LEVEL`), the job keeps the key for `clear_dead_state`.
+    If `keep_key` is set (since `UNIQUE_LEVEL`), the job remembers the key for `clear_dead_state`.
     """
     record = queue.policies.policy_records.get(job.id)
     if record is None or not record.unique:
@@ -54,14 +54,14 @@ def free_unique_key(queue: Queue, job: Job, *, is_suspended: bool = False) -> No
     key = (job.tube.name, record.unique)
     if queue.policies.unique.get(key) is job:
         del queue.policies.unique[key]
-    if not is_suspended or queue.level < UNIQUE_LEVEL:
+    if not keep_key or queue.level < UNIQUE_LEVEL:
         record.unique = ""
         record.unique_until_ms = 0
         record.until_reserved = False
 
 
 def is_key_taken(queue: Queue, job: Job, tube: str) -> bool:
-    """Return whether another job of `tube` has the unique key of `job`."""
+    """Return whether another job in `tube` holds the unique key of `job`."""
     key = queue.policy_record(job).unique
     if not key or _has_expired_key(queue, job):
         return False
@@ -88,7 +88,7 @@ def cancel_expiry(queue: Queue, job: Job) -> None:
         record.expires_ms, record.is_over = 0, False
 
 
-# -- events of a job ----------------------------------------------------------------------------
+# -- job events ---------------------------------------------------------------------------------
 
 
 def job_reserved(queue: Queue, job: Job) -> None:
@@ -112,7 +112,7 @@ def job_kicked(queue: Queue, job: Job) -> None:
 
 
 def job_finished(queue: Queue, job: Job, result: bytes) -> None:
-    """Store the result of a finished job for as long as the policy of its tube specifies."""
+    """Store a finished job's result for the tube's retention period."""
     policy = job.tube.policy
     if policy is not None and policy.retain_ms:
         now_ms = queue.now_ms
@@ -134,7 +134,7 @@ def job_died(queue: Queue, job: Job, reason: Death) -> None:
     queue.policies.died += 1
     cancel_expiry(queue, job)
     record = _get_or_create(queue, job)
-    free_unique_key(queue, job, is_suspended=True)
+    free_unique_key(queue, job, keep_key=True)
     if not record.death:  # a job can die again in a dead letter tube that has a policy
         add_to_dead_count(queue, job.tube, 1)
     record.death, record.died_ms = reason, queue.now_ms
@@ -144,12 +144,12 @@ def job_died(queue: Queue, job: Job, reason: Death) -> None:
 def move_job(queue: Queue, job: Job, target: Tube) -> None:
     """Assign `job` to `target`, and reset its attempts and its time to live.
 
-    The caller calls `clear_dead_state` unless the job is dead.
+    The caller must call `clear_dead_state` unless the job is dead.
     """
     record = _get_or_create(queue, job)
     record.ignored_attempts = job.attempts
     cancel_expiry(queue, job)
-    free_unique_key(queue, job, is_suspended=True)
+    free_unique_key(queue, job, keep_key=True)
     is_dead = record.death != ""
     _update_counts(job.tube, job, -1, is_dead)
     job.tube = target
@@ -162,7 +162,7 @@ def move_job(queue: Queue, job: Job, target: Tube) -> None:
 
 
 def clear_dead_state(queue: Queue, job: Job) -> None:
-    """Record that `job` is no longer dead. It is unique again, unless another job has its key."""
+    """Mark `job` as no longer dead, and reclaim its unique key unless another job holds it."""
     record = queue.policies.policy_records[job.id]
     add_to_dead_count(queue, job.tube, -(record.death != ""))
     record.death = record.origin = ""
@@ -179,7 +179,7 @@ def add_to_dead_count(queue: Queue, tube: Tube, change: int) -> None:
 
 
 def _update_counts(tube: Tube, job: Job, sign: int, is_dead: bool) -> None:
-    """Add `job` to the counts of the tube if `sign` is 1, or subtract it if `sign` is -1."""
+    """Add `job` to the tube's counts if `sign` is 1, or subtract it if `sign` is -1."""
     tube.jobs += sign
     tube.dead += sign * is_dead
     tube.bytes += sign * len(job.body)

@@ -1,4 +1,4 @@
-"""Reads of the queue, which do not change it.
+"""Read-only queries on the queue.
 
 `now_ms` is the log time of the read, so that `time-left` is correct even in an idle cluster.
 """
@@ -11,31 +11,31 @@ from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import Job, State, Tube
 from raftd.jobs.queue import DEFAULT_TUBE
 
-#: A read. Its arguments are the state, the log time, and the node and number of the session.
+#: A query, called with the state, the log time, the node id and the session number.
 Query = Callable[[StateMachine, int, int, int], object]
 
 Stats = list[tuple[str, int | str]]
 
 
 def peek(id: int) -> Query:
-    """Return the job in any state and tube, or None."""
+    """Return the job, whatever its state or tube, or None."""
     return lambda machine, now_ms, node, session: machine.jobs.get(id)
 
 
 def peek_ready(machine: StateMachine, now_ms: int, node: int, session: int) -> Job | None:
-    """Return the next ready job of the used tube."""
+    """Return the next ready job in the current tube."""
     first = _used(machine, node, session).ready.min()
     return machine.jobs[first[1]] if first else None
 
 
 def peek_delayed(machine: StateMachine, now_ms: int, node: int, session: int) -> Job | None:
-    """Return the delayed job of the used tube with the shortest remaining delay."""
+    """Return the delayed job in the current tube with the shortest remaining delay."""
     first = _used(machine, node, session).delayed.min()
     return machine.jobs[first[1]] if first else None
 
 
 def peek_buried(machine: StateMachine, now_ms: int, node: int, session: int) -> Job | None:
-    """Return the buried job of the used tube that is kicked next."""
+    """Return the next buried job to be kicked in the current tube."""
     first = _used(machine, node, session).buried.min()
     return machine.jobs[first[1]] if first else None
 
@@ -55,7 +55,7 @@ def is_topic(name: str) -> Query:
 
 
 def list_tubes_watched(machine: StateMachine, now_ms: int, node: int, session: int) -> list[str]:
-    """Return the watch list of the session."""
+    """Return the session's watch list."""
     known = machine.session(node, session)
     return list(known.watched) if known else [DEFAULT_TUBE]
 
@@ -123,7 +123,7 @@ def stats_tube(name: str) -> Query:
 
 
 def job_counts(machine: StateMachine) -> Stats:
-    """Return the `current-jobs-*` fields of the whole queue."""
+    """Return the `current-jobs-*` fields for the whole queue."""
     counts = machine.counts
     return [
         ("current-jobs-urgent", counts.urgent),

@@ -45,14 +45,12 @@ class Clients:
     def __init__(self) -> None:
         self.sessions: dict[int, ClientSession] = {}  # by number, in order of creation
         self.by_token: dict[bytes, ClientSession] = {}
-        #: Sessions that lost their connection and are still in the queues of waiting sessions, in
-        #: order.
+        #: Disconnected sessions that are still in the tubes' wait queues, in order.
         self.detaching: dict[int, ClientSession] = {}
         self.last_number = 0
-        #: Error of the last failed attempt, by job id.
+        #: Error from the last failed attempt, by job id.
         self.errors: dict[int, str] = {}
-        #: Tokens of reserved jobs that the client had not started to work on when the subscription
-        #: ended.
+        #: Tokens of reserved jobs that the client had not started when the subscription ended.
         self.prefetched: set[int] = set()
 
     def add(self, session: ClientSession) -> None:
@@ -72,9 +70,9 @@ class Policies:
         #: Jobs with a unique key, by tube and key.
         self.unique: dict[tuple[str, str], Job] = {}
         self.finished = FinishedJobs()
-        #: Numbers of jobs since the cluster was created.
+        #: Job totals since the cluster was created.
         self.died = self.expired = self.dropped = 0
-        #: Number of jobs in all tubes that are dead now.
+        #: Current number of dead jobs across all tubes.
         self.dead = 0
 
 
@@ -106,7 +104,7 @@ class Queue:
         self.jobs = JobTable()
         self.tubes: dict[str, Tube] = {}
         self.gateways: dict[int, Gateway] = {}
-        #: Id of the data directory of each node. A node with a different one has lost acknowledged
+        #: Each node's data directory id. A node that presents a different id has lost acknowledged
         #: data.
         self.directories: dict[int, bytes] = {}
         self.counts = Counts()
@@ -120,14 +118,13 @@ class Queue:
         self.timers = Timers()
         #: Closed sessions that still watch tubes or have reservations.
         self.closing: deque[AnySession] = deque()
-        #: Closed sessions that still watch tubes, by id: node, session, and incarnation of the
-        #: gateway. Gateways do not reuse their numbers yet.
+        #: Closed sessions that still watch tubes, by id: node, session, and gateway incarnation.
+        #: These session numbers cannot be reused yet.
         self.closed: dict[tuple[int, int, int], Session] = {}
         #: Tubes with ready jobs and waiting sessions that were not dispatched because of the step
         #: limit. Other sessions cannot reserve these jobs.
         self.undispatched: OrderedDict[str, Tube] = OrderedDict()
-        #: Total number of steps, for the limits of entries and loop iterations. Not part of the
-        #: state.
+        #: Total steps used, for entry and loop iteration budgets. Not part of the state.
         self.steps = 0
         self.limit = 0  # value of `steps` at which the current part of the entry stops
         self._costs_since_level_2 = costs
@@ -137,7 +134,7 @@ class Queue:
 
     @property
     def items(self) -> int:
-        """Approximate number of objects, counted in jobs. A tube or a session counts as twelve."""
+        """Approximate state size in job equivalents. A tube or session counts as twelve jobs."""
         policies = self.policies
         records = (
             len(self.keys.used)
@@ -149,11 +146,11 @@ class Queue:
         return len(self.jobs) + records + 12 * tables
 
     def select_costs(self) -> None:
-        """Use the costs of the feature level."""
+        """Select the costs for the current feature level."""
         self.costs = self._costs_since_level_2 if self.level >= 2 else COSTS_BEFORE_LEVEL_2
 
     def charge_to_batch(self, steps: int) -> None:
-        """Count steps that the gateway has already counted, and raise the limit of the entry."""
+        """Count steps that the gateway already budgeted, and raise the entry's limit to match."""
         self.steps += steps
         self.limit += steps
 
@@ -178,17 +175,17 @@ class Queue:
         return self.clients.sessions.get(number) if node == NO_NODE else None
 
     def policy_record(self, job: Job) -> PolicyRecord:
-        """Return the policy record of `job`, which must not be changed."""
+        """Return the job's policy record. The caller must not modify it."""
         return self.policies.policy_records.get(job.id, NO_POLICY_RECORD)
 
     def attempts(self, job: Job) -> int:
-        """Return the number of failed attempts that count."""
+        """Return the number of failed attempts since the last reset."""
         return job.failures - self.policy_record(job).ignored_attempts
 
     # -- tubes --------------------------------------------------------------------------------
 
     def tube(self, name: str) -> Tube:
-        """Return the tube with this name. It is created if it does not exist."""
+        """Return the named tube, creating it if necessary."""
         tube = self.tubes.get(name)
         if tube is None:
             tube = self.tubes[name] = Tube(name)
@@ -204,10 +201,10 @@ class Queue:
             self.timers.remove((tube.pause_until_ms, Kind.PAUSE, tube.name))
 
     def is_limited(self, tube: Tube) -> bool:
-        """Return whether no job of the tube can be reserved now.
+        """Return whether reservations from the tube are currently blocked.
 
-        The tube is paused or limited by its policy, or its jobs are for sessions that are already
-        waiting.
+        The tube is paused or limited by its policy, or its jobs are set aside for sessions that are
+        already waiting.
         """
         return (
             tube.pause_until_ms != 0
@@ -216,7 +213,7 @@ class Queue:
         )
 
     def add_topic(self, name: str, owner: str) -> None:
-        """Register the declaration of a tube by the user `owner` (`Access.identity`, or "")."""
+        """Record that the user `owner` (`Access.identity`, or "") declared a tube."""
         self.topics[name] = owner
         if owner:
             self.access.declared_counts[owner] += 1

@@ -1,4 +1,4 @@
-"""The queues of a tube: new jobs, ready, delayed and buried jobs, and their removal."""
+"""Adding jobs to a tube's ready, delayed and buried queues, and removing them."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def enqueue(
 
 
 def remove(queue: Queue, job: Job) -> None:
-    """Remove a job that is in no queue. The caller calls `drop_if_unused` for its tube."""
+    """Remove a dequeued job. The caller must call `drop_if_unused` on its tube."""
     id, tube = job.id, job.tube
     del queue.jobs[id]
     if queue.clients.errors:
@@ -113,7 +113,7 @@ def insert(
 
 
 def restore(queue: Queue, put: c.PutBack, session: SessionKey) -> None:
-    """Create a deleted job again, with the same id."""
+    """Recreate a deleted job with its original id."""
     tube = queue.tube(put.tube)
     ttr_ms = max(put.ttr_ms, _MIN_TTR_MS)
     job = Job(put.id, tube, put.pri, 0, ttr_ms, put.body, queue.now_ms)
@@ -125,7 +125,7 @@ def restore(queue: Queue, put: c.PutBack, session: SessionKey) -> None:
 
 
 def insert_ready(queue: Queue, tube: Tube, puts: list[NewJob], session: SessionKey) -> None:
-    """Insert jobs without delays into a tube without waiting sessions.
+    """Insert undelayed jobs into a tube that has no waiters.
 
     This takes half the time of calling `insert` for each job.
     """

@@ -1,8 +1,7 @@
-"""Replay of dead letters and buried jobs, and deletion of all jobs of a tube (docs/queues.md).
+"""Replaying dead letters and buried jobs, and clearing tubes (docs/queues.md).
 
-Both consist of steps of limited size. Each step processes jobs in order of their ids, starting
-after the last job of the previous step. Processed jobs are no longer selected, so repeating a step
-has no further effect.
+Both run in bounded steps. Each step processes jobs in id order, starting after the last job of the
+previous step. Processed jobs are no longer selected, so repeating a step has no further effect.
 """
 
 from __future__ import annotations
@@ -65,14 +64,14 @@ def replay(queue: Queue, session: AnySession, operation: Replay) -> r.Replayed:
         after,
         selection.up_to,
         lambda job: is_selected(queue, selection, job),
-        lambda job: _do(queue, session, operation, job),
+        lambda job: _replay_job(queue, session, operation, job),
     )
     _record(queue, session, f"replay-{operation.action}", selection.tube, after, reply)
     return reply
 
 
 def clear(queue: Queue, session: AnySession, operation: Clear) -> r.Replayed:
-    """Delete the next jobs of a tube in one state."""
+    """Delete the next batch of a tube's jobs in a given state."""
     after, tube, state = operation.after, queue.tubes.get(operation.tube), operation.state
     if tube is None:
         return r.Replayed(0, 0, after, True)
@@ -102,9 +101,9 @@ def _process(
     is_selected: Callable[[Job], bool],
     process: Callable[[Job], bool],
 ) -> r.Replayed:
-    """Process the selected jobs among the next `ids`, which are all if they are few.
+    """Process the selected jobs in `ids`. A short list means that no more jobs follow.
 
-    The gateway counted the maximum number of steps; this counts the actual number.
+    The gateway budgeted for the worst case; this charges the actual cost.
     """
     costs, is_last = queue.costs, len(ids) < REPLAY_SCANNED
     scanned = done = skipped = 0
@@ -114,7 +113,7 @@ def _process(
             break
         scanned += 1
         job = queue.jobs.get(id)
-        # An earlier job of this step can have displaced it from its tube.
+        # An earlier job in this step may have evicted this one from its tube.
         if job is None or not is_selected(job):
             continue
         if process(job):
@@ -137,7 +136,7 @@ def _record(
         audit.record(queue, session, action, tube)
 
 
-def _do(queue: Queue, session: AnySession, operation: Replay, job: Job) -> bool:
+def _replay_job(queue: Queue, session: AnySession, operation: Replay, job: Job) -> bool:
     if operation.action == "delete":
         return type(job_operations.delete(queue, session, job.id)) is r.Deleted
     target = job.tube.name
@@ -155,7 +154,7 @@ def _move(queue: Queue, session: AnySession, job: Job, name: str) -> bool:
     before, target = job.tube, queue.tubes.get(name)
     if target is not None and not policies.make_room(queue, target, 1, len(job.body)):
         return False
-    # Making room has removed the job itself.
+    # Making room may have evicted this job.
     if queue.jobs.get(job.id) is not job or job.tube is not before:
         return False
     reservations.dequeue(queue, job)

@@ -105,7 +105,7 @@ class Declared(_Reply, frozen=True, tag=17):
 class InsertedMany(_Reply, frozen=True, tag=18):
     """`count` jobs were put, with consecutive ids from `first`.
 
-    With `is_repeat`, the ids are those of an earlier put with the same key.
+    If `is_repeat` is set, the ids come from an earlier put with the same key.
     """
 
     first: int
@@ -126,8 +126,8 @@ class NotEmpty(_Reply, frozen=True, tag=20):
 class Attached(_Reply, frozen=True, tag=21):
     """The connection is attached to the client session.
 
-    `session` is the number of the session, which differs if it was created again. `epoch` counts
-    its connections. Requests up to `last_id` have been applied.
+    `session` is the session number, which changes if the session is recreated. `epoch` counts its
+    connections. Requests up to `last_id` have been applied.
     """
 
     session: int
@@ -162,7 +162,7 @@ class Subscribed(_Reply, frozen=True, tag=24):
 
 
 class Pushed(_Reply, frozen=True, tag=25):
-    """A job of a subscription. `number` counts its deliveries from 1."""
+    """A job delivered to a subscription. Deliveries are numbered from 1."""
 
     number: int
     job: Job
@@ -178,7 +178,7 @@ class Missed(_Reply, frozen=True, tag=26):
 
 
 class TooMany(_Reply, frozen=True, tag=27):
-    """The request was rejected because of a limit of the session.
+    """The request was rejected because it exceeds a session limit.
 
     Waiting reserves, subscriptions, watched tubes, credit and unconfirmed replies are limited.
     """
@@ -203,10 +203,10 @@ class PoliciesSet(_Reply, frozen=True, tag=32):
 
 
 class PolicyRefused(_Reply, frozen=True, tag=33):
-    """No policy was changed, because of this tube.
+    """No policies were changed because the change to `tube` was rejected.
 
-    Its policy has another `version`, its dead letters would form a cycle or pass through too many
-    tubes, or there would be too many policies.
+    Its policy has a different `version`, its dead letters would form a cycle or pass through too
+    many tubes, or there would be too many policies.
     """
 
     why: PolicyProblem
@@ -215,10 +215,10 @@ class PolicyRefused(_Reply, frozen=True, tag=33):
 
 
 class Replayed(_Reply, frozen=True, tag=34):
-    """Result of a step of a replay.
+    """Result of one replay step.
 
-    `done` jobs were moved, kicked, deleted or counted; `skipped` selected jobs could not be. Unless
-    `is_done`, the next step starts after id `after`.
+    `done` jobs were moved, kicked, deleted or counted; `skipped` jobs matched but could not be
+    processed. Unless `is_done`, the next step starts after id `after`.
     """
 
     done: int
@@ -234,7 +234,7 @@ class ScheduleSet(_Reply, frozen=True, tag=35):
 
 
 class ScheduleRefused(_Reply, frozen=True, tag=36):
-    """The schedule was not changed: it has another `version`, or there are too many schedules."""
+    """The schedule was not changed: its `version` differs, or there are too many schedules."""
 
     why: ScheduleProblem
     version: int
@@ -255,14 +255,14 @@ class AccessChanged(_Reply, frozen=True, tag=56):
 
 
 class AccessRefused(_Reply, frozen=True, tag=53):
-    """No user was changed, because of this user."""
+    """No users were changed because the change to `user` was rejected."""
 
     why: AccessProblem
     user: str
 
 
 class OverQuota(_Reply, frozen=True, tag=39):
-    """The command was not applied: it exceeds the quota of the user for puts or tubes."""
+    """The command was not applied: it exceeds the user's put or tube quota."""
 
 
 class MayOperate(_Reply, frozen=True, tag=55):
@@ -270,7 +270,7 @@ class MayOperate(_Reply, frozen=True, tag=55):
 
 
 class RequestReply(_Reply, frozen=True, tag=30):
-    """Reply to request `id` of a client session. A subscription has several."""
+    """Reply to a client session's request `id`. A subscription receives multiple replies."""
 
     id: int
     reply: OperationReply

@@ -1,7 +1,7 @@
-"""Requests of client sessions.
+"""Client session requests.
 
-The ids of requests increase, and each request is applied once. The reply is stored until the client
-confirms it, so a repeated request receives the same reply, over any connection.
+Request ids increase, and each request is applied once. The reply is stored until the client
+confirms it, so a retried request receives the same reply, over any connection.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ def apply_request(queue: Queue, gateway: Gateway, command: SessionRequest) -> No
 
 
 def _repeat_reply(queue: Queue, session: ClientSession, id: int) -> None:
-    """Repeat the reply to a request that was applied before, or resume its wait."""
+    """Resend the reply to an already applied request, or resume its wait."""
     wait = session.waits.get(id)
     if wait is not None and not wait.is_subscription:
         if wait.is_suspended:
@@ -63,7 +63,7 @@ def _repeat_reply(queue: Queue, session: ClientSession, id: int) -> None:
             join_queues(wait)
             subscriptions.activate_wait(queue, wait)
         return
-    # Without a stored reply, the client has confirmed it, or the request was rejected.
+    # If no reply is stored, either the client confirmed it or the request was rejected.
     reply = session.answers.get(id, session.late_replies.get(id, r.TooMany()))
     if isinstance(reply, list):
         reply = r.Jobs(find_reserved_jobs(queue, session, reply))

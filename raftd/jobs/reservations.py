@@ -1,4 +1,4 @@
-"""Reservations of jobs, and their dispatch to waiting sessions."""
+"""Reserving jobs and dispatching them to waiting sessions."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _RATE_UNIT_US = 1_000_000_000
 
 
 def dispatch(queue: Queue, tube: Tube) -> None:
-    """Assign ready jobs of the tube to waiting sessions, in order of their arrival."""
+    """Assign the tube's ready jobs to waiting sessions in FIFO order."""
     while tube.waiters and not queue.is_limited(tube):
         first = tube.ready.min()
         if first is None:
@@ -34,7 +34,7 @@ def dispatch(queue: Queue, tube: Tube) -> None:
             detach(queue, waiter)
             continue
         reply: r.Reply
-        # The permission can be removed while the session is waiting.
+        # The permission may have been revoked while the session waited.
         if queue.access.is_on and not permissions.has_right(queue, waiter, Right.WORK, tube):
             queue.steps += queue.costs.granted
             end_wait(queue, waiter)
@@ -45,7 +45,7 @@ def dispatch(queue: Queue, tube: Tube) -> None:
 
 
 def dispatch_remaining(queue: Queue) -> None:
-    """Dispatch jobs of tubes for which the step limit of an earlier entry was too low."""
+    """Resume dispatching for tubes where an earlier entry hit its step limit."""
     while queue.undispatched and queue.steps < queue.limit:
         _, tube = queue.undispatched.popitem(last=False)
         dispatch(queue, tube)
@@ -58,7 +58,7 @@ def reservation_ended(queue: Queue, tube: Tube) -> None:
 
 
 def deliver_job(queue: Queue, tube: Tube, wait: Wait, job: Job) -> None:
-    """Deliver `job`, the next one of `tube`, to `wait`, the first waiter of the tube.
+    """Deliver the tube's next job, `job`, to its first waiter, `wait`.
 
     If no connection is attached, suspend the session instead.
     """
@@ -66,7 +66,7 @@ def deliver_job(queue: Queue, tube: Tube, wait: Wait, job: Job) -> None:
     if session.attached_to is None:
         waits.suspend(queue, session)
         return
-    # The permission can be removed while the session is waiting.
+    # The permission may have been revoked while the session waited.
     if not permissions.has_right(queue, session, Right.WORK, tube):
         queue.steps += queue.costs.granted + len(wait.tubes) * queue.costs.tube
         if wait.is_subscription:
@@ -79,7 +79,7 @@ def deliver_job(queue: Queue, tube: Tube, wait: Wait, job: Job) -> None:
     if not wait.is_subscription:
         waits.end_reserve(queue, wait, r.Jobs([waits.describe_job(queue, job)]))
         return
-    # The client finishes no jobs if it has reserved more than the maximum credit.
+    # A client that holds more jobs than the maximum credit is not finishing them.
     if wait.concurrency and len(wait.unfinished) < CREDIT:
         wait.unfinished[job.token] = True
     wait.credit -= 1
@@ -95,7 +95,7 @@ def deliver_job(queue: Queue, tube: Tube, wait: Wait, job: Job) -> None:
     waits.send_reply(queue, session, wait.ask, pushed)
 
 
-# -- waiting sessions of connections ------------------------------------------------------------
+# -- waiting connection sessions ----------------------------------------------------------------
 
 
 def end_wait(queue: Queue, session: Session) -> None:
@@ -137,7 +137,7 @@ def detach(queue: Queue, session: Session) -> None:
 
 
 def find_next_job(queue: Queue, tubes: Iterable[Tube]) -> Job | None:
-    """Return the most urgent ready job of `tubes` that can be reserved, or None."""
+    """Return the most urgent ready job in `tubes` that can be reserved, or None."""
     best: tuple[int, int] | None = None
     for tube in tubes:
         first = tube.ready.min()
@@ -212,7 +212,7 @@ def dequeue(queue: Queue, job: Job) -> None:
 
 
 def take_token(queue: Queue, tube: Tube) -> None:
-    """Take a token from the rate limit of the tube for a new reservation.
+    """Consume one of the tube's rate limit tokens for a new reservation.
 
     The limit is a token bucket that holds `burst` tokens and refills at `rate`. While it is empty,
     the tube is limited. `tube.next_us` is the time at which the bucket is full again.

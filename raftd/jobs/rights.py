@@ -1,4 +1,4 @@
-"""Permissions, credentials and changes of users, as stored in the log (docs/security.md).
+"""Permissions, credentials and user changes, as stored in the log (docs/security.md).
 
 Times are in milliseconds of log time.
 """
@@ -34,8 +34,8 @@ ALL_TUBES = "*"
 class Grant(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
     """Permission for the tubes whose names match the pattern `tubes`.
 
-    A `*` stands for any characters. With `is_denied`, the permission is denied, even if another
-    grant includes these tubes.
+    A `*` matches any sequence of characters. With `is_denied`, the permission is denied, even if
+    another grant includes these tubes.
     """
 
     right: Right
@@ -44,7 +44,7 @@ class Grant(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkno
 
 
 class Patterns:
-    """Several patterns of tube names, prepared for repeated checks."""
+    """A set of tube name patterns, compiled for repeated matching."""
 
     __slots__ = ("_exact", "_others", "_prefixes")
 
@@ -69,7 +69,7 @@ class Patterns:
 
 
 class Tubes:
-    """The tubes for which a user has a certain permission."""
+    """The tubes for which a user has a given permission."""
 
     __slots__ = ("_denied", "_granted")
 
@@ -83,14 +83,14 @@ class Tubes:
         return self._granted.matches(tube) and not self._denied.matches(tube)
 
 
-#: Authentication method. `token`, `password`: `proof` is a hash that the state also has.
+#: Authentication method. `token`, `password`: `proof` is a hash to compare with the stored one.
 #: `certificate`: verified by TLS. `local`: the listener accepts only this user. `node`: the client
-#: is a node of the cluster, with all permissions.
+#: is a cluster node, with all permissions.
 How = Literal["token", "password", "certificate", "local", "node"]
 
 
 class Login(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
-    """Credentials of a client.
+    """A client's credentials.
 
     They are checked with each command, since they can be revoked or expire. `user` can be empty
     with a token, which identifies its user.
@@ -102,16 +102,16 @@ class Login(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkno
 
 
 class Password(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
-    """A password, as a digest by scrypt (`raftd/passwords.py`) with this `salt`."""
+    """A password's scrypt digest and salt (`raftd/passwords.py`)."""
 
     salt: bytes
     digest: bytes
 
 
 class Quota(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
-    """Limits of a user. 0 means unlimited.
+    """Per-user limits. 0 means unlimited.
 
-    `jobs_per_s` and `bytes_per_s` limit puts; a burst can use the quota of several seconds.
+    `jobs_per_s` and `bytes_per_s` limit puts; a burst can use several seconds' worth of quota.
     `connections` is the number of connections to each node, which also limits the commands in
     progress. `tubes` is the number of declared tubes.
     """
@@ -151,7 +151,7 @@ class RemoveGrant(_Change, frozen=True, tag=5):
 
 
 class AddToken(_Change, frozen=True, tag=6):
-    """Add an API token. `digest` is the SHA-256 of its text. `lifetime_ms` 0 means no expiry."""
+    """Add an API token by its SHA-256 `digest`. It never expires if `lifetime_ms` is 0."""
 
     token: str
     digest: bytes
@@ -177,10 +177,10 @@ AccessProblem = Literal[
 
 
 class Record(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
-    """A record of the audit log.
+    """An audit log record.
 
-    Record `number` describes the action `what` on the object `to` by `user` ("" without
-    authentication), over `node`. `index` is the index of the log entry.
+    `user` ("" if unauthenticated) performed the action `what` on the target `to` through `node`.
+    `number` is the record's sequence number and `index` is its log index.
     """
 
     number: int

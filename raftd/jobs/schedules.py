@@ -14,8 +14,8 @@ class Schedule(msgspec.Struct, gc=False):
     """A schedule.
 
     `next_ms` is the wall time of the next occurrence, or 0 until the leader has determined it.
-    `last_ms` is that of the last occurrence, or 0, and `last_job` is its job. `put` and `skipped`
-    are numbers of occurrences.
+    `last_ms` is the time of the last occurrence, or 0, and `last_job` is its job. `put` and
+    `skipped` count occurrences.
     """
 
     name: str
@@ -30,9 +30,9 @@ class Schedule(msgspec.Struct, gc=False):
 
 
 def without_body(schedule: Schedule) -> Schedule:
-    """Return a copy for a list: all bodies together could exceed the size of a reply.
+    """Return a copy without the body, so that a listing fits in one reply.
 
-    Such lists set `body_omitted`, since a body can also be empty."""
+    Listings set `body_omitted`, since a body can also be empty."""
     plan = schedule.plan
     bare = msgspec.structs.replace(plan, job=msgspec.structs.replace(plan.job, body=b""))
     return msgspec.structs.replace(schedule, plan=bare)
@@ -42,7 +42,7 @@ class Schedules:
     """Replicated state of all schedules."""
 
     def __init__(self) -> None:
-        self.by_name: dict[str, Schedule] = {}  # in order of the last change
+        self.by_name: dict[str, Schedule] = {}  # least recently changed first
         self.last_version = 0
         #: (next_ms, name) of the schedules that are not paused.
         self.due: SortedPages[tuple[int, str]] = SortedPages()
@@ -75,7 +75,7 @@ class Schedules:
         return r.ScheduleSet(self.last_version)
 
     def pause(self, name: str, is_paused: bool) -> r.NotFound | r.Paused:
-        """Pause or resume a schedule. Occurrences during a pause are not put later."""
+        """Pause or resume a schedule. Occurrences during a pause are skipped."""
         schedule = self.by_name.get(name)
         if schedule is None:
             return r.NotFound()

@@ -44,7 +44,7 @@ def check_level(level: int, known_level: int) -> None:
 def load(
     pieces: Iterable[bytes], known_level: int = FEATURE_LEVEL, machine: StateMachine | None = None
 ) -> StateMachine:
-    """Return the state in a snapshot.
+    """Load a state machine from a snapshot.
 
     `machine` must be new. Raises CorruptionError, or TooOld if the state requires a newer version.
     """
@@ -55,7 +55,7 @@ def load(
 
 
 class Loader:
-    """Builds a state machine from the pieces of `dump`, in the same order."""
+    """Builds a state machine from the pieces that `dump` yields, in order."""
 
     def __init__(
         self, machine: StateMachine | None = None, known_level: int = FEATURE_LEVEL
@@ -66,7 +66,7 @@ class Loader:
         self._tubes: list[Tube] = []
         self._session: AnySession | None = None  # last loaded session
         self._detaching: list[int] = []
-        self._is_whole = False
+        self._is_complete = False
 
     def feed(self, piece: bytes) -> None:
         """Load a piece.
@@ -80,7 +80,7 @@ class Loader:
 
     def finish(self) -> StateMachine:
         """Return the state machine. Raises CorruptionError if pieces are missing."""
-        if not self._is_whole:
+        if not self._is_complete:
             raise CorruptionError("the snapshot is incomplete")
         return self._machine
 
@@ -143,7 +143,7 @@ class Loader:
                 machine.clients.detaching.update(
                     (number, machine.clients.sessions[number]) for number in self._detaching
                 )
-                self._is_whole = True
+                self._is_complete = True
             case _:
                 self._load_session_piece(piece)
 
@@ -202,7 +202,7 @@ class Loader:
             counts.buried += 1
 
     def _load_buried(self, tube: Tube, ids: list[int]) -> None:
-        """Load the order of buried jobs. Positions without a time are assigned again."""
+        """Load the order of buried jobs. Positions without a timestamp are reassigned."""
         for id in ids:
             last = tube.buried.max()
             job = self._machine.jobs[id]
@@ -277,7 +277,7 @@ class Loader:
         return self._session
 
     def _find_waiter(self, node: int, number: int, third: int = 0) -> Session | Wait:
-        """Return a waiter by its id in one of the formats of `pieces.py`."""
+        """Look up a waiter by id, in any of the formats in `pieces.py`."""
         machine = self._machine
         if node == NO_NODE:
             return machine.clients.sessions[number].waits[third]
@@ -310,7 +310,7 @@ class Loader:
     def _load_reservations(self, session: AnySession, reserved: list[tuple[int, int]]) -> None:
         jobs = self._machine.jobs
         for id, token in reserved:
-            if session.is_closed:  # another session can have reserved the job, or it can be deleted
+            if session.is_closed:  # the job may since have been deleted or reserved again
                 session.reserved.add((token, id))
             elif jobs[id].token == token:
                 session.add_reservation(jobs[id], jobs)

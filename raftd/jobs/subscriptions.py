@@ -1,6 +1,6 @@
-"""Reserves and subscriptions of client sessions.
+"""Reserves and subscriptions in client sessions.
 
-The id of a wait is that of its request, which is the last one of the session.
+A wait takes the id of the request that created it, the session's `last_id` at that time.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ def subscribe(
 
 
 def _set_concurrency(queue: Queue, wait: Wait, concurrency: int) -> None:
-    """Set the concurrency of a subscription, unless it is 0: unknown, or unchanged."""
+    """Set a subscription's concurrency. 0 leaves it unchanged."""
     if concurrency > 0 and queue.level >= ATTEMPTS_LEVEL:
         wait.concurrency = min(concurrency, CREDIT)
 
@@ -99,7 +99,7 @@ def cancel(queue: Queue, session: ClientSession, cancel: o.Cancel) -> r.Jobs | r
 
 
 def activate_wait(queue: Queue, wait: Wait) -> None:
-    """Deliver unconfirmed jobs again after a reconnect, then dispatch ready jobs."""
+    """Redeliver unconfirmed jobs after a reconnect, then dispatch ready jobs."""
     session = wait.session
     if wait.is_suspended:
         wait.is_suspended = False

@@ -1,7 +1,7 @@
 """A table of jobs by id, in pages.
 
-A dict grows by copying all items to a larger one: with 700,000 jobs this stopped a node for a fifth
-of a second. Growing a page takes microseconds. A page is removed with its last job.
+A dict grows by copying all items to a larger one: with 700,000 jobs this stalled a node for 200 ms.
+Growing a page takes microseconds. A page is removed with its last job.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ _PAGE_BITS = 14
 
 
 class JobTable(MutableMapping[int, Job]):
-    """A dict of jobs, in order of the pages.
+    """A mapping of ids to jobs, iterated page by page.
 
-    The order within a page is that of insertion, which for new jobs is the order of ids.
+    Each page is in insertion order, which is id order for new jobs.
     """
 
     __slots__ = ("_count", "_pages")
@@ -25,7 +25,7 @@ class JobTable(MutableMapping[int, Job]):
         self._pages: dict[int, dict[int, Job]] = {}
         self._count = 0
 
-    # Without a default, which saves a branch.
+    # Omitting the `default` argument saves a branch.
     def get(self, id: int) -> Job | None:  # type: ignore[override]
         page = self._pages.get(id >> _PAGE_BITS)
         return page.get(id) if page is not None else None

@@ -1,7 +1,7 @@
 """The table of all operations and their permissions.
 
-Client sessions send operations. Connections send commands, which use the tube and the watch list of
-their session; most of them are translated to operations.
+Client sessions send operations. Connections send commands, which use their session's current tube
+and watch list. Most commands are translated to operations.
 """
 
 from __future__ import annotations
@@ -62,11 +62,11 @@ def _end(queue: Queue, session: ClientSession, end: o.End) -> None:
     clients.end_session(queue, session)
 
 
-def _each(change: Callable[..., r.Reply], *, reports_refusal: bool = True) -> Transition:
+def _for_each_job(change: Callable[..., r.Reply], *, reports_refusal: bool = True) -> Transition:
     """Return an operation that calls `change` for each of its jobs.
 
     The reply lists the jobs that were not changed, without reasons. With `reports_refusal`, it is
-    `NotAuthorized` if no job was changed and the permission was missing for one of them.
+    `NotAuthorized` if no job was changed and permission was denied for at least one.
     """
 
     def apply(queue: Queue, session: AnySession, operation: o.JobsOperation) -> r.OperationReply:
@@ -92,7 +92,7 @@ def _get_operation(
     return command.what
 
 
-#: The operations that correspond to commands of connections.
+#: Translations from connection commands to operations.
 TRANSLATIONS: dict[type, Callable[[Session, Any], AnyOperation]] = {
     c.Kick: lambda session, kick: o.Kick(session.used.name, kick.count),
     c.PauseTube: lambda session, pause: o.Pause(pause.tube, pause.pause_ms),
@@ -107,21 +107,21 @@ TRANSLATIONS: dict[type, Callable[[Session, Any], AnyOperation]] = {
     c.ChangeSchedule: _get_operation,
 }
 
-#: The transition of each operation, and of each command without a translation, with the check of
-#: its permissions. Without a check, authentication is not required either.
+#: The transition and permission check for each operation and untranslated command. If the check is
+#: None, authentication is not required either.
 TRANSITIONS: dict[type, tuple[Transition, Check | None]] = {
     o.Put: (jobs.put_jobs, require(Right.PUT)),
     o.Reserve: (subscriptions.reserve, require(Right.WORK)),
     o.Subscribe: (subscriptions.subscribe, require(Right.WORK)),
     o.Flow: (subscriptions.flow, require_user),
     o.Cancel: (subscriptions.cancel, require_user),
-    o.Delete: (_each(jobs.delete), require_user),
-    o.Release: (_each(jobs.release), require_user),
-    o.Fail: (_each(jobs.fail), require_user),
-    o.Bury: (_each(jobs.bury), require_user),
-    o.Touch: (_each(jobs.touch, reports_refusal=False), require_user),
+    o.Delete: (_for_each_job(jobs.delete), require_user),
+    o.Release: (_for_each_job(jobs.release), require_user),
+    o.Fail: (_for_each_job(jobs.fail), require_user),
+    o.Bury: (_for_each_job(jobs.bury), require_user),
+    o.Touch: (_for_each_job(jobs.touch, reports_refusal=False), require_user),
     o.Kick: (jobs.kick, require(Right.MANAGE)),
-    o.KickJobs: (_each(jobs.kick_job), require_user),
+    o.KickJobs: (_for_each_job(jobs.kick_job), require_user),
     o.Pause: (tubes.pause, require(Right.MANAGE)),
     o.Declare: (tubes.declare, require(Right.MANAGE)),
     o.Undeclare: (tubes.undeclare, require(Right.MANAGE)),
@@ -132,7 +132,7 @@ TRANSITIONS: dict[type, tuple[Transition, Check | None]] = {
     o.PauseSchedule: (occurrences.pause, require_schedule),
     o.RunSchedule: (occurrences.run, require_schedule),
     o.End: (_end, require_user),
-    # Commands of connections. Those on one job are frequent, and have other replies.
+    # Connection commands. Single-job commands are frequent and have their own reply types.
     c.Put: (jobs.put_job, require_put),
     c.PutMany: (jobs.put_jobs, require(Right.PUT)),
     c.PutBack: (jobs.put_back, None),  # sent by the node if the reply to a delete could not be sent
@@ -156,16 +156,16 @@ TRANSITIONS: dict[type, tuple[Transition, Check | None]] = {
 
 
 def charge_operation(queue: Queue, operation: AnyOperation) -> None:
-    """Count the steps of an operation as the gateway did.
+    """Charge an operation the same cost that the gateway budgeted.
 
-    For some operations, the gateway has counted the maximum. They count the actual number.
+    Operations that were budgeted for the worst case charge their actual cost themselves.
     """
     if not isinstance(operation, o.Flow | o.Cancel | o.End | o.Replay | o.Clear):
         queue.charge_to_batch(queue.costs.of_operation(operation))
 
 
 def check_permission(queue: Queue, session: AnySession, command: object) -> Refusal | None:
-    """Return the reply to a command or operation that is not permitted, or None if it is."""
+    """Return an error reply if a command or operation is not permitted, otherwise None."""
     _, check = TRANSITIONS[type(command)]
     if check is None or not queue.access.is_on:
         return None
@@ -175,7 +175,7 @@ def check_permission(queue: Queue, session: AnySession, command: object) -> Refu
 
 
 def apply_command(queue: Queue, session: Session, command: c.Command) -> r.Reply | None:
-    """Apply a command of a connection. The reply is None if the session waits for a job."""
+    """Apply a connection command. The reply is None if the session waits for a job."""
     operation: c.Command | AnyOperation = command
     row = TRANSITIONS.get(type(command))
     if row is None:

@@ -1,4 +1,4 @@
-"""Waits of client sessions in the queues of tubes: reserves and subscriptions."""
+"""Client session waits (reserves and subscriptions) and the tubes' wait queues."""
 
 from __future__ import annotations
 
@@ -28,9 +28,9 @@ def describe_job(queue: Queue, job: Job) -> r.Job:
 def find_reserved_jobs(
     queue: Queue, session: ClientSession, jobs: Iterable[tuple[int, int]]
 ) -> list[r.Job]:
-    """Return those of `jobs` that are still reserved and permitted for the session.
+    """Return the `jobs` that are still reserved and that the session may work on.
 
-    `jobs` has (id, token) of each reservation.
+    `jobs` contains (id, token) pairs.
     """
     return [
         describe_job(queue, job)
@@ -45,9 +45,9 @@ def find_reserved_jobs(
 def open_wait(
     queue: Queue, session: ClientSession, names: list[str], credit: int, *, is_subscription: bool
 ) -> Wait | None:
-    """Wait for jobs of these tubes. Return None if the session would watch too many tubes.
+    """Wait for jobs in these tubes. Return None if the session would watch too many tubes.
 
-    The id of the wait is that of the current request.
+    The wait takes the current request's id.
     """
     names = list(dict.fromkeys(names))
     if session.watching + len(names) > SESSION_TUBES:
@@ -87,7 +87,7 @@ def end_reserve(queue: Queue, wait: Wait, reply: r.Jobs | r.NotAuthorized) -> No
     close_wait(queue, wait)
     jobs = reply.jobs if isinstance(reply, r.Jobs) else []
     wait.session.late_replies[wait.ask] = [(job.id, job.token) for job in jobs]
-    # The client of a suspended wait repeats the request, and must not receive two replies.
+    # If the wait is suspended, the client will retry and must not receive two replies.
     if not wait.is_suspended:
         send_reply(queue, wait.session, wait.ask, reply)
 
@@ -114,8 +114,8 @@ def suspend(queue: Queue, session: ClientSession) -> None:
 def job_timed_out(queue: Queue, job: Job) -> bool:
     """Return whether the client was working on `job`, whose time to run has expired.
 
-    If it was, no prefetched job takes its place until the next request of the client. A client that
-    hangs thus loses all its jobs while only those it worked on count a failed attempt.
+    If so, no prefetched job takes its place until the client's next request. A hung client thus
+    loses all its jobs, but only those in progress incur a failed attempt.
     """
     if job.token in queue.clients.prefetched:
         return False
