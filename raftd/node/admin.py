@@ -23,15 +23,13 @@ from raftd.raft.messages import (
 )
 from raftd.raft.outcomes import DONE, AdminResult, Outcome, Refused
 
-#: Ticks that a forwarded request waits for the reply of a leader that has been replaced.
+#: Ticks to wait for a reply from a leader that has been replaced.
 OLD_LEADER_REPLY_TICKS = 100
-#: Ticks that a request waits for the reply of the leader: one and a half times the longest
-#: election.
+#: Ticks to wait for the leader's reply: 1.5 times the longest election.
 ADMIN_TICKS = 1_000
-#: Ticks that a request waits for the election of a leader: the duration of the longest usual
-#: election.
-LEADER_TICKS = 500
-#: Maximum number of requests of this node's clients that have no result yet.
+#: Ticks to wait for a leader to be elected: the longest an election normally takes.
+LEADER_WAIT_TICKS = 500
+#: Maximum number of pending requests from this node's clients.
 MAX_ADMIN_REQUESTS = 64
 
 #: Called once with the result of a request.
@@ -39,7 +37,7 @@ OnResult = Callable[[AdminResult], None]
 
 
 class _ForwardedRequest:
-    """A request that waits for the reply of `leader`, which is another node."""
+    """A request that was forwarded to `leader` and is awaiting a reply."""
 
     def __init__(
         self, request: AdminRequest, on_result: OnResult, leader: int, until_tick: int
@@ -51,26 +49,26 @@ class _ForwardedRequest:
 
 
 class Administration:
-    """The administrative requests of a node. `send` sends a message to another node."""
+    """A node's administrative requests. `send` sends a message to another node."""
 
     def __init__(self, raft: Raft, send: Callable[[int, Admin | AdminReply], None]) -> None:
         self._raft = raft
         self._send = send
-        # Late replies to an earlier process must not match the requests of this one.
+        # Late replies to an earlier process must not match this process's requests.
         self._number = raft.incarnation << 32
         #: Forwarded requests by number.
         self._forwarded: dict[int, _ForwardedRequest] = {}
-        #: Target of the current leadership transfer, callback, and tick of the timeout.
+        #: The current leadership transfer: target, callback and deadline tick.
         self._transfer: tuple[int, OnResult, int] | None = None
         #: Membership changes in the log: term, index and callback.
         self._changes: list[tuple[int, int, OnResult]] = []
-        #: Requests that wait until this new leader has committed an entry of its term.
+        #: Requests deferred until this new leader has committed an entry in its term.
         self._deferred: list[tuple[AdminRequest, OnResult]] = []
-        #: Requests that wait for the election of a leader, and their timeouts.
+        #: Requests waiting for a leader to be elected, with their deadlines.
         self._without_leader: list[tuple[AdminRequest, OnResult, int]] = []
 
     def submit(self, request: AdminRequest, on_result: OnResult) -> None:
-        """Process a request of a client of this node."""
+        """Process a request from a local client."""
         leader = self._raft.leader
         if (
             len(self._forwarded)
@@ -95,10 +93,12 @@ class Administration:
             )
             self._send(leader, Admin(self._number, request))
         else:
-            self._without_leader.append((request, on_result, self._raft.tick_count + LEADER_TICKS))
+            self._without_leader.append(
+                (request, on_result, self._raft.tick_count + LEADER_WAIT_TICKS)
+            )
 
     def receive(self, sender: int, message: Admin | AdminReply) -> None:
-        """Process a message of another node."""
+        """Process a message from another node."""
         if type(message) is Admin:
             number = message.number
             self._execute(
@@ -116,7 +116,7 @@ class Administration:
             and not self._raft.has_committed_in_term
             and not isinstance(request, TransferLeadership)
         ):
-            # A new leader cannot change the membership until it has committed an entry of its term
+            # A new leader cannot change the membership until it has committed an entry in its term
             # (R23).
             self._deferred.append((request, on_result))
             return
@@ -152,7 +152,7 @@ class Administration:
     def _transfer_and_resubmit(self, request: AdminRequest, on_result: OnResult) -> None:
         """Transfer leadership, then submit the request to the new leader.
 
-        After its own removal, this node could not report the result.
+        This node would be unable to report the result after removing itself.
         """
         self._begin_transfer(
             self._raft.leadership.find_successor(),
@@ -162,7 +162,7 @@ class Administration:
         )
 
     def _begin_transfer(self, target: int, on_result: OnResult) -> None:
-        # Report a transfer that has timed out at this tick first.
+        # First report any transfer that timed out on this tick.
         self._poll_transfer()
         self._raft.leadership.transfer(target)
         self._transfer = (target, on_result, self._raft.tick_count + ADMIN_TICKS)
@@ -235,8 +235,9 @@ class Administration:
     def _poll_changes(self) -> None:
         """Report the results of membership changes.
 
-        A change is complete when it is committed and its joint configuration has been left. If this
-        node is no longer the leader, it may never learn the outcome and reports it as unknown.
+        A change is complete when it is committed and the cluster has left the joint configuration.
+        If this node is no longer the leader, it may never learn the outcome and reports it as
+        unknown.
         """
         raft = self._raft
         for change in list(self._changes):

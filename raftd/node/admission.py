@@ -18,13 +18,13 @@ _REMOVED = (
 
 
 class Admission:
-    """Admission of peers to a node."""
+    """Admission control for peers."""
 
     def __init__(self, config: NodeConfig, raft: Raft, store: Store) -> None:
         self._config = config
         self._raft = raft
         self._store = store
-        #: Directory ids of peers that this node does not know as members.
+        #: Directory ids of peers not yet known to be members.
         self._unconfirmed: dict[int, bytes] = {}
 
     @property
@@ -34,7 +34,7 @@ class Admission:
         return {**identity.peers, self._config.node: identity.directory_id}
 
     def hello(self) -> Hello:
-        """Return the Hello message of this node for a new connection."""
+        """Return this node's Hello message for a new connection."""
         identity = self._store.identity
         return Hello(
             self._config.cluster,
@@ -47,15 +47,15 @@ class Admission:
         )
 
     def check(self, hello: Hello, machine: StateMachine) -> Refusal | None:
-        """Return the reason to refuse messages of the sender of `hello`, or None to accept them."""
+        """Return the reason to refuse the peer that sent `hello`, or None to accept it."""
         identity, node = self._store.identity, hello.node
         if hello.cluster != self._config.cluster:
             return Refusal(
                 RefusalCode.OTHER_CLUSTER,
                 f"it belongs to cluster {hello.cluster!r}, this node to {self._config.cluster!r}",
             )
-        has_begun = bool(hello.cluster_id or identity.cluster_id)
-        if not has_begun and hello.voters != self._config.voters:
+        is_bootstrapped = bool(hello.cluster_id or identity.cluster_id)
+        if not is_bootstrapped and hello.voters != self._config.voters:
             text = (
                 f"its configuration has the nodes {hello.voters}, that of this node has "
                 f"{self._config.voters}: they must be the same on all nodes"
@@ -72,7 +72,7 @@ class Admission:
         removal = self.find_removal(node)
         if removal is not None:
             return removal
-        # A node with a cluster id may be a new member that this node does not know yet.
+        # A node with a cluster id may be a new member that this node has not heard of yet.
         if not self._is_member(node) and not hello.cluster_id:
             return Refusal(
                 RefusalCode.NOT_MEMBER,
@@ -112,20 +112,20 @@ class Admission:
         )
 
     def admit(self, hello: Hello, accept: Callable[[], None]) -> None:
-        """Call `accept` when messages of the sender of `hello` can be processed."""
+        """Call `accept` once messages from the peer that sent `hello` can be processed."""
         peers = self._store.identity.peers
         if hello.node in peers:
             accept()
         elif not self._is_member(hello.node):
-            # It may be a new member. Its messages have no effect until this node knows it as a
-            # member.
+            # The peer may be a new member. Its messages have no effect until this node learns that
+            # it is.
             if len(self._unconfirmed) >= MAX_UNKNOWN_PEERS:
                 self._unconfirmed.clear()
             self._unconfirmed[hello.node] = hello.directory_id
             accept()
         else:
-            # Store the directory id before the first acknowledgement of the peer has an effect, so
-            # that this node still recognizes its disk after a crash.
+            # Store the directory id before the peer's first acknowledgement takes effect, so that
+            # this node still recognizes its disk after a crash.
             self._store.remember(accept, peers={**peers, hello.node: hello.directory_id})
 
     def members_changed(self, on_stored: Callable[[], None]) -> None:

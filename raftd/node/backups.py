@@ -17,13 +17,13 @@ OnBackup = Callable[[Snapshot | None, str], None]
 class Backups:
     """Backup requests, and the snapshots that are kept for them.
 
-    Requests within `backup_ticks` share a snapshot, because each one costs a fork of the process
-    and disk space.
+    Requests within `backup_ticks` share a snapshot, because each snapshot costs a fork and disk
+    space.
     """
 
     def __init__(self, limits: Limits) -> None:
         self._limits = limits
-        #: Callbacks that wait for a snapshot, each with the minimum index of the snapshot.
+        #: Callbacks waiting for a snapshot, each with the minimum index it needs.
         self._waiting: list[tuple[int, OnBackup]] = []
         #: The tick until which each snapshot is kept.
         self._kept: dict[Snapshot, int] = {}
@@ -92,7 +92,7 @@ class Backups:
     def find(self, index: int, tick: int) -> Snapshot | None:
         """Return the snapshot at entry `index`, or None if it has been released.
 
-        The snapshot is kept for longer.
+        A successful lookup extends the snapshot's retention.
         """
         snapshot = next((held for held in self._kept if held.index == index), None)
         if snapshot is not None:

@@ -1,7 +1,7 @@
 """A connection that is attached to a replicated client session.
 
 Several requests can be in progress, and their replies can arrive in any order. The session is part
-of the replicated state (`jobs/clients.py`) and remains when the connection is lost.
+of the replicated state (`jobs/clients.py`) and outlives the connection.
 """
 
 from __future__ import annotations
@@ -13,14 +13,14 @@ from raftd.jobs import replies as r
 from raftd.jobs.commands import Attach, AttachAs, Detach, SessionRequest
 from raftd.node.session import CommandQueue, SessionOwner, State, size_of
 
-#: Called with the id of a request, a reply to it, and the index at which the request was applied (0
-#: if it was not). The id is 0 for the reply to `attach`, its refusal, and the notice that another
-#: connection has attached to the session.
+#: Called with a request id, the reply, and the index at which the request was applied (0 if it was
+#: not). The id is 0 for any reply to `attach` and for the notice that another connection has
+#: attached to the session.
 OnReply = Callable[[int, r.OperationReply | r.Attached | r.TakenOver | r.NotAuthorized, int], None]
 
 
 class ClientSession(CommandQueue):
-    """The commands of a connection that attaches to a client session.
+    """The command queue for a connection that uses a client session.
 
     After `attach`, any number of requests can be in progress. Each receives one reply; a
     subscription also receives jobs.
@@ -31,11 +31,11 @@ class ClientSession(CommandQueue):
     ) -> None:
         super().__init__(gateway, number, on_lost)
         self._on_reply = on_reply
-        #: Sizes of the requests without a reply, by id.
+        #: Sizes of pending requests, by id.
         self._sizes: dict[int, int] = {}
 
     def attach(self, token: bytes) -> None:
-        """Attach to the session with this token, as the user of `login`."""
+        """Attach to the session with this token, authenticating with `login`."""
         self._queue(
             Attach(self.number, token)
             if self.login is None
@@ -52,8 +52,8 @@ class ClientSession(CommandQueue):
     ) -> None:
         """Submit a request. Do nothing if the connection is closed.
 
-        `is_repeat` is whether the request may have been applied before. A put is then not rejected,
-        because it may only need its reply.
+        `is_repeat` marks a retry. A retried put is not rejected, because it may already have been
+        applied.
         """
         if self.state is State.CLOSED:
             return
@@ -73,7 +73,7 @@ class ClientSession(CommandQueue):
         self._gateway.enqueue(self)
 
     def close(self) -> None:
-        """Close the connection. The client repeats requests that are not in a batch yet."""
+        """Close the connection. The client retries requests that are not in a batch yet."""
         self._end(self.close_command)
 
     @property
@@ -96,7 +96,7 @@ class ClientSession(CommandQueue):
         """Do nothing: no request waits for the next loop iteration."""
 
     def has_lost_replies(self, unapplied: int, is_waiting: bool) -> bool:
-        """Return whether the client must attach again, which repeats lost replies."""
+        """Return whether the client must reattach to recover lost replies."""
         return self.state is State.REPLICATED
 
     def _drop(self) -> None:

@@ -1,14 +1,14 @@
-"""Take snapshots, install snapshots of a leader, and read snapshots and entries for followers.
+"""Take snapshots, install the leader's snapshots, and read snapshots and entries for followers.
 
     own snapshot:     enough entries applied ──▶ written by a forked process ──▶ verified
                       ──▶ log purged
     leader snapshot:  chunks received ──▶ complete, durable, verified ──▶ loaded in parts
                       ──▶ installed, log removed ──▶ state replaced
 
-The log between the last two snapshots is kept for followers that are slightly behind, which then
-need no snapshot. When disk space is low, this log is purged, and snapshots are taken more often,
-because only a snapshot frees the space of deleted jobs. An idle node also takes a snapshot and
-purges this log if that frees much space.
+The log between the last two snapshots is kept so that slightly lagging followers do not need a
+snapshot. When disk space is low, this log is purged, and snapshots are taken more often, because
+only a snapshot reclaims space from deleted jobs. An idle node also takes a snapshot and purges this
+log if that would free enough space.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ Guarded = Callable[..., None]
 
 
 class Compaction:
-    """Snapshots and log compaction of a node.
+    """Snapshots and log compaction for one node.
 
     `run_guarded(f, *args)` calls f and stops the node if f raises. `on_note` receives log messages.
     """
@@ -64,7 +64,7 @@ class Compaction:
         self._snapshots = store.snapshots
         self._clock = clock
         self._run_guarded = run_guarded
-        #: Called with the state of a leader's snapshot, which replaces the state of this node.
+        #: Called to replace this node's state with the state from a leader's snapshot.
         self.replace_state = replace_state
         self._on_note = on_note
         self._space = DiskSpace(
@@ -78,13 +78,13 @@ class Compaction:
         self._failing_since_s: float | None = None
         self._is_removing = False
         self._taken_tick = 0
-        #: Tick of the next attempt after a failed snapshot that was due.
+        #: Tick at which to retry after a scheduled snapshot failed.
         self._retry_tick: int | None = None
-        #: Number of consecutive snapshots after which log was kept for a transfer.
+        #: Number of consecutive purges held back by a snapshot transfer.
         self._purges_delayed = 0
         #: Size of the entries applied since the last snapshot.
         self._log_bytes = 0
-        #: Size of the entries applied since the last snapshot that was not taken only for a backup.
+        #: Size of the entries applied since the last snapshot, ignoring backup-only snapshots.
         self._bytes_since_due = 0
         raft.snapshot = self._snapshots.newest
         #: Whether the next purge also removes the log before the newest snapshot.
@@ -98,7 +98,7 @@ class Compaction:
     # -- disk space ---------------------------------------------------------------------------
 
     def tick(self) -> None:
-        """Measure the free disk space regularly, and check it."""
+        """Periodically measure and check the free disk space."""
         tick = self._raft.tick_count
         if tick >= self._next_measure_tick and not self._is_measuring:
             self._next_measure_tick = tick + FREE_SPACE_TICKS
@@ -155,7 +155,8 @@ class Compaction:
         if not self._raft.is_installing:
             self._snapshots.discard_received(self._raft.log.commit_index)
         # Wait until the hard state is durable. Otherwise the snapshot could contain a term that is
-        # newer than the vote file, and the next start would reject the vote file as an old copy.
+        # newer than the vote file, and the vote file would be rejected as stale on the next
+        # startup.
         is_free = (
             not (self.is_taking or self._is_removing or self._raft.is_installing)
             and self._raft.writes.is_hard_state_durable
@@ -184,7 +185,7 @@ class Compaction:
             self._limits.snapshot_factor * newest.size_bytes if newest is not None else 0,
         )
         if self._space.is_low:
-            # A few small delete commands can free much space.
+            # A few small delete commands can free a lot of space.
             min_bytes = (
                 1
                 if self._raft.tick_count - self._taken_tick >= LOW_SNAPSHOT_TICKS
@@ -209,9 +210,9 @@ class Compaction:
             self._retry_tick = None
         configuration = self._raft.membership.configuration_at(index)
         meta = Meta(self._config.cluster, configuration, index, term, machine.now_ms)
-        # The snapshot must leave space for the log while it is written.
+        # Leave room for the log to grow while the snapshot is being written.
         free_bytes = self._store.free_bytes
-        max_bytes = max(free_bytes // 2, free_bytes - self._space.kept_bytes // 2)
+        max_bytes = max(free_bytes // 2, free_bytes - self._space.reserved_bytes // 2)
         self._snapshots.take(
             meta,
             lambda: dump(machine, self._limits.snapshot_piece_bytes),
@@ -234,7 +235,7 @@ class Compaction:
             return
         self._failing_since_s = None
         if self._snapshots.newest is not snapshot:
-            # A newer snapshot of the leader has been installed.
+            # A newer snapshot from the leader has been installed.
             return
         self._raft.compacted(snapshot, 0)
         # A snapshot that was taken only for a backup does not purge the log.
@@ -292,7 +293,7 @@ class Compaction:
             self._backups.request(index, self._snapshots.newest, done, self._raft.tick_count)
 
     def copy(self, index: int, offset: int, done: Callable[[bytes], None]) -> bool:
-        """Read a part of a snapshot that `backup` has returned.
+        """Read a chunk of a snapshot returned by `backup`.
 
         Return False if the snapshot is no longer kept, or `offset` is beyond its end.
         """
@@ -326,15 +327,15 @@ class Compaction:
         if self._raft.replication is not None:
             self._raft.replication.chunk_fetched(fetch, data)
 
-    # -- snapshots of a leader ----------------------------------------------------------------
+    # -- snapshots from the leader ------------------------------------------------------------
 
     def receive(self, chunks: Iterable[tuple[int, InstallSnapshot]]) -> None:
         """Store received chunks of a leader's snapshot."""
         for sender, message in chunks:
-            on_kept = partial(self._run_guarded, self._chunk_kept, sender, message.snapshot)
-            self._snapshots.keep(message.snapshot, message.offset, message.data, on_kept)
+            on_stored = partial(self._run_guarded, self._chunk_stored, sender, message.snapshot)
+            self._snapshots.keep(message.snapshot, message.offset, message.data, on_stored)
 
-    def _chunk_kept(self, sender: int, snapshot: Snapshot, have: int) -> None:
+    def _chunk_stored(self, sender: int, snapshot: Snapshot, have: int) -> None:
         self._raft.chunk_stored(sender, snapshot, have)
         if self._snapshots.is_whole(snapshot):
             self._snapshots.verify_received(

@@ -1,4 +1,4 @@
-"""Configuration of a node that does not depend on its listeners."""
+"""Node configuration, excluding listener settings."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from raftd.raft.state import RaftConfig
 
 
 class NodeConfig(msgspec.Struct, frozen=True):
-    """Configuration of a node and initial voters of its cluster.
+    """A node's configuration and its cluster's initial voters.
 
     `snapshot_log_bytes` is the maximum size of the log between two snapshots. With less than
     `min_free_disk_bytes` of free space, the node reports that disk space is low. `level` is the
-    feature level of this raftd. `costs` must be the same on all nodes.
+    highest supported feature level. `costs` must be the same on all nodes.
     """
 
     node: int
@@ -43,5 +43,5 @@ class NodeConfig(msgspec.Struct, frozen=True):
 
     @property
     def first_configuration(self) -> Configuration:
-        """The initial configuration of a new cluster. Later, the log contains the configuration."""
+        """The configuration used to bootstrap a cluster. The log supersedes it."""
         return Configuration(b"", self.voters, addresses=self.addresses)

@@ -1,4 +1,4 @@
-"""Detect low disk space while there is still enough for the operations that free space."""
+"""Detect low disk space while there is still enough room to reclaim some."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Callable
 from raftd.note import Note
 
 #: Disk space is sufficient again when this multiple of the required space is free. The margin
-#: prevents frequent changes of the state.
+#: prevents flapping.
 FREE_DISK_FACTOR = 1.25
 
 
@@ -24,7 +24,7 @@ class DiskSpace:
         self._on_note = on_note
 
     @property
-    def kept_bytes(self) -> int:
+    def reserved_bytes(self) -> int:
         """The space reserved for the log: the configured minimum, but at least two segments."""
         return max(self._low_bytes, 2 * self._segment_bytes)
 
@@ -32,10 +32,10 @@ class DiskSpace:
         """Update `is_low`.
 
         The required space includes the next snapshot only if `includes_snapshot` is set. While a
-        snapshot is written, received or removed, it already uses the space that was reserved for
-        it.
+        snapshot is being written, received or removed, it already uses the space that was reserved
+        for it.
         """
-        required_bytes = self.kept_bytes + (next_snapshot_bytes if includes_snapshot else 0)
+        required_bytes = self.reserved_bytes + (next_snapshot_bytes if includes_snapshot else 0)
         sufficient_bytes = int(required_bytes * FREE_DISK_FACTOR)
         was_low = self.is_low
         if free_bytes < required_bytes:

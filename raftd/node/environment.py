@@ -1,4 +1,4 @@
-"""The interfaces of a node to its process, to other nodes and to operators."""
+"""A node's interfaces to its process, its peers and operators."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from raftd.wire.peer import PeerMessage
 
 
 class Environment(NamedTuple):
-    """The clocks, scheduling and random numbers of a process, real or simulated.
+    """A process's clocks, scheduler and random number generator, real or simulated.
 
     `call_soon` calls a function with arguments after all available input has been delivered.
     `schedule_earlier` moves the next tick to the given number of seconds from now; it is called if
-    the tick is due earlier than `Node.tick` returned. `fail` is called with an error after which
-    the process must end.
+    the tick is needed sooner than `Node.tick` reported. `fail` is called with a fatal error and
+    must terminate the process.
     """
 
     clock: Clock
@@ -33,7 +33,7 @@ class Environment(NamedTuple):
 
 
 class Transport(Protocol):
-    """Messages to other nodes. Any message can be lost; those to the same node arrive in order."""
+    """Transport to other nodes. Messages may be lost, but each node receives them in order."""
 
     def send(self, node: int, message: PeerMessage) -> None:
         """Queue a message. It is dropped if the node is not connected."""
@@ -50,17 +50,16 @@ class Observer(Protocol):
     def message_logged(self, note: Note) -> None: ...
 
     def members_changed(self, configuration: Configuration) -> None:
-        """The log of this node contains a new configuration."""
+        """Called when this node's log contains a new configuration."""
 
     def was_removed(self) -> None:
-        """The removal of this node has been committed. The node must stop."""
+        """Called when this node's removal is committed. The node must shut down."""
 
     def gateway_closed(self, incarnation: int) -> None:
-        """The cluster has closed the gateway of this node.
+        """Called when the cluster has closed this node's gateway.
 
-        The connections of its clients are closed, and the node continues with the new incarnation
-        number `incarnation`.
+        Client connections are closed, and the node continues under the new `incarnation`.
         """
 
     def gateway_silent(self, node: int, incarnation: int) -> None:
-        """This leader closes the sessions of `node`, which is inactive."""
+        """Called when this leader closes the sessions of an unresponsive node."""

@@ -1,4 +1,4 @@
-"""Propose the batches of all gateways on the leader.
+"""Propose the batches that gateways forward to the leader.
 
 Each entry costs every node a loop iteration, a write and a message, regardless of its size.
 Therefore, while entries are being replicated, the leader collects the batches that arrive. It
@@ -20,23 +20,23 @@ class ForwardProposals:
     """Batches that the leader has received from gateways.
 
     `refuse` is called with a node and a refusal for its gateway. The leader then proposes no
-    further batches of that attempt.
+    further batches from that attempt.
     """
 
     def __init__(self, raft: Raft, refuse: Callable[[int, ForwardRefused], None]) -> None:
         self._raft = raft
         self._refuse = refuse
-        #: The incarnation and attempt of each node whose further batches are refused.
+        #: For each node, the (incarnation, attempt) whose remaining batches are refused.
         self._refused_attempts: dict[int, tuple[int, int]] = {}
         self._delayed: list[tuple[int, Forward]] = []
 
     def leader_changed(self) -> None:
-        """Discard all batches after a change of leader or term: the gateways send them again."""
+        """Discard all batches after a leader or term change. The gateways resend them."""
         self._refused_attempts.clear()
         self._delayed.clear()
 
     def add(self, sender: int, forward: Forward) -> None:
-        """Propose a batch of node `sender`, now or after the current entries."""
+        """Propose a batch from `sender`, now or once the pending entries commit."""
         if self._raft.is_leader and (self._delayed or self._has_uncommitted):
             self._delayed.append((sender, forward))
         else:
@@ -44,7 +44,7 @@ class ForwardProposals:
 
     @property
     def has_delayed(self) -> bool:
-        """Whether batches wait for a commit or a tick."""
+        """Whether any batches are waiting for a commit or a tick."""
         return bool(self._delayed)
 
     @property

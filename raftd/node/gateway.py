@@ -1,10 +1,10 @@
-"""Deliver the commands of this node's clients to the log exactly once.
+"""Deliver local clients' commands to the log exactly once.
 
 The gateway collects commands into numbered batches, and a few batches are in flight at a time. It
 keeps each batch, unchanged, until this node has applied it. If a batch may have been lost, the
-gateway sends it and all later batches again: after a change of the leader or term, a new connection
-to the leader, a refusal, a missing batch or a timeout. The state machine ignores duplicates.
-Clients receive their replies when this node applies the batch, never from the leader.
+gateway resends it and all later batches. This happens after a leader or term change, a new
+connection to the leader, a refusal, a missing batch or a timeout. The state machine ignores
+duplicates. Clients receive their replies when this node applies the batch, never from the leader.
 
 This module does no I/O and reads no clock: the caller passes the time and sends the batches.
 """
@@ -36,12 +36,12 @@ from raftd.limits import Limits
 from raftd.node.client_session import ClientSession, OnReply
 from raftd.node.session import CloseCommand, CommandQueue, Read, Session, State, size_of
 
-#: Delay before refused batches are sent again. It doubles with each refusal until a batch is
-#: applied, because each retry takes space in the log.
+#: Delay before refused batches are resent. It doubles with each refusal until a batch is applied,
+#: because each retry takes space in the log.
 _MIN_RETRY_MS = 20
 _MAX_RETRY_MS = 500
-#: Maximum time without an applied batch before all batches are sent again. The initial value is the
-#: `timeout_ms` of the gateway; it doubles with each timeout.
+#: Upper bound on the resend timeout, which starts at the gateway's `timeout_ms` and doubles each
+#: time it expires without a batch being applied.
 _MAX_TIMEOUT_MS = 4_000
 
 
@@ -52,7 +52,7 @@ class _UnappliedBatch(NamedTuple):
 
 
 class Gateway:
-    """The sessions of this node's clients, and their commands until they are applied."""
+    """Local client sessions and their unapplied commands."""
 
     def __init__(
         self,
@@ -63,7 +63,7 @@ class Gateway:
         costs: Costs,
         limits: Limits,
     ) -> None:
-        """`timeout_ms` is the initial time without progress after which batches are sent again.
+        """`timeout_ms` is the initial time to wait for progress before resending batches.
 
         `reply_budget` limits the work for local replies in one loop iteration. `costs` are the
         costs of commands in a log entry.
@@ -73,10 +73,10 @@ class Gateway:
         self._limits = limits
         self._batch_steps = costs.commands
         self.incarnation = incarnation
-        #: Reads that wait for a read index. Each session has at most one.
+        #: Reads waiting for a read index. Each session has at most one.
         self.reads: dict[Session, Read] = {}
         self.sessions: dict[int, CommandQueue] = {}
-        #: Total size of the commands that have no reply yet.
+        #: Total size of the commands awaiting a reply.
         self.held_bytes = 0
         #: Whether puts are rejected for lack of disk space. The state machine would also reject
         #: them, but only after they have taken space in the log.
@@ -92,7 +92,7 @@ class Gateway:
         self._reply_budget = reply_budget
         self._timeout_ms = timeout_ms
         self._next_session = 1
-        #: Callback of a planned stop, from the time at which the node releases all sessions.
+        #: Callback for a graceful shutdown. Set once the node starts releasing all sessions.
         self._on_released: Callable[[], object] | None = None
         self.is_closed = False
         self._reset()
@@ -117,7 +117,7 @@ class Gateway:
 
     @property
     def pending(self) -> dict[str, int]:
-        """Counts of unfinished work by name. All are 0 while no client waits for a reply."""
+        """Counts of unfinished work by name. All are 0 when no client is waiting for a reply."""
         return {
             "batches": len(self._unapplied),
             "sessions with commands": len(self._with_commands),
@@ -129,12 +129,12 @@ class Gateway:
 
     @property
     def has_deferred(self) -> bool:
-        """Whether sessions wait for the next loop iteration because the budget was exhausted."""
+        """Whether any sessions were deferred to the next iteration because the budget ran out."""
         return bool(self._deferred or self._abandoned)
 
     @property
     def is_backing_off(self) -> bool:
-        """Whether the gateway waits before it sends refused batches again."""
+        """Whether the gateway is backing off before resending refused batches."""
         return self._retry_at_ms is not None
 
     def begin_iteration(self) -> None:
@@ -149,7 +149,7 @@ class Gateway:
             session.resume()
 
     def charge_reply(self, session: Session, steps: int) -> bool:
-        """Charge a local reply of `session` to the budget of this loop iteration.
+        """Charge a local reply for `session` to this iteration's budget.
 
         If the budget is exhausted, return False and defer the session to the next iteration.
         """
@@ -162,8 +162,8 @@ class Gateway:
     def rejects(self, command: Command) -> bool:
         """Return whether `command` is a put that must be rejected for lack of memory or disk space.
 
-        A put with an idempotency key is not rejected for lack of disk space: it may be a repetition
-        of a put that has succeeded. Only the state machine can determine that.
+        A put with an idempotency key is not rejected for lack of disk space: it may be a retry of a
+        put that already succeeded. Only the state machine can determine that.
         """
         put = command.what if type(command) is SessionRequest else command
         if not isinstance(put, Put | PutMany | operations.Put):
@@ -196,16 +196,16 @@ class Gateway:
         return session
 
     def enqueue(self, session: CommandQueue) -> None:
-        """Include the queued commands of `session` in the next batches."""
+        """Include the session's queued commands in upcoming batches."""
         if self._on_released is not None:
             # The node is stopping, and no reply would arrive in time.
             return
-        # Other sessions are about to be abandoned.
+        # A session that is no longer listed is about to be abandoned.
         if session.number in self.sessions:
             self._with_commands[session] = None
 
     def release_sessions(self, on_released: Callable[[], object]) -> None:
-        """Release the jobs of all connections before a planned stop, and send no further commands.
+        """Release all connections' jobs for a graceful shutdown, and stop sending commands.
 
         `on_released` is called when the release has been applied.
         """
@@ -216,7 +216,7 @@ class Gateway:
     def forget(self, session: CommandQueue, close_command: CloseCommand | None) -> None:
         """Remove a closed session.
 
-        `close_command` is required if a batch contains a command of the session. It is always
+        `close_command` is required if any of the session's commands have been batched. It is always
         delivered, because the replicated state keeps the session until then.
         """
         self.sessions.pop(session.number, None)
@@ -277,7 +277,7 @@ class Gateway:
         return forwards
 
     def _make_batch(self, now_ms: int) -> None:
-        """Create a batch from the queued commands, one session after another, until it is full."""
+        """Fill a batch with queued commands, one session at a time."""
         commands: list[Command] = []
         costs, max_steps, max_bytes = self._costs, self._batch_steps, self._limits.batch_bytes
         size_bytes = steps = 0
@@ -315,18 +315,18 @@ class Gateway:
         self._unapplied.append(_UnappliedBatch(self._last_seq, payload, now_ms))
 
     def leader_changed(self) -> None:
-        """Send all unapplied batches to the new leader without a delay."""
+        """Send all unapplied batches to the new leader immediately."""
         self._retry_ms = _MIN_RETRY_MS
         self.resend()
 
     def resend(self) -> None:
-        """Send all unapplied batches again, in order."""
+        """Resend all unapplied batches in order."""
         self._retry_at_ms = None
         self._attempt += 1
         self._sent = 0
 
     def batch_refused(self, refusal: ForwardRefused, now_ms: int) -> None:
-        """Schedule a retry: the leader has refused a batch, and with it all later batches."""
+        """Schedule a retry after the leader refuses a batch, and hence all later batches."""
         if (refusal.incarnation, refusal.attempt) == (
             self.incarnation,
             self._attempt,
@@ -367,12 +367,12 @@ class Gateway:
         """Abandon the sessions whose replies were lost because of a snapshot.
 
         The snapshot includes commands that this node did not apply itself, so their results are
-        unknown. A session that only waits in a reserve continues to wait.
+        unknown. A session that is merely blocked in a reserve keeps waiting.
         """
         self.applied(machine, now_ms)
         replicated = machine.gateways.get(self.node)
         if self.is_closed or replicated is None or replicated.incarnation != self.incarnation:
-            # The state contains no sessions of this incarnation.
+            # The state contains no sessions from this incarnation.
             return
         unapplied: Counter[int] = Counter()
         for batch in self._unapplied:
@@ -392,7 +392,7 @@ class Gateway:
         self.resend()
 
     def await_read_index(self, reads: Iterable[Read]) -> None:
-        """Add reads that wait for a read index. Reads of closed sessions are dropped."""
+        """Queue reads to wait for a read index. Reads from closed sessions are dropped."""
         self.reads.update(
             (read.session, read) for read in reads if read.session.number in self.sessions
         )
@@ -405,9 +405,9 @@ class Gateway:
         self._reset()
 
     def reopen(self, incarnation: int) -> None:
-        """Open the gateway again as `incarnation`, which must already be on disk.
+        """Reopen the gateway as `incarnation`, which must already be on disk.
 
-        Sessions that were opened while it was closed continue.
+        Sessions opened while the gateway was closed are preserved.
         """
         self.incarnation = incarnation
         self.is_closed = False

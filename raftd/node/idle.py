@@ -1,12 +1,12 @@
-"""Detect that a snapshot would free much disk space while the node has little to do."""
+"""Detect when an idle node could reclaim significant disk space by taking a snapshot."""
 
 from __future__ import annotations
 
 from raftd.jobs.machine import StateMachine
 from raftd.storage.store import Store
 
-#: Ticks between checks (60 s), and the maximum size in bytes of the entries that a node applies in
-#: this time while it is idle.
+#: Ticks between checks (60 s), and the most bytes a node can apply in that time and still count as
+#: idle.
 IDLE_TICKS = 6_000
 IDLE_BYTES = 64 << 10
 
@@ -16,7 +16,7 @@ def _get_job_bytes(machine: StateMachine) -> int:
 
 
 class IdleCheck:
-    """Estimates the disk space of deleted jobs, which are still in the log and the newest snapshot.
+    """Estimates the space that deleted jobs still occupy in the log and the latest snapshot.
 
     `machine` is the state in that snapshot. No snapshot is taken to free less than `min_bytes`.
     """
@@ -36,7 +36,7 @@ class IdleCheck:
         self._job_bytes = _get_job_bytes(machine)
 
     def is_snapshot_useful(self, machine: StateMachine, tick: int, store: Store) -> bool:
-        """Return whether the node is idle, and a snapshot frees more space than it needs."""
+        """Return whether the node is idle and a snapshot would free more space than it needs."""
         if tick < self._next_tick:
             return False
         self._next_tick = tick + IDLE_TICKS

@@ -1,4 +1,4 @@
-"""Recent job events of this node, for `/events` and the history of a job.
+"""Recent job events on this node, for `/events` and job histories.
 
 An event is identified by its log entry and its number within the entry, which are the same on all
 nodes and after a restart. The buffer is bounded; `known_from` is the first entry whose events are
@@ -24,11 +24,11 @@ _DELAYED, _RESERVED, _DELETED = State.DELAYED, State.RESERVED, JobEventKind.DELE
 
 
 class JobEvent(NamedTuple):
-    """An event of a job.
+    """A job event.
 
     `time_ms` is log time. `who` is the session that caused the event, or None for a timer. `token`
-    is that of the last reservation, or 0. `deadline_ms` is the end of the time to run or of the
-    delay, or 0.
+    is the last reservation token, or 0. `deadline_ms` is when the time to run or delay expires, or
+    0.
     """
 
     entry: int
@@ -49,21 +49,21 @@ class JobEvent(NamedTuple):
 class JobEventBuffer:
     """A ring buffer of job events.
 
-    Positions count all events since the start, from 0. Adding an event must be fast, because each
-    job causes several. Searches are slower.
+    Positions number all events since startup, starting at 0. Adding an event must be fast, because
+    each job causes several. Searches are slower.
     """
 
     def __init__(self, machine: StateMachine, max_events: int = RECENT_EVENTS) -> None:
         self._ring: list[tuple[Any, ...] | None] = [None] * max_events  # the fields of job events
         #: Position of the next event.
         self.end = 0
-        #: Called once for the next event. The callback must set it again.
+        #: One-shot callback for the next event. It must re-register to be called again.
         self.when_more: Callable[[], None] | None = None
         self._machine = machine
         self.follow(machine)
 
     def follow(self, machine: StateMachine) -> None:
-        """Store the events of `machine` from now on, and discard all previous ones.
+        """Discard all stored events and start recording events from `machine`.
 
         `machine` may be ahead of the previous state machine, so the events in between are unknown.
         """
@@ -109,7 +109,7 @@ class JobEventBuffer:
 
     @property
     def _last_unavailable(self) -> Place:
-        """The place of the last event that is no longer available."""
+        """The (entry, number) of the latest event that is no longer available."""
         if self._overwritten is None or self.end - len(self._ring) <= self._begin:
             return self._followed_from
         entry, number, *_ = self._overwritten
@@ -155,7 +155,7 @@ class JobEventBuffer:
                 yield fields[_TUBE]
 
     def find_workers(self, tube: str, since_ms: int, max_events: int) -> set[SessionKey]:
-        """Return the sessions that have reserved a job of `tube` since the log time `since_ms`.
+        """Return the sessions that have reserved a job from `tube` since log time `since_ms`.
 
         Only the newest `max_events` events are scanned.
         """
@@ -169,7 +169,7 @@ class JobEventBuffer:
         return workers
 
     def find_job_events(self, id: int) -> Iterator[JobEvent]:
-        """Yield the available events of a job, newest first. This scans all events."""
+        """Yield a job's available events, newest first. This scans all events."""
         ring, max_events = self._ring, len(self._ring)
         for position in range(self.end - 1, self.begin - 1, -1):
             fields = ring[position % max_events]

@@ -1,4 +1,4 @@
-"""Feature levels of the nodes, and requests that wait until the level of the cluster is known."""
+"""Node feature levels, and requests waiting for the cluster's level to be known."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from typing import NamedTuple
 from raftd.limits import MAX_UNKNOWN_PEERS
 from raftd.node.state import NodeState
 
-#: Maximum number of ticks that a request waits until the level of the cluster is known (4 s). This
-#: is longer than an election, and less than the timeouts of requests.
-LEVEL_TICKS = 400
+#: Maximum ticks to wait for the cluster's level to be known (4 s). This is longer than an election
+#: but shorter than the request timeouts.
+LEVEL_WAIT_TICKS = 400
 
 
 class _Waiting(NamedTuple):
@@ -20,7 +20,7 @@ class _Waiting(NamedTuple):
 
 
 class FeatureLevels:
-    """The feature level of each node in its last Hello message.
+    """The feature level that each node reported in its last Hello message.
 
     `call_soon` calls a function in the next reactor iteration.
     """
@@ -47,15 +47,15 @@ class FeatureLevels:
     def wait(self, level: int, on_known: Callable[[], None]) -> None:
         """Call `on_known` when it is known whether the cluster supports `level`.
 
-        The level of a new cluster is low until all members have connected. If a member does not
-        connect, `on_known` is called after `LEVEL_TICKS`.
+        A new cluster's level stays low until all members have connected. If a member does not
+        connect, `on_known` is called after `LEVEL_WAIT_TICKS`.
         """
-        until_tick = self._node.raft.tick_count + LEVEL_TICKS
+        until_tick = self._node.raft.tick_count + LEVEL_WAIT_TICKS
         self._waiting.append(_Waiting(level, on_known, until_tick))
         self.poll()
 
     def poll(self) -> None:
-        """End the waits whose result is known. Called in each loop iteration."""
+        """Complete the waits whose result is known. Called in each loop iteration."""
         if not self._waiting:
             return
         raft, used = self._node.raft, self._node.machine.level

@@ -46,27 +46,26 @@ from raftd.wire.peer import (
     Refusal,
 )
 
-#: Ticks between checks of slow changes: leader proposals, snapshots and requests of operators. An
-#: idle node ticks less often, and checks at each tick.
+#: Ticks between polls for background work: leader proposals, snapshots and operator requests. An
+#: idle node ticks less often and polls on every tick.
 POLL_TICKS = 3
 
-#: Maximum time in seconds that a planned stop waits until the jobs of line clients are released.
-#: Without a majority they are never released.
-RELEASE_S = 0.25
+#: Maximum time in seconds that a graceful shutdown waits for line clients' jobs to be released. The
+#: release cannot commit without a quorum.
+RELEASE_TIMEOUT_S = 0.25
 
-#: Maximum number of times that one iteration collects the output of Raft before it returns to the
-#: reactor.
+#: Maximum number of times an iteration collects Raft output before yielding to the reactor.
 _ROUNDS_PER_ITERATION = 4
 
 _Method = TypeVar("_Method", bound=Callable[..., None])
 
 
 def guarded(method: _Method) -> _Method:
-    """Let a method of `Node` run with `Node._guarded`."""
+    """Decorate a `Node` method so that any exception is fatal."""
 
     @wraps(method)
     def run(node: Node, *args: object) -> None:
-        node._guarded(method, node, *args)
+        node._call_or_abort(method, node, *args)
 
     return cast(_Method, run)
 
@@ -92,7 +91,7 @@ class Node(NodeState):
         self._transport = transport
         self._observer = observer
         self._replica = Replica(
-            self, observer, self.wake, partial(environment.clock.callLater, 0, self._guarded)
+            self, observer, self.wake, partial(environment.clock.callLater, 0, self._call_or_abort)
         )
         self._clocks = MachineClocks(
             environment.boot_clock,
@@ -105,7 +104,7 @@ class Node(NodeState):
         self._stopped = False
         self._is_scheduled = False
         self._in_iteration = False
-        #: Messages that wait until the write with this number is durable.
+        #: Messages held until a write is durable: (write number, messages).
         self._sends_after_persist: deque[tuple[int, list[tuple[int, Message]]]] = deque()
         self._iteration_callbacks: list[Callable[[], None]] = []
         #: Node and term of the leader that receives the commands.
@@ -138,7 +137,7 @@ class Node(NodeState):
         self.statuses = Statuses(self.raft, transport.send)
         self._members = MemberEvents(self.raft, self._admission, observer, self.wake)
         self._settings = SettingsCheck(self, observer.message_logged)
-        #: Number of loop iterations since the start.
+        #: Number of loop iterations since startup.
         self.turns = 0
         self.ticks.set_time()
         self._clocks.restore()
@@ -150,7 +149,7 @@ class Node(NodeState):
         """Schedule a loop iteration after the reactor has delivered all available input."""
         if not self._is_scheduled and not self._stopped:
             self._is_scheduled = True
-            self._environment.call_soon(self._guarded, self._run_iteration)
+            self._environment.call_soon(self._call_or_abort, self._run_iteration)
 
     def call_at_iteration_end(self, function: Callable[[], None]) -> None:
         """Call `function` once at the end of this or the next iteration, after all its replies."""
@@ -166,16 +165,16 @@ class Node(NodeState):
         self.wake()
 
     def backup(self, done: OnBackup) -> None:
-        """Call `done` with a snapshot of the state as applied here, or with the reason for failure.
+        """Call `done` with a snapshot of the locally applied state, or with an error message.
 
-        `copy` reads the snapshot.
+        Use `copy` to read the snapshot.
         """
         self.compaction.backup(self.machine.applied_index, done)
         self.wake()
 
     @guarded
     def compare_clocks(self) -> None:
-        """Request the wall clock of the leader. Call this every `CLOCK_CHECK_S`."""
+        """Request the leader's wall clock time. Call this every `CLOCK_CHECK_S`."""
         self.ticks.set_time()
         self.wall_clock.request_time(self.levels.find(self.raft.leader))
         self.wake()
@@ -188,16 +187,16 @@ class Node(NodeState):
         self.wake()
 
     def copy(self, index: int, offset: int, done: Callable[[bytes], None]) -> bool:
-        """Read a part of the snapshot at entry `index` from the disk.
+        """Read a chunk of the snapshot taken at entry `index`.
 
         Return False if the snapshot is no longer available.
         """
         return self.compaction.copy(index, offset, done)
 
     def hand_over(self, done: Callable[[], None]) -> None:
-        """Prepare a planned stop: release the jobs of line clients, and transfer leadership.
+        """Prepare for a graceful shutdown: release line clients' jobs and transfer leadership.
 
-        `done` is called once, after at most `RELEASE_S` and an election timeout.
+        `done` is called once, after at most `RELEASE_TIMEOUT_S` plus one election timeout.
         """
         if self._stopped or self.machine.level < ATTEMPTS_LEVEL:
             self._transfer_leadership(done)
@@ -210,7 +209,7 @@ class Node(NodeState):
                 is_waiting = False
                 self._transfer_leadership(done)
 
-        self._environment.clock.callLater(RELEASE_S, released)
+        self._environment.clock.callLater(RELEASE_TIMEOUT_S, released)
         self.gateway.release_sessions(partial(self.call_at_iteration_end, released))
         self.wake()
 
@@ -225,7 +224,7 @@ class Node(NodeState):
         else:
             done()
 
-    # -- ticks and messages of other nodes ----------------------------------------------------
+    # -- ticks and peer messages --------------------------------------------------------------
 
     @property
     def pending(self) -> dict[str, int]:
@@ -238,16 +237,16 @@ class Node(NodeState):
         }
 
     def tick(self) -> int:
-        """Process a tick. Return the number of `TICK_MS` after which the next call is due.
+        """Process a tick. Return the delay until the next call, in units of `TICK_MS`.
 
         The first call is due after one `TICK_MS`.
         """
-        self._guarded(self._tick)
+        self._call_or_abort(self._tick)
         return max(1, self.ticks.left)
 
     @guarded
     def partial_message_received(self, peer: int) -> None:
-        """Record that a part of a long message of `peer` has arrived."""
+        """Record that part of a long message has arrived from `peer`."""
         self.ticks.count()
         self.raft.partial_message_received(peer)
 
@@ -260,13 +259,13 @@ class Node(NodeState):
         self.wake()
 
     def hello(self) -> Hello:
-        """Return the Hello message of this node for a new connection."""
+        """Return this node's Hello message for a new connection."""
         return self._admission.hello()
 
     def handle_hello(self, hello: Hello, accept: Callable[[], None]) -> Refusal | None:
-        """Process the Hello message of a peer that has connected. Return a refusal, or None.
+        """Process a newly connected peer's Hello message. Return a refusal, or None.
 
-        `accept` is called when messages of the peer can be processed.
+        `accept` is called once messages from the peer can be processed.
         """
         refusal = self._admission.check(hello, self.machine)
         if refusal is None:
@@ -275,7 +274,7 @@ class Node(NodeState):
         return refusal
 
     def was_refused(self, refusal: Refusal) -> None:
-        """Process a refusal by a peer."""
+        """Process a refusal from a peer."""
         self._members.refused(refusal)
 
     def stop(self, stopped: Callable[[], None]) -> None:
@@ -287,10 +286,10 @@ class Node(NodeState):
         self._proposals.stop()
         self.store.close(stopped)
 
-    def _guarded(self, function: Callable[..., None], *args: object) -> None:
-        """Call `function`. An exception in it is a bug and ends the process (R35).
+    def _call_or_abort(self, function: Callable[..., None], *args: object) -> None:
+        """Call `function`. Any exception is a bug and terminates the process (R35).
 
-        If the node continued, it could violate the guarantees of Raft.
+        Continuing could violate Raft's safety guarantees.
         """
         if self._stopped:
             return
@@ -368,7 +367,7 @@ class Node(NodeState):
         self._is_scheduled = False
         self._in_iteration = True
         self.turns += 1
-        # Timeouts that start in this iteration must not start at an old tick.
+        # Timeouts started in this iteration must not be based on a stale tick count.
         now_ms = self.ticks.count()
         self.budgets.begin()
         self.gateway.begin_iteration()
@@ -385,7 +384,7 @@ class Node(NodeState):
             if not (ready.apply or ready.reads or is_proposed) or not self._has_work(now_ms):
                 break
             applied_bytes += sum(entry.size_bytes for entry in ready.apply)
-            # Four rounds of this size would be a noticeable pause.
+            # Four rounds of this size would cause a noticeable pause.
             if applied_bytes >= APPLY_BYTES or self.budgets.entries.left <= 0:
                 self.wake()
                 break
@@ -406,7 +405,7 @@ class Node(NodeState):
         self._transport.flush()
 
     def _process(self, ready: Ready) -> None:
-        """Process the output of Raft in the order that `ready.py` defines."""
+        """Process Raft's output in the order that `ready.py` defines."""
         for change in ready.changes:
             self._observer.role_changed(change)
         for to, message in ready.send_now:
@@ -439,15 +438,15 @@ class Node(NodeState):
             self._transport.flush()
 
     def _run_compaction_callback(self, function: Callable[..., None], *args: object) -> None:
-        """Run the callback of a disk operation with `_guarded`, then schedule an iteration."""
+        """Run a disk operation's callback with `_call_or_abort`, then schedule an iteration."""
         self.ticks.set_time()
-        self._guarded(function, *args)
+        self._call_or_abort(function, *args)
         self.wake()
 
     # -- messages to the leader ---------------------------------------------------------------
 
     def _resend_if_leader_changed(self) -> None:
-        """Send all pending commands and reads again if the leader or the term has changed."""
+        """Resend all pending commands and reads if the leader or term has changed."""
         known_leader = (self.raft.leader, self.raft.term) if self.raft.leader else None
         if known_leader == self._known_leader:
             return

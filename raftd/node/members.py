@@ -1,4 +1,4 @@
-"""Report changes of the members to operators."""
+"""Report membership changes to operators."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class MemberEvents:
             self._report_removal()
 
     def refused(self, refusal: Refusal) -> None:
-        """Process a refusal by a peer. The reason may be that this node has been removed."""
+        """Process a refusal from a peer, which may reveal that this node was removed."""
         if refusal.code is RefusalCode.REMOVED:
             self._report_removal()
 

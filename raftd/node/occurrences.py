@@ -15,7 +15,7 @@ from cronsim import CronSim, CronSimError
 
 from raftd.jobs.operations import Plan
 
-#: The end of the year 9999, which is the last one that `datetime` supports.
+#: The end of 9999, the last year that `datetime` supports.
 _END_MS = 253_402_300_799_000
 _FIELDS = 5
 _HOURS = 24
@@ -74,9 +74,9 @@ def after_jump(plan: Plan, next_ms: int, last_ms: int, now_ms: int) -> int:
     """Return the next occurrence according to a clock that has jumped to `now_ms`.
 
     `next_ms` is the next occurrence as planned before the jump, and `last_ms` the last one that was
-    put. An occurrence is not put twice. If several were put too early, the clock was ahead for
-    longer than the interval of the schedule; then the schedule continues without a pause. Raises
-    the same exceptions as `first`.
+    put. A single occurrence that fired early is not repeated. If several did, the clock was ahead
+    for longer than the schedule's interval, and the schedule resumes immediately. Raises the same
+    exceptions as `first`.
     """
     if plan.at_ms:
         return plan.at_ms
@@ -106,16 +106,16 @@ def _next_time_ms(plan: Plan, from_ms: int, now_ms: int) -> int:
     except StopIteration:
         return 0
     except CronSimError as error:
-        # Another version of cronsim has accepted the expression.
+        # The expression was accepted by a different version of cronsim.
         raise ValueError(str(error)) from None
 
 
 def _times(cron: str, after: datetime) -> Iterator[datetime]:
-    """Yield the times of a cron expression after `after`, in its time zone. Raises CronSimError.
+    """Yield the times matching `cron` after `after`, in the same zone. Raises CronSimError.
 
     If the expression selects every hour, the times stay regular when daylight saving time begins or
     ends. Otherwise it selects times of day: a skipped time is due right after the change, and a
-    repeated time only the first time.
+    repeated time is due only on its first occurrence.
     """
     times = CronSim(cron, after.replace(tzinfo=None, fold=0))
     if len(times.hours) == _HOURS:

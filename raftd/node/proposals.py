@@ -1,7 +1,7 @@
-"""Proposals of the leader that no client has requested.
+"""Proposals that the leader initiates itself.
 
 They change the cluster settings, close inactive gateways, report low disk space, raise the feature
-level, record the data directories of the nodes, put the jobs of schedules, and fire due timers.
+level, record data directory ids, put scheduled jobs, and fire due timers.
 """
 
 from __future__ import annotations
@@ -33,24 +33,24 @@ from raftd.raft.messages import Configuration, EntryKind
 from raftd.storage.store import Clock
 
 #: Minimum time in milliseconds between an entry and a following empty batch, which the leader
-#: appends when timers are due without traffic. A thousand timers a second then cost only a hundred
-#: entries.
+#: appends to fire timers when there is no other traffic. A thousand timers a second then cost only
+#: a hundred entries.
 TIMER_ENTRY_GAP_MS = 10
 
-#: Delay in milliseconds after which an occurrence of a schedule counts as missed, because the
-#: cluster or its leader was not available. Also the maximum additional delay of a schedule after
-#: the clock was set back, so that a small correction does not put an occurrence twice.
+#: Delay in milliseconds after which an occurrence counts as missed, because the cluster or its
+#: leader was unavailable. It is also the most that a schedule is delayed when the clock is set
+#: back, so that a small correction does not put an occurrence twice.
 MISSED_AFTER_MS = 60_000
 
 #: Maximum number of schedules that one poll evaluates. A sparse cron expression takes 1 ms.
 TICKS_PER_POLL = 10
 
-#: Milliseconds until a schedule that this node cannot evaluate is tried again.
+#: Milliseconds before retrying a schedule that this node cannot evaluate.
 TICK_RETRY_MS = 60_000
 
 
 class LeaderProposals:
-    """Proposals of a node while it is the leader.
+    """The proposals a node initiates while it is the leader.
 
     `wake` schedules a loop iteration. `on_gateway_timeout` is called with the node and incarnation
     of a gateway that the leader closes. `admission` provides the data directories of peers.
@@ -79,13 +79,13 @@ class LeaderProposals:
         self._configuration_with_directories: Configuration | None = None
         #: Tick at which each gateway (node, incarnation) was last active.
         self._last_active_tick: dict[tuple[int, int], int] = {}
-        #: Tick since which this leader has applied an entry of its term.
+        #: Tick at which this leader first applied an entry from its own term.
         self._leader_since_tick: int | None = None
-        #: Proposals that are made only once in a term.
+        #: Proposals that are made only once per term.
         self._proposed: set[object] = set()
-        #: Index of the last tick of each schedule.
+        #: Log index of each schedule's last tick.
         self._tick_entries: dict[str, int] = {}
-        #: Monotonic time at which schedules that this node could not evaluate are tried again.
+        #: Monotonic time at which to retry each schedule that could not be evaluated.
         self._not_before_ms: dict[str, int] = {}
         #: Schedules whose next occurrence was determined by another clock, or before a clock jump.
         self._unchecked: list[str] = []
@@ -101,7 +101,7 @@ class LeaderProposals:
                 self._last_active_tick[peer, progress.incarnation] = progress.last_active_tick
 
     def leader_changed(self, machine: StateMachine) -> None:
-        """Reset the state of the previous term."""
+        """Discard state from the previous term."""
         self._proposed.clear()
         self._tick_entries.clear()
         self._checked_jumps = -1
@@ -138,7 +138,7 @@ class LeaderProposals:
             self._propose_directories(machine)
 
     def _can_propose(self, machine: StateMachine) -> bool:
-        """Return whether this node is the leader and has applied an entry of its term."""
+        """Return whether this node is the leader and has applied an entry from its term."""
         return self._raft.is_leader and machine.applied_index >= self._raft.first_index_in_term
 
     def _propose_directories(self, machine: StateMachine) -> None:
@@ -194,7 +194,7 @@ class LeaderProposals:
             self._unchecked.pop()
 
     def _has_unapplied_tick(self, name: str, machine: StateMachine) -> bool:
-        """Return whether the log contains an unapplied tick of a schedule."""
+        """Return whether the log contains an unapplied tick for the schedule."""
         return self._tick_entries.get(name, 0) > machine.applied_index
 
     def _propose_tick(
@@ -243,7 +243,7 @@ class LeaderProposals:
                 self._on_gateway_timeout(*key)
 
     def _check_disk_space(self, machine: StateMachine) -> None:
-        """Propose to reject puts when disk space is low, or to accept them again.
+        """Propose rejecting puts when disk space is low, or accepting them again.
 
         This requires an entry, because it affects the replies to commands.
         """
@@ -254,7 +254,7 @@ class LeaderProposals:
             self._propose_once(DiskSpace(not has_space))
 
     def _propose_level(self, machine: StateMachine) -> None:
-        """Raise the feature level of the cluster to the minimum of its members.
+        """Raise the cluster's feature level to the highest level that all members support.
 
         All members must have connected. The level never decreases.
         """
@@ -276,7 +276,7 @@ class LeaderProposals:
         return True
 
     def propose_timer_entry(self, machine: StateMachine, now_ms: int) -> bool:
-        """Append an empty batch if timers are due and no pending entry fires them.
+        """Append an empty batch if timers are due and no pending entry will fire them.
 
         Return whether an entry was appended. Call this whenever timers may have changed.
         """
@@ -326,7 +326,7 @@ def _next_tick(schedule: Schedule, now_ms: int) -> Tick:
         return Tick(name, version, 0, occurrences.first(plan, now_ms), False)
     if now_ms - due_ms <= MISSED_AFTER_MS or plan.at_ms:
         return Tick(name, version, due_ms, occurrences.following(plan, due_ms, due_ms), True)
-    # All occurrences until now were missed, except those that were put before the clock jumped.
+    # All past occurrences were missed, except any that fired before the clock jumped.
     is_missed = due_ms > last_ms or occurrences.following(plan, due_ms, last_ms) <= now_ms
     next_ms = occurrences.following(plan, due_ms, now_ms)
     return Tick(name, version, due_ms, next_ms, plan.puts_missed and is_missed)

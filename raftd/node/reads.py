@@ -22,10 +22,10 @@ class _Round(NamedTuple):
 
 
 class Reads:
-    """The linearizable reads of `node`.
+    """Linearizable reads on `node`.
 
-    A request without a reply is repeated after two election timeouts. `wake` schedules the next
-    loop iteration.
+    An unanswered request is retried after two election timeouts. `wake` schedules the next loop
+    iteration.
     """
 
     def __init__(self, node: NodeState, wake: Callable[[], None]) -> None:
@@ -34,16 +34,16 @@ class Reads:
         self._timeout_ms = 2 * node.config.election_timeout_ms
         self._budget = node.budgets.reads
         self._wake = wake
-        #: ReadIndex requests without a reply, by number.
+        #: Pending ReadIndex requests, by number.
         self._rounds: dict[int, _Round] = {}
-        #: Heap of (index, number, log time, reads) of requests with a reply.
+        #: Heap of (index, number, log time, reads) for confirmed requests.
         self._ready: list[tuple[int, int, int, list[Read]]] = []
-        # Late replies to an earlier process must not match the requests of this one.
+        # Late replies to an earlier process must not match this process's requests.
         self._number = node.raft.incarnation << 32
 
     @property
     def pending(self) -> int:
-        """The number of requests without a reply, or whose index has not been applied here."""
+        """The number of requests awaiting a reply or waiting for their index to be applied."""
         return len(self._rounds) + len(self._ready)
 
     def start_round(self, now_ms: int) -> None:
@@ -57,7 +57,7 @@ class Reads:
         self._raft.read_index(self._number)
 
     def tick(self, now_ms: int) -> None:
-        """Repeat requests that have timed out: their reads join the next request."""
+        """Retry timed-out requests by adding their reads to the next request."""
         for number in [
             number
             for number, round_ in self._rounds.items()
@@ -66,7 +66,7 @@ class Reads:
             self._gateway.await_read_index(self._rounds.pop(number).reads)
 
     def leader_changed(self) -> None:
-        """Repeat all requests: the previous leader will not reply."""
+        """Retry all requests, because the previous leader will not reply."""
         for round_ in self._rounds.values():
             self._gateway.await_read_index(round_.reads)
         self._rounds.clear()
@@ -78,9 +78,9 @@ class Reads:
             heappush(self._ready, (state.index, state.context, state.clock_ms, round_.reads))
 
     def run(self, machine: StateMachine, is_open: bool) -> None:
-        """Run the reads whose index has been applied, within the budget of the loop iteration.
+        """Run the reads whose index has been applied, within this iteration's budget.
 
-        `is_open` is whether `machine` contains the sessions of this process.
+        `is_open` indicates whether `machine` contains this process's sessions.
         """
         while self._ready and self._ready[0][0] <= machine.applied_index:
             index, number, clock_ms, reads = heappop(self._ready)

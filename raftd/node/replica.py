@@ -1,4 +1,4 @@
-"""Apply entries to the replicated state, and deliver their replies to the clients of this node."""
+"""Apply entries to the replicated state, and deliver their replies to local clients."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from raftd.raft.messages import Entry, EntryKind
 
 
 class Replica:
-    """Changes of the replicated state of `node`, and their consequences for the node.
+    """Updates the replicated state on `node` and handles the side effects.
 
     `wake` schedules the next loop iteration, and `run_later` calls a function with arguments in the
     next reactor iteration.
@@ -33,7 +33,7 @@ class Replica:
         self._run_later = run_later
 
     def apply(self, entries: list[Entry]) -> list[Entry]:
-        """Apply entries, as many as the budget of the iteration allows, and return them."""
+        """Apply as many entries as this iteration's budget allows, and return them."""
         node, machine, gateway = self._node, self._node.machine, self._node.gateway
         number, store, budget = node.config.node, node.store, node.budgets.entries
         affected: set[int] = set()
@@ -44,8 +44,8 @@ class Replica:
                 # The next iteration applies the rest.
                 break
             applied += 1
-            # After a restart, the log also contains commands of earlier incarnations, whose replies
-            # must not be delivered.
+            # After a restart, the log also contains commands from earlier incarnations, whose
+            # replies must not be delivered.
             is_own = node.is_gateway_open
             if entry.kind is EntryKind.CONFIG and not store.identity.cluster_id:
                 store.remember(self._wake, cluster_id=decode(entry.data).cluster_id)
@@ -72,7 +72,7 @@ class Replica:
         return entries[:applied]
 
     def replace(self, machine: StateMachine) -> None:
-        """Replace the state with that of a leader's snapshot."""
+        """Replace the state with one loaded from a leader's snapshot."""
         node = self._node
         self._discard(node.machine.clear_in_steps())
         node.machine = machine
@@ -106,11 +106,11 @@ class Replica:
             store.remember(self._wake, has_users=True)
 
     def _reopen_gateway(self) -> None:
-        """Open the gateway of this node as a new incarnation, if the cluster has closed it."""
+        """Reopen this node's gateway as a new incarnation if the cluster has closed it."""
         raft, gateway, store = self._node.raft, self._node.gateway, self._node.store
         incarnation = gateway.incarnation + 1
         if not gateway.is_closed or store.identity.incarnation == incarnation:
-            # If the incarnation is the new one, its write has already started.
+            # A matching incarnation means that the write has already started.
             return
         self._observer.gateway_closed(incarnation)
 

@@ -1,4 +1,4 @@
-"""Time series of the queue: rates, counts and latencies, from the last 15 minutes to a day.
+"""Queue time series: rates, counts and latencies over spans from 15 minutes to a day.
 
 They are available without a monitoring system and use a bounded amount of memory. They are computed
 from existing counters, which are read at fixed intervals.
@@ -19,11 +19,11 @@ from raftd.node.job_events import JobEventBuffer
 
 #: Interval between samples in seconds.
 SAMPLE_S = 5
-#: Interval between points in seconds and number of points: 15 minutes, 3 hours, 1 day.
+#: (seconds per point, number of points) for 15 minutes, 3 hours and 1 day.
 SPANS = ((SAMPLE_S, 180), (60, 180), (600, 144))
-#: Number of points of each tube (5 minutes).
+#: Number of points per tube (5 minutes).
 TUBE_POINTS = 60
-#: Maximum number of tubes with points: the most recently used ones. Each takes less than 1 KiB.
+#: Maximum number of tubes tracked; the most recently used are kept. Each takes under 1 KiB.
 SAMPLED_TUBES = 20_000
 
 #: Fields: rates per second, current counts, and latencies in seconds.
@@ -33,12 +33,12 @@ LATENCIES = ("commit_p50_s", "commit_p99_s", "fsync_p99_s")
 FIELDS = (*RATES, *COUNTS, *LATENCIES)
 _MISSING = float("nan")
 _MAX_COUNT = (1 << 32) - 1
-#: Number of job events that are processed without a pause (about 1 ms).
-_SLICE = 10_000
+#: Number of job events processed before yielding (about 1 ms).
+_EVENTS_PER_SLICE = 10_000
 
 
 class Totals(NamedTuple):
-    """Counters of the state.
+    """Cumulative counters from the state machine.
 
     They count puts, reservations, removed jobs (deleted, expired or dropped), and reservations that
     timed out.
@@ -135,23 +135,23 @@ class TubeSeries:
             array("I", bytes(4 * TUBE_POINTS)),
             array("I", bytes(4 * TUBE_POINTS)),
         )
-        self._first = sample  # the first sample of this tube
+        self._first = sample  # this tube's first sample
         self.used = sample  # the last sample with changes
 
     def update(self, tube: Tube, sample: int) -> None:
         """Add the changes since the last update to `sample`."""
         now = _count_jobs(tube)
         added, removed = now[0] - self.added_before, now[1] - self.removed_before
-        # The tube was removed and created again, so its counters restarted at 0.
+        # The tube was removed and recreated, so its counters restarted at 0.
         if added < 0:
             added, removed = now
         if added or removed:
-            # A job that returned to the tube was not added again.
+            # A job restored to the tube does not count as added.
             self._add(sample, added, max(0, removed))
         self.added_before, self.removed_before = now
 
     def _add(self, sample: int, added: int, removed: int) -> None:
-        """Set the counts of `sample`, and clear those of the skipped samples before it."""
+        """Set the counts for `sample`, and zero any skipped samples before it."""
         for skipped in range(max(self.used + 1, sample - TUBE_POINTS + 1), sample):
             self._added[skipped % TUBE_POINTS] = self._removed[skipped % TUBE_POINTS] = 0
         self._added[sample % TUBE_POINTS], self._removed[sample % TUBE_POINTS] = (
@@ -175,10 +175,10 @@ class TubeSeries:
 
 
 class History:
-    """All time series of a node.
+    """All time series for a node.
 
     `machine` returns the current state machine, which a snapshot can replace. `events` and the
-    histograms are those of the node.
+    histograms belong to the node.
     """
 
     def __init__(
@@ -189,7 +189,7 @@ class History:
         fsync_s: Histogram,
     ) -> None:
         self.series = [Series(*span) for span in SPANS]
-        #: Number of samples so far.
+        #: Number of samples taken so far.
         self.samples = 0
         #: Values of the last sample by field.
         self.newest: dict[str, float] = {}
@@ -198,10 +198,10 @@ class History:
         self._before = (machine(), _totals(machine()))
         self._tubes: dict[str, TubeSeries] = {}
         self._events = events
-        self._position = events.end  # of the next event to process
+        self._position = events.end  # next event to process
 
     def sample(self) -> Iterator[None]:
-        """Take a sample in slices.
+        """Take a sample incrementally.
 
         Start this every `SAMPLE_S`, after the previous sample is complete. The results are
         available at the end.
@@ -238,8 +238,10 @@ class History:
         begin, end = max(self._position, events.begin), events.end
         self._position = end
         changed: set[str] = set()
-        for position in range(begin, end, _SLICE):
-            changed.update(events.tubes(max(position, events.begin), min(position + _SLICE, end)))
+        for position in range(begin, end, _EVENTS_PER_SLICE):
+            changed.update(
+                events.tubes(max(position, events.begin), min(position + _EVENTS_PER_SLICE, end))
+            )
             yield
         for name in changed:
             tube, series = machine.tubes.get(name), known.get(name)
@@ -252,7 +254,7 @@ class History:
         self._remove_old_series(machine)
 
     def _remove_old_series(self, machine: StateMachine) -> None:
-        """Remove the series of deleted tubes, and the least recently used ones above the limit."""
+        """Drop deleted tubes' series, then evict the least recently used down to the limit."""
         known = self._tubes
         for name in [name for name in known if name not in machine.tubes]:
             del known[name]
@@ -270,7 +272,7 @@ class History:
         return added / SAMPLE_S, removed / SAMPLE_S
 
     def points(self, tube: str) -> list[tuple[int, int]]:
-        """Return the jobs added to and removed from a tube in each of the last samples.
+        """Return the jobs added to and removed from a tube in each recent sample.
 
         The oldest sample comes first.
         """

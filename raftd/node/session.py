@@ -1,4 +1,4 @@
-"""Connections of clients to the gateway, which preserve the order of commands and replies."""
+"""Client connections to the gateway. They preserve the order of commands and replies."""
 
 from __future__ import annotations
 
@@ -32,9 +32,9 @@ from raftd.limits import WATCHED_TUBES
 Done = Callable[[object, int], None]
 
 _NO_JOB = 0  # no job has this id, so a command for it has no effect
-#: Memory of a command in addition to the body of its job.
+#: Memory overhead per command, excluding the job body.
 _COMMAND_BYTES = 64
-#: Memory of each job id in a request.
+#: Memory used per job id in a request.
 _JOB_REFERENCE_BYTES = 16
 
 
@@ -59,7 +59,7 @@ def scan_nothing(machine: StateMachine) -> int:
 
 
 class Read(NamedTuple):
-    """A linearizable read of a session.
+    """A linearizable read issued by a session.
 
     `scanned` returns the number of items that the query scans in addition to those in its result.
     """
@@ -75,14 +75,14 @@ class Read(NamedTuple):
         return READ_STEPS + items * READ_ITEM_STEPS + self.scanned(machine) * SCANNED_STEPS
 
 
-#: The last command of a connection.
+#: A connection's final command.
 CloseCommand = CloseSession | Leave | Detach
 
 
 class SessionOwner(Protocol):
     """The part of `Gateway` that sessions use."""
 
-    #: Total size of the commands that have no reply yet.
+    #: Total size of the commands awaiting a reply.
     held_bytes: int
 
     @property
@@ -115,8 +115,8 @@ class State(Enum):
     """State of a session."""
 
     NEW = auto()  # the client has sent no command
-    USED = auto()  # a command waits for a batch
-    REPLICATED = auto()  # a batch contains a command, so the replicated state may have the session
+    USED = auto()  # a command is waiting to be batched
+    REPLICATED = auto()  # a command was batched, so the session may exist in the replicated state
     CLOSED = auto()
 
 
@@ -129,25 +129,25 @@ _NEXT = {
 
 
 class CommandQueue(ABC):
-    """Commands of a connection that wait for a batch."""
+    """A connection's commands waiting to be batched."""
 
     def __init__(self, gateway: SessionOwner, number: int, on_lost: Callable[[], None]) -> None:
         self.number = number
         #: Called if the outcome of a command is unknown. It must close the connection.
         self.on_lost = on_lost
-        #: Commands that wait for a batch.
+        #: Commands waiting to be batched.
         self.queued: deque[Command] = deque()
         self.state = State.NEW
-        #: Credentials of the user. The replicated state determines the permissions of each command.
+        #: The user's credentials. The state machine checks permissions for each command.
         self.login: Login | None = None
-        #: Maximum number of watched tubes, as far as this node knows.
+        #: Upper bound on the number of watched tubes.
         self.watched = 1
         self._gateway = gateway
         self._held_bytes = 0
 
     @property
     def held_bytes(self) -> int:
-        """The size of all commands that have no reply yet."""
+        """The size of all commands awaiting a reply."""
         return self._held_bytes
 
     @property
@@ -157,22 +157,22 @@ class CommandQueue(ABC):
 
     @abstractmethod
     def answered(self, reply: Reply, index: int) -> None:
-        """Process a reply of the state machine."""
+        """Process a reply from the state machine."""
 
     @abstractmethod
     def resume(self) -> None:
-        """Continue after `charge_reply` has returned False: a new loop iteration has started."""
+        """Resume in a new loop iteration after `charge_reply` returned False."""
 
     @abstractmethod
     def has_lost_replies(self, unapplied: int, is_waiting: bool) -> bool:
         """Return whether replies have been lost because a snapshot replaced the state.
 
         `unapplied` is the number of commands in batches that the snapshot does not include.
-        `is_waiting` is whether a reserve waits in the replicated state.
+        `is_waiting` indicates whether a reserve is blocked in the replicated state.
         """
 
     def batched(self) -> None:
-        """Record that a batch contains a command of this session for the first time."""
+        """Record that this session's first command has been batched."""
         self._advance(State.REPLICATED)
 
     def abandon(self) -> None:
@@ -211,13 +211,13 @@ class Session(CommandQueue):
     """A client connection that processes requests and replies in order.
 
     A read starts when all earlier commands have been applied here. Later commands wait until the
-    read is complete, and all requests wait for an earlier reserve that can wait.
+    read is complete, and all requests wait behind a blocking reserve.
 
                   submit         batched                close, leave, abandon
             NEW ──────────▶ USED ──────────▶ REPLICATED     (from each state)     ──────────▶ CLOSED
 
-    In addition, requests wait while the session is blocked (by a read, or a reserve that can wait)
-    or paused (the client is not reading replies). After `stop_waiting`, no reserve waits.
+    In addition, requests wait while the session is blocked (by a read or a blocking reserve) or
+    paused (the client is not reading replies). After `stop_waiting`, reserves never block.
     """
 
     def __init__(self, gateway: SessionOwner, number: int, on_lost: Callable[[], None]) -> None:
@@ -226,7 +226,7 @@ class Session(CommandQueue):
         self._awaiting_reply: deque[tuple[Done, int]] = deque()
         #: Requests that have not started.
         self._requests: deque[_Request] = deque()
-        #: Whether a read or a reserve that can wait blocks later requests.
+        #: Whether a read or a blocking reserve is holding up later requests.
         self._is_blocked = False
         self._is_input_closed = False
         self._is_paused = False
@@ -268,7 +268,7 @@ class Session(CommandQueue):
             self.submit(Touch(self.number, _NO_JOB), lambda reply, index: None)
 
     def stop_waiting(self) -> None:
-        """Time out the current and all later reserves: the client has closed its sending side."""
+        """Time out current and future reserves after the client half-closes the connection."""
         if self._is_input_closed or self.state is State.CLOSED:
             return
         self._is_input_closed = True
@@ -282,9 +282,9 @@ class Session(CommandQueue):
         self._end(self.close_command)
 
     def leave(self) -> None:
-        """Close the session but keep its reservations until their time to run ends.
+        """Close the session but keep its reservations until their time to run expires.
 
-        Clients can use the reservations with their tokens.
+        Clients can still act on the jobs by supplying the reservation tokens.
         """
         self._end(Leave(self.number))
 
@@ -300,7 +300,7 @@ class Session(CommandQueue):
 
     @property
     def unanswered(self) -> int:
-        """The number of commands without a reply, in the gateway or the log."""
+        """The number of commands in the gateway or the log that are awaiting a reply."""
         return len(self._awaiting_reply)
 
     @property
@@ -314,7 +314,7 @@ class Session(CommandQueue):
         return missed > 1 or (missed == 1 and not is_waiting)
 
     def pause(self, is_paused: bool) -> None:
-        """Stop or resume starting requests. They stop while the client is not reading replies."""
+        """Pause request processing while the client is not reading replies, or resume it."""
         self._is_paused = is_paused
         self._start_requests()
 
@@ -325,7 +325,7 @@ class Session(CommandQueue):
         while self._requests and not self._is_blocked and not self._is_paused:
             start, argument, done = self._requests[0]
             if self._awaiting_reply and start is not Session._start_command:
-                # Earlier replies come first. They call this method again.
+                # Earlier replies must be sent first. Each one calls this method again.
                 return
             if start is Session._start_local and not self._gateway.charge_reply(self, argument[1]):
                 return
@@ -341,7 +341,7 @@ class Session(CommandQueue):
         self._queue_for_batch(command, done)
 
     def _queue_for_batch(self, command: Command, done: Done) -> None:
-        """Queue a command for the next batch, before the requests that have not started."""
+        """Queue a command for the next batch, ahead of any requests that have not started."""
         self._awaiting_reply.append((done, size_of(command)))
         self.queued.append(command)
         if type(command) is Watch:
@@ -359,7 +359,7 @@ class Session(CommandQueue):
         done(argument[0](), 0)
 
     def answered(self, reply: Reply, index: int) -> None:
-        """Process the reply to the oldest command that has none yet."""
+        """Process the reply to the oldest pending command."""
         done, size = self._awaiting_reply.popleft()
         self._count_bytes(-size)
         self._is_blocked = self._is_blocked and bool(self._awaiting_reply)

@@ -1,4 +1,4 @@
-"""Warn if the configuration of a node differs from the settings of the cluster."""
+"""Warn if a node's configuration differs from the cluster settings."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from raftd.note import Note
 
 
 class SettingsCheck:
-    """Compares the configuration of `node` with the replicated settings of the cluster.
+    """Compares the node's configuration with the replicated cluster settings.
 
-    The configuration of the leader takes precedence: it proposes its settings.
+    The leader's configuration takes precedence, because the leader proposes the settings.
     """
 
     def __init__(self, node: NodeState, on_note: Callable[[Note], None]) -> None:

@@ -1,4 +1,4 @@
-"""The state of a node that listeners and operators use."""
+"""Node state exposed to listeners and operators."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from raftd.storage.store import Opened, Store
 
 
 class NodeState:
-    """The replicated state on a node, its log, and the sessions of its clients."""
+    """A node's replicated state, log and client sessions."""
 
     def __init__(self, config: NodeConfig, random: Random, store: Store, opened: Opened) -> None:
         self.config = config
@@ -35,7 +35,7 @@ class NodeState:
             self.machine = load(snapshots.pieces(), config.level, self.machine)
         if self.machine.applied_index != opened.base.index:
             raise CorruptionError(
-                f"{snapshots.directory}: the state in the snapshot is that of entry "
+                f"{snapshots.directory}: the snapshot contains the state at entry "
                 f"{self.machine.applied_index}, not {opened.base.index}"
             )
         check_level(self.machine.level, config.level)
@@ -49,7 +49,7 @@ class NodeState:
             identity.incarnation,
             random,
         )
-        #: Work budgets of the current loop iteration, in steps.
+        #: Work budgets for the current loop iteration, in steps.
         self.budgets = LoopBudgets(config.limits)
         self.gateway = Gateway(
             config.node,
@@ -63,7 +63,7 @@ class NodeState:
 
     @property
     def is_gateway_open(self) -> bool:
-        """Whether the applied state has an open gateway of this incarnation."""
+        """Whether the applied state has an open gateway for this incarnation."""
         gateway = self.machine.gateways.get(self.config.node)
         return (
             gateway is not None
@@ -75,7 +75,7 @@ class NodeState:
     def max_job_size(self) -> int:
         """The maximum size of a job in bytes.
 
-        It is replicated, so it is the same at every listener of a running cluster.
+        It is replicated, so it is the same on every listener in a running cluster.
         """
         settings = self.machine.settings if self.machine.settings_index else self.config.settings
         return settings.max_job_size
@@ -96,29 +96,29 @@ class NodeState:
 
     @property
     def supports_client_sessions(self) -> bool:
-        """Whether all nodes of the cluster support client sessions."""
+        """Whether all nodes in the cluster support client sessions."""
         return self.machine.level >= CLIENTS_LEVEL
 
     @property
     def supports_policies(self) -> bool:
-        """Whether all nodes of the cluster support tube policies."""
+        """Whether all nodes in the cluster support tube policies."""
         return self.machine.level >= POLICIES_LEVEL
 
     @property
     def supports_users(self) -> bool:
-        """Whether all nodes of the cluster support users."""
+        """Whether all nodes in the cluster support users."""
         return self.machine.level >= ACCESS_LEVEL
 
     @property
     def has_users(self) -> bool:
         """Whether authentication is required.
 
-        It is known from the start of the process, before any entry is applied.
+        This is known at startup, before any entry is applied.
         """
         return self.machine.access.is_on or self.store.identity.has_users
 
     def status(self) -> Mapping[str, str | int]:
-        """Return the keys that raftd adds to `stats`: the local view of this node."""
+        """Return the keys that raftd adds to `stats`: this node's local view."""
         raft = self.raft
         role = raft.role.value if raft.role.value in ("leader", "follower") else "candidate"
         return {

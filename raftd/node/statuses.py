@@ -21,9 +21,9 @@ class ReceivedStatus(NamedTuple):
 
 
 class Statuses:
-    """The last status of each other member.
+    """The latest status received from each peer.
 
-    The time of `raft` must be set before each call.
+    Call `raft.set_time` before calling any method.
     """
 
     def __init__(
@@ -49,7 +49,7 @@ class Statuses:
                 self._send(node, PeerStatusRequest())
 
     def receive(self, sender: int, message: PeerStatusRequest | PeerStatusReply) -> None:
-        """Process a status request of another node, or its reply to a request of this node."""
+        """Process a status request or reply from another node."""
         if isinstance(message, PeerStatusReply):
             self.received[sender] = ReceivedStatus(message, self._raft.now_ms)
         elif self.own is not None:

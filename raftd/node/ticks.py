@@ -1,4 +1,4 @@
-"""The time of a node: its clocks, and the ticks that Raft counts."""
+"""Timekeeping for a node: its clocks and Raft's ticks."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from raftd.node.wall_clock import MachineClocks
 from raftd.note import Note
 from raftd.raft.core import Raft
 
-#: Pauses of more seconds are logged.
+#: Pauses longer than this many seconds are logged.
 LONG_PAUSE_S = 1.0
 
 
 class Ticks:
-    """Counts the ticks of a node, at each call of `Node.tick` and whenever it receives input."""
+    """Counts a node's ticks on each call to `Node.tick` and whenever input arrives."""
 
     def __init__(
         self,
@@ -37,17 +37,17 @@ class Ticks:
         self._counted_ms = int(environment.clock.seconds() * 1000)
 
     def set_time(self) -> int:
-        """Set the time of Raft and of the clocks. Return the monotonic time in milliseconds."""
+        """Update the time in Raft and the clocks. Return the monotonic time in milliseconds."""
         now_ms = int(self._environment.clock.seconds() * 1000)
         self._clocks.set_time(now_ms, int(self._environment.wall_s() * 1000))
         self._raft.set_time(now_ms, self._clocks.log_ms)
         return self._raft.now_ms
 
     def count(self, early_ms: int = 0) -> int:
-        """Set the time and count the ticks that have passed, up to the number that was due.
+        """Set the time and count the elapsed ticks, up to the number scheduled.
 
-        A process that was suspended has received nothing during that time, so it must not count
-        more. `early_ms` is the time by which ticks may be early. Return the monotonic time.
+        The cap keeps a suspended process, which receives nothing, from counting the pause.
+        `early_ms` is the tolerance for early ticks. Return the monotonic time.
         """
         now_ms = self.set_time()
         ticks = min(self.left, (now_ms + early_ms - self._counted_ms) // TICK_MS)
@@ -58,7 +58,7 @@ class Ticks:
         return now_ms
 
     def tick(self) -> int:
-        """Count the ticks that end with this call. Return the monotonic time."""
+        """Count the ticks elapsed since the last count. Return the monotonic time."""
         due_ms = self._counted_ms + self.left * TICK_MS
         now_ms = self._counted_ms = self.count(TICK_MS // 2)  # timers are not exact
         delay_s = max(0, now_ms - due_ms) / 1000

@@ -1,6 +1,6 @@
-"""The clocks of this machine.
+"""The system clocks.
 
-The wall clock is compared with that of the leader. After a restart, log time is determined from the
+The wall clock is compared with the leader's. After a restart, log time is recovered from the
 clocks.
 """
 
@@ -24,9 +24,9 @@ READINGS_INTERVAL_MS = 600_000
 
 
 class BootClock(NamedTuple):
-    """Seconds since the machine started, including those in which it was suspended.
+    """Seconds since boot, including time spent suspended.
 
-    `id` differs for each start of the machine. It is empty if the machine has no such clock.
+    `id` changes on every boot. It is empty if the machine has no such clock.
     """
 
     id: str = ""
@@ -37,13 +37,13 @@ NO_BOOT_CLOCK = BootClock()
 
 
 class MachineClocks:
-    """The wall clock, and log time according to the clocks of this machine.
+    """The wall clock, and log time derived from the system clocks.
 
     While the node runs and knows log time, it stores log time together with the readings of both
-    clocks (`follow`). After a restart of the process, log time is determined from the boot clock,
-    which no program can set. After a restart of the machine, only the wall clock is left, which may
-    be wrong. Log time is then never ahead of the wall clock. Otherwise readings that were stored
-    while the wall clock was behind would expire jobs as soon as it is corrected.
+    clocks (`follow`). After a process restart, log time is determined from the boot clock, which no
+    program can set. After a reboot, only the wall clock is available, and it may be wrong. Log time
+    is then capped at the wall clock. Otherwise readings that were stored while the wall clock was
+    behind would expire jobs as soon as the clock is corrected.
     """
 
     def __init__(
@@ -63,7 +63,7 @@ class MachineClocks:
         self._on_note = on_note
         self._now_ms = 0
         self._wall_base_ms: int | None = None  # the wall clock minus the monotonic clock
-        #: Log time minus the monotonic clock, if the boot clock has determined it.
+        #: Log time minus the monotonic clock, if recovered from the boot clock.
         self._log_base_ms: int | None = None
 
     @property
@@ -95,9 +95,9 @@ class MachineClocks:
             )
 
     def restore(self) -> None:
-        """Continue log time after a restart.
+        """Recover log time after a restart.
 
-        Log the time that has passed according to each clock.
+        Also report the elapsed time according to each clock.
         """
         stored = self._stored
         if stored is None:
@@ -130,12 +130,12 @@ class MachineClocks:
         if log_ms is not None and (
             stored is None
             or log_ms - stored.log_ms >= READINGS_INTERVAL_MS
-            or _change_ms(stored, self._read(log_ms)) > CLOCK_DIFFERENCE_MS
+            or _drift_ms(stored, self._read(log_ms)) > CLOCK_DIFFERENCE_MS
         ):
             self.save(log_ms)
 
     def save(self, log_ms: int | None) -> None:
-        """Store the readings, before an orderly stop."""
+        """Store the readings, for example before a graceful shutdown."""
         if log_ms is not None:
             self._stored = self._read(log_ms)
             self._store(self._stored)
@@ -149,10 +149,10 @@ class MachineClocks:
         return int(self._boot.seconds() * 1000)
 
 
-def _change_ms(before: ClockReadings, after: ClockReadings) -> float:
+def _drift_ms(before: ClockReadings, after: ClockReadings) -> float:
     """Return the drift between log time and the clocks.
 
-    It is infinite after a restart of the machine.
+    The drift is infinite after a reboot.
     """
     if before.boot_id != after.boot_id:
         return inf
@@ -167,7 +167,7 @@ class WallClock:
     """The difference between this node's wall clock and the leader's, which schedules follow.
 
     The node requests the leader's time regularly and assumes that it was read halfway between
-    request and reply, so the error is at most half of that time. A difference of more than
+    request and reply, so the error is at most half the round-trip time. A difference of more than
     `CLOCK_DIFFERENCE_MS` is logged once.
     """
 
@@ -178,7 +178,7 @@ class WallClock:
         send: Callable[[int, ClockRequest | ClockReply], None],
         on_note: Callable[[Note], None],
     ) -> None:
-        #: Time by which the wall clock is ahead of the leader's, in milliseconds. None if unknown.
+        #: Milliseconds that the wall clock is ahead of the leader's, or None if unknown.
         self.ahead_ms: int | None = None
         self._raft = raft
         self._clocks = clocks
@@ -186,12 +186,12 @@ class WallClock:
         self._on_note = on_note
         #: Node with which the clock is compared.
         self._leader = 0
-        #: Monotonic time of the request without a reply, or -1.
+        #: Monotonic time at which the pending request was sent, or -1.
         self._requested_ms = -1
         self._is_difference_logged = False
 
     def request_time(self, level: int) -> None:
-        """Request the time of the leader. `level` is its feature level."""
+        """Request the leader's time. `level` is the leader's feature level."""
         leader = self._raft.leader
         if leader != self._leader:
             self._leader, self._requested_ms, self._is_difference_logged, self.ahead_ms = (
@@ -207,7 +207,7 @@ class WallClock:
             self._send(leader, ClockRequest(self._requested_ms))
 
     def receive(self, sender: int, message: ClockRequest | ClockReply) -> None:
-        """Process a time request of another node, or the reply to a request of this node."""
+        """Process a clock request or reply from another node."""
         if isinstance(message, ClockRequest):
             self._send(sender, ClockReply(message.asked_ms, self._clocks.wall_ms))
         elif sender == self._leader and message.asked_ms == self._requested_ms:
@@ -225,7 +225,7 @@ class WallClock:
                 "Schedules follow the leader's clock: check the time synchronization (NTP)"
             )
             self._on_note(Note(text, is_warning=True))
-        # Half the limit avoids repeated messages for a difference close to the limit.
+        # Using half the limit avoids flapping when the difference is near the limit.
         elif self._is_difference_logged and abs(ahead_ms) <= CLOCK_DIFFERENCE_MS // 2:
             self._is_difference_logged = False
             text = (
