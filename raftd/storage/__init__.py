@@ -1,4 +1,4 @@
-"""Durable storage of a node: the log, the vote file and snapshots.
+"""Durable storage for a node: the log, the vote file and snapshots.
 
 `filesystem.py` defines the interface to disks, and `records.py` the format of log segments, without
 I/O. `log.py`, `vote.py` and `snapshots.py` read and write the files. `store.py` manages the whole

@@ -1,6 +1,6 @@
-"""The interface to the file system, which simulated disks implement too.
+"""The file system interface, implemented by both real and simulated disks.
 
-All disk access of the storage uses it. Paths are strings with `/`.
+All disk access in this package goes through it. Paths are `/`-separated strings.
 """
 
 from __future__ import annotations
@@ -31,16 +31,16 @@ class File(Protocol):
 
 
 class FileSystem(Protocol):
-    """The operations of a file system."""
+    """File system operations."""
 
     def make_directory(self, path: str) -> None:
         """Create a directory and its missing parents durably. Do nothing if it exists."""
 
     def make_private(self, path: str) -> bool:
-        """Remove the permissions of all users except the owner. Return whether they had any."""
+        """Remove all group and other permissions. Return whether any were set."""
 
     def lock(self, path: str) -> None:
-        """Lock `path` until `unlock` or the end of the process. Create the file if it is missing.
+        """Lock `path` until `unlock` is called or the process exits. Create it if necessary.
 
         Raises DirectoryLocked.
         """
@@ -84,7 +84,7 @@ class FileSystem(Protocol):
 
 
 class RealFile:
-    """A file of the operating system."""
+    """An operating system file."""
 
     def __init__(self, path: str) -> None:
         self._descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -108,7 +108,7 @@ class RealFile:
 
 
 class RealFileSystem:
-    """The file system of the operating system."""
+    """The operating system's file system."""
 
     def __init__(self) -> None:
         self._locks: dict[str, int] = {}
@@ -129,7 +129,7 @@ class RealFileSystem:
                 if not os.path.isdir(directory):
                     raise
             self.sync_directory(os.path.dirname(directory) or ".")
-        # An earlier process may have created it and failed before the sync.
+        # An earlier process may have created it and crashed before the sync.
         if not missing:
             self.sync_directory(os.path.dirname(path) or ".")
 

@@ -1,6 +1,6 @@
 """Read-only access to a data directory for tools. Damage is reported, not raised.
 
-The node may be running. Then its latest write can look incomplete, and files can disappear
+The node may be running, in which case its latest write can look incomplete, and files can disappear
 (FileNotFoundError).
 """
 
@@ -27,7 +27,7 @@ class SegmentFound(NamedTuple):
     """A segment of the log.
 
     `problem` describes the damage with its offset, or is empty. The last segment may end with a
-    torn write, which is a problem but normal after a crash: then `is_sound` is true.
+    torn write, which is normal after a crash: `problem` is set, but `is_sound` is true.
     """
 
     name: str
@@ -52,7 +52,7 @@ class SnapshotFound(NamedTuple):
 
 
 def find_identity(fs: FileSystem, directory: str) -> tuple[Identity | None, list[str]]:
-    """Return the content of the vote file, or None, and a list of problems."""
+    """Return the contents of the vote file, or None, and a list of problems."""
     problems = []
     for slot in SLOTS:
         path = f"{directory}/{slot}"
@@ -66,7 +66,7 @@ def find_identity(fs: FileSystem, directory: str) -> tuple[Identity | None, list
 def find_segments(
     fs: FileSystem, directory: str, first_number: int | None
 ) -> Iterator[SegmentFound]:
-    """Yield the log segments from `first_number` on. None means the oldest segment."""
+    """Yield the log segments starting at `first_number`, or at the oldest if it is None."""
     names = [
         (parsed, name)
         for name in fs.names(f"{directory}/log")
@@ -99,7 +99,7 @@ def _read_segment(
 ) -> tuple[bytes, Scan]:
     """Read a segment.
 
-    A running node may be writing to the last segment, and a read may return a part of that write.
+    A running node may be writing to the last segment, and a read may return part of that write.
     Damage is reported only if the next read finds it again.
     """
     previous: Scan | None = None
@@ -130,7 +130,7 @@ def _problem(scan: Scan, is_last: bool) -> str:
 
 
 def find_snapshots(fs: FileSystem, directory: str, verify: bool) -> Iterator[SnapshotFound]:
-    """Yield the snapshots, oldest first. `verify` is whether to read and verify each whole file."""
+    """Yield the snapshots, oldest first. If `verify` is true, verify each file in full."""
     for name in fs.names(f"{directory}/snap"):
         if not name.endswith(SUFFIX):
             continue
@@ -149,11 +149,11 @@ def find_snapshots(fs: FileSystem, directory: str, verify: bool) -> Iterator[Sna
 
 
 class Log(NamedTuple):
-    """The log of a data directory.
+    """The log in a data directory.
 
     `entries` has no gaps and no replaced entries, `meta` describes the newest snapshot, and `tail`
-    is the unreadable end of the log, if any. The last entries may be uncommitted, which the data of
-    a single node does not show.
+    is the unreadable end of the log, if any. The last entries may be uncommitted; one node's data
+    cannot reveal this.
     """
 
     identity: Identity
@@ -163,7 +163,7 @@ class Log(NamedTuple):
 
 
 def read_log(fs: FileSystem, directory: str) -> Log:
-    """Read the log as a starting node does. Raises CorruptionError if the node would not start."""
+    """Read the log as on startup. Raises CorruptionError if the node would fail to start."""
     identity, _ = find_identity(fs, directory)
     if identity is None:
         raise CorruptionError(
@@ -195,8 +195,8 @@ def read_consistently(
     """Return the result of `read`, which may read several files.
 
     A running node may change the files between two reads. If the result is not `is_consistent` or
-    `read` fails, and the node has written in the meantime, read again. Raises the exception of
-    `read` if it fails twice.
+    `read` fails, and the node has written in the meantime, read again. If `read` fails twice, its
+    exception propagates.
     """
     failed = False  # a concurrent write can cause one failure
     for _ in range(_MAX_READS):

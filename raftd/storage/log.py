@@ -1,10 +1,10 @@
 """The log on disk: append-only segments of batches.
 
 Entries that replace others (a conflict, §5.3) are appended too. When the log is read, an entry with
-an index at or below the last one replaces that entry and all later ones. The name of a segment file
-has its number and its random id.
+an index at or below the last one replaces that entry and all later ones. A segment's file name
+contains its number and random id.
 
-During frequent writes, zeros are preallocated at the end of the newest segment, because syncing a
+While the log is busy, zeros are preallocated at the end of the newest segment, because syncing a
 file that does not grow takes half the time. A seal, an empty batch after the last one, removes
 them.
 """
@@ -33,8 +33,8 @@ from raftd.storage.records import (
 
 _SUFFIX = ".log"
 
-#: Limits of the size of the preallocated zeros. Between them, it is a quarter of the size of the
-#: segment, so that a small log stays small. Larger batches grow the file without preallocation.
+#: Bounds on the preallocation size, which is otherwise a quarter of the segment's size so that a
+#: small log stays small. Larger batches grow the file without preallocation.
 _MIN_PREALLOCATED_BYTES = 4 << 10
 _MAX_PREALLOCATED_BYTES = 256 << 10
 
@@ -77,7 +77,7 @@ class RecoveredLog:
         return not self.entries or self.entries[0].index == self.base.index + 1
 
     def add(self, entry: Entry, name: str) -> None:
-        """Add the next entry, from the file `name`. It replaces all entries from its index on."""
+        """Add the next entry from file `name`, overwriting the log from its index onward."""
         index = entry.index
         if self.last_index and index > self.last_index + 1:
             raise CorruptionError(
@@ -97,7 +97,7 @@ class RecoveredLog:
 
 
 def parse_name(name: str) -> tuple[int, bytes] | None:
-    """Return the number and the id in the file name of a segment, or None for other names."""
+    """Parse a segment file name into (number, id). Return None for other names."""
     number, _, rest = name.removesuffix(_SUFFIX).partition("-")
     if not name.endswith(_SUFFIX) or not number.isdigit() or len(rest) != 2 * ID_BYTES:
         return None
@@ -118,7 +118,7 @@ class _Segment:
 
 
 class _Mark(NamedTuple):
-    """An entry of the sparse index of the log: the position of a batch where reading may start."""
+    """An entry in the log's sparse index: the position of a batch where reading can start."""
 
     first: int
     segment: int
@@ -145,8 +145,8 @@ class _BlockReader:
 class SegmentedLog:
     """The directory `log/`.
 
-    Call `recover` first, and `cut` if it has found an unreadable tail. For each batch, call
-    `prepare` and then the function that it returns.
+    Call `recover` first, then `cut` if it finds an unreadable tail. For each batch, call `prepare`
+    and then the function that it returns.
     """
 
     def __init__(
@@ -172,11 +172,11 @@ class SegmentedLog:
         self._file: File | None = None
         # End of the last batch in the open file.
         self._written = 0
-        # Size of the open file, with the preallocated zeros after `_written`.
+        # Size of the open file, including the preallocated zeros after `_written`.
         self._file_bytes = 0
         self._segments: list[_Segment] = []
         # Sparse index, in ascending order, without replaced entries.
-        self._marks: list[_Mark] = []
+        self._sparse_index: list[_Mark] = []
         # Index of the last written entry.
         self._last_index = 0
 
@@ -243,9 +243,9 @@ class SegmentedLog:
         return Tail(name, scan.end, len(data) - scan.end, scan.damage, scan.reason)
 
     def cut(self, tail: Tail) -> str:
-        """Remove the unreadable tail. Return the file name of a copy of it.
+        """Truncate the unreadable tail after saving a copy. Return the copy's file name.
 
-        The result is durable. Repeating the call is safe.
+        The operation is durable and idempotent.
         """
         path = f"{self._directory}/{tail.name}"
         copy = f"{tail.name}.{tail.damage.value}-at-{tail.offset}"
@@ -267,7 +267,7 @@ class SegmentedLog:
         return copy
 
     def sync_recovered(self) -> None:
-        """Write the last batch again, to make the recovered log durable.
+        """Rewrite the last batch to make the recovered log durable.
 
         The log may have been read from the page cache. A killed process leaves written data there,
         and a failed fsync marks it as clean, so that another fsync would not write it. Only the
@@ -291,19 +291,19 @@ class SegmentedLog:
 
     def _mark(self, index: int, number: int, offset: int) -> None:
         """Add an entry to the sparse index."""
-        while self._marks and self._marks[-1].first >= index:
-            self._marks.pop()  # the entries there have been replaced
-        self._marks.append(_Mark(index, number, offset))
+        while self._sparse_index and self._sparse_index[-1].first >= index:
+            self._sparse_index.pop()  # the entries there have been replaced
+        self._sparse_index.append(_Mark(index, number, offset))
 
     def _needs_mark(self, index: int) -> bool:
         """Return whether a batch that starts with entry `index` needs an entry in the sparse index.
 
-        It needs one if the last one is too far away, or if the batch replaces entries. Otherwise a
+        It does if the previous mark is too far back, or if the batch replaces entries. Otherwise a
         reader of `index` would first read the replaced entries, which may exceed its size limit.
         """
-        if not self._marks or index <= self._last_index:
+        if not self._sparse_index or index <= self._last_index:
             return True
-        last = self._marks[-1]
+        last = self._sparse_index[-1]
         return last.segment != self.number or self._end - last.offset >= self._mark_bytes
 
     def reader(self, first: int, size_bytes: int) -> Callable[[], list[Entry]]:
@@ -314,10 +314,10 @@ class SegmentedLog:
         entry is current. Later ones may include replaced entries, which come before their
         replacements. Raises CorruptionError.
         """
-        position = bisect_right(self._marks, first, key=lambda mark: mark.first) - 1
+        position = bisect_right(self._sparse_index, first, key=lambda mark: mark.first) - 1
         if position < 0:
             return list
-        mark = self._marks[position]
+        mark = self._sparse_index[position]
         segments = [
             (segment.name, parse_name(segment.name))
             for segment in self._segments
@@ -342,7 +342,7 @@ class SegmentedLog:
                         size += sum(entry.size_bytes for entry in new_entries)
                         if size >= size_bytes:
                             return found
-                except FileNotFoundError:  # purged by the writing thread in the meantime
+                except FileNotFoundError:  # purged by the writer thread in the meantime
                     return []
                 offset = SEGMENT_HEADER_BYTES
             if not found:
@@ -381,12 +381,12 @@ class SegmentedLog:
         The function may run in another thread.
         """
         self._segments = [segment for segment in self._segments if segment.number >= first_number]
-        self._marks = [mark for mark in self._marks if mark.segment >= first_number]
+        self._sparse_index = [mark for mark in self._sparse_index if mark.segment >= first_number]
 
         def remove() -> None:
             for name in self._fs.names(self._directory):
                 number = name.partition("-")[0]
-                if number.isdigit() and int(number) < first_number:  # also copies of torn tails
+                if number.isdigit() and int(number) < first_number:  # includes saved tails
                     self._fs.remove(f"{self._directory}/{name}")
             self._fs.sync_directory(self._directory)
 
@@ -403,7 +403,7 @@ class SegmentedLog:
         """Return a function that writes a batch. Call it once, before the next `prepare`.
 
         It may run in another thread, and returns when the batch is durable. After an OSError the
-        process must end (R17). An empty batch is a seal, for a log that is expected to be idle.
+        process must exit (R17). An empty batch is a seal, for a log that is expected to be idle.
         """
         if self._file is not None and self._end < self.segment_bytes:
             header = b""

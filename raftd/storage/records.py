@@ -1,30 +1,30 @@
-"""The format of log segments, and recovery of damaged ones, without I/O.
+"""The log segment format and damage classification, without I/O.
 
     segment = header, batch, batch, …
     batch   = header, record × count, end mark        one write and one fsync each
     record  = length, type, kind, index, term, time, crc, payload
 
 Every CRC includes the previous one, across batches and segments, so that missing, repeated and
-moved data is detected. A batch header begins with the random id of the segment. Clients never see
-the id, so the body of a job cannot imitate a header. The header also contains its own offset, which
-is the end of the previous batch. A batch is written only after the previous one is durable.
-Therefore *a valid header proves that all earlier batches were durable*.
+moved data is detected. A batch header begins with the segment's random id. Clients never see the
+id, so a job body cannot forge a header. The header also contains its own offset, which is the end
+of the previous batch. A batch is written only after the previous one is durable. Therefore *a valid
+header proves that all earlier batches were durable*.
 
 Reading stops at the first invalid position. There are three cases:
 
 - A valid batch header follows. The damaged part was durable: CORRUPT.
 - The damage is in the last batch, and a crash before the fsync explains it: the file ends early, or
   whole sectors are zeros. The batch was never acknowledged: TORN.
-- The damage is in the last batch and has another form. The batch may have been acknowledged:
+- The damage is in the last batch but takes any other form. The batch may have been acknowledged:
   UNCERTAIN.
 
 The newest segment may end with preallocated zeros. Its data ends where a batch header would begin
-and only zeros follow. The size of a file shows whether it is preallocated: only then is it a
-multiple of the sector size. This detects a sealed segment that has lost its last sectors.
+and only zeros follow. A file is preallocated if and only if its size is a multiple of the sector
+size. This detects a sealed segment that has lost its last sectors.
 
-A sector of zeros proves a torn write, because a complete batch never contains one. If the data of a
-batch has a sector of zeros, for example in the body of a job, its records are masked with the id of
-the segment, and a flag in the batch header is set.
+A sector of zeros proves a torn write, because a complete batch never contains one. If a batch would
+contain a zeroed sector, for example in a job body, its records are masked with the segment id, and
+a flag in the batch header is set.
 """
 
 from __future__ import annotations
@@ -62,11 +62,11 @@ class Damage(Enum):
     TORN = "torn"
     UNCERTAIN = "doubtful"  # released versions use this value in file names
     CORRUPT = "corrupt"
-    FOREIGN = "foreign"  # undamaged, but of another format, name or log
+    FOREIGN = "foreign"  # intact, but has the wrong format or name, or is from another log
 
 
 class Scan(NamedTuple):
-    """The content of a segment.
+    """The contents of a segment.
 
     `entries` are the valid entries, `chain` is the CRC after them, and `end` is the offset after
     them. `last_batch` is the offset of the last valid batch. `marks` is the sparse index: (first
@@ -128,9 +128,9 @@ def encode_batch(
     size = sum(len(entry.data) for entry in entries) + len(entries) * _RECORD_HEADER_BYTES
     end = offset + _BATCH_HEADER_BYTES + size + 1
     if end % SECTOR_BYTES == 0 or end % SECTOR_BYTES > SECTOR_BYTES - _BATCH_HEADER_BYTES:
-        # The next header must be within one sector, so that a crash leaves all of it or nothing.
-        # The size of a segment without preallocated zeros must not be a multiple of the sector
-        # size, so that the loss of its last sectors is detected.
+        # The next header must fit in one sector so that it is written atomically. The size of a
+        # segment without preallocated zeros must not be a multiple of the sector size, so that the
+        # loss of its last sectors is detected.
         end += -end % SECTOR_BYTES + 1
     end_mark = _END_MARK * (end - offset - _BATCH_HEADER_BYTES - size)
 
@@ -200,7 +200,7 @@ def scan_segment(
         while not _is_end(data, offset, is_preallocated):
             batch, chain, end = _read_batch(data, segment_id, offset, chain)
             if batch:
-                # In logs of older versions, a batch can replace its own first entries.
+                # In logs from older versions, a batch can replace its own first entries.
                 min_index = min(entry.index for entry in batch)
                 replaces = min_index < batch[0].index or (
                     bool(entries) and min_index <= entries[-1].index
@@ -231,9 +231,9 @@ def _is_end(data: bytes, offset: int, is_preallocated: bool) -> bool:
 def read_batches(
     read: Callable[[int, int], bytes], segment_id: bytes, offset: int
 ) -> Iterator[list[Entry]]:
-    """Yield the entries of each valid batch from `offset` on.
+    """Yield the entries of each valid batch starting at `offset`.
 
-    `read` receives an offset and a size and returns the bytes of the segment.
+    `read(offset, size)` returns bytes from the segment.
     """
     while True:
         data = read(offset, _BATCH_HEADER_BYTES)
@@ -326,7 +326,7 @@ def _read_batch(
         end - body_offset - position
     ):
         raise _ScanError(
-            "the end mark of the batch is damaged",
+            "the batch end mark is damaged",
             body_offset + position,
             max(end, body_offset + position + 1),
         )
@@ -356,7 +356,7 @@ def _classify_damage(
         if bad.last > len(data):
             return Damage.TORN  # the file ends within the header
         if any(data[bad.first : bad.last]):
-            # A header is within one sector: a crash leaves all of it or nothing.
+            # A header fits in one sector, so it is written atomically.
             return Damage.UNCERTAIN
         last = len(data)
     zeros = _zero_sectors(data, 0, offset, last)

@@ -3,11 +3,11 @@
     file  = header, meta, piece, piece, …, end
     piece = length, crc, payload            end = a piece of length 0
 
-Every CRC includes the previous one, so each piece can be verified separately, and the last CRC is
-that of the whole file. A file is renamed to `*.snap` only after it is durable and has been
-verified. Damage in such a file is therefore never the result of an interrupted write.
+Every CRC includes the previous one, so each piece can be verified separately, and the last CRC
+covers the whole file. A file is renamed to `*.snap` only after it is durable and has been verified.
+Damage in such a file is therefore never the result of an interrupted write.
 
-A forked child process writes new snapshots (`Copier`). Snapshots of the leader are written from
+A forked child process writes new snapshots (`Copier`). Snapshots from the leader are written from
 received chunks. Reads for followers and verification run in a separate thread.
 """
 
@@ -39,7 +39,7 @@ _RECEIVED = "received.part"
 
 
 class Meta(msgspec.Struct, frozen=True):
-    """The description of a snapshot: cluster, members and last entry. `time_ms` is log time."""
+    """Snapshot metadata: cluster, members and last entry. `time_ms` is log time."""
 
     cluster: str
     configuration: Configuration
@@ -113,7 +113,7 @@ class SnapshotReader:
         )
 
     def pieces(self) -> Iterator[bytes]:
-        """Yield all pieces. If this ends without an exception, they are undamaged."""
+        """Yield all pieces. They are intact if iteration completes without an exception."""
         while True:
             offset = self._offset
             head = self._fs.read_at(self._path, offset, _PIECE.size)
@@ -165,7 +165,7 @@ def _newest(fs: FileSystem, directory: str) -> SnapshotReader | None:
 
 
 def inspect_snapshots(fs: FileSystem, directory: str) -> Meta | None:
-    """Return the description of the newest snapshot, or None. Its state is not verified."""
+    """Return the latest snapshot's metadata, or None. The contents are not verified."""
     newest = _newest(fs, directory)
     return newest.meta if newest is not None else None
 
@@ -189,15 +189,15 @@ class Worker(Protocol):
     def run(self, job: Callable[[], None], done: Done, is_small: bool = False) -> None:
         """Run `job`, then call `done` in the reactor with its exception or None.
 
-        `is_small` is whether `job` is a single short write, which may run in the reactor thread if
-        the disk is fast.
+        `is_small` indicates that `job` is a single short write, which may run in the reactor thread
+        if the disk is fast.
         """
 
 
 class Snapshots:
     """The directory `snap/`.
 
-    After the first disk error `fail` is called, which must end the process (R17).
+    `fail` is called on the first disk error and must terminate the process (R17).
     """
 
     def __init__(
@@ -210,7 +210,7 @@ class Snapshots:
         chunk_bytes: int = LIMITS.snapshot_chunk_bytes,
     ) -> None:
         self.directory = directory
-        #: The newest snapshot and its description.
+        #: The newest snapshot and its metadata.
         self.newest: Snapshot | None = None
         self.meta: Meta | None = None
         self._fs = fs
@@ -220,10 +220,10 @@ class Snapshots:
         self._chunk_bytes = chunk_bytes
         self._receiving: Snapshot | None = None
         self._received_bytes = 0
-        # Number of unfinished operations of the copier and the worker.
+        # Number of pending copier and worker operations.
         self._pending_operations = 0
         self._is_writing_chunk = False
-        # Chunks that were received during the write of another one.
+        # Chunks received while another chunk was being written.
         self._queued_chunks: list[tuple[Snapshot, int, bytes, Callable[[int], None]]] = []
 
     def _path(self, snapshot: Snapshot) -> str:
@@ -245,7 +245,7 @@ class Snapshots:
         return self.meta
 
     def clean(self) -> None:
-        """Remove old, incomplete and temporary files of earlier processes."""
+        """Remove old, incomplete and temporary files left by earlier processes."""
         self._fs.make_directory(self.directory)
         newest = self._path(self.newest) if self.newest is not None else ""
         for name in self._fs.names(self.directory):
@@ -281,7 +281,7 @@ class Snapshots:
             self._fs.sync_directory(self.directory)
 
         def verified() -> None:
-            # A newer snapshot of the leader may have been installed in the meantime.
+            # A newer snapshot from the leader may have been installed in the meantime.
             if self.newest is None or self.newest.index < meta.index:
                 self.newest, self.meta = taken[0], meta
             done(taken[0], "")
@@ -290,14 +290,14 @@ class Snapshots:
             self._pending_operations -= 1
             if error is not None:
                 # The partial snapshot would use space that the log needs.
-                self._run(lambda: self._remove_if_there(path), lambda: done(None, str(error)))
+                self._run(lambda: self._remove_if_exists(path), lambda: done(None, str(error)))
             else:
                 self._run(verify, verified)
 
         self._pending_operations += 1
         self._copier.write(path, lambda: _limit_size(max_bytes, encode(meta, pieces())), written)
 
-    def _remove_if_there(self, path: str) -> None:
+    def _remove_if_exists(self, path: str) -> None:
         if self._fs.exists(path):
             self._fs.remove(path)
 
@@ -359,7 +359,7 @@ class Snapshots:
         self, snapshot: Snapshot, offset: int, data: bytes, done: Callable[[int], None]
     ) -> None:
         """Store a chunk of the leader's snapshot. Call `done` with the number of stored bytes."""
-        # Queue as many chunks as can be in flight. The leader repeats any others.
+        # Queue as many chunks as can be in flight. The leader resends any others.
         if self._is_writing_chunk:
             if len(self._queued_chunks) < SNAPSHOT_CHUNKS_IN_FLIGHT:
                 self._queued_chunks.append((snapshot, offset, data, done))
@@ -393,12 +393,12 @@ class Snapshots:
 
     @property
     def is_receiving(self) -> bool:
-        """Whether a part of a snapshot has been received."""
+        """Whether part of a snapshot has been received."""
         return self._receiving is not None
 
     @property
     def is_incomplete(self) -> bool:
-        """Whether a snapshot has been received only partly."""
+        """Whether a snapshot has been only partially received."""
         return self._receiving is not None and 0 < self._received_bytes < self._receiving.size_bytes
 
     def discard_received(self, index: int) -> None:
@@ -409,7 +409,7 @@ class Snapshots:
             and not self._is_writing_chunk
         ):
             self._receiving, self._received_bytes = None, 0
-            self._run(lambda: self._remove_if_there(self._received_path), lambda: None)
+            self._run(lambda: self._remove_if_exists(self._received_path), lambda: None)
 
     def is_whole(self, snapshot: Snapshot) -> bool:
         """Return whether `snapshot` has been received completely."""
@@ -420,9 +420,9 @@ class Snapshots:
         )
 
     def verify_received(self, done: Callable[[Meta | None], None]) -> None:
-        """Make the received snapshot durable and verify it, then call `done` with its description.
+        """Make the received snapshot durable and verify it, then call `done` with its metadata.
 
-        If it is damaged, discard it, so that it is received again, and call `done` with None.
+        If it is corrupt, discard it so that the leader resends it, and call `done` with None.
         """
         received = self._receiving
         assert received is not None
@@ -458,7 +458,7 @@ class Snapshots:
     def rename_received(self, snapshot: Snapshot) -> None:
         """Give the received file its final name, durably.
 
-        This blocks: call it in the writing thread.
+        This blocks: call it in the writer thread.
         """
         self._fs.rename(self._received_path, self._path(snapshot))
         self._fs.sync_directory(self.directory)

@@ -1,7 +1,7 @@
-"""The data directory of a node: its lock, recovery and group commit.
+"""A node's data directory: locking, recovery and group commit.
 
-A separate thread writes, one write at a time. Data that arrives during a write is collected and
-written with a single write and fdatasync. Only the callbacks report that data is durable.
+A separate thread performs one write at a time. Data that arrives during a write is collected and
+written with a single write and fdatasync. Data is known to be durable only once its callback runs.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ from raftd.storage.records import Damage, new_id
 from raftd.storage.snapshots import Copier, Meta, Snapshots, Worker, inspect_snapshots
 from raftd.storage.vote import Identity, VoteFile
 
-#: Maximum size of the entries in a small write, which has the commands of a few clients. Passing it
-#: to a thread takes more processor time than the write itself. Larger writes have the commands of
-#: many clients, and the reactor reads further commands in the meantime.
+#: Maximum size of a small write, which holds commands from only a few clients. Handing it to a
+#: thread costs more CPU time than the write itself. Larger writes serve many clients and run in the
+#: thread, so the reactor can keep reading commands.
 SMALL_WRITE_BYTES = 2 << 10
-#: Number of measurements of free space while a log segment is filled.
+#: Number of free space measurements per log segment written.
 _MEASURES_PER_SEGMENT = 16
 #: Time in milliseconds after which an idle log is sealed. A seal distinguishes damage in the last
 #: batch from a torn write.
@@ -51,7 +51,7 @@ class Clock(Protocol):
 class Opened(NamedTuple):
     """An opened data directory.
 
-    `base` is the last entry of the snapshot, and `entries` follow it. `older` are the runs of
+    `base` is the last entry of the snapshot, and `entries` follow it. `older` lists the runs of
     entries up to `base` that are still on disk, as (first index, term). `notes` describe the
     recovery.
     """
@@ -108,7 +108,7 @@ def examine_directory(fs: FileSystem, directory: str) -> tuple[Identity | None, 
 
 
 def _voters(identity: Identity, meta: Meta | None, entries: Sequence[Entry]) -> set[int]:
-    """Return the latest voters in this directory, including old voters of a joint configuration."""
+    """Return the latest voters in this directory, including old voters in a joint configuration."""
     for entry in reversed(entries):
         if entry.kind is EntryKind.CONFIG:
             configuration = decode(entry.data)
@@ -127,8 +127,8 @@ def _list(nodes: tuple[int, ...]) -> str:
 class Store:
     """The data directory. Call `open` once, then `persist` and `remember`, and `close` at the end.
 
-    `fail` is called with the first OSError and must end the process. After that, no callback is
-    called.
+    `fail` is called with the first OSError and must terminate the process. After that, no callback
+    is called.
     """
 
     def __init__(
@@ -146,15 +146,15 @@ class Store:
     ) -> None:
         """`worker` writes the log.
 
-        `reader` runs all other disk operations, which do not delay replies.
+        `reader` runs all other disk operations, so that they do not delay replies.
         """
         self.directory = directory
         self.snapshots = Snapshots(
             fs, f"{directory}/snap", copier, reader, fail, limits.snapshot_chunk_bytes
         )
-        #: The latest identity, which may not be written yet. Before `open`, the expected owner.
+        #: The latest identity, possibly not yet written. Holds the expected owner until `open`.
         self.identity = owner
-        #: Number of batches since the start. Each is one write and one fdatasync.
+        #: Number of batches since startup. Each is one write and one fdatasync.
         self.batches_written = 0
         #: Duration of these writes, in seconds.
         self.write_s = Histogram(LATENCIES)
@@ -172,7 +172,7 @@ class Store:
         self._entries: list[Entry] = []
         self._is_identity_changed = False
         self._waiting: list[Done] = []
-        # Operations that run between two writes: functions that prepare them, and callbacks.
+        # Operations to run between writes: (prepare function, callback).
         self._exclusive_operations: deque[tuple[Callable[[], Callable[[], None]], Done]] = deque()
         self._is_busy = False
         self._is_closed = False
@@ -191,8 +191,8 @@ class Store:
     def open(self) -> Opened:
         """Lock, recover and repair the data directory.
 
-        Raises StorageError, without any changes, or OSError. An uncertain log tail of the only
-        voter is removed, because no other node has a copy, and the node starts.
+        Raises OSError, or StorageError without changing anything. A sole voter discards an
+        uncertain log tail and starts anyway, because no other node has a copy.
         """
         self._fs.make_directory(self.directory)
         self._fs.lock(f"{self.directory}/lock")
@@ -201,7 +201,7 @@ class Store:
             if self._fs.make_private(self.directory):
                 text = f"other users could read {self.directory}; removed their permissions"
                 opened = opened._replace(notes=[*opened.notes, Note(text, is_warning=True)])
-            self._measure()
+            self._update_free_bytes()
             return opened
         except BaseException:
             self._fs.unlock(f"{self.directory}/lock")
@@ -299,7 +299,7 @@ class Store:
             )
 
     def _check_owner(self, found: Identity, expected: Identity) -> None:
-        # When the cluster is bootstrapped, its log defines the members, and the configuration file
+        # Once the cluster is bootstrapped, its log defines the members, and the configuration file
         # may be outdated.
         if (found.node, found.cluster) == (expected.node, expected.cluster) and (
             found.cluster_id or found.voters == expected.voters
@@ -315,7 +315,7 @@ class Store:
     # -- disk space ---------------------------------------------------------------------------
 
     def measure_free_space(self, done: Done) -> None:
-        """Measure the free bytes on the disk, then call `done`. Some writes measure them, too."""
+        """Measure free disk space, then call `done`. Some writes also measure it."""
 
         def measured(error: BaseException | None) -> None:
             if error is not None:
@@ -323,10 +323,10 @@ class Store:
             else:
                 done()
 
-        # The writing thread is only for writes, whose duration it measures.
-        self._reader.run(self._measure, measured)
+        # The writer thread times its work, so it is used only for writes.
+        self._reader.run(self._update_free_bytes, measured)
 
-    def _measure(self) -> None:
+    def _update_free_bytes(self) -> None:
         # An error here is not fatal: writes will fail if the disk is full.
         with suppress(OSError):
             self.free_bytes = self._fs.free(self.directory)
@@ -344,7 +344,7 @@ class Store:
     # -- compaction ---------------------------------------------------------------------------
 
     def fetch_entries(self, first: int, done: Callable[[list[Entry]], None]) -> None:
-        """Read entries from `first` on for a follower. They may include replaced entries."""
+        """Read entries for a follower, starting at `first`. Replaced entries may be included."""
         read: list[Entry] = []
         reader = self._log.reader(first, self._append_bytes)
 
@@ -361,7 +361,7 @@ class Store:
         self._log.end_segment()
 
     def purge(self, index: int) -> int:
-        """Delete log segments without entries after `index`.
+        """Delete log segments that contain no entries after `index`.
 
         Return the last deleted index, or 0.
         """
@@ -387,7 +387,7 @@ class Store:
         """
 
         def prepare() -> Callable[[], None]:
-            # All earlier entries are in segments that are deleted now.
+            # All earlier entries are in segments that are about to be deleted.
             first = self._log.end_segment()
             remove = self._log.drop(first)
             cluster_id = self.identity.cluster_id or meta.configuration.cluster_id
@@ -439,16 +439,15 @@ class Store:
         if persist.entries:
             first = persist.entries[0].index
             while self._entries and self._entries[-1].index >= first:
-                # These entries have been replaced before they were written. A batch must not have
-                # gaps.
+                # These entries were replaced before they were written. A batch must not have gaps.
                 self._entries.pop()
             self._entries += persist.entries
         self._enqueue(done)
 
     def remember(self, done: Done, **changes: object) -> None:
-        """Change fields of the identity durably, then call `done`.
+        """Durably update identity fields, then call `done`.
 
-        Only `persist` changes the fields of Raft's hard state.
+        Use `persist` to change Raft's hard state.
         """
         self._change(**changes)
         self._enqueue(done)
@@ -490,7 +489,7 @@ class Store:
             if next_identity is not None:
                 self._vote.write(next_identity)  # from now on, a missing segment is data loss
             if is_measured:
-                self._measure()
+                self._update_free_bytes()
 
         def done(error: BaseException | None) -> None:
             self._is_busy = False
@@ -510,7 +509,7 @@ class Store:
             self._start_next()
 
         is_small = size_bytes <= SMALL_WRITE_BYTES and not (is_identity_changed or next_identity)
-        # Small writes may have to wait for the large files of snapshots.
+        # Even a small write can block behind snapshot I/O.
         self._worker.run(write_all, done, is_small and not self.snapshots.is_busy)
 
     def _start_next(self) -> None:
@@ -532,9 +531,9 @@ class Store:
             self._seal_call = self._clock.callLater(SEAL_IDLE_MS / 1000, self._seal_if_idle)
 
     def _seal_if_idle(self) -> None:
-        """Write an empty batch after the last one, which proves that the last one was durable.
+        """Append an empty batch to prove that the previous batch was durable.
 
-        Damage in the last batch is then corruption and not an uncertain log tail.
+        Damage in the last batch is then corruption rather than an uncertain log tail.
         """
         self._seal_call = None
         remaining_s = self._last_batch_s + SEAL_IDLE_MS / 1000 - self._clock.seconds()

@@ -1,7 +1,7 @@
 """The vote file: the state that must never be lost, in two slots.
 
 Each record is written and synced to `vote.a` and then to `vote.b`, before any message that depends
-on it is sent. Therefore one slot is complete at any time. A sequence number identifies the newer
+on it is sent. At least one slot is therefore always intact. A sequence number identifies the newer
 one.
 """
 
@@ -22,9 +22,9 @@ SLOTS = ("vote.a", "vote.b")
 
 
 class ClockReadings(msgspec.Struct, frozen=True):
-    """Log time and the clocks of the machine at the same time, in milliseconds.
+    """Simultaneous readings of log time and the system clocks, in milliseconds.
 
-    `boot_ms` is the time since the boot `boot_id`, which is empty if the machine has no such clock.
+    `boot_ms` is the time since boot. `boot_id` is empty if the machine has no boot clock.
     """
 
     log_ms: int
@@ -42,12 +42,12 @@ class Identity(msgspec.Struct, frozen=True):
     - `incarnation` counts the processes that have used the directory.
     - `segment` is the newest log segment, `first_segment` the oldest that is still needed.
     - `snapshot_index` is the minimum index of the newest snapshot. An older one means lost data.
-    - `directory_id` is random and created with the directory. `cluster_id` is empty until the first
-      entry of the cluster has been committed.
+    - `directory_id` is generated randomly for each directory. `cluster_id` is empty until the
+      cluster's first entry has been committed.
     - `peers` are the directory ids of other nodes. A node with a new directory id has lost its disk
       (R28).
-    - `has_users` is whether the cluster has had users. A new process, which does not know the state
-      yet, must not treat unauthenticated clients as operators.
+    - `has_users` records whether the cluster has had users. A new process, which does not know the
+      state yet, must not treat unauthenticated clients as operators.
     - `clocks` is None until the node knows log time.
 
     Older versions of raftd ignore and drop unknown fields.
@@ -94,9 +94,7 @@ def decode_slot(data: bytes) -> tuple[int, Identity] | None:
     if crc != crc32(payload, crc32(struct.pack("<IQI", version, sequence, length))):
         return None
     if version != _FORMAT:
-        raise CorruptionError(
-            f"unsupported format {version} of the vote file (supported: {_FORMAT})"
-        )
+        raise CorruptionError(f"unsupported vote file format {version} (supported: {_FORMAT})")
     try:
         return sequence, _decoder.decode(payload)
     except UNDECODABLE:
@@ -124,11 +122,11 @@ class VoteFile:
     def repair(self, identity: Identity) -> None:
         """Write `identity`, the result of `read`, durably to both slots.
 
-        The next write starts with slot a, so slot b must be complete before. After a failed fsync,
-        the data that `read` has returned may exist only in the page cache of the kernel. If the
-        slots are equal, this can affect slot b, because b is written after a is durable. If b is
-        older, it can affect slot a. Each slot is therefore written again only while the other one
-        is known to be on disk.
+        The next write starts with slot a, so slot b must be intact first. After a failed fsync, the
+        data that `read` returned may exist only in the kernel's page cache. If the slots are equal,
+        this can affect slot b, because b is written after a is durable. If b is older, it can
+        affect slot a. Each slot is therefore rewritten only while the other one is known to be on
+        disk.
         """
         record = encode_slot(self._sequence, identity)
         a, b = (
@@ -142,7 +140,7 @@ class VoteFile:
         self._fs.sync_directory(self._directory)
 
     def write(self, identity: Identity) -> None:
-        """Write both slots durably. After an OSError the process must end (R17)."""
+        """Write both slots durably. After an OSError the process must exit (R17)."""
         self._sequence += 1
         record = encode_slot(self._sequence, identity)
         for path in self._paths:
