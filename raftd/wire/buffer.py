@@ -1,21 +1,21 @@
-"""A buffer for received bytes, which are stored in the chunks in which they arrived."""
+"""A receive buffer that keeps data in the chunks it arrived in."""
 
 from __future__ import annotations
 
 import re
 
-#: Data is appended to the last chunk until the chunk has this size.
+#: Data is appended to the last chunk until the chunk reaches this size.
 _SMALL_CHUNK_BYTES = 4096
 
 
 class Buffer:
-    """Received bytes that have not been removed yet."""
+    """Received bytes that have not been consumed yet."""
 
     __slots__ = ("_chunk", "_next_chunks", "_position", "_size")
 
     def __init__(self) -> None:
         self._chunk = b""
-        self._position = 0  # number of removed bytes of `_chunk`
+        self._position = 0  # bytes already consumed from `_chunk`
         self._next_chunks: list[bytes] = []
         self._size = 0
 

@@ -280,7 +280,7 @@ def _check_error(text: str) -> str:
 def _check_reservations(jobs: list[operations.Held]) -> str:
     is_invalid = not all(0 <= id <= _MAX_ID and 0 <= token <= _MAX_ID for id, token in jobs)
     return _check_count("jobs", len(jobs), JOBS_PER_OPERATION) or (
-        "jobs: ids and tokens must be 0 to 2 ** 63 - 1" if is_invalid else ""
+        "jobs: ids and tokens must be between 0 and 2^63 - 1" if is_invalid else ""
     )
 
 

@@ -1,4 +1,4 @@
-"""Messages of the client protocol.
+"""Client protocol messages.
 
 A client sends a hello, then requests with ids that it chooses. Each reply contains the id of its
 request, and the log index at which the node applied the request.
@@ -28,7 +28,7 @@ _T = TypeVar("_T")
 
 
 class ClientHello(msgspec.Struct, frozen=True, array_like=True):
-    """Hello of a client without a session or credentials.
+    """Hello from a client without a session or credentials.
 
     An empty `cluster` accepts any cluster.
     """
@@ -37,11 +37,11 @@ class ClientHello(msgspec.Struct, frozen=True, array_like=True):
 
 
 class SessionHello(msgspec.Struct, frozen=True, array_like=True):
-    """Hello of a client with a session or credentials.
+    """Hello from a client with a session or credentials.
 
-    `session` is the token of the session, 16 random bytes. The session is resumed, or created if it
-    does not exist. If the token is empty, the connection has no session. `client` is a descriptive
-    name of the client.
+    `session` is the session token, 16 random bytes. The session is resumed, or created if it does
+    not exist. If the token is empty, the connection has no session. `client` is a descriptive name
+    for the client.
 
     The credentials are an API `token`, or `user` and `password` (only with TLS). If they are empty,
     the client certificate identifies the user.
@@ -58,10 +58,9 @@ class SessionHello(msgspec.Struct, frozen=True, array_like=True):
 class AttachedHello(msgspec.Struct, frozen=True, array_like=True):
     """Reply to a `SessionHello` after the connection was attached to the session.
 
-    `session` is the number of the session. It has changed if the session had ended and was created
-    again. `epoch` counts the connections of the session. Requests up to `last_id` have been
-    applied. The node closes a connection that sends no data for `silence_ms`. Sizes are in bytes,
-    times in milliseconds.
+    `session` is the session number, which changes if the session ended and was recreated. `epoch`
+    counts the session's connections. Requests up to `last_id` have been applied. The node closes a
+    connection that sends no data for `silence_ms`. Sizes are in bytes, times in milliseconds.
     """
 
     cluster: str
@@ -85,30 +84,30 @@ class _Request(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class StatusRequest(_Request, frozen=True, tag=7):
-    """Request the status of this node. It replies immediately, even without a quorum."""
+    """Request the node's status. The node replies immediately, even without a quorum."""
 
 
 class SnapshotsRequest(_Request, frozen=True, tag=35):
-    """Request the snapshot failures of this node. It replies immediately.
+    """Request the node's snapshot failures. The node replies immediately.
 
     Nodes that do not support this request reply with `Failed`.
     """
 
 
 class TransferRequest(_Request, frozen=True, tag=8):
-    """Transfer the leadership to `node`."""
+    """Transfer leadership to `node`."""
 
     node: int
 
 
 class MembersRequest(_Request, frozen=True, tag=9):
-    """Request the members in the log of this node. It replies immediately."""
+    """Request the membership according to the node's log. The node replies immediately."""
 
 
 class AddMemberRequest(_Request, frozen=True, tag=10):
     """Add `node` as a learner. It becomes a voter automatically when it has caught up.
 
-    `peer` and `client` are the ports of its listeners. `client` is 0 if it has no client listener.
+    `peer` and `client` are its listener ports. `client` is 0 if it has no client listener.
     """
 
     node: int
@@ -122,7 +121,7 @@ class PromoteMemberRequest(_Request, frozen=True, tag=11):
 
 
 class RemoveMemberRequest(_Request, frozen=True, tag=12):
-    """Remove `node` permanently: its id is never used again."""
+    """Remove `node` permanently: its id is never reused."""
 
     node: int
 
@@ -142,7 +141,7 @@ class ChunkRequest(_Request, frozen=True, tag=14):
 
 
 class OperationRequest(msgspec.Struct, frozen=True, array_like=True, tag=20, gc=False):
-    """An operation in the session. The ids of a session increase.
+    """An operation in the session. Request ids increase within a session.
 
     The client has received the replies to all requests before `answered`, except the requests in
     `waiting`. Unknown fields come from newer clients and are ignored.
@@ -161,14 +160,14 @@ class PingRequest(msgspec.Struct, frozen=True, array_like=True, tag=21):
 
 
 class JobRequest(msgspec.Struct, frozen=True, array_like=True, tag=22):
-    """Request the state and the body of a job. The reply is a `JobFound`."""
+    """Request a job's state and body. The reply is a `JobFound`."""
 
     id: int
     job: int
 
 
 class NextRequest(msgspec.Struct, frozen=True, array_like=True, tag=23):
-    """Request the next ready, delayed or buried job of the tube. The reply is a `JobFound`."""
+    """Request the next ready, delayed or buried job in the tube. The reply is a `JobFound`."""
 
     id: int
     tube: str
@@ -194,7 +193,7 @@ class TubeRequest(msgspec.Struct, frozen=True, array_like=True, tag=25):
 
 
 class HistoryRequest(msgspec.Struct, frozen=True, array_like=True, tag=26):
-    """Request the events of a job that this node has stored. The reply is a `History`."""
+    """Request the node's stored events for a job. The reply is a `History`."""
 
     id: int
     job: int
@@ -225,7 +224,7 @@ class ResultRequest(msgspec.Struct, frozen=True, array_like=True, tag=28):
 class CountRequest(msgspec.Struct, frozen=True, array_like=True, tag=29):
     """Count dead letters and buried jobs among the next jobs after `after`.
 
-    The reply is a `Counted`. In the first request, `up_to` of the selection is 0. The node then
+    The reply is a `Counted`. In the first request, the selection's `up_to` is 0. The node then
     limits the selection to existing jobs that have been dead or buried for at least `older_ms` and
     at most `newer_ms` (0: no limit).
     """
@@ -273,7 +272,7 @@ class AuditRequest(msgspec.Struct, frozen=True, array_like=True, tag=32):
 
 
 class ChangeAccessRequest(msgspec.Struct, frozen=True, array_like=True, tag=34):
-    """Apply changes to users and permissions: all of them, or none.
+    """Apply user and permission changes atomically.
 
     The reply is an `AccessChanged` or an `AccessRefused`.
     """
@@ -283,7 +282,7 @@ class ChangeAccessRequest(msgspec.Struct, frozen=True, array_like=True, tag=34):
 
 
 class WhoAmIRequest(msgspec.Struct, frozen=True, array_like=True, tag=33):
-    """Request the user of this client.
+    """Request the user that this client is authenticated as.
 
     The reply is a `UsersFound`, which is empty if authentication is disabled.
     """
@@ -324,21 +323,21 @@ Request = (
 
 
 class Status(msgspec.Struct, frozen=True, array_like=True, tag=40):
-    """Status of a node, as it sees the cluster. Sizes are in bytes, times in milliseconds.
+    """A node's status and its view of the cluster. Sizes are in bytes, times in milliseconds.
 
     `leader` is 0 if it is unknown. `match` is reported only by a leader: the match index of each
-    other member. `snapshot_index` is 0 without a snapshot. `gateways` has (node, incarnation,
-    whether it is open, clients). `jobs` has the numbers of ready, reserved, delayed and buried
+    other member. `snapshot_index` is 0 if there is no snapshot. `gateways` lists (node,
+    incarnation, whether it is open, clients). `jobs` counts ready, reserved, delayed and buried
     jobs.
 
-    `longest_pause_ms` is the longest time since the start for which the process has delayed its
-    timers, except by forks for snapshots. `longest_work_ms` is the maximum processor time in such a
-    pause. Both are 0 if `twistd --reactor` selects another reactor.
+    `longest_pause_ms` is the longest event loop stall since startup, excluding snapshot forks.
+    `longest_work_ms` is the most CPU time spent in one stall. Both are 0 if `twistd --reactor`
+    selects another reactor.
 
-    `clock_ahead_ms` is the difference between the wall clocks of this node and of the leader, or
-    None if it is unknown. `is_insecure` means that the node accepts unencrypted connections in
-    addition to TLS, or connections from other machines without TLS. Nodes of feature level 1 do not
-    report `clock_ahead_ms` and `is_insecure`.
+    `clock_ahead_ms` is the difference between this node's wall clock and the leader's, or None if
+    it is unknown. `is_insecure` means that the node accepts unencrypted connections in addition to
+    TLS, or connections from other machines without TLS. Nodes at feature level 1 do not report
+    `clock_ahead_ms` and `is_insecure`.
     """
 
     node: int
@@ -374,8 +373,8 @@ class Status(msgspec.Struct, frozen=True, array_like=True, tag=40):
 class SnapshotFailures(msgspec.Struct, frozen=True, array_like=True, tag=59):
     """Number of snapshots that this process failed to write, and problems with other nodes.
 
-    `failing_ms` is the time since the first failure after the last success, or 0. A node that knows
-    no leader reports in `peer_problems` why it has no working connection with other nodes, for
+    `failing_ms` is the time since the first failure after the last success, or 0. A node with no
+    known leader reports in `peer_problems` why it has no working connection to other nodes, for
     example because they refuse it.
     """
 
@@ -385,7 +384,7 @@ class SnapshotFailures(msgspec.Struct, frozen=True, array_like=True, tag=59):
 
 
 class Members(msgspec.Struct, frozen=True, array_like=True, tag=43):
-    """Members of the cluster, as known to a node. A new node adopts the timeouts.
+    """The cluster membership as known to a node, and the timeouts a joining node should use.
 
     `leader` is 0 if it is unknown. `is_settled` is false while a change is in progress.
     """
@@ -401,7 +400,7 @@ class Members(msgspec.Struct, frozen=True, array_like=True, tag=43):
 class BackupReply(msgspec.Struct, frozen=True, array_like=True, tag=44):
     """A backup of the state at log entry `index`.
 
-    It is available until the node has received no `ChunkRequest` for a minute.
+    It expires after a minute without a `ChunkRequest`.
     """
 
     index: int
@@ -435,7 +434,7 @@ class JobInfo(msgspec.Struct, frozen=True, array_like=True):
     """State of a job. Times are in milliseconds.
 
     `left_ms` is the remaining delay or time to run. `failures` is the number of failed attempts,
-    and `error` the error of the last failed attempt, or "".
+    and `error` is the most recent error, or "".
 
     For a dead job, `death` is the reason (`attempts`, `expired`, `overflow`; "" for other jobs),
     `origin` the tube in which it died, `attempts` the number of failed attempts at that time, and
@@ -513,10 +512,10 @@ class TubesFound(msgspec.Struct, frozen=True, array_like=True, tag=47):
 
 
 class JobEvent(msgspec.Struct, frozen=True, array_like=True):
-    """An event of a job.
+    """A job event.
 
-    `entry` is the index of the log entry, and `time_ms` the log time. `token` is the token of the
-    last reservation, or 0.
+    `entry` is the index of the log entry, and `time_ms` the log time. `token` is the last
+    reservation token, or 0.
     """
 
     entry: int
@@ -527,7 +526,7 @@ class JobEvent(msgspec.Struct, frozen=True, array_like=True):
 
 
 class History(msgspec.Struct, frozen=True, array_like=True, tag=48):
-    """Events of a job, the oldest first. Events before log entry `known_from` may be missing."""
+    """A job's events, oldest first. Events before log entry `known_from` may be missing."""
 
     known_from: int
     events: list[JobEvent]
@@ -546,8 +545,8 @@ class PoliciesFound(msgspec.Struct, frozen=True, array_like=True, tag=49):
 class ResultFound(msgspec.Struct, frozen=True, array_like=True, tag=50):
     """A finished job, or None if no result is stored.
 
-    `finished_ms` is the time since the job finished, and `attempts` the number of attempts that
-    failed before.
+    `finished_ms` is the time since the job finished, and `attempts` the number of earlier failed
+    attempts.
     """
 
     job: FinishedInfo | None
@@ -618,7 +617,7 @@ class UsersFound(msgspec.Struct, frozen=True, array_like=True, tag=57):
 
 
 class AuditRecord(msgspec.Struct, frozen=True, array_like=True):
-    """An audit record: the action `what` of `user` on the object `to`, received by `node`.
+    """An audit record: `user` performed the action `what` on the target `to` through `node`.
 
     `number` increases by one with each record. `index` is the index of the log entry, and `ago_ms`
     the log time since then.
@@ -634,9 +633,9 @@ class AuditRecord(msgspec.Struct, frozen=True, array_like=True):
 
 
 class AuditFound(msgspec.Struct, frozen=True, array_like=True, tag=58):
-    """A page of audit records, the newest first.
+    """A page of audit records, newest first.
 
-    If `has_more`, the next page contains the records before the last record of this page.
+    If `has_more`, the next page continues with older records.
     """
 
     records: list[AuditRecord]
@@ -700,7 +699,7 @@ def encode_hello(hello: ClientHello | SessionHello | NodeHello | AttachedHello) 
 
 
 def decode_client_hello(body: bytes) -> ClientHello | SessionHello:
-    """Decode the hello of a client. Raises FrameError."""
+    """Decode a client's hello. Raises FrameError."""
     data = _remove_magic(body)
     is_short = len(_decode(_head_decoder, data)) <= len(ClientHello.__struct_fields__)
     return (
@@ -727,7 +726,7 @@ def _decode_refusal(body: bytes) -> FrameError:
 
 
 def decode_node_hello(body: bytes) -> NodeHello:
-    """Decode the reply to a `ClientHello`. Raises the exceptions of `decode_attached_hello`."""
+    """Decode the reply to a `ClientHello`. Raises the same errors as `decode_attached_hello`."""
     if not body.startswith(_MAGIC):
         raise _decode_refusal(body)
     return _decode(_node_hello_decoder, _remove_magic(body))

@@ -1,4 +1,4 @@
-"""Requests 1 to 6 of the client protocol, which clients of feature level 1 send.
+"""Client protocol requests 1 to 6, sent by feature level 1 clients.
 
 As on the line listener, the used and watched tubes and the reservations belong to the connection.
 Newer clients have a session that outlives their connections, and send `OperationRequest` instead.
@@ -17,7 +17,7 @@ class _Request(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class PutRequest(_Request, frozen=True, tag=1):
-    """Put a job into `tube` or, if that is empty, into the used tube."""
+    """Put a job into `tube`, or into the current tube if `tube` is ""."""
 
     body: bytes
     tube: str = ""
@@ -57,7 +57,7 @@ EarlyRequest = (
 
 
 class EarlyFailed(msgspec.Struct, frozen=True, array_like=True, tag=41):
-    """The reply `Failed` in the format for these clients, without an outcome."""
+    """The legacy form of the `Failed` reply, without an outcome."""
 
     text: str
 

@@ -1,4 +1,4 @@
-"""Frames: a length of four bytes in big-endian order, followed by the body.
+"""Frames: a four-byte big-endian length followed by the body.
 
 The first frame in each direction of a connection is a hello. It consists of a magic string that
 identifies the protocol, one byte for the protocol version, and a struct. Each later frame contains
@@ -20,7 +20,7 @@ _TLS = 0x1603
 
 
 def frame(body: bytes) -> bytes:
-    """Return `body` as a frame. Raises FrameError if it exceeds the limit of the receiver."""
+    """Return `body` as a frame. Raises FrameError if it exceeds the receiver's limit."""
     if len(body) > FRAME_BYTES:
         raise FrameError(f"frame of {len(body)} bytes exceeds the limit of {FRAME_BYTES} bytes")
     return _LENGTH.pack(len(body)) + body
@@ -39,12 +39,12 @@ class FrameDecoder:
         self._body_size: int | None = None  # size of the current frame, if known
 
     def greeted(self, limit: int = FRAME_BYTES) -> None:
-        """Accept frames of up to `limit` bytes: the hello was received."""
+        """Raise the frame size limit to `limit` bytes once the hello has been received."""
         self._limit = limit
 
     @property
     def is_in_frame(self) -> bool:
-        """Whether a part of the next frame has been received."""
+        """Whether part of the next frame has been received."""
         return self._body_size is not None or len(self._buffer) > 0
 
     def feed(self, data: bytes) -> None:

@@ -1,7 +1,7 @@
-"""Parser and encoder for the line protocol, which is the protocol of beanstalkd.
+"""Parser and encoder for the line protocol (the beanstalkd protocol).
 
 The parser buffers received bytes until the caller requests the next command, so that the caller can
-throttle a connection. Bodies of rejected jobs are skipped without buffering them.
+throttle a connection. Bodies of rejected jobs are skipped without being buffered.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import NamedTuple
 from raftd.jobs import replies as r
 from raftd.wire.buffer import Buffer
 
-#: Maximum length of a line with its CRLF, in bytes (beanstalkd's LINE_BUF_SIZE).
+#: Maximum length of a line including its CRLF, in bytes (beanstalkd's LINE_BUF_SIZE).
 LINE_BYTES = 224
 #: Maximum length of a tube name in bytes (beanstalkd's MAX_TUBE_NAME_LEN without the NUL).
 TUBE_NAME_BYTES = 200
@@ -24,8 +24,7 @@ DRAINING = b"DRAINING\r\n"
 NOT_FOUND = b"NOT_FOUND\r\n"
 EXPECTED_CRLF = b"EXPECTED_CRLF\r\n"
 JOB_TOO_BIG = b"JOB_TOO_BIG\r\n"
-#: Replies that beanstalkd does not have: to unauthorized commands, and to `auth`
-#: (docs/security.md).
+#: Extensions to beanstalkd: replies to unauthorized commands and to `auth` (docs/security.md).
 NOT_AUTHORIZED = b"NOT_AUTHORIZED\r\n"
 AUTHORIZED = b"AUTHORIZED\r\n"
 
@@ -45,9 +44,9 @@ _COMMON_PUT = re.compile(rb"put ([0-9]{1,9}) ([0-9]{1,9}) ([0-9]{1,9}) ([0-9]{1,
 class Request(NamedTuple):
     """A verb and its arguments.
 
-    The verbs "error", "big-put" and "open-put" are those of invalid requests. Their only argument
-    is the reply. "big-put" (the job is too large) and "open-put" (the body has no CRLF) count as
-    puts in the statistics.
+    The verbs "error", "big-put" and "open-put" denote invalid requests. Their only argument is the
+    reply. "big-put" (the job is too large) and "open-put" (the body has no CRLF) count as puts in
+    the statistics.
     """
 
     verb: str
@@ -64,7 +63,7 @@ class Put(NamedTuple):
 
 
 def is_tube_name(name: str) -> bool:
-    """Return whether the name is valid: 1–200 of A-Za-z0-9-+/;.$_() without a leading -."""
+    """Return whether `name` is 1 to 200 letters, digits or `-+/;.$_()`, with no leading hyphen."""
     return name.isascii() and _TUBE.fullmatch(name.encode()) is not None
 
 
@@ -139,8 +138,8 @@ def _auth(rest: bytes) -> Request:
     )
 
 
-#: Parsers of the arguments by prefix of the line. The first matching prefix is used. If the prefix
-#: ends with a space, the command without arguments is unknown, as in beanstalkd.
+#: Argument parsers by line prefix. The first matching prefix is used. If the prefix ends with a
+#: space, the command without arguments is unknown, as in beanstalkd.
 _VERBS: list[tuple[bytes, Callable[[bytes], Request]]] = [
     (b"peek ", _number("peek", _U64)),
     (b"peek-ready", _no_argument("peek-ready")),
@@ -171,7 +170,7 @@ _VERBS: list[tuple[bytes, Callable[[bytes], Request]]] = [
 
 
 class LineParser:
-    """Parser for the commands of a connection.
+    """Parser for one connection's commands.
 
     After `feed`, call `next_request` until it returns None. `max_job_size` can change at any time.
     """
@@ -180,8 +179,8 @@ class LineParser:
         self.max_job_size = max_job_size
         self._buffer = Buffer()
         self._put: Put | None = None  # the put whose body is being received
-        self._skip = 0  # number of remaining bytes of a rejected body
-        self._after_skip: Request | None = None  # returned after these bytes
+        self._skip = 0  # bytes left to skip in a rejected body
+        self._after_skip: Request | None = None  # returned once the body is skipped
         self._discarding = False  # whether the rest of an overlong line is being skipped
 
     def feed(self, data: bytes) -> None:
@@ -314,7 +313,7 @@ _FIXED_REPLIES: dict[type, bytes] = {
 
 
 def encode_reply(reply: r.Reply) -> bytes:
-    """Encode a reply in the format of beanstalkd."""
+    """Encode a reply in beanstalkd's format."""
     if type(reply) is r.Inserted:
         return b"INSERTED %d\r\n" % reply.id
     fixed = _FIXED_REPLIES.get(type(reply))

@@ -1,7 +1,7 @@
 """Messages between nodes.
 
-A connection starts with a hello from each node. The other messages are those of Raft and of the
-gateways, and requests for the clock and the status of a node.
+A connection starts with a hello from each node. It then carries Raft messages, gateway messages,
+and clock and status requests.
 """
 
 from __future__ import annotations
@@ -24,9 +24,9 @@ VERSION = 2
 class Hello(msgspec.Struct, frozen=True, array_like=True):
     """Identity of a node.
 
-    `cluster_id` is empty until the node knows that the first log entry of the cluster is committed.
-    `voters` are the voters in the configuration of the node, in ascending order. `level` is the
-    highest feature level that the node supports.
+    `cluster_id` is empty until the node knows that the cluster's first log entry is committed.
+    `voters` lists the node's configured voters, in ascending order. `level` is the highest feature
+    level that the node supports.
     """
 
     cluster: str
@@ -47,7 +47,7 @@ class RefusalCode(IntEnum):
     OTHER_CONFIGURATION = 3
     OTHER_NODE = 4  # a different node has this address, or two nodes have the same id
     NOT_MEMBER = 5
-    #: The removal of the receiver was committed: it must stop.
+    #: The receiver's removal was committed, so it must shut down.
     REMOVED = 6
     #: The removal is in the log, but not committed.
     REMOVED_UNCOMMITTED = 7
@@ -56,16 +56,16 @@ class RefusalCode(IntEnum):
 
 
 class Refusal(msgspec.Struct, frozen=True, array_like=True, tag=30):
-    """The reason why the sender closes the connection. No message follows it."""
+    """The reason the sender is closing the connection. This is always the last message."""
 
     code: RefusalCode
     text: str
 
 
 class ClockRequest(msgspec.Struct, frozen=True, array_like=True, tag=31, gc=False):
-    """Request the wall clock time of the node. Requires feature level 4.
+    """Request the node's wall clock time. Requires feature level 4.
 
-    `asked_ms` is the monotonic time of the sender. The reply repeats it.
+    `asked_ms` is the sender's monotonic time, which the reply echoes.
     """
 
     asked_ms: int
@@ -86,7 +86,7 @@ class PeerStatusReply(msgspec.Struct, frozen=True, array_like=True, tag=34):
     """Status of a node. Sizes are in bytes. Newer nodes can send more fields.
 
     `leader` is 0 if it is unknown. `match` is reported only by a leader: the match index of each
-    other member. `snapshot_index` is 0 without a snapshot. `http` is the address of the HTTP
+    other member. `snapshot_index` is 0 if there is no snapshot. `http` is the address of the HTTP
     listener as HOST:PORT, or "". `clients` is the number of sessions.
     """
 
@@ -131,7 +131,7 @@ def encode_hello(hello: Hello) -> bytes:
 
 
 def decode_hello(body: bytes) -> Hello:
-    """Decode the hello of a node. Raises FrameError for other programs and other versions."""
+    """Decode a node's hello. Raises FrameError if the protocol or version does not match."""
     if not body.startswith(_MAGIC) or len(body) <= len(_MAGIC):
         raise FrameError(
             "not a hello of a raftd node; clients must use the port of the client listener"

@@ -18,8 +18,7 @@ _MAX_MS = _U32 * 1000
 _MAX_INTEGER = (1 << 53) - 1
 #: Maximum number of delays in a backoff.
 _MAX_DELAYS = 100
-#: Limits of a backoff with a factor: each delay is at least a millisecond longer than the previous
-#: one.
+#: Bounds for exponential backoff. They ensure that each delay grows by at least 1 ms.
 _MIN_INITIAL_MS = 10
 _MIN_FACTOR, _MAX_FACTOR = 1_100, 100_000
 _MAX_RATE = 1_000_000 * THOUSANDTHS
@@ -110,19 +109,18 @@ class PolicyDocument(Struct, kw_only=True, forbid_unknown_fields=True, omit_defa
         | None
     ) = None
     retain_s: (
-        Annotated[_Seconds, Meta(description="Time that the results of finished jobs are kept.")]
+        Annotated[_Seconds, Meta(description="How long the results of finished jobs are kept.")]
         | None
     ) = None
     default_ttr_s: (
         Annotated[
             float,
-            Meta(ge=1, le=_U32, description="Time to run of jobs that do not specify it."),
+            Meta(ge=1, le=_U32, description="Default time to run for new jobs."),
         ]
         | None
     ) = None
     default_priority: (
-        Annotated[int, Meta(ge=0, le=_U32, description="Priority of jobs that do not specify it.")]
-        | None
+        Annotated[int, Meta(ge=0, le=_U32, description="Default priority for new jobs.")] | None
     ) = None
 
 
@@ -140,12 +138,12 @@ _Document = TypeVar("_Document", bound=Struct)
 
 
 def parse_document(value: Any) -> PolicyDocument:
-    """Convert decoded JSON or YAML. Raises ValueError with the name of the field."""
+    """Convert decoded JSON or YAML. Raises ValueError naming the field."""
     return convert(value, PolicyDocument)
 
 
 def convert(value: Any, kind: type[_Document]) -> _Document:
-    """Call `msgspec.convert`. Raises ValueError with a message for users."""
+    """Call `msgspec.convert`. Raises ValueError with a user-friendly message."""
     try:
         return msgspec.convert(value, kind)
     except msgspec.ValidationError as error:
@@ -153,7 +151,7 @@ def convert(value: Any, kind: type[_Document]) -> _Document:
 
 
 def _simplify(text: str, kind: type[Struct], value: object) -> str:
-    """Convert a message of msgspec to a message for users, with the name of the field first."""
+    """Rewrite a msgspec error as a user-friendly message that starts with the field name."""
     field = _FIELD.search(text)
     prefix, text = (
         (f"{field[1]}: ", text[: field.start()]) if field is not None and field[1] else ("", text)
@@ -176,7 +174,7 @@ def _simplify(text: str, kind: type[Struct], value: object) -> str:
 
 
 def to_policy(document: PolicyDocument) -> Policy:
-    """Convert a policy to the format of the log. Raises ValueError if its fields conflict."""
+    """Convert a policy to its log format. Raises ValueError if its fields conflict."""
     backoff = document.backoff
     policy = Policy(
         max_attempts=document.max_attempts or 0,
@@ -207,7 +205,7 @@ def to_policy(document: PolicyDocument) -> Policy:
 
 
 class TubePolicy(msgspec.Struct, frozen=True):
-    """The policy of a tube. `version` increases with each change of any policy."""
+    """A tube's policy. `version` increases whenever any policy changes."""
 
     tube: str
     version: int
@@ -215,7 +213,7 @@ class TubePolicy(msgspec.Struct, frozen=True):
 
 
 def to_document(policy: Policy) -> PolicyDocument:
-    """Return the policy in the format of the API and of policy files."""
+    """Return the policy in the format used by the API and policy files."""
     delays = [delay / 1000 for delay in policy.backoff_ms]
     backoff = (
         Backoff(delays[0], policy.backoff_factor / THOUSANDTHS, policy.backoff_max_ms / 1000)

@@ -42,10 +42,10 @@ _NAME_CHARACTERS = frozenset("ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwx
 class ScheduleDocument(Struct, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
     """A job, and the times at which it is put.
 
-    The times are those of the expression `cron` in the time zone `zone`, every `every_s` seconds,
-    or the single time `at`. `catch_up` specifies whether a job is put for occurrences that were
-    missed by more than a minute. `overlap` specifies whether a job is put while the previous job
-    is ready, delayed or reserved.
+    The schedule fires according to the `cron` expression in time zone `zone`, every `every_s`
+    seconds, or once at the time `at`. `catch_up` specifies whether a job is put for occurrences
+    that were missed by more than a minute. `overlap` specifies whether a job is put while the
+    previous job is ready, delayed or reserved.
     """
 
     tube: TubeName
@@ -65,7 +65,7 @@ class ScheduleDocument(Struct, kw_only=True, forbid_unknown_fields=True, omit_de
             Meta(
                 min_length=1,
                 max_length=100,
-                description="Time zone of cron, such as Europe/Berlin. Default: UTC.",
+                description="Time zone for cron, such as Europe/Berlin. Default: UTC.",
             ),
         ]
         | None
@@ -77,12 +77,12 @@ class ScheduleDocument(Struct, kw_only=True, forbid_unknown_fields=True, omit_de
 
 
 def parse_document(value: Any) -> ScheduleDocument:
-    """Convert decoded JSON or YAML. Raises ValueError with the name of the field."""
+    """Convert decoded JSON or YAML. Raises ValueError naming the field."""
     return convert(value, ScheduleDocument)
 
 
 def to_plan(document: ScheduleDocument) -> Plan:
-    """Convert a schedule to the format of the log. Raises ValueError if its fields conflict."""
+    """Convert a schedule to its log format. Raises ValueError if its fields conflict."""
     if [document.cron, document.every_s, document.at].count(None) != 2:
         raise ValueError("cron, every_s, at: exactly one is required")
     if document.zone is not None and document.cron is None:
@@ -109,7 +109,7 @@ def to_plan(document: ScheduleDocument) -> Plan:
 
 
 def to_document(plan: Plan) -> ScheduleDocument:
-    """Return the plan in the format of the API and of schedule files."""
+    """Return the plan in the format used by the API and schedule files."""
     pri, _, ttr_ms, body = msgspec.structs.astuple(plan.job)
     text: str | UnsetType = UNSET
     with suppress(UnicodeDecodeError):

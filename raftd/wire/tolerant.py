@@ -1,8 +1,8 @@
-"""Removal of unknown fields from the replies of newer nodes.
+"""Stripping unknown fields from replies sent by newer nodes.
 
 Structs that are stored in the log and in snapshots, such as policies, reject unknown fields, so
-that an older node never applies only a part of an entry. Replies contain some of these structs, and
-a client can safely ignore fields that it does not know.
+that an older node never applies only part of an entry. Replies contain some of these structs, and a
+client can safely ignore fields that it does not know.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from msgspec import inspect
 def drop_unknown_fields(value: Any, kind: inspect.Type) -> Any:
     """Return `value` without the fields that the type `kind` does not have.
 
-    `value` consists of lists and dictionaries, as decoded without a type. New fields of a struct
-    are always at its end.
+    `value` consists of lists and dictionaries, as decoded without a type. New struct fields are
+    always appended.
     """
     match kind, value:
         case inspect.UnionType(types=kinds), _:
