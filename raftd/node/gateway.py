@@ -26,6 +26,7 @@ from raftd.jobs.commands import (
     OpenGateway,
     Put,
     PutMany,
+    PutUnique,
     ReleaseSessions,
     SessionRequest,
     decode_payload,
@@ -166,7 +167,7 @@ class Gateway:
         put that already succeeded. Only the state machine can determine that.
         """
         put = command.what if type(command) is SessionRequest else command
-        if not isinstance(put, Put | PutMany | operations.Put):
+        if not isinstance(put, Put | PutMany | PutUnique | operations.Put):
             return False
         has_key = not isinstance(put, Put) and bool(put.key)
         return self.held_bytes >= self._limits.gateway_bytes or (

@@ -9,7 +9,7 @@ from enum import Enum, auto
 from typing import Any, NamedTuple, Protocol
 
 from raftd.jobs import operations
-from raftd.jobs.budget import LINE_STEPS, READ_ITEM_STEPS, READ_STEPS, SCANNED_STEPS
+from raftd.jobs.budget import LINE_STEPS, PLAIN, READ_ITEM_STEPS, READ_STEPS, SCANNED_STEPS
 from raftd.jobs.commands import (
     CloseSession,
     Command,
@@ -21,6 +21,7 @@ from raftd.jobs.commands import (
     SessionRequest,
     Touch,
     Watch,
+    encode_payload,
 )
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.queries import Query
@@ -39,18 +40,17 @@ _JOB_REFERENCE_BYTES = 16
 
 
 def size_of(command: Command) -> int:
-    """Return the memory that a command uses, in bytes."""
+    """Estimate the memory that a command uses, in bytes."""
     if type(command) is Put:
         return _COMMAND_BYTES + len(command.body)
-    if type(command) is PutMany:
-        return _COMMAND_BYTES + sum(_COMMAND_BYTES + len(job.body) for job in command.jobs)
-    if type(command) is SessionRequest:
-        if type(command.what) is operations.Put:
-            return _COMMAND_BYTES + sum(_COMMAND_BYTES + len(job.body) for job in command.what.jobs)
-        return _COMMAND_BYTES + _JOB_REFERENCE_BYTES * (
-            len(command.what.jobs) if isinstance(command.what, operations.JobsOperation) else 0
-        )
-    return _COMMAND_BYTES
+    if type(command) in PLAIN:
+        return _COMMAND_BYTES
+    operation = command.what if type(command) is SessionRequest else command
+    if type(operation) is PutMany or type(operation) is operations.Put:
+        return _COMMAND_BYTES + sum(_COMMAND_BYTES + len(job.body) for job in operation.jobs)
+    jobs = len(operation.jobs) if isinstance(operation, operations.JobsOperation) else 0
+    # Other commands can carry data too: a job, a result or a list of changes.
+    return max(_COMMAND_BYTES + _JOB_REFERENCE_BYTES * jobs, len(encode_payload(operation)))
 
 
 def scan_nothing(machine: StateMachine) -> int:
