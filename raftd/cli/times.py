@@ -8,7 +8,8 @@ from datetime import datetime, timedelta
 import click
 
 _TIME = re.compile(
-    r"(\d{4}-\d\d-\d\d)[T ](\d\d:\d\d(?::\d\d(?:[.,]\d+)?)?) ?(Z|UTC|[+-]\d\d(?::?\d\d)?)?",
+    r"(\d{4})-(\d\d?)- ?(\d\d?)(?:T|\s+)(\d\d?):(\d\d?)(?::(\d\d?)([.,]\d+)?)?"
+    r" ?(Z|UTC|[+-]\d\d(?::?\d\d){0,2})?",
     re.ASCII | re.IGNORECASE,
 )
 
@@ -26,9 +27,10 @@ def parse_time(value: str) -> datetime:
             f"invalid time {value!r}: must be a date and a time such as 2027-01-01T09:00 or "
             "2027-01-01T09:00:30+01:00"
         )
-    date, time, offset = match.groups("")
+    *numbers, fraction, offset = match.groups("")
+    time = "{}-{:0>2}-{:0>2}T{:0>2}:{:0>2}:{:0>2}".format(*numbers) + fraction
     try:
-        found = datetime.fromisoformat(f"{date}T{time}{'Z' if offset.upper() == 'UTC' else offset}")
+        found = datetime.fromisoformat(f"{time}{'Z' if offset.upper() == 'UTC' else offset}")
         return found if found.tzinfo is not None else _localize(found)
     except (ValueError, OverflowError, OSError) as error:
         raise click.BadParameter(f"invalid time {value!r}: {error}") from None
