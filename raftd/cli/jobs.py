@@ -89,6 +89,9 @@ def _print_body(body: bytes) -> None:
 )
 @click.option("--lines", "-l", type=_INPUT, help="Put one job for each line of this text file.")
 @click.option(
+    "--skip-blank", is_flag=True, help="Skip lines of --lines that are empty or only whitespace."
+)
+@click.option(
     "--delay", type=_SECONDS, default=0.0, help="Time in seconds before the job becomes ready."
 )
 @click.option(
@@ -137,6 +140,7 @@ def put(
     bodies: tuple[str, ...],
     files: tuple[str, ...],
     lines: str | None,
+    skip_blank: bool,
     delay: float,
     run_at: datetime | None,
     ttr: float | None,
@@ -159,6 +163,8 @@ def put(
     has_bodies = bool(bodies or files)
     if lines is not None and (has_bodies or key is not None):
         raise click.UsageError("--lines cannot be combined with BODY, --file or --key")
+    if skip_blank and lines is None:
+        raise click.UsageError("--skip-blank requires --lines")
     if unique is None and (unique_for is not None or until != "deleted"):
         raise click.UsageError("--until and --unique-for require --unique")
     is_single = lines is None and len(bodies) + len(files) <= 1
@@ -172,7 +178,7 @@ def put(
         options: dict[str, Any] = {"delay": delay, "ttr": ttr, "priority": priority}
         if lines is not None:
             with connect(url, timeout) as client:
-                _put_lines(client, tube, lines, options)
+                _put_lines(client, tube, lines, skip_blank, options)
             return
         jobs = [*map(os.fsencode, bodies), *map(_read_body, files)] or [_read_body("-")]
         options["key"] = key
@@ -196,40 +202,52 @@ def _read_body(path: str) -> bytes:
         return bytes(file.read())
 
 
-def _put_lines(client: Client, tube: str, path: str, options: dict[str, Any]) -> None:
+def _put_lines(
+    client: Client, tube: str, path: str, skip_blank: bool, options: dict[str, Any]
+) -> None:
     from raftd.client.errors import OutcomeUnknown
     from raftd.errors import RaftdError
     from raftd.textfile import read_lines
 
     name = "standard input" if path == "-" else path
-    count, batch = 0, []
+    last_put = last_sent = 0  # line numbers
+    ends_with_blank = False
     with click.open_file(path, "rb") as file, ProgressBar(_file_size(file), "put") as advance:
+        lines = enumerate(read_lines(cast(BinaryIO, file), name), 1)
         try:
             for batch in _group_lines(
-                line.encode() for line in read_lines(cast(BinaryIO, file), name)
+                (number, line.encode()) for number, line in lines if not skip_blank or line.strip()
             ):
-                for id in client.put_many(tube, batch, **options):
+                last_sent, bodies = max(batch), list(batch.values())
+                for id in client.put_many(tube, bodies, **options):
                     click.echo(id)
-                count += len(batch)
-                advance(sum(map(len, batch)) + len(batch))
+                last_put, ends_with_blank = last_sent, not bodies[-1].decode().strip()
+                advance(sum(map(len, bodies)) + len(bodies))
         except RaftdError as error:
-            outcome = [f"lines 1 to {count} were put"] if count else []
+            outcome = [f"lines 1 to {last_put} were put"] if last_put else []
             if isinstance(error, OutcomeUnknown):
-                outcome.append(f"lines {count + 1} to {count + len(batch)} may have been put")
+                outcome.append(f"lines {last_put + 1} to {last_sent} may have been put")
             outcome.append("the remaining lines were not put" if outcome else "no line was put")
             fail("; ".join([str(error), *outcome]))
+    # Scripts rely on one id for each line, so blank lines are not skipped by default.
+    if ends_with_blank:
+        click.echo(
+            f"raftd: WARNING: {name} ends with a blank line, and blank lines were put as jobs: "
+            "use --skip-blank to skip them",
+            err=True,
+        )
 
 
-def _group_lines(lines: Iterable[bytes]) -> Iterator[list[bytes]]:
-    """Group lines into batches for one put each."""
-    batch: list[bytes] = []
+def _group_lines(lines: Iterable[tuple[int, bytes]]) -> Iterator[dict[int, bytes]]:
+    """Group numbered lines into batches for one put each."""
+    batch: dict[int, bytes] = {}
     size_bytes = 0
-    for line in lines:
+    for number, line in lines:
         is_full = len(batch) == _LINES_PER_PUT or size_bytes + len(line) > _LINE_BYTES_PER_PUT
         if batch and is_full:
             yield batch
-            batch, size_bytes = [], 0
-        batch.append(line)
+            batch, size_bytes = {}, 0
+        batch[number] = line
         size_bytes += len(line)
     if batch:
         yield batch

@@ -109,6 +109,20 @@ def test_put_lines_reads_files_that_windows_has_saved(raftd, queue, tube, tmp_pa
     assert [queue.peek(id).text for id in ids] == ["größer", "2"]
 
 
+def test_put_lines_warns_about_blank_lines_at_the_end(raftd, queue, tube):
+    result = run("put", tube, "--lines", "-", input="a\n\n \n")
+    assert [queue.peek(int(id)).text for id in result.stdout.split()] == ["a", "", " "]
+    assert (result.returncode, "use --skip-blank" in result.stderr) == (0, True)
+
+
+def test_put_lines_can_skip_blank_lines(raftd, queue, tube):
+    put = ("put", tube, "--lines", "-", "--skip-blank")
+    ids = raftd(*put, input="\na \n\t\nb\r\n\r\n").split()
+    assert [queue.peek(int(id)).text for id in ids] == ["a ", "b"]
+    assert "lines 1 to 1000 were put" in run(*put, input="\na\n" * 500 + "x" * 70_000).stderr
+    assert "requires --lines" in get_error("put", tube, "a", "--skip-blank", status=2)
+
+
 def test_put_lines_names_the_line_that_is_not_text(raftd, tube, tmp_path):
     (tmp_path / "lines").write_bytes("1\ngrößer\n".encode("latin-1"))
     error = get_error("put", tube, "--lines", tmp_path / "lines")
