@@ -26,6 +26,9 @@ _WHOLE_NUMBER = re.compile(r"[-+]?[0-9]{1,100}", re.ASCII)
 _OTHER_BASE = re.compile(r"0o[0-7]{1,100}|0x[0-9a-fA-F]{1,100}")
 _NUMBER = re.compile(r"[-+]?(\.[0-9]+|[0-9]+(\.[0-9]*)?)([eE][-+]?[0-9]+)?", re.ASCII)
 _SPECIAL_NUMBER = re.compile(r"[-+]?\.(inf|Inf|INF)|\.(nan|NaN|NAN)")
+#: NUL and surrogates, which escape sequences can produce but paths and UTF-8 cannot contain.
+_INVALID_CHARACTER = re.compile(r"[\0\ud800-\udfff]")
+_ESCAPE_ADVICE = "use single quotes for text with backslashes"
 _TAG = "tag:yaml.org,2002:"
 _PLAIN_TAGS = {f"{_TAG}{name}" for name in ("null", "bool", "int", "float")}
 _TEXT = (inspect.StrType, inspect.LiteralType, inspect.EnumType)
@@ -60,6 +63,8 @@ def parse_yaml(text: str) -> object:
         lines = [str(number) for number, line in enumerate(text.split("\n"), 1) if "\xa0" in line]
         spaces = f"; there are no-break spaces in line {', '.join(lines[:3])}" if lines else ""
         raise ValueError(f"{problem}{spaces}") from None
+    except OverflowError:
+        raise ValueError(f"an escape sequence is out of range: {_ESCAPE_ADVICE}") from None
     except RecursionError:
         raise ValueError("it is nested too deeply") from None
 
@@ -69,6 +74,7 @@ def _construct(node: Any, known: dict[Any, object]) -> object:
     if node not in known:
         line = node.start_mark.line + 1
         if isinstance(node, yaml.ScalarNode):
+            _check_characters(node)
             is_plain = node.style is None and node.tag == f"{_TAG}str"
             if not is_plain and node.tag not in {f"{_TAG}str", *_PLAIN_TAGS}:
                 raise ValueError(f"unknown tag {node.tag!r}, near line {line}")
@@ -81,12 +87,20 @@ def _construct(node: Any, known: dict[Any, object]) -> object:
     return known[node]
 
 
+def _check_characters(node: Any) -> None:
+    """Raise ValueError if a scalar node contains an invalid character."""
+    if match := _INVALID_CHARACTER.search(node.value):
+        line = node.start_mark.line + 1
+        raise ValueError(f"invalid character {match[0]!r}, near line {line}: {_ESCAPE_ADVICE}")
+
+
 def _construct_mapping(node: Any, known: dict[Any, object], line: int) -> dict[str, object]:
     """Return the value of a mapping node. All keys are text, without conversion."""
     mapping: dict[str, object] = {}
     for key, value in node.value:
         if not isinstance(key, yaml.ScalarNode):
             raise ValueError(f"a key must be text, near line {line}")
+        _check_characters(key)
         if key.value == "<<" and key.style is None:
             raise ValueError(f"merge keys (<<) are not supported, near line {line}")
         if key.value in mapping:
