@@ -30,6 +30,7 @@ _SPECIAL_NUMBER = re.compile(r"[-+]?\.(inf|Inf|INF)|\.(nan|NaN|NAN)")
 _INVALID_CHARACTER = re.compile(r"[\0\ud800-\udfff]")
 _ESCAPE_ADVICE = "use single quotes for text with backslashes"
 _TAG = "tag:yaml.org,2002:"
+_NO_TAG = "?"
 _PLAIN_TAGS = {f"{_TAG}{name}" for name in ("null", "bool", "int", "float")}
 _TEXT = (inspect.StrType, inspect.LiteralType, inspect.EnumType)
 _NUMBERS = (inspect.IntType, inspect.FloatType)
@@ -39,6 +40,12 @@ class Plain(str):
     """A value without quotes. Its type depends on the field: see `fit`."""
 
     __slots__ = ()
+
+
+class _Loader(yaml.BaseLoader):  # type: ignore[misc]  # PyYAML has no types
+    """YAML reader that distinguishes values without a tag from values with `!!str`."""
+
+    DEFAULT_SCALAR_TAG = _NO_TAG
 
 
 def read_yaml(path: str) -> object:
@@ -56,7 +63,7 @@ def read_yaml(path: str) -> object:
 def parse_yaml(text: str) -> object:
     """Parse a YAML document. Values without quotes are `Plain`. Raises ValueError."""
     try:
-        node = yaml.compose(text, yaml.BaseLoader)
+        node = yaml.compose(text, _Loader)
         return _construct(node, {}) if node is not None else Plain()
     except yaml.YAMLError as error:
         problem = " ".join(str(error).replace(' in "<unicode string>",', " at").split())
@@ -75,8 +82,8 @@ def _construct(node: Any, known: dict[Any, object]) -> object:
         line = node.start_mark.line + 1
         if isinstance(node, yaml.ScalarNode):
             _check_characters(node)
-            is_plain = node.style is None and node.tag == f"{_TAG}str"
-            if not is_plain and node.tag not in {f"{_TAG}str", *_PLAIN_TAGS}:
+            is_plain = node.style is None and node.tag == _NO_TAG
+            if node.tag not in {_NO_TAG, f"{_TAG}str", *_PLAIN_TAGS}:
                 raise ValueError(f"unknown tag {node.tag!r}, near line {line}")
             is_plain = is_plain or node.tag in _PLAIN_TAGS
             known[node] = Plain(node.value) if is_plain else node.value

@@ -99,3 +99,7 @@ def test_error_names_the_value(tmp_path, line, problem):
 def test_error_of_a_policy_names_the_value():
     with pytest.raises(ValueError, match=r"^backoff\[1\]: expected a number, got text '1:30'$"):
         parse_document(fit(parse_yaml("backoff: [1, 1:30]"), PolicyDocument))
+
+
+def test_value_with_the_tag_of_strings_is_text():
+    assert fit(parse_yaml("dead_letter: !!str null"), PolicyDocument) == {"dead_letter": "null"}
