@@ -22,6 +22,9 @@ from raftd.yamlfile import fit, read_yaml
 
 _T = TypeVar("_T")
 
+#: The largest integer that MessagePack can encode.
+_MAX_NODE_ID = (1 << 64) - 1
+
 Port = Annotated[int, msgspec.Meta(ge=1, le=65_535)]
 
 
@@ -295,11 +298,15 @@ def check(raw: object) -> Config:
     config = _convert(_rename_aliases(raw), Config, "")
     if not config.nodes:
         raise ConfigError("nodes: must have at least one node")
+    if isinstance(raw, dict) and len(raw["nodes"]) != len(config.nodes):
+        raise ConfigError(f"nodes: duplicate node id among {', '.join(map(str, raw['nodes']))}")
     nodes: dict[int, NodeAddress] = {}
     used: dict[tuple[str, int], str] = {}
     for node, entry in config.nodes.items():
         if node < 1:
             raise ConfigError(f"nodes.{node}: a node id must be at least 1")
+        if node > _MAX_NODE_ID:
+            raise ConfigError(f"nodes.{node}: a node id must be at most {_MAX_NODE_ID}")
         nodes[node] = address = _convert(entry, NodeAddress, f"nodes.{node}")
         for listener in ("peer", "line", "client", "http"):
             port = getattr(address, listener)

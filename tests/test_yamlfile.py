@@ -103,3 +103,12 @@ def test_error_of_a_policy_names_the_value():
 
 def test_value_with_the_tag_of_strings_is_text():
     assert fit(parse_yaml("dead_letter: !!str null"), PolicyDocument) == {"dead_letter": "null"}
+
+
+@pytest.mark.parametrize(
+    ("node", "problem"), [("01", "duplicate node id among 01, 1"), (1 << 64, "must be at most")]
+)
+def test_invalid_node_id_is_rejected(node, problem):
+    text = CONFIG.format(cluster="c").replace("{1:", f"{{{node}: {{host: localhost, peer: 8}}, 1:")
+    with pytest.raises(ConfigError, match=problem):
+        check(parse_yaml(text))
