@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import yaml
 
-from raftd.config import Dashboard, check, load
+from raftd.config import Dashboard, check, check_exposure, load
 from raftd.errors import ConfigError
 from raftd.wire.policy import PolicyDocument, parse_document
 from raftd.yamlfile import Plain, fit, parse_yaml, resolve, to_yaml
@@ -112,3 +112,8 @@ def test_invalid_node_id_is_rejected(node, problem):
     text = CONFIG.format(cluster="c").replace("{1:", f"{{{node}: {{host: localhost, peer: 8}}, 1:")
     with pytest.raises(ConfigError, match=problem):
         check(parse_yaml(text))
+
+
+def test_localhost_with_capital_letters_requires_no_tls():
+    text = CONFIG.format(cluster="c").replace("127.0.0.1", "LocalHost")
+    check_exposure(check(parse_yaml(text)), 1)
