@@ -280,7 +280,8 @@ def _find_policy(client: Client, tube: str) -> TubePolicy:
 
 def _read_policies(file: str) -> dict[str, Any]:
     """Read policies by tube. Raises ConfigError. Exits with status 1 if a policy is invalid."""
-    from raftd.wire.policy import PolicyDocument, parse_document, to_policy
+    from raftd.wire.line import is_tube_name
+    from raftd.wire.policy import TUBE_NAME, PolicyDocument, parse_document, to_policy
     from raftd.yamlfile import fit, read_yaml
 
     tubes = read_yaml(file)
@@ -289,6 +290,8 @@ def _read_policies(file: str) -> dict[str, Any]:
     documents: dict[str, Any] = {}
     for name, fields in tubes.items():
         policy = fit(fields, PolicyDocument | None)
+        if policy is not None and not is_tube_name(name):
+            fail(f"{file}: invalid tube name {name!r}: must be {TUBE_NAME}")
         try:
             documents[name] = document = parse_document(policy) if policy is not None else None
             if document is not None:

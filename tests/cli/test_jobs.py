@@ -450,6 +450,12 @@ def test_output_of_tube_show_applies_without_changes(raftd, queue, tmp_path):
         queue.set_policy(name, None)
 
 
+@pytest.mark.parametrize("options", [(), ("--dry-run",)])
+def test_tube_apply_names_an_invalid_tube(raftd, tmp_path, options):
+    (tmp_path / "f").write_text("12:30: {max_jobs: 1}\n")
+    assert "invalid tube name '12:30'" in get_error("tube", "apply", tmp_path / "f", *options)
+
+
 def test_peek_tubes_and_stats(raftd, queue, tube):
     id = queue.put(tube, "hello\nworld", priority=7)
     output = raftd("peek", id)
