@@ -114,3 +114,9 @@ def test_passphrase_of_an_earlier_backup_remains_valid(line, tmp_path):
     assert _read_passphrase(passphrase) == new
     (tmp_path / "new").write_bytes(b"".join(encrypt([b"x"], new)))
     assert _read_passphrase(passphrase, str(tmp_path / "new")) == new
+
+
+def test_space_after_a_new_passphrase_causes_a_warning(tmp_path, capsys):
+    (tmp_path / "f").write_text("secret \n")
+    assert _read_passphrase(str(tmp_path / "f")) == b"secret "
+    assert "whitespace is part of the passphrase" in capsys.readouterr().err

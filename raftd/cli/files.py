@@ -56,6 +56,8 @@ def _read_passphrase(path: str | None, backup: str | None = None) -> bytes | Non
         if backup is None:
             _warn(f"{error}. The bytes of the first line are used as the passphrase")
         return line
+    if backup is None and passphrase != passphrase.strip():
+        _warn(f"{path}: the leading or trailing whitespace is part of the passphrase")
     is_earlier = backup is not None and line != passphrase and is_passphrase(backup, line)
     return line if is_earlier else passphrase
 
