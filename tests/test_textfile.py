@@ -69,6 +69,12 @@ def test_secrets_and_the_configuration_can_have_a_byte_order_mark(encoding, tmp_
     assert load(str(path)).cluster == "Größe"
 
 
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_passphrase_can_have_a_byte_order_mark(encoding, tmp_path):
+    (tmp_path / "f").write_bytes("sécret\r\n".encode(encoding))
+    assert _read_passphrase(str(tmp_path / "f")) == "sécret".encode()
+
+
 def test_latin_1_is_rejected_with_the_line(tmp_path):
     path = tmp_path / "f"
     path.write_bytes("data: d\ncluster: Größe\n".encode("latin-1"))

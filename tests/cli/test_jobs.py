@@ -456,6 +456,14 @@ def test_tube_apply_names_an_invalid_tube(raftd, tmp_path, options):
     assert "invalid tube name '12:30'" in get_error("tube", "apply", tmp_path / "f", *options)
 
 
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_tube_apply_reads_files_that_windows_has_saved(raftd, queue, tube, tmp_path, encoding):
+    (tmp_path / "f").write_bytes(f"{tube}:\r\n  max_jobs: 2\r\n".encode(encoding))
+    raftd("tube", "apply", tmp_path / "f")
+    assert queue.policy(tube).policy.max_jobs == 2
+    queue.set_policy(tube, None)
+
+
 def test_peek_tubes_and_stats(raftd, queue, tube):
     id = queue.put(tube, "hello\nworld", priority=7)
     output = raftd("peek", id)
