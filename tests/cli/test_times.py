@@ -13,6 +13,7 @@ from raftd import signals
 from raftd.cli import jobs
 from raftd.cli.log import format_time as format_log_time
 from raftd.cli.main import main
+from raftd.cli.schedule import add
 from raftd.cli.times import format_time, parse_time
 
 
@@ -51,6 +52,11 @@ def parse(text: str) -> str:
 )
 def test_time(text, expected):
     assert parse(text) == expected
+
+
+def test_option_at_moves_a_skipped_time_forward():
+    context = add.make_context("add", ["name", "tube", "--at", "2027-03-28 02:30"])
+    assert context.params["at"].astimezone(UTC) == datetime(2027, 3, 28, 1, tzinfo=UTC)
 
 
 def test_times_that_raftd_prints_are_accepted():
