@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import shlex
+import shutil
+import subprocess
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from urllib.parse import quote
@@ -83,6 +85,19 @@ def test_uris_are_valid_for_go(directory, monkeypatch, cluster):
     for name, end in (("node-2", "node/2"), ("operator", "user/operator")):
         (certificate,) = read_certificates(directory / f"tls/{name}.pem")
         assert uris_in(certificate) == [f"raftd:///{quote(cluster, safe='')}/{end}"]
+
+
+@pytest.mark.skipif(shutil.which("promtool") is None, reason="Prometheus is not installed")
+@pytest.mark.parametrize("cluster", ["my jobs", "a/b", "a:b", "Büro", "jobs."])
+def test_prometheus_loads_certificates(directory, cluster):
+    (directory / "c.yaml").write_text(CONFIG.replace("demo", f'"{cluster}"'))
+    run_tls("init -c c.yaml")
+    (directory / "web.yaml").write_text(
+        "tls_server_config: {cert_file: tls/node-1.pem, key_file: tls/node-1.key}"
+    )
+    command = ["promtool", "check", "web-config", "web.yaml"]
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stderr
 
 
 def test_renew_keeps_keys_and_check_reports_expiry(directory):
