@@ -57,6 +57,12 @@ def test_reason_for_refusal_is_reported():
     assert "See its log" not in shown
 
 
+@pytest.mark.parametrize("is_draining", [False, True])
+def test_drain_is_reported_with_the_signal_that_ends_it(is_draining):
+    shown = render_table(msgspec.structs.replace(STATUS, is_draining=is_draining))
+    assert ("is draining: it rejects new jobs until it receives SIGUSR1" in shown) is is_draining
+
+
 def test_json_names_the_items_of_arrays():
     node_status = msgspec.structs.replace(STATUS, jobs=(1, 2, 3, 4), gateways=[(7, 5, True, 9)])
     (row,) = status.as_fields([ADDRESS], [node_status])

@@ -59,6 +59,7 @@ def test_metrics_report_role_jobs_and_latencies(tmp_path):
         assert values["raftd_fsync_seconds_count", ()] >= 6
         assert values["raftd_commit_seconds_count", ()] >= 6
         assert values["raftd_batch_commands_sum", ()] >= 8
+        assert ("raftd_event_loop_lag_seconds_bucket", (("le", "+Inf"),)) in values
         assert values["raftd_disk_free_bytes", ()] > 0
         assert values["process_resident_memory_bytes", ()] > 0
         others = [node for node in cluster.nodes if node != leader]

@@ -14,7 +14,7 @@ import sys
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import closing, suppress
 
 import pytest
 
@@ -189,6 +189,27 @@ def test_expired_and_foreign_certificates_are_refused(cluster, node, name, days,
         )
     assert_refused(cluster.url(node, certificate=name))
     wait_for_log(cluster, node, reason)
+
+
+def test_node_reports_the_certificate_of_an_unreachable_peer(tmp_path):
+    cluster = SecureCluster(tmp_path, 2)
+    other = new_authority(CLUSTER, 30)
+    cluster.certify(1, authority=other)
+    write(cluster.files / "ca-1.pem", other.pem + cluster.authority.pem)
+    write(cluster.files / "ca-2.pem", cluster.authority.pem)
+    cluster.tls_options["ca"] = "tls/ca-{node}.pem"
+
+    def read_readiness() -> bytes:
+        connection = http.client.HTTPSConnection(
+            *cluster.address(2, "http"), context=make_context(cluster), timeout=20
+        )
+        with closing(connection):
+            connection.request("GET", "/readyz")
+            return connection.getresponse().read()
+
+    with cluster:
+        cluster.client(2).close()
+        wait_for(lambda: b"certificate is not trusted" in read_readiness(), what="the reason")
 
 
 def test_client_certificate_is_refused_at_the_peer_listener(cluster):
