@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import yaml
 
-from raftd.config import Dashboard, check, load
+from raftd.config import Dashboard, check, check_exposure, load
 from raftd.errors import ConfigError
 from raftd.wire.policy import PolicyDocument, parse_document
 from raftd.yamlfile import Plain, fit, parse_yaml, resolve, to_yaml
@@ -80,6 +80,9 @@ def test_configuration_accepts_what_people_write(line, value):
         ("max_job_size: null", "max_job_size: must be a whole number, not null"),
         ("insecure: maybe", "insecure: must be a boolean, not text 'maybe'"),
         ("cluster: d", "c.yaml: invalid YAML: duplicate key 'cluster', near line 5"),
+        (r'local_user: "a\01"', r"invalid character '\x00', near line 5"),
+        (r'"\ud83d": 1', r"invalid character '\ud83d', near line 5"),
+        (r'local_user: "\U99999999"', "an escape sequence is out of range"),
         ("x: &a [*a]", "invalid YAML: it is nested too deeply"),
         ("x: !!timestamp 2026-02-30", "invalid YAML: unknown tag"),
         ("? [a]\n: b", "invalid YAML"),
@@ -96,3 +99,21 @@ def test_error_names_the_value(tmp_path, line, problem):
 def test_error_of_a_policy_names_the_value():
     with pytest.raises(ValueError, match=r"^backoff\[1\]: expected a number, got text '1:30'$"):
         parse_document(fit(parse_yaml("backoff: [1, 1:30]"), PolicyDocument))
+
+
+def test_value_with_the_tag_of_strings_is_text():
+    assert fit(parse_yaml("dead_letter: !!str null"), PolicyDocument) == {"dead_letter": "null"}
+
+
+@pytest.mark.parametrize(
+    ("node", "problem"), [("01", "duplicate node id among 01, 1"), (1 << 64, "must be at most")]
+)
+def test_invalid_node_id_is_rejected(node, problem):
+    text = CONFIG.format(cluster="c").replace("{1:", f"{{{node}: {{host: localhost, peer: 8}}, 1:")
+    with pytest.raises(ConfigError, match=problem):
+        check(parse_yaml(text))
+
+
+def test_localhost_with_capital_letters_requires_no_tls():
+    text = CONFIG.format(cluster="c").replace("127.0.0.1", "LocalHost")
+    check_exposure(check(parse_yaml(text)), 1)

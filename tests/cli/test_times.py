@@ -13,6 +13,7 @@ from raftd import signals
 from raftd.cli import jobs
 from raftd.cli.log import format_time as format_log_time
 from raftd.cli.main import main
+from raftd.cli.schedule import add
 from raftd.cli.times import format_time, parse_time
 
 
@@ -37,6 +38,10 @@ def parse(text: str) -> str:
         ("2027-07-01 09:00Z", "2027-07-01T09:00:00+00:00"),
         ("2027-07-01T09:00:30+0545", "2027-07-01T09:00:30+05:45"),
         ("2027-07-01 09:00:30.250 UTC", "2027-07-01T09:00:30.250000+00:00"),
+        # accepted by released versions
+        ("2027-1-5 9:00", "2027-01-05T09:00:00+01:00"),
+        ("2027-01- 5  9:5:7", "2027-01-05T09:05:07+01:00"),
+        ("2027-01-05T09:00+02:00:00", "2027-01-05T09:00:00+02:00"),
         # skipped: right after the change
         ("2026-03-29 02:00", "2026-03-29T03:00:00+02:00"),
         ("2026-03-29 02:30:15.5", "2026-03-29T03:00:00+02:00"),
@@ -47,6 +52,11 @@ def parse(text: str) -> str:
 )
 def test_time(text, expected):
     assert parse(text) == expected
+
+
+def test_option_at_moves_a_skipped_time_forward():
+    context = add.make_context("add", ["name", "tube", "--at", "2027-03-28 02:30"])
+    assert context.params["at"].astimezone(UTC) == datetime(2027, 3, 28, 1, tzinfo=UTC)
 
 
 def test_times_that_raftd_prints_are_accepted():
