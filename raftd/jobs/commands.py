@@ -400,6 +400,21 @@ UNIQUE_LEVEL = 7
 #: Minimum feature level for deleting all jobs in a tube.
 CLEAR_LEVEL = 7
 
+
+def required_level(request: Command | operations.Operation) -> int:
+    """Return the feature level that listeners must require before they submit a request."""
+    match request:
+        case Perform(what=operation) | Replay(what=operation) | ChangeSchedule(what=operation):
+            return required_level(operation)
+        case operations.Clear():
+            return CLEAR_LEVEL
+        case operations.Put(unique=option) | operations.Delete(result=option):
+            return POLICIES_LEVEL if option else 0
+        case PutUnique() | SetPolicies() | operations.SetPolicies() | operations.Replay():
+            return POLICIES_LEVEL
+    return POLICIES_LEVEL if isinstance(request, operations.ScheduleOperation) else 0
+
+
 #: The data of an entry. An entry without data only advances log time.
 Payload = Batch | OpenGateway | CloseGateway | Settings | DiskSpace | Features | Directory | Tick
 

@@ -548,7 +548,7 @@ class ClientProtocol(ClientConnection):
         self.set_paused(False)
 
     def _handle_operation(self, request: w.OperationRequest) -> None:
-        id, operation = request.id, request.what
+        id, operation, level = request.id, request.what, self.node.machine.level
         text = find_problem(operation)
         if self._client is None:
             text = "this connection has no session; open one with the hello"
@@ -556,11 +556,8 @@ class ClientProtocol(ClientConnection):
             text = "id: must be greater than all previous ids, and at least 1"
         elif len(request.waiting) > WAITING_RESERVES:
             text = f"waiting: must have at most {WAITING_RESERVES} ids"
-        elif self.node.machine.level < _needed_level(request):
-            text = (
-                "not all nodes support policies, unique keys, results, schedules or clear yet; "
-                "upgrade all nodes"
-            )
+        elif level < c.FEATURE_LEVEL and level < c.required_level(operation):
+            text = "not all nodes support this operation yet; upgrade all nodes"
         elif id <= self._applied_id:
             pass
         elif (
@@ -787,21 +784,11 @@ def _needed_level(message: _Message) -> int:
     match message:
         case w.SessionHello(session=session) if session:
             return c.CLIENTS_LEVEL
-        case w.OperationRequest(what=operations.Clear()):
-            return c.CLEAR_LEVEL
-        case w.OperationRequest(what=operation) if _needs_policies(operation):
-            return c.POLICIES_LEVEL
+        case w.OperationRequest(what=operation):
+            return c.required_level(operation)
         case w.ChangeAccessRequest():
             return c.ACCESS_LEVEL
     return 0
-
-
-def _needs_policies(operation: operations.Operation) -> bool:
-    if isinstance(operation, operations.Put):
-        return operation.unique is not None
-    return isinstance(
-        operation, operations.SetPolicies | operations.Replay | operations.ScheduleOperation
-    ) or (isinstance(operation, operations.Delete) and bool(operation.result))
 
 
 def with_defaults(put: operations.Put, machine: StateMachine) -> operations.Put:

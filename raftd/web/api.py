@@ -297,8 +297,6 @@ class Api(QueueApi):
             if key
             else b""
         )
-        if unique is not None:
-            await self._require(c.POLICIES_LEVEL)
         if self._counters.draining:
             reply = await self._find_repeated(request, key, fingerprint)
         elif unique is not None:

@@ -65,6 +65,8 @@ class QueueApi:
         self, request: RoutedCall, command: Callable[..., c.Command], *args: Any
     ) -> Any:
         """Create a command with the session number and `args`, and run it. Return the reply."""
+        if self._node.machine.level < c.FEATURE_LEVEL:
+            await self._require(c.required_level(command(0, *args)))
         with Exchange(self._node, self._clock, request.call) as exchange:
             return await exchange.ask(command(exchange.number, *args))
 

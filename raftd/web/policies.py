@@ -104,7 +104,6 @@ class PolicyApi(QueueApi):
 
     async def _change_policy(self, request: RoutedCall, policy: Policy | None) -> int:
         """Set or remove the policy. Return its version. Raises Rejected."""
-        await self._require(c.POLICIES_LEVEL)
         change = PolicyChange(request.parts["tube"], policy, request.query.wanted)
         change = keep_hidden_dead_letter(request.permissions, change)
         match await self._command(request, c.SetPolicies, [change]):
@@ -155,7 +154,6 @@ class PolicyApi(QueueApi):
     )
     async def _replay(self, request: RoutedCall) -> s.Replayed:
         """Move, kick or delete dead letters and buried jobs, in one step."""
-        await self._require(c.POLICIES_LEVEL)
         filters: s.Replay = request.body
         from_ms, before_ms = (
             s.to_log_time_ms(date) if date is not None else 0
@@ -177,7 +175,6 @@ class PolicyApi(QueueApi):
     )
     async def _clear(self, request: RoutedCall) -> s.Replayed:
         """Delete all jobs of a tube in one state, in one step."""
-        await self._require(c.CLEAR_LEVEL)
         body: s.Clear = request.body
         operation = operations.Clear(request.parts["tube"], body.state, after=body.after)
         reply = await self._command(request, c.Perform, operation)

@@ -127,7 +127,6 @@ class ScheduleApi(QueueApi):
 
     async def _submit(self, request: RoutedCall, operation: operations.ScheduleOperation) -> Any:
         """Run an operation and return the reply. Raises Rejected."""
-        await self._require(c.POLICIES_LEVEL)
         reply: r.ScheduleReply = await self._command(request, c.ChangeSchedule, operation)
         match reply:
             case r.NotFound():

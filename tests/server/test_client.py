@@ -181,7 +181,7 @@ class ClientListenerTests(SynchronousTestCase):
         ):
             ((request_id, reply),) = again.submit(operation)
             self.assertEqual((request_id, type(reply)), (id, w.Failed))
-            self.assertIn("not all nodes support policies", reply.text)
+            self.assertIn("not all nodes support this operation", reply.text)
 
     def test_list_of_schedules_has_no_bodies(self) -> None:
         """The list could otherwise exceed the maximum size of a frame."""
