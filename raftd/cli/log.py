@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
 from typing import Any, NamedTuple
@@ -41,40 +42,14 @@ _REDACTED = b"[redacted]"
 _ALIASES = {"session_timeout_ms": "session_grace_ms"}
 #: Values of `type` in JSON for classes that have been renamed.
 _EARLIER_TYPES: dict[type, str] = {c.SessionRequest: "Ask", c.ChangeSchedule: "OfSchedule"}
-
-
-def _number_names(names: str) -> dict[int, str]:
-    """Return the names in `names` by number, from 1."""
-    return dict(enumerate(names.split(), 1))
-
-
-#: Names of commands in JSON by tag. They stay the same when a class is renamed.
-_COMMAND_NAMES: tuple[tuple[Any, dict[int, str]], ...] = (
-    (
-        c.Command,
-        _number_names(
-            "put use watch ignore reserve reserve_job delete release bury touch kick kick_job "
-            "pause_tube close_session declare put_back put_many leave undeclare attach detach "
-            "operation set_policies put_unique replay schedule attach_as log_in operate "
-            "change_access release_sessions perform"
-        ),
-    ),
-    (
-        operations.Operation,
-        _number_names(
-            "put reserve subscribe flow cancel delete release fail bury touch kick kick_jobs "
-            "pause_tube declare undeclare end set_policies replay set_schedule pause_schedule "
-            "run_schedule clear"
-        ),
-    ),
-    (
-        rights.Change,
-        _number_names(
-            "add_user remove_user set_password add_grant remove_grant add_token remove_token "
-            "set_quota"
-        ),
-    ),
-)
+#: Values of `command` in JSON that differ from the class name in snake case.
+_COMMAND_NAMES: dict[type, str] = {
+    c.SessionRequest: "operation",
+    c.ChangeSchedule: "schedule",
+    operations.Pause: "pause_tube",
+}
+#: Commands that wrap an operation.
+_Wrapper = c.SessionRequest | c.Replay | c.ChangeSchedule | c.Perform
 Print = Callable[[str], None]
 
 
@@ -107,7 +82,7 @@ class Filter(NamedTuple):
 
 def find_jobs(command: c.Command) -> list[int]:
     """Return the ids of the jobs in the arguments of a command."""
-    if not isinstance(command, c.SessionRequest):
+    if not isinstance(command, _Wrapper):
         return [command.id] if hasattr(command, "id") else []
     if not isinstance(command.what, operations.JobsOperation):
         return []
@@ -116,9 +91,9 @@ def find_jobs(command: c.Command) -> list[int]:
 
 def _find_tubes(command: c.Command | operations.Operation) -> set[str]:
     """Return the names of the tubes in the arguments of a command."""
+    if isinstance(command, _Wrapper):
+        return _find_tubes(command.what)
     match command:
-        case c.SessionRequest(what=what) | c.Replay(what=what) | c.ChangeSchedule(what=what):
-            return _find_tubes(what)
         case operations.Reserve(tubes=tubes) | operations.Subscribe(tubes=tubes):
             return set(tubes)
         case operations.Replay(which=selection, to=to):
@@ -213,12 +188,15 @@ def redact(value: Any) -> Any:
     return [redact(item) for item in value] if isinstance(value, list) else value
 
 
-def _command_name(value: msgspec.Struct) -> dict[str, str]:
-    """Return the field with the name of a command, or no field if `value` is not a command."""
-    for kind, names in _COMMAND_NAMES:
-        if isinstance(value, kind):
-            return {"command": names[value.__struct_config__.tag]}
-    return {}
+def command_name(kind: type) -> str:
+    """Return the name of a command, operation or access change in JSON."""
+    return _COMMAND_NAMES.get(kind) or re.sub(r"\B([A-Z])", r"_\1", kind.__name__).lower()
+
+
+def _command_field(value: msgspec.Struct) -> dict[str, str]:
+    """Return the `command` field, or no field if `value` is not a command."""
+    is_command = isinstance(value, c.Command | operations.Operation | rights.Change)
+    return {"command": command_name(type(value))} if is_command else {}
 
 
 def as_builtins(value: Any) -> Any:
@@ -226,7 +204,7 @@ def as_builtins(value: Any) -> Any:
     if isinstance(value, msgspec.Struct):
         fields = {key: as_builtins(getattr(value, key)) for key in value.__struct_fields__}
         name = _EARLIER_TYPES.get(type(value), type(value).__name__)
-        kind = {"type": name, **_command_name(value)}
+        kind = {"type": name, **_command_field(value)}
         return kind | with_aliases(fields, _ALIASES)
     if isinstance(value, bytes):
         try:

@@ -73,6 +73,8 @@ def request(what: Operation, id: int = 3) -> c.SessionRequest:
         (c.Put(1, 0, 0, 0, b""), [], {"default"}),
         (c.Put(1, 0, 0, 0, b"", "mail"), [], {"mail"}),
         (c.Delete(1, 7), [7], set()),
+        (c.Perform(1, o.Clear("mail", "ready")), [], {"mail"}),
+        (c.Perform(1, o.KickJobs([7])), [7], set()),
     ],
     ids=lambda value: type(getattr(value, "what", value)).__name__,
 )
@@ -86,7 +88,20 @@ def test_log_dump_selects_commands_by_job_and_tube(command, jobs, tubes):
     assert {name for name in names if log.Filter(tube=name).matches(entry, found)} == tubes
 
 
-@pytest.mark.parametrize("kind", [*get_args(c.Command), *get_args(Operation), *get_args(Change)])
-def test_command_names_do_not_depend_on_class_names(kind):
-    names = next(names for union, names in log._COMMAND_NAMES if kind in get_args(union))
-    assert names[kind.__struct_config__.tag]
+NAMES_BY_TAG = {
+    c.Command: "put use watch ignore reserve reserve_job delete release bury touch kick kick_job "
+    "pause_tube close_session declare put_back put_many leave undeclare attach detach operation "
+    "set_policies put_unique replay schedule attach_as log_in operate change_access "
+    "release_sessions perform",
+    Operation: "put reserve subscribe flow cancel delete release fail bury touch kick kick_jobs "
+    "pause_tube declare undeclare end set_policies replay set_schedule pause_schedule "
+    "run_schedule clear",
+    Change: "add_user remove_user set_password add_grant remove_grant add_token remove_token "
+    "set_quota",
+}
+
+
+@pytest.mark.parametrize("union", NAMES_BY_TAG, ids=["commands", "operations", "changes"])
+def test_command_names_are_stable(union):
+    names = {kind.__struct_config__.tag: log.command_name(kind) for kind in get_args(union)}
+    assert names.items() >= set(enumerate(NAMES_BY_TAG[union].split(), 1))
