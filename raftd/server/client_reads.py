@@ -23,7 +23,7 @@ from raftd.node.job_events import JobEventBuffer
 from raftd.node.session import scan_nothing
 from raftd.server.access import Permissions, Viewer, count_checked, hide_unreadable_dead_letter
 from raftd.wire import client as w
-from raftd.wire.checks import find_selection_problem
+from raftd.wire.checks import find_problem
 
 #: The maximum number of tubes, schedules or events in a reply.
 TUBES_LISTED = 1_000
@@ -158,7 +158,7 @@ def _tube(tube: Tube, now_ms: int) -> w.TubeInfo:
 def _count(view: _View, read: w.CountRequest) -> w.Counted:
     selection = read.which
     is_hidden = selection.origin != "" and not view.permissions.can_read(selection.origin)
-    if is_hidden or find_selection_problem(selection):
+    if is_hidden or find_problem(selection):
         return w.Counted(0, selection, read.after, is_done=True)
     selection = complete(view.machine, view.now_ms, selection, read.older_ms, read.newer_ms)
     found = replay.count(view.machine, selection, read.after, COUNTED_JOBS)

@@ -6,6 +6,12 @@ The functions return a description of the first problem, or "" if the value is v
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
+from functools import cache, partial
+from itertools import repeat
+from typing import Any, Literal, get_origin
+
+import msgspec
 
 from raftd.jobs import operations, rights
 from raftd.jobs.policy import PolicyChange
@@ -49,161 +55,135 @@ INVALID_USER = f"user: must be {_USER_NAME}"
 INVALID_PATTERN = "tubes: must be a tube name, which can contain one * as a wildcard"
 INVALID_TUBE = f"tube: must be {TUBE_NAME}"
 
+#: The structs that operations contain.
+_Part = (
+    operations.NewJob | operations.Unique | operations.Selection | operations.Plan | PolicyChange
+)
+#: Validates a field, given its name and value.
+_Check = Callable[[str, Any], str]
 
-def find_problem(operation: operations.Operation) -> str:
-    """Return the reason why nodes reject the operation, or "" if it is valid."""
-    match operation:
-        case operations.Put(tube=tube, jobs=jobs, key=key, fingerprint=fingerprint):
-            if len(key) > KEY_CHARACTERS or len(fingerprint) > _FINGERPRINT_BYTES:
-                return (
-                    f"key: must have at most {KEY_CHARACTERS} characters, and a fingerprint of at "
-                    f"most {_FINGERPRINT_BYTES} bytes"
-                )
-            problem = (
-                _check_tube(tube)
-                or _check_count("jobs", len(jobs), JOBS_PER_PUT)
-                or next(filter(None, map(_check_job, jobs)), "")
-            )
-            return problem or (
-                _check_unique(operation.unique, len(jobs)) if operation.unique is not None else ""
-            )
-        case operations.Reserve(tubes=tubes, count=count, timeout_ms=timeout_ms):
-            return (
-                _check_tubes(tubes)
-                or _check_count("count", count, JOBS_PER_RESERVE)
-                or _check_time("timeout_ms", timeout_ms or 0)
-            )
-        case operations.Subscribe(tubes=tubes, credit=credit, concurrency=concurrency):
-            return (
-                _check_tubes(tubes)
-                or _check_range("credit", credit, CREDIT)
-                or _check_range("concurrency", concurrency, CREDIT)
-            )
-        case operations.Flow(
-            subscription=id, received=received, credit=credit, concurrency=concurrency
-        ):
-            return (
-                _check_id(id)
-                or _check_range("received", received, _MAX_ID)
-                or _check_range("credit", credit, CREDIT)
-                or _check_range("concurrency", concurrency, CREDIT)
-            )
-        case operations.Cancel(ask=id):
-            return _check_id(id)
-        case operations.Release(delay_ms=delay_ms, pri=pri):
-            return (
-                _check_reservations(operation.jobs)
-                or _check_time("delay_ms", delay_ms)
-                or _check_range("pri", pri or 0, _U32)
-            )
-        case operations.Fail(delay_ms=delay_ms, error=error):
-            return (
-                _check_reservations(operation.jobs)
-                or _check_time("delay_ms", delay_ms)
-                or _check_error(error)
-            )
-        case operations.Bury(pri=pri, error=error):
-            return (
-                _check_reservations(operation.jobs)
-                or _check_range("pri", pri or 0, _U32)
-                or _check_error(error)
-            )
-        case operations.Delete(jobs=jobs, result=result):
-            return _check_reservations(jobs) or (
-                f"result: must have at most {RESULT_BYTES:,} bytes"
-                if len(result) > RESULT_BYTES
-                else ""
-            )
-        case operations.Touch():
-            return _check_reservations(operation.jobs)
-        case operations.KickJobs(jobs=ids):
-            return _check_reservations([(id, 0) for id in ids])
-        case operations.Kick(tube=tube, count=count):
-            return _check_tube(tube) or _check_count("count", count, KICKED_JOBS)
-        case operations.Pause(tube=tube, pause_ms=pause_ms):
-            return _check_tube(tube) or _check_time("pause_ms", pause_ms)
-        case operations.Replay(which=selection, to=to, after=after):
-            return (
-                find_selection_problem(selection)
-                or (_check_tube(to) if to else "")
-                or _check_range("after", after, _MAX_ID)
-            )
-        case operations.Clear(tube=tube, up_to=up_to, after=after):
-            return (
-                _check_tube(tube)
-                or _check_range("up_to", up_to, _MAX_ID)
-                or _check_range("after", after, _MAX_ID)
-            )
-        case operations.SetSchedule(name=name, plan=plan, version=version):
-            return (
-                _check_schedule(name)
-                or _check_range("version", version or 0, _MAX_ID)
-                or (_check_plan(plan) if plan is not None else "")
-            )
-        case operations.PauseSchedule(name=name) | operations.RunSchedule(name=name):
-            return _check_schedule(name)
-        case operations.SetPolicies(changes=changes):
-            return _check_changes(changes)
-        case operations.Declare(tube=tube) | operations.Undeclare(tube=tube):
-            return _check_tube(tube)
+
+def find_problem(value: operations.Operation | _Part) -> str:
+    """Return the reason why nodes reject an operation or a part of it, or "" if it is valid."""
+    for name, check in _find_checks(type(value)):
+        field = getattr(value, name)
+        if field is not None and (problem := check(name, field)):
+            return problem
+    if type(value) is operations.Put and value.unique is not None and len(value.jobs) != 1:
+        return "unique: requires a single job"
     return ""
 
 
-def _check_schedule(name: str) -> str:
-    return (
-        ""
-        if is_schedule_name(name)
-        else f"name: must be 1 to {SCHEDULE_CHARACTERS} of the characters {SCHEDULE_NAME}"
+@cache
+def _find_checks(kind: type[msgspec.Struct]) -> list[tuple[str, _Check]]:
+    """Return the checks for the fields of a struct. Raises KeyError if a field has none."""
+    return [
+        (field.name, _SPECIAL_CHECKS.get((kind, field.name)) or _CHECKS[field.name])
+        for field in msgspec.structs.fields(kind)
+        # The decoder validates flags and literals, and the size limit of a body is a setting.
+        if field.type is not bool and get_origin(field.type) is not Literal and field.name != "body"
+    ]
+
+
+def _check_range(name: str, number: int, maximum: int, minimum: int = 0) -> str:
+    return "" if minimum <= number <= maximum else f"{name}: must be {minimum} to {maximum}"
+
+
+def _check_count(name: str, count: int, maximum: int) -> str:
+    return "" if 1 <= count <= maximum else f"{name}: number must be 1 to {maximum}"
+
+
+def _up_to(maximum: int, minimum: int = 0) -> _Check:
+    return lambda name, number: _check_range(name, number, maximum, minimum)
+
+
+def _max_length(maximum: int, unit: str = "characters") -> _Check:
+    return lambda name, value: (
+        "" if len(value) <= maximum else f"{name}: must have at most {maximum:,} {unit}"
     )
 
 
-def _check_plan(plan: operations.Plan) -> str:
-    if len(plan.cron) > _MAX_CRON_CHARACTERS or len(plan.zone) > _MAX_CRON_CHARACTERS:
-        return f"cron, zone: must have at most {_MAX_CRON_CHARACTERS} characters"
-    if plan.every_ms and not _MIN_EVERY_MS <= plan.every_ms <= _MAX_MS:
-        return f"every_ms: must be {_MIN_EVERY_MS} to {_MAX_MS}"
-    return (
-        _check_tube(plan.tube) or _check_job(plan.job) or _check_range("at_ms", plan.at_ms, _MAX_ID)
-    )
+def _unless_empty(check: _Check) -> _Check:
+    return lambda name, value: check(name, value) if value else ""
 
 
-def find_selection_problem(selection: operations.Selection) -> str:
-    """Return the reason why nodes reject the selection, or "" if it is valid."""
-    problem = _check_tube(selection.tube) or (
-        _check_tube(selection.origin) if selection.origin else ""
-    )
-    if len(selection.error) > SEARCH_CHARACTERS:
-        problem = problem or f"error: must have at most {SEARCH_CHARACTERS} characters"
-    numbers = {
-        "from_ms": selection.from_ms,
-        "before_ms": selection.before_ms,
-        "up_to": selection.up_to,
-    }
-    return problem or next(
-        filter(None, (_check_range(name, number, _MAX_ID) for name, number in numbers.items())), ""
-    )
+def _list_of(check: _Check, max_items: int) -> _Check:
+    def check_list(name: str, items: list[Any]) -> str:
+        problems = map(check, repeat(name), items)
+        return _check_count(name, len(items), max_items) or next(filter(None, problems), "")
+
+    return check_list
 
 
-def _check_job(job: operations.NewJob) -> str:
-    return (
-        _check_range("pri", job.pri, _U32)
-        or _check_time("delay_ms", job.delay_ms)
-        or _check_time("ttr_ms", job.ttr_ms)
-    )
+def _check_part(name: str, part: _Part) -> str:
+    return find_problem(part)
 
 
-def _check_changes(changes: list[PolicyChange]) -> str:
-    problem = _check_count("changes", len(changes), POLICIES_PER_OPERATION)
+def _check_new_job(name: str, job: operations.NewJob) -> str:
+    # This shortcut matters because a put can contain a thousand jobs.
+    if 0 <= job.pri <= _U32 and 0 <= job.delay_ms <= _MAX_MS and 0 <= job.ttr_ms <= _MAX_MS:
+        return ""
+    return find_problem(job)
+
+
+def _check_job_id(name: str, job: int | operations.Held) -> str:
+    id, token = job if isinstance(job, tuple) else (job, 0)
+    is_valid = 0 <= id <= _MAX_ID and 0 <= token <= _MAX_ID
+    return "" if is_valid else f"{name}: ids and tokens must be 0 to 2 ** 63 - 1"
+
+
+def _check_tube(name: str, tube: str) -> str:
+    return "" if is_tube_name(tube) else INVALID_TUBE
+
+
+def _check_schedule_name(name: str, schedule: str) -> str:
+    if is_schedule_name(schedule):
+        return ""
+    return f"{name}: must be 1 to {SCHEDULE_CHARACTERS} of the characters {SCHEDULE_NAME}"
+
+
+def _check_unique_key(name: str, key: str) -> str:
+    is_valid = 1 <= len(key) <= UNIQUE_CHARACTERS
+    return "" if is_valid else f"unique: must have 1 to {UNIQUE_CHARACTERS} characters"
+
+
+def _check_policy_changes(name: str, changes: list[PolicyChange]) -> str:
+    problem = _list_of(_check_part, POLICIES_PER_OPERATION)(name, changes)
     if not problem and len({change.tube for change in changes}) < len(changes):
-        problem = "changes: must not contain the same tube twice"
-    for change in changes:
-        problem = (
-            problem
-            or _check_tube(change.tube)
-            or (find_policy_problem(change.policy) if change.policy is not None else "")
-        )
-        problem = problem or _check_range("version", change.version or 0, _MAX_ID)
+        return f"{name}: must not contain the same tube twice"
     return problem
+
+
+#: Checks by field name. A new operation needs an entry only for fields with new names.
+_CHECKS: dict[str, _Check] = {
+    "tube": _check_tube,
+    "tubes": _list_of(_check_tube, TUBES_PER_REQUEST),
+    "jobs": _list_of(_check_job_id, JOBS_PER_OPERATION),
+    "pri": _up_to(_U32),
+    "key": _max_length(KEY_CHARACTERS),
+    "fingerprint": _max_length(_FINGERPRINT_BYTES, "bytes"),
+    "error": _max_length(ERROR_CHARACTERS),
+    "result": _max_length(RESULT_BYTES, "bytes"),
+    "name": _check_schedule_name,
+    "every_ms": _unless_empty(_up_to(_MAX_MS, _MIN_EVERY_MS)),
+    "changes": _check_policy_changes,
+    "policy": lambda name, policy: find_policy_problem(policy),
+    **dict.fromkeys(("to", "origin"), _unless_empty(_check_tube)),
+    **dict.fromkeys(("cron", "zone"), _max_length(_MAX_CRON_CHARACTERS)),
+    **dict.fromkeys(("credit", "concurrency"), _up_to(CREDIT)),
+    **dict.fromkeys(("job", "unique", "which", "plan"), _check_part),
+    **dict.fromkeys(("delay_ms", "ttr_ms", "timeout_ms", "pause_ms", "for_ms"), _up_to(_MAX_MS)),
+    **dict.fromkeys(("at_ms", "from_ms", "before_ms", "version"), _up_to(_MAX_ID)),
+    **dict.fromkeys(("ask", "subscription", "received", "after", "up_to"), _up_to(_MAX_ID)),
+}
+#: Checks for fields whose meaning depends on the struct.
+_SPECIAL_CHECKS: dict[tuple[type, str], _Check] = {
+    (operations.Put, "jobs"): _list_of(_check_new_job, JOBS_PER_PUT),
+    (operations.Reserve, "count"): partial(_check_count, maximum=JOBS_PER_RESERVE),
+    (operations.Kick, "count"): partial(_check_count, maximum=KICKED_JOBS),
+    (operations.Selection, "error"): _max_length(SEARCH_CHARACTERS),
+    (operations.Unique, "key"): _check_unique_key,
+}
 
 
 def find_access_problem(changes: list[rights.Change]) -> str:
@@ -259,52 +239,3 @@ def is_user_name(name: str) -> bool:
 def is_pattern(pattern: str) -> bool:
     """Return whether `pattern` is a tube name, optionally with one `*` as a wildcard."""
     return 0 < len(pattern) <= PATTERN_CHARACTERS and is_tube_name(pattern.replace("*", "x", 1))
-
-
-def _check_unique(unique: operations.Unique, jobs: int) -> str:
-    if jobs != 1:
-        return "unique: requires a single job"
-    if not 1 <= len(unique.key) <= UNIQUE_CHARACTERS:
-        return f"unique: must have 1 to {UNIQUE_CHARACTERS} characters"
-    return _check_time("for_ms", unique.for_ms)
-
-
-def _check_error(text: str) -> str:
-    return (
-        f"error: must have at most {ERROR_CHARACTERS} characters"
-        if len(text) > ERROR_CHARACTERS
-        else ""
-    )
-
-
-def _check_reservations(jobs: list[operations.Held]) -> str:
-    is_invalid = not all(0 <= id <= _MAX_ID and 0 <= token <= _MAX_ID for id, token in jobs)
-    return _check_count("jobs", len(jobs), JOBS_PER_OPERATION) or (
-        "jobs: ids and tokens must be between 0 and 2^63 - 1" if is_invalid else ""
-    )
-
-
-def _check_tubes(tubes: list[str]) -> str:
-    return _check_count("tubes", len(tubes), TUBES_PER_REQUEST) or next(
-        filter(None, map(_check_tube, tubes)), ""
-    )
-
-
-def _check_tube(tube: str) -> str:
-    return "" if is_tube_name(tube) else INVALID_TUBE
-
-
-def _check_id(id: int) -> str:
-    return _check_range("id", id, _MAX_ID)
-
-
-def _check_count(name: str, count: int, maximum: int) -> str:
-    return "" if 1 <= count <= maximum else f"{name}: number must be 1 to {maximum}"
-
-
-def _check_time(name: str, time_ms: int) -> str:
-    return _check_range(name, time_ms, _MAX_MS)
-
-
-def _check_range(name: str, number: int, maximum: int) -> str:
-    return "" if 0 <= number <= maximum else f"{name}: must be 0 to {maximum}"

@@ -1,0 +1,35 @@
+"""Validation of operations."""
+
+from __future__ import annotations
+
+from typing import get_args
+
+import pytest
+
+from raftd.jobs import operations as o
+from raftd.wire import checks
+
+JOB = o.NewJob(0, 0, 1_000, b"")
+
+
+@pytest.mark.parametrize("kind", get_args(o.Operation | checks._Part))
+def test_every_field_has_a_check(kind):
+    assert checks._find_checks(kind) or kind is o.End
+
+
+@pytest.mark.parametrize(
+    ("operation", "field"),
+    [
+        (o.Put("mail", [JOB]), ""),
+        (o.Put("mail", []), "jobs"),
+        (o.Put("mail", [JOB, o.NewJob(0, -1, 0, b"")]), "delay_ms"),
+        (o.Put("mail", [JOB, JOB], unique=o.Unique("key")), "unique"),
+        (o.Release([(1, -1)]), "jobs"),
+        (o.Release([(1, 1)], pri=1 << 32), "pri"),
+        (o.Replay(o.Selection("dead", origin="-"), "move"), "tube"),
+        (o.SetSchedule("daily", None), ""),
+        (o.SetSchedule("daily", o.Plan("mail", JOB, every_ms=1)), "every_ms"),
+    ],
+)
+def test_problem_names_the_invalid_field(operation, field):
+    assert checks.find_problem(operation).partition(":")[0] == field
