@@ -10,7 +10,6 @@ from raftd.errors import RaftdError
 from raftd.limits import MAX_JOB_BYTES_CEILING
 
 UTF16_MARKS = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
-_BYTE_ORDER_MARK = "\ufeff"
 _CHUNK_BYTES = 64 << 10
 
 
@@ -18,12 +17,12 @@ class TextFileError(RaftdError, ValueError):
     """A file is not a valid text file. The message contains the file, the line and the problem."""
 
 
-def read_lines(file: BinaryIO, name: str) -> Iterator[str]:
-    """Yield the lines of a text file without line endings. Raises TextFileError and OSError.
+def read_raw_lines(file: BinaryIO, name: str) -> Iterator[bytes]:
+    """Yield the lines of a file without line endings or byte-order marks.
 
-    The encoding is UTF-8, or UTF-16 with a byte-order mark. Lines end with LF or CRLF, or all lines
-    end with CR. The maximum size of a line is that of a job. `name` is the file name for error
-    messages.
+    UTF-16 with a byte-order mark is converted to UTF-8. Lines end with LF or CRLF, or all lines end
+    with CR. A line can be as large as a job. `name` is the file name for error messages. Raises
+    TextFileError and OSError.
     """
     number = 0
     try:
@@ -33,22 +32,32 @@ def read_lines(file: BinaryIO, name: str) -> Iterator[str]:
                     f"{name}: line {number} is too long: the maximum is "
                     f"{MAX_JOB_BYTES_CEILING:,} bytes"
                 )
-            if b"\0" in line:
-                raise TextFileError(
-                    f"{name}: line {number} has a NUL character: save the file as UTF-8 text"
-                )
-            text = line.decode().removeprefix(_BYTE_ORDER_MARK)
-            if number == 1 and "\r" in text and not text.endswith("\n"):
-                yield from text.removesuffix("\r").split("\r")
+            line = line.removeprefix(codecs.BOM_UTF8)
+            if number == 1 and b"\r" in line and not line.endswith(b"\n"):
+                yield from line.removesuffix(b"\r").split(b"\r")
             else:
-                yield text.removesuffix("\n").removesuffix("\r")
+                yield line.removesuffix(b"\n").removesuffix(b"\r")
+    except UnicodeDecodeError:
+        raise TextFileError(f"{name}: invalid UTF-16 after line {number}") from None
+
+
+def read_lines(file: BinaryIO, name: str) -> Iterator[str]:
+    """Yield the same lines as `read_raw_lines`, as text. Raises TextFileError and OSError."""
+    for number, line in enumerate(read_raw_lines(file, name), 1):
+        if problem := find_encoding_problem(line):
+            raise TextFileError(f"{name}: line {number} {problem}: save the file as UTF-8 text")
+        yield line.decode()
+
+
+def find_encoding_problem(line: bytes) -> str:
+    """Return the reason why a line is not UTF-8 text, or "" if it is."""
+    if b"\0" in line:
+        return "has a NUL character"
+    try:
+        line.decode()
     except UnicodeDecodeError as error:
-        if error.encoding != "utf-8":
-            raise TextFileError(f"{name}: invalid UTF-16 after line {number}") from None
-        raise TextFileError(
-            f"{name}: line {number} is not UTF-8 text (byte 0x{error.object[error.start]:02x}): "
-            "save the file as UTF-8"
-        ) from None
+        return f"is not UTF-8 text (byte 0x{line[error.start]:02x})"
+    return ""
 
 
 def _split(file: BinaryIO) -> Iterator[bytes]:

@@ -14,6 +14,7 @@ import click
 from raftd.cli.common import cluster_options, connect, fail, handle_errors
 from raftd.cli.output import Form, json_object, json_rows, print_json, print_rows, with_aliases
 from raftd.cli.times import parse_time
+from raftd.textfile import find_encoding_problem, read_raw_lines
 
 if TYPE_CHECKING:
     from raftd.client import Stats
@@ -207,21 +208,20 @@ def _put_lines(
 ) -> None:
     from raftd.client.errors import OutcomeUnknown
     from raftd.errors import RaftdError
-    from raftd.textfile import read_lines
 
     name = "standard input" if path == "-" else path
     last_put = last_sent = 0  # line numbers
     ends_with_blank = False
     with click.open_file(path, "rb") as file, ProgressBar(_file_size(file), "put") as advance:
-        lines = enumerate(read_lines(cast(BinaryIO, file), name), 1)
+        lines = _read_bodies(cast(BinaryIO, file), name)
         try:
             for batch in _group_lines(
-                (number, line.encode()) for number, line in lines if not skip_blank or line.strip()
+                (number, line) for number, line in lines if not skip_blank or line.strip()
             ):
                 last_sent, bodies = max(batch), list(batch.values())
                 for id in client.put_many(tube, bodies, **options):
                     click.echo(id)
-                last_put, ends_with_blank = last_sent, not bodies[-1].decode().strip()
+                last_put, ends_with_blank = last_sent, not bodies[-1].strip()
                 advance(sum(map(len, bodies)) + len(bodies))
         except RaftdError as error:
             outcome = [f"lines 1 to {last_put} were put"] if last_put else []
@@ -236,6 +236,16 @@ def _put_lines(
             "use --skip-blank to skip them",
             err=True,
         )
+
+
+def _read_bodies(file: BinaryIO, name: str) -> Iterator[tuple[int, bytes]]:
+    """Yield numbered lines, and warn about the first line that is not UTF-8 text."""
+    problem = ""
+    for number, line in enumerate(read_raw_lines(file, name), 1):
+        if not problem and (problem := find_encoding_problem(line)):
+            warning = f"{name}: line {number} {problem}; such lines are put as raw bytes"
+            click.echo(f"raftd: WARNING: {warning}", err=True)
+        yield number, line
 
 
 def _group_lines(lines: Iterable[tuple[int, bytes]]) -> Iterator[dict[int, bytes]]:

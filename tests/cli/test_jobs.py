@@ -123,11 +123,13 @@ def test_put_lines_can_skip_blank_lines(raftd, queue, tube):
     assert "requires --lines" in get_error("put", tube, "a", "--skip-blank", status=2)
 
 
-def test_put_lines_names_the_line_that_is_not_text(raftd, tube, tmp_path):
-    (tmp_path / "lines").write_bytes("1\ngrößer\n".encode("latin-1"))
-    error = get_error("put", tube, "--lines", tmp_path / "lines")
-    assert f"{tmp_path}/lines: line 2 is not UTF-8 text (byte 0xf6): save the file as UTF" in error
-    assert "no line was put" in error
+def test_put_lines_puts_other_encodings_unchanged_with_a_warning(raftd, queue, tube, tmp_path):
+    lines = [b"1", "größer".encode("latin-1"), b"a\0b"]
+    (tmp_path / "lines").write_bytes(b"\n".join(lines))
+    result = run("put", tube, "--lines", str(tmp_path / "lines"))
+    assert [queue.peek(int(id)).body for id in result.stdout.split()] == lines
+    assert (result.returncode, result.stderr.count("WARNING")) == (0, 1)
+    assert f"{tmp_path}/lines: line 2 is not UTF-8 text (byte 0xf6)" in result.stderr
 
 
 def test_reserved_jobs_are_finished_by_other_commands_with_their_token(raftd, queue, tube):
