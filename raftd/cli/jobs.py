@@ -560,3 +560,7 @@ def stats(tube: str | None, as_json: bool, url: str | None, timeout: float) -> N
             print_json(fields)
         else:
             _print_fields(fields)
+
+
+#: The commands that this module adds to `raftd`.
+COMMANDS = (put, reserve, delete, release, bury, kick, peek, tubes, stats)

@@ -19,7 +19,7 @@ import raftd
 from raftd.cli.access import audit, grant, init, revoke, token, user
 from raftd.cli.common import handle_errors
 from raftd.cli.files import backup, job, log, recover, restore
-from raftd.cli.jobs import bury, delete, kick, peek, put, release, reserve, stats, tubes
+from raftd.cli.jobs import COMMANDS as JOB_COMMANDS
 from raftd.cli.line_console import line_console
 from raftd.cli.operators import leader, member, status
 from raftd.cli.schedule import schedule
@@ -40,17 +40,9 @@ def main() -> None:
 
 
 for command in (
-    put,
+    *JOB_COMMANDS,
     work,
     line_console,
-    reserve,
-    delete,
-    release,
-    bury,
-    kick,
-    peek,
-    tubes,
-    stats,
     tube,
     schedule,
     status,
