@@ -34,6 +34,7 @@ from raftd.server.protocol import ClientConnection, ConnectionFactory
 from raftd.server.stats import Counters, stats
 from raftd.wire.line import (
     AUTHORIZED,
+    COMMANDS,
     DRAINING,
     NOT_AUTHORIZED,
     NOT_FOUND,
@@ -47,24 +48,6 @@ from raftd.wire.line import (
 
 _REQUEST_BYTES = 64
 
-#: Constructors of log commands by verb. They receive the session number and the arguments.
-_COMMANDS: dict[str, Callable[..., c.Command]] = {
-    "put": lambda n, pri, delay_s, ttr_s, body: c.Put(n, pri, delay_s * 1000, ttr_s * 1000, body),
-    "use": c.Use,
-    "watch": c.Watch,
-    "ignore": c.Ignore,
-    "reserve": lambda n: c.Reserve(n, None),
-    "reserve-with-timeout": lambda n, timeout_s: c.Reserve(n, timeout_s * 1000),
-    "reserve-job": c.ReserveJob,
-    "delete": c.Delete,
-    "release": lambda n, id, pri, delay_s: c.Release(n, id, pri, delay_s * 1000),
-    "bury": c.Bury,
-    "touch": c.Touch,
-    "kick": c.Kick,
-    "kick-job": c.KickJob,
-    "pause-tube": lambda n, tube, pause_s: c.PauseTube(n, tube, pause_s * 1000),
-}
-
 
 def _found(job: Job) -> bytes:
     return encode_found(job.id, job.body)
@@ -74,31 +57,25 @@ def _using(tube: str) -> bytes:
     return encode_reply(r.Using(tube))
 
 
-#: Functions by verb that return a query and the encoder of its result for the arguments.
-_READS: dict[str, Callable[[tuple[Any, ...]], tuple[q.Query, Callable[[Any], bytes]]]] = {
-    "peek": lambda args: (q.peek(args[0]), _found),
-    "peek-ready": lambda args: (q.peek_ready, _found),
-    "peek-delayed": lambda args: (q.peek_delayed, _found),
-    "peek-buried": lambda args: (q.peek_buried, _found),
-    "stats-job": lambda args: (q.stats_job(args[0]), encode_stats),
-    "stats-tube": lambda args: (q.stats_tube(args[0]), encode_stats),
-    "list-tubes": lambda args: (q.list_tubes, encode_list),
-    "list-tubes-watched": lambda args: (q.list_tubes_watched, encode_list),
-    "list-tube-used": lambda args: (q.list_tube_used, _using),
-}
+def _read_job(query: Callable[[int], q.Query]) -> Callable[[Viewer, int], q.Query]:
+    return lambda viewer, id: hide_unreadable_job(viewer, query(id), id)
 
 
-#: Functions by verb that restrict a query to the permissions of the client.
-_PERMISSION_CHECKS: dict[str, Callable[[Viewer, q.Query, tuple[Any, ...]], q.Query]] = {
-    "peek": lambda viewer, query, args: hide_unreadable_job(viewer, query, args[0]),
-    "peek-ready": lambda viewer, query, args: require_used_tube(viewer, query),
-    "peek-delayed": lambda viewer, query, args: require_used_tube(viewer, query),
-    "peek-buried": lambda viewer, query, args: require_used_tube(viewer, query),
-    "stats-job": lambda viewer, query, args: hide_unreadable_job(viewer, query, args[0]),
-    "stats-tube": lambda viewer, query, args: require_tube_right(viewer, query, args[0]),
-    "list-tubes": lambda viewer, query, args: filter_unreadable(viewer, query),
-    "list-tubes-watched": lambda viewer, query, args: allow_all(viewer, query),
-    "list-tube-used": lambda viewer, query, args: allow_all(viewer, query),
+#: For each read: a function of the client and the arguments that returns the query, restricted to
+#: the client's permissions, and the encoder for its result.
+_READS: dict[str, tuple[Callable[..., q.Query], Callable[[Any], bytes]]] = {
+    "peek": (_read_job(q.peek), _found),
+    "peek-ready": (lambda viewer: require_used_tube(viewer, q.peek_ready), _found),
+    "peek-delayed": (lambda viewer: require_used_tube(viewer, q.peek_delayed), _found),
+    "peek-buried": (lambda viewer: require_used_tube(viewer, q.peek_buried), _found),
+    "stats-job": (_read_job(q.stats_job), encode_stats),
+    "stats-tube": (
+        lambda viewer, tube: require_tube_right(viewer, q.stats_tube(tube), tube),
+        encode_stats,
+    ),
+    "list-tubes": (lambda viewer: filter_unreadable(viewer, q.list_tubes), encode_list),
+    "list-tubes-watched": (lambda viewer: allow_all(viewer, q.list_tubes_watched), encode_list),
+    "list-tube-used": (lambda viewer: allow_all(viewer, q.list_tube_used), _using),
 }
 #: Verbs that do not require a login.
 _WITHOUT_LOGIN = frozenset({"quit", "error"})
@@ -165,13 +142,13 @@ class LineProtocol(ClientConnection):
             if self.is_unauthenticated() and verb not in _WITHOUT_LOGIN:
                 verb, args = "error", (NOT_AUTHORIZED,)
                 self.refused(request.verb)
-        if verb in _COMMANDS:
+        if verb in COMMANDS:
             self._counters.commands[verb] += 1
             self._handle_command(verb, args)
         elif verb in _READS:
             self._counters.commands[verb] += 1
-            query, encode = _READS[verb](args)
-            self._handle_read(verb, _PERMISSION_CHECKS[verb](self.permissions, query, args), encode)
+            create_query, encode = _READS[verb]
+            self._handle_read(verb, create_query(self.permissions, *args), encode)
         else:
             self._handle_locally(verb, args)
 
@@ -243,7 +220,7 @@ class LineProtocol(ClientConnection):
         self.answer(line, self._sizes.popleft())
 
     def _handle_command(self, verb: str, args: tuple[int | str | bytes, ...]) -> None:
-        command = _COMMANDS[verb](self.session.number, *args)
+        command = COMMANDS[verb](self.session.number, *args)
         size = _REQUEST_BYTES
         if type(command) is c.Put:
             if not self._is_producer:

@@ -10,6 +10,7 @@ import re
 from collections.abc import Callable
 from typing import NamedTuple
 
+from raftd.jobs import commands as c
 from raftd.jobs import replies as r
 from raftd.wire.buffer import Buffer
 
@@ -167,6 +168,24 @@ _VERBS: list[tuple[bytes, Callable[[bytes], Request]]] = [
     (b"pause-tube", _pause_tube),
     (b"auth ", _auth),
 ]
+
+#: Constructors of log commands by verb. They receive the session number and the arguments.
+COMMANDS: dict[str, Callable[..., c.Command]] = {
+    "put": lambda n, pri, delay_s, ttr_s, body: c.Put(n, pri, delay_s * 1000, ttr_s * 1000, body),
+    "use": c.Use,
+    "watch": c.Watch,
+    "ignore": c.Ignore,
+    "reserve": lambda n: c.Reserve(n, None),
+    "reserve-with-timeout": lambda n, timeout_s: c.Reserve(n, timeout_s * 1000),
+    "reserve-job": c.ReserveJob,
+    "delete": c.Delete,
+    "release": lambda n, id, pri, delay_s: c.Release(n, id, pri, delay_s * 1000),
+    "bury": c.Bury,
+    "touch": c.Touch,
+    "kick": c.Kick,
+    "kick-job": c.KickJob,
+    "pause-tube": lambda n, tube, pause_s: c.PauseTube(n, tube, pause_s * 1000),
+}
 
 
 class LineParser:

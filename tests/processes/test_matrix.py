@@ -331,7 +331,7 @@ def _reserve_on_line(node: NodeWithUsers, user: str, connection: LineConnection)
 
 
 def test_permissions_of_line_commands(node):
-    assert set(LINE) == set(line._COMMANDS) | set(line._READS) | {"stats", "auth"}
+    assert set(LINE) == set(line.COMMANDS) | set(line._READS) | {"stats", "auth"}
     assert find_differences(node, LINE, _is_command_allowed) == []
 
 
