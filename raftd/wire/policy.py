@@ -124,6 +124,19 @@ class PolicyDocument(Struct, kw_only=True, forbid_unknown_fields=True, omit_defa
     ) = None
 
 
+#: Optional limits by their name in documents: the field of `Policy`, the factor that converts to
+#: its unit, and its maximum. `Policy` stores an omitted limit as 0.
+_LIMITS = {
+    "max_attempts": ("max_attempts", 1, _U32),
+    "ttl_s": ("ttl_ms", 1000, _MAX_MS),
+    "max_jobs": ("max_jobs", 1, _MAX_INTEGER),
+    "max_bytes": ("max_bytes", 1, _MAX_INTEGER),
+    "rate": ("rate", THOUSANDTHS, _MAX_RATE),
+    "concurrency": ("concurrency", 1, _U32),
+    "retain_s": ("retain_ms", 1000, _MAX_MS),
+    "default_ttr_s": ("default_ttr_ms", 1000, _MAX_MS),
+}
+
 _FIELD = re.compile(r" - at `\$\.?([^`]*)`$")
 _TYPES = {
     "float": "a number",
@@ -176,8 +189,12 @@ def _simplify(text: str, kind: type[Struct], value: object) -> str:
 def to_policy(document: PolicyDocument) -> Policy:
     """Convert a policy to its log format. Raises ValueError if its fields conflict."""
     backoff = document.backoff
+    limits: dict[str, Any] = {
+        field: round((getattr(document, name) or 0) * factor)
+        for name, (field, factor, _) in _LIMITS.items()
+    }
     policy = Policy(
-        max_attempts=document.max_attempts or 0,
+        **limits,
         backoff_ms=tuple(map(_to_ms, backoff))
         if isinstance(backoff, list)
         else (_to_ms(backoff.initial_s),)
@@ -186,16 +203,9 @@ def to_policy(document: PolicyDocument) -> Policy:
         backoff_factor=round(backoff.factor * THOUSANDTHS) if isinstance(backoff, Backoff) else 0,
         backoff_max_ms=_to_ms(backoff.max_s) if isinstance(backoff, Backoff) else 0,
         dead_letter=document.dead_letter or "",
-        ttl_ms=_to_ms(document.ttl_s or 0),
         on_expire=document.on_expire,
-        max_jobs=document.max_jobs or 0,
-        max_bytes=document.max_bytes or 0,
         overflow=document.overflow,
-        rate=round((document.rate or 0) * THOUSANDTHS),
         burst=document.burst,
-        concurrency=document.concurrency or 0,
-        retain_ms=_to_ms(document.retain_s or 0),
-        default_ttr_ms=_to_ms(document.default_ttr_s or 0),
         default_pri=document.default_priority,
     )
     problem = find_policy_problem(policy)
@@ -220,20 +230,18 @@ def to_document(policy: Policy) -> PolicyDocument:
         if policy.backoff_factor
         else None
     )
+    limits = {
+        name: value if factor == 1 else value / factor
+        for name, (field, factor, _) in _LIMITS.items()
+        if (value := getattr(policy, field))
+    }
     return PolicyDocument(
-        max_attempts=policy.max_attempts or None,
+        **limits,
         backoff=backoff or delays or None,
         dead_letter=policy.dead_letter or None,
-        ttl_s=policy.ttl_ms / 1000 or None,
         on_expire=policy.on_expire,
-        max_jobs=policy.max_jobs or None,
-        max_bytes=policy.max_bytes or None,
         overflow=policy.overflow,
-        rate=policy.rate / THOUSANDTHS or None,
         burst=policy.burst,
-        concurrency=policy.concurrency or None,
-        retain_s=policy.retain_ms / 1000 or None,
-        default_ttr_s=policy.default_ttr_ms / 1000 or None,
         default_priority=policy.default_pri,
     )
 
@@ -245,14 +253,9 @@ def _to_ms(seconds: float) -> int:
 def find_policy_problem(policy: Policy) -> str:
     """Return the reason why nodes reject the policy, or "" if it is valid."""
     limits = {
-        "max_attempts": (policy.max_attempts, _U32),
-        "ttl_s": (policy.ttl_ms, _MAX_MS),
-        "max_jobs": (policy.max_jobs, _MAX_INTEGER),
-        "max_bytes": (policy.max_bytes, _MAX_INTEGER),
-        "rate": (policy.rate, _MAX_RATE),
-        "concurrency": (policy.concurrency, _U32),
-        "retain_s": (policy.retain_ms, _MAX_MS),
-        "default_ttr_s": (policy.default_ttr_ms, _MAX_MS),
+        **{
+            name: (getattr(policy, field), maximum) for name, (field, _, maximum) in _LIMITS.items()
+        },
         "default_priority": (policy.default_pri or 0, _U32),
         "backoff.max_s": (policy.backoff_max_ms, _MAX_MS),
     }
