@@ -35,7 +35,7 @@ def find_time_problem(plan: Plan) -> str:
     if [bool(plan.cron), plan.every_ms > 0, plan.at_ms > 0].count(True) != 1:
         return "cron, every_s, at: exactly one is required"
     if not plan.cron:
-        return "" if plan.at_ms < _END_MS else "at: must be before the year 9999"
+        return "" if plan.at_ms < _END_MS else "at: must be before the year 10000"
     if plan.zone not in _zones():
         return (
             f"zone: unknown time zone {plan.zone!r}; "

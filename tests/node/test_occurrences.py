@@ -119,7 +119,7 @@ def test_fixed_time_in_past_is_due_once():
         ),
         (Plan("t", JOB, cron="* * * * *", zone="../../etc/passwd"), "unknown time zone"),
         (Plan("t", JOB, cron="* * * * *", zone="Europe"), "unknown time zone"),
-        (Plan("t", JOB, at_ms=1 << 60), "before the year 9999"),
+        (Plan("t", JOB, at_ms=1 << 60), "before the year 10000"),
     ],
 )
 def test_invalid_plans(plan, wrong):
