@@ -278,7 +278,7 @@ class Router:
         try:
             return self._decode(to_utf8(call.body), route)
         except (*UNDECODABLE, RecursionError) as error:
-            raise BadRequest(f"body: {_simplify(error)}") from None
+            raise BadRequest(f"body: {describe_error(error)}") from None
 
     def _decode(self, body: bytes, route: Route) -> Any:
         try:
@@ -342,13 +342,13 @@ def convert(value: Any, kind: Any, what: str) -> Any:
     try:
         return msgspec.convert(value, kind, strict=False)
     except msgspec.ValidationError as error:
-        raise BadRequest(f"{what}: {_simplify(error)}") from None
+        raise BadRequest(f"{what}: {describe_error(error)}") from None
 
 
-def _simplify(error: Exception) -> str:
+def describe_error(error: Exception) -> str:
     """Convert an error of msgspec to a message for users."""
     if "truncated" in str(error):
-        return "invalid JSON: it is incomplete, or contains an unpaired surrogate"
+        return "invalid JSON: it is empty or incomplete, or contains an unpaired surrogate"
     return _PATTERN.sub(
         lambda found: "a name of " + TUBE_NAME if "A-Za-z0-9" in found[0] else "visible ASCII",
         str(error),

@@ -31,12 +31,14 @@ from raftd.server.access import (
 from raftd.server.stats import Counters
 from raftd.web.exchange import Exchange
 from raftd.web.problems import Rejected
-from raftd.web.routes import Needs, route, routes_of, to_utf8
+from raftd.web.routes import Needs, describe_error, route, routes_of, to_utf8
 from raftd.web.site import Call
 from raftd.wire.policy import TubeName
 
 #: The maximum time in seconds until the reply. Clients wait for one second.
 TOPIC_ANSWER_S = 0.85
+_REASON_CHARACTERS = 200
+_TOO_LARGE = "the message exceeds max_job_size"
 
 _PRI = 65_536
 _TTR_MS = 60_000
@@ -99,16 +101,18 @@ _message_decoder = msgspec.json.Decoder(_AnyMessage)
 class _Failed(Exception):
     """An error that becomes a reply with this status and the body `{"success": false}`."""
 
-    def __init__(self, status: int) -> None:
+    def __init__(self, status: int, reason: str = "") -> None:
         super().__init__(status)
         self.status = status
+        # The API allows no other fields in the body. The reason can contain client input.
+        self.headers = {"X-Raftd-Error": ascii(reason[:_REASON_CHARACTERS])[1:-1]} if reason else {}
 
 
 def _decode(decoder: msgspec.json.Decoder[_T], call: Call) -> _T:
     try:
         return decoder.decode(to_utf8(call.body))
-    except UNDECODABLE:
-        raise _Failed(400) from None
+    except UNDECODABLE as error:
+        raise _Failed(400, f"body: {describe_error(error)}") from None
 
 
 class Topics:
@@ -154,7 +158,7 @@ class Topics:
             try:
                 call.reply_json(200, await found[method]())
             except _Failed as failed:
-                call.reply_json(failed.status, _NO)
+                call.reply_json(failed.status, _NO, failed.headers)
         return True
 
     @route("GET", "/status", Needs.OVERVIEW)
@@ -173,7 +177,7 @@ class Topics:
         with self._begin(call) as exchange:
             reply: r.Declared = await exchange.ask(c.Declare(exchange.number, name))
         if not reply.is_new:
-            raise _Failed(400)
+            raise _Failed(400, "the topic already exists")
         return _YES
 
     @route("GET", "/topic", failures=(400, 503))
@@ -189,7 +193,7 @@ class Topics:
         new_message = _decode(_message_decoder, call)
         body = new_message.message.encode()
         if len(body) > self._node.max_job_size:
-            raise _Failed(400)
+            raise _Failed(400, _TOO_LARGE)
         if self._counters.draining:
             raise _Failed(503)
         jobs = [c.NewJob(_PRI, 0, _TTR_MS, body)]
@@ -203,7 +207,7 @@ class Topics:
             case r.NotFound():
                 raise _Failed(404)
             case r.JobTooBig():
-                raise _Failed(400)
+                raise _Failed(400, _TOO_LARGE)
         raise _Failed(503)  # the settings have just changed, or disk space is low
 
     @route("GET", "/message/{topic}", failures=(400, 403, 404, 503))

@@ -202,3 +202,20 @@ def test_requests_of_other_websites_are_rejected():
         assert call.response == (200, {"success": True, "topics": ["t"]})
     assert listener.request("GET", "/message/t") == (200, {"success": True, "message": "kept"})
     assert not cluster[cluster.leader].machine.jobs
+
+
+@pytest.mark.parametrize(
+    ("body", "reason"),
+    [
+        (b"", "empty"),
+        (b'{"topic": "t"}', "`message`"),
+        (b'{"topic": "t", "message": "gr\xf6\xdfer"}', "UTF-8"),
+        (b'{"topic": "t", "message": "%b"}' % (b"x" * 70_000), "max_job_size"),
+    ],
+    ids=["empty", "missing field", "Latin-1", "too large"],
+)
+def test_header_explains_a_rejected_body(body, reason):
+    _, listener = create_listener()
+    call = listener.begin("PUT", "/message", body)
+    assert call.response == (400, NO)
+    assert reason in call.response_headers["X-Raftd-Error"]
