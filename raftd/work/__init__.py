@@ -23,7 +23,7 @@ class Snooze(Exception):
 
 
 class Retry(Exception):
-    """A failed attempt, with an optional `error`. The job is ready again after `seconds`."""
+    """A failed attempt, with an optional `error`. The job is retried after `seconds`."""
 
     def __init__(self, seconds: float, error: BaseException | str = "") -> None:
         super().__init__(str(error) or f"retry in {seconds:g} s")

@@ -12,12 +12,12 @@ from contextlib import suppress
 from raftd.client.asynchronous import AsyncJob
 from raftd.work.signals import signal_name
 
-#: Time in seconds from SIGTERM to SIGKILL, if the reservation expires or the worker is stopping.
-_TERMINATE_S = 1.0
+#: Seconds between SIGTERM and SIGKILL when a reservation expires or the worker shuts down.
+_TERMINATE_TIMEOUT_S = 1.0
 
 
 class CommandFailed(Exception):
-    """A command that exited with a status other than 0, or was terminated by a signal."""
+    """The command exited with a nonzero status or was terminated by a signal."""
 
 
 def build_runner(argv: list[str]) -> Callable[[AsyncJob], Awaitable[None]]:
@@ -50,11 +50,11 @@ def build_runner(argv: list[str]) -> Callable[[AsyncJob], Awaitable[None]]:
 
 
 async def _terminate(process: Process) -> None:
-    """Terminate the process group of the command. If cancelled, kill it immediately."""
+    """Terminate the command's process group. If cancelled, kill the group immediately."""
     try:
         with suppress(ProcessLookupError, TimeoutError):
             os.killpg(process.pid, signal.SIGTERM)
-            async with asyncio.timeout(_TERMINATE_S):
+            async with asyncio.timeout(_TERMINATE_TIMEOUT_S):
                 await process.wait()
     finally:
         with suppress(ProcessLookupError):

@@ -1,4 +1,4 @@
-"""Options and common functions of the workers."""
+"""Options and helpers shared by all workers."""
 
 from __future__ import annotations
 
@@ -11,17 +11,17 @@ import msgspec
 
 log = logging.getLogger("raftd.work")
 
-#: Time in seconds for which a worker keeps trying to report a result while no node is reachable. It
-#: is long because a job without a reported result runs again.
+#: How long a worker keeps trying to report a result while no node is reachable. The timeout is
+#: generous because the job runs again if its result is never reported.
 REPORT_TIMEOUT_S = 86_400.0
 
 
 class Options(msgspec.Struct, frozen=True):
-    """Options of `raftd work`.
+    """Options for `raftd work`.
 
-    `retry_delay_s` is the time until a failed job is ready again, and `grace_s` the time that jobs
-    have to finish after a stop signal. `prefetch`, the number of reserved jobs, is at least
-    `concurrency`, the number of running jobs.
+    `retry_delay_s` is the delay before a failed job is retried, and `grace_s` is the grace period
+    after a stop signal. `concurrency` limits the number of running jobs. `prefetch` limits the
+    number of reserved jobs and must be at least `concurrency`.
     """
 
     url: str | None
@@ -41,7 +41,7 @@ def exit_now(status: int) -> NoReturn:
 
 
 class ConnectionLog:
-    """Logger of connection problems. It ignores outages that end within a few seconds."""
+    """A logger for outages that last more than a few seconds."""
 
     _LOG_DELAY_S = 3.0
 
@@ -50,7 +50,7 @@ class ConnectionLog:
         self._is_outage_logged = False
 
     def update(self, problem: str, now_s: float) -> None:
-        """Process the reason why no node is reachable, or "" if the client is connected."""
+        """Update the connection state. `problem` is the last error, or "" while connected."""
         if not problem:
             if self._is_outage_logged:
                 log.warning("connected to a node again")

@@ -24,7 +24,7 @@ _MAX_DELAY_S = 1e9
 class Outcome(msgspec.Struct, frozen=True):
     """The result of an attempt, its error, and the delay before the next attempt.
 
-    With `unless_backoff`, a backoff in the policy of the tube takes precedence over the delay.
+    If `unless_backoff` is set, the tube's backoff policy takes precedence over the delay.
     """
 
     result: Literal["done", "snoozed", "failed", "buried"]
@@ -62,7 +62,7 @@ class Outcome(msgspec.Struct, frozen=True):
         log.log(level, format_line(job, started_s, self.result, self.error), exc_info=traceback)
 
     def log_unreported(self, job: JobView, started_s: float, reason: RaftdError) -> None:
-        """Log that the outcome could not be reported to the cluster, and the `reason`."""
+        """Log why the outcome could not be reported to the cluster."""
         log.warning(
             format_line(
                 job,
@@ -74,7 +74,7 @@ class Outcome(msgspec.Struct, frozen=True):
 
 
 def check_result(result: object) -> TypeError | None:
-    """Return an error if `result` is a coroutine or generator: its code has not run."""
+    """Return an error if `result` is a coroutine or generator, which would never run."""
     if isinstance(result, Coroutine | Generator):
         result.close()
     elif not isinstance(result, Awaitable | AsyncGenerator):
@@ -86,13 +86,13 @@ def check_result(result: object) -> TypeError | None:
 
 
 def _limit_delay_s(seconds: float) -> float:
-    """Limit a delay to the valid range. NaN becomes 0."""
+    """Clamp a delay to the valid range. NaN becomes 0."""
     is_nan = seconds != seconds
     return 0.0 if is_nan else min(max(seconds, 0.0), _MAX_DELAY_S)
 
 
 def determine_outcome(error: BaseException | None, retry_delay_s: float) -> Outcome:
-    """Return the outcome of a job whose function raised `error`, or returned (None).
+    """Return a job's outcome. `error` is the exception that its function raised, if any.
 
     `retry_delay_s` applies if the error does not specify a delay.
     """
@@ -111,7 +111,7 @@ def determine_outcome(error: BaseException | None, retry_delay_s: float) -> Outc
 def format_line(
     job: JobView, started_s: float, result: str, detail: BaseException | str = ""
 ) -> str:
-    """Return a log message about a job. `started_s` is the monotonic time of its start."""
+    """Format a log message for a job that started at monotonic time `started_s`."""
     attempt = f", attempt {job.attempts + 1}" if job.attempts else ""
     text = describe_error(detail)
     reason = f": {printable(text)}" if text else ""

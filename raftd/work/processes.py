@@ -1,4 +1,4 @@
-"""Run several worker processes: restart those that fail, and stop all at the same time."""
+"""Supervise worker processes: restart them on failure and shut them down together."""
 
 from __future__ import annotations
 
@@ -18,15 +18,15 @@ from raftd.work.signals import PARENT_STOP_SIGNAL, STOP_SIGNALS, signal_name, st
 
 #: Time in seconds before a worker process is restarted.
 _RESTART_DELAY_S = 1.0
-#: Exit status for an invalid command line. It stops all processes, because a restart cannot help.
+#: Exit status for a usage error. Restarting would not help, so all workers are stopped.
 USAGE_STATUS = 2
 _SIGNALS = (*STOP_SIGNALS, signal.SIGCHLD)
 
 
 class Processes:
-    """`count` processes that call `run` and exit with the status that it returns.
+    """A pool of `count` processes, each of which calls `run` and exits with its return value.
 
-    The calling process must not have any threads, because it forks.
+    The calling process forks, so it must be single-threaded.
     """
 
     def __init__(self, count: int, run: Callable[[], int]) -> None:
@@ -34,14 +34,14 @@ class Processes:
         self._signals: SimpleQueue[int] = SimpleQueue()
         self._running: dict[int, int] = {}  # pipes for stop requests, by process id
         self._stop_count = 0
-        self._start_times_s = [0.0] * count  # of processes that are not running yet
+        self._start_times_s = [0.0] * count  # when each pending process is due to start
         self._status = 0
 
     def run(self) -> int:
-        """Run until a stop signal or an invalid command line ends all processes.
+        """Run until a stop signal or a usage error shuts down all workers.
 
-        Return the exit status: the highest status of the stopped processes, or 128 plus the number
-        of a second signal.
+        Return the highest worker exit status, or 128 plus the signal number if a second signal was
+        received.
         """
         for signum in _SIGNALS:
             signal.signal(signum, lambda number, frame: self._signals.put(number))
@@ -98,10 +98,9 @@ class Processes:
 
     @staticmethod
     def _log(text: str) -> None:
-        """Print `text` in the format of the log.
+        """Print `text` in the log format.
 
-        Logging is not configured in this process, because the functions of the workers may
-        configure it in theirs.
+        The parent leaves logging unconfigured so that worker functions can configure it themselves.
         """
         print(
             f"{time.strftime('%Y-%m-%d %H:%M:%S')},000 raftd.work[{os.getpid()}]: {text}",

@@ -1,4 +1,4 @@
-"""Stop signals of the worker processes."""
+"""Signal handling for worker processes."""
 
 from __future__ import annotations
 
@@ -8,19 +8,19 @@ import threading
 from collections.abc import Callable
 from types import FrameType
 
-#: Signals that stop a worker without a parent process.
+#: Signals that stop a standalone worker.
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
-#: Stop signal from the parent process. Workers with a parent process ignore all others: systemd
-#: sends SIGTERM to every process, and a second signal would end the worker immediately.
+#: The only signal that stops a supervised worker. systemd sends SIGTERM to every process, which
+#: would otherwise count as a second signal and make the worker exit immediately.
 PARENT_STOP_SIGNAL = signal.SIGUSR1
 
 _registered: list[int] = []
-_forking = threading.local()
+_fork_state = threading.local()
 _has_parent = False
 
 
 def handle_stop_signals(on_signal: Callable[[int], object]) -> None:
-    """Call `on_signal` with the number of each stop signal.
+    """Call `on_signal` with the signal number whenever a stop signal arrives.
 
     Forked child processes use the default signal handlers.
     """
@@ -32,15 +32,15 @@ def handle_stop_signals(on_signal: Callable[[int], object]) -> None:
 
 
 def stop_only_by_parent() -> None:
-    """Ignore all stop signals except that of the parent process.
+    """Ignore all stop signals except PARENT_STOP_SIGNAL.
 
-    Call this before `handle_stop_signals`. The other signals get an empty handler instead of
+    Call this before `handle_stop_signals`. The other signals get a no-op handler instead of
     SIG_IGN, which child processes would inherit.
     """
     global _has_parent
     _has_parent = True
     _handle(STOP_SIGNALS, lambda number: None)
-    # Before `handle_stop_signals` replaces this handler, the worker has no jobs to finish.
+    # Until `handle_stop_signals` replaces this handler, the worker has no jobs to finish.
     signal.signal(PARENT_STOP_SIGNAL, lambda number, frame: os._exit(0))
 
 
@@ -60,16 +60,16 @@ def _handle(numbers: tuple[signal.Signals, ...], on_signal: Callable[[int], obje
 def _block_signals() -> None:
     """Block stop signals during a fork.
 
-    Otherwise a signal could reach the child process before it has reset its handlers, and be lost.
+    A signal that reached the child before it reset its handlers would otherwise be lost.
     """
-    _forking.masks = [
-        *getattr(_forking, "masks", []),
+    _fork_state.masks = [
+        *getattr(_fork_state, "masks", []),
         signal.pthread_sigmask(signal.SIG_BLOCK, _registered),
     ]
 
 
 def _restore_mask() -> None:
-    signal.pthread_sigmask(signal.SIG_SETMASK, _forking.masks.pop())
+    signal.pthread_sigmask(signal.SIG_SETMASK, _fork_state.masks.pop())
 
 
 def _reset_handlers() -> None:

@@ -16,7 +16,7 @@ from raftd.work.outcome import determine_outcome, format_line
 from raftd.work.signals import handle_stop_signals
 
 _CHECK_INTERVAL_S = 1.0
-#: Time in seconds for cancelled tasks to finish: after the grace time, and after a second signal.
+#: Seconds to wait for cancelled tasks after the grace period and a second signal, respectively.
 _CANCEL_TIMEOUT_S = 3.0
 _FORCED_EXIT_TIMEOUT_S = 0.5
 
@@ -24,8 +24,8 @@ _FORCED_EXIT_TIMEOUT_S = 0.5
 class Tasks:
     """A worker that runs jobs as asyncio tasks until SIGTERM or SIGINT.
 
-    It stops like `Threads`, but cancels the tasks that are still running. It also cancels the task
-    of a job whose reservation has expired.
+    Shutdown works as in `Threads`, except that running tasks are cancelled. A task is also
+    cancelled if its job's reservation expires.
     """
 
     def __init__(self, options: Options, function: Callable[[AsyncJob], Awaitable[Any]]) -> None:
@@ -36,14 +36,14 @@ class Tasks:
         self._signal_count = 0
 
     async def run(self) -> int:
-        """Run until a stop signal. Return exit status 0 if no job was interrupted.
+        """Run until a stop signal arrives. Return exit status 0 if no job was interrupted.
 
         Raises RaftdError.
         """
         loop = asyncio.get_running_loop()
         handle_stop_signals(lambda number: self._signal(loop, number))
         log.info(
-            "running jobs of %s, up to %d at a time",
+            "running jobs from %s, up to %d at a time",
             ", ".join(self._options.tubes),
             self._options.concurrency,
         )
@@ -71,14 +71,14 @@ class Tasks:
             await self._wait_for_tasks(
                 _FORCED_EXIT_TIMEOUT_S if second_signal.done() else _CANCEL_TIMEOUT_S
             )
-            for task in self._tasks:  # kill commands that have ignored SIGTERM
+            for task in self._tasks:  # kill commands that ignored SIGTERM
                 task.cancel("the worker is stopping")
             await self._wait_for_tasks(_FORCED_EXIT_TIMEOUT_S)
             monitor.cancel()
         return status
 
     def _signal(self, loop: asyncio.AbstractEventLoop, number: int) -> None:
-        """Notify the event loop, and exit after a timeout in case a function blocks it."""
+        """Notify the event loop, and schedule a forced exit in case the loop is blocked."""
         self._signal_count += 1
         timeout_s = (
             self._options.grace_s + 2 * _CANCEL_TIMEOUT_S
@@ -91,7 +91,7 @@ class Tasks:
         loop.call_soon_threadsafe(self._signals.put_nowait, number)
 
     async def _wait_for_tasks(self, seconds: float, *signals: asyncio.Task[Any]) -> None:
-        """Wait until no task is running, one of `signals` has arrived, or `seconds` have passed."""
+        """Wait up to `seconds` for all tasks to finish or for one of `signals` to arrive."""
         deadline_s = time.monotonic() + seconds
         while (
             self._tasks
@@ -132,7 +132,7 @@ class Tasks:
         try:
             await self._function(job)
         except BaseException as exception:
-            # sys.exit() in the function must fail the job, not end the worker.
+            # sys.exit() in the function must fail the job, not stop the worker.
             error = exception
             # The function may have replaced the CancelledError with another exception.
             if asyncio.current_task().cancelling():  # type: ignore[union-attr]

@@ -15,15 +15,15 @@ from raftd.work.outcome import check_result, determine_outcome, format_line
 from raftd.work.signals import handle_stop_signals
 
 _CHECK_INTERVAL_S = 1.0
-#: Time in seconds for releasing the jobs that are still running when the worker exits.
+#: Seconds allowed for releasing unfinished jobs when the worker exits.
 _FORCED_EXIT_TIMEOUT_S = 0.5
 
 
 class Threads:
     """A worker that runs jobs in threads until SIGTERM or SIGINT.
 
-    The signal ends the reservation of new jobs and starts the grace time. After the grace time or a
-    second signal, the worker releases the jobs that are still running. This does not count as a
+    On the first signal, the worker stops reserving jobs and the grace period begins. When that
+    period expires or a second signal arrives, unfinished jobs are released without recording a
     failed attempt.
     """
 
@@ -32,20 +32,20 @@ class Threads:
         self._function = function
         self._client = Client(options.url, name="raftd work", timeout=REPORT_TIMEOUT_S)
         self._running: dict[Job, float] = {}  # monotonic start times
-        #: Received signals, and ended threads with the exception that ended them, if any.
+        #: Signal numbers, and a (thread, exception or None) pair for each thread that exits.
         self._events: SimpleQueue[int | tuple[threading.Thread, BaseException | None]] = (
             SimpleQueue()
         )
         self._threads: set[threading.Thread] = set()
 
     def run(self) -> int:
-        """Run until a stop signal. Return exit status 0 if no job was interrupted.
+        """Run until a stop signal arrives. Return exit status 0 if no job was interrupted.
 
         Raises RaftdError.
         """
         handle_stop_signals(self._events.put)
         log.info(
-            "running jobs of %s, up to %d at a time",
+            "running jobs from %s, up to %d at a time",
             ", ".join(self._options.tubes),
             self._options.concurrency,
         )
@@ -69,16 +69,16 @@ class Threads:
                     self._options.grace_s,
                 )
             signal_number = self._wait(time.monotonic() + self._options.grace_s)
-            return self._find_status(signal_number)
+            return self._exit_status(signal_number)
         finally:
             closing = threading.Thread(target=self._client.close, daemon=True)
             closing.start()
             closing.join(_FORCED_EXIT_TIMEOUT_S if self._running else None)
 
     def _wait(self, until_s: float) -> int:
-        """Wait for a signal, the end of all threads, or the time `until_s`.
+        """Wait until a signal arrives, all threads exit, or the deadline `until_s` passes.
 
-        Return the number of the signal, or 0. Raises the exception that ended a thread.
+        Return the signal number, or 0. If a thread failed, re-raise its exception.
         """
         connection_log = ConnectionLog()
         while self._threads and (remaining_s := until_s - time.monotonic()) > 0:
@@ -95,8 +95,8 @@ class Threads:
                 raise error
         return 0
 
-    def _find_status(self, signal_number: int) -> int:
-        """Return the exit status. Log the running jobs, which closing the client releases."""
+    def _exit_status(self, signal_number: int) -> int:
+        """Log the unfinished jobs that are about to be released, and return the exit status."""
         for job, started_s in list(self._running.items()):
             log.warning(format_line(job, started_s, "released because the worker is stopping"))
         if signal_number:
@@ -108,7 +108,7 @@ class Threads:
         try:
             for job in jobs:
                 self._run_job(job)
-        except BaseException as problem:  # `run` raises it: the worker needs all its threads
+        except BaseException as problem:  # re-raised by `run`: losing a thread is fatal
             error = problem
         finally:
             self._events.put((threading.current_thread(), error))
@@ -119,7 +119,7 @@ class Threads:
         try:
             error = check_result(self._function(job))
         except BaseException as exception:
-            # sys.exit() in the function must fail the job, not end the worker.
+            # sys.exit() in the function must fail the job, not stop the worker.
             error = exception
         outcome = determine_outcome(error, self._options.retry_delay_s)
         try:
