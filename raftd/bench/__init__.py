@@ -2,12 +2,12 @@
 
 | module | contents |
 |---|---|
-| `rates.py` | operations per second of the servers in `servers.py` |
+| `rates.py` | throughput of the servers in `servers.py` |
 | `load.py`, `loaders/` | load generators |
 | `background.py` | background load during a measurement |
 | `rounds.py`, `report.py` | results |
 | `capacity.py` | cost of large queues |
-| `entries.py` | log entries that take the longest time to apply |
+| `entries.py` | log entries that are slowest to apply |
 | `protocols.py` | comparison of the client protocol with the line protocol |
 | `chaos.py`, `proxy.py` | faults, and the proxy that injects them |
 | `recorded.py`, `*workload.py` | clients whose results are recorded and checked |

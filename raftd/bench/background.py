@@ -9,7 +9,7 @@ from typing import Self
 from raftd.bench.loaders.beanstalkd import BeanstalkdConnection
 from raftd.bench.local import LocalError
 
-#: Maximum number of puts in flight. With more, the socket buffers could fill up and block the
+#: Maximum number of puts in flight. Any more could fill the socket buffers and block the
 #: connection.
 _PUTS_IN_FLIGHT = 500
 _TUBE = "bench-waiting"
@@ -19,7 +19,7 @@ _OTHER_DESCRIPTORS = 64
 
 
 class BackgroundLoad:
-    """A context manager that creates background load on a server with the beanstalkd protocol.
+    """A context manager that creates background load on a beanstalkd-compatible server.
 
     It puts `waiting` jobs, creates `tubes` tubes and opens `idle` connections. Raises OSError,
     LoadError or LocalError.

@@ -1,7 +1,7 @@
 """`raftd bench capacity`: the cost of a large queue on this machine.
 
-The benchmark starts three nodes of a cluster of four. It puts jobs, and deletes them if requested.
-Then it restarts the nodes, and starts the fourth, which catches up from an empty data directory.
+The benchmark starts three nodes of a four-node cluster, puts jobs and optionally deletes them. It
+then restarts those nodes and starts the fourth, which catches up from an empty data directory.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class _Client:
         self._replies = self._socket.makefile("rb")
 
     def send(self, requests: list[bytes], expected: bytes) -> list[bytes]:
-        """Send `requests` and return the replies. Remove `expected`, with which each must start."""
+        """Send `requests` and return the replies, stripped of the required prefix `expected`."""
         replies = []
         for start in range(0, len(requests), _IN_FLIGHT):
             batch = requests[start : start + _IN_FLIGHT]
@@ -92,7 +92,7 @@ def measure_memory(pid: int) -> int:
 
 
 def measure_disk(directory: Path) -> int:
-    """Return the total size in bytes of the files below `directory`.
+    """Return the total size in bytes of the files under `directory`.
 
     Files that are deleted during the call are ignored.
     """
@@ -138,7 +138,7 @@ class CapacityBenchmark:
             )
             self._add_row("jobs", f"{self._jobs:,} of {self._size} bytes")
             self._add_row("jobs per second", f"{self._jobs / seconds:,.0f}")
-            self._wait_until_equal(initial_nodes)
+            self._wait_until_caught_up(initial_nodes)
             self._add_usage_rows(initial_nodes, initial_memory, monitor)
             self._add_row(
                 "longest pause without forks, longest work", self._format_pauses(initial_nodes)
@@ -174,7 +174,7 @@ class CapacityBenchmark:
             return time.monotonic() - started
 
     def _load(self) -> None:
-        """Put all jobs, and delete them if requested, with one connection to each node."""
+        """Put all jobs and optionally delete them, using one connection per node."""
         nodes = list(self._cluster.running)
         errors: list[BaseException] = []
 
@@ -218,9 +218,9 @@ class CapacityBenchmark:
         return reply
 
     def _format_pauses(self, nodes: list[int]) -> str:
-        """Return the longest pause of these nodes, without forks, and the longest loop iteration.
+        """Format the longest pause (excluding forks) and longest loop iteration on `nodes`.
 
-        Both are measured since the start of each node.
+        Both are measured from node startup.
         """
         longest, work = 0.0, 0.0
         for node in nodes:
@@ -228,7 +228,7 @@ class CapacityBenchmark:
             longest, work = max(longest, status.longest_pause_ms), max(work, status.longest_work_ms)
         return f"{longest:.0f} ms, {work:.0f} ms"
 
-    def _wait_until_equal(self, nodes: list[int]) -> None:
+    def _wait_until_caught_up(self, nodes: list[int]) -> None:
         max_index = max(self._applied_index(node) for node in nodes)
         wait_for(
             lambda: all(self._applied_index(node) >= max_index for node in nodes),
@@ -240,8 +240,8 @@ class CapacityBenchmark:
         self, nodes: list[int], initial_memory: dict[int, int], monitor: _UsageMonitor
     ) -> None:
         if self._churn:
-            self._add_row("peak memory of a node", f"{monitor.max_memory_bytes / 1e6:,.0f} MB")
-            self._add_row("peak disk usage of a node", f"{monitor.max_disk_bytes / 1e6:,.0f} MB")
+            self._add_row("peak memory per node", f"{monitor.max_memory_bytes / 1e6:,.0f} MB")
+            self._add_row("peak disk usage per node", f"{monitor.max_disk_bytes / 1e6:,.0f} MB")
         else:
             job_sizes = [
                 (measure_memory(self._cluster.running[node].process.pid) - initial_memory[node])
@@ -281,10 +281,10 @@ class CapacityBenchmark:
         cluster = self._cluster
         last = cluster.nodes[-1]
         cluster.start(last)
-        self._wait_until_equal(cluster.nodes)
+        self._wait_until_caught_up(cluster.nodes)
 
 
 def run(jobs: int, size: int, churn: bool, data: Path | None, console: Console) -> None:
-    """Run `raftd bench capacity` with data below `data`. Raises LocalError."""
+    """Run `raftd bench capacity`, storing data under `data`. Raises LocalError."""
     with tempfile.TemporaryDirectory(prefix="raftd-scale-", dir=data) as directory:
         CapacityBenchmark(jobs, size, churn, console, Path(directory)).run()

@@ -1,9 +1,9 @@
 """`raftd chaos`: inject faults into three real nodes, and check all replies to clients.
 
-The test kills and stops processes, and creates partitions, slow links and broken connections with a
-proxy between the nodes. The main thread runs the reactor one iteration at a time, so that the test
-can be written as a sequence of steps. At the end, the logs of all nodes are compared with each
-other and with the recorded requests and replies.
+The test kills and suspends processes, and uses a proxy to create partitions, slow links and broken
+connections. The main thread runs the reactor one iteration at a time, so the test can be written
+sequentially. Finally, the nodes' logs are compared with each other and with the recorded requests
+and replies.
 """
 
 from __future__ import annotations
@@ -49,19 +49,19 @@ reactor = cast(Any, _reactor)
 NODES = 3
 _CLIENTS = 12
 _PIPELINE = 3
-_PAUSE_S = 0.03  # average time between two requests of a client
+_PAUSE_S = 0.03  # mean interval between a client's requests
 _PRODUCERS = 16
 _WORKERS = 6
-_PUT_PAUSE_S = 0.001  # average time between two puts of a producer
+_PUT_PAUSE_S = 0.001  # mean interval between a producer's puts
 _ITERATION_S = 0.02
 _STATUS_INTERVAL_S = 0.1
-_START_S = 20.0
+_START_TIMEOUT_S = 20.0
 _SETTLE_TIMEOUT_S = 30.0
-#: Loopback address of the proxy. It differs from that of the nodes, so both can use the same ports.
+#: The proxy has its own loopback address so that it can use the same ports as the nodes.
 _PROXY_HOST = "127.0.0.2"
-#: Lowest exit status of a command that was terminated by a signal.
+#: Exit statuses at or above this value indicate termination by a signal.
 _SIGNAL_STATUS = 128
-#: Average time between the starts of two faults, and maximum duration of a fault, in seconds.
+#: Mean interval between faults, and maximum fault duration, in seconds.
 _FAULT_INTERVAL_S = 1.0
 _MAX_FAULT_S = 2.5
 
@@ -86,7 +86,7 @@ class ProxiedCluster(LocalCluster):
         super().close()
 
     def close_proxy(self) -> None:
-        """Close the proxy. Call this in the thread of the reactor."""
+        """Close the proxy. Must be called from the reactor thread."""
         self.proxy.close()
 
     def signal(self, node: int, number: signal.Signals) -> None:
@@ -106,7 +106,7 @@ class Chaos:
         self._faults: Counter[str] = Counter()
         self._problems: list[str] = []
         self._leaders: list[tuple[int, int]] = []  # observed (term, node)
-        self._busy: set[int] = set()  # killed or stopped nodes
+        self._down_nodes: set[int] = set()  # killed or stopped nodes
         self._cluster: ProxiedCluster
         self._clients: list[RecordedClient] = []
         self._python_clients = ClientWorkload(_PUT_PAUSE_S)
@@ -114,19 +114,19 @@ class Chaos:
         self._monitors: dict[int, StatusMonitor] = {}
 
     def run(self) -> bool:
-        """Run the test. Return whether it was conclusive and found no problem.
+        """Run the test. Return whether it was conclusive and found no problems.
 
         Raises LocalError if a node exited unexpectedly.
         """
-        observer = cast(Any, self._logged)
+        observer = cast(Any, self._event_logged)
         globalLogPublisher.addObserver(observer)
         try:
             return self._run()
         finally:
             globalLogPublisher.removeObserver(observer)
 
-    def _logged(self, event: LogEvent) -> None:
-        """Record an exception in a callback as a problem. The reactor only logs it."""
+    def _event_logged(self, event: LogEvent) -> None:
+        """Record an unhandled callback exception, which the reactor would only log."""
         if "log_failure" in event:
             self._problems.append(f"bug: {event['log_failure'].getTraceback()}")
 
@@ -138,7 +138,7 @@ class Chaos:
         return self._check(commit)
 
     def _run_cluster(self) -> int:
-        """Run the cluster, the clients and the faults. Return the commit index at the end."""
+        """Run the workload while injecting faults. Return the final commit index."""
         with ProxiedCluster(self._directory, NODES, self._random) as self._cluster:
             self._restart_monitors()
             addresses = [self._cluster.address(node, "client") for node in self._cluster.nodes]
@@ -146,7 +146,7 @@ class Chaos:
                 RecordedClient(reactor, self._random, number, addresses, _PIPELINE, _PAUSE_S)
                 for number in range(_CLIENTS)
             ]
-            self._wait_for(lambda: self._leader() != 0, _START_S, "an elected leader")
+            self._wait_for(lambda: self._leader() != 0, _START_TIMEOUT_S, "an elected leader")
             for client in self._clients:
                 client.start()
             self._python_clients.start(addresses, _PRODUCERS, _WORKERS)
@@ -183,7 +183,7 @@ class Chaos:
     def _iterate(self) -> None:
         """Run one reactor iteration and record new leaders.
 
-        Signals are held until the end of the iteration, because the reactor would suppress the
+        Signals are deferred until the end of the iteration, because the reactor would suppress the
         SystemExit that their handlers raise.
         """
         with signals.held():
@@ -211,7 +211,7 @@ class Chaos:
         return [monitor.status for monitor in self._monitors.values() if monitor.status is not None]
 
     def _leader(self) -> int:
-        """Return the leader in the highest term that a node reports, or 0."""
+        """Return the reported leader with the highest term, or 0."""
         return max(
             ((status.term, status.leader) for status in self._statuses() if status.leader),
             default=(0, 0),
@@ -239,7 +239,7 @@ class Chaos:
     def _inject_fault(self) -> None:
         """Inject a random fault. Half of the faults affect the leader.
 
-        Faults can overlap, but a node that is killed or stopped is not killed or stopped again.
+        Faults can overlap, but a node that is already down is not killed or suspended again.
         """
         node = self._leader() if self._random.random() < 0.5 else 0
         node = node or self._random.choice(self._cluster.nodes)
@@ -262,17 +262,17 @@ class Chaos:
         self._faults[fault] += 1
 
     def _kill(self, node: int, other: int, seconds: float) -> None:
-        if node not in self._busy:
+        if node not in self._down_nodes:
             self._count("kill (SIGKILL)")
-            self._busy.add(node)
+            self._down_nodes.add(node)
             self._kill_now(node)
             self._call_later(seconds, self._start, node)
 
     def _kill_all(self, node: int, other: int, seconds: float) -> None:
-        if not self._busy:
+        if not self._down_nodes:
             self._count("kill of all nodes (SIGKILL)")
             for peer in self._cluster.nodes:
-                self._busy.add(peer)
+                self._down_nodes.add(peer)
                 self._kill_now(peer)
                 self._call_later(self._random.uniform(0, 0.5), self._start, peer)
 
@@ -281,18 +281,18 @@ class Chaos:
         self._cluster.kill(node)
 
     def _start(self, node: int) -> None:
-        self._busy.discard(node)
+        self._down_nodes.discard(node)
         self._cluster.start(node)
 
     def _stop(self, node: int, other: int, seconds: float) -> None:
-        if node not in self._busy:
+        if node not in self._down_nodes:
             self._count("stop (SIGSTOP, SIGCONT)")
-            self._busy.add(node)
+            self._down_nodes.add(node)
             self._cluster.signal(node, signal.SIGSTOP)
             self._call_later(seconds, self._resume, node)
 
     def _resume(self, node: int) -> None:
-        self._busy.discard(node)
+        self._down_nodes.discard(node)
         self._cluster.signal(node, signal.SIGCONT)
 
     def _cut(self, pairs: set[Pair], seconds: float) -> None:
@@ -337,8 +337,8 @@ class Chaos:
     # -- recovery -----------------------------------------------------------------------------
 
     def _settle(self) -> None:
-        """End all faults, then check that all requests complete and all nodes reach one state."""
-        self._wait_for(lambda: not self._busy, _MAX_FAULT_S + 1, "the end of the last fault")
+        """Clear all faults, then check that all requests complete and the nodes converge."""
+        self._wait_for(lambda: not self._down_nodes, _MAX_FAULT_S + 1, "the end of the last fault")
         self._cluster.proxy.heal()
         for client in self._clients:
             client.finish()
@@ -353,7 +353,7 @@ class Chaos:
             self._wait_for(
                 lambda: self._python_clients.is_done,
                 _SETTLE_TIMEOUT_S,
-                "completion of every job of the Python clients after the last fault",
+                "completion of all Python client jobs after the last fault",
             )
             self._wait_for(
                 lambda: self._policies.is_done,
@@ -390,7 +390,7 @@ class Chaos:
                 "one leader, and all nodes at the same log index, after the last fault",
             )
         except LocalError as error:
-            self._cluster.check()  # report a node that has exited as the cause
+            self._cluster.check()  # if a node has exited, report that instead
             self._problems.append(f"liveness: {error}")
 
     def _nodes_agree(self) -> bool:
@@ -441,7 +441,7 @@ class Chaos:
         except (StorageError, ValueError) as error:  # an unreadable or invalid log
             self._problems.append(f"bug: {error}")
         if len(set(hashes.values())) > 1:
-            self._problems.append(f"the committed entries of the nodes differ: {hashes}")
+            self._problems.append(f"committed entries differ between nodes: {hashes}")
         self._problems += [problem for client in self._clients for problem in client.problems]
         self._problems += self._python_clients.problems + self._policies.problems
         problems = self._problems + verdict.problems
@@ -449,7 +449,7 @@ class Chaos:
         return not problems and verdict.proves_something
 
     def _committed(self, node: int, commit: int) -> list[Entry]:
-        """Return the committed entries on the disk of a node."""
+        """Read the committed entries from a node's disk."""
         directory = self._directory / "data" / str(node)
         identity = VoteFile(RealFileSystem(), str(directory)).read()
         if identity is not None and identity.first_segment > 1:
@@ -520,9 +520,9 @@ def _hash(entries: list[Entry]) -> str:
 
 
 def run(minutes: float, console: Console) -> bool:
-    """Run `raftd chaos` and return whether it found no problem.
+    """Run `raftd chaos` and return whether it passed.
 
-    After a failure, keep the data of the nodes and the recorded history. Raises LocalError.
+    On failure, keep the data directories and the recorded history. Raises LocalError.
     """
     directory = Path(mkdtemp(prefix="raftd-chaos-"))
     keep = True
@@ -530,13 +530,13 @@ def run(minutes: float, console: Console) -> bool:
         keep = not Chaos(minutes, console, directory).run()
         if keep:
             console.print(
-                f"the data of the nodes and the recorded history are in {directory}",
+                f"the node data and the recorded history are in {directory}",
                 highlight=False,
                 soft_wrap=True,
             )
         return not keep
     except LocalError as error:
-        raise LocalError(f"{error}\nThe data of the nodes is in {directory}") from None
+        raise LocalError(f"{error}\nThe node data is in {directory}") from None
     except SystemExit as exiting:
         keep = not (isinstance(exiting.code, int) and exiting.code >= _SIGNAL_STATUS)
         raise

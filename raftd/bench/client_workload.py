@@ -1,8 +1,7 @@
 """Python clients for `raftd chaos`, which check that each job is put once and completed once.
 
-Producers are threads with a `Client`, workers are asyncio tasks with an `AsyncClient`. The core of
-each client records the requests and replies on the wire, so that the results that the client
-reports can be compared with them.
+Producers are threads that use `Client`; workers are asyncio tasks that use `AsyncClient`. Each
+client records its wire-level requests and replies for comparison with the results that it reports.
 """
 
 from __future__ import annotations
@@ -35,18 +34,17 @@ _TUBE = "unique"
 _TTR_S = 8.0
 _TIMEOUT_S = 6.0
 _PREFETCH = 6
-#: Number of unfinished jobs at which producers pause, and the interval in seconds at which they
-#: check it.
+#: Number of unfinished jobs at which producers pause, and their polling interval while paused.
 _BACKLOG = 400
 _CHECK_INTERVAL_S = 0.01
 #: Number of jobs in a put without a key.
 _JOBS_PER_PUT = 4
-#: Maximum duration of a job in seconds. A few long jobs run while a node fails and recovers.
+#: Maximum job durations in seconds. A few jobs are long enough to span a node restart.
 _MAX_SHORT_JOB_S = 0.01
 _MAX_LONG_JOB_S = 1.5
 _LONG_JOB_RATE = 0.03
 _FAILURE_RATE = 0.02
-_JOIN_S = 60.0
+_JOIN_TIMEOUT_S = 60.0
 
 
 class RecordedCore(Core):
@@ -123,10 +121,10 @@ class _Worker(AsyncClient):
 
 
 class ClientWorkload:
-    """Producers and workers. `counts` contains the numbers of some events by description."""
+    """Producers and workers. `counts` holds event counters, keyed by description."""
 
     def __init__(self, pause_s: float) -> None:
-        """`pause_s` is the average time between two puts of a producer."""
+        """`pause_s` is the mean interval between a producer's puts."""
         self.counts: Counter[str] = Counter()
         self._pause_s = pause_s
         self._errors: list[BaseException] = []
@@ -152,7 +150,7 @@ class ClientWorkload:
     # -- interface for `chaos.py` -------------------------------------------------------------
 
     def start(self, addresses: list[HostPort], producers: int, workers: int) -> None:
-        """Start the clients. Each can connect to all client listeners at `addresses`."""
+        """Start the clients, each of which may connect to any of `addresses`."""
         url = "raftd://" + ",".join(format_address(*address) for address in addresses)
         self._producers = [
             _Producer(url, name=f"producer {number}", timeout=_TIMEOUT_S)
@@ -169,10 +167,7 @@ class ClientWorkload:
             thread.start()
 
     def node_killed(self, address: HostPort) -> None:
-        """Record the reservations of workers that are connected to this node.
-
-        They must survive its failure.
-        """
+        """Record the reservations held through this node, which must survive its failure."""
 
         async def record() -> None:
             for worker in self._workers:
@@ -180,7 +175,7 @@ class ClientWorkload:
                     self._surviving.update(worker.core.reservations)
 
         if not self._errors:
-            asyncio.run_coroutine_threadsafe(record(), self._loop).result(_JOIN_S)
+            asyncio.run_coroutine_threadsafe(record(), self._loop).result(_JOIN_TIMEOUT_S)
 
     def stop_putting(self) -> None:
         self._stop_putting.set()
@@ -196,7 +191,7 @@ class ClientWorkload:
 
     def close(self) -> None:
         self._loop.call_soon_threadsafe(self._stop_working.set)
-        self._worker_thread.join(_JOIN_S)
+        self._worker_thread.join(_JOIN_TIMEOUT_S)
 
     @property
     def _cores(self) -> list[Any]:
@@ -210,7 +205,7 @@ class ClientWorkload:
 
     @property
     def resumed(self) -> int:
-        """Number of times that a session was resumed."""
+        """Number of session resumptions."""
         return sum(core.resumed for core in self._cores)
 
     @property
@@ -240,7 +235,7 @@ class ClientWorkload:
         return found
 
     def summary(self) -> dict[str, int]:
-        """Return the results as numbers by description."""
+        """Return the result counters, keyed by description."""
         return {
             "jobs put by Python clients": len(self._put),
             "jobs completed by Python clients": len(self._put.keys() & self._completed.keys()),
@@ -258,7 +253,7 @@ class ClientWorkload:
     def _run_thread(self, run: Any, *args: Any) -> None:
         try:
             run(*args)
-        except BaseException as error:  # otherwise only this thread would end
+        except BaseException as error:  # would otherwise terminate only this thread
             self._errors.append(error)
 
     def _produce(self, number: int) -> None:
@@ -281,16 +276,16 @@ class ClientWorkload:
                     len(self._put) - len(self._completed) > _BACKLOG
                     and not self._stop_putting.is_set()
                 ):
-                    # The final check is slow if there were long queues.
+                    # Long queues slow down the final check.
                     self._stop_putting.wait(_CHECK_INTERVAL_S)
 
     def _put_jobs(self, client: Client, bodies: list[str], key: str | None) -> None:
-        """Put all jobs in one request. With a key, repeat it until its result is known."""
+        """Put all jobs in one request. If `key` is given, retry until the outcome is known."""
         while True:
             try:
                 ids = client.put_many(_TUBE, bodies, ttr=_TTR_S, key=key)
             except (OutcomeUnknown, TimedOut, Unreachable) as error:
-                self.counts[f"puts that ended with {type(error).__name__}"] += 1
+                self.counts[f"puts that raised {type(error).__name__}"] += 1
                 if key is not None and not (
                     self._stop_putting.is_set() and isinstance(error, Unreachable)
                 ):
@@ -351,7 +346,7 @@ class ClientWorkload:
             self.counts["reservations lost"] += 1
             return
         except (OutcomeUnknown, TimedOut, Unreachable) as error:
-            self.counts[f"job results that ended with {type(error).__name__}"] += 1
+            self.counts[f"job results that raised {type(error).__name__}"] += 1
             if not fails and not isinstance(error, Unreachable):
                 with self._lock:
                     self._possibly_completed.add(body)
@@ -360,7 +355,7 @@ class ClientWorkload:
             self._errors.append(error)
             return
         if (job.id, job.token) in self._surviving:
-            self.counts["reservations kept after the failure of a node"] += 1
+            self.counts["reservations kept after a node failure"] += 1
         if not fails:
             with self._lock:
                 self._completed[body] += 1

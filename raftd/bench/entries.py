@@ -1,9 +1,9 @@
-"""`raftd bench entries`: the longest time to apply a log entry of each kind, in a worst-case queue.
+"""`raftd bench entries`: worst-case time to apply each kind of log entry.
 
-The benchmark measures only the state machine, without network or disk. The queue has a million jobs
-in all states, ten thousand tubes and ten thousand sessions. Some sessions wait for jobs of a
-thousand tubes, and one has reserved a hundred thousand jobs. Batches are as long as a gateway
-permits. If an entry exceeds its budget, later entries complete its work. They are also measured.
+The benchmark measures only the state machine, with no network or disk I/O. The queue has a million
+jobs in various states, 10,000 tubes and 10,000 sessions. Some sessions wait on 1,000 tubes, and one
+session holds 100,000 reservations. Batches are as large as a gateway permits. Work that exceeds an
+entry's budget is deferred to later entries, which are also measured.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from raftd.limits import JOBS_PER_PUT, WATCHED_TUBES
 _BODY = b"x" * 200
 _LONG_TTR_MS = 1 << 40
 _TTR_MS = 60_000
-#: Number of waiting sessions, and of tubes that each watches.
+#: Number of waiting sessions, and number of tubes watched by each.
 _WAITING = 300
 _WATCHED = 1_000
 _MAX_ENTRY_MS = 10.0
@@ -46,7 +46,7 @@ class Size(msgspec.Struct, frozen=True):
 
 
 class LongestEntry(msgspec.Struct):
-    """The longest entry of a kind, in milliseconds of processor time.
+    """The slowest entry of a given kind, with its CPU time in milliseconds.
 
     `entries` is the number of measured entries, including those that complete deferred work.
     """
@@ -74,7 +74,7 @@ class Queue:
         self._fill()
 
     def apply(self, payload: c.Payload | None = None) -> float:
-        """Apply one entry and return its processor time in seconds."""
+        """Apply one entry and return the CPU time in seconds."""
         data = c.encode_payload(payload) if payload is not None else b""
         before = time.thread_time()
         effects = self.machine.apply(self.machine.applied_index + 1, self.now_ms, data)
@@ -83,12 +83,12 @@ class Queue:
         return seconds
 
     def open(self, node: int, incarnation: int) -> float:
-        """Open the gateway of a node. Return the processor time in seconds."""
+        """Open a node's gateway. Return the CPU time in seconds."""
         self._seqs[node] = 0
         return self.apply(c.OpenGateway(node, incarnation))
 
     def batch(self, commands: list[c.Command], node: int = 1) -> float:
-        """Apply one entry with these commands. Return its processor time in seconds."""
+        """Apply `commands` as one entry. Return the CPU time in seconds."""
         self._seqs[node] += 1
         return self.apply(
             c.Batch(node, self.machine.gateways[node].incarnation, self._seqs[node], commands)
@@ -102,7 +102,7 @@ class Queue:
             self.apply_pending()
 
     def apply_pending(self) -> Iterable[float]:
-        """Apply entries until no deferred work remains. Return their processor times in seconds."""
+        """Apply entries until no deferred work remains. Return their CPU times in seconds."""
         seconds = []
         while (due_ms := self.machine.next_due_ms()) is not None and due_ms <= self.now_ms:
             seconds.append(self.apply())
@@ -158,7 +158,7 @@ class Queue:
     ) -> list[int]:
         """Return the ids of up to `max_count` jobs in this state.
 
-        They are reserved by `holder` (node and session), or else distributed over the queue.
+        If `holder` (node, session) is given, select its jobs. Otherwise, sample the queue.
         """
         found = (
             id
@@ -171,8 +171,8 @@ class Queue:
             else list(islice(found, max_count))
         )
 
-    def limit_batch(self, commands: Iterable[c.Command], watched: int = 1) -> list[c.Command]:
-        """Return the longest batch that a gateway would create from these commands."""
+    def largest_batch(self, commands: Iterable[c.Command], watched: int = 1) -> list[c.Command]:
+        """Return the largest batch that a gateway would create from these commands."""
         batch: list[c.Command] = []
         steps = 0
         for command in commands:
@@ -183,8 +183,7 @@ class Queue:
         return batch
 
 
-#: Applies entries of one kind. Yields the number of commands and the processor time in seconds of
-#: each.
+#: Applies entries of one kind, yielding (command count, CPU seconds) for each.
 Kind = Callable[[Queue], Iterator[tuple[int, float]]]
 KINDS: dict[str, Kind] = {}
 
@@ -206,7 +205,7 @@ def _register_commands(
 ) -> None:
     def kind(queue: Queue) -> Iterator[tuple[int, float]]:
         for _ in range(times):
-            commands = queue.limit_batch(make(queue), watched)
+            commands = queue.largest_batch(make(queue), watched)
             if commands:
                 yield len(commands), queue.batch(commands, node)
                 for seconds in queue.apply_pending():
@@ -304,7 +303,7 @@ _register_commands(
 
 
 def _use_busiest_session(queue: Queue) -> int:
-    """Return the session with the most reserved jobs, after it watches only an empty tube."""
+    """Make the session with the most reservations watch only an empty tube; return its number."""
     if "nothing" not in queue.machine.tubes:
         queue.batch([c.Watch(2, "nothing"), c.Ignore(2, "default")])
     return 2
@@ -315,7 +314,7 @@ def _put_for_waiting(queue: Queue) -> Iterator[tuple[int, float]]:
     puts: list[c.Command] = [
         c.Put(5, 1, 0, _LONG_TTR_MS, _BODY, f"wide{number}") for number in range(_COMMANDS)
     ]
-    commands = queue.limit_batch(puts)
+    commands = queue.largest_batch(puts)
     yield len(commands), queue.batch(commands)
     for seconds in queue.apply_pending():
         yield 0, seconds
@@ -339,7 +338,7 @@ def _wait(queue: Queue) -> Iterator[tuple[int, float]]:
     for name in [f"wide{number}" for number in range(_WATCHED)]:
         queue.apply_all((c.Delete(5, id) for _, id in list(queue.machine.tubes[name].ready)))
     while sessions:
-        commands = queue.limit_batch((c.Reserve(number, 60_000) for number in sessions), _WATCHED)
+        commands = queue.largest_batch((c.Reserve(number, 60_000) for number in sessions), _WATCHED)
         del sessions[: len(commands)]
         yield len(commands), queue.batch(commands, node=2)
 
@@ -373,36 +372,36 @@ def _pause_ends(queue: Queue) -> Iterator[tuple[int, float]]:
         yield 0, seconds
 
 
-@_register("close of a session that watches 1,000 tubes")
+@_register("closing a session that watches 1,000 tubes")
 def _close_session(queue: Queue) -> Iterator[tuple[int, float]]:
-    commands = queue.limit_batch(c.CloseSession(number) for number in range(1, _WAITING // 2))
+    commands = queue.largest_batch(c.CloseSession(number) for number in range(1, _WAITING // 2))
     yield len(commands), queue.batch(commands, node=2)
     for seconds in queue.apply_pending():
         yield 0, seconds
 
 
-@_register("close of a session with 100,000 reserved jobs")
+@_register("closing a session with 100,000 reserved jobs")
 def _close_holder(queue: Queue) -> Iterator[tuple[int, float]]:
     yield 1, queue.batch([c.CloseSession(2)])
     for seconds in queue.apply_pending():
         yield 0, seconds
 
 
-@_register("close of a gateway, sessions watch 1,000 tubes")
+@_register("closing a gateway whose sessions watch 1,000 tubes")
 def _close_gateway(queue: Queue) -> Iterator[tuple[int, float]]:
     yield 0, queue.apply(c.CloseGateway(2, 1))
     for seconds in queue.apply_pending():
         yield 0, seconds
 
 
-@_register("reopening of a gateway with 10,000 sessions")
+@_register("reopening a gateway with 10,000 sessions")
 def _open_gateway(queue: Queue) -> Iterator[tuple[int, float]]:
     yield 0, queue.open(1, 2)
     for seconds in queue.apply_pending():
         yield 0, seconds
 
 
-@_register("end of all delays at the same time")
+@_register("all delays expiring at once")
 def _delays(queue: Queue) -> Iterator[tuple[int, float]]:
     queue.now_ms += 10_000_000
     for seconds in queue.apply_pending():
@@ -495,7 +494,7 @@ def _set_policies(queue: Queue) -> Iterator[tuple[int, float]]:
 
 
 def measure(size: Size, console: Console) -> list[LongestEntry]:
-    """Return the longest entry of each kind in a queue of this size."""
+    """Return the slowest entry of each kind in a queue of this size."""
     first, second, _ = gc.get_threshold()
     gc.set_threshold(first, second, 1 << 30)  # as on a node (`server/collector.py`)
     with console.status("filling the queue …"):
@@ -503,7 +502,7 @@ def measure(size: Size, console: Console) -> list[LongestEntry]:
     gc.freeze()
     found = []
     for name, kind in KINDS.items():
-        gc.freeze()  # exclude objects of earlier kinds from this measurement
+        gc.freeze()  # exclude objects left over from earlier measurements
         with console.status(f"{name} …"):
             measured = list(kind(queue))
         if measured:

@@ -1,4 +1,4 @@
-"""`raftd bench evaluation`: the benchmark that authors of small Raft queues publish.
+"""`raftd bench evaluation`: the benchmark commonly published for small Raft queues.
 
 One client puts messages, then reserves and deletes them, with one request in flight. The benchmark
 repeats this for several cluster and message sizes on one machine. After the puts, it checks that
@@ -26,11 +26,11 @@ from raftd.client.connection import NoReply
 NODES = (3, 5, 7, 13)
 SIZES = (4, 200, 640)
 MESSAGES = (50, 100, 200, 500, 1000, 2000)
-_STATS_S = 5.0
+_STATS_TIMEOUT_S = 5.0
 
 
 class Options(msgspec.Struct, frozen=True):
-    """Options of `raftd bench evaluation`."""
+    """Options for `raftd bench evaluation`."""
 
     nodes: tuple[int, ...]
     messages: tuple[int, ...]
@@ -83,14 +83,14 @@ def _wait_for_count(connection: BeanstalkdConnection, count: str) -> None:
 
 def _count_ready(address: tuple[str, int]) -> int:
     try:
-        return int(fetch_stats(address, _STATS_S)["current-jobs-ready"])
+        return int(fetch_stats(address, _STATS_TIMEOUT_S)["current-jobs-ready"])
     except NoReply as error:
         raise LocalError(str(error)) from None
 
 
 def run(options: Options, console: Console) -> None:
-    """Measure, print a table and write the plot. Raises LocalError, OSError or LoadError."""
-    # Import matplotlib now, to fail before the measurement if it is not installed.
+    """Run the benchmark and report the results. Raises LocalError, OSError or LoadError."""
+    # Fail early if matplotlib is not installed.
     draw = pyplot() if options.plot is not None else None
     points = []
     for nodes in options.nodes:

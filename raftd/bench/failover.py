@@ -1,8 +1,8 @@
-"""`raftd bench failover`: time without replies to puts when the leader fails or is replaced.
+"""`raftd bench failover`: how long puts stall when the leader fails or is replaced.
 
-The benchmark kills, pauses or isolates the leader, or transfers its leadership, while a client of
-each node puts one job after the other. The result is the gap: the longest time between two
-successive replies to any clients, from just before the fault until puts succeed again.
+The benchmark kills, pauses or isolates the leader, or transfers leadership, while one client per
+node puts jobs sequentially. The outage is the longest gap between consecutive replies, across all
+clients, from just before the fault until puts succeed again.
 """
 
 from __future__ import annotations
@@ -37,23 +37,23 @@ from raftd.tables import ensure_width
 reactor = cast(Any, _reactor)
 
 Fault = Literal["kill", "pause", "leadership transfer", "isolation"]
-#: Faults that do not require a proxy between the nodes. Other servers support only the first.
+#: Faults that do not require a proxy between the nodes. Other servers support only "kill".
 FAULTS: tuple[Fault, ...] = ("kill", "pause", "leadership transfer")
 _NODES = 3
 _TUBE = "failover"
 _BODY = b"x" * 200
 _STEADY_S = 0.5
 _TIMEOUT_S = 60.0
-#: Time in seconds without a reply after which a client tries the next node.
+#: Seconds that a client waits for a reply before trying the next node.
 _REPLY_TIMEOUT_S = 0.25
 _RECONNECT_S = 0.02
-#: Number of replies after the fault that show that the cluster has recovered.
+#: Number of replies required before the cluster is considered to have recovered.
 _REPLIES = 50
 _SETTLE_S = 0.05
 
 
 class Options(msgspec.Struct, frozen=True):
-    """Options of `raftd bench failover`."""
+    """Options for `raftd bench failover`."""
 
     times: int
     against: tuple[str, ...]
@@ -61,7 +61,7 @@ class Options(msgspec.Struct, frozen=True):
 
 
 class _Clients:
-    """A client for each node, in a thread. `reply_times` contains the times of all replies."""
+    """One client thread per node. `reply_times` records when each reply arrived."""
 
     def __init__(self, server: Server) -> None:
         self._server = server
@@ -107,10 +107,9 @@ class _Clients:
             self.reply_times.append(time.monotonic())
 
     def gap_s(self, began: float, ended: float) -> float:
-        """Return the longest time in seconds without a reply, from `began` until after `ended`.
+        """Wait for recovery and return the longest gap between replies, in seconds.
 
-        The fault occurs between these times. Wait until enough replies have arrived after it.
-        Raises LocalError.
+        The fault must have been injected between `began` and `ended`. Raises LocalError.
         """
         wait_for(
             lambda: (
@@ -124,7 +123,7 @@ class _Clients:
 
 
 def _inject_fault(server: Server, fault: Fault) -> Callable[[], None]:
-    """Inject a fault into the leader. Return a function that ends the fault. Raises LocalError."""
+    """Inject a leader fault and return a function that clears it. Raises LocalError."""
     leader = server.processes()[0]
     if fault == "kill":
         os.kill(leader, signal.SIGKILL)
@@ -144,7 +143,7 @@ def _inject_fault(server: Server, fault: Fault) -> Callable[[], None]:
 
 
 class _Cluster(ProxiedCluster):
-    """A cluster that can be closed from another thread than that of the reactor."""
+    """A cluster that can be closed from outside the reactor thread."""
 
     def close_proxy(self) -> None:
         blockingCallFromThread(reactor, super().close_proxy)
@@ -186,9 +185,9 @@ def _has_exited(pid: int) -> bool:
 
 
 def measure(server: Server, fault: Fault, times: int, report: Callable[[str], None]) -> list[float]:
-    """Return the gap in seconds for each of `times` faults. Raises LocalError.
+    """Inject the fault `times` times and return the duration of each outage in seconds.
 
-    `report` is called with a line of text after each fault.
+    `report` is called with a line of text after each fault. Raises LocalError.
     """
     gaps = []
     with _Clients(server) as clients:
@@ -207,9 +206,9 @@ def measure(server: Server, fault: Fault, times: int, report: Callable[[str], No
 
 
 def run(options: Options, console: Console) -> None:
-    """Measure raftd with every fault and other servers with a killed leader, and print a table.
+    """Run the benchmark and print a table. Raises LocalError.
 
-    Raises LocalError.
+    Servers other than raftd are tested only by killing the leader.
     """
 
     def started(name: str, top: Path, faults: tuple[Fault, ...]) -> AbstractContextManager[Server]:
@@ -218,7 +217,7 @@ def run(options: Options, console: Console) -> None:
         return _start_proxied_server(top) if faults == ("isolation",) else raftd_server(top, _NODES)
 
     table = Table(caption="Longest time without a reply to any client, in ms.", box=box.SIMPLE)
-    for heading in ("server", "fault of the leader"):
+    for heading in ("server", "leader fault"):
         table.add_column(heading, no_wrap=True)
     for heading in ("min", "median", "max", "ratio"):
         table.add_column(heading, no_wrap=True, justify="right")

@@ -1,8 +1,8 @@
-"""`raftd bench layers`: processor time per operation of each layer, measured separately.
+"""`raftd bench layers`: CPU time per operation for each layer in isolation.
 
 The result is the best of several runs, in µs and in *additions*: the number of additions that a
-plain loop executes in the same time. The baseline is stored in additions, because they depend less
-on the machine.
+plain loop performs in that time. The baseline is stored in additions, a less machine-dependent
+unit.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ from raftd.wire.line import LineParser
 BASELINE = Path(__file__).with_name("layers.json")
 _RUNS = 7
 _BODY = b"x" * 200
-#: Number of commands in a batch, as with 64 clients that each put one job after the other.
+#: Commands per batch; typical of 64 clients that each put jobs sequentially.
 _BATCH = 32
 _BATCHES = 200
 _ADDITIONS = 1_000_000
@@ -48,7 +48,7 @@ Layer = Callable[[], int]
 
 
 def _run_parser() -> int:
-    """Parse puts. Each arrives in a separate read."""
+    """Parse puts, one per read."""
     parser = LineParser(MAX_JOB_BYTES)
     line = b"put 0 0 3600 200\r\n%b\r\n" % _BODY
     for _ in range(_BATCH * _BATCHES):
@@ -58,7 +58,7 @@ def _run_parser() -> int:
 
 
 def _run_gateway() -> int:
-    """Collect puts of `_BATCH` sessions into batches, and deliver the replies."""
+    """Collect puts from `_BATCH` sessions into batches, and deliver the replies."""
     machine = _machine_with_gateway()
     row = machine.gateways[1]
     gateway = Gateway(1, 1, 500, StepBudget(), COSTS, LIMITS)
@@ -88,7 +88,7 @@ def _encode_puts(seq: int) -> bytes:
 
 
 def _run_codec() -> int:
-    """Encode AppendEntries messages with a batch, split the stream into frames, and decode them."""
+    """Encode AppendEntries messages of one batch each, then decode the resulting stream."""
     decoder = FrameDecoder()
     decoder.greeted()
     for seq in range(1, _BATCHES + 1):
@@ -156,7 +156,7 @@ def _run_raft() -> int:
     messages: deque[tuple[int, int, Message]] = deque()
 
     def deliver_all() -> None:
-        """Deliver messages until no core has work."""
+        """Deliver messages until all cores are idle."""
         has_messages = True
         while has_messages:
             has_messages = False
@@ -227,7 +227,7 @@ def _time_layer(layer: Layer) -> float:
 
 
 def measure() -> dict[str, tuple[float, float]]:
-    """Return for each layer the time per operation, in µs and in additions."""
+    """Return each layer's time per operation, in µs and in additions."""
     addition_s = min(_time_loop() for _ in range(_RUNS)) / _ADDITIONS
     return {
         name: (seconds * 1e6, seconds / addition_s)

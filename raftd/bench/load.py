@@ -1,8 +1,8 @@
-"""The load generator of `raftd bench`, which runs in its own process with raw sockets and epoll.
+"""The `raftd bench` load generator, a separate process that uses raw sockets and epoll.
 
-In a *closed loop*, a connection has `in_flight` operations in flight and starts the next one when
-one completes. In an *open loop*, operations start at a fixed rate on all connections in turn, and
-the latency counts from the scheduled start.
+In a *closed loop*, each connection keeps `in_flight` operations outstanding. In an *open loop*,
+operations are issued round-robin at a fixed rate, and latency is measured from the scheduled start
+time.
 
 | work | operation |
 |---|---|
@@ -11,8 +11,8 @@ the latency counts from the scheduled start.
 | handoff | a put at one node, then a reserve and a delete at another |
 | work | a reserve and a delete of a job that was put before the measurement |
 
-The load generator does not identify the jobs of a handoff. Its latency is the time from the oldest
-put in flight to the next completed delete.
+Individual jobs are not tracked, so handoff latency is measured from the oldest outstanding put to
+the next completed delete.
 """
 
 from __future__ import annotations
@@ -50,11 +50,11 @@ CONNECTIONS: dict[Protocol, type[Connection]] = {
 
 
 class Spec(msgspec.Struct, frozen=True):
-    """Options of one load generator.
+    """Options for one load generator.
 
-    Operations in the first `warm_up_s` seconds do not count. Connections use `tubes` in turn, in
-    pairs for a handoff. `rate` is the number of operations per second in an open loop, or None for
-    a closed loop. `tls` applies only to the beanstalkd protocol.
+    Operations in the first `warm_up_s` seconds are ignored. `tubes` are assigned round-robin to
+    connections (or to pairs of connections, for handoffs). `rate` is in operations per second; None
+    selects a closed loop. `tls` applies only to the beanstalkd protocol.
     """
 
     addresses: list[tuple[str, int]]
@@ -71,11 +71,10 @@ class Spec(msgspec.Struct, frozen=True):
 
 
 class Result(msgspec.Struct, frozen=True):
-    """Measurements of one load generator.
+    """Measurements from one load generator.
 
-    `latencies` maps each latency, in units of 10 µs, to its number of operations. `cpu_s` is the
-    processor time of the load generator, and `unanswered` the number of operations in flight at the
-    end.
+    `latencies` is a histogram with 10 µs buckets. `cpu_s` is the load generator's CPU time, and
+    `unanswered` is the number of operations still in flight at the end.
     """
 
     seconds: float
@@ -85,7 +84,7 @@ class Result(msgspec.Struct, frozen=True):
 
 
 class _Client:
-    """A connection, its part of the work, and the start times of its operations, oldest first."""
+    """A connection, its role, and the start times of its operations, oldest first."""
 
     def __init__(
         self, connection: Connection, work: Literal["put", "cycle", "work", "reserve"]
@@ -129,8 +128,7 @@ class _Load:
         )
 
     def begin(self) -> None:
-        """Start the first operations of a closed-loop test, or the waiting reserves of a handoff
-        test."""
+        """Issue the initial closed-loop operations and, for handoffs, the blocking reserves."""
         for client in self.clients.values():
             if client.work == "reserve":
                 client.connection.reserve(self._spec.in_flight)
@@ -138,7 +136,7 @@ class _Load:
                 self._start(client, self._spec.in_flight, self._now_ns())
 
     def start_next(self, at_ns: int) -> None:
-        """Start one operation, scheduled for `at_ns`, on the next connection in turn."""
+        """Start one operation, scheduled for `at_ns`, on the next connection."""
         self._start(self._starters[0], 1, at_ns)
         self._starters.rotate(-1)
 
@@ -177,7 +175,7 @@ class _Load:
         if count > len(start_times_ns):
             raise LoadError("received more replies than requests")
         now = self._now_ns()
-        if self._spec.rate is None:  # first of all, to keep the server busy
+        if self._spec.rate is None:  # do this first to keep the server busy
             self._start(starter, count, now)
         for _ in range(count):
             self.latencies[(now - start_times_ns.popleft()) // _UNIT_NS] += 1
@@ -190,8 +188,8 @@ def run(
 ) -> Result:
     """Generate load and return the measurements. Raises LoadError or OSError.
 
-    `on_connected` is called when all connections are open. The load starts when it returns, so that
-    several processes can start at the same time. `now_ns` returns the time in nanoseconds.
+    `on_connected` is called once all connections are open. It may block to synchronize the start
+    with other processes. `now_ns` returns the time in nanoseconds.
     """
     load = _Load(spec, now_ns)
     poll = select.epoll()
@@ -213,7 +211,7 @@ def run(
                 load.start_next(due)
                 started += 1
             wait_s = (due - now) / _NS
-            # The timeout of select() has a resolution of microseconds, that of epoll milliseconds.
+            # select() timeouts have microsecond resolution; epoll rounds to milliseconds.
             select.select([poll], [], [], wait_s)
             wait_s = 0.0
         events = poll.poll(wait_s)
@@ -247,7 +245,7 @@ def _wait_for_start() -> None:
 def main() -> None:
     """Run the load generator with the JSON options in the first argument.
 
-    Print a line when all connections are open, wait for a line, and print the result as JSON.
+    Print a line once connected, wait for a line on stdin, then run and print the result as JSON.
     """
     spec = msgspec.json.decode(sys.argv[1], type=Spec)
     _, max_files = resource.getrlimit(resource.RLIMIT_NOFILE)

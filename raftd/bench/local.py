@@ -29,12 +29,12 @@ from raftd.errors import NoReply
 TWISTD = [sys.executable, "-c", "from twisted.scripts.twistd import run; run()"]
 
 _POLL_S = 0.02
-_START_S = 20.0
-_STOP_S = 10.0
-_STATS_S = 2.0
-_LAST_LINES = 5
+_START_TIMEOUT_S = 20.0
+_STOP_TIMEOUT_S = 10.0
+_STATS_TIMEOUT_S = 2.0
+_LOG_TAIL_LINES = 5
 
-#: Maximum number of reserved ports. Further ports release the oldest.
+#: Maximum number of reserved ports. Beyond this, the oldest are released.
 RESERVED_PORTS = 500
 _reserved: deque[socket.socket] = deque(maxlen=RESERVED_PORTS)
 
@@ -44,8 +44,8 @@ _T = TypeVar("_T")
 def free_ports(count: int) -> list[int]:
     """Return free ports on loopback for servers that set SO_REUSEADDR.
 
-    The ports remain reserved until this process exits, or reserves RESERVED_PORTS further ports. A
-    socket that is bound but not listening prevents other programs and the kernel from using a port.
+    Each port is reserved by a bound, non-listening socket, which keeps other programs and the
+    kernel from using it until this process exits or reserves RESERVED_PORTS more ports.
     """
     ports = []
     for _ in range(count):
@@ -59,7 +59,9 @@ def free_ports(count: int) -> list[int]:
 
 
 def wait_for(
-    condition: Callable[[], _T | None], timeout_s: float = _START_S, what: str = "the condition"
+    condition: Callable[[], _T | None],
+    timeout_s: float = _START_TIMEOUT_S,
+    what: str = "the condition",
 ) -> _T:
     """Poll until `condition` returns a true value, and return it. Raises LocalError."""
     deadline = time.monotonic() + timeout_s
@@ -67,7 +69,7 @@ def wait_for(
         result = condition()
         if result:
             return result
-        time.sleep(_POLL_S)  # changes in other processes cause no event
+        time.sleep(_POLL_S)  # there is no event to wait on
     raise LocalError(f"timed out after {timeout_s:g} s: {what}")
 
 
@@ -110,16 +112,16 @@ class LocalNode:
         self.process.wait()
 
     def stop(self) -> float:
-        """Stop the process with SIGTERM. Return the time in seconds until it has exited."""
+        """Stop the process with SIGTERM. Return how many seconds it took to exit."""
         started = time.monotonic()
         self.process.send_signal(signal.SIGTERM)
-        self.process.wait(timeout=_STOP_S)
+        self.process.wait(timeout=_STOP_TIMEOUT_S)
         return time.monotonic() - started
 
     def check(self) -> None:
         """Raise LocalError if the process has exited."""
         if self.process.poll() is not None:
-            output = "\n".join(self.log.read_text(errors="replace").splitlines()[-_LAST_LINES:])
+            output = "\n".join(self.log.read_text(errors="replace").splitlines()[-_LOG_TAIL_LINES:])
             raise LocalError(
                 f"node {self.node} exited with status {self.process.returncode}. "
                 f"Last output:\n{output}"
@@ -168,7 +170,7 @@ class LocalCluster:
         self.close()
 
     def close(self) -> None:
-        """Kill all nodes, then wait for their exit."""
+        """Kill all nodes and wait for them to exit."""
         with signals.held():
             for node in self.running.values():
                 node.process.kill()
@@ -183,7 +185,7 @@ class LocalCluster:
         return "127.0.0.1", int(self.addresses[node][listener])
 
     def log(self, node: int) -> str:
-        """Return the output of all processes of this node."""
+        """Return the node's output across all restarts."""
         return (self.directory / f"{node}.log").read_text(errors="replace")
 
     def write_config(self, path: Path, addresses: dict[int, dict[str, str | int]]) -> None:
@@ -194,7 +196,7 @@ class LocalCluster:
         )
 
     def find_config(self, node: int) -> Path:
-        """Return the configuration file of this node."""
+        """Return the node's configuration file."""
         return self.config
 
     def start(self, node: int) -> None:
@@ -214,19 +216,19 @@ class LocalCluster:
             self.running.pop(node).kill()
 
     def stats(self, node: int) -> dict[str, str] | None:
-        """Return the statistics of a node, or None if it does not reply.
+        """Return a node's statistics, or None if it does not reply.
 
         Raises LocalError if the node has exited unexpectedly.
         """
         if node in self.running:
             self.running[node].check()
         try:
-            return fetch_stats(self.line_address(node), _STATS_S, self.tls)
+            return fetch_stats(self.line_address(node), _STATS_TIMEOUT_S, self.tls)
         except NoReply:
             return None
 
     def find_leader(self) -> int:
-        """Return the leader according to a majority of all nodes, or 0."""
+        """Return the leader that a majority of nodes agree on, or 0."""
         replies = [stats for node in self.running if (stats := self.stats(node))]
         leaders = [(int(stats["term"]), int(stats["leader"])) for stats in replies]
         for term, leader in sorted(set(leaders), reverse=True):

@@ -1,4 +1,4 @@
-"""Read the statistics of a node from its line listener."""
+"""Read a node's statistics from its line listener."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def fetch_stats(
 ) -> dict[str, str]:
     """Return the reply to `stats`. All values are strings.
 
-    `timeout_s` is the timeout of the whole request. Raises NoReply.
+    `timeout_s` applies to the whole request. Raises NoReply.
     """
     deadline_s = time.monotonic() + timeout_s
     try:

@@ -1,9 +1,8 @@
 """Clients for `raftd chaos` that test policies and schedules.
 
-Workers fail at random. Each job must be completed or become a dead letter, but not both, after no
-more attempts than the policy of its tube permits. A schedule must put exactly one job per second.
-Requests and replies are recorded as in `client_workload.py`, so that the model also checks unique
-keys.
+Workers fail at random. Each job must be either completed or dead-lettered, never both, within its
+tube's attempt limit. A schedule must put exactly one job per second. Requests and replies are
+recorded as in `client_workload.py`, so the model also checks unique keys.
 """
 
 from __future__ import annotations
@@ -50,12 +49,12 @@ _FAILURE_RATE = 0.4
 _PRODUCERS = 4
 _WORKERS = 3
 _PREFETCH = 4
-#: Average time in seconds between two puts. The check is slow if there are many jobs.
+#: Mean seconds between puts. Too many jobs would slow down the check.
 _PUT_PAUSE_S = 0.04
-#: Time in seconds between two checks of unfinished jobs.
+#: Polling interval for unfinished jobs, in seconds.
 _CHECK_INTERVAL_S = 0.1
-_JOIN_S = 60.0
-_UNKNOWN = (OutcomeUnknown, TimedOut, Unreachable)
+_JOIN_TIMEOUT_S = 60.0
+_UNKNOWN_OUTCOME_ERRORS = (OutcomeUnknown, TimedOut, Unreachable)
 
 
 class _RecordingClient(Client):
@@ -63,9 +62,9 @@ class _RecordingClient(Client):
 
 
 class PolicyWorkload:
-    """Clients of tubes with policies.
+    """Clients that exercise tube policies.
 
-    `problems` contains descriptions of all violations, and `counts` the results by description.
+    `problems` lists the violations found. `counts` holds counters, keyed by description.
     """
 
     def __init__(self) -> None:
@@ -112,7 +111,7 @@ class PolicyWorkload:
         for client in self._clients:
             client.close()
         for thread in self._threads:
-            thread.join(_JOIN_S)
+            thread.join(_JOIN_TIMEOUT_S)
 
     @property
     def calls(self) -> list[Call]:
@@ -121,11 +120,11 @@ class PolicyWorkload:
 
     @property
     def resumed(self) -> int:
-        """Number of times that a session was resumed."""
+        """Number of session resumptions."""
         return sum(client.core.resumed for client in self._clients)
 
     def summary(self) -> dict[str, int]:
-        """Return the results as numbers by description."""
+        """Return the result counters, keyed by description."""
         return {"jobs put into tubes with policies": len(self._put), **self.counts}
 
     # -- the clients --------------------------------------------------------------------------
@@ -133,17 +132,17 @@ class PolicyWorkload:
     def _run_thread(self, run: Callable[[], None]) -> None:
         try:
             run()
-        except BaseException as error:  # otherwise only this thread would end
+        except BaseException as error:  # would otherwise terminate only this thread
             if not self._stop_working.is_set():
                 self.problems.append(f"bug: a client failed with {type(error).__name__}: {error}")
                 self.is_done = True
 
     def _retry(self, call: Callable[[], Any]) -> Any:
-        """Repeat an idempotent call until its result is known."""
+        """Retry an idempotent call until its outcome is known."""
         while True:
             try:
                 return call()
-            except _UNKNOWN:
+            except _UNKNOWN_OUTCOME_ERRORS:
                 if self._stop_working.is_set():
                     raise
 
@@ -162,7 +161,7 @@ class PolicyWorkload:
             self._first_schedule = schedule if schedule.put else None
         self._stop_putting.wait()
         for thread in self._threads[1 : 1 + _PRODUCERS]:
-            thread.join(_JOIN_S)
+            thread.join(_JOIN_TIMEOUT_S)
         self._retry(lambda: client.pause_schedule(_SCHEDULE))
         self._check_jobs(client)
         self._check_schedule(client)
@@ -210,7 +209,7 @@ class PolicyWorkload:
         except LostReservation:
             self.counts["of these, reservations lost"] += 1
             return
-        except _UNKNOWN as error:
+        except _UNKNOWN_OUTCOME_ERRORS as error:
             if not fails and not isinstance(error, Unreachable):
                 with self._lock:
                     self._possibly_completed.add(job.id)
@@ -222,7 +221,7 @@ class PolicyWorkload:
     # -- check --------------------------------------------------------------------------------
 
     def _check_jobs(self, client: Client) -> None:
-        """Wait until each job is completed or a dead letter, and record violations."""
+        """Wait until each job is completed or dead-lettered, and record violations."""
         open_ids = set(self._put)
         while open_ids and not self._stop_working.is_set():
             for id in sorted(open_ids):
@@ -243,11 +242,11 @@ class PolicyWorkload:
                 elif job is not None and job.tube == _DEAD:
                     self.problems.append(f"duplicated: job {id} is both completed and dead")
                 else:
-                    continue  # the job is not completed, or its worker has not recorded it yet
+                    continue  # still unfinished, or the worker has not recorded the result yet
                 open_ids.discard(id)
             self._stop_working.wait(_CHECK_INTERVAL_S)
         self.problems += [
-            f"lost: job {id} of a tube with a policy is neither completed nor dead"
+            f"lost: job {id} in a tube with a policy is neither completed nor dead"
             for id in sorted(open_ids)
         ]
         self.problems += [

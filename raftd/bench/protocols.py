@@ -1,9 +1,8 @@
 """`raftd bench client`: compare the client protocol with the line protocol.
 
-The clients of the client protocol put jobs in batches and receive them from subscriptions.
+With the client protocol, jobs are put in batches and received through subscriptions.
 
-Each measurement starts a new cluster. Otherwise the jobs of earlier ones would make its snapshots
-expensive.
+Each measurement uses a fresh cluster, because leftover jobs would make snapshots expensive.
 """
 
 from __future__ import annotations
@@ -46,13 +45,13 @@ _WORK: dict[Protocol, Row] = {
 }
 _NAMES: dict[Protocol, str] = {"beanstalkd": "line protocol", "raftd": "client protocol"}
 PAIRS = (_PUTS, _ONE_BATCH, _WORK)
-#: Number of jobs to prepare per second of a measurement. Both protocols are slower than this.
+#: Jobs to preload per second of measurement; more than either protocol can consume.
 _JOBS_PER_SECOND = 50_000
-_JOBS_AT_ONCE = 1_000
+_JOBS_PER_PUT = 1_000
 
 
 class Options(msgspec.Struct, frozen=True):
-    """Options of `raftd bench client`."""
+    """Options for `raftd bench client`."""
 
     seconds: float
     rounds: int
@@ -60,7 +59,7 @@ class Options(msgspec.Struct, frozen=True):
 
     @property
     def rates(self) -> rates.Options:
-        """Options of a single measurement."""
+        """Options for a single measurement."""
         return rates.Options(
             "put",
             _NODES,
@@ -98,8 +97,8 @@ def _server(directory: Path, protocol: Protocol, row: Row, seconds: float) -> It
                 count = (
                     int((seconds + rates.WARM_UP_S) * _JOBS_PER_SECOND) if row.work == "work" else 0
                 )
-                for _ in range(0, count, _JOBS_AT_ONCE):
-                    client.put_many(tube, [b"x" * row.size] * _JOBS_AT_ONCE, ttr=3600)
+                for _ in range(0, count, _JOBS_PER_PUT):
+                    client.put_many(tube, [b"x" * row.size] * _JOBS_PER_PUT, ttr=3600)
                 client.stats(tube)  # wait until the node accepts the next connection
 
             if protocol == "raftd":

@@ -1,10 +1,9 @@
-"""The proxy of `raftd chaos`, which forwards frames between nodes and injects network faults.
+"""The `raftd chaos` proxy, which forwards frames between nodes and injects network faults.
 
-The proxy listens on a separate port for each node. The Hello message, the first frame of a
-connection, identifies the calling node. A `Link` carries the frames from one node to another,
-regardless of which of them opened the connection. It can be slow or cut. A cut link either holds
-its frames until it is restored, as TCP does when packets are lost, or loses them, which Raft must
-also tolerate.
+The proxy listens on a separate port for each node and identifies the caller from the initial Hello
+message. A `Link` carries frames from one node to another, regardless of which node opened the
+connection. Links can be slowed down or cut. A cut link either buffers frames until it is restored,
+as TCP does when packets are lost, or drops them, which Raft must also tolerate.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ Pair = tuple[int, int]
 
 
 class Link:
-    """The direction from one node to another."""
+    """A one-way link between two nodes."""
 
     def __init__(self, proxy: Proxy) -> None:
         self._delay_s = (0.0, 0.0)  # minimum and maximum delay of a frame
@@ -40,7 +39,7 @@ class Link:
         return float(self._proxy.reactor.seconds()) < self._cut_until_s
 
     def cut(self, seconds: float, keep_frames: bool) -> None:
-        """Forward no frames for `seconds`. Overlapping cuts end with the last one."""
+        """Stop forwarding for `seconds`. If cuts overlap, the latest end time applies."""
         clock = self._proxy.reactor
         self._cut_until_s, self._keep_frames = (
             max(self._cut_until_s, clock.seconds() + seconds),
@@ -53,19 +52,19 @@ class Link:
         self._slow_until_s, self._delay_s = self._proxy.reactor.seconds() + seconds, delay_s
 
     def heal(self) -> None:
-        """End all cuts and delays."""
+        """Clear all cuts and delays."""
         self._cut_until_s = self._slow_until_s = 0.0
         self._send_kept_frames()
 
     def _send_kept_frames(self) -> None:
-        """Forward the frames that were kept during a cut, if it has ended."""
+        """Forward any buffered frames, unless the link is still cut."""
         if not self.is_cut:
             kept, self._delayed = self._delayed, deque()
             for to, data in kept:
                 self.forward(to, data)
 
     def forward(self, to: _Side, data: bytes) -> None:
-        """Forward a frame to `to`, after all earlier frames of this link."""
+        """Forward a frame to `to`, preserving order."""
         clock, counts = self._proxy.reactor, self._proxy.counts
         if self.is_cut:
             counts["frames kept" if self._keep_frames else "frames lost"] += 1
@@ -127,7 +126,7 @@ class _Side(Protocol):
             self.link.forward(self.other, frame(body))
 
     def break_in_next_frame(self) -> None:
-        """Send only a part of the next frame on this connection, then close it."""
+        """Arrange to close the connection partway through the next frame."""
         self._is_break_planned = True
 
     def write(self, data: bytes) -> None:
@@ -152,7 +151,7 @@ class _Side(Protocol):
 
 
 class _Callee(_Side):
-    """The connection to the called node."""
+    """The connection to the destination node."""
 
     def __init__(self, proxy: Proxy, caller: _Caller) -> None:
         super().__init__(proxy)
@@ -164,7 +163,7 @@ class _Callee(_Side):
 
 
 class _CalleeFactory(ClientFactory):
-    """Factory of the connection to the called node."""
+    """Factory for the connection to the destination node."""
 
     noisy = False
 
@@ -180,7 +179,7 @@ class _CalleeFactory(ClientFactory):
 
 
 class _Caller(_Side):
-    """A connection from a node that called node `callee`."""
+    """An incoming connection destined for node `callee`."""
 
     def __init__(self, proxy: Proxy, callee: int) -> None:
         super().__init__(proxy)
@@ -193,7 +192,7 @@ class _Caller(_Side):
         )
 
     def callee_connected(self, other: _Side) -> None:
-        """Start to forward frames to the called node."""
+        """Start forwarding frames to the destination node."""
         self.other, other.other = other, self
         self._forward_frames()
 
@@ -214,7 +213,7 @@ class _Caller(_Side):
 
 
 class _ListenerFactory(Factory):
-    """Factory of connections from nodes that call node `callee`."""
+    """Factory for incoming connections destined for node `callee`."""
 
     noisy = False
 
@@ -229,8 +228,8 @@ class _ListenerFactory(Factory):
 class Proxy:
     """A proxy between the nodes whose peer listeners are at `addresses`.
 
-    The proxy listens on the same ports of `host`. `identify_caller` returns the node that has sent
-    the given Hello message.
+    The proxy listens on the same port numbers on `host`. `identify_caller` returns the sender of a
+    Hello message.
     """
 
     def __init__(
@@ -266,7 +265,7 @@ class Proxy:
             link.heal()
 
     def break_connections(self, pair: Pair) -> None:
-        """Break the connections of this link within the next frame."""
+        """Break this link's connections partway through the next frame."""
         for side in self.sides:
             if side.other is not None and side.other.link is self.links[pair]:
                 side.break_in_next_frame()

@@ -1,8 +1,7 @@
-"""`raftd bench`: throughput, latency and processor time, optionally compared with other servers.
+"""`raftd bench`: throughput, latency and CPU time, optionally compared with other servers.
 
-The speed of machines and disks varies. To make the ratio of their throughput reliable, the servers
-are measured alternately and on the same disk. Each row of the results uses new servers, without the
-data of earlier rows.
+Machine and disk speeds fluctuate, so for a fair comparison the servers are measured alternately on
+the same disk. Each result row uses fresh servers with no leftover data.
 """
 
 from __future__ import annotations
@@ -38,7 +37,7 @@ _SYNC_BYTES = 4096
 
 
 class Options(msgspec.Struct, frozen=True):
-    """Options of `raftd bench`, named as on the command line."""
+    """Options for `raftd bench`, named as on the command line."""
 
     work: Work | Literal["both"]
     nodes: int
@@ -71,7 +70,7 @@ class Options(msgspec.Struct, frozen=True):
 
 
 def sync_time_s(directory: Path) -> float:
-    """Return the median time in seconds of a small write with fdatasync."""
+    """Return the median duration of a small write plus fdatasync, in seconds."""
     path = directory / "sync"
     times = []
     with path.open("wb", buffering=0) as file:
@@ -85,7 +84,7 @@ def sync_time_s(directory: Path) -> float:
 
 
 def cpu_time_s(pid: int) -> float:
-    """Return the processor time of a process and its threads. Raises OSError if it has exited."""
+    """Return the CPU time of a process and its threads. Raises OSError if it has exited."""
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     ticks = int(fields[11]) + int(fields[12])  # utime and stime, see proc(5)
     return ticks / os.sysconf("SC_CLK_TCK")
@@ -129,7 +128,7 @@ def measure(server: Server, row: Row, options: Options) -> Round:
         results = [_read_result(load, options) for load in loads]
         after, done = [cpu_time_s(pid) for pid in processes], server.counts().since(counts)
     except (LocalError, OSError) as error:
-        server.check()  # report a server that has exited as the cause
+        server.check()  # if a server has exited, report that instead
         raise LocalError(str(error)) from None
     else:
         server.check()
@@ -155,8 +154,8 @@ def measure(server: Server, row: Row, options: Options) -> Round:
 def _start_together(loads: list[subprocess.Popen[bytes]]) -> None:
     """Start all load generators at the same time.
 
-    Each prints a line when it is connected, and starts when it reads a line. `_read_result` reports
-    a load generator that has failed.
+    Each one prints a line once connected, then waits for a line on stdin. Failures are reported
+    later by `_read_result`.
     """
     for load in loads:
         assert load.stdout is not None
@@ -236,7 +235,7 @@ def _start(
 ) -> list[Server]:
     """Start the servers for one row of the results, raftd first.
 
-    Skip servers that are not installed, and print a message for each when it is skipped first.
+    Servers that are not installed are skipped and reported once.
     """
     directory.mkdir()
     (directory / "raftd").mkdir()

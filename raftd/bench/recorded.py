@@ -1,8 +1,8 @@
-"""Clients of the client protocol for `raftd chaos`, which record all requests and replies.
+"""Clients for `raftd chaos` that use the client protocol and record all requests and replies.
 
-Each client has a session and a few requests in flight. After a lost connection or a timeout, it
-connects to any node, resumes its session and repeats the requests without a reply. If the session
-has ended, it starts a new one, and the outcome of these requests remains unknown.
+Each client has a session and a few requests in flight. After a disconnect or timeout, it connects
+to a random node, resumes its session and resends pending requests. If the session has expired, the
+client starts a new one, and the outcome of those requests remains unknown.
 """
 
 from __future__ import annotations
@@ -31,20 +31,20 @@ _DELAYS_MS = (0, 0, 0, 0, 100, 1_500)
 _TTRS_MS = (1_000, 2_000, 4_000)
 _WAITS_MS = (0, 200, 1_000)
 _RECONNECT_S = 0.1
-#: Reply timeout in seconds. It is longer than the longest wait for a job and an election.
+#: Reply timeout in seconds. It must cover the longest reserve plus an election.
 _REPLY_TIMEOUT_S = 4.0
 _CHECK_INTERVAL_S = 0.25
-#: Probability that a request is a put. It is low, because the model is slow with a long queue.
+#: Probability that a request is a put. Kept low because long queues slow down the model.
 _PUT_RATE = 0.25
 #: Probability that a client disconnects after a request.
 _DISCONNECT_RATE = 0.003
 
 
 class RecordedConnection(Protocol):
-    """A connection to a client listener. If `token` is not empty, it attaches to this session.
+    """A connection to a client listener, attached to the session `token` if one is given.
 
-    After the Hello message of the node, the connection calls `on_ready` with the number of the
-    session, or 0 without one. It calls `on_reply` with each reply.
+    When the node's Hello arrives, `on_ready` is called with the session number, or 0 if there is no
+    session. `on_reply` is called for each reply.
     """
 
     transport: Any
@@ -108,7 +108,7 @@ class _ConnectionFactory(ClientFactory):
 
 
 class RecordedClient:
-    """A client that sends random requests between the calls of `start` and `finish`."""
+    """A client that sends random requests from `start()` until `finish()`."""
 
     def __init__(
         self,
@@ -119,10 +119,9 @@ class RecordedClient:
         pipeline: int,
         pause_s: float,
     ) -> None:
-        """`pipeline` is the maximum number of requests in flight, and `pause_s` the average time
-        between two requests."""
+        """Keep up to `pipeline` requests in flight, sent `pause_s` apart on average."""
         self.calls: list[Call] = []
-        #: Number of times that the session was resumed.
+        #: Number of session resumptions.
         self.resumed = 0
         #: Descriptions of invalid replies.
         self.problems: list[str] = []
@@ -138,7 +137,7 @@ class RecordedClient:
         self._connected_s = 0.0
         self._is_attached = False
         self._operations: dict[int, operations.Operation] = {}  # by request id
-        self._pending: dict[int, Call] = {}  # requests without a reply, by id
+        self._pending: dict[int, Call] = {}  # requests awaiting a reply, by id
         self._reserved: list[operations.Held] = []
         self._subscription: Call | None = None
         self._received = 0  # number of the last pushed job
@@ -187,7 +186,7 @@ class RecordedClient:
 
     def _attached(self, connection: RecordedConnection, session: int) -> None:
         self._is_attached = True
-        if self._session and session != self._session:  # the session has ended
+        if self._session and session != self._session:  # the session has expired
             self._pending.clear()
             self._reserved.clear()
             self._subscription, self._received = None, 0
@@ -321,7 +320,7 @@ class RecordedClient:
                     operation=subscription.operation,
                 )
             )
-            if reply.number > self._received:  # otherwise the job was pushed again
+            if reply.number > self._received:  # otherwise this is a duplicate push
                 self._received = reply.number
                 self._reserved.append((reply.job.id, reply.job.token))
             return
@@ -359,10 +358,10 @@ class SinglePutClient(RecordedClient):
 
 
 class StatusMonitor:
-    """A client that periodically requests the status of one node, with or without a leader."""
+    """A client that polls one node's status, even when there is no leader."""
 
     def __init__(self, reactor: Any, address: HostPort, interval_s: float) -> None:
-        #: Last status of the node, or None if it is not reachable.
+        #: The node's latest status, or None if it is unreachable.
         self.status: w.Status | None = None
         self._reactor = reactor
         self._address = address

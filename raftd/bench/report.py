@@ -1,4 +1,4 @@
-"""Tables, JSON files and plots with the results of `raftd bench`."""
+"""Present `raftd bench` results as tables, JSON and plots."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from raftd.tables import ensure_width
 
 QUANTILES = (0.5, 0.99, 0.999, 1.0)
 
-#: Rows of `--comparison`: work, connections, and requests in flight on each.
+#: Rows for `--comparison`: work, connections, and in-flight requests per connection.
 COMPARISON: tuple[tuple[Work, int, int], ...] = (
     ("put", 64, 64),
     ("put", 256, 1),
@@ -28,14 +28,14 @@ COMPARISON: tuple[tuple[Work, int, int], ...] = (
 )
 
 _RATES_CAPTION = (
-    "ops/s: median throughput of the rounds. Ratio: throughput of raftd divided by that of the "
+    "ops/s: median throughput across rounds. Ratio: throughput of raftd divided by that of the "
     "server. A cycle is a put, a reserve and a delete. A handoff is a put at one node, then a "
     "reserve and a delete at another."
 )
 _COSTS_CAPTION = (
-    "Processor time per operation in µs: of the leader, of each follower and of all processes. "
-    "Load: processor usage of the busiest load generator. KB written, fsyncs and loop iterations: "
-    "per operation, of all processes."
+    "CPU time per operation in µs for the leader, each follower and all processes. "
+    "Load: CPU usage of the busiest load generator. KB written, fsyncs and loop iterations: "
+    "per operation, across all processes."
 )
 
 
@@ -44,7 +44,7 @@ def _number(value: float | None, form: str) -> str:
 
 
 def show(measured: dict[tuple[Row, str], Measured], console: Console) -> None:
-    """Print the results in two tables: throughput with latency, and resource usage."""
+    """Print the results in two tables: performance and resource usage."""
     quantiles = [f"p{100 * fraction:g} ms" if fraction < 1 else "max ms" for fraction in QUANTILES]
     rates, costs = (
         _table(_RATES_CAPTION, "ops/s", "ratio", *quantiles),
@@ -91,8 +91,7 @@ def write_json(
 ) -> None:
     """Write the options and all results to a JSON file. Raises LocalError.
 
-    `cpu_us` contains a list for each round: the processor time per operation of each process in µs,
-    the leader first.
+    `cpu_us` has one list per round, giving each process's CPU time per operation, leader first.
     """
     rows = [
         {

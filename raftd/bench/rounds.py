@@ -1,4 +1,4 @@
-"""Measurements of `raftd bench`: rows, rounds and their medians."""
+"""Result types for `raftd bench`: rows, rounds and their medians."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from raftd.bench.servers import Counts
 class Row(msgspec.Struct, frozen=True):
     """A row of the results. `size` is the body size in bytes.
 
-    `rate` is the number of operations per second of an open loop, or None for a closed loop.
+    `rate` is the open-loop rate in operations per second, or None for a closed loop.
     """
 
     work: Work
@@ -34,10 +34,10 @@ class Row(msgspec.Struct, frozen=True):
 class Round(msgspec.Struct, frozen=True):
     """Measurements of one server in one round.
 
-    `busiest` is the processor usage of the busiest load generator, as a fraction of a core. `cpu_s`
-    is the processor time of each server process, the leader first; it is empty if the leader has
-    changed. `counts` are totals of all server processes, and `unanswered` is the number of
-    operations in flight at the end.
+    `busiest` is the busiest load generator's CPU usage, as a fraction of a core. `cpu_s` lists each
+    server process's CPU time, leader first; it is empty if the leader changed. `counts` is summed
+    over all server processes, and `unanswered` is the number of operations still in flight at the
+    end.
     """
 
     latencies: Counter[int]
@@ -53,10 +53,10 @@ class Round(msgspec.Struct, frozen=True):
 
 
 class Measured(msgspec.Struct):
-    """Results of one server in one row.
+    """Results for one server in one row.
 
-    `rates` contains the throughput of each round, and `cpu_us` the processor time per operation of
-    each process in each round. The other fields are totals or maxima of all rounds.
+    For each round, `rates` holds the throughput and `cpu_us` holds each process's CPU time per
+    operation. The other fields are totals or maxima across all rounds.
     """
 
     rates: list[float] = []
@@ -68,7 +68,7 @@ class Measured(msgspec.Struct):
 
     @property
     def rate(self) -> float:
-        """Median throughput of the rounds, in operations per second."""
+        """Median throughput across rounds, in operations per second."""
         return statistics.median(self.rates)
 
     @property
@@ -87,18 +87,18 @@ class Measured(msgspec.Struct):
 
     @property
     def leader_us(self) -> float | None:
-        """Median processor time of the leader per operation in µs, or None if it is unknown."""
+        """The leader's median CPU time per operation in µs, or None if unknown."""
         return statistics.median(cpu[0] for cpu in self.cpu_us) if self.cpu_us else None
 
     @property
     def follower_us(self) -> float | None:
-        """Median processor time of the average follower, or None without followers."""
+        """Median CPU time per follower, or None if there are no followers."""
         others = [statistics.mean(cpu[1:]) for cpu in self.cpu_us if len(cpu) > 1]
         return statistics.median(others) if others else None
 
     @property
     def all_us(self) -> float | None:
-        """Median processor time of all processes together, or None if it is unknown."""
+        """Median total CPU time across all processes, or None if unknown."""
         return statistics.median(sum(cpu) for cpu in self.cpu_us) if self.cpu_us else None
 
     def each(self, count: int | None) -> float | None:
@@ -106,7 +106,7 @@ class Measured(msgspec.Struct):
         return count / self.operations if count is not None and self.operations else None
 
     def add(self, measurements: Round) -> None:
-        """Add the measurements of a round."""
+        """Add one round's measurements."""
         self.rates.append(measurements.operations / measurements.seconds)
         self.latencies.update(measurements.latencies)
         self.busiest = max(self.busiest, measurements.busiest)

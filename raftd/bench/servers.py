@@ -1,8 +1,8 @@
 """Start and stop the servers that `raftd bench` measures, on loopback.
 
-All servers store their jobs on disk. raftd, beanstalkd and the quorum queues of RabbitMQ call fsync
-before they reply. JetStream replies when a majority of its nodes has received the message, and
-calls fsync periodically.
+All servers store their jobs on disk. raftd, beanstalkd and RabbitMQ quorum queues call fsync before
+replying. JetStream replies once a majority of its nodes have received the message, and calls fsync
+periodically.
 """
 
 from __future__ import annotations
@@ -36,11 +36,11 @@ from raftd.wire.client import Failed, TransferRequest
 
 _RABBITMQ = Path("/usr/lib/rabbitmq/bin/rabbitmq-server")
 _REPLICAS = 3
-#: Start timeout in seconds. Erlang can take minutes on a busy machine.
-_START_S = 240.0
+#: Startup timeout in seconds. Erlang can take minutes on a busy machine.
+_START_TIMEOUT_S = 240.0
 _TIMEOUT_S = 5.0
 _TLS_NODES = 3
-#: Request timeout of JetStream in seconds. It sends no reply while it has no leader.
+#: Request timeout in seconds. JetStream does not reply while it has no leader.
 _RETRY_S = 0.5
 _METRIC = re.compile(rb"^raftd_(turns_total|fsync_seconds_count) (\S+)$", re.MULTILINE)
 #: Acknowledgement timeout. It is longer than any measurement, so that no message is redelivered.
@@ -48,10 +48,10 @@ _ACK_WAIT_NS = 3600 * 10**9
 
 
 class Counts(msgspec.Struct, frozen=True):
-    """Totals of all processes of a server.
+    """Counters summed over a server's processes.
 
-    `written_bytes` is the number of bytes that the processes have written to disk. `fsyncs` and
-    `loop_iterations` (`turns` in JSON) are metrics of raftd, and None for other servers.
+    `written_bytes` counts bytes written to disk. `fsyncs` and `loop_iterations` (`turns` in JSON)
+    are None for servers other than raftd.
     """
 
     written_bytes: int
@@ -93,13 +93,13 @@ class Server(msgspec.Struct, frozen=True):
 
     | field | contents |
     |---|---|
-    | `addresses` | addresses for clients; the leader of raftd comes first |
+    | `addresses` | client addresses; for raftd, the leader comes first |
     | `check` | raises LocalError if a process has exited |
-    | `processes` | returns the process ids, the leader first |
+    | `processes` | returns the process ids, leader first |
     | `prepare` | creates a tube, if the server does not create it on first use; raises LocalError |
-    | `counts` | returns totals of all processes |
+    | `counts` | returns totals across all processes |
     | `restart` | restarts the processes that have exited |
-    | `transfer_leadership` | makes another node the leader; only for raftd |
+    | `transfer_leadership` | makes another node the leader; raftd only |
     | `isolate` | disconnects the leader; returns a function that reconnects it; requires a proxy |
     """
 
@@ -117,7 +117,7 @@ class Server(msgspec.Struct, frozen=True):
 
 
 class NotInstalled(LocalError):
-    """A server that is not installed. The message contains the command that installs it."""
+    """The server is not installed. The message includes the installation command."""
 
 
 def _prepare_nothing(tube: str) -> None:
@@ -139,7 +139,7 @@ def _written_bytes(pids: list[int]) -> int:
 def raftd_server(
     directory: Path, nodes: int, cluster: LocalCluster | None = None
 ) -> Iterator[Server]:
-    """Run `cluster`, or a new cluster of `nodes` nodes below `directory`."""
+    """Run `cluster`, or a new cluster of `nodes` nodes in `directory`."""
     with cluster or LocalCluster(directory, nodes) as cluster:
 
         def nodes_by_role() -> list[int]:
@@ -181,7 +181,7 @@ def raftd_server(
             ) as connection:
                 reply = connection.send_request(TransferRequest(1, successor)).reply
             if isinstance(reply, Failed):
-                raise LocalError(f"the leadership was not transferred: {reply.text}")
+                raise LocalError(f"could not transfer leadership: {reply.text}")
 
         with_tls = " with TLS" if cluster.tls is not None else ""
         name = f"raftd{with_tls}, {nodes} node{'s' if nodes > 1 else ''}"
@@ -206,10 +206,10 @@ def raftd_tls_server(directory: Path) -> AbstractContextManager[Server]:
 
 
 class _Processes:
-    """The processes of a server, each with an environment and a log file.
+    """A server's processes, each with its own environment and log file.
 
-    As a context manager, it starts all processes on entry, and kills them and their child processes
-    on exit. The command of RabbitMQ is a script, which starts the server as a child process.
+    As a context manager, it starts the processes on entry and kills them on exit. Their children
+    are killed too, because RabbitMQ is launched by a wrapper script.
     """
 
     def __init__(
@@ -284,7 +284,7 @@ def _find_program(name: str, package: str) -> str:
 
 def _find_version(command: list[str]) -> str:
     output = subprocess.run(
-        command, capture_output=True, text=True, timeout=_START_S, check=False
+        command, capture_output=True, text=True, timeout=_START_TIMEOUT_S, check=False
     ).stdout
     found = re.search(r"\d+(\.\d+)+", output)
     return found[0] if found else "(unknown version)"
@@ -326,7 +326,7 @@ def beanstalkd_server(directory: Path) -> Iterator[Server]:
 
 @contextmanager
 def nats_server(directory: Path) -> Iterator[Server]:
-    """Run three nodes of NATS with JetStream. Raises LocalError.
+    """Run three NATS nodes with JetStream. Raises LocalError.
 
     A tube is a work-queue stream with three replicas and a pull consumer.
     """
@@ -344,7 +344,7 @@ def nats_server(directory: Path) -> Iterator[Server]:
         commands.append([program, "-c", str(directory / f"{number}.conf")])
     addresses = [("127.0.0.1", port) for port in ports]
     with _Processes(name, directory, commands) as server:
-        tubes: list[str] = []  # the last tube is the measured one
+        tubes: list[str] = []  # the last tube is being measured
 
         @contextmanager
         def connected(address: tuple[str, int]) -> Iterator[nats.NatsConnection]:
@@ -358,7 +358,7 @@ def nats_server(directory: Path) -> Iterator[Server]:
         def request(
             subject: str, fields: object, address: tuple[str, int] = addresses[0]
         ) -> dict[str, Any] | None:
-            """Return the reply to a request of the JetStream API, or None if it fails."""
+            """Send a JetStream API request. Return the reply, or None on failure."""
             try:
                 with connected(address) as connection:
                     reply = connection.request(subject, fields)
@@ -383,7 +383,9 @@ def nats_server(directory: Path) -> Iterator[Server]:
                 "num_replicas": _REPLICAS,
             }
             wait_for(
-                lambda: request(f"STREAM.CREATE.{tube}", stream), _START_S, "a stream of JetStream"
+                lambda: request(f"STREAM.CREATE.{tube}", stream),
+                _START_TIMEOUT_S,
+                "a JetStream stream",
             )
             unlimited = {"max_ack_pending": -1, "max_waiting": 100_000}
             consumer = {
@@ -395,14 +397,14 @@ def nats_server(directory: Path) -> Iterator[Server]:
             subject = f"CONSUMER.DURABLE.CREATE.{tube}.{nats.CONSUMER}"
             wait_for(
                 lambda: request(subject, {"stream_name": tube, "config": consumer}),
-                _START_S,
-                "a consumer of JetStream",
+                _START_TIMEOUT_S,
+                "a JetStream consumer",
             )
             for address in addresses:
                 wait_for(
                     partial(is_ready, address, tube),
-                    _START_S,
-                    "replies of JetStream through each of its nodes",
+                    _START_TIMEOUT_S,
+                    "a reply from every JetStream node",
                 )
             tubes.append(tube)
 
@@ -413,11 +415,17 @@ def nats_server(directory: Path) -> Iterator[Server]:
             )
 
         def processes() -> list[int]:
-            first = int(wait_for(leader, _START_S, "a leader of JetStream")[1:]) - 1 if tubes else 0
+            first = (
+                int(wait_for(leader, _START_TIMEOUT_S, "a JetStream leader")[1:]) - 1
+                if tubes
+                else 0
+            )
             return [process.pid for process in (*server.running[first:], *server.running[:first])]
 
         wait_for(
-            lambda: all(map(_is_listening, ports)) or server.has_exited, _START_S, "NATS listening"
+            lambda: all(map(_is_listening, ports)) or server.has_exited,
+            _START_TIMEOUT_S,
+            "NATS listening",
         )
         server.check()
 
@@ -431,7 +439,7 @@ def nats_server(directory: Path) -> Iterator[Server]:
 
 @contextmanager
 def rabbitmq_server(directory: Path) -> Iterator[Server]:
-    """Run three nodes of RabbitMQ. Raises LocalError.
+    """Run three RabbitMQ nodes. Raises LocalError.
 
     A tube is a quorum queue with the first node as leader.
     """
@@ -494,7 +502,7 @@ def rabbitmq_server(directory: Path) -> Iterator[Server]:
 
         def prepare(tube: str) -> None:
             connection = wait_for(
-                lambda: connected(ports[0], tube), _START_S, "RabbitMQ's first node"
+                lambda: connected(ports[0], tube), _START_TIMEOUT_S, "RabbitMQ's first node"
             )
             try:
                 connection.declare()
@@ -504,7 +512,9 @@ def rabbitmq_server(directory: Path) -> Iterator[Server]:
                 connection.close()
 
         for port in ports:
-            wait_for(partial(connected, port, ""), _START_S, "connections to RabbitMQ").close()
+            wait_for(
+                partial(connected, port, ""), _START_TIMEOUT_S, "connections to RabbitMQ"
+            ).close()
         pids = [_find_erlang_process(process.pid) for process in server.running[1:]]
         addresses = [("127.0.0.1", port) for port in ports]
         yield Server(
@@ -520,7 +530,7 @@ def rabbitmq_server(directory: Path) -> Iterator[Server]:
 
 
 def _find_erlang_process(pid: int) -> int:
-    """Return the id of the Erlang process that the script `pid` has started. Raises LocalError."""
+    """Return the PID of the Erlang process started by the script `pid`. Raises LocalError."""
     descendants = [pid]
     for process in descendants:  # the loop extends the list
         if Path(f"/proc/{process}/comm").read_text().startswith("beam"):
@@ -528,10 +538,10 @@ def _find_erlang_process(pid: int) -> int:
         descendants += map(
             int, Path(f"/proc/{process}/task/{process}/children").read_text().split()
         )
-    raise LocalError("the Erlang process of RabbitMQ was not found")
+    raise LocalError("could not find RabbitMQ's Erlang process")
 
 
-#: Servers to compare with raftd, by their names on the command line.
+#: Servers to compare with raftd, keyed by command-line name.
 OTHERS: dict[str, Callable[[Path], AbstractContextManager[Server]]] = {
     "beanstalkd": beanstalkd_server,
     "raftd-tls": raftd_tls_server,

@@ -1,7 +1,7 @@
-"""Producers and workers that continue after any failure and record all results.
+"""Producers and workers that keep running through failures and record all results.
 
-Each is a thread with its own client. A put or delete without a reply may have taken effect, so it
-is recorded separately.
+Each runs in its own thread with its own client. An unanswered put or delete may still have taken
+effect, so it is recorded separately.
 """
 
 from __future__ import annotations
@@ -21,16 +21,16 @@ from raftd.client.errors import LostReservation, OutcomeUnknown, TimedOut, Unrea
 _TUBE = "default"
 _TIMEOUT_S = 20.0
 _RESERVE_S = 1.0
-_JOIN_S = 40.0
+_JOIN_TIMEOUT_S = 40.0
 _POLL_S = 0.05
 #: Errors after which the outcome is unknown.
-_UNKNOWN = (OutcomeUnknown, TimedOut)
+_UNKNOWN_OUTCOME_ERRORS = (OutcomeUnknown, TimedOut)
 
 
 class Workload:
     """Producers and workers, distributed over the listeners at `addresses`.
 
-    `pause_s` is the maximum pause of a producer between two puts.
+    `pause_s` is a producer's maximum pause between puts.
     """
 
     def __init__(
@@ -40,15 +40,15 @@ class Workload:
         self._pause_s = pause_s
         #: Acknowledged jobs, with the monotonic time of the reply in seconds.
         self.acknowledged: dict[bytes, float] = {}
-        #: Number of puts without a reply. Their jobs may exist.
+        #: Number of unanswered puts, which may or may not have created jobs.
         self.unanswered_puts = 0
-        #: Number of successful deletes of each job. It is greater than 1 for a duplicate.
+        #: Successful deletes per job. More than one indicates a duplicate.
         self.worked: Counter[bytes] = Counter()
-        #: Jobs whose delete had no reply. They may be deleted, or reserved by another worker.
+        #: Jobs with an unanswered delete. They may have been deleted or redelivered.
         self.perhaps_worked: set[bytes] = set()
-        #: Number of reservations of each job. It is greater than 1 if a reservation has expired.
+        #: Reservations per job. More than one means that a reservation expired.
         self.handed_out: Counter[bytes] = Counter()
-        #: Unexpected exceptions that ended a thread.
+        #: Unexpected exceptions that terminated a thread.
         self.errors: list[BaseException] = []
         self._stop_putting = threading.Event()
         self._stop_working = threading.Event()
@@ -62,7 +62,7 @@ class Workload:
         def run() -> None:
             try:
                 target(number)
-            except BaseException as error:  # otherwise only this thread would end
+            except BaseException as error:  # would otherwise terminate only this thread
                 self.errors.append(error)
 
         return threading.Thread(target=run, daemon=True)
@@ -85,12 +85,12 @@ class Workload:
     def finish(self, timeout_s: float = 60.0) -> None:
         """Let the workers empty the queue, then stop them.
 
-        Raises TimeoutError, or the exception that ended a thread.
+        Raises TimeoutError, or the exception that terminated a thread.
         """
         self.finish_putting()
         deadline = time.monotonic() + timeout_s
         while time.monotonic() < deadline and self.missing() and not self.errors:
-            time.sleep(_POLL_S)  # completed jobs cause no event
+            time.sleep(_POLL_S)  # there is no completion event to wait on
         self._stop_working.set()
         self._join(self._workers)
         if self.errors:
@@ -98,9 +98,9 @@ class Workload:
 
     def _join(self, threads: list[threading.Thread]) -> None:
         for thread in threads:
-            thread.join(_JOIN_S)
+            thread.join(_JOIN_TIMEOUT_S)
             if thread.is_alive():
-                raise TimeoutError(f"a client received no reply for {_JOIN_S:g} s")
+                raise TimeoutError(f"a client received no reply for {_JOIN_TIMEOUT_S:g} s")
 
     def missing(self) -> set[bytes]:
         """Return the acknowledged jobs that are not known to be completed."""
@@ -113,11 +113,11 @@ class Workload:
             return len(self.acknowledged), len(self.acknowledged.keys() & self.worked.keys())
 
     def doubled(self) -> int:
-        """Return the number of successful deletes of jobs that were already deleted."""
+        """Return the number of duplicate successful deletes."""
         return sum(self.worked.values()) - len(self.worked)
 
     def longest_gap_s(self, since: float, until: float) -> float:
-        """Return the longest time in seconds between two acknowledged puts of any client."""
+        """Return the longest gap between acknowledged puts across all clients, in seconds."""
         with self._lock:
             times = sorted(at for at in self.acknowledged.values() if since <= at <= until)
         return max(later - earlier for earlier, later in itertools.pairwise([since, *times, until]))
@@ -138,7 +138,7 @@ class Workload:
                 body = b"producer %d job %d" % (number, count)
                 try:
                     client.put(_TUBE, body)
-                except _UNKNOWN:
+                except _UNKNOWN_OUTCOME_ERRORS:
                     with self._lock:
                         self.unanswered_puts += 1
                     continue
@@ -153,7 +153,7 @@ class Workload:
             while not self._stop_working.is_set():
                 try:
                     job = client.reserve(_TUBE, timeout=_RESERVE_S)
-                except (Unreachable, *_UNKNOWN):
+                except (Unreachable, *_UNKNOWN_OUTCOME_ERRORS):
                     continue
                 if job is None:
                     continue
@@ -163,7 +163,7 @@ class Workload:
                     job.delete()
                 except LostReservation:
                     continue  # another worker has reserved the job
-                except (Unreachable, *_UNKNOWN):
+                except (Unreachable, *_UNKNOWN_OUTCOME_ERRORS):
                     with self._lock:
                         self.perhaps_worked.add(job.body)
                     continue

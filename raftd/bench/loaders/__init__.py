@@ -1,5 +1,4 @@
-"""Clients of the load generator, one module for each protocol.
+"""Load generator clients, one module per protocol.
 
-All use raw sockets and similar code, so that the results depend on the servers and not on client
-libraries.
+They all use raw sockets and similar code, so results reflect the servers, not client libraries.
 """

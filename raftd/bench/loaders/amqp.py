@@ -1,6 +1,6 @@
-"""A client of RabbitMQ: AMQP 0-9-1, https://www.rabbitmq.com/resources/specs/amqp0-9-1.pdf.
+"""A RabbitMQ client: AMQP 0-9-1, https://www.rabbitmq.com/resources/specs/amqp0-9-1.pdf.
 
-A put is a publish that the broker confirms. A reserve is a delivery, and a delete its
+A put is a publish that the broker confirms. A reserve is a delivery, and a delete is an
 acknowledgement. AMQP does not confirm acknowledgements, so a delete is complete when it is sent.
 """
 
@@ -48,7 +48,7 @@ def _method(method: tuple[int, int], arguments: bytes, channel: int = _CHANNEL) 
 class AmqpConnection(Connection):
     """A connection that uses the queue `tube`.
 
-    The first reserve starts the deliveries. Its count limits the unacknowledged deliveries.
+    The first call to `reserve` starts the consumer and sets the prefetch limit to `count`.
     """
 
     def __init__(self, address: tuple[str, int], tube: str, body: bytes) -> None:
@@ -146,7 +146,7 @@ class AmqpConnection(Connection):
             tag, is_multiple = struct.unpack(">QB", arguments)
             self._confirm(tag, is_multiple=bool(is_multiple & 1))
         elif method == _DELIVER:
-            start = 1 + arguments[0]  # skip the name of the consumer
+            start = 1 + arguments[0]  # skip the consumer tag
             self._delivered.append(arguments[start : start + 8])
         elif method in (_CLOSE, _CHANNEL_CLOSE):
             raise LoadError(

@@ -1,4 +1,4 @@
-"""A client of the line protocol of raftd and beanstalkd."""
+"""A line protocol client for raftd and beanstalkd."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from raftd.client.tls import TlsFiles
 
 
 class BeanstalkdConnection(Connection):
-    """A connection that deletes each job when it is reserved."""
+    """A connection that deletes each job as soon as it is reserved."""
 
     def __init__(
         self, address: tuple[str, int], tube: str, body: bytes, tls: TlsFiles | None = None
@@ -32,7 +32,7 @@ class BeanstalkdConnection(Connection):
         self.socket.sendall(self._put * count)
 
     def put_into(self, tubes: list[str]) -> None:
-        """Put one job into each of `tubes`. Later puts use the last one."""
+        """Put one job into each of `tubes`. Later puts use the last tube."""
         self.socket.sendall(b"".join(b"use %b\r\n" % tube.encode() + self._put for tube in tubes))
 
     def reserve(self, count: int) -> None:

@@ -1,4 +1,4 @@
-"""Interface of the load generator's clients."""
+"""Base class for load generator clients."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from abc import ABC, abstractmethod
 from raftd.client.tls import TlsFiles, connected
 from raftd.errors import LoadError as LoadError
 
-#: Time in seconds without a reply after which a measurement fails.
+#: Seconds to wait for a reply before failing the measurement.
 REPLY_TIMEOUT_S = 10.0
 #: Size of the receive buffer. malloc() allocates larger buffers with mmap(), which can double the
-#: processor time of the load generator.
+#: load generator's CPU time.
 _RECV_BYTES = 64 << 10
 
 
@@ -58,5 +58,5 @@ class Connection(ABC):
 
 
 def unexpected_reply(reply: bytes) -> LoadError:
-    """Return the exception for an invalid reply or an error that the server has reported."""
+    """Build the exception for an invalid reply or a server error."""
     return LoadError(f"unexpected reply: {reply[:80]!r}")

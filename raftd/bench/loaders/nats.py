@@ -1,8 +1,7 @@
-"""A client of NATS JetStream: https://docs.nats.io/reference/reference-protocols/nats-protocol.
+"""A NATS JetStream client: https://docs.nats.io/reference/reference-protocols/nats-protocol.
 
-A put is a publish that the stream acknowledges. A reserve is a pull of one message, and a delete is
-its acknowledgement, which the server confirms. Without a confirmation, it could redeliver the
-message.
+A put is a publish that the stream acknowledges. A reserve pulls one message. A delete acknowledges
+the message and waits for confirmation, without which the message might be redelivered.
 """
 
 from __future__ import annotations
@@ -12,11 +11,11 @@ from typing import Any
 
 from raftd.bench.loaders.connection import Connection, unexpected_reply
 
-#: Purposes of the subscriptions, by subscription id.
+#: Subscription IDs.
 _PUT, _MESSAGE, _ACK, _REPLY = b"1", b"2", b"3", b"4"
-#: Name of the only consumer of a stream.
+#: Name of each stream's only consumer.
 CONSUMER = "workers"
-#: Time in nanoseconds for which the server keeps a pull request open.
+#: How long the server keeps a pull request open, in nanoseconds.
 _PULL_NS = 600 * 10**9
 
 
@@ -53,19 +52,19 @@ class NatsConnection(Connection):
         self.socket.sendall(self._pull * count)
 
     def request(self, subject: str, fields: object) -> dict[str, Any]:
-        """Return the reply to a request of the JetStream API.
+        """Send a JetStream API request and return the reply.
 
-        Raises OSError; TimeoutError if JetStream is not ready.
+        Raises OSError (TimeoutError if JetStream is not ready).
         """
         reply = json.loads(self._request(f"$JS.API.{subject}", json.dumps(fields).encode()))
         assert isinstance(reply, dict)
         return reply
 
     def check_ready(self, tube: str) -> None:
-        """Check that the stream and its consumer reply through this server, without changing them.
+        """Probe the stream and its consumer through this server, without side effects.
 
-        Until they do, puts and pulls would be lost without an error. Raises OSError; TimeoutError
-        if the stream or the consumer is not ready.
+        Until both are ready, puts and pulls are silently dropped. Raises OSError (TimeoutError if
+        either is not ready).
         """
         # The stream rejects the message because of its header, and the consumer has no message.
         self._request(tube, b"", b"NATS/1.0\r\nNats-Expected-Stream: another stream\r\n\r\n")
@@ -103,7 +102,7 @@ class NatsConnection(Connection):
                 self._message_received(fields, payload, out)
             elif word == b"PING":
                 out.append(b"PONG\r\n")
-            elif word != b"PONG" and word != b"INFO":  # INFO also reports changes of the cluster
+            elif word != b"PONG" and word != b"INFO":  # INFO also reports topology changes
                 raise unexpected_reply(buffer[start:])
             start = following
         self._buffer = buffer[start:]

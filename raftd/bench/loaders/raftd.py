@@ -1,4 +1,4 @@
-"""A client of raftd's client protocol that uses batches and pushed jobs."""
+"""A client for raftd's client protocol that uses batches and pushed jobs."""
 
 from __future__ import annotations
 
@@ -14,16 +14,15 @@ from raftd.wire.frames import FrameDecoder
 _TTR_MS = 3_600_000
 #: Number of jobs in a batch.
 BATCH = 100
-#: Maximum body size in bytes. With larger bodies, pushes could stop at the limit of unconfirmed
-#: bytes, before this client sends the next `Flow`.
+#: Maximum body size. Larger bodies could hit the limit on unconfirmed bytes and stall pushes before
+#: this client sends its next `Flow`.
 _MAX_BODY_BYTES = 4_096
 
 
 class RaftdConnection(Connection):
     """A connection that puts jobs in batches, and receives jobs from a subscription.
 
-    Each job is deleted by a separate request. The count of the first reserve limits the number of
-    reserved jobs.
+    Each job is deleted by a separate request. The first call to `reserve` sets the prefetch limit.
     """
 
     def __init__(self, address: tuple[str, int], tube: str, body: bytes) -> None:
@@ -33,7 +32,7 @@ class RaftdConnection(Connection):
         self._tube = tube
         self._job = operations.NewJob(0, 0, _TTR_MS, body)
         self._last_id = 0
-        #: Number of puts in each pending request by its id, or -1 for a delete.
+        #: Maps each pending request ID to its number of puts, or to -1 for a delete.
         self._pending: dict[int, int] = {}
         self._subscription = 0
         self._received = self._prefetch = self._credit = 0
@@ -41,10 +40,10 @@ class RaftdConnection(Connection):
         self.socket.sendall(
             w.encode_hello(w.SessionHello("", os.urandom(SESSION_TOKEN_BYTES), "bench"))
         )
-        while (body_of_hello := self._decoder.next_frame()) is None:
+        while (hello_body := self._decoder.next_frame()) is None:
             self._decoder.feed(self._read())
         self._decoder.greeted()
-        w.decode_attached_hello(body_of_hello)
+        w.decode_attached_hello(hello_body)
 
     def _request(self, what: operations.Operation, count: int = 0) -> bytes:
         self._last_id = id = self._last_id + 1
