@@ -1,1 +1,1 @@
-"""Simulator of a cluster in one process, with a simulated clock, network and disks."""
+"""A single-process cluster simulator with a virtual clock, network and disks."""

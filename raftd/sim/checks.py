@@ -1,11 +1,11 @@
-"""Check the invariants of `docs/rules.md` during a simulation.
+"""Check the invariants in `docs/rules.md` during a simulation.
 
-The checks keep their own record of the cluster: the durable data of each node, the committed
-entries and their effects according to the model. Most checks run after each step of a process.
-Complete states are compared less often, because this is expensive.
+The checker independently tracks each node's durable data, the committed entries, and their effects
+according to the model. Most checks run after every process step. Full state comparisons are
+expensive, so they run less often.
 
-The *chain* of an entry is a checksum of this entry and all entries before it. Logs with the same
-chain at an index are therefore equal up to this index.
+An entry's *chain* is a cumulative checksum of the log through that entry. Two logs with the same
+chain at an index are therefore identical up to that index.
 """
 
 from __future__ import annotations
@@ -55,25 +55,25 @@ from raftd.storage.store import examine_directory
 from raftd.storage.vote import VoteFile
 from raftd.wire.peer import PeerMessage
 
-#: Number of acknowledgements between two checks of the disk content. These checks are expensive.
+#: Number of acknowledgements between disk checks, which are expensive.
 _DISK_CHECK_INTERVAL = 50
 #: Maximum factor by which an election timeout can grow.
 _MAX_TIMEOUT_FACTOR = 8
 #: Maximum relative rate of a monotonic clock, and the tolerance for rounding in milliseconds.
 _FASTEST_CLOCK = 1.02
 _CLOCK_SLACK_MS = 500
-#: An entry can exceed its budget by the cost of its last operation: at most that of this number of
-#: commands and of visited tubes.
+#: An entry can overrun its budget by one operation, which costs at most this many commands and tube
+#: visits.
 _MAX_OPERATION_COMMANDS = 4
 _MAX_OPERATION_TUBES = 4 * 12
-#: A loop iteration can cost as much as this number of entries, plus a number of steps for the read
-#: and the reply that exceed their budgets.
+#: A loop iteration can cost this many entries, plus slack (in steps) for one read and one reply
+#: that overrun their budgets.
 _ITERATION_ENTRIES = 3
 _ITERATION_SLACK = 1_000
 
 
 class Violation(AssertionError):
-    """A violated invariant. The text starts with the number of the invariant."""
+    """An invariant violation. The message starts with the invariant's number."""
 
 
 def _require(holds: bool, invariant: str, text: str) -> None:
@@ -102,29 +102,29 @@ def _voter_sets(configuration: Configuration) -> list[tuple[int, ...]]:
 
 
 def _follows(before: Configuration, after: Configuration) -> bool:
-    """Return whether `after` is a permitted successor: all quorums of both intersect (I10)."""
+    """Return whether `after` may follow `before`: their quorums must always intersect (I10)."""
     if before.outgoing:
         return after.voters == before.voters and not after.outgoing
     return after.outgoing == before.voters or (after.voters == before.voters and not after.outgoing)
 
 
 class _NodeRecord:
-    """Recorded state of a node, which survives the end of its processes."""
+    """Recorded state of a node, preserved across restarts."""
 
     def __init__(self) -> None:
         #: Term and chain of each entry that the storage has reported as durable.
         self.durable: list[tuple[int, int]] = []
         self.durable_term = 0
-        #: The candidate that received the vote of this node, by term.
+        #: The candidate that this node voted for, by term.
         self.voted: dict[int, int] = {}
         self.durable_vote = (0, 0)
         #: Index up to which the log was durable and has not been replaced since.
         self.acknowledged_index = 0
         #: Index and chain of an acknowledged entry that the node may have lost.
         self.uncertain_entry: tuple[int, int] | None = None
-        #: The newest incarnation in any message of the node.
+        #: The highest incarnation seen in the node's messages.
         self.incarnation = 0
-        #: Index of the newest configuration in the log at the end of the last process.
+        #: Index of the latest configuration in the log when the node last exited.
         self.configured = 0
 
 
@@ -134,13 +134,13 @@ class _ProcessRecord:
     def __init__(self) -> None:
         self.entries: list[Entry] = []
         self.chains: list[int] = []
-        #: Term in which this process is leader, and the tick of its election.
+        #: Term in which this process is leader, and the tick at which it was elected.
         self.leader_since: tuple[int, int] | None = None
         self.commit = 0
         self.applied = 0
         #: Total number of steps.
         self.used = 0
-        #: Steps since the last loop iteration for requests that are the only command of an entry.
+        #: Steps spent on single-request entries since the last loop iteration.
         self.request_steps = 0
         #: Term and voter of each vote received before the election.
         self.votes: set[tuple[int, int]] = set()
@@ -154,7 +154,7 @@ class _ProcessRecord:
 
 
 class Checks:
-    """All checks of a run."""
+    """The invariant checker for one run."""
 
     def __init__(
         self, disks: dict[int, Disk], voters: Collection[int], election_ticks: int, costs: Costs
@@ -162,7 +162,7 @@ class Checks:
         self.committed: list[Entry] = []
         self.costs = costs
         self.model = Model(msgspec.structs.asdict(costs))
-        #: The highest index in a reply to a client.
+        #: The highest index acknowledged to a client.
         self.acknowledged = 0
         #: Maximum election timeout, even if votes are slow.
         self._max_election_ticks = _MAX_TIMEOUT_FACTOR * election_ticks
@@ -180,18 +180,18 @@ class Checks:
         self._chains: list[int] = []
         #: Log time in each vote, by term, candidate and voter.
         self._log_time_estimates: dict[tuple[int, int, int], int | None] = {}
-        #: The furthest log time at which a leader has started, and the simulated time in
-        #: microseconds.
+        #: The most advanced starting log time of any leader, and the simulated time in µs at which
+        #: it was observed.
         self._clock = (0.0, 0)
         #: Term of the leader that committed each entry.
         self._committed_in: list[int] = []
         #: Chain by index and term.
         self._prefixes: dict[tuple[int, int], int] = {}
-        #: Replies of the model to each entry.
+        #: The model's replies for each entry.
         self._replies: list[list[bytes]] = []
-        #: Steps of the model for each entry.
+        #: The model's step count for each entry.
         self._steps: list[int] = []
-        #: Number of completed reads since the last step of a process.
+        #: Number of reads completed since the last process step.
         self._reads = 0
         #: Digest of the state in each snapshot, by index.
         self._digests: dict[int, str] = {}
@@ -219,10 +219,10 @@ class Checks:
 
     @property
     def is_changing(self) -> bool:
-        """Whether a change of membership is in progress.
+        """Whether a membership change is in progress.
 
         This is the case if the committed configuration is joint, or if any log contains an
-        uncommitted configuration, even on a node that is down (seed 501484).
+        uncommitted configuration, even on a node that is down.
         """
         newest = (
             max(record.configurations[-1].entry_index for record in self._records.values())
@@ -232,18 +232,18 @@ class Checks:
         newest = max(newest, *(node.configured for node in self._nodes.values()))
         return newest > len(self.committed) or bool(self.configuration.outgoing)
 
-    # -- start and end of a process -----------------------------------------------------------
+    # -- process startup and exit -------------------------------------------------------------
 
     def started(self, process: Process) -> None:
-        """Check a process that has read its disk.
+        """Check the state that a process loaded from disk at startup.
 
-        The disk must contain everything that the node has acknowledged, or the node must report an
-        uncertain log tail because of damage.
+        The disk must contain everything that the node has acknowledged, unless the node reports an
+        uncertain log tail.
         """
         node, opened = self._nodes[process.node_id], process.opened
         node.configured = 0
         record = self._records[process] = _ProcessRecord()
-        self._begin_with(record, process.node_id, opened.base)
+        self._init_from_snapshot(record, process.node_id, opened.base)
         if opened.base.index:
             self._compare_restored(process)
         _require(
@@ -269,7 +269,7 @@ class Checks:
         if node.acknowledged_index:
             expected_chain = node.durable[node.acknowledged_index - 1][1]
             # A snapshot at or after this index contains all committed entries. Uncommitted entries
-            # may have been replaced (seed 802879).
+            # may have been replaced.
             kept = opened.base.index >= node.acknowledged_index or record.chains[
                 node.acknowledged_index - 1 : node.acknowledged_index
             ] == [expected_chain]
@@ -299,14 +299,14 @@ class Checks:
         self._watch_step(process)
         self._watch_snapshots(process)
 
-    def _begin_with(self, record: _ProcessRecord, node: int, base: Base) -> None:
-        """Initialize the record of a process from its snapshot, which must be committed."""
+    def _init_from_snapshot(self, record: _ProcessRecord, node: int, base: Base) -> None:
+        """Initialize a process's record from its snapshot, which must be committed."""
         index = base.index
         known = self.committed[index - 1].term if 0 < index <= len(self.committed) else 0
         _require(
             known == base.term,
             "I14",
-            f"node {node} has a snapshot of uncommitted entry {index} of term {base.term}",
+            f"node {node} has a snapshot of uncommitted entry {index} from term {base.term}",
         )
         record.entries, record.chains = self.committed[:index], self._chains[:index]
         record.configurations = [
@@ -334,7 +334,7 @@ class Checks:
                 or used
                 <= _ITERATION_ENTRIES * self.costs.entry + _ITERATION_SLACK + record.request_steps,
                 "cost",
-                f"a loop iteration of node {process.node_id} takes {used} steps",
+                f"a loop iteration on node {process.node_id} takes {used} steps",
             )
             record.request_steps = 0
         log = raft.log
@@ -360,7 +360,7 @@ class Checks:
     def _check_recovered_tail(
         self, process: Process, node: _NodeRecord, index: int, chain: int
     ) -> None:
-        """Check that a node has recovered an entry that it may have lost, if it is committed."""
+        """Check that a node has recovered a possibly lost entry, if that entry was committed."""
         node.uncertain_entry = None
         if self._chains[index - 1 : index] == [chain]:
             is_durable = [durable for _, durable in node.durable[index - 1 : index]]
@@ -384,7 +384,7 @@ class Checks:
                     and record.leader_since[0] == raft.term
                 ),
                 "I3",
-                f"node {process.node_id} removed an entry of its own term as leader",
+                f"node {process.node_id} removed an entry from its own term as leader",
             )
             _require(
                 kept >= record.commit,
@@ -409,7 +409,7 @@ class Checks:
         chain = _chain(record.chains[-1] if record.chains else 0, entry)
         known = self._prefixes.setdefault((entry.index, entry.term), chain)
         _require(
-            known == chain, "I4", f"two logs differ before entry {entry.index} of term {entry.term}"
+            known == chain, "I4", f"two logs differ before entry {entry.index} in term {entry.term}"
         )
         record.entries.append(entry)
         record.chains.append(chain)
@@ -435,8 +435,8 @@ class Checks:
         )
         holders = [
             node
-            for node, record_of_node in self._nodes.items()
-            if record_of_node.durable[commit - 1 : commit] == [self._entry_id(record, commit)]
+            for node, node_record in self._nodes.items()
+            if node_record.durable[commit - 1 : commit] == [self._entry_id(record, commit)]
         ]
         # A configuration is in effect as soon as it is appended, so the leader may have used this
         # entry's configuration or any later one to commit it.
@@ -490,7 +490,7 @@ class Checks:
             self._check_clock(process)
             record.leader_since = (raft.term, raft.tick_count)
             # Consider only entries that were committed in earlier terms: a resumed node may still
-            # win the election of an old term (seeds 1181 and 40053).
+            # win an election for an old term.
             known = max(
                 (index for index, term in enumerate(self._committed_in, 1) if term < raft.term),
                 default=0,
@@ -531,10 +531,10 @@ class Checks:
     def _check_majority(
         self, process: Process, record: _ProcessRecord, leader_since_tick: int
     ) -> None:
-        """Check that a leader steps down without a majority (R7) or with a stalled disk (R34)."""
+        """Check that a leader steps down if it loses its quorum (R7) or its disk stalls (R34)."""
         raft, node = process.node.raft, process.node_id
         index = record.configurations[-1].entry_index
-        # New voters have the complete timeout from the time of their configuration.
+        # New voters get a full timeout, starting when their configuration is appended.
         if record.configured[0] != index:
             record.configured = (index, raft.tick_count)
         longest_ticks = 3 * min(raft.election_ticks, self._max_election_ticks)
@@ -550,7 +550,7 @@ class Checks:
         voter_sets = record.configurations[-1].voter_sets
         if not has_majority(voter_sets, active):
             raise Violation(
-                f"R7: node {node} is still leader, without a majority for three election timeouts"
+                f"R7: node {node} is still leader after three election timeouts with no majority"
             )
         if process.unfinished and voter_sets != [(node,)]:
             stalled = raft.tick_count - max(process.unfinished[0], leader_since_tick)
@@ -558,10 +558,10 @@ class Checks:
                 raise Violation(f"R34: node {node} is still leader, but its disk is stalled")
 
     def _check_votes(self, leader: int, term: int, voter_sets: list[tuple[int, ...]]) -> None:
-        """Check that the votes for a leader ensure that it has all committed entries (I5).
+        """Check that a leader's votes guarantee that it has all committed entries (I5).
 
-        There must be a majority of votes without an uncertain log tail, or enough votes that at
-        least one of the voters must have each committed entry.
+        This requires either a majority of votes from nodes with intact logs, or enough votes that
+        every committed entry is certain to be on at least one of those nodes.
         """
         if voter_sets == [(leader,)]:
             return
@@ -579,10 +579,10 @@ class Checks:
             )
 
     def _check_clock(self, process: Process) -> None:
-        """Check that log time continues after an election if a voter had an estimate of it.
+        """Check that log time is continuous across an election if any voter had an estimate.
 
-        It must not be ahead of that of all earlier leaders, or behind the estimates of all voters.
-        `log_time.py` checks it without estimates.
+        The new leader must not be ahead of every earlier leader or behind every voter's estimate.
+        `log_time.py` covers elections with no estimates.
         """
         node, raft, now_us = process.node_id, process.node.raft, process.world.scheduler.now_us
         clock_ms = raft.clock_ms() or 0
@@ -615,7 +615,7 @@ class Checks:
     # -- messages and durable state -----------------------------------------------------------
 
     def leaving(self, process: Process, to: int, message: PeerMessage) -> None:
-        """Check that the state that a message confirms is durable (I8)."""
+        """Check that an outgoing message acknowledges only durable state (I8)."""
         node = self._nodes[process.node_id]
         if isinstance(message, AppendEntriesReply | Forward):
             self._check_incarnation(process.node_id, message.incarnation)
@@ -623,8 +623,8 @@ class Checks:
             if message.success and message.index:
                 record = self._records[process]
                 if message.term < process.node.raft.term:
-                    # The message is about the log at the time of its creation, which may have been
-                    # replaced since (seed 101230).
+                    # The entries that this message acknowledges may have been replaced since it was
+                    # created.
                     _require(
                         len(node.durable) >= message.index,
                         "I8",
@@ -651,17 +651,17 @@ class Checks:
             )
         elif type(message) is RequestVoteReply and message.granted:
             self._check_vote(process.node_id, message.term, to, process.node.raft.uncertain)
-            # Use the estimate in the message: the current one can be later, because the node has
-            # written its vote to disk in the meantime (seed 1001082).
+            # Use the estimate in the message: the node's own estimate may have advanced while the
+            # vote was being written to disk.
             self._log_time_estimates[message.term, to, process.node_id] = message.clock_ms
 
     def _check_incarnation(self, node: int, incarnation: int) -> None:
         """Check that an incarnation is durable before any message contains it.
 
-        Otherwise the next process could use the same number.
+        Otherwise the next process could reuse the number.
         """
-        record_of_node = self._nodes[node]
-        if incarnation <= record_of_node.incarnation:
+        node_record = self._nodes[node]
+        if incarnation <= node_record.incarnation:
             return
         found = VoteFile(self._disks[node].after_power_loss(), f"data/{node}").read()
         known = found.incarnation if found is not None else 0
@@ -670,7 +670,7 @@ class Checks:
             "I8",
             f"node {node} uses incarnation {incarnation}, but {known} is on disk",
         )
-        record_of_node.incarnation = incarnation
+        node_record.incarnation = incarnation
 
     def _check_vote(self, voter: int, term: int, candidate: int, uncertain: bool) -> None:
         node = self._nodes[voter]
@@ -681,7 +681,7 @@ class Checks:
             f"node {voter} votes for two nodes in term {term}",
         )
         self._check_vote_file(voter, term, candidate)
-        # A durable later term is sufficient: the node can then no longer vote in this term.
+        # A later durable term also suffices, because it prevents another vote in this term.
         durable = node.durable_vote == (term, candidate) or node.durable_term > term
         _require(
             durable,
@@ -690,7 +690,7 @@ class Checks:
         )
 
     def _check_vote_file(self, voter: int, term: int, candidate: int) -> None:
-        """Check in the simulated disk that a vote would survive a power failure."""
+        """Inspect the simulated disk to verify that a vote would survive a power failure."""
         found = VoteFile(self._disks[voter].after_power_loss(), f"data/{voter}").read()
         remaining = (found.term, found.voted_for) if found is not None else (0, 0)
         holds = remaining == (term, candidate) or remaining[0] > term
@@ -728,7 +728,7 @@ class Checks:
             _require(
                 state.term >= node.durable_term,
                 "I9",
-                f"node {node_id} returns to term {state.term}",
+                f"node {node_id} reverts to term {state.term}",
             )
             node.durable_term = state.term
             node.durable_vote = (state.term, state.voted_for)
@@ -758,7 +758,7 @@ class Checks:
                 index <= len(self.committed)
                 and record.chains[index - 1] == self._chains[index - 1],
                 "I6",
-                f"node {process.node_id} applies a different entry {index} than committed",
+                f"node {process.node_id} applies an uncommitted version of entry {index}",
             )
             record.applied = index
             steps = machine.steps
@@ -799,9 +799,8 @@ class Checks:
     def _steps_beyond_budget(self, payload: Payload | None) -> int:
         """Return the number of steps by which an entry may exceed its budget.
 
-        An expensive request is the only command of its batch, and may exceed the budget. In
-        addition, each put into a full tube can remove a job, and its dead letter can remove a job
-        from the dead letter tube.
+        An expensive request gets a batch to itself and may exceed the budget. In addition, each put
+        into a full tube can evict a job, which can in turn evict one from the dead letter tube.
         """
         if not isinstance(payload, Batch):
             return 0
@@ -854,10 +853,10 @@ class Checks:
             _require(
                 not kept,
                 "R29",
-                f"node {node} removes a log that continues snapshot {base.index}",
+                f"node {node} discards a log that matches snapshot {base.index}",
             )
             installed(snapshot, base, configuration)
-            self._begin_with(record, node, base)
+            self._init_from_snapshot(record, node, base)
             self._nodes[node].durable = [
                 (entry.term, chain)
                 for entry, chain in zip(record.entries, record.chains, strict=True)
@@ -891,7 +890,7 @@ class Checks:
         def checked(sender: int, message: Message) -> None:
             if (
                 type(message) is RequestVoteReply and message.granted and not raft.is_leader
-            ):  # otherwise the vote was late (seed 8500136)
+            ):  # ignore votes that arrive after the election
                 self._records[process].votes.add((message.term, sender))
             if type(message) is AppendEntriesReply:
                 step(sender, message)
@@ -972,8 +971,7 @@ class Checks:
     def compare_states(self) -> None:
         """Check that nodes with the same applied index have the same state (I12).
 
-        Nodes that have applied all committed entries must also have the state of the model (I17 to
-        I24).
+        Nodes that have applied all committed entries must also match the model (I17 to I24).
         """
         digests: dict[int, tuple[str, int]] = {}
         model: list[Description] = []
@@ -992,12 +990,12 @@ class Checks:
             if machine.applied_index == len(self.committed):
                 model = model or describe_model(self.model)
                 self._compare_with_model(machine, model, process.node_id)
-        self._compare_recent()
+        self._compare_job_events()
 
-    def _compare_recent(self) -> None:
+    def _compare_job_events(self) -> None:
         """Check that all nodes have stored the same job events (I12).
 
-        Clients that receive these events can then continue with another node.
+        This lets a client resume its event stream on another node.
         """
         alive = [process for process in self._records if process.alive]
         if not alive:

@@ -1,13 +1,13 @@
-"""Reference model of client sessions, which is a part of `model.py`.
+"""Reference model of client sessions, used by `model.py`.
 
 A session is a dict:
 
 | key | value |
 |---|---|
 | `number`, `token` | identity |
-| `epoch` | total number of attached connections |
+| `epoch` | number of times a connection has attached |
 | `connection` | node and session number of the attached connection, or None |
-| `until` | time at which the session ends without a connection |
+| `until` | expiry time while disconnected |
 | `last` | id of the last request |
 | `answers` | unconfirmed replies by request id |
 | `unconfirmed_reserves` | unconfirmed replies to reserves that had to wait |
@@ -58,7 +58,7 @@ _MAX_BYTES = 1 << 20
 _MAX_ERROR = 1_024
 _ATTEMPTS_LEVEL = 7
 
-Model = Any  # the module `model` imports this one
+Model = Any  # avoids a circular import
 Session = dict[str, Any]
 Wait = dict[str, Any]
 
@@ -203,7 +203,7 @@ def apply_request(
 
 
 def perform(model: Model, session: Session, operation: list[Any]) -> Any:
-    """Apply an operation of a connection."""
+    """Apply an operation submitted outside a client session."""
     model.steps += _steps(model, operation)
     tag, *args = operation
     return _OPERATIONS[tag](model, session, 0, *args)
@@ -339,7 +339,7 @@ def _join_queues(model: Model, wait: Wait) -> None:
 
 
 def unfinished(model: Model, wait: Wait) -> list[int]:
-    """Return the tokens of the jobs of a subscription that are still reserved."""
+    """Return the tokens of a subscription's outstanding reservations."""
     reserved = {job["token"] for job in model.in_state("reserved")}
     return [token for token in wait["tokens"] if token in reserved]
 
@@ -354,7 +354,7 @@ def _keep_prefetched(model: Model, wait: Wait) -> None:
 
 
 def job_timed_out(model: Model, job: dict[str, Any]) -> bool:
-    """Handle the timeout of a reservation. Return whether it counts as a failed attempt."""
+    """Handle a reservation timeout. Return whether it counts as a failed attempt."""
     for wait in model.client_waits():
         if job["token"] in _prefetched(model, wait):
             return False
@@ -434,7 +434,7 @@ def _serve_now(model: Model, session: Session, wait: Wait) -> None:
 
 
 def serve(model: Model, tube: str, wait: Wait, job: dict[str, Any]) -> None:
-    """Reserve the job for the session of `wait`, or suspend the session without a connection."""
+    """Reserve the job for the waiting session, or suspend the session if it is disconnected."""
     session = model.clients[wait["client"]]
     if session["connection"] is None:
         _suspend(model, session)
@@ -442,7 +442,7 @@ def serve(model: Model, tube: str, wait: Wait, job: dict[str, Any]) -> None:
     model.reserve(session["key"], job)
     if not wait["subscription"]:
         session["waits"].remove(wait)
-        # Forget the tubes now: the next timer may end the pause of one of them (seed 7910149).
+        # Drop unused tubes now, before the next timer can unpause one of them.
         model.forget_tubes()
         session["unconfirmed_reserves"][wait["request_id"]] = [(job["id"], job["token"])]
         _send_reply(model, session, wait["request_id"], [JOBS, [_describe_job(job)]])

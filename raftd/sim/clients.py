@@ -1,4 +1,4 @@
-"""Simulated clients of the line protocol, which use the production gateway.
+"""Simulated line protocol clients that use the production gateway.
 
 They send pipelined requests, disconnect at any time, and reconnect to other nodes. `history.py`
 checks their requests and replies.
@@ -48,7 +48,7 @@ def _flood(session: Session) -> None:
 
 
 def _convert_result(result: object) -> Any:
-    """Return the result of a read in the format of the model."""
+    """Convert a read result to the model's format."""
     if isinstance(result, Job):
         return result.body
     return (
@@ -67,7 +67,7 @@ class ClientWorld(Protocol):
         """Return a process that accepts connections, selected by `number`, or None."""
 
     def process_at(self, node: int) -> Process | None:
-        """Return the process of a node if it accepts connections, or None."""
+        """Return a node's process if it accepts connections, or None."""
 
     def happened(self, event: str, *numbers: int, detail: str = "") -> None: ...
 
@@ -75,7 +75,7 @@ class ClientWorld(Protocol):
 
 
 class SimClient:
-    """A simulated client. The numbers of an event determine all choices of the client."""
+    """A simulated client. All its choices are derived from `Event.numbers`."""
 
     def __init__(
         self,
@@ -86,13 +86,13 @@ class SimClient:
         jobs: list[int],
         fixed_node: int = 0,
     ) -> None:
-        """`jobs` contains the ids of all jobs that any client knows.
+        """`jobs` is the list of known job IDs, shared by all clients.
 
         With `fixed_node`, the client connects only to that node.
         """
         self._fixed_node = fixed_node
         self.calls: list[Call] = []
-        #: Requests of the open connection without a reply, in order.
+        #: Unanswered requests on the current connection, in order.
         self.pending: list[Call] = []
         #: Called after each reply.
         self.on_reply: Callable[[], object] = lambda: None
@@ -113,7 +113,7 @@ class SimClient:
         return self._connection.process if self._connection is not None else None
 
     def do(self, verb: str, numbers: tuple[int, ...]) -> None:
-        """Execute an event of the plan: send a request, or close the connection."""
+        """Execute a planned event: send a request, or close the connection."""
         if verb == "disconnect":
             self.disconnect()
             return
@@ -134,7 +134,7 @@ class SimClient:
             self._read(connection, ["peek", self._job(numbers[1])])
         elif verb == "read":
             self._read(connection, self._choose_query(numbers))
-        elif verb == "flood":  # many requests to which the node replies without the cluster
+        elif verb == "flood":  # many requests that the node handles locally
             connection.send_request(_flood)
         elif verb == "expensive":
             for command in self._expensive_commands(connection.session.number, numbers):
@@ -143,7 +143,7 @@ class SimClient:
             self._submit(connection, self._command(verb, connection.session.number, numbers))
 
     def disconnect(self) -> None:
-        """Close the connection. Its pending requests remain without a reply."""
+        """Close the connection, leaving pending requests unanswered."""
         connection = self._connection
         self.connection_lost()
         if connection is not None:
@@ -158,7 +158,7 @@ class SimClient:
             connection.process.call_soon(connection.leave)
 
     def stop_waiting(self) -> None:
-        """Close the sending side of the connection. The client still receives replies."""
+        """Half-close the connection. The client can still receive replies."""
         if self._connection is not None and not self._is_input_closed:
             self._is_input_closed = True
             for call in self.pending:
@@ -166,7 +166,7 @@ class SimClient:
             self._connection.send_request(lambda session: session.stop_waiting())
 
     def connection_lost(self) -> None:
-        """Reset the state of the connection."""
+        """Reset the connection state."""
         self._is_input_closed = False
         self.pending.clear()
         self._reservations.clear()
@@ -263,7 +263,7 @@ class SimClient:
         _, one, two, three = numbers
         body = b"client %d job %d" % (self._number, self._request_count)
         if one % 20 == 0:
-            body += bytes(700 + two % 3_000)  # include complete sectors of zeros
+            body += bytes(700 + two % 3_000)  # include whole sectors of zeros
         return c.Put(session, two % 3 * 1_000, delay_ms, _TTRS_MS[three % len(_TTRS_MS)], body)
 
     def _put_once(self, session: int, number: int, conflict: int) -> c.PutMany:
@@ -308,7 +308,7 @@ class SimClient:
         connection.send_request(lambda session: session.submit(command, done))
 
     def _choose_query(self, numbers: tuple[int, ...]) -> list[Any]:
-        """Return a random query. Half of the queries are about a job."""
+        """Return a random query."""
         _, one, two, three = numbers
         tube = f"tube{one % self._tubes}" if three % 3 else "default"
         job = self._job(one)
@@ -325,7 +325,7 @@ class SimClient:
         return choices[two % len(choices)]
 
     def _expensive_commands(self, session: int, numbers: tuple[int, ...]) -> list[c.Command]:
-        """Return many commands that are expensive in relation to their size.
+        """Return a burst of commands that are expensive for their size.
 
         Each of these patterns once blocked a node or slowed it down.
         """
@@ -355,20 +355,20 @@ class SimClient:
             case 3:
                 puts = [self._put(session, numbers, 1_000 + place) for place in range(count)]
                 return [*puts, *[c.Delete(session, id) for id in jobs]]
-            case 4:  # wait for many tubes
+            case 4:  # wait on many tubes
                 return [
                     *[c.Watch(session, f"tube{place}") for place in range(8)],
                     c.Reserve(session, 300),
                 ]
             case _:
                 tubes = [f"tube{place}" for place in range(self._tubes)]
-                jobs_of_tube = [c.NewJob(one % 3, 0, 1_500, b"one of many") for _ in range(count)]
+                new_jobs = [c.NewJob(one % 3, 0, 1_500, b"one of many") for _ in range(count)]
                 put_all: list[c.Command] = [
                     command
                     for tube in tubes
                     for command in (
                         c.PauseTube(session, tube, 500),
-                        c.PutMany(session, tube, jobs_of_tube),
+                        c.PutMany(session, tube, new_jobs),
                     )
                 ]
                 return [*put_all, *(c.PauseTube(session, tube, 0) for tube in tubes)]
@@ -446,7 +446,7 @@ class _Connection:
     def __init__(self, process: Process, number: int) -> None:
         self.process = process
         self.number = number  # unique within a run
-        self.is_closed = False  # from the perspective of the process
+        self.is_closed = False  # as seen by the process
 
     def send_request(self, request: Callable[[Session], object]) -> None:
         """Deliver a request to the process."""

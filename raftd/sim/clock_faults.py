@@ -1,4 +1,4 @@
-"""Temporary errors of wall clocks, at the start of a machine or while its node is leader."""
+"""Faults that temporarily skew a wall clock, either at startup or on the leader."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ def restart_with_wrong_clocks(sim: Simulation, numbers: tuple[int, ...], ms: int
     return bool(processes)
 
 
-def set_clock_of_leader(sim: Simulation, numbers: tuple[int, ...], ms: int) -> bool:
-    """Temporarily set the clock of the leader an hour forward or back."""
+def skew_leader_clock(sim: Simulation, numbers: tuple[int, ...], ms: int) -> bool:
+    """Temporarily set the leader's clock an hour forward or back."""
     leader = sim.leader()
     if leader is not None:
         _set_clocks(sim, [leader], _HOUR_S if numbers[2] & 1 else -_HOUR_S, ms)
@@ -43,8 +43,8 @@ def _set_clocks(sim: Simulation, nodes: list[int], by_s: int, ms: int) -> None:
 def waiting_schedules(leader: Process) -> list[str]:
     """Return the schedules whose next occurrence is too far ahead of the leader's wall clock.
 
-    The permitted time is the sum of the interval of the schedule, a second interval if the previous
-    job was put early, and MISSED_AFTER_MS, because the leader ignores smaller clock changes.
+    The limit is two intervals (the previous job may have been put early) plus MISSED_AFTER_MS (the
+    leader ignores smaller clock changes).
     """
     wall_ms = leader.world.wall_s(leader.node_id) * 1_000
     return [

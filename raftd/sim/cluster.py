@@ -35,7 +35,7 @@ _STEP_US = 500
 
 
 class SimCluster(World):
-    """A cluster of `count` nodes. `log` receives the log as lines."""
+    """A cluster of `count` nodes. `log` is called with each log line."""
 
     def __init__(
         self,
@@ -60,7 +60,7 @@ class SimCluster(World):
         self.disks = {node: Disk() for node in self.config.voters}
         #: Running processes by node.
         self.processes: dict[int, Process] = {}
-        #: Nodes that have stopped because of an error, and the error.
+        #: A (node, error) pair for each node that stopped because of an error.
         self.failures: list[tuple[int, BaseException]] = []
         self._random = Random(seed)
         self.network = Network(
@@ -95,7 +95,7 @@ class SimCluster(World):
             self.network.started(process)
 
     def crash(self, node: int, keep: Keep = keep_nothing) -> None:
-        """Simulate a power failure of a node. `keep` selects the unsynced data that survives."""
+        """Simulate a power failure on a node. `keep` selects the unsynced data that survives."""
         self.processes.pop(node).die()
         self.disks[node].crash(keep)
         self.network.ended(node)
@@ -110,7 +110,7 @@ class SimCluster(World):
     # -- time ---------------------------------------------------------------------------------
 
     def run(self, ms: float, until: Callable[[], bool] | None = None) -> bool:
-        """Run for up to `ms` milliseconds, until `until` returns True. Return whether it did."""
+        """Run until `until()` is true or `ms` milliseconds pass. Return False on timeout."""
         end_us = self.scheduler.now_us + round(ms * 1_000)
         while self.scheduler.now_us < end_us:
             if until is not None and until():
@@ -137,7 +137,7 @@ class SimCluster(World):
     def wall_s(self, node: int) -> float:
         return WALL_S + self.scheduler.seconds()
 
-    def ended_itself(self, process: Process, error: BaseException) -> None:
+    def process_failed(self, process: Process, error: BaseException) -> None:
         self.log(f"node {process.node_id} stopped: {error}")
         self.failures.append((process.node_id, error))
         self.crash(process.node_id)

@@ -1,6 +1,6 @@
-"""Describe the states of the queue and of the model in the same format, to compare them.
+"""Convert the state machine and the model to a common format for comparison.
 
-The counts of the state machine must be equal to those computed from the jobs of the model (I24).
+The state machine's counters must match those computed from the model's jobs (I24).
 """
 
 from __future__ import annotations
@@ -185,13 +185,13 @@ def describe_machine(machine: StateMachine) -> list[Description]:
 
 
 def _has_holder(machine: StateMachine, job: Job) -> bool:
-    """Return whether a session holds the reservation. Otherwise, only its token identifies it."""
+    """Return whether the reservation is held by a session rather than by its token alone."""
     session = machine.holder(job)
     return session is not None and session.holds(job)
 
 
 def describe_model(model: Model) -> list[Description]:
-    """Return the same description of the model."""
+    """Describe the model in the same format as `describe_machine`."""
     jobs = {
         id: {
             **{key: job[key] for key in ("tube", "pri", "ttr", "body", "state", "token")},

@@ -1,4 +1,4 @@
-"""Check that the cluster recovers after the faults.
+"""Check that the cluster recovers once fault injection stops.
 
 A random majority of the nodes is repaired, and the other nodes remain broken. The repaired nodes
 must then
@@ -28,25 +28,24 @@ from raftd.sim.process import Process
 from raftd.sim.simulation import Simulation
 from raftd.wire.peer import PeerMessage
 
-#: Maximum time until a leader is elected: a number of election timeouts, plus the time in which the
-#: nodes reconnect.
+#: Time allowed for electing a leader: this many election timeouts, plus time to reconnect.
 _MAX_LEADER_TIMEOUTS = 10
 _DIAL_MS = 1_000
-#: Factor for this time if a node has an uncertain log tail. All other nodes may then have to vote
-#: for the same candidate, which can take several elections (seed 102304).
+#: Deadline multiplier if a node has an uncertain log tail. The vote may then have to be unanimous,
+#: which can take several elections.
 _UNANIMOUS_FACTOR = 3
 _START_MS = 3_000
 _IDLE_MS = 20_000
 _SERVE_MS = 3_000
 _STABLE_MS = 2_000
 _DUE_MS = 1_000
-#: Clients send requests to the repaired cluster until only this fraction of all calls has no reply,
-#: or until there is a maximum number of calls.
+#: Load the repaired cluster until the fraction of unanswered calls falls to _MAX_UNKNOWN or the
+#: total reaches _MAX_CALLS.
 _MAX_UNKNOWN = 0.15
 _MAX_CALLS = 4_000
-#: Maximum time for many requests. With one entry per message and slow disks, a cluster commits only
-#: ten entries per second (seeds 1000765, 7910048).
-_WAVE_MS = 60_000
+#: Timeout for a burst of requests. With one entry per message and slow disks, a cluster commits
+#: only ten entries per second.
+_BURST_TIMEOUT_MS = 60_000
 _WORKERS = 2
 _PIPELINE = 12
 _DISRUPTIVE_VERBS = ("disconnect", "leave", "half close", "reserve without timeout", "read at once")
@@ -63,7 +62,7 @@ class ConvergenceCheck:
     # -- repair -------------------------------------------------------------------------------
 
     def heal(self) -> None:
-        """End all faults, and repair all nodes except a minority."""
+        """Clear all faults, and repair at least a majority of the nodes."""
         sim = self._sim
         sim.healed = True
         sim.note("healing")
@@ -72,7 +71,7 @@ class ConvergenceCheck:
             candidates = [node for node in sim.nodes if node not in sim.broken]
             voters = set(sim.checks.configuration.voters)
             if voters != set(range(1, sim.options.nodes + 1)) or sim.checks.is_changing:
-                candidates = []  # after or during a change of membership, any node may be needed
+                candidates = []  # after or during a membership change, any node may be needed
             while candidates and len(sim.broken) < sim.options.broken_at_the_end:
                 node = candidates.pop(sim.random.randrange(len(candidates)))
                 sim.broken.add(node)
@@ -100,8 +99,8 @@ class ConvergenceCheck:
             if process.stopped:
                 process.resume()
             process.worker.resume()
-        # Replace all connections, because frames were lost on them. TCP would not allow this, so
-        # the nodes need not recover from it.
+        # Reset all connections, because they may have dropped frames. TCP never does that, so nodes
+        # are not required to recover from it.
         for place, node in enumerate(sim.nodes):
             for other in sim.nodes[place + 1 :]:
                 sim.network.break_connection(node, other)
@@ -131,10 +130,10 @@ class ConvergenceCheck:
     def converge(self) -> None:
         """Check that the cluster recovers. Raises Violation."""
         sim = self._sim
-        sim.wait(_START_MS, self._are_all_running, lambda: "a node does not start")
+        sim.wait(_START_MS, self._are_all_running, lambda: "a node did not start")
         if sim.removed & sim.checks.members:
             raise Violation(
-                f"R27: nodes {sim.removed & sim.checks.members} have ended before their removal "
+                f"R27: nodes {sim.removed & sim.checks.members} exited before their removal "
                 "was committed"
             )
         if not self._is_majority(self._alive):
@@ -147,19 +146,19 @@ class ConvergenceCheck:
             longest_ms, self._has_leader, lambda: f"no leader within {longest_ms} ms after healing"
         )
         # To commit its first entry, the leader needs a majority that has caught up. This takes a
-        # long time with small windows and slow disks (seed 302209).
+        # long time with small windows and slow disks.
         sim.wait(_IDLE_MS, self._has_serving_leader, lambda: "the leader commits nothing")
         sim.wait(_IDLE_MS, self._follow_clock, lambda: "a schedule follows an old clock")
-        # End the sessions, which touch their jobs continuously. With tiny windows, the nodes would
-        # otherwise never be at the same entry (seed 7900507), and the leader would never accept a
-        # put that exceeds the limit of uncommitted bytes (seed 7902366).
+        # Close the sessions, which keep touching their jobs. Otherwise, with tiny windows, the
+        # nodes would never reach the same index, and the leader would never accept a put that
+        # exceeds the limit on uncommitted bytes.
         self._end_sessions()
         sim.wait(
-            _WAVE_MS,
+            _BURST_TIMEOUT_MS,
             lambda: not self._find_waiting_calls(),
             lambda: f"commands do not complete: {self._find_waiting_calls()[:3]}",
         )
-        sim.wait(_IDLE_MS, self._are_all_equal, lambda: "the nodes do not reach the same state")
+        sim.wait(_IDLE_MS, self._are_all_caught_up, lambda: "the nodes do not reach the same state")
         sim.wait(_IDLE_MS, self._no_timer_is_due, lambda: "timers that are due do not fire")
         sim.wait(
             _IDLE_MS,
@@ -188,37 +187,37 @@ class ConvergenceCheck:
             lambda: not any(client.pending for client in new_clients),
             lambda: "new clients receive no replies",
         )
-        sim.pass_time(_STABLE_MS)
+        sim.run_for(_STABLE_MS)
         if sim.elections != elections or not self._has_serving_leader():
             raise Violation("liveness: unexpected election in an idle cluster")
-        sim.wait(_IDLE_MS, self._are_all_equal, lambda: "the final states of the nodes differ")
+        sim.wait(_IDLE_MS, self._are_all_caught_up, lambda: "the nodes' final states differ")
 
     def _end_sessions(self) -> None:
         """Attach to all client sessions, then end them.
 
-        Each step must wait for earlier entries in the log (seed 771001029).
+        Each step has to wait for any backlog in the log.
         """
         sim = self._sim
         if max(process.node.machine.level for process in self._alive.values()) < CLIENTS_LEVEL:
             for session in sim.sessions:
-                # The session does not exist, because the feature level is too low for sessions.
+                # This feature level does not support sessions, so none was created.
                 session.is_ended = True
             return
         sim.wait(
-            _WAVE_MS,
+            _BURST_TIMEOUT_MS,
             lambda: all(session.core.is_attached for session in sim.sessions),
-            lambda: "a client does not attach to its session",
+            lambda: "a client did not attach to its session",
         )
         if sim.sessions and any(
             process.node.machine.schedules.by_name for process in self._alive.values()
         ):
-            sim.wait(_WAVE_MS, self._no_schedules, lambda: "schedules are not removed")
+            sim.wait(_BURST_TIMEOUT_MS, self._no_schedules, lambda: "schedules are not removed")
         for session in sim.sessions:
             session.end()
         sim.wait(
-            _WAVE_MS,
+            _BURST_TIMEOUT_MS,
             lambda: all(session.is_ended for session in sim.sessions),
-            lambda: "a session does not end",
+            lambda: "a session did not end",
         )
 
     def _no_schedules(self) -> bool:
@@ -230,11 +229,11 @@ class ConvergenceCheck:
         return not schedules_exist
 
     def _add_load(self) -> None:
-        """Send requests until only a few calls of the whole run have no reply.
+        """Send requests until only a small fraction of the run's calls are unanswered.
 
-        With more calls without a reply, the history would be inconclusive. The requests also test
-        the state that the faults have left. Some may still have no reply: with tiny limits, a node
-        can install a snapshot, and then does not know the outcome of earlier calls.
+        Too many unanswered calls make the history inconclusive. The requests also exercise the
+        state left by the faults. Some may go unanswered too: with tiny limits, a node may install a
+        snapshot and lose track of the outcome of earlier calls.
         """
         sim = self._sim
         verbs = {
@@ -259,7 +258,7 @@ class ConvergenceCheck:
                         verb, (numbers[0], numbers[1] // 5 * 5 + numbers[1] % 3, *numbers[2:])
                     )  # only short timeouts
             sim.wait(
-                _WAVE_MS,
+                _BURST_TIMEOUT_MS,
                 lambda: not any(worker.pending for worker in workers),
                 lambda: f"calls do not complete: {self._find_waiting_calls()[:3]}",
             )
@@ -267,7 +266,7 @@ class ConvergenceCheck:
             worker.disconnect()
 
     def _interrupt_a_transfer(self) -> None:
-        """Kill a node while the leader transfers its leadership to it, if a majority remains.
+        """Kill the target of a leadership transfer, provided that a majority remains.
 
         The cluster must continue to work (R32).
         """
@@ -282,7 +281,7 @@ class ConvergenceCheck:
             )
             sim.end(sim.running[target], power=False)
             sim.start_later(target, 2 * sim.options.election_timeout_ms)
-            sim.wait(_START_MS, self._are_all_running, lambda: "a node does not start again")
+            sim.wait(_START_MS, self._are_all_running, lambda: "a node did not restart")
 
     def _are_all_running(self) -> bool:
         """Return whether all members are running, except those that are broken or unusable."""
@@ -318,7 +317,7 @@ class ConvergenceCheck:
         return self._leader() is not None
 
     def _has_serving_leader(self) -> bool:
-        """Return whether the leader has committed an entry of its term."""
+        """Return whether the leader has committed an entry in its term."""
         leader = self._leader()
         return leader is not None and leader.node.raft.has_committed_in_term
 
@@ -327,9 +326,9 @@ class ConvergenceCheck:
         return leader is not None and not waiting_schedules(leader)
 
     def _find_waiting_calls(self) -> list[str]:
-        """Return descriptions of the calls without a reply.
+        """Describe the unanswered calls.
 
-        Ignore reserves without a timeout, and the calls that wait for them.
+        Ignore reserves that have no timeout, and any calls queued behind them.
         """
         problems = []
         for client in self._sim.clients:
@@ -339,7 +338,7 @@ class ConvergenceCheck:
                 problems.append(f"{call.command} of {call.session_key}")
         return problems
 
-    def _are_all_equal(self) -> bool:
+    def _are_all_caught_up(self) -> bool:
         applied = {process.node.machine.applied_index for process in self._alive.values()}
         return applied == {len(self._sim.checks.committed)}
 
@@ -358,9 +357,9 @@ class ConvergenceCheck:
         return due_ms is None or due_ms > (leader.node.raft.clock_ms() or 0) - _DUE_MS
 
     def _find_unfinished_work(self) -> list[str]:
-        """Return descriptions of unfinished work, which an idle cluster must not have.
+        """Describe any unfinished work. An idle cluster must have none.
 
-        Examples are data in buffers, followers that have not caught up (R33), uncertain log tails
+        Examples include buffered data, followers that have not caught up (R33), uncertain log tails
         while all members are running, and sessions without a client.
         """
         problems = []
@@ -372,7 +371,7 @@ class ConvergenceCheck:
                 "unfinished writes": process.unfinished,
                 "uncertain log tail": raft.uncertain
                 and self._alive.keys() == self._sim.checks.members,
-                "a change of membership": raft.membership.latest.outgoing
+                "a membership change": raft.membership.latest.outgoing
                 or self._alive.keys() & set(raft.membership.latest.learners),
             }
             row = machine.gateways.get(node)
@@ -387,7 +386,7 @@ class ConvergenceCheck:
                 for other, row in machine.gateways.items()
                 if row.is_open and other not in self._alive
             ]
-            contents["sessions of clients"] = machine.clients.detaching or machine.clients.sessions
+            contents["client sessions"] = machine.clients.detaching or machine.clients.sessions
             contents["closed sessions, or tubes with jobs for waiting sessions"] = (
                 machine.closing or machine.undispatched
             )
@@ -411,8 +410,8 @@ class ConvergenceCheck:
 
     # -- final checks -------------------------------------------------------------------------
 
-    def judge(self) -> None:
-        """Check the final state and the history of the clients. Raises Violation."""
+    def check_final_state(self) -> None:
+        """Check the final state and the client history. Raises Violation."""
         checks = self._sim.checks
         checks.compare_states()
         batches = checks.model.batches

@@ -1,10 +1,10 @@
-"""Keep track of disk damage during a run, and of its permitted effects."""
+"""Track disk damage during a run and the failures that it can justify."""
 
 from __future__ import annotations
 
 
 class Damage:
-    """Damage to the disk of one voter. No other disk is damaged, so that intact copies exist."""
+    """Damage to one voter's disk. All other disks are left intact."""
 
     def __init__(self) -> None:
         #: The node with the damaged disk, or None.
@@ -17,12 +17,12 @@ class Damage:
         self.kinds.append(kind)
 
     def repaired(self, node: int) -> None:
-        """Clear the damage after the start of `node`, which repairs its disk."""
+        """Clear the damage once `node` has started, because startup repairs the disk."""
         if node == self.node:
             self.kinds.clear()
 
     def explain(self, node: int) -> str | None:
-        """Return why `node` must not refuse to start, or None if its damage justifies this."""
+        """Describe why the node's refusal to start is a bug, or return None if it is justified."""
         if node != self.node or not self.kinds:
             return "reports a corrupted disk without any damage"
         if len(self.kinds) == 1 and self.kinds[0].endswith("vote"):

@@ -1,8 +1,8 @@
-"""A disk in memory that loses unsynced data in a power failure.
+"""An in-memory disk that loses unsynced data in a power failure.
 
-Each file has two images: processes read and write `cached`, the page cache, and a sync copies its
-changes to `platter`, which is durable. In a power failure, only the unsynced sectors that the
-caller selects survive in addition to `platter`.
+Each file has two images. Processes read and write `cached` (the page cache), and a sync copies
+changes to `platter` (durable storage). On a power failure, the caller chooses which unsynced
+sectors survive.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from raftd.limits import SECTOR_BYTES
 from raftd.storage import records
 from raftd.storage.filesystem import File
 
-#: Returns whether an unsynced sector survives, given the path and the number of the sector.
+#: Returns whether an unsynced sector survives, given the path and the sector number.
 Keep = Callable[[str, int], bool]
 
 _UNLIMITED = 1 << 50  # bytes
@@ -60,8 +60,7 @@ class MemoryFile:
     def sync(self) -> None:
         """Write the dirty sectors.
 
-        If this fails, the sectors are no longer dirty, as on Linux: a later sync does not write
-        them.
+        As on Linux, a failed sync marks the sectors clean, so a later sync will not write them.
         """
         image = self._image
         dirty, image.dirty = image.dirty, set()
@@ -78,17 +77,17 @@ class MemoryFile:
         image = self._image
         del image.cached[size:], image.platter[size:]
         image.dirty = {number for number in image.dirty if number * self._disk.sector < size}
-        self.sync()  # only the dirty sectors, and not those of an earlier failed sync
+        self.sync()  # does not retry sectors from an earlier failed sync
 
     def close(self) -> None:
         pass
 
 
 class MemoryFileSystem:
-    """The disk of a node. `fault(operation)` can raise OSError for "write", "sync" or "read"."""
+    """A node's disk. `fault(operation)` can raise OSError for "write", "sync" or "read"."""
 
     def __init__(self, sector: int = SECTOR_BYTES) -> None:
-        """`sector` is the unit of lost and partial writes, in bytes."""
+        """`sector` is the granularity of lost and torn writes, in bytes."""
         self.sector = sector
         self.files: dict[str, _FileContent] = {}
         self.directories: set[str] = set()
@@ -97,7 +96,7 @@ class MemoryFileSystem:
         self._locked: set[str] = set()
         #: Files whose removal is not durable yet.
         self._removed: dict[str, _FileContent] = {}
-        #: Old names by new name of files whose renaming is not durable yet.
+        #: Renames that are not yet durable, mapping each new name to the old name.
         self._renamed: dict[str, str] = {}
 
     def touch(self, operation: str) -> None:
@@ -106,7 +105,7 @@ class MemoryFileSystem:
     def crash(self, keep: Keep = keep_nothing) -> None:
         """Simulate a power failure.
 
-        Release the locks, and lose all unsynced data that `keep` does not select.
+        Release the locks and discard all unsynced data that `keep` does not select.
         """
         self._locked.clear()
         for path, old in self._renamed.items():
@@ -137,7 +136,7 @@ class MemoryFileSystem:
             image.dirty.clear()
 
     def copy(self) -> MemoryFileSystem:
-        """Return a copy of this disk without locks and faults."""
+        """Return a copy of this disk with no locks or faults."""
         copy = MemoryFileSystem(self.sector)
         copy.directories = set(self.directories)
         copy.files = {path: image.copy() for path, image in self.files.items()}
@@ -146,7 +145,7 @@ class MemoryFileSystem:
         return copy
 
     def exit(self) -> None:
-        """Release the locks of a process that has ended while its machine still runs."""
+        """Simulate a process exit, which releases locks but preserves the page cache."""
         self._locked.clear()
 
     # -- FileSystem ---------------------------------------------------------------------------
@@ -229,7 +228,7 @@ class Interrupted(BaseException):
 
 
 class Disk(MemoryFileSystem):
-    """A disk that can fail on request, and whose files can be damaged while no process uses it."""
+    """A disk that supports injected I/O errors and offline corruption."""
 
     def __init__(self, sector: int = SECTOR_BYTES) -> None:
         super().__init__(sector)
@@ -246,11 +245,11 @@ class Disk(MemoryFileSystem):
         self._planned_errors[operation] = OSError(number, "simulated")
 
     def interrupt_in(self, operations: int, power: bool) -> None:
-        """Interrupt the process after a number of writes and syncs."""
+        """Interrupt the process after the given number of writes and syncs."""
         self._interrupt = (operations, power)
 
     def make_space(self) -> None:
-        """End the state in which the disk is full."""
+        """Clear the disk-full condition."""
         self.is_full = False
 
     @property
@@ -300,12 +299,12 @@ class Disk(MemoryFileSystem):
                 copy.cached = copy.platter = image.platter  # shared, because the copy is read-only
         return surviving
 
-    # -- damage to an unused disk -------------------------------------------------------------
+    # -- offline damage -----------------------------------------------------------------------
 
     def damage(self, kind: str, random: Random) -> str | None:
-        """Damage durable data as `kind` specifies (see `DAMAGES`).
+        """Apply the given `kind` of damage to durable data (see `DAMAGES`).
 
-        Return a description, or None without suitable data.
+        Return a description, or None if there is nothing suitable to damage.
         """
         kind, _, target = kind.partition(" ")
         suffix = {"vote": (".a", ".b"), "snap": (".snap",)}.get(target, (".log",))
@@ -332,14 +331,14 @@ class Disk(MemoryFileSystem):
             image = self.files[path]
             scan = self._scan(path)
             if not scan.end:
-                return None  # the segment has no complete header
+                return None  # the segment header is incomplete
             place = random.randrange(scan.last_batch, scan.end)
             image.platter[place] ^= 1 << random.randrange(8)
             return self._damaged(path, f"a bit of byte {place} flipped, in the last batch")
         last = len(image.platter)
         if suffix == (".log",) and path == paths[-1] and kind != "rot":
             last = self._scan(path).last_batch  # storage cannot detect zeros after this offset
-        # Only complete sectors can revert to older content.
+        # Only whole sectors can revert to older content.
         sectors = range(
             0,
             last if kind == "rot" or target == "vote" else max(0, last - self.sector + 1),
@@ -359,7 +358,7 @@ class Disk(MemoryFileSystem):
         return self._damaged(path, f"an older sector at {start}")
 
     def corrupt_received_snapshot(self, random: Random) -> bool:
-        """Flip a bit in the received part of a snapshot. Return whether there was any data."""
+        """Flip a bit in a partially received snapshot. Return whether there was any data."""
         image = next(
             (self.files[path] for path in sorted(self.files) if path.endswith("received.part")),
             None,
@@ -381,8 +380,8 @@ class Disk(MemoryFileSystem):
         )
 
 
-#: Kinds of damage: an effect and the affected file. "rot tail", a flipped bit in the last batch, is
-#: more frequent, because only it looks like an incomplete write.
+#: Kinds of damage, each an effect and a target file. "rot tail" (a bit flip in the last batch) has
+#: extra weight because it is the only kind that resembles a torn write.
 DAMAGES = (
     *("rot tail",) * 4,
     *("rot log", "stale log", "truncated log", "gone log"),
@@ -392,6 +391,6 @@ DAMAGES = (
 
 
 def _parse_segment_name(path: str) -> tuple[int, bytes]:
-    """Return the number and id in the file name of a segment."""
+    """Parse the number and ID from a segment's file name."""
     number, id = path.rpartition("/")[2].removesuffix(".log").split("-")
     return int(number), bytes.fromhex(id)

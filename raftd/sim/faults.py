@@ -1,6 +1,6 @@
-"""Execute the faults of a plan.
+"""Inject the faults in a plan.
 
-`Options.aims` determines how many of the faults affect the leader. Faults without an effect are not
+`Options.aims` is the fraction of faults that target the leader. Faults that have no effect are not
 counted.
 """
 
@@ -29,14 +29,14 @@ from raftd.sim.swarm import SHAPES, Event
 Numbers = tuple[int, ...]
 
 _MS = 1_000
-#: Time in which clients connect before the leader is disconnected.
+#: Time allowed for clients to connect before the leader is cut off.
 _CONNECT_MS = 60
 _FORK_MS = 3_000
 _FORK_POLL_US = 2_000
 _WRITERS = 6
 _LOW_MS = 2_000
 _FREE_BYTES = (20_000, 200_000, 2_000_000)
-#: Time after which an offline node needs a snapshot, because the log has been compacted.
+#: How long a node stays offline, so that log compaction forces it to fetch a snapshot.
 _OFFLINE_MS = 3_000
 _SNAPSHOT_POLL_US = 500
 _SNAPSHOT_TRIES = 10_000
@@ -46,17 +46,17 @@ _MAX_ATTEMPTS = 10
 
 
 class Faults:
-    """Methods for all kinds of faults, with names like `_power_loss` for "power loss".
+    """Fault injectors, one method per kind: for example, `_power_loss` for "power loss".
 
-    Each receives a node, the process of the node or None, the numbers of the event, which determine
-    all other choices, and the duration. It returns whether the fault had an effect.
+    Each takes a node, its process (or None), the event's random numbers and a duration, and returns
+    whether the fault had any effect. The numbers determine all remaining choices.
     """
 
     def __init__(self, sim: Simulation) -> None:
         self._sim = sim
 
     def do(self, event: Event) -> None:
-        """Execute the fault of an event."""
+        """Inject the fault that `event` describes."""
         sim, (number, length, *_) = self._sim, event.numbers
         node = sim.nodes[number % len(sim.nodes)]
         if (number >> 8) % 100 < 100 * sim.options.aims:
@@ -138,8 +138,8 @@ class Faults:
     def _damage_log_tail(self, node: int, ms: int) -> None:
         """Power off `node`, and damage the last batch in its log, which it has just acknowledged.
 
-        The cluster may then need the vote of this node while its log tail is uncertain. Sometimes,
-        the node loses power again during its start or soon after it.
+        The cluster may then need this node's vote while its log tail is uncertain. The node
+        sometimes loses power again during or shortly after startup.
         """
         sim = self._sim
         if self._sim.damage.node not in (None, node) or node in sim.unusable:
@@ -161,7 +161,7 @@ class Faults:
             self._sim.start_later(node, 10)
 
     def _transfer(self, node: int, process: Process | None, numbers: Numbers, ms: int) -> bool:
-        """Request a leadership transfer between any nodes, including failed ones."""
+        """Request a leadership transfer between random nodes, including failed ones."""
         contacted = self._sim.process_for(numbers[2])
         if contacted is None:
             return False
@@ -216,8 +216,7 @@ class Faults:
     ) -> bool:
         """Stop the leader when only the removed node has the final configuration.
 
-        The leader loses power, and restarts later or at the end of the faults, or its machine is
-        lost.
+        The leader loses power and restarts after a delay, after the fault phase, or never.
         """
         sim, leader = self._sim, self._sim.leader()
         voters = sim.checks.configuration.voters
@@ -233,9 +232,7 @@ class Faults:
         others = [voter for voter in voters if voter != leader]
         removed = others[numbers[2] % len(others)]
         results: list[AdminResult] = []
-        poll_us = (
-            sim.options.conditions.delay_us[0] * 4 // 5
-        )  # shorter than the delay of any message
+        poll_us = sim.options.conditions.delay_us[0] * 4 // 5  # shorter than any message delay
         until_us = sim.scheduler.now_us + _REMOVAL_TIMEOUTS * sim.options.election_timeout_ms * _MS
         links = {(leader, other) for other in sim.nodes if other not in (leader, removed)}
 
@@ -261,7 +258,7 @@ class Faults:
                 sim.scheduler.after(_FORK_POLL_US, lose, index)
             else:
                 sim.end(leader_process, power=True)
-                self._end_of_cut(links)
+                self._restore_links(links)
                 if numbers[3] % 3 == 0 and len(others) > 2 and sim.damage.node is None:
                     sim.damage.node = leader
                     sim.unusable.add(leader)
@@ -280,10 +277,10 @@ class Faults:
         return True
 
     def _replace(self, node: int, process: Process | None, numbers: Numbers, ms: int) -> bool:
-        """Lose the machine of a node, and replace the node.
+        """Simulate the permanent loss of a machine, and replace its node.
 
-        This happens only if no other disk is damaged. Requests that fail are repeated a limited
-        number of times.
+        Does nothing if a disk is already damaged. Failed requests are retried a limited number of
+        times.
         """
         sim = self._sim
         if (
@@ -332,9 +329,7 @@ class Faults:
         return True
 
     def _upgrade(self, node: int, process: Process | None, numbers: Numbers, ms: int) -> bool:
-        if (
-            process is None or process.stopped
-        ):  # a suspended process cannot stop in an orderly way (seed 801225)
+        if process is None or process.stopped:  # a suspended process cannot shut down gracefully
             return False
         sim = self._sim
         sim.levels[node] = FEATURE_LEVEL + 1
@@ -412,17 +407,17 @@ class Faults:
     def _clock_of_the_leader(
         self, node: int, process: Process | None, numbers: Numbers, ms: int
     ) -> bool:
-        return clock_faults.set_clock_of_leader(self._sim, numbers, ms)
+        return clock_faults.skew_leader_clock(self._sim, numbers, ms)
 
     # -- network ------------------------------------------------------------------------------
 
     def _cut(self, links: set[tuple[int, int]], ms: int) -> bool:
         network = self._sim.network
         network.cut_off(links)
-        self._sim.scheduler.after(ms * _MS, self._end_of_cut, links)
+        self._sim.scheduler.after(ms * _MS, self._restore_links, links)
         return bool(links)
 
-    def _end_of_cut(self, links: set[tuple[int, int]]) -> None:
+    def _restore_links(self, links: set[tuple[int, int]]) -> None:
         if self._sim.network.cut is links and not self._sim.healed:
             self._sim.network.heal()
 
@@ -464,9 +459,9 @@ class Faults:
         return True
 
     def _deaf_leader(self, node: int, process: Process | None, numbers: Numbers, ms: int) -> bool:
-        """Delay all messages to the leader, and then lose its own messages.
+        """Delay the leader's incoming messages, then drop its outgoing messages.
 
-        Or lose all messages to the leader, while the other nodes still receive its messages.
+        Alternatively, drop its incoming messages but keep delivering its outgoing messages.
         """
         sim = self._sim
         leader = sim.leader()
@@ -482,21 +477,21 @@ class Faults:
 
         def set_delay(by_us: int) -> None:
             if not sim.healed:
-                sim.network.clogged.update({(other, leader): by_us for other in others})
+                sim.network.extra_delay_us.update({(other, leader): by_us for other in others})
 
         for by_us in range(
             0, cut_after_us, timeout_us // 3
-        ):  # increase the delay gradually: a leader without replies for a timeout steps down
+        ):  # ramp up the delay, because a full timeout with no replies makes the leader step down
             sim.scheduler.after(by_us, set_delay, by_us)
         sim.scheduler.after(cut_after_us, lambda: sim.healed or self._cut(links, ms))
         self._schedule_stale_reads(leader, cut_after_us // _MS)
         return True
 
     def _schedule_stale_reads(self, leader: int, ms: int) -> None:
-        """Write and read repeatedly after the leader is disconnected, which happens in `ms`.
+        """Schedule reads and writes for after the leader is cut off, `ms` milliseconds from now.
 
-        Clients read from the old leader and from other nodes, which may elect a new leader. They
-        connect now.
+        The clients connect immediately. They read from both the old leader and the other nodes,
+        which may elect a new leader.
         """
         sim = self._sim
         others = [node for node in sim.nodes if node != leader]
@@ -581,9 +576,9 @@ class Faults:
     def _run_figure_8(self, old: int, new: Process) -> None:
         """Reproduce figure 8 of the Raft paper.
 
-        The new leader fails with an entry that no other node has. The old leader is elected again,
-        and copies its entries to a majority. It fails before an entry of its new term commits them.
-        Then the other leader restarts. At the same index, it has an entry of a later term.
+        The new leader fails with an entry that no other node has. The old leader is re-elected and
+        replicates its entries to a majority, but fails before committing an entry in its new term.
+        The other leader then restarts with a conflicting entry from a later term.
         """
         sim = self._sim
         timeout_ms = sim.options.election_timeout_ms
@@ -640,13 +635,13 @@ class Faults:
 
     def _slow_link(self, node: int, process: Process | None, numbers: Numbers, ms: int) -> bool:
         other = self._sim.nodes[numbers[2] % len(self._sim.nodes)]
-        clogged = self._sim.network.clogged
-        clogged[node, other] = 20_000 + numbers[3] % 800_000
-        self._sim.scheduler.after(ms * _MS, clogged.pop, (node, other), None)
+        extra_delay_us = self._sim.network.extra_delay_us
+        extra_delay_us[node, other] = 20_000 + numbers[3] % 800_000
+        self._sim.scheduler.after(ms * _MS, extra_delay_us.pop, (node, other), None)
         return other != node
 
     def _take_follower_offline(self, node: int, process: Process | None, numbers: Numbers) -> bool:
-        """Stop a follower until it may need a snapshot. Return False if it cannot be stopped."""
+        """Stop a follower long enough to need a snapshot. Return False if it cannot be stopped."""
         if process is None or process.node.raft.is_leader or len(self._sim.nodes) < 3:
             return False
         self._sim.end(process, power=bool(numbers[2] & 1))
@@ -691,7 +686,7 @@ class Faults:
         return True
 
     def _retry_during_transfer(self, damage_transfer: Callable[[], bool]) -> None:
-        """After the restart of an offline node, call `damage_transfer` until it returns True."""
+        """Once the offline node restarts, call `damage_transfer` until it returns True."""
         sim = self._sim
         attempts = iter(range(_SNAPSHOT_TRIES))
 
@@ -704,9 +699,9 @@ class Faults:
     def _corrupted_transfer(
         self, node: int, process: Process | None, numbers: Numbers, ms: int
     ) -> bool:
-        """Corrupt a snapshot that a node receives after it was offline.
+        """Corrupt the snapshot that a node receives when it comes back online.
 
-        The node must detect this, and request the snapshot again.
+        The node must detect the corruption and request the snapshot again.
         """
         sim = self._sim
         if not self._take_follower_offline(node, process, numbers):
@@ -809,7 +804,7 @@ class Faults:
         return True
 
     def _full_disk(self, node: int, process: Process | None, numbers: Numbers, ms: int) -> bool:
-        """Fill the disk for a while, also for processes that start during this time."""
+        """Fill the disk for a while. It stays full across restarts."""
         disk = self._sim.disks[node]
         if disk.is_full:
             return False
@@ -825,10 +820,10 @@ class Faults:
         return True
 
     def _damaged_disk(self, node: int, process: Process | None, numbers: Numbers, ms: int) -> bool:
-        """Damage the disk of one voter. It is always the same voter, so that intact copies exist.
+        """Damage a voter's disk. The same voter is chosen every time, so intact copies remain.
 
-        Sometimes, the other nodes also lose power and restart later, so that the vote of this node
-        is needed while its log tail is uncertain. Sometimes, it loses power again during its start.
+        The other nodes sometimes lose power too, so that this node's vote is needed while its log
+        tail is uncertain. The node may also lose power again during startup.
         """
         sim = self._sim
         if self._sim.damage.node is not None:
@@ -847,11 +842,11 @@ class Faults:
         return False
 
     def _damage_disk(self, node: int, kind: str) -> bool:
-        """Damage the disk of a stopped node. Return whether this was possible and permitted."""
+        """Damage a stopped node's disk. Return whether any damage was done."""
         vote_damage = [one for one in (kind, *self._sim.damage.kinds) if one.endswith("vote")]
         if kind in vote_damage and len(vote_damage) > 1 and "stale vote" in vote_damage:
             # If one slot of the vote file is corrupted, the node cannot detect that the other slot
-            # is out of date (seed 41092).
+            # is out of date.
             return False
         if len(self._sim.checks.configuration.voters) == 1 or self._sim.checks.is_changing:
             return False  # there may be no other copy of the data

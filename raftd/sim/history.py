@@ -1,9 +1,8 @@
-"""Check that a recorded history of clients is consistent with the committed log.
+"""Check that a recorded client history is consistent with the committed log.
 
-Each reply contains the index at which the request was applied. The check therefore replays the log
-only once with the model, and compares the replies of the model with those that clients have
-received. The history can come from the simulator or from a real cluster, where the sessions of the
-clients are unknown.
+Each reply carries the index at which its request was applied, so the checker only needs to replay
+the log through the model once and compare the replies. The history can come from the simulator or
+from a real cluster, where the clients' session numbers are unknown.
 """
 
 from __future__ import annotations
@@ -31,18 +30,18 @@ from raftd.sim.model import (
     Model,
 )
 
-#: Permitted replies to requests that were not applied, which have index 0. Reply 41 is for invalid
-#: requests of the client protocol.
+#: Valid replies to requests that were not applied (index 0). Reply 41 rejects an invalid client
+#: protocol request.
 _REFUSALS = (OUT_OF_MEMORY, JOB_TOO_BIG, 41)
-#: Commands that are not requests of the line protocol.
+#: Commands that are not line protocol requests.
 _CONNECTION_COMMANDS = (CLOSE_SESSION, LEAVE, ATTACH, DETACH, ASK, RELEASE_SESSIONS)
 
-#: Maximum fraction of calls without a reply in a conclusive history.
+#: Maximum fraction of unanswered calls in a conclusive history.
 MAX_UNKNOWN = 0.2
 
 
 class Call(msgspec.Struct):
-    """A request of a client and its reply.
+    """A client request and its reply.
 
     | kind | `command` | other fields |
     |---|---|---|
@@ -52,10 +51,10 @@ class Call(msgspec.Struct):
 
     Each job that a subscription pushes is a separate call.
 
-    `sent_at` and `replied_at` can have any unit. Without a reply, `replied_at` is None, and the
-    request may have been applied. If `index` is 0 in spite of a reply, it was not applied. Calls of
-    the same `connection` are in order. `session_key` is (node, session number), if it is known.
-    `check` sets `session` (node, incarnation, session number) if the log identifies it.
+    `sent_at` and `replied_at` can use any time unit. If no reply arrived, `replied_at` is None and
+    the outcome is unknown. A reply with `index` 0 means that the request was not applied. Calls on
+    the same `connection` are ordered. `session_key` is (node, session number), if known. `check`
+    sets `session` to (node, incarnation, session number) if the log identifies it.
     """
 
     command: list[Any]
@@ -68,7 +67,7 @@ class Call(msgspec.Struct):
     session: tuple[int, int, int] | None = None
     clock_ms: int = 0
     operation: list[Any] | None = None
-    #: Whether the client has closed its sending side, so that a reserve no longer waits.
+    #: Whether the client has half-closed the connection, so that a reserve no longer waits.
     stopped_waiting: bool = False
 
     @property
@@ -89,7 +88,7 @@ class LogEntry(msgspec.Struct, frozen=True):
 
 
 class Verdict(msgspec.Struct):
-    """Problems of a history. `unknown` is the number of calls without a reply."""
+    """The problems found in a history. `unknown` is the number of unanswered calls."""
 
     problems: list[str]
     calls: int = 0
@@ -109,7 +108,7 @@ def check(
 ) -> Verdict:
     """Find replies and applied commands that are lost, unrequested, out of order or wrong.
 
-    `model` is required if the budgets of the entries differ from the defaults.
+    `model` is required if the entry budgets differ from the defaults.
     """
     calls = list(calls)
     verdict = Verdict([], len(calls), sum(call.replied_at is None for call in calls))
@@ -140,9 +139,9 @@ def check(
 
 
 def _check_requests(model: Model, calls: list[Call], problems: list[str]) -> None:
-    """Check that each operation of a client session was requested, and applied only once.
+    """Check that every applied session operation was requested, and was applied only once.
 
-    This includes sessions that have ended and been created again.
+    This includes sessions that expired and were recreated.
     """
     requests = {
         (call.command[1], call.command[2]): call.operation
@@ -161,12 +160,12 @@ def _check_requests(model: Model, calls: list[Call], problems: list[str]) -> Non
             )
 
 
-#: The command that replaces any reserve of a client that has closed its sending side.
+#: The command that replaces any reserve on a half-closed connection.
 _RESERVE_WITHOUT_WAIT = ([RESERVE, 0],)
 
 
 class _ModelReply(NamedTuple):
-    """A reply of the model."""
+    """A reply from the model."""
 
     session_key: tuple[int, int]
     command: bytes
@@ -221,9 +220,9 @@ class _Command(NamedTuple):
 def _replay(
     model: Model, entries: Sequence[LogEntry], reads: list[Call], problems: list[str]
 ) -> tuple[dict[int, list[_ModelReply]], list[_Command]]:
-    """Replay the log with the model, and compare the results of `reads`.
+    """Replay the log through the model and verify the results of `reads`.
 
-    Return the replies by index, and the applied commands of line clients.
+    Return the replies by index, and the applied line protocol commands.
     """
     replies_by_index: dict[int, list[_ModelReply]] = defaultdict(list)
     commands: list[_Command] = []
@@ -257,9 +256,9 @@ def _replay(
 
 
 def _match_sessions(commands: list[_Command], calls: list[Call], problems: list[str]) -> None:
-    """Find the session of each connection by a put that only this connection has sent.
+    """Identify each connection's session from a put that is unique to that connection.
 
-    The commands of the session must be the first requests of the connection, in the same order.
+    The session's commands must be a prefix of the connection's requests.
     """
     requests: dict[int, list[Call]] = defaultdict(list)
     for call in calls:
@@ -291,7 +290,7 @@ def _match_sessions(commands: list[_Command], calls: list[Call], problems: list[
 def _check_session_order(
     commands: list[_Command], requests: list[Call], problems: list[str]
 ) -> None:
-    """Check that the commands of a session are in the order of the requests of its connection."""
+    """Check that a session's commands were applied in the order in which they were sent."""
     calls = iter(requests)
     for command in commands:
         for call in calls:
@@ -327,17 +326,17 @@ def _compare(model: Model, read: Call, problems: list[str]) -> None:
 
 
 def _check_order(calls: list[Call], problems: list[str]) -> dict[int, int]:
-    """Check that each request was applied after all entries that clients knew when it was sent.
+    """Check that each request was applied after all entries acknowledged before it was sent.
 
-    A read can have the same index as the newest of these entries. Return the highest known index at
-    the time of each call, by the id() of the call.
+    A read may share the index of the latest such entry. Return the highest acknowledged index at
+    the time of each call, keyed by `id(call)`.
     """
     events: list[tuple[float, int, Call]] = []
     for call in calls:
         events.append((call.sent_at, 0, call))
         if call.replied_at is not None and call.index:
             events.append((call.replied_at, 1, call))
-    # Requests come before simultaneous replies: they may have been sent first.
+    # On a tie, sort requests before replies, because they may have been sent first.
     events.sort(key=lambda event: event[:2])
     newest = 0
     after: dict[int, int] = {}
@@ -356,16 +355,16 @@ def _check_order(calls: list[Call], problems: list[str]) -> dict[int, int]:
 
 
 class _UnmatchedCalls:
-    """Calls of the same command that have not been matched with the log."""
+    """Calls with identical commands that have not yet been matched to the log."""
 
     def __init__(self) -> None:
         self.answered: deque[Call] = deque()  # ordered by index
         self.unknown: list[Call] = []
 
     def take_answered(self, command: _Command, is_known: bool, after: dict[int, int]) -> bool:
-        """Remove a call with a reply that matches `command`. Return whether it was found.
+        """Remove an answered call that matches `command`. Return whether one was found.
 
-        Only a reserve that can wait receives its reply from a later entry.
+        Only a blocking reserve can receive its reply from a later entry.
         """
         while self.answered and self.answered[0].index < command.entry:
             self.answered.popleft()
@@ -375,7 +374,7 @@ class _UnmatchedCalls:
         )
 
     def take_unknown(self, command: _Command, is_known: bool, after: dict[int, int]) -> bool:
-        """Remove a call without a reply that matches `command`. Return whether it was found."""
+        """Remove an unanswered call that matches `command`. Return whether one was found."""
         return self._take(self.unknown, None, command, is_known, after)
 
     @staticmethod
@@ -386,9 +385,9 @@ class _UnmatchedCalls:
         is_known: bool,
         after: dict[int, int],
     ) -> bool:
-        """Remove the first call of this session, or else the first call of an unknown session.
+        """Remove the first call from this session or, failing that, from an unknown session.
 
-        `is_known` is whether the connection of the session has been identified.
+        `is_known` indicates whether the session's connection has been identified.
         """
         owners: list[tuple[object, object]] = (
             [(command.session, None)] if is_known else [(None, command.session_key), (None, None)]
@@ -416,8 +415,7 @@ def _match_commands(
         if call.replied_at is None:
             requests[_key(call.command)].unknown.append(call)
             if call.command[0] == RESERVE and call.command[1] != 0:
-                # The gateway sets the timeout to 0 if the client has closed its sending side
-                # (docs/protocol.md).
+                # The gateway sets the timeout to 0 after a half-close (docs/protocol.md).
                 without_waiting.unknown.append(call)
         elif call.index:
             requests[_key(call.command)].answered.append(call)
@@ -430,7 +428,7 @@ def _match_commands(
             requests[_key(command.command)],
             *([without_waiting] if command.command in _RESERVE_WITHOUT_WAIT else []),
         ]
-        # Match calls with a reply first, because calls without a reply may not have been applied.
+        # Match answered calls first, because unanswered calls may not have been applied.
         found = any(calls.take_answered(command, is_known, after) for calls in candidates) or any(
             calls.take_unknown(command, is_known, after) for calls in candidates
         )

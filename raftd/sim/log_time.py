@@ -1,19 +1,19 @@
-"""Check that log time passes at the rate of real time, even after restarts with wrong clocks."""
+"""Check that log time keeps pace with real time, even after restarts with wrong clocks."""
 
 from __future__ import annotations
 
 from raftd.sim.process import Process
 
 _US_PER_MS = 1_000
-#: Permitted error of log time in milliseconds. Nodes store the readings of their clocks only after
-#: log time has changed by one second relative to them, and estimates are not exact.
+#: Tolerance for log time in milliseconds. Estimates are inexact, and nodes persist their clock
+#: readings only after log time has drifted from them by one second.
 _SLACK_MS = 2_000
-#: Permitted error because of different clock rates, relative to the time since the start.
-_RATES = 0.04
+#: Tolerance for clock drift, as a fraction of the elapsed time.
+_MAX_DRIFT = 0.04
 
 
 class LogTimeCheck:
-    """Comparison of log time at the start of each leader with that of earlier leaders.
+    """A check that each new leader's log time is consistent with its predecessors'.
 
     Log time may jump ahead only if enough machines have restarted for their wall clocks to
     determine it. It may fall behind only if at least one machine has restarted.
@@ -25,7 +25,7 @@ class LogTimeCheck:
         self._is_behind_allowed = False
 
     def find_problem(self, leader: Process, running: dict[int, Process]) -> str:
-        """Check log time when `leader` starts. Return a description of its error, or ""."""
+        """Check a new leader's log time. Return a description of the problem, or "" if none."""
         now_us = leader.world.scheduler.now_us
         log_ms = leader.node.raft.clock_ms() or 0
         ahead_ms = round(log_ms - self._log_ms - (now_us - self._at_us) / _US_PER_MS)
@@ -37,17 +37,17 @@ class LogTimeCheck:
             node for node in voters if node not in running or not _knows_log_time(running[node])
         ]
         self._is_behind_allowed |= bool(without_log_time) and not is_first
-        slack_ms = _SLACK_MS + _RATES * now_us / _US_PER_MS
+        slack_ms = _SLACK_MS + _MAX_DRIFT * now_us / _US_PER_MS
         quorum = len(voters) // 2 + 1
         if not is_first and ahead_ms > slack_ms and len(without_log_time) <= quorum // 2:
-            return f"log time of node {leader.node_id} is {ahead_ms} ms ahead of the time passed"
+            return f"log time of node {leader.node_id} is {ahead_ms} ms ahead of elapsed time"
         if not is_first and ahead_ms < -slack_ms and not self._is_behind_allowed:
-            return f"log time of node {leader.node_id} is {-ahead_ms} ms behind the time passed"
+            return f"log time of node {leader.node_id} is {-ahead_ms} ms behind elapsed time"
         return ""
 
 
 def _knows_log_time(process: Process) -> bool:
-    """Return whether the node has stored log time since its machine started."""
+    """Return whether the node has stored log time since its machine booted."""
     clocks = process.store.identity.clocks
     boot = process.world.boot_clock(process.node_id)
     return clocks is not None and clocks.boot_id == boot.id

@@ -1,4 +1,4 @@
-"""Reduce a plan to the events that are necessary for a failure."""
+"""Reduce a plan to the events needed to reproduce a failure."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ def minimise(
 ) -> list[Event]:
     """Remove as many events as possible while the remaining plan still fails.
 
-    Try to remove halves of the plan first, then smaller and smaller parts, until every remaining
+    Try removing each half of the plan, then progressively smaller chunks, until every remaining
     event is necessary. Call `progress` with the number of remaining events.
     """
     size = max(1, len(events) // 2)

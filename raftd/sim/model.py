@@ -1,11 +1,11 @@
 """Reference model of the queue, against which the simulator checks `raftd/jobs`.
 
-The model is as simple as possible: it searches all jobs and sessions instead of maintaining heaps
-and counters. It shares no code with `raftd/jobs`. Commands are lists as in the log ([tag, session,
-…]), and so are replies ([tag, …]).
+The model is as simple as possible: it scans all jobs and sessions instead of maintaining heaps and
+counters. It shares no code with `raftd/jobs`. Commands ([tag, session, …]) and replies ([tag, …])
+are plain lists, as in the log.
 
-The model also counts steps, because all nodes must exceed the budget of an entry at the same
-command (docs/decisions.md: Bounded work).
+The model also counts steps, because all nodes must exhaust an entry's budget at the same command
+(docs/decisions.md: Bounded work).
 """
 
 from __future__ import annotations
@@ -77,7 +77,7 @@ _MAX_KEYS = 100_000
 _REPLAYS_LEVEL = 6
 
 #: Costs in steps before feature level 2.
-_OLD = {
+_LEGACY_COSTS = {
     "entry": 4_096,
     "commands": 0,
     "left_over": 4_096,
@@ -92,8 +92,8 @@ _OLD = {
     "paused": 0,
     "died": 0,
 }
-#: Default costs in steps since feature level 2.
-_NEW = {
+#: Default costs in steps at feature level 2 and above.
+_DEFAULT_COSTS = {
     "entry": 50_000,
     "commands": 20_000,
     "left_over": 15_000,
@@ -116,15 +116,15 @@ Answer = tuple[int, int, list[Any]]
 class Model:
     """The state of the queue. Apply the committed entries in order with `apply_entry`."""
 
-    def __init__(self, steps: dict[str, int] = _NEW) -> None:
-        """`steps` contains the costs since feature level 2."""
+    def __init__(self, steps: dict[str, int] = _DEFAULT_COSTS) -> None:
+        """`steps` gives the costs at feature level 2 and above."""
         self._new = steps
-        self.cost = _OLD
-        #: Remaining steps of the entry for deferred and indirect work, such as timers.
+        self.cost = _LEGACY_COSTS
+        #: Steps left in this entry's budget for deferred and indirect work, such as timers.
         self.remaining_steps = 0
         #: Total number of steps.
         self.steps = 0
-        #: Closed sessions that still use and watch tubes or hold jobs, in the order of closing.
+        #: Closed sessions that still reference tubes or hold jobs, in the order they were closed.
         self.closing: list[dict[str, Any]] = []
         #: Tubes with ready jobs for waiting sessions, left over because a budget was exhausted.
         self.undispatched: list[str] = []
@@ -133,11 +133,11 @@ class Model:
         self.now_ms = 0
         self.jobs: dict[int, dict[str, Any]] = {}
         self.sessions: dict[Key, dict[str, Any]] = {}
-        #: Incarnation, whether it is open, and last sequence number of each gateway, by node.
+        #: [incarnation, is open, last sequence number] for each node's gateway.
         self.gateways: dict[int, list[Any]] = {}
         self.pauses: dict[str, int] = {}
         self.pause_lengths: dict[str, int] = {}
-        #: Number of pauses of each existing tube.
+        #: Number of times each existing tube has been paused.
         self.paused: dict[str, int] = {}
         #: Number of jobs ever put into each existing tube.
         self.puts: dict[str, int] = {}
@@ -147,7 +147,7 @@ class Model:
         self.level = 0
         self.topics: list[str] = []
         self.directories: dict[int, bytes] = {}
-        #: Idempotency keys in the order of use: key, time, fingerprint and job ids.
+        #: Idempotency keys in order of use: key, time, fingerprint and job ids.
         self.keys: list[tuple[str, int, bytes, list[int]]] = []
         #: Node, incarnation and sequence number of all applied batches.
         self.batches: list[tuple[int, int, int]] = []
@@ -158,7 +158,7 @@ class Model:
         self.detaching: list[int] = []
         self.last_client = 0
         self.errors: dict[int, str] = {}
-        #: Tokens of jobs that no client had started when its subscription ended.
+        #: Tokens of prefetched jobs that had not been started when their subscription ended.
         self.prefetched: set[int] = set()
         #: Policies by tube.
         self.policies: dict[str, dict[str, Any]] = {}
@@ -169,15 +169,15 @@ class Model:
         self.last_schedule = 0
         #: Number of jobs that a policy has removed or dead-lettered.
         self.ended = {"died": 0, "expired": 0, "dropped": 0}
-        #: Token, id and operation of all applied requests of client sessions.
+        #: Token, ID and operation of every applied session request.
         self.applied_requests: list[tuple[bytes, int, list[Any]]] = []
         self.last_id = self.last_token = self.total = self.timeouts = 0
         self._order = 0  # order of waits and buried jobs
         self._answers: list[Answer] = []
         #: The command for each reply to the last entry, without its session.
         self.reply_commands: list[list[Any]] = []
-        #: Commands that overtook a waiting reserve of their session. There must be none: a gateway
-        #: sends only commands that end the wait.
+        #: Commands that overtook a waiting reserve in the same session. This list must stay empty:
+        #: during a wait, a gateway sends only commands that cancel it.
         self.overtaking_commands: list[tuple[Key, list[Any]]] = []
 
     # -- searches -----------------------------------------------------------------------------
@@ -210,7 +210,7 @@ class Model:
         )
 
     def waiters(self, tube: str) -> list[dict[str, Any]]:
-        """Return the waiting sessions, including closed ones, and waits of clients, in order."""
+        """Return a tube's waiters in order: sessions (even if closed) and client requests."""
         waiting = [
             waiter
             for waiter in [*self.sessions.values(), *self.closing]
@@ -332,19 +332,19 @@ class Model:
     def apply_entry(self, time_ms: int, data: bytes) -> list[Answer]:
         """Apply an entry, and return its replies. An empty entry only advances log time.
 
-        Raises ValueError for an entry that no leader writes.
+        Raises ValueError for an invalid entry.
         """
         if time_ms < self.now_ms:
             raise ValueError(f"log time decreases from {self.now_ms} to {time_ms}")
         self.now_ms = time_ms
         self._answers, self.reply_commands = [], []
-        self.cost = self._new if self.level >= 2 else _OLD
+        self.cost = self._new if self.level >= 2 else _LEGACY_COSTS
         self.remaining_steps = self.cost["left_over"]
-        self._dispatch_unmatched()
+        self._dispatch_remaining()
         while self.remaining_steps > 0 and (timer := self._first_due()) is not None:
             self.spend(self.cost["timer"])
             self._fire_timer(*timer)
-            self.forget_tubes()  # a command of this entry may create a tube again
+            self.forget_tubes()  # a command in this entry may recreate a tube
         self._close_sessions()
         self.forget_tubes()
         self.remaining_steps += self.cost["entry"] - self.cost["commands"] - self.cost["left_over"]
@@ -449,9 +449,9 @@ class Model:
     def _find_session_timers(
         session: dict[str, Any],
     ) -> list[tuple[int, int, tuple[int, int, int]]]:
-        """Return the timers of a waiting session: its timeout and its deadline warning.
+        """Return a waiting session's timeout and deadline warning timers.
 
-        The time of the warning was determined at its last check, and may be out of date.
+        The warning time is cached and may be stale.
         """
         if not session["wait"]:
             return []
@@ -517,7 +517,7 @@ class Model:
                 continue
             self._end_wait(waiters[0], min(ready, key=_urgency))
 
-    def _dispatch_unmatched(self) -> None:
+    def _dispatch_remaining(self) -> None:
         while self.undispatched and self.remaining_steps > 0:
             self.dispatch(self.undispatched.pop(0))
 
@@ -568,11 +568,11 @@ class Model:
 
     def _close_connections(self, node: int, releases: bool) -> None:
         closed = [self.sessions.pop(key) for key in list(self.sessions) if key[0] == node]
-        # `closed` is complete now, so that no closed session receives the jobs of another.
+        # The sessions were all removed first, so none can receive another's jobs.
         for session in closed:
             session["releases"] = releases
             self.close(session)
-        if self.cost is _OLD:
+        if self.cost is _LEGACY_COSTS:
             for session in closed:
                 self._detach(session)
 
@@ -629,7 +629,7 @@ class Model:
                     for job in self.reserved_by(key):
                         job["holder"] = None
                 self.close(session)
-                if self.cost is _OLD:
+                if self.cost is _LEGACY_COSTS:
                     self._detach(session)
                 self._close_sessions()
             return
@@ -926,7 +926,7 @@ class Model:
         return [BURIED]
 
     def bury(self, job: dict[str, Any]) -> None:
-        """Bury a job. Buried jobs are ordered by the time of burying."""
+        """Bury a job. Buried jobs are kept in FIFO order."""
         self._order += 1
         job |= {
             "state": "buried",
@@ -940,7 +940,7 @@ class Model:
         self.errors.pop(job["id"], None)
 
     def _dispatch_after_release(self, tube: str) -> None:
-        """Dispatch jobs of a tube with a policy after one of its reservations has ended."""
+        """Dispatch jobs after a reservation ends, if the tube has a policy."""
         if tube in self.policies:
             self.dispatch(tube)
 

@@ -1,9 +1,8 @@
-"""Connections between simulated processes, which transport encoded frames and inject faults.
+"""A simulated network that carries encoded frames between processes and injects faults.
 
-Like TCP, a connection preserves the order of its data, which can arrive in parts of any size. In
-addition, frames can be lost, duplicated or reordered, which Raft must tolerate although TCP
-prevents it. A cut link holds or loses its data. If a link is cut for too long, its connection
-breaks, and partly received frames are lost.
+As with TCP, data arrives in order, in chunks of any size. Unlike with TCP, whole frames can also be
+lost, duplicated or reordered, which Raft must tolerate. A cut link either buffers or drops data. If
+it stays cut for too long, the connection breaks and partially received frames are lost.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ _NOTICE_US = 20_000
 
 
 class Process(Protocol):
-    """The interface of a process for the network."""
+    """The interface that the network requires of a process."""
 
     @property
     def node_id(self) -> int: ...
@@ -43,14 +42,14 @@ class Process(Protocol):
 
 
 class NetworkConditions(msgspec.Struct):
-    """Delays and faults of the network. Rates are probabilities for each frame."""
+    """Network delays and faults. Rates are per-frame probabilities."""
 
     delay_us: tuple[int, int] = (500, 500)
     loss: float = 0.0
     double: float = 0.0
     reorder: float = 0.0
     split: float = 0.0
-    holds: bool = True  # a cut link holds data instead of losing it
+    holds: bool = True  # a cut link buffers data instead of dropping it
 
 
 class Observer(Protocol):
@@ -63,22 +62,22 @@ class Observer(Protocol):
 
 
 class _End:
-    """The end of a connection at one process."""
+    """One endpoint of a connection."""
 
     def __init__(self, process: Process, peer: int) -> None:
         self.process = process
         self.peer = peer
-        self.is_open = False  # whether the process has accepted the Hello message of the peer
+        self.is_open = False  # whether the peer's Hello has been accepted
         self.decoder = FrameDecoder()
         self.decoder.greeted()
         self.received_early: list[bytes] = []  # data received before the end was open
-        self.sent = 0  # number of parts sent to this end
-        self.read = 0  # number of parts read
-        self.arrived: dict[int, bytes] = {}  # parts that arrived before an earlier one
+        self.sent = 0  # number of chunks sent to this end
+        self.read = 0  # number of chunks read
+        self.arrived: dict[int, bytes] = {}  # chunks that arrived out of order
 
 
 class SimConnection:
-    """A connection between two processes, until it breaks."""
+    """A connection between two processes."""
 
     def __init__(self, one: Process, other: Process) -> None:
         self.ends = {one.node_id: _End(one, other.node_id), other.node_id: _End(other, one.node_id)}
@@ -98,10 +97,10 @@ class Network:
         self.conditions = conditions
         #: Directed links that deliver no data.
         self.cut: set[tuple[int, int]] = set()
-        #: Additional delay of directed links, in microseconds.
-        self.clogged: dict[tuple[int, int], int] = {}
-        #: Function that returns how many copies of a message arrive, given its sender, receiver and
-        #: content. If it is None, `conditions` determine the number.
+        #: Additional delay on directed links, in microseconds.
+        self.extra_delay_us: dict[tuple[int, int], int] = {}
+        #: Given a sender, receiver and message, returns how many copies to deliver. If None,
+        #: `conditions` applies.
         self.interfere: Callable[[int, int, PeerMessage], int] | None = None
         self.running: dict[int, Process] = {}
         self._scheduler = scheduler
@@ -114,7 +113,7 @@ class Network:
     # -- connections --------------------------------------------------------------------------
 
     def started(self, process: Process) -> None:
-        """Connect a new process with all others.
+        """Connect a new process to all others.
 
         The node with the lower id opens the connection, as in production.
         """
@@ -124,7 +123,7 @@ class Network:
                 self._dial(min(other, process.node_id), max(other, process.node_id), 0)
 
     def ended(self, node: int) -> None:
-        """Close the connections of a process that has ended."""
+        """Close the connections of a process that has exited."""
         self.running.pop(node, None)
         for pair in sorted(pair for pair in self._connections if node in pair):
             self.break_connection(*pair)
@@ -149,7 +148,7 @@ class Network:
         self._scheduler.after(wait_us, self._dial, one, other, attempt + 1)
 
     def _deliver_hello(self, connection: SimConnection, node: int, peer: int) -> None:
-        """Deliver the Hello message of `peer` to `node`."""
+        """Deliver the Hello message from `peer` to `node`."""
         process = connection.ends[node].process
         if connection.is_broken or not process.alive:
             return
@@ -183,9 +182,9 @@ class Network:
             self._read(end, data)
 
     def break_connection(self, one: int, other: int) -> bool:
-        """Break a connection, and lose its data. Return whether the connection existed.
+        """Break a connection and drop in-flight data. Return whether the connection existed.
 
-        The nodes notice this after a short time, and reconnect.
+        The nodes notice after a short delay and reconnect.
         """
         connection = self._connections.pop((one, other), None)
         if connection is None:
@@ -203,7 +202,7 @@ class Network:
             end.process.call_soon(end.process.node.link_changed, end.peer)
 
     def is_connected(self, one: int, other: int) -> bool:
-        """Return whether both nodes have accepted the Hello message of the other."""
+        """Return whether both nodes have accepted each other's Hello."""
         connection = self._connections.get((min(one, other), max(one, other)))
         return connection is not None and all(end.is_open for end in connection.ends.values())
 
@@ -272,9 +271,11 @@ class Network:
             pieces = [data[:at], data[at:]]
         for piece in pieces:
             connection.ends[to].sent += 1
-            self._travel(connection, to, connection.ends[to].sent, piece)
+            self._schedule_arrival(connection, to, connection.ends[to].sent, piece)
 
-    def _travel(self, connection: SimConnection, to: int, number: int, data: bytes) -> None:
+    def _schedule_arrival(
+        self, connection: SimConnection, to: int, number: int, data: bytes
+    ) -> None:
         self._scheduler.after(
             self._delay_us(connection.ends[to].peer, to), self._arrive, connection, to, number, data
         )
@@ -299,10 +300,10 @@ class Network:
     def _delay_us(self, sender: int, to: int) -> int:
         min_us, max_us = self.conditions.delay_us
         delay_us = min_us if min_us == max_us else self._random.randrange(min_us, max_us)
-        return delay_us + self.clogged.get((sender, to), 0)
+        return delay_us + self.extra_delay_us.get((sender, to), 0)
 
     def _arrive(self, connection: SimConnection, to: int, number: int, data: bytes) -> None:
-        """Deliver a part of the stream. The process reads it after all previous parts."""
+        """Deliver a chunk of the stream. The process reads chunks in order."""
         end = connection.ends[to]
         if connection.is_broken or not end.process.alive:
             return
@@ -310,7 +311,7 @@ class Network:
             if self.conditions.holds:
                 self._hold(connection, to, number, data)
             else:
-                # This may lose a part of a frame, after which the stream cannot continue.
+                # Part of a frame may have been lost, so the stream cannot continue.
                 self.break_connection(*sorted((to, end.peer)))
             return
         self._observer.happened("arrives", end.peer, to, detail=f"{len(data)} bytes")
@@ -342,11 +343,11 @@ class Network:
         for _, connection in sorted(self._connections.items()):
             held, connection.held, connection.held_since_us = sorted(connection.held), [], None
             for to, number, data in held:
-                self._travel(connection, to, number, data)
+                self._schedule_arrival(connection, to, number, data)
 
     def heal(self) -> None:
-        """Restore all links and their speed."""
-        self.clogged = {}
+        """Restore all links to full speed."""
+        self.extra_delay_us = {}
         self.cut_off(set())
 
     def partition(self, nodes: list[int], *groups: set[int]) -> None:

@@ -1,7 +1,7 @@
-"""Reference model of tube policies, which is a part of `model.py`.
+"""Reference model of tube policies, used by `model.py`.
 
-A policy is a dict with the fields in the log, its version, and the state of its rate limit. The
-policy record of a job is a part of the job (`_NEW_POLICY_RECORD`).
+A policy is a dict of its logged fields, version and rate limiter state. Each job's policy record is
+stored in the job itself (`_NEW_POLICY_RECORD`).
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Any
 from zlib import crc32
 
-# Tags of replies (docs/protocol.md).
+# Reply tags (docs/protocol.md).
 TUBE_FULL, POLICIES_SET, POLICY_REFUSED, REPLAYED = 31, 32, 33, 34
 _NOT_FOUND = 10
 
@@ -47,7 +47,7 @@ _NEW_POLICY_RECORD = {
 }
 _NEW_POLICY_RECORD |= {"unique": "", "unique_until": 0, "until_reserved": False}
 
-Model = Any  # the module `model` imports this one
+Model = Any  # avoids a circular import
 Job = dict[str, Any]
 
 
@@ -243,14 +243,14 @@ def _is_key_taken(model: Model, job: Job, tube: str) -> bool:
 
 
 def _revive(model: Model, job: Job) -> None:
-    """Make a dead job an ordinary job. It keeps its unique key if no other job has the key."""
+    """Clear a job's dead state. It keeps its unique key unless the key is taken or has expired."""
     loses_key = _has_expired_key(model, job) or _is_key_taken(model, job, job["tube"])
     job |= {"dead_reason": "", "origin": "", "died": 0, "attempts": 0}
     if loses_key:
         _free_unique_key(job)
 
 
-# -- failures and ends --------------------------------------------------------------------------
+# -- failures and completion --------------------------------------------------------------------
 
 
 def attempts(job: Job) -> int:
@@ -343,7 +343,7 @@ def _move(model: Model, job: Job, target: str) -> None:
 
 
 def job_finished(model: Model, job: Job, result: bytes) -> None:
-    """Store the result of a finished job if the policy of its tube retains results."""
+    """Store a finished job's result if the tube's policy retains results."""
     retain = model.policies[job["tube"]]["retain"] if job["tube"] in model.policies else 0
     if retain:
         failed = job["reserves"] - job["releases"] - job["buries"] - 1 - job["ignored_attempts"]

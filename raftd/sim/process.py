@@ -1,11 +1,11 @@
-"""A process of a node: production code with a simulated clock, network and disk.
+"""A node process: production code with a simulated clock, network and disk.
 
 All input passes through `call_soon` or `later`. A stopped process (SIGSTOP) receives its input when
 it resumes. After each input, which is a *step*, the world can check the process.
 
-Each step takes simulated time, depending on its cost and on the number of sent messages. The
-process receives no input during that time, so that expensive work delays ticks and heartbeats as in
-reality.
+Each step takes simulated time, based on its cost and the number of messages sent. The process
+receives no input meanwhile, so expensive work delays ticks and heartbeats as it would in
+production.
 """
 
 from __future__ import annotations
@@ -36,17 +36,17 @@ from raftd.storage.store import Store
 from raftd.storage.vote import Identity
 from raftd.wire.peer import PeerMessage
 
-#: Time in microseconds to apply an entry that uses its complete budget, and to send a message.
+#: Time in microseconds to apply an entry that uses its entire budget, and to send a message.
 _ENTRY_US = 5_000
 _MESSAGE_US = 20
 
 
 class World(ABC):
-    """The environment of a process. The methods for events do nothing by default."""
+    """The environment in which processes run. Event hooks do nothing by default."""
 
     scheduler: Scheduler
     network: Network
-    #: Costs of entries, which determine the duration of a step.
+    #: Entry costs, which determine the duration of a step.
     costs: Costs
 
     @abstractmethod
@@ -57,42 +57,42 @@ class World(ABC):
     def wall_s(self, node: int) -> float: ...
 
     def boot_clock(self, node: int) -> BootClock:
-        """Return the boot clock of the machine, which never restarts by default."""
+        """Return the machine's boot clock. By default, machines never reboot."""
         return BootClock("boot", self.scheduler.seconds)
 
     @abstractmethod
     def interrupted(self, process: Process, power: bool) -> None:
-        """Handle the end of a process in a disk operation, by a power failure if `power` is set."""
+        """Handle a crash during disk I/O. `power` indicates a power failure."""
 
     @abstractmethod
-    def ended_itself(self, process: Process, error: BaseException) -> None:
-        """Handle a process that has ended because of a storage error or a bug."""
+    def process_failed(self, process: Process, error: BaseException) -> None:
+        """Handle a process that exited because of a storage error or a bug."""
 
     # -- events -------------------------------------------------------------------------------
 
     def log(self, line: str) -> None:
-        """A line was logged."""
+        """Called for each log line."""
 
     def stepped(self, process: Process) -> None:
-        """The process has completed a step."""
+        """Called after each process step."""
 
     def elected(self, process: Process) -> None:
-        """The node has become leader."""
+        """Called when a node becomes leader."""
 
     def durable(self, process: Process, persist: Persist) -> None:
-        """The storage has reported this data as durable."""
+        """Called when storage reports data as durable."""
 
     def leaving(self, sender: int, to: int, message: PeerMessage) -> None:
-        """A message was sent to the network."""
+        """Called when a message is sent."""
 
     def happened(self, event: str, *numbers: int, detail: str = "") -> None:
-        """The network or a client has caused an event."""
+        """Called for each network or client event."""
 
     def was_removed(self, process: Process) -> None:
-        """The node is no longer a member, and will stop."""
+        """Called when a node is removed, before it stops."""
 
     def counted(self, fault: str) -> None:
-        """An event occurred that the summary counts."""
+        """Count an event for the summary."""
 
 
 class Worker:
@@ -130,7 +130,7 @@ class Worker:
                 error = raised
             process.call_soon(done, error)
 
-        # Use the scheduler directly, because the disk also works while the process is stopped.
+        # Use the scheduler directly, because the disk keeps going while the process is stopped.
         process.world.scheduler.after(process.world.disk_us(process.node_id), execute)
 
     def stall(self) -> None:
@@ -146,7 +146,7 @@ class Worker:
 class Copier:
     """The forked child process that writes snapshots.
 
-    It writes the state at the time of the fork, which takes as long as a disk write.
+    It captures the state at fork time and takes as long as one disk write.
     """
 
     def __init__(self, process: Process, disk: Disk) -> None:
@@ -191,7 +191,7 @@ class _Store(Store):
 
 
 class Process:
-    """A process of node `config.node` that starts with the data on `disk`.
+    """A process that runs node `config.node` with the data on `disk`.
 
     Raises the same exceptions as `Store.open`.
     """
@@ -296,7 +296,7 @@ class Process:
         return self.world.scheduler.after(delay_us, self.call_soon, call, *args)
 
     def _tick(self) -> None:
-        """Tick the node. Skip the ticks of a stopped process, as a LoopingCall does."""
+        """Tick the node. Like LoopingCall, skip ticks while the process is stopped."""
         if self.stopped:
             self._tick_in(1)
         else:
@@ -310,7 +310,7 @@ class Process:
             self._next_tick = self.world.scheduler.after(ticks * self._tick_us, self._tick)
 
     def _schedule_earlier(self, delay_s: float) -> None:
-        # Without an active call, a tick is in progress, and schedules the next one itself.
+        # If no call is pending, a tick is in progress and will schedule the next one.
         if self._next_tick.active() and self.alive:
             self._next_tick.cancel()
             self._next_tick = self.world.scheduler.after(
@@ -333,7 +333,7 @@ class Process:
     def _fail(self, error: BaseException) -> None:
         if self.alive:
             self.alive = False
-            self.world.ended_itself(self, error)
+            self.world.process_failed(self, error)
 
     # -- Transport ----------------------------------------------------------------------------
 

@@ -1,7 +1,7 @@
-"""Reference model of schedules, which is a part of `model.py`.
+"""Reference model of schedules, used by `model.py`.
 
-A schedule is a dict with its version, plan, whether it is paused, its next and last occurrences,
-its last job, and counts.
+A schedule is a dict of its version, plan, paused flag, next and last occurrences, last job and
+counters.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ _MAX_SCHEDULES = 1_000
 #: longer counts as running.
 _CORRECTIONS_LEVEL = 7
 
-Model = Any  # the module `model` imports this one
+Model = Any  # avoids a circular import
 
 
 def apply_operation(model: Model, operation: list[Any]) -> list[Any]:

@@ -1,7 +1,7 @@
-"""Simulated time: a scheduler of calls, and the clocks of machines.
+"""Simulated time: a call scheduler and per-machine clocks.
 
-Calls run in the order of their times. Calls with the same time run in the order in which they were
-scheduled. The classes implement the part of Twisted's IReactorTime that raftd uses.
+Calls run in chronological order, with ties broken by scheduling order. The classes implement the
+subset of Twisted's IReactorTime that raftd uses.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ class Call:
         self, time_us: int, function: Callable[..., object], args: tuple[Any, ...]
     ) -> None:
         self.time_us = time_us
-        #: None after the call has run or was cancelled.
+        #: None once the call has run or been cancelled.
         self.function: Callable[..., object] | None = function
         self.args = args
 
@@ -40,7 +40,7 @@ class Call:
 
 
 class Scheduler:
-    """A scheduler with a time in microseconds since the start."""
+    """A scheduler that measures time in microseconds from the start of the run."""
 
     def __init__(self) -> None:
         self.now_us = 0
@@ -65,7 +65,7 @@ class Scheduler:
     def step(self, until_us: int) -> bool:
         """Run the next call that is due by `until_us`. Return whether there was a call.
 
-        Without a call, advance the time to `until_us`.
+        If nothing is due, advance the clock to `until_us`.
         """
         heap = self._heap
         while heap and heap[0][0] <= until_us:
@@ -84,10 +84,10 @@ class Scheduler:
 
 
 class NodeClock:
-    """The monotonic clock of a machine.
+    """A machine's monotonic clock.
 
     It starts at `offset_s` and advances by `rate` seconds per simulated second. `later(delay_us,
-    function, *args)` schedules a call in the process of the machine.
+    function, *args)` schedules a call in the node's process.
     """
 
     def __init__(

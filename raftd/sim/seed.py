@@ -1,7 +1,7 @@
 """Run one seed: a simulated cluster with production code, faults and clients.
 
-For twenty simulated seconds, the plan of the seed injects faults and sends requests, and each step
-of a process is checked. Then the faults end, and the cluster must recover (`convergence.py`).
+For twenty simulated seconds, the seed's plan injects faults and sends requests, and invariants are
+checked after every step. The faults then stop, and the cluster must recover (`convergence.py`).
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ _MS = 1_000
 
 
 class Outcome(msgspec.Struct):
-    """The result of a seed. `violation` is empty if all checks succeeded.
+    """The result of running a seed. `violation` is empty if all checks passed.
 
-    `unknown` is the number of calls without a reply. If it exceeds 20 % of all calls, the check of
-    the history is inconclusive, but the other checks are still valid.
+    `unknown` is the number of unanswered calls. If it exceeds 20% of all calls, the history check
+    is inconclusive, but the other checks are still valid.
     """
 
     seed: int
@@ -39,7 +39,7 @@ class Outcome(msgspec.Struct):
 
 
 class SeedRun:
-    """A simulation with its plan. `trace` contains the events as lines if `keep_trace` is set."""
+    """A simulation and its plan. If `keep_trace` is set, `trace` has one line per event."""
 
     def __init__(self, options: Options, events: list[Event], keep_trace: bool = False) -> None:
         self._simulation = Simulation(options, keep_trace)
@@ -82,14 +82,14 @@ class SeedRun:
         for node in simulation.nodes:
             simulation.start(node)
         for event in self._events:
-            simulation.scheduler.after(event.at_ms * _MS, self._happen, event)
-        simulation.pass_time(FAULT_MS)
+            simulation.scheduler.after(event.at_ms * _MS, self._run_event, event)
+        simulation.run_for(FAULT_MS)
         check = ConvergenceCheck(simulation)
         check.heal()
         check.converge()
-        check.judge()
+        check.check_final_state()
 
-    def _happen(self, event: Event) -> None:
+    def _run_event(self, event: Event) -> None:
         clients = self._simulation.clients
         if event.kind == "client read at once":
             for client in clients:  # all clients at the same time

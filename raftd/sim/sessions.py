@@ -1,7 +1,7 @@
-"""Simulated clients with sessions, which use the core of the Python clients.
+"""Simulated session clients, built on the Python client core.
 
 `history.py` checks the requests and replies on the wire. A client that loses its connection, or
-whose node stops, connects to another node and attaches to its session again.
+whose node stops, connects to another node and resumes its session.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ _DEAD_LETTER_POLICIES = [policy for policy in POLICIES if policy is None or not 
 
 
 class SessionWorld(Protocol):
-    """The part of a simulation that clients with sessions use."""
+    """The part of a simulation that session clients use."""
 
     checks: Checks
     scheduler: Scheduler
@@ -68,7 +68,7 @@ class SessionWorld(Protocol):
 
 
 class SimSession:
-    """A simulated client with a session. The numbers of an event determine all choices."""
+    """A simulated session client. All its choices are derived from `Event.numbers`."""
 
     def __init__(self, world: SessionWorld, number: int, tubes: int, jobs: list[int]) -> None:
         self.calls: list[Call] = []
@@ -204,9 +204,8 @@ class SimSession:
     def remove_schedules(self) -> None:
         """Remove all schedules, so that the cluster becomes idle.
 
-        Call this again while schedules exist. A request has no effect if its session ends first
-        (seed 116), and an earlier request of another client may create a schedule later (seed
-        8402433).
+        Call this repeatedly until none remain: a request has no effect if its session expires
+        first, and another client's pending request may still create a schedule.
         """
         for name in _SCHEDULES:
             if name not in self._removing:
@@ -241,14 +240,14 @@ class SimSession:
     # -- the connection -----------------------------------------------------------------------
 
     def break_connection(self) -> None:
-        """Break the connection, like a network failure."""
+        """Break the connection to simulate a network failure."""
         connection = self._connection
         if connection is not None:
             self.connection_lost()
             connection.process.call_soon(connection.close)
 
     def connection_lost(self) -> None:
-        """Reset the state of the connection."""
+        """Reset the connection state."""
         if self._connection is not None:
             self._connection = None
             self.core.lost(self._now_s, "the connection is lost")
@@ -295,7 +294,7 @@ class SimSession:
         connection.process.call_soon(connection.arrive, requests)
 
     def reply_received(self, connection: _Connection, answer: w.Answer | w.AttachedHello) -> None:
-        """Record a reply of the node, and pass it to the client."""
+        """Record a reply from the node and pass it to the client."""
         if connection is not self._connection or not connection.process.alive:
             return
         if isinstance(answer, w.Answer) and answer.id:
@@ -378,7 +377,7 @@ class _RequestDecoder:
 
 
 class _Connection:
-    """A connection between a client and a process, which replaces the client listener."""
+    """A client connection to a process. It stands in for the client listener."""
 
     def __init__(self, owner: SimSession, process: Process, later: Callable[..., object]) -> None:
         self.process = process

@@ -1,4 +1,4 @@
-"""The simulated world of a seed: nodes with disks, clocks and a network, clients, and checks."""
+"""The simulated world: nodes, disks, clocks, network, clients and checks."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ _SLOW_FACTOR = 50
 
 
 class Simulation(World):
-    """The simulated world of a seed."""
+    """The simulated world for one seed."""
 
     def __init__(self, options: Options, keep_trace: bool = False) -> None:
         self.options = options
@@ -60,7 +60,7 @@ class Simulation(World):
         )
         self.network = Network(self.scheduler, self.random, options.conditions, self)
         self.running: dict[int, Process] = {}
-        #: Ids of all jobs that any client knows.
+        #: Known job IDs, shared by all clients.
         self.jobs: list[int] = []
         self.clients = [
             SimClient(self, number, options.pipeline, options.tubes, self.jobs)
@@ -79,26 +79,26 @@ class Simulation(World):
         #: Nodes that are not repaired after the faults.
         self.broken: set[int] = set()
         self.healed = False
-        #: Time until which the disk of a node is slow.
+        #: When each node's disk returns to normal speed.
         self.slow_until_us: dict[int, int] = {}
         self.wall_offset_s: dict[int, float] = dict(
             zip(all_nodes, options.wall_offsets_s, strict=True)
         )
-        #: Number of power failures of the machine of each node.
+        #: Number of power failures per node.
         self._boots = Counter[int]()
         self._log_time = LogTimeCheck()
         self.elections = 0
-        #: Events as lines, if `keep_trace` is set.
+        #: One line per event, if `keep_trace` is set.
         self.trace: list[str] = []
         self.damage = Damage()
         self._keep_trace = keep_trace
-        #: Number of events that the summary counts.
+        #: Event counters for the summary.
         self.counts: Counter[str] = Counter()
         self._hash = blake2b(digest_size=16)
 
     # -- time ---------------------------------------------------------------------------------
 
-    def pass_time(self, ms: int) -> None:
+    def run_for(self, ms: int) -> None:
         end_us = self.scheduler.now_us + ms * _MS
         while self.scheduler.step(end_us):
             if self.scheduler.steps % _COMPARE_STEPS == 0:
@@ -110,7 +110,7 @@ class Simulation(World):
         while not until():
             if self.scheduler.now_us >= end_us:
                 raise Violation(f"liveness: {describe()}")
-            self.pass_time(TICK_MS)
+            self.run_for(TICK_MS)
 
     def now_us(self) -> int:
         return self.scheduler.now_us
@@ -130,7 +130,7 @@ class Simulation(World):
         )
 
     def uncertain(self) -> set[int]:
-        """Return the nodes that have an uncertain log tail, or may have it after a restart."""
+        """Return the nodes that have an uncertain log tail, or may have one after a restart."""
         uncertain = {node for node, process in self.running.items() if process.node.raft.uncertain}
         return uncertain | (
             {self.damage.node} - self.unusable if self.damage.node is not None else set()
@@ -279,7 +279,7 @@ class Simulation(World):
         self.scheduler.after(ms * _MS, self.start, node)
 
     def end(self, process: Process, power: bool) -> None:
-        """End a process. With `power`, its disk loses some or all of the unsynced data."""
+        """Kill a process. With `power`, its disk loses some or all of the unsynced data."""
         node = process.node_id
         process.die()
         self.running.pop(node, None)
@@ -308,11 +308,11 @@ class Simulation(World):
         )
         self._restart_later(process, power)
 
-    def ended_itself(self, process: Process, error: BaseException) -> None:
+    def process_failed(self, process: Process, error: BaseException) -> None:
         if isinstance(error, Violation):
             raise error
         if isinstance(error, TooOld) and process.node_id not in self.checks.members:
-            # The other nodes have been upgraded since this node was removed (seed 500124).
+            # The other nodes have been upgraded since this node was removed.
             self.note(f"node {process.node_id} was removed, and is too old")
             self.removed.add(process.node_id)
             self.end(process, power=False)

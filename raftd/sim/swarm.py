@@ -1,8 +1,8 @@
-"""Choose the random options and events of a seed.
+"""Generate random options and events from a seed.
 
-Each run has a random selection of faults with random rates (swarm testing). Some bugs only occur
-without certain other faults, so runs with all faults would not find them. The events are chosen
-before the run, so that `minimise.py` can remove some of them.
+Each run enables a random subset of faults at random rates (swarm testing), because some faults mask
+the bugs that others would expose. Events are generated in advance so that `minimise.py` can remove
+them selectively.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import msgspec
 from raftd.jobs.budget import COSTS, Costs
 from raftd.sim.network import NetworkConditions
 
-#: Duration of the faults in milliseconds, and number of client requests during that time.
+#: Duration of the fault phase in milliseconds, and number of client requests during that time.
 FAULT_MS = 20_000
 OPERATIONS = 500
 
@@ -24,7 +24,7 @@ OPERATIONS = 500
 FAULTS: dict[str, float] = {
     "power loss": 0.5,  # a machine loses power, and some or all of its unsynced data
     "power loss in a write": 0.4,  # a machine loses power between two storage operations
-    "power loss after a reply": 0.2,  # a leader loses power when it has acknowledged a put
+    "power loss after a reply": 0.2,  # a leader loses power right after acknowledging a put
     "kill": 0.4,  # SIGKILL
     "kill in a write": 0.2,
     "power loss everywhere": 0.1,
@@ -38,12 +38,12 @@ FAULTS: dict[str, float] = {
     "slow disk": 0.15,
     "stalled disk": 0.2,
     "failing disk": 0.15,  # a write or fsync fails, so the process must stop
-    "unreadable disk": 0.05,  # a read fails during the start
+    "unreadable disk": 0.05,  # a read fails during startup
     "full disk": 0.1,  # a disk is full for a while
     "low disk": 0.2,  # one or all disks are almost full for a while
-    "damaged disk": 0.3,  # data of a stopped node changes; always of the same voter
+    "damaged disk": 0.3,  # a stopped voter's data is corrupted; always the same voter
     "wall clock": 0.2,  # a wall clock jumps
-    "transfer": 0.3,  # an operator transfers leadership to any node
+    "transfer": 0.3,  # an operator transfers leadership to a random node
     "planned stop": 0.1,  # SIGTERM: a leader transfers leadership first
     "add": 0.3,  # a new node with a new id
     "remove": 0.3,  # any node, including the leader
@@ -51,21 +51,21 @@ FAULTS: dict[str, float] = {
     "interrupted transfer": 0.3,  # the connection or either node fails during a transfer
     "corrupted transfer": 0.3,  # a bit flips in a received snapshot
     "backup": 0.2,  # an operator takes a backup
-    "invalid change": 0.2,  # an invalid request of an operator, which must be rejected
+    "invalid change": 0.2,  # an invalid operator request, which must be rejected
     "upgrade": 0.3,  # a node restarts with a higher feature level
 }
-#: Faults that were added later. Each uses a separate random generator, so that the other choices of
-#: existing seeds do not change.
+#: Each of these faults has its own random number generator, so that adding one does not change the
+#: other choices made for existing seeds.
 LATER_FAULTS: dict[str, float] = {
     "interrupted removal": 0.2,  # a leader fails between the two configurations of a removal
-    "clock at a restart": 0.1,  # all nodes restart, and clocks are wrong until they are corrected
-    "clock of the leader": 0.2,  # the wall clock of the leader is wrong for a while
+    "clock at a restart": 0.1,  # all nodes restart with temporarily wrong clocks
+    "clock of the leader": 0.2,  # the leader's wall clock is wrong for a while
 }
 SHAPES = ("one node", "halves", "majorities ring", "bridge")
 
 
 class Event(msgspec.Struct, frozen=True):
-    """A planned event. `numbers` determine all choices during its execution."""
+    """A planned event. `numbers` are random values that determine how it is executed."""
 
     at_ms: int
     kind: str
@@ -73,7 +73,7 @@ class Event(msgspec.Struct, frozen=True):
 
 
 class Options(msgspec.Struct, frozen=True):
-    """The options of a seed."""
+    """The options generated from a seed."""
 
     seed: int
     nodes: int
@@ -90,21 +90,21 @@ class Options(msgspec.Struct, frozen=True):
     clock_rates: tuple[float, ...]
     wall_offsets_s: tuple[int, ...]
     clients: int
-    pipeline: int  # maximum number of pending requests of a client
+    pipeline: int  # maximum number of pending requests per client
     verbs: dict[str, int]
     aims: float  # fraction of the faults that are aimed at the leader
     tubes: int
     snapshot_log_bytes: int
     limits: dict[str, int]
     broken_at_the_end: int  # nodes that are not repaired
-    budget: int  # index in BUDGETS
+    budget: int  # index into BUDGETS
     sessions: int = 0  # number of clients with a session
 
 
 class Plan(msgspec.Struct, frozen=True):
     """A complete run: its options and events.
 
-    Plans are stored as JSON, so that later changes of `draw` and `plan` do not affect them. `about`
+    Plans are stored as JSON, so that later changes to `draw` and `plan` do not affect them. `about`
     is the name of a mutant that the plan detects.
     """
 
@@ -144,7 +144,7 @@ VERBS = {
     "disconnect": 5,
 }
 
-#: Weights of the requests of clients with sessions.
+#: Weights of session client requests.
 SESSION_VERBS = {
     "put": 30,
     "reserve": 25,
@@ -158,7 +158,7 @@ SESSION_VERBS = {
     "break": 4,
 }
 
-#: Budgets of an entry. With small budgets, most work is deferred to later entries. The simulated
+#: Per-entry budgets. With small budgets, most work is deferred to later entries. The simulated
 #: duration of a step is relative to the budget.
 BUDGETS: tuple[Costs, ...] = (
     COSTS,
@@ -184,7 +184,7 @@ SMALL_LIMITS: dict[str, tuple[int, ...]] = {
 
 
 def draw(seed: int) -> Options:
-    """Return the options of a seed."""
+    """Generate the options for a seed."""
     random = Random(f"options {seed}")
     nodes = random.choice((1, 2, 3, 3, 3, 3, 3, 4, 5, 5, 5, 7, 9, 13))
     is_calm = random.random() < 0.15
@@ -218,7 +218,7 @@ def draw(seed: int) -> Options:
     }
     snapshot_log_bytes = random.choice((1_000, 5_000, 50_000, 1 << 40))
     if snapshot_log_bytes <= 5_000:
-        limits.setdefault("segment_bytes", 1_000)  # only complete segments are removed
+        limits.setdefault("segment_bytes", 1_000)  # only whole segments are removed
         if "interrupted transfer" in chosen:
             limits.setdefault("snapshot_chunk_bytes", 1_000)
     return Options(
@@ -262,7 +262,7 @@ def draw(seed: int) -> Options:
 
 
 def plan(options: Options) -> list[Event]:
-    """Return the events in the order of time."""
+    """Generate the events, in chronological order."""
     random = Random(f"plan {options.seed}")
 
     def numbers(random: Random = random) -> tuple[int, ...]:
@@ -306,7 +306,7 @@ def plan(options: Options) -> list[Event]:
 
 
 def describe(options: Options) -> str:
-    """Return a description with a line for each option."""
+    """Format the options, one per line."""
     raw: dict[str, Any] = msgspec.to_builtins(options)
     lines = []
     for name, value in raw.items():

@@ -1,4 +1,4 @@
-"""Mutants of client sessions."""
+"""Mutants for client sessions."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def _job_delivered_to_a_detached_session(original: Any) -> Any:
 @mutant("new session mistaken for the old one", Core, "_attached", by_seeds=False)
 def _new_session_mistaken_for_the_old_one(original: Any) -> Any:
     def attached(self: Core, hello: AttachedHello, now_s: float) -> None:
-        # This is how clients recognized a session before the hello had its number.
+        # Recognize the session by its epoch instead of its number.
         is_known = self._session and hello.epoch != 1
         original(
             self,

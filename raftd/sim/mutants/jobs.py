@@ -1,4 +1,4 @@
-"""Mutants of the state machine: jobs, tubes, timers and step limits."""
+"""Mutants for the state machine: jobs, tubes, timers and step limits."""
 
 from __future__ import annotations
 
@@ -99,9 +99,9 @@ def _reservations_of_a_closed_session_not_released(original: Any) -> Any:
 
 
 def replace_transition(table: Any, transition: Any, *commands: type) -> Any:
-    """Return a copy of `TRANSITIONS` with another transition for `commands`.
+    """Return a copy of `TRANSITIONS` that uses `transition` for `commands`.
 
-    The first argument of `transition` is the original.
+    `transition` receives the original transition as its first argument.
     """
     return table | {
         command: (partial(transition, table[command][0]), table[command][1]) for command in commands

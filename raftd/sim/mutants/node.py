@@ -1,4 +1,4 @@
-"""Mutants of `raftd.node`: sessions, gateways, reads and proposals of the leader."""
+"""Mutants for `raftd.node`: sessions, gateways, reads and leader proposals."""
 
 from __future__ import annotations
 
@@ -172,7 +172,7 @@ def _interrupted_read_reports_first_index(original: Any) -> Any:
 
 
 class _FirstIndex:
-    """Callback of a read that always reports the index of its first confirmation."""
+    """A read callback that always reports the index at which the read was first confirmed."""
 
     is_first = True
 

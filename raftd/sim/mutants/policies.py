@@ -1,4 +1,4 @@
-"""Mutants of tube policies, schedules and replays of dead letters."""
+"""Mutants for tube policies, schedules and dead letter replay."""
 
 from __future__ import annotations
 

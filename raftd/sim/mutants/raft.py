@@ -1,4 +1,4 @@
-"""Mutants of `raftd.raft`."""
+"""Mutants for `raftd.raft`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Registration and application of mutants."""
+"""Register and apply mutants."""
 
 from __future__ import annotations
 
@@ -21,18 +21,18 @@ class Patch(NamedTuple):
 #: All mutants by name. Some have several patches.
 MUTANTS: dict[str, list[Patch]] = {}
 #: Mutants that are detected by a test instead of the simulator. `raftd sim --mutants` omits them,
-#: because they need a coincidence that may not occur in 150 seeds.
+#: because they depend on rare conditions that may not arise in 150 seeds.
 BY_TESTS: set[str] = set()
-#: Seeds to try first for mutants that few seeds detect quickly.
+#: Seeds to try first for hard-to-detect mutants.
 LIKELY_SEEDS: dict[str, int] = {}
 
 
 def mutant(
     name: str, owner: Any, attribute: str, *, seed: int = 0, by_seeds: bool = True
 ) -> Callable[[Make], Make]:
-    """Register a mutant, or add a patch to it.
+    """Register a mutant, or add a patch to an existing one.
 
-    `seed` is a seed that detects it. With `by_seeds=False`, a test detects it.
+    `seed` is known to detect the mutant. Pass `by_seeds=False` if a test detects it instead.
     """
 
     def register(make: Make) -> Make:

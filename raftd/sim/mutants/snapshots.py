@@ -1,4 +1,4 @@
-"""Mutants of snapshots of the state machine."""
+"""Mutants for state machine snapshots."""
 
 from __future__ import annotations
 

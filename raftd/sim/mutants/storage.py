@@ -1,4 +1,4 @@
-"""Mutants of `raftd.storage` and of the simulated disk."""
+"""Mutants for `raftd.storage` and the simulated disk."""
 
 from __future__ import annotations
 
