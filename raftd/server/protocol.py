@@ -253,7 +253,9 @@ class ClientConnection(Protocol, ABC):
         """
         user = Permissions(self.node, login or self.session.login).user
         if user is None:
-            self.log_out()
+            # Unlike `log_out`, keep the call of `login_ended`, which ends waiting requests.
+            self.session.login = None
+            self._limiter.await_login(self)
         reason = reason or ("not-authorized" if user is not None else "not-authenticated")
         self._limiter.refusals[self.listener, reason] += 1
         if self._limiter.can_log(self.host):

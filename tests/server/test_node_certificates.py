@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from raftd.jobs import operations
 from raftd.jobs import rights as g
 from raftd.jobs.rights import Login
 from raftd.raft.messages import RemoveMember
@@ -105,3 +106,21 @@ def test_certificate_of_new_node_only_permits_joining(listeners, monkeypatch):
     assert isinstance(send_request(client, w.AddMemberRequest(1, 6, "h", 1, 2)), w.Done)
     assert 6 in listeners.cluster[1].raft.membership.members
     assert listeners.http(2).get("/v1/users") == 200
+
+
+def test_session_of_removed_node_ends_after_rejected_request(listeners, monkeypatch):
+    """The request arrives after the removal, but before the periodic check of logins."""
+    check_s = 5
+    monkeypatch.setattr("raftd.server.authentication.LOGIN_CHECK_S", check_s)
+    removed = member_other_than_leader(listeners)
+    certify(monkeypatch, removed)
+    client, _ = connect(listeners, 1, b"s" * 16)
+    reserve = operations.Reserve(["default"], 1, None)
+    assert client.send(w.encode_request(w.OperationRequest(1, 0, [], reserve))) == b""
+    remove(listeners, removed)
+    assert w.is_authorization_failure(send_request(client, w.PingRequest(2)))
+    client.wait(check_s * 1_000)
+    certify(monkeypatch, 1)
+    assert listeners.line(1).send(b"put 0 0 60 6\r\nsecret\r\n", 200) == b"INSERTED 1\r\n"
+    assert b"secret" not in client.wait(200)
+    assert client.is_closed
