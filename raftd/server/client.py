@@ -190,8 +190,8 @@ class ClientProtocol(ClientConnection):
             elif self.session.login is not None and self.node.has_users:
                 await self._check_certificate(hello, self.session.login)
             if self.is_unauthenticated():
-                raise Refused(Outcome.NOT_AUTHORIZED, _LOGIN_FAILED)
-            if isinstance(hello, w.SessionHello) and hello.session:
+                self._refuse(_LOGIN_FAILED, Outcome.NOT_AUTHORIZED, "not-authenticated")
+            elif isinstance(hello, w.SessionHello) and hello.session:
                 await self._attach(hello)
             elif self._acquire_connection():
                 config = self.node.config
@@ -290,6 +290,7 @@ class ClientProtocol(ClientConnection):
         self._refuse(
             "the user has reached the maximum number of connections to this node",
             Outcome.NOT_AUTHORIZED,
+            counted_as=None,
         )
         return False
 
@@ -323,18 +324,25 @@ class ClientProtocol(ClientConnection):
                 f"the cluster did not check the login within {HELLO_TIMEOUT_S:g} s; try again",
                 Outcome.NO_LEADER,
             )
-        else:
+        elif not self.is_closed:
+            self._limiter.refusals[self.listener, "login-timeout"] += 1
             self._refuse(f"no hello within {HELLO_TIMEOUT_S:g} s")
 
-    def _refuse(self, reason: str, outcome: Outcome = Outcome.INVALID) -> None:
+    def _refuse(
+        self,
+        reason: str,
+        outcome: Outcome = Outcome.INVALID,
+        counted_as: str | None = "failed-login",
+    ) -> None:
+        """Close the connection. `counted_as` is the metric label of an unauthorized hello."""
         if not self.is_closed:
             reason = reason[:STRANGER_TEXT]
             address = self.transport.getPeer()
             who = format_address(
                 str(getattr(address, "host", address)), getattr(address, "port", "")
             )
-            if outcome is Outcome.NOT_AUTHORIZED and not self._greeted:
-                self._limiter.refusals[self.listener, "failed-login"] += 1
+            if outcome is Outcome.NOT_AUTHORIZED and not self._greeted and counted_as:
+                self._limiter.refusals[self.listener, counted_as] += 1
             if self._limiter.can_log(self.host):
                 self._log.info("refused the client at {who}: {reason}", who=who, reason=reason)
             self.send(w.encode_response(w.Answer(0, 0, w.Failed(outcome, reason))))
@@ -357,7 +365,7 @@ class ClientProtocol(ClientConnection):
             self.request_started(size)
             query = make_query(cast("w.Read", request), self.node.job_events, self.permissions)
             scanned = scan_nothing if getattr(request, "tube", "") else read.scanned
-            self.session.read(query, partial(self._reply_to, request.id, size), scanned)
+            self.session.read(query, partial(self._reply_to_read, request, size), scanned)
             self.node.wake()
             return
         match request:
@@ -709,6 +717,13 @@ class ClientProtocol(ClientConnection):
 
     def _status(self) -> w.Status:
         return overview(self.node, self._counters)
+
+    def _reply_to_read(
+        self, request: w.Request | EarlyRequest | w.Unknown, size: int, reply: object, index: int
+    ) -> None:
+        if isinstance(reply, r.NotAuthorized):
+            self.refused(type(request).__name__)
+        self._reply_to(request.id, size, reply, index)
 
     def _reply_to(self, id: int, size: int, reply: object, index: int) -> None:
         if isinstance(reply, r.NotAuthorized):

@@ -228,9 +228,11 @@ class SecureListener(Factory):
     def buildProtocol(self, addr: object) -> _FirstByte | None:
         """Return None if there are too many connections."""
         if self._is_for_peers:
-            if len(self._connections) >= 2 * PEER_HANDSHAKES:
-                return None
-        elif not self._limiter.admit(getattr(addr, "host", None)):
+            has_room = len(self._connections) < 2 * PEER_HANDSHAKES
+        else:
+            has_room = self._limiter.admit(getattr(addr, "host", None))
+        if not has_room:
+            self._limiter.refusals[self.name, "too-many-connections"] += 1
             return None
         return _FirstByte(self, addr)
 
@@ -245,7 +247,7 @@ class SecureListener(Factory):
         if len(self._unauthenticated) > self._max_handshakes:
             oldest = next(iter(self._unauthenticated))
             self._forget(oldest)
-            oldest.abortConnection()
+            self._abort(self._connections[oldest], "too many TLS handshakes are incomplete")
 
     def _timed_out(self, protocol: _FirstByte) -> None:
         """Handle the timeout of the handshake. If plain text is accepted and the client has sent
@@ -255,7 +257,13 @@ class SecureListener(Factory):
             self.connection_finished(connection)
             protocol.become(self.factory)
         else:
-            connection.abortConnection()
+            self._abort(protocol, f"no TLS handshake within {HELLO_TIMEOUT_S:g} s")
+
+    def _abort(self, protocol: _FirstByte, reason: str) -> None:
+        """Close a connection before the end of its handshake."""
+        if not protocol.is_over:  # otherwise `_ServerHandshake` reports the failure
+            self.failed(protocol.address, reason)
+        protocol.abort()
 
     def _forget(self, connection: Any) -> None:
         timeout = self._unauthenticated.pop(connection, None)

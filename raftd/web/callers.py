@@ -162,6 +162,8 @@ class Callers:
 def _log_in_connection(call: Call, login: Login) -> None:
     """Log the connection in. Raises Rejected if the connection quota is exceeded."""
     if not call.log_in(login):
+        call.login = login
+        call.log_refusal("over-quota", "connection quota exceeded")
         raise Rejected(
             "over-quota", "The user has reached the maximum number of connections to this node."
         )

@@ -554,6 +554,8 @@ class Site(http.HTTPFactory):
         if self.limiter.can_log(call.host):
             who = f"user {user}" if user else detail or "an unknown user"
             what = f"{call.method} /{'/'.join(call.parts)}"
+            if user and detail:
+                what += f" ({detail})"
             self._log.info(
                 "not authorized: {who} at {host}: {what!r}", who=who, host=call.host, what=what
             )

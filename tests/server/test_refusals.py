@@ -14,7 +14,13 @@ from raftd.jobs import operations, transitions
 from raftd.jobs import replies as r
 from raftd.jobs import rights as g
 from raftd.jobs.rights import Grant, Right
-from raftd.limits import LOGIN_TIMEOUT_S, REFUSAL_LINES, REFUSAL_LINES_S, REFUSAL_SOURCES
+from raftd.limits import (
+    HELLO_TIMEOUT_S,
+    LOGIN_TIMEOUT_S,
+    REFUSAL_LINES,
+    REFUSAL_LINES_S,
+    REFUSAL_SOURCES,
+)
 from raftd.passwords import hash_token
 from raftd.server.limiter import RefusalLog
 from raftd.server.peer import PeerTransport
@@ -94,6 +100,37 @@ def test_refusals_are_counted_by_listener_and_reason(listeners):
     listeners.cluster.run(1_000 * (LOGIN_TIMEOUT_S + 1))
     assert set(listeners.limiter[1].refusals) == {
         (listener, "login-timeout") for listener in ("line", "client", "http")
+    }
+
+
+def test_rejected_read_of_client_protocol_is_logged_and_counted(listeners):
+    client = listeners.client(host="10.0.0.1")
+    client.send(w.encode_hello(w.SessionHello("sim", b"", "", GUEST)), 100)
+    with capturedLogs() as events:
+        client.send(w.encode_request(w.TubeRequest(1, "mail")), 100)
+    assert [formatEvent(event) for event in events] == [
+        "not authorized: user guest at 10.0.0.1: TubeRequest"
+    ]
+    assert listeners.limiter[1].refusals == {("client", "not-authorized"): 1}
+
+
+def test_exceeded_connection_quota_is_counted_once(listeners):
+    change_access(listeners, TOKEN, g.SetQuota("guest", g.Quota(connections=1)))
+    for _ in range(2):
+        listeners.line().send(f"auth guest {GUEST}\r\n".encode(), 100)
+    listeners.client().send(w.encode_hello(w.SessionHello("sim", b"", "", GUEST)), 100)
+    assert listeners.http().get("/v1/tubes", GUEST) == 429
+    assert listeners.limiter[1].refusals == {
+        (listener, "over-quota"): 1 for listener in ("line", "client", "http")
+    }
+
+
+def test_missing_hello_and_missing_credentials_are_counted(listeners):
+    listeners.client().wait(1_000 * (HELLO_TIMEOUT_S + 1))
+    listeners.client().send(w.encode_hello(w.SessionHello("sim", b"", "")), 100)
+    assert listeners.limiter[1].refusals == {
+        ("client", "login-timeout"): 1,
+        ("client", "not-authenticated"): 1,
     }
 
 

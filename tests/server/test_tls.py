@@ -195,6 +195,7 @@ class TlsListenerTests(SynchronousTestCase):
         self.assertEqual((silent.disconnecting, partial.disconnecting), (True, True))
         silent.lose()
         partial.lose()
+        self.assertEqual(listener._limiter.refusals, {("line", "tls"): 2})
         self.assertEqual((self.factory.received, self.clock.getDelayedCalls()), ([], []))
 
     def test_handshakes_count_towards_connection_limit(self) -> None:
@@ -208,6 +209,7 @@ class TlsListenerTests(SynchronousTestCase):
         here = IPv4Address("TCP", "127.0.0.1", 1)
         admitted = [listener.buildProtocol(here) for _ in range(5)]
         self.assertIsNone(admitted[4])
+        self.assertEqual(limiter.refusals, {("line", "too-many-connections"): 1})
         transports = []
         for protocol in admitted[:4]:
             transports.append(Transport())
@@ -232,6 +234,7 @@ class TlsListenerTests(SynchronousTestCase):
         self.assertEqual(
             [connection.disconnecting for connection in connections[:4]], [True, True, True, False]
         )
+        self.assertEqual(listener._limiter.refusals, {("line", "tls"): 3})
         for connection in connections:
             connection.lose()
         self.assertEqual(self.clock.getDelayedCalls(), [])
