@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import re
 import secrets
 
 from raftd.limits import DIGEST_BYTES, SALT_BYTES
@@ -18,6 +19,8 @@ PASSWORD_BYTES = 1_024
 #: Prefix of tokens. It allows secret scanners to detect tokens that were published by mistake.
 TOKEN_PREFIX = "raftd-"
 _TOKEN_BYTES = 32
+#: A token in a text. It must have a capital letter, so that long host names do not match.
+_TOKEN = re.compile(TOKEN_PREFIX + r"(?=[\w-]{0,42}[A-Z])[\w-]{43}", re.ASCII)
 
 
 def new_salt() -> bytes:
@@ -39,3 +42,8 @@ def new_token() -> str:
 def hash_token(token: str) -> bytes:
     """Return the stored hash of a token. A fast hash is sufficient, because tokens are random."""
     return hashlib.sha256(token.encode()).digest()
+
+
+def redact_tokens(text: str) -> str:
+    """Return the text without tokens, which users can enter in place of a name by mistake."""
+    return _TOKEN.sub(f"{TOKEN_PREFIX}[redacted]", text)

@@ -33,8 +33,9 @@ _T = TypeVar("_T")
 def fail(reason: object) -> NoReturn:
     """Print an error message in one line, and exit with status 1."""
     from raftd.client.connection import printable
+    from raftd.passwords import redact_tokens
 
-    click.echo(f"raftd: {printable(str(reason))}", err=True)
+    click.echo(f"raftd: {printable(redact_tokens(str(reason)))}", err=True)
     raise SystemExit(1)
 
 

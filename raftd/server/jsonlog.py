@@ -1,6 +1,7 @@
 """Log observers for `twistd raftd`: text, or one JSON object per line with `--log-format json`.
 
-Control characters are escaped, because messages can contain names and values from clients.
+Control characters are escaped and tokens are redacted, because messages can contain names and
+values from clients.
 
 A JSON object has the fields `time`, `level`, `system` and `message`, and a field for each value in
 the message. Events that are also sent on `/events` have the same fields there, and their name in
@@ -17,6 +18,8 @@ from typing import Any
 
 from twisted.logger import FileLogObserver, LogEvent, eventAsText, formatEvent
 from twisted.python.logfile import LogFile
+
+from raftd.passwords import redact_tokens
 
 _RESERVED_FIELDS = ("time", "level", "system", "message")
 
@@ -47,7 +50,7 @@ def _split_lines(event: LogEvent, text: str) -> list[str]:
 
 def as_text(event: LogEvent) -> str | None:
     """Return the event in the text format of Twisted, or None if it has no text."""
-    text = eventAsText(event)
+    text = redact_tokens(eventAsText(event))
     return "\n\t".join(_split_lines(event, text)) + "\n" if text else None
 
 
@@ -73,7 +76,7 @@ def as_line(event: LogEvent) -> str:
             and "log_legacy" not in event
         ):
             line[name] = value if isinstance(value, (str, int, float, list)) else str(value)
-    return json.dumps(line, default=str) + "\n"
+    return redact_tokens(json.dumps(line, default=str)) + "\n"
 
 
 _options: Mapping[str, Any] = {}

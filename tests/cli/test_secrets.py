@@ -3,6 +3,8 @@ file name."""
 
 from __future__ import annotations
 
+from contextlib import nullcontext
+
 import pytest
 from click.testing import CliRunner
 
@@ -11,6 +13,8 @@ from raftd.cli import access
 from raftd.cli.common import read_secret
 from raftd.cli.main import main
 from raftd.errors import CommandRefused
+from raftd.jobs.replies import AccessRefused
+from raftd.passwords import new_token
 
 
 def test_secret_is_the_first_line_of_the_file(tmp_path):
@@ -52,3 +56,12 @@ def test_password_that_clients_could_not_use_is_rejected(password, problem, tmp_
     done = CliRunner().invoke(main, ["user", "passwd", "eve", "--password-file", str(path)])
     assert done.exit_code == 1
     assert problem in done.output
+
+
+def test_error_does_not_contain_a_token_given_as_user_name(monkeypatch):
+    token = new_token()
+    monkeypatch.setattr(signals, "exit_on_signals", lambda: None)
+    monkeypatch.setattr(access, "connect_node", lambda *_: nullcontext())
+    monkeypatch.setattr(access, "send_request", lambda *_: AccessRefused(why="no-user", user=token))
+    done = CliRunner().invoke(main, ["token", "revoke", "--force", token])
+    assert done.output == "raftd: user raftd-[redacted] does not exist\n"

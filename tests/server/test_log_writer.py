@@ -10,6 +10,7 @@ from twisted.python import log as older_log
 from twisted.python.failure import Failure
 
 from raftd.bench.local import LocalCluster, wait_for
+from raftd.passwords import new_token
 from raftd.server.jsonlog import as_line, as_text
 
 NAME = "\x1b[31meve\x9b\x7f\r\n\u202e\udce4ü"
@@ -71,3 +72,12 @@ def test_log_of_node_has_no_control_characters(tmp_path):
         wait_for(lambda: "its data is in" in cluster.log(1), what="the first line")
         assert r"\x1b[31mred/data/1" in cluster.log(1)
         assert "\x1b" not in cluster.log(1)
+
+
+@pytest.mark.parametrize("format_event", [as_text, as_line])
+@pytest.mark.parametrize("prefix", ["", "\n"])
+def test_token_given_as_user_name_is_redacted(format_event, prefix):
+    token, host = new_token(), "raftd-" + "a" * 43
+    event = event_of(lambda log: log.info("{user} at {host}", user=prefix + token, host=host))
+    assert token not in format_event(event)
+    assert f"raftd-[redacted] at {host}" in format_event(event)
