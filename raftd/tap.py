@@ -111,11 +111,11 @@ class Options(usage.Options):
         if twistd is None:
             return
         is_json = self["log-format"] == "json"
-        if twistd.get("syslog") or twistd.get("logger"):
-            if is_json:
-                raise ConfigError(
-                    "--log-format json cannot be combined with --syslog or --logger of twistd"
-                )
+        if is_json and (twistd.get("syslog") or twistd.get("logger")):
+            raise ConfigError(
+                "--log-format json cannot be combined with --syslog or --logger of twistd"
+            )
+        if twistd.get("logger"):
             return
         from raftd.server.jsonlog import choose
 

@@ -12,12 +12,20 @@ from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
-from typing import Any
+from typing import Any, cast
 
-from twisted.logger import FileLogObserver, LogEvent, eventAsText, formatEvent
+from twisted.logger import (
+    FileLogObserver,
+    ILogObserver,
+    LegacyLogObserverWrapper,
+    LogEvent,
+    eventAsText,
+    formatEvent,
+)
 from twisted.python.logfile import LogFile
+from zope.interface import directlyProvides
 
 from raftd.passwords import redact_tokens
 
@@ -87,6 +95,8 @@ def choose(options: Mapping[str, Any], is_json: bool) -> str:
     the function that creates the observer."""
     global _options
     _options = options
+    if options.get("syslog"):
+        return f"{__name__}.{make_syslog_observer.__name__}"
     return f"{__name__}.{(make_json_observer if is_json else make_text_observer).__name__}"
 
 
@@ -98,6 +108,20 @@ def make_text_observer() -> FileLogObserver:
     if _options.get("logfile") == "-" and not _options.get("nodaemon"):
         sys.exit("a daemon cannot log to standard output; use --logfile FILE or --nodaemon")
     return FileLogObserver(_open_log(), as_text)
+
+
+def make_syslog_observer() -> Callable[[LogEvent], None]:
+    from twisted.python.syslog import SyslogObserver
+
+    syslog = LegacyLogObserverWrapper(cast(Any, SyslogObserver(_options["prefix"]).emit))
+
+    def emit(event: LogEvent) -> None:
+        if text := eventAsText(event, includeTimestamp=False, includeSystem=False):
+            lines = _split_lines(event, redact_tokens(text))
+            syslog({**event, "message": ("\n".join(lines),)})
+
+    directlyProvides(emit, ILogObserver)
+    return emit
 
 
 def _open_log() -> Any:

@@ -8,10 +8,13 @@ import pytest
 from twisted.logger import Logger
 from twisted.python import log as older_log
 from twisted.python.failure import Failure
+from twisted.python.reflect import namedAny
+from twisted.python.syslog import SyslogObserver
 
 from raftd.bench.local import LocalCluster, wait_for
 from raftd.passwords import new_token
 from raftd.server.jsonlog import as_line, as_text
+from raftd.tap import Options
 
 NAME = "\x1b[31meve\x9b\x7f\r\n\u202e\udce4ü"
 ESCAPED = r"\x1b[31meve\x9b\x7f\r\n\u202e\udce4ü"
@@ -81,3 +84,15 @@ def test_token_given_as_user_name_is_redacted(format_event, prefix):
     event = event_of(lambda log: log.info("{user} at {host}", user=prefix + token, host=host))
     assert token not in format_event(event)
     assert f"raftd-[redacted] at {host}" in format_event(event)
+
+
+def test_syslog_has_no_control_characters_and_no_tokens(monkeypatch):
+    lines = []
+    monkeypatch.setattr(SyslogObserver, "openlog", lambda *_: None)
+    monkeypatch.setattr(SyslogObserver, "syslog", lambda self, priority, line: lines.append(line))
+    options = Options()
+    options.parent = {"syslog": True, "prefix": "raftd"}
+    options._configure_log()
+    log = Logger("raftd", observer=namedAny(options.parent["logger"])())
+    log.info("auth {user} {token}", user=NAME, token=new_token())
+    assert lines == [f"[-] auth {ESCAPED} raftd-[redacted]"]
