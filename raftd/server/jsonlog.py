@@ -1,6 +1,7 @@
 """Log observers for `twistd raftd`: text, or one JSON object per line with `--log-format json`.
 
-Control characters are escaped, because messages can contain names and values from clients.
+Control characters are escaped and tokens are redacted, because messages can contain names and
+values from clients.
 
 A JSON object has the fields `time`, `level`, `system` and `message`, and a field for each value in
 the message. Events that are also sent on `/events` have the same fields there, and their name in
@@ -11,12 +12,22 @@ from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
-from typing import Any
+from typing import Any, cast
 
-from twisted.logger import FileLogObserver, LogEvent, eventAsText, formatEvent
+from twisted.logger import (
+    FileLogObserver,
+    ILogObserver,
+    LegacyLogObserverWrapper,
+    LogEvent,
+    eventAsText,
+    formatEvent,
+)
 from twisted.python.logfile import LogFile
+from zope.interface import directlyProvides
+
+from raftd.passwords import redact_tokens
 
 _RESERVED_FIELDS = ("time", "level", "system", "message")
 
@@ -47,7 +58,7 @@ def _split_lines(event: LogEvent, text: str) -> list[str]:
 
 def as_text(event: LogEvent) -> str | None:
     """Return the event in the text format of Twisted, or None if it has no text."""
-    text = eventAsText(event)
+    text = redact_tokens(eventAsText(event))
     return "\n\t".join(_split_lines(event, text)) + "\n" if text else None
 
 
@@ -73,7 +84,7 @@ def as_line(event: LogEvent) -> str:
             and "log_legacy" not in event
         ):
             line[name] = value if isinstance(value, (str, int, float, list)) else str(value)
-    return json.dumps(line, default=str) + "\n"
+    return redact_tokens(json.dumps(line, default=str)) + "\n"
 
 
 _options: Mapping[str, Any] = {}
@@ -84,6 +95,8 @@ def choose(options: Mapping[str, Any], is_json: bool) -> str:
     the function that creates the observer."""
     global _options
     _options = options
+    if options.get("syslog"):
+        return f"{__name__}.{make_syslog_observer.__name__}"
     return f"{__name__}.{(make_json_observer if is_json else make_text_observer).__name__}"
 
 
@@ -95,6 +108,20 @@ def make_text_observer() -> FileLogObserver:
     if _options.get("logfile") == "-" and not _options.get("nodaemon"):
         sys.exit("a daemon cannot log to standard output; use --logfile FILE or --nodaemon")
     return FileLogObserver(_open_log(), as_text)
+
+
+def make_syslog_observer() -> Callable[[LogEvent], None]:
+    from twisted.python.syslog import SyslogObserver
+
+    syslog = LegacyLogObserverWrapper(cast(Any, SyslogObserver(_options["prefix"]).emit))
+
+    def emit(event: LogEvent) -> None:
+        if text := eventAsText(event, includeTimestamp=False, includeSystem=False):
+            lines = _split_lines(event, redact_tokens(text))
+            syslog({**event, "message": ("\n".join(lines),)})
+
+    directlyProvides(emit, ILogObserver)
+    return emit
 
 
 def _open_log() -> Any:
