@@ -98,7 +98,7 @@ def _change_access(connection: Connection, *changes: Change) -> None:
 _OUT = click.option(
     "--out",
     type=click.Path(dir_okay=False),
-    help="New file for the token, readable only by you.  [default: print the token]",
+    help="Write the token to this new file, readable only by you.  [default: print the token]",
 )
 
 
@@ -115,7 +115,7 @@ def _output_token(token: str, path: str | None) -> None:
     if path is None:
         click.echo(token)
         click.echo(
-            "Save this token: it is not shown again. To use it, set $RAFTD_TOKEN, or add "
+            "Save this token: it will not be shown again. To use it, set $RAFTD_TOKEN, or add "
             "token=FILE to the URL.",
             err=True,
         )
@@ -123,15 +123,17 @@ def _output_token(token: str, path: str | None) -> None:
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     with open(descriptor, "w", encoding="utf-8") as file:
         file.write(f"{token}\n")
-    click.echo(f"The token is in {path}. To use it, add token={path} to the URL.", err=True)
+    click.echo(
+        f"The token was written to {path}. To use it, add token={path} to the URL.", err=True
+    )
 
 
 def _check_operator_remains(connection: Connection, name: str, token: str | None) -> None:
     """Exit with status 1 if no operator could log in after a credential has been removed.
 
     The credential is the token `token` of the user `name`, or the whole user if `token` is None.
-    Remaining credentials are passwords, and tokens that do not expire. Certificates do not count,
-    because the cluster does not know which certificates exist.
+    Only passwords and non-expiring tokens count. Certificates do not, because the cluster does not
+    know which certificates exist.
     """
     from raftd.jobs.rights import ALL_TUBES, Grant, Right
 
@@ -148,16 +150,15 @@ def _check_operator_remains(connection: Connection, name: str, token: str | None
         if user.has_password or tokens:
             return
     fail(
-        "this would leave no operator with a password or a token that does not expire: without "
-        "TLS, the cluster could no longer be managed. To continue anyway, use --force"
+        "this would leave no operator with a password or a non-expiring token: without TLS, the "
+        "cluster could no longer be managed. To continue anyway, use --force"
     )
 
 
 _FORCE = click.option(
     "--force",
     is_flag=True,
-    help="Continue even if this leaves no operator with a password or a token that does not "
-    "expire.",
+    help="Continue even if this leaves no operator with a password or a non-expiring token.",
 )
 
 
@@ -168,8 +169,8 @@ _FORCE = click.option(
 def init(name: str, out: str | None, url: str | None, timeout: float) -> None:
     """Create the user NAME with all rights, enable authentication, and print a token.
 
-    Run this command on the machine of a running node. Afterwards, all clients must log in, and can
-    only do what their user has been granted. Authentication cannot be disabled again.
+    Run this command on the same host as a running node. Afterwards, all clients must log in and are
+    limited to the rights granted to them. Authentication cannot be disabled later.
     """
     from raftd.jobs.rights import ALL_TUBES, AddGrant, AddToken, AddUser, Grant, Right
     from raftd.passwords import hash_token, new_token
@@ -223,7 +224,7 @@ def user_add(name: str, url: str | None, timeout: float) -> None:
 @_FORCE
 @node_options()
 def user_remove(name: str, force: bool, url: str | None, timeout: float) -> None:
-    """Remove the user NAME with all tokens and grants, and log out all connections of the user."""
+    """Remove the user NAME, including tokens and grants, and log out the user's connections."""
     from raftd.jobs.rights import RemoveUser
 
     with handle_errors(), connect_node(url, timeout) as connection:
@@ -251,7 +252,7 @@ def user_list(
 @node_options()
 @json_rows("array")
 def whoami(url: str | None, timeout: float, form: Form | None) -> None:
-    """Show the user of this connection, with grants, credentials and quota."""
+    """Show the current user's grants, credentials and quota."""
     from raftd.wire.client import UsersFound, WhoAmIRequest
 
     with handle_errors(), connect_node(url, timeout) as connection:
@@ -312,7 +313,7 @@ def _show_users(users: list[UserInfo], form: Form | None) -> None:
 
 
 def _user_fields(user: UserInfo) -> dict[str, object]:
-    """Return a user as fields of a JSON object."""
+    """Return a user as JSON fields."""
     from msgspec.structs import asdict
 
     return {
@@ -345,12 +346,12 @@ def _describe_grants(grants: list[Grant], is_denied: bool) -> str:
     )
 
 
-@user.command("passwd", short_help="Set or remove the password of a user.")
+@user.command("passwd", short_help="Set or remove a user's password.")
 @click.argument("name")
 @click.option(
     "--password-file",
     type=click.Path(),
-    help="File with the password in its first line.  [default: prompt for the password]",
+    help="File whose first line is the password.  [default: prompt for the password]",
 )
 @click.option("--remove", is_flag=True, help="Remove the password.")
 @node_options()
@@ -361,7 +362,7 @@ def user_passwd(
     url: str | None,
     timeout: float,
 ) -> None:
-    """Set the password of the user NAME, from 8 to 1,024 bytes.
+    """Set the password of the user NAME (8 to 1,024 bytes).
 
     The password stays on this machine: the cluster receives only a hash (scrypt). Clients can use
     passwords only over TLS. For programs, use tokens: they are faster, and can be revoked
@@ -381,7 +382,7 @@ def user_passwd(
                 else click.prompt("Password", hide_input=True, confirmation_prompt=True)
             )
             if not 8 <= len(text.encode(errors="replace")) <= PASSWORD_BYTES:
-                fail(f"invalid password: must have 8 to {PASSWORD_BYTES:,} bytes")
+                fail(f"invalid password: must be 8 to {PASSWORD_BYTES:,} bytes")
             if text != text.strip() or text != text.encode(errors="replace").decode():
                 fail(
                     "invalid password: must be valid Unicode text without leading or trailing "
@@ -393,24 +394,26 @@ def user_passwd(
             _change_access(connection, SetPassword(name, password))
 
 
-@user.command("quota", short_help="Set or show the quota of a user.")
+@user.command("quota", short_help="Set or show a user's quota.")
 @click.argument("name")
 @click.option(
-    "--jobs", type=click.IntRange(0, 0xFFFF_FFFF), help="Maximum jobs per second; 0: no limit."
+    "--jobs",
+    type=click.IntRange(0, 0xFFFF_FFFF),
+    help="Maximum jobs per second, or 0 for no limit.",
 )
 @click.option(
     "--bytes",
     "size",
     type=click.IntRange(0, 1 << 40),
-    help="Maximum bytes per second; 0: no limit.",
+    help="Maximum bytes per second, or 0 for no limit.",
 )
 @click.option(
     "--connections",
     type=click.IntRange(0, 1 << 20),
-    help="Maximum connections to each node; 0: no limit.",
+    help="Maximum connections to each node, or 0 for no limit.",
 )
 @click.option(
-    "--tubes", type=click.IntRange(0, 1 << 20), help="Maximum declared tubes; 0: no limit."
+    "--tubes", type=click.IntRange(0, 1 << 20), help="Maximum declared tubes, or 0 for no limit."
 )
 @node_options()
 def user_quota(
@@ -424,8 +427,8 @@ def user_quota(
 ) -> None:
     """Set the quota of the user NAME. Without options, show it.
 
-    The rates per second are averages over a few seconds. Puts and connections that exceed the quota
-    are rejected. Limits that are not specified do not change.
+    Rates are averaged over a few seconds. Puts and connections that exceed the quota are rejected.
+    Omitted limits are left unchanged.
     """
     from raftd.jobs.rights import Quota, SetQuota
 
@@ -458,9 +461,9 @@ def _describe_quota(quota: Quota) -> list[str]:
     return [f"{number:,} {unit}" for unit, number in numbers.items() if number]
 
 
-@click.group(short_help="Manage the tokens of users.")
+@click.group(short_help="Manage user tokens.")
 def token() -> None:
-    """Manage the tokens of users. To list them, run `raftd user list`."""
+    """Manage user tokens. To list them, run `raftd user list`."""
 
 
 @token.command("create", short_help="Create a token.")
@@ -524,7 +527,7 @@ def grant(
     url: str | None,
     timeout: float,
 ) -> None:
-    """Grant USER a right to the tubes whose names match TUBES.
+    """Grant USER a right on the tubes that match TUBES.
 
     TUBES is a name or a pattern with one *, which matches any characters.
 
@@ -534,7 +537,7 @@ def grant(
     read     show tubes, jobs, policies and schedules
     manage   kick jobs; delete jobs that are not reserved; pause and declare tubes;
              set policies and schedules; replay dead letters
-    operate  manage users, members, the leadership and backups of the cluster
+    operate  manage users, cluster members, leadership and backups
     """
     from raftd.jobs.rights import AddGrant, Grant, Right
 
@@ -557,9 +560,9 @@ def revoke(
     url: str | None,
     timeout: float,
 ) -> None:
-    """Revoke the grant with the same USER, RIGHT and TUBES.
+    """Revoke the grant that exactly matches USER, RIGHT and TUBES.
 
-    The change takes effect immediately, also for open connections.
+    The change takes effect immediately, even on open connections.
     """
     from raftd.jobs.rights import Grant, RemoveGrant, Right
 
@@ -576,7 +579,9 @@ def revoke(
     type=click.IntRange(1, 100_000),
     help="Maximum number of records.",
 )
-@click.option("--by", metavar="USER", help="User whose changes are shown.  [default: all users]")
+@click.option(
+    "--by", metavar="USER", help="Show only changes made by this user.  [default: all users]"
+)
 @node_options()
 @json_rows("lines")
 def audit(
@@ -588,8 +593,8 @@ def audit(
 ) -> None:
     """Show who changed users, grants, members, policies, schedules and tubes, newest first.
 
-    The cluster keeps the newest 10,000 changes of users, grants and members, and the newest 10,000
-    other changes.
+    The cluster keeps the last 10,000 user, grant and membership changes, and the last 10,000 other
+    changes.
     """
     import msgspec
 

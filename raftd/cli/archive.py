@@ -1,6 +1,6 @@
-"""`raftd backup` and `raftd restore`: backups of a queue, and new clusters created from them.
+"""`raftd backup` and `raftd restore`: back up a queue, and create a cluster from a backup.
 
-A backup is a snapshot file in the format of the nodes, with checksums.
+A backup is an ordinary snapshot file, including checksums.
 """
 
 from __future__ import annotations
@@ -54,8 +54,8 @@ def back_up(
 ) -> Meta:
     """Write everything that the cluster has acknowledged to a new file.
 
-    The file is encrypted if `passphrase` is not None. Raises NoReply, RaftdError or OSError; in
-    this case, no file is created.
+    The file is encrypted if `passphrase` is not None. Raises NoReply, RaftdError or OSError, in
+    which case no file is created.
     """
     check_new(path)
     reply = send_request(connection, BackupRequest(1), BackupReply)
@@ -82,7 +82,7 @@ def back_up(
 def back_up_directory(
     directory: str, path: str, warn: Callable[[str], None], passphrase: bytes | None = None
 ) -> Meta:
-    """Write a backup from the data directory of a stopped node, including uncommitted entries.
+    """Write a backup from a stopped node's data directory, including uncommitted entries.
 
     `warn` is called if entries are missing. Raises RaftdError or OSError.
     """
@@ -94,8 +94,8 @@ def back_up_directory(
         log = read_log(fs, directory)
         if log.tail is not None and log.tail.damage is Damage.UNCERTAIN:
             warn(
-                f"the last {log.tail.size} bytes of the log are damaged ({log.tail.reason}): "
-                "entries in them are not in the backup, even if they were acknowledged"
+                f"the last {log.tail.size} bytes of the log are damaged ({log.tail.reason}): any "
+                "entries they contain are missing from the backup, even if they were acknowledged"
             )
         machine, meta = StateMachine(), log.meta
         if meta is not None:
@@ -130,7 +130,7 @@ def back_up_directory(
 
 
 def check_directory(directory: str) -> None:
-    """Raise CommandRefused if this is not the data directory of a node."""
+    """Raise CommandRefused if this is not a raftd data directory."""
     if any(os.path.exists(f"{directory}/{slot}") for slot in SLOTS):
         return
     nodes = sorted(
@@ -139,7 +139,7 @@ def check_directory(directory: str) -> None:
         if name.isdigit()
     )
     hint = f"; try {' or '.join(f'{directory}/{node}' for node in nodes)}" if nodes else ""
-    raise CommandRefused(f"{directory} is not a data directory of a node{hint}")
+    raise CommandRefused(f"{directory} is not a raftd data directory{hint}")
 
 
 def _write(path: str, parts: Iterator[bytes], passphrase: bytes | None = None) -> Meta:
@@ -188,12 +188,11 @@ def restore(
     new_token_file: str | None = None,
     warn: Callable[[str], None] = lambda line: None,
 ) -> Meta:
-    """Create `directory` from a backup, as the data of the only member `node` of a new cluster.
+    """Create `directory` from a backup, with `node` as the only member of a new cluster.
 
-    Sessions are not restored, so reserved jobs are ready. With `new_token_file`, no token is
-    restored, and a new token of an operator is written to this file. `warn` is called with a line
-    for each token that is valid again. Raises RaftdError or OSError; in this case, nothing is
-    changed.
+    Sessions are not restored, so reserved jobs become ready. With `new_token_file`, no token is
+    restored, and a new operator token is written to this file. `warn` is called with a line for
+    each token that is valid again. Raises RaftdError or OSError, in which case nothing is changed.
     """
     fs = RealFileSystem()
     if not os.path.isfile(path):
@@ -269,7 +268,7 @@ def restore(
 
 
 def _replace_tokens(machine: StateMachine) -> str | None:
-    """Replace all tokens with a new token of an operator. Return it, or None without an operator.
+    """Replace all tokens with a new operator token and return it (None if no operator exists).
 
     The operator needs a token, because passwords and certificates require TLS.
     """
@@ -320,7 +319,7 @@ def _read_backup(fs: RealFileSystem, path: str, progress: Progress) -> tuple[Met
     except CorruptionError as damage:
         reason = str(damage).partition(". Nothing")[0]
         raise CommandRefused(
-            f"{path} is not a backup of raftd, or it is damaged: {reason}. Nothing was changed"
+            f"{path} is not a raftd backup, or it is damaged: {reason}. Nothing was changed"
         ) from None
     if machine.applied_index != reader.meta.index:
         raise CommandRefused(
@@ -331,13 +330,13 @@ def _read_backup(fs: RealFileSystem, path: str, progress: Progress) -> tuple[Met
 
 
 def check_node_is_stopped(address: MemberAddress) -> None:
-    """Raise CommandRefused if a process accepts connections at the peer listener of the node.
+    """Raise CommandRefused if a process is listening on the node's peer port.
 
     A running node would write to the restored directory, even if its old directory was renamed.
     """
     listener = (address.host, address.peer)
     with suppress(OSError), socket.create_connection(listener, timeout=1.0):
         raise CommandRefused(
-            "the node is running, or another program uses its peer listener "
+            "the node is running, or another program is using its peer listener "
             f"{format_address(*listener)}: stop it first. Nothing was changed"
         )

@@ -1,4 +1,4 @@
-"""Common parts of the commands: errors, connections to nodes, and data directories."""
+"""Helpers shared by all commands: error handling, connections and data directories."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ _T = TypeVar("_T")
 
 
 def fail(reason: object) -> NoReturn:
-    """Print an error message in one line, and exit with status 1."""
+    """Print a one-line error message and exit with status 1."""
     from raftd.client.connection import printable
     from raftd.passwords import redact_tokens
 
@@ -41,10 +41,10 @@ def fail(reason: object) -> NoReturn:
 
 @contextmanager
 def handle_errors(ends_on_signals: bool = True) -> Iterator[None]:
-    """Context manager that prints expected errors in one line and exits with status 1.
+    """Context manager that prints expected errors on one line and exits with status 1.
 
-    With `ends_on_signals`, signals raise SystemExit, so that the command also ends the processes
-    that it has started.
+    With `ends_on_signals`, signals raise SystemExit, so that the command also stops its child
+    processes.
     """
     from raftd import signals
     from raftd.client.connection import NoReply, NotAuthorized, Unreachable
@@ -61,7 +61,7 @@ def handle_errors(ends_on_signals: bool = True) -> Iterator[None]:
         )
     except NoReply as reason:
         fail(f"no reply: {reason}")
-    except BrokenPipeError:  # the reader of standard output, such as `head`, has ended
+    except BrokenPipeError:  # the reader of standard output, such as `head`, has exited
         os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
         raise SystemExit(128 + 13) from None
     except (OSError, RaftdError) as error:
@@ -69,7 +69,7 @@ def handle_errors(ends_on_signals: bool = True) -> Iterator[None]:
 
 
 def read_secret(option: str, path: str) -> bytes:
-    """Return the first line of the text file `path`, the value of the option `option`.
+    """Return the first line of the text file `path`, which was passed as `option`.
 
     Raises CommandRefused or TextFileError.
     """
@@ -86,12 +86,12 @@ def read_secret_file(option: str, path: str) -> bytes:
 
     try:
         with open(path, "rb") as file:
-            line = file.readline(_SECRET_FILE_BYTES)  # a terminal may send no end of file
+            line = file.readline(_SECRET_FILE_BYTES)  # a terminal may never send EOF
             return line + file.read(_SECRET_FILE_BYTES) if line.startswith(UTF16_MARKS) else line
     except OSError as error:
         name = f"{option} {path}" if os.path.exists(path) else option
         raise CommandRefused(
-            f"{name}: {error.strerror}; specify a file that has the secret in its first line"
+            f"{name}: {error.strerror}; specify a file whose first line is the secret"
         ) from None
 
 
@@ -127,8 +127,8 @@ def cluster_options(
 ) -> Callable[[_F], _F]:
     """Return a decorator that adds --url, --config, and --timeout unless `timeout_s` is None.
 
-    The command receives the first two as the argument `url`, which is None by default, and the
-    last as `timeout`, with the default `timeout_s`. `aliases` are former names of --url.
+    The command receives --url or --config as `url` (default: None) and --timeout as `timeout`
+    (default: `timeout_s`). `aliases` are former names of --url.
     """
     url_option = click.option(
         "--url",
@@ -143,7 +143,7 @@ def cluster_options(
         "--config",
         "-c",
         type=click.Path(),
-        help="Configuration file of the cluster, instead of --url.",
+        help="Cluster configuration file, instead of --url.",
     )
     timeout_option = click.option(
         "--timeout",
@@ -170,13 +170,13 @@ def node_options(timeout_s: float = 15.0) -> Callable[[_F], _F]:
 
 
 def selected_config() -> str | None:
-    """Return the value of --config of the current command."""
+    """Return the current command's --config value."""
     config: str | None = click.get_current_context().params["config"]
     return config
 
 
 def _select_url(url: str | None, config: str | None) -> str | None:
-    """Return the URL for the options --url and --config, or None if both are missing."""
+    """Return the URL for the options --url and --config, or None if neither is given."""
     from raftd.client.address import parse_addresses, url_or_default
     from raftd.client.tls import parse_tls_files
 
@@ -221,7 +221,7 @@ def find_listeners(config: str, name: Literal["client", "line"]) -> list[HostPor
 def _read_url(path: str) -> str:
     """Return the URL of the cluster in a configuration file. Raises ConfigError or ValueError.
 
-    The URL has the certificate of a node whose key is readable on this machine, or else the
+    The URL includes the certificate of a node whose key is readable on this machine, or else the
     credentials in $RAFTD_URL.
     """
     from urllib.parse import urlencode
@@ -275,8 +275,8 @@ def connect_node(url: str | None, timeout: float) -> Connection:
 def connect(url: str | None, timeout: float) -> Client:
     """Return a client of the cluster at `url`. Raises NoReply or ConfigError.
 
-    A first connection detects that no node is reachable: the client itself would retry until its
-    timeout.
+    Open a test connection to fail early if no node is reachable; the client would retry until it
+    times out.
     """
     from raftd.client.blocking import Client
 
@@ -304,16 +304,14 @@ def send_request(connection: Connection, request: Request, reply_type: type[_T])
 
 
 def directory_options(command: _F) -> _F:
-    """Add the options that select the data directory of a node, as in `twistd raftd`."""
-    config = click.option(
-        "--config", "-c", type=click.Path(), help="Configuration file of the cluster."
-    )
-    node = click.option("--node", "-n", metavar="ID", help="Id of the node.")
+    """Add the options that select a node's data directory, as in `twistd raftd`."""
+    config = click.option("--config", "-c", type=click.Path(), help="Cluster configuration file.")
+    node = click.option("--node", "-n", metavar="ID", help="Node id.")
     data = click.option(
         "--data",
         "-d",
         type=click.Path(),
-        help="Directory with the data of the nodes.  [default: set by --config, or raftd-data]",
+        help="Parent of the nodes' data directories.  [default: set by --config, or raftd-data]",
     )
     return config(node(data(command)))
 
@@ -332,7 +330,7 @@ def data_directory(command: _F) -> _F:
 
 
 def find_directory(config: str | None, node: str | None, data: str | None) -> str:
-    """Return the data directory of a node, DATA/ID. Raises ConfigError.
+    """Return a node's data directory, DATA/ID. Raises ConfigError.
 
     Without a configuration, `node` can be omitted if there is only one data directory.
     """
@@ -349,11 +347,11 @@ def find_directory(config: str | None, node: str | None, data: str | None) -> st
     )
     if node is None and len(nodes) > 1:
         raise ConfigError(
-            f"{parent} has the data of several nodes: select {', '.join(nodes)} with --node"
+            f"{parent} contains data for several nodes: select {', '.join(nodes)} with --node"
         )
     if not nodes:
-        raise ConfigError(f"{parent} has no data directory of a node: specify --data or --config")
+        raise ConfigError(f"{parent} contains no raftd data directory: specify --data or --config")
     chosen = node or nodes[0]
     if chosen not in nodes:
-        raise ConfigError(f"{parent}/{chosen} is not a data directory of a node")
+        raise ConfigError(f"{parent}/{chosen} is not a raftd data directory")
     return f"{parent}/{chosen}"

@@ -1,4 +1,4 @@
-"""`raftd demo`: three nodes under load, whose leader is killed twice."""
+"""`raftd demo`: run three nodes under load and kill the leader twice."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ KILLS = 2
 _PRODUCERS = 9
 _WORKERS = 9
 #: Seconds of load before each kill, and between the kill and the restart. The demo cannot measure
-#: interruptions that are longer than the latter.
+#: interruptions that outlast the restart.
 _LOAD_BEFORE_KILL_S = 3.0
 _LOAD_AFTER_KILL_S = 4.0
 _TIMEOUT_S = 15.0
@@ -37,7 +37,7 @@ _T = TypeVar("_T")
 
 
 class Kill(msgspec.Struct, frozen=True):
-    """A kill of the leader `node`, and the longest time in which no put was acknowledged."""
+    """A killed leader (`node`), and the longest gap between acknowledged puts."""
 
     node: int
     successor: int
@@ -45,7 +45,7 @@ class Kill(msgspec.Struct, frozen=True):
 
 
 class Demo:
-    """A run of the demo, which prints its progress to `console`."""
+    """A demo run that prints its progress to `console`."""
 
     def __init__(self, console: Console) -> None:
         self._console = console
@@ -64,8 +64,8 @@ class Demo:
     def run(self) -> bool:
         """Run the demo. Return whether every acknowledged job was processed exactly once.
 
-        Raises LocalError if a node or a client failed. The files of the nodes are deleted only
-        after a successful run.
+        Raises LocalError if a node or a client failed. The nodes' files are deleted only after a
+        successful run.
         """
         directory = Path(mkdtemp(prefix="raftd-demo-"))
         keep = True
@@ -158,7 +158,7 @@ class Demo:
     def _wait_for(
         self, condition: Callable[[], _T | None], description: str, timeout_s: float = _TIMEOUT_S
     ) -> _T:
-        """Wait until the condition returns a value. Update the progress bar meanwhile."""
+        """Wait until the condition returns a value, updating the progress bar."""
 
         def poll() -> _T | None:
             self._show_counts()

@@ -1,12 +1,11 @@
 """Encrypted backups.
 
-A file has a header with the 13 bytes "raftd-sealed\\n" and a salt of 16 bytes, followed by chunks
-of 64 KiB. Each chunk is encrypted and authenticated with AES-256-GCM, which adds 16 bytes. The last
+A file has a header with the 13 bytes "raftd-sealed\\n" and a 16-byte salt, followed by 64 KiB
+chunks. Each chunk is encrypted and authenticated with AES-256-GCM, which adds 16 bytes. The last
 chunk can be shorter, or empty. The key is derived from the passphrase with scrypt.
 
-The nonce of a chunk consists of its number and of a flag for the last chunk. The header is
-authenticated with each chunk. Therefore, a file whose chunks were removed, reordered or replaced by
-chunks of another file is detected as damaged.
+A chunk's nonce consists of its number and a last-chunk flag, and the header is authenticated with
+every chunk. This detects chunks that were removed, reordered or copied from another file.
 """
 
 from __future__ import annotations
@@ -36,7 +35,7 @@ def is_encrypted(path: str) -> bool:
 
 
 def is_passphrase(path: str, passphrase: bytes) -> bool:
-    """Return whether the file is encrypted with this passphrase, and is not damaged at its end."""
+    """Return whether the passphrase decrypts the last chunk of the file."""
     try:
         return is_encrypted(path) and bool(EncryptedFiles(path, passphrase))
     except (CommandRefused, OSError):

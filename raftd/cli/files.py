@@ -1,4 +1,4 @@
-"""Commands that read and write files: data directories of nodes, and backups."""
+"""Commands that operate on data directories and backup files."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ _PASSPHRASE = click.option(
     "--passphrase-file",
     type=click.Path(),
     metavar="FILE",
-    help="File with a passphrase in its first line, for an encrypted backup.",
+    help="File whose first line is the backup's encryption passphrase.",
 )
 
 
@@ -84,11 +84,11 @@ def _progress_bar(label: str) -> Iterator[Progress]:
         yield lambda done, total: bar.update(task, completed=done, total=total)
 
 
-@click.group(short_help="Inspect the data directory of a node.")
+@click.group(short_help="Inspect a node's data directory.")
 def log() -> None:
     """Inspect the log and the snapshots of a node without changing them.
 
-    The node can be running. In this case, the file that it is writing may appear incomplete.
+    If the node is running, the file that it is writing may appear incomplete.
     """
 
 
@@ -112,7 +112,7 @@ def log_list(directory: str) -> None:
 @log.command("verify", short_help="Verify all checksums.")
 @data_directory
 def log_verify(directory: str) -> None:
-    """Read all files of the data directory and verify their checksums.
+    """Verify the checksums of all files in the data directory.
 
     Exit with status 1 if a file is damaged or missing.
     """
@@ -136,13 +136,13 @@ def log_verify(directory: str) -> None:
 @click.option("--to", "last", type=click.IntRange(1), help="Index of the last entry.")
 @click.option(
     "--kind",
-    help="Kind of the entries: batch, config, noop, time, settings, features, disk-space, "
+    help="Kind of entry to print: batch, config, noop, time, settings, features, disk-space, "
     "directory, open-gateway or close-gateway.",
 )
 @click.option(
-    "--job", type=click.IntRange(1), help="Id of a job: print only commands with this id."
+    "--job", type=click.IntRange(1), help="Print only commands that refer to this job id."
 )
-@click.option("--tube", help="Name of a tube: print only commands that concern it.")
+@click.option("--tube", help="Print only commands that refer to this tube.")
 @json_rows("lines")
 def log_dump(
     directory: str,
@@ -155,8 +155,8 @@ def log_dump(
 ) -> None:
     """Print the entries of the log, including entries that were replaced later.
 
-    The newest entries may not be committed: the log of a single node does not contain this
-    information.
+    The newest entries may not be committed: a node's log does not record which entries are
+    committed.
     """
     from raftd.cli import log as log_reader
     from raftd.storage.filesystem import RealFileSystem
@@ -180,19 +180,19 @@ def log_dump(
 @data_directory
 @json_rows("lines")
 def job(id: int, directory: str, form: Form | None) -> None:
-    """Show the history of job ID from the log of a node.
+    """Show the history of job ID from a node's log.
 
-    Each event, such as put, reserved, released or deleted, has its log entry and its time (UTC).
-    Events before the first entry in the log are not available. The node can be running.
+    Each event, such as put, reserved, released or deleted, is shown with its log index and time
+    (UTC). Events before the first entry in the log are not available. The node need not be stopped.
 
-    Exit with status 1 if the log has no event of the job.
+    Exit with status 1 if the log has no events for the job.
     """
     from raftd.cli.history import as_fields, history
     from raftd.storage.filesystem import RealFileSystem
 
     events, coverage = history(RealFileSystem(), directory, id)
     if not events:
-        fail(f"the log has no event of job {id}: {coverage}")
+        fail(f"the log has no events for job {id}: {coverage}")
     if form is not None:
         print_rows(map(as_fields, events), form)
         return
@@ -222,8 +222,8 @@ def backup(
 
     The backup contains everything that the cluster acknowledged before the command started.
 
-    With --directory, back up the data directory of a stopped node instead. Use this if the cluster
-    has lost its majority.
+    With --directory, back up a stopped node's data directory instead. Use this if the cluster has
+    lost its majority.
     """
     from raftd.cli import archive
 
@@ -264,7 +264,7 @@ def _twistd_options(config: str | None, node: int, data: str | None) -> str:
     "--drop-tokens",
     type=click.Path(dir_okay=False),
     metavar="FILE",
-    help="New file for a new token of an operator. The tokens in the backup are not restored.",
+    help="Discard the tokens in the backup, and write a new operator token to this new file.",
 )
 def restore(
     file: str,
@@ -276,12 +276,12 @@ def restore(
 ) -> None:
     """Create a new cluster from the backup FILE, with this node as its only member.
 
-    The data directory of the node must be empty. Start the node afterwards, then start other nodes
-    with --join.
+    The node's data directory must be empty. Start the node afterwards, then start other nodes with
+    --join.
 
     Reserved jobs become ready, and new jobs get higher ids than all existing jobs. Users are also
     restored, with all tokens that were valid at the time of the backup, even if they have been
-    revoked since. The command lists them.
+    revoked since. The command lists these tokens.
     """
     from raftd.cli import archive
     from raftd.config import choose_node, load
@@ -312,29 +312,29 @@ def restore(
     _print_next_steps(target, id, meta, config, data, address)
 
 
-@click.command(short_help="Diagnose and repair the data directory of a node.")
+@click.command(short_help="Diagnose and repair a node's data directory.")
 @directory_options
 @click.option(
     "--accept-tail",
     is_flag=True,
-    help="Remove a damaged log tail, and restore the full vote of the node.",
+    help="Remove a damaged log tail, and lift the node's voting restriction.",
 )
 @click.option(
     "--new-cluster",
     is_flag=True,
-    help="Create a new cluster from this node alone, if the majority of the nodes is lost.",
+    help="Create a new cluster from this node alone, if a majority of the nodes are lost.",
 )
 def recover(
     config: str | None, node: str | None, data: str | None, accept_tail: bool, new_cluster: bool
 ) -> None:
-    """Check the data directory of a stopped node, and print its problems and their remedies.
+    """Check a stopped node's data directory, and report any problems and how to fix them.
 
     --accept-tail is for a node that may have lost entries that it had acknowledged. Use it only if
     no other node has these entries.
 
     --new-cluster makes the node the only member of a new cluster, with all jobs in its data
-    directory, and keeps the old directory next to the new one. Use it if too many nodes are lost
-    for a majority. Jobs that existed only on the lost nodes are lost.
+    directory, and keeps the old directory next to the new one. Use it if too few nodes remain to
+    form a majority. Jobs that existed only on the lost nodes are lost.
     """
     from raftd.cli import recover as recovery
 

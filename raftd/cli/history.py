@@ -1,8 +1,8 @@
 """`raftd job`: the history of a job, from the log of one node.
 
-The entries are applied to a new state machine, which reports the events of the job. It starts with
-the first entry of the cluster if the log still contains it, otherwise with the newest snapshot. For
-entries before the snapshot, only the commands are available, not their results.
+The entries are applied to a new state machine, which reports the events of the job. Replay starts
+from the first entry if the log still contains it, otherwise from the newest snapshot. For entries
+before the snapshot, only the commands are available, not their results.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from raftd.storage.snapshots import SnapshotReader, snapshot_path
 
 
 class Event(NamedTuple):
-    """An event of the job in the log entry `entry`. `time` is log time in UTC."""
+    """A job event in log entry `entry`. `time` is log time in UTC."""
 
     entry: int
     time: str
@@ -28,7 +28,7 @@ class Event(NamedTuple):
 
 
 def as_fields(event: Event) -> dict[str, object]:
-    """Return an event as fields of a JSON object."""
+    """Return an event as JSON fields."""
     return {"entry": event.entry, "time": event.time, "what": event.description}
 
 

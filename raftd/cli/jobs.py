@@ -27,7 +27,7 @@ _INPUT = click.Path(exists=True, dir_okay=False, allow_dash=True)
 _TOKEN = click.option(
     "--token", type=_ID, required=True, help="Token printed by `raftd reserve` for the job."
 )
-#: Aliases of JSON fields with their unit, as in `/v1`.
+#: JSON field aliases that include the unit, as in `/v1`.
 _TIMES = {
     "age": "age_s",
     "delay": "delay_s",
@@ -37,11 +37,11 @@ _TIMES = {
     "dead_for": "dead_for_s",
     "buried_for": "buried_for_s",
 }
-#: Maximum number of lines in one put, and their maximum size in bytes. Several such puts fit in a
-#: batch of a node.
+#: Maximum number of lines in one put, and their maximum size in bytes. Several such puts fit in one
+#: batch.
 _LINES_PER_PUT = 500
 _LINE_BYTES_PER_PUT = 256 << 10
-#: Jobs per kick request. The limit of a node is 4,096.
+#: Jobs per kick request. Nodes allow up to 4,096.
 _JOBS_PER_KICK = 1_000
 
 
@@ -55,7 +55,7 @@ def _print_job(fields: dict[str, Any]) -> None:
 
 
 def _tube_fields(stats: Stats) -> dict[str, Any]:
-    """Return the statistics of a tube as fields of a JSON object."""
+    """Return the statistics of a tube as JSON fields."""
     import msgspec
 
     return with_aliases(msgspec.structs.asdict(stats), {"tube": "name", **_TIMES})
@@ -128,7 +128,7 @@ def _print_body(body: bytes) -> None:
     type=click.Choice(["deleted", "reserved"]),
     default="deleted",
     show_default=True,
-    help="Event of the job that frees its unique key.",
+    help="Release the unique key when the job is deleted or reserved.",
 )
 @click.option(
     "--unique-for",
@@ -155,11 +155,11 @@ def put(
 ) -> None:
     """Put jobs into TUBE and print their ids.
 
-    Each BODY, each --file and each line of --lines is the body of one job. Without them, the body
-    is read from standard input.
+    Each BODY, each --file and each line of --lines is the body of one job. If none is given, the
+    body is read from standard input.
 
-    Either all jobs are put or none. --lines puts the lines in order, in several requests: if a
-    request fails, the jobs of earlier requests remain.
+    The jobs are put atomically, except with --lines, which sends them in order in several requests:
+    if a request fails, the jobs from earlier requests remain.
     """
     has_bodies = bool(bodies or files)
     if lines is not None and (has_bodies or key is not None):
@@ -249,7 +249,7 @@ def _read_bodies(file: BinaryIO, name: str) -> Iterator[tuple[int, bytes]]:
 
 
 def _group_lines(lines: Iterable[tuple[int, bytes]]) -> Iterator[dict[int, bytes]]:
-    """Group numbered lines into batches for one put each."""
+    """Group numbered lines into batches, one per put."""
     batch: dict[int, bytes] = {}
     size_bytes = 0
     for number, line in lines:
@@ -270,7 +270,7 @@ def _file_size(file: IO[bytes]) -> int | None:
 
 
 class ProgressBar:
-    """Context manager that shows a progress bar on standard error if that is a terminal.
+    """Context manager that shows a progress bar on standard error if it is a terminal.
 
     It provides a function that advances the bar by a number of units.
     """
@@ -386,7 +386,7 @@ def release(
 def bury(
     id: int, token: int, error: str, priority: int | None, url: str | None, timeout: float
 ) -> None:
-    """Bury a job that was reserved with `raftd reserve`, until it is kicked or deleted."""
+    """Bury a job reserved with `raftd reserve`. It stays buried until kicked or deleted."""
     with handle_errors(), connect(url, timeout) as client:
         client.bury(id, token, error, priority)
 
@@ -419,7 +419,7 @@ def kick(
     url: str | None,
     timeout: float,
 ) -> None:
-    """Make buried jobs of TUBE ready, or delayed jobs if no job is buried. Print their number.
+    """Kick the buried jobs in TUBE, or its delayed jobs if none are buried, and print the count.
 
     Jobs that are buried while the command runs stay buried.
     """
@@ -455,7 +455,7 @@ def kick(
 
 @click.command(short_help="Show a job.")
 @click.argument("id", type=_ID, required=False)
-@click.option("--tube", "-t", help="Show the next job of this tube.")
+@click.option("--tube", "-t", help="Show the next job in this tube.")
 @click.option(
     "--state",
     type=click.Choice(["ready", "delayed", "buried"]),
@@ -468,7 +468,7 @@ def kick(
 def peek(
     id: int | None, tube: str | None, state: str, as_json: bool, url: str | None, timeout: float
 ) -> None:
-    """Show the attributes and the body of job ID, or of the next job of a tube.
+    """Show the attributes and body of job ID, or of the next job in a tube.
 
     Exit with status 1 if the job does not exist.
     """
@@ -532,14 +532,14 @@ def tubes(form: Form | None, url: str | None, timeout: float) -> None:
         ensure_width(Console()).print(table)
 
 
-@click.command(short_help="Show statistics of tubes.")
+@click.command(short_help="Show tube statistics.")
 @click.argument("tube", required=False)
 @json_object
 @cluster_options(15.0)
 def stats(tube: str | None, as_json: bool, url: str | None, timeout: float) -> None:
-    """Show the statistics of TUBE, or the totals of all tubes.
+    """Show statistics for TUBE, or totals for all tubes.
 
-    Exit with status 1 if the tube does not exist. For the nodes, see `raftd status`.
+    Exit with status 1 if the tube does not exist. For node statistics, see `raftd status`.
     """
     import msgspec
 

@@ -1,4 +1,4 @@
-"""Client of the line protocol for `raftd console`: it sends typed commands and shows replies."""
+"""The line protocol client used by `raftd console`."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from raftd.errors import RaftdError
 _CONNECT_TIMEOUT_S = 3.0
 _RETRY_INTERVAL_S = 0.3
 _RECV_BYTES = 64 << 10
-#: Replies whose size has this number of digits or more are invalid.
+#: A reply size with this many digits or more is invalid.
 _SIZE_DIGITS = 12
-#: Beginnings of replies whose line ends with the size of the data that follows it.
+#: Prefixes of replies whose line ends with the size of the data that follows it.
 _WITH_DATA = (b"RESERVED ", b"FOUND ", b"OK ")
 
 
@@ -58,8 +58,8 @@ class LineClient:
     """Client that connects to one of `addresses`.
 
     With `reconnects`, it connects to the next address if the connection is lost. `on_reply` is
-    called with each reply and `on_event` with messages about the connection, both in a thread of
-    the client.
+    called with each reply and `on_event` with messages about the connection, both in the reader
+    thread.
     """
 
     def __init__(
@@ -108,7 +108,7 @@ class LineClient:
     def send(self, command: bytes, body: bytes | None = None) -> None:
         """Send a command, and the body of a put.
 
-        Raises NotConnected, or the exception of `on_reply`.
+        Raises NotConnected, or any exception raised by `on_reply`.
         """
         with self._changed:
             if self._error is not None:
@@ -121,7 +121,7 @@ class LineClient:
             connection = self._socket
         data = command + b"\r\n" + (body + b"\r\n" if body is not None else b"")
         try:
-            # Without the lock, because the thread needs it to read replies.
+            # Send without holding the lock, which the reader thread needs.
             connection.sendall(data)
         except OSError as error:
             if self._error is not None:  # the thread has closed the connection
@@ -133,7 +133,7 @@ class LineClient:
     def wait(self) -> bool:
         """Wait until all commands have a reply. Return False if the connection is lost.
 
-        Raises the exception of `on_reply`.
+        Propagates any exception raised by `on_reply`.
         """
         with self._changed:
             self._changed.wait_for(lambda: not self._pending or self._socket is None)

@@ -1,4 +1,4 @@
-"""`raftd console`: commands of the line protocol, with history, completion and help."""
+"""`raftd console`: an interactive line protocol client, with history, completion and help."""
 
 from __future__ import annotations
 
@@ -48,12 +48,12 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "peek-ready": ("", "show the next ready job"),
     "peek-delayed": ("", "show the next delayed job"),
     "peek-buried": ("", "show the next buried job"),
-    "pause-tube": ("TUBE SECONDS", "reserve no jobs from this tube for SECONDS"),
-    "stats": ("", "show statistics of the node"),
-    "stats-job": ("ID", "show statistics of a job"),
-    "stats-tube": ("TUBE", "show statistics of a tube"),
+    "pause-tube": ("TUBE SECONDS", "pause reservations from this tube for SECONDS"),
+    "stats": ("", "show node statistics"),
+    "stats-job": ("ID", "show job statistics"),
+    "stats-tube": ("TUBE", "show tube statistics"),
     "list-tubes": ("", "list all tubes"),
-    "list-tube-used": ("", "show the used tube"),
+    "list-tube-used": ("", "show the tube in use"),
     "list-tubes-watched": ("", "list the watched tubes"),
     "auth": ("USER TOKEN", "log in"),
     "quit": ("", "exit"),
@@ -67,8 +67,8 @@ LINE_PORT = 11300
 def find_line_listeners(url: str | None, config: str | None) -> list[HostPort]:
     """Return the line listeners in a configuration file, or of the nodes in a URL.
 
-    A URL contains only the ports of client listeners. The port of the line listener is assumed to
-    be lower by one, as in the configuration files in `conf`. Raises ConfigError.
+    A URL contains only client ports. The line port is assumed to be the client port minus one, as
+    in the configuration files in `conf`. Raises ConfigError.
     """
     if config is not None:
         return find_listeners(config, "line")
@@ -179,8 +179,8 @@ def run_piped(addresses: list[HostPort], tls: TlsFiles | None, commands: BinaryI
         if not client.wait():
             raise NotConnected(
                 f"{format_address(*client.address)} closed the connection before all replies "
-                "arrived. Check that this is a line listener, and whether it requires TLS or "
-                "another certificate"
+                "arrived. Check that this is a line listener, and whether it requires TLS or a "
+                "different certificate"
             )
     finally:
         client.close()
@@ -202,7 +202,7 @@ def _print_reply(reply: bytes) -> None:
 def run_interactive(addresses: list[HostPort], tls: TlsFiles | None) -> None:
     """Read commands from the terminal until `quit`, Ctrl-D or Ctrl-C.
 
-    Raises NotConnected if no node is reachable at the start.
+    Raises NotConnected if no node is reachable initially.
     """
     from prompt_toolkit import PromptSession
     from prompt_toolkit.auto_suggest import AutoSuggestFromHistory
@@ -281,7 +281,7 @@ def _send(client: LineClient, session: object, text: str) -> None:
 
 
 def _history_file() -> Path:
-    """Create the file with the command history, readable only by this user, and return its path."""
+    """Create the history file, readable only by this user, and return its path."""
     state = Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local" / "state") / "raftd"
     state.mkdir(parents=True, exist_ok=True, mode=0o700)
     path = state / "console-history"
@@ -289,18 +289,18 @@ def _history_file() -> Path:
     return path
 
 
-@click.command("console", short_help="Type commands of the line protocol.")
+@click.command("console", short_help="Send line protocol commands interactively.")
 @click.argument("addresses", nargs=-1, metavar="[HOST:PORT]...")
 @cluster_options(None)
 def line_console(addresses: tuple[str, ...], url: str | None) -> None:
-    """Connect to the line listener at HOST:PORT, or to the next address if the connection is lost.
+    """Connect to the line listener at HOST:PORT, failing over to the next address if necessary.
 
-    By default, connect to the nodes in --config or in --url. For --url, the port of the line
-    listener is assumed to be the port of the client listener minus one.
+    By default, connect to the nodes in --config or in --url. For --url, the line port is assumed to
+    be the client port minus one.
 
     If you omit the size in a `put` command, the next line is the body. On a terminal, the console
-    has a history, completion (Tab) and `help`. Otherwise, it reads commands from standard input, as
-    in `echo stats | raftd console`.
+    provides command history, completion (Tab) and `help`. Otherwise, it reads commands from
+    standard input, as in `echo stats | raftd console`.
     """
     endpoints = [parse_endpoint(address, LINE_PORT, "line") for address in addresses]
     with handle_errors():

@@ -31,7 +31,7 @@ from raftd.storage.inspect import (
     read_log,
 )
 
-#: Maximum number of bytes of a body that a line shows.
+#: Maximum number of body bytes to display.
 _MAX_BODY_BYTES = 40
 #: Fields that are secrets if they contain bytes. A `token` can also be a number, which identifies a
 #: reservation, or text, which is the name of a user's token.
@@ -106,7 +106,7 @@ def _find_tubes(command: c.Command | operations.Operation) -> set[str]:
 
 
 class _UsedTubes:
-    """The tube that each session uses, from the `use` commands in the log."""
+    """The tube that each session uses, according to the `use` commands in the log."""
 
     def __init__(self) -> None:
         self._used: dict[tuple[int, int, int], str] = {}
@@ -200,7 +200,7 @@ def _command_field(value: msgspec.Struct) -> dict[str, str]:
 
 
 def as_builtins(value: Any) -> Any:
-    """Return a value for JSON: a struct as a mapping with its type, bytes as text or base64."""
+    """Convert a value for JSON: structs to mappings with a type, bytes to text or base64."""
     if isinstance(value, msgspec.Struct):
         fields = {key: as_builtins(getattr(value, key)) for key in value.__struct_fields__}
         name = _EARLIER_TYPES.get(type(value), type(value).__name__)
@@ -219,7 +219,7 @@ def as_builtins(value: Any) -> Any:
 
 
 def describe(command: c.Command) -> str:
-    """Return the command in one line, without secrets."""
+    """Return a one-line description of the command, with secrets redacted."""
     command = redact(command)
     parts = [type(command).__name__.lower()]
     for name in command.__struct_fields__:
@@ -442,7 +442,7 @@ def _describe_contents(entry: Entry) -> str:
 
 
 def as_fields(dumped: DumpedEntry) -> dict[str, object]:
-    """Return an entry as fields of a JSON object, without secrets."""
+    """Return an entry as JSON fields, without secrets."""
     entry = dumped.entry
     data: object = None
     if entry.kind is EntryKind.CONFIG:

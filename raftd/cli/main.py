@@ -108,8 +108,8 @@ def _option(*names: str, default: object, help: str, kind: Any) -> Callable[[_F]
 _DATA = click.option(
     "--data",
     type=click.Path(exists=True, file_okay=False, path_type=Path),
-    help="Directory for the data of the nodes; it determines which disk is measured.  "
-    "[default: a temporary directory]",
+    help="Parent directory for node data, on the disk to measure.  [default: a temporary "
+    "directory]",
 )
 
 
@@ -135,8 +135,8 @@ _DATA = click.option(
 @click.option(
     "--rate",
     type=click.FloatRange(1),
-    help="Number of operations to start per second. Latencies include the time by which an "
-    "operation starts late.  [default: no limit]",
+    help="Number of operations to start per second. Latencies include any delay in starting an "
+    "operation.  [default: no limit]",
 )
 @_option("--tubes", default=1, kind=click.IntRange(1, 1_000_000), help="Number of tubes.")
 @_option(
@@ -167,7 +167,7 @@ _DATA = click.option(
     "--rounds",
     default=3,
     kind=click.IntRange(1, 100),
-    help="Number of rounds for each kind of work and server.",
+    help="Number of rounds per workload and server.",
 )
 @_option("--nodes", default=3, kind=click.IntRange(1, 13), help="Number of nodes.")
 @_option(
@@ -220,7 +220,7 @@ def bench(context: click.Context, /, **arguments: Any) -> None:
         for row in options.rows
     ):
         raise click.UsageError(
-            "--connections must be at least --processes, or twice as many for `--work handoff`"
+            "--connections must be at least --processes, or twice that for `--work handoff`"
         )
     if options.comparison and any(
         _is_specified(name) for name in ("work", "connections", "in_flight", "rate")
@@ -247,8 +247,8 @@ def bench(context: click.Context, /, **arguments: Any) -> None:
 def bench_entries() -> None:
     """Measure how long the state machine takes to apply the largest log entry of each command.
 
-    The queue has a million jobs, in the worst state for each command. This takes a minute and 2 GB
-    of memory.
+    The queue holds a million jobs, arranged as the worst case for each command. This takes a minute
+    and 2 GB of memory.
 
     Exit with status 1 if an entry takes more than 10 ms.
     """
@@ -261,7 +261,7 @@ def bench_entries() -> None:
     raise SystemExit(0 if is_ok else 1)
 
 
-@bench.command("capacity", short_help="Measure memory, disk space and restarts of a large queue.")
+@bench.command("capacity", short_help="Measure memory, disk usage and restart time at scale.")
 @_option("--jobs", default=1_000_000, kind=click.IntRange(1, 100_000_000), help="Number of jobs.")
 @_option("--size", default=200, kind=click.IntRange(0, 65_535), help="Size of a job body in bytes.")
 @click.option(
@@ -287,7 +287,7 @@ def bench_capacity(jobs: int, size: int, churn: bool, data: Path | None) -> None
 _add_alias("scale", bench_capacity)
 
 
-@bench.command("evaluation", short_help="Measure clusters and messages of several sizes.")
+@bench.command("evaluation", short_help="Compare cluster sizes and message sizes.")
 @click.option(
     "--nodes",
     type=click.IntRange(1, 13),
@@ -326,12 +326,12 @@ def bench_evaluation(
         )
 
 
-@bench.command("layers", short_help="Measure the processor time of each layer.")
+@bench.command("layers", short_help="Measure the CPU time of each layer.")
 @click.option(
-    "--save", is_flag=True, help="Save the results as the new baseline in the source code of raftd."
+    "--save", is_flag=True, help="Save the results as the new baseline in the raftd source tree."
 )
 def bench_layers(save: bool) -> None:
-    """Measure the processor time of an operation in each layer, and compare it with the baseline.
+    """Measure the CPU time of an operation in each layer, and compare it with the baseline.
 
     This takes a few seconds.
     """
@@ -350,9 +350,9 @@ def bench_layers(save: bool) -> None:
 @click.option("--against", type=click.Choice(["nats"]), multiple=True, help=_AGAINST)
 @_DATA
 def bench_failover(times: int, against: tuple[str, ...], data: Path | None) -> None:
-    """Kill, pause and isolate the leader of three nodes, and transfer its leadership, under load.
+    """Kill, pause and isolate the leader of a loaded three-node cluster, and transfer leadership.
 
-    Print the longest time in which no put was acknowledged.
+    Print the longest gap between acknowledged puts.
     """
     from rich.console import Console
 
@@ -377,7 +377,7 @@ def bench_failover(times: int, against: tuple[str, ...], data: Path | None) -> N
 )
 @_DATA
 def bench_client(seconds: float, rounds: int, data: Path | None) -> None:
-    """Measure batches of puts and pushed jobs, and single commands of the line protocol."""
+    """Compare batched puts and pushed jobs with individual line protocol commands."""
     from rich.console import Console
 
     from raftd.bench.protocols import Options, run
@@ -389,7 +389,7 @@ def bench_client(seconds: float, rounds: int, data: Path | None) -> None:
 
 
 def _is_specified(name: str) -> bool:
-    """Return whether the command line has this option of the current command."""
+    """Return whether the option was given on the command line."""
     return click.get_current_context().get_parameter_source(name) is ParameterSource.COMMANDLINE
 
 
@@ -409,18 +409,18 @@ def _is_specified(name: str) -> bool:
 @click.option(
     "--seed",
     type=click.IntRange(0),
-    help="Single seed to run. The output has its options and the hash of its trace.",
+    help="Run a single seed, and print its options and trace hash.",
 )
 @click.option("--trace", is_flag=True, help="Print each event of the seed or plan.")
 @click.option(
     "--plan",
     type=click.Path(dir_okay=False, path_type=Path),
-    help="File with a saved plan to run instead of seeds.",
+    help="Saved plan to run instead of seeds.",
 )
 @click.option(
     "--minimise",
     is_flag=True,
-    help="If the seed or plan fails, remove events from the plan as long as it still fails.",
+    help="If the seed or plan fails, reduce it to a minimal plan that still fails.",
 )
 @click.option(
     "--save",
@@ -506,10 +506,10 @@ def sim(
 def chaos(minutes: float) -> None:
     """Kill, pause, partition and slow down three nodes on this machine while clients use them.
 
-    Afterwards, compare all replies to the clients with the committed log.
+    Afterwards, check every reply against the committed log.
 
     Exit with status 1 if a job was lost, duplicated or out of order, or if there were too few
-    replies for a result.
+    replies to be conclusive.
     """
     from rich.console import Console
 

@@ -59,10 +59,9 @@ def show(members: Members, console: Console) -> None:
 
 
 def as_fields(members: Members) -> dict[str, Any]:
-    """Return the members as fields of a JSON object.
+    """Return the members as JSON fields.
 
-    `as` is the field of earlier versions. In contrast to `state`, it also shows whether a voter is
-    joining.
+    `as` is kept for compatibility. Unlike `state`, it also shows whether a voter is joining.
     """
     configuration = members.configuration
     fields = {

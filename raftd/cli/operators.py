@@ -75,7 +75,7 @@ def status(
     raise SystemExit(0 if table.all_replied(replies) else 1)
 
 
-@click.group(short_help="Manage the members of the cluster.")
+@click.group(short_help="Manage cluster members.")
 def member() -> None:
     """Manage the members of a cluster. Requests can be sent to any node."""
 
@@ -84,7 +84,7 @@ def member() -> None:
 @node_options()
 @json_object
 def member_list(url: str | None, timeout: float, as_json: bool) -> None:
-    """List the members of the cluster, as known to the node that replies."""
+    """List cluster members, as known to the node that replies."""
     from rich.console import Console
 
     from raftd.cli import member as view
@@ -105,7 +105,7 @@ def _request_members(connection: Connection) -> Members:
 
 
 def _address_options(is_required: bool) -> Callable[[_F], _F]:
-    """Return a decorator that adds the options with the address of a new node."""
+    """Return a decorator that adds the address options for a new node."""
 
     def decorator(command: _F) -> _F:
         host = click.option(
@@ -117,14 +117,13 @@ def _address_options(is_required: bool) -> Callable[[_F], _F]:
             "--peer",
             required=is_required,
             type=click.IntRange(1, 65_535),
-            help="Port of the peer listener of the new node.",
+            help="The new node's peer port.",
         )
         client = click.option(
             "--client",
             default=0,
             type=click.IntRange(0, 65_535),
-            help="Port of the client listener of the new node; 0 if the node has no client "
-            "listener.",
+            help="The new node's client port, or 0 if it has none.",
         )
         return host(peer(client(command)))
 
@@ -175,7 +174,7 @@ def member_promote(node: int, url: str | None, timeout: float) -> None:
 @click.argument("node", type=_ID)
 @node_options()
 def member_remove(node: int, url: str | None, timeout: float) -> None:
-    """Remove NODE permanently. If it is running, it exits. Its id cannot be used again."""
+    """Remove NODE permanently. If it is running, it exits. Its id cannot be reused."""
     with handle_errors():
         _remove_member(node, url, timeout)
 
@@ -183,7 +182,7 @@ def member_remove(node: int, url: str | None, timeout: float) -> None:
 def _remove_member(node: int, url: str | None, timeout: float) -> None:
     """Remove a member. Raises NoReply.
 
-    If the request was sent to the removed node, the node may exit before it replies. In this case,
+    If the request was sent to the node being removed, it may exit before it replies. In this case,
     another node confirms the removal.
     """
     from raftd.client.connection import NoReply
@@ -204,7 +203,7 @@ def _remove_member(node: int, url: str | None, timeout: float) -> None:
 
 
 def _suggest_revocation(node: int, url: str | None) -> None:
-    """Print the command that revokes the certificate of a removed node, if the cluster uses TLS."""
+    """Print the command that revokes a removed node's certificate, if the cluster uses TLS."""
     from raftd.config import load
 
     config = selected_config()
@@ -261,7 +260,7 @@ def member_replace(
 ) -> None:
     """Add the node NEW, wait until it has caught up and is a voter, then remove OLD.
 
-    Either start NEW with --join before you run this command. Or specify its address with --host and
+    Either start NEW with --join before you run this command, or specify its address with --host and
     --peer, and start it while the command waits, with a configuration file that contains all nodes.
     If OLD is not running, NEW can have the same address: in this case, OLD is removed first.
 
@@ -282,7 +281,7 @@ def member_replace(
             known = configuration.addresses.get(new)
             if host is not None and (known is None or (known.host, known.peer) != (host, peer)):
                 fail(
-                    f"node {new} is already a member with another address: see `raftd member "
+                    f"node {new} is already a member with a different address: see `raftd member "
                     "list`. Nothing was changed"
                 )
             if host is None and new in configuration.voters:
@@ -325,13 +324,13 @@ def leader() -> None:
     """Change the leader of the cluster."""
 
 
-@leader.command("transfer", short_help="Transfer the leadership to another node.")
+@leader.command("transfer", short_help="Transfer leadership to another node.")
 @click.argument("node", type=_ID)
 @node_options()
 def leader_transfer(node: int, url: str | None, timeout: float) -> None:
-    """Transfer the leadership to NODE. Requests are delayed by a few milliseconds.
+    """Transfer leadership to NODE. Requests are delayed by a few milliseconds.
 
-    This is not necessary before you stop a node: a leader that receives SIGTERM transfers the
+    This is not necessary before you stop a node: a leader that receives SIGTERM transfers
     leadership automatically.
     """
     from raftd.wire.client import Done, TransferRequest

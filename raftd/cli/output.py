@@ -1,4 +1,4 @@
-"""JSON output of commands: the `--json` options, and aliases of fields."""
+"""JSON output: the `--json` options and field aliases."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ import click
 
 _F = TypeVar("_F", bound=Callable[..., Any])
 
-#: Option of commands that print a single object.
+#: Option for commands that print a single object.
 json_object = click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
 
 
-#: Format of several objects.
+#: Output format for multiple objects.
 Form = Literal["lines", "array"]
 _HELP: dict[Form, str] = {
     "lines": "Print one JSON object per line.",
@@ -25,7 +25,7 @@ def json_rows(default: Form) -> Callable[[_F], _F]:
     """Return a decorator that adds `--json`, and `--json-lines` or `--json-array`.
 
     `--json` selects the format `default`, and the second option selects the other format. The
-    command receives the format as the argument `form`, which is None without these options.
+    command receives the format as the argument `form`, which is None if neither is given.
     """
 
     def decorator(command: _F) -> _F:
@@ -54,5 +54,5 @@ def print_rows(rows: Iterable[object], form: Form, is_indented: bool = False) ->
 
 
 def with_aliases(fields: Mapping[str, Any], aliases: Mapping[str, str]) -> dict[str, Any]:
-    """Return the fields, and a copy of each field that has an alias under this alias."""
+    """Return the fields, with each aliased field repeated under its alias."""
     return {**fields, **{alias: fields[name] for name, alias in aliases.items() if name in fields}}

@@ -1,4 +1,4 @@
-"""`raftd recover`: diagnosis and repair of the data directory of a stopped node."""
+"""`raftd recover`: diagnose and repair a stopped node's data directory."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from raftd.storage.vote import Identity, VoteFile
 def recover(directory: str, accept_tail: bool) -> list[str]:
     """Check a data directory, and return a list of results.
 
-    With `accept_tail`, remove a damaged log tail and restore the full vote of the node. Otherwise,
+    With `accept_tail`, remove a damaged log tail and lift the node's voting restriction. Otherwise,
     nothing is changed. Raises RaftdError or OSError.
     """
     fs = RealFileSystem()
@@ -40,10 +40,10 @@ def create_new_cluster(
 ) -> tuple[str, Meta]:
     """Create a new cluster from the data directory of `node`, its only member.
 
-    This is the last resort if the majority of the nodes is lost. The new cluster has all entries in
-    the directory, including uncommitted entries. The old directory is kept under another name.
-    Return that name, and the metadata of the new snapshot. `warn` is called if entries may be
-    missing. Raises RaftdError or OSError; in this case, nothing is changed.
+    This is the last resort if a majority of the nodes are lost. The new cluster includes all
+    entries in the directory, including uncommitted entries. The old directory is kept under another
+    name. Return that name, and the metadata of the new snapshot. `warn` is called if entries may be
+    missing. Raises RaftdError or OSError, in which case nothing is changed.
     """
     fs = RealFileSystem()
     check_directory(directory)
@@ -84,7 +84,7 @@ def create_new_cluster(
 
 
 def read_identity(fs: RealFileSystem, directory: str) -> tuple[Identity, Configuration | None]:
-    """Return the identity of the node, and the newest configuration in its log or snapshot."""
+    """Return the node's identity, and the newest configuration in its log or snapshot."""
     log = read_log(fs, directory)
     configuration = next(
         (decode(entry.data) for entry in reversed(log.entries) if entry.kind is EntryKind.CONFIG),

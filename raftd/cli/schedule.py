@@ -47,9 +47,12 @@ def schedule() -> None:
     "--at",
     type=parse_time,
     metavar="TIME",
-    help="Time of a single job, instead of --cron. A time without an offset is local time.",
+    help="Time at which to put a single job, instead of --cron. A time without an offset is local "
+    "time.",
 )
-@click.option("--file", type=click.File("rb"), help="File with the body; - is standard input.")
+@click.option(
+    "--file", type=click.File("rb"), help="File containing the body; - is standard input."
+)
 @click.option(
     "--ttr",
     type=click.FloatRange(1),
@@ -63,7 +66,7 @@ def schedule() -> None:
 @click.option(
     "--catch-up",
     type=click.Choice(["none", "one"]),
-    help="Number of jobs to put for all missed times together.  [default: none]",
+    help="Number of jobs to put after one or more missed occurrences.  [default: none]",
 )
 @click.option(
     "--overlap",
@@ -90,7 +93,7 @@ def add(
     url: str | None,
     timeout: float,
 ) -> None:
-    """Create the schedule NAME, which puts BODY into TUBE, or replace it.
+    """Create or replace the schedule NAME, which puts BODY into TUBE.
 
     Example: raftd schedule add report reports daily --cron '30 6 * * 1-5' --zone Europe/Berlin
     """
@@ -178,12 +181,12 @@ def pause(name: str, url: str | None, timeout: float) -> None:
 @click.argument("name")
 @cluster_options(15.0)
 def resume(name: str, url: str | None, timeout: float) -> None:
-    """Resume the schedule NAME with its next scheduled time."""
+    """Resume the schedule NAME from its next scheduled time."""
     with handle_errors(), connect(url, timeout) as client:
         client.resume_schedule(name)
 
 
-@schedule.command("run", short_help="Put the job of a schedule now.")
+@schedule.command("run", short_help="Put a schedule's job now.")
 @click.argument("name")
 @cluster_options(15.0)
 def run(name: str, url: str | None, timeout: float) -> None:
@@ -197,7 +200,7 @@ def run(name: str, url: str | None, timeout: float) -> None:
 @_VERSION
 @cluster_options(15.0)
 def remove(name: str, version: int | None, url: str | None, timeout: float) -> None:
-    """Remove the schedule NAME. Jobs that it has put remain.
+    """Remove the schedule NAME. Jobs already put are not affected.
 
     Exit with status 1 if the schedule does not exist.
     """

@@ -1,4 +1,4 @@
-"""`raftd sim`: runs of simulated clusters under faults, each reproducible from its seed."""
+"""`raftd sim`: simulate clusters under faults, reproducibly from a seed."""
 
 from __future__ import annotations
 
@@ -30,14 +30,14 @@ _MAX_MUTANT_NODES = 5
 
 
 def apply_mutant(mutant: str | None) -> AbstractContextManager[None]:
-    """Context manager that replaces code with that of a mutant. None changes nothing."""
+    """Return a context manager that applies the mutant, if any."""
     return mutants.applied(mutant) if mutant is not None else nullcontext()
 
 
 def run_seed(seed: int, mutant: str | None = None) -> Outcome:
-    """Run a seed, with a mutant if it is not None."""
+    """Run a seed, optionally with a mutant."""
     options = draw(seed)
-    gc.disable()  # garbage collection takes a seventh of the time of a run
+    gc.disable()  # garbage collection takes a seventh of the run time
     try:
         with apply_mutant(mutant):
             return SeedRun(options, plan(options)).run()
@@ -91,7 +91,7 @@ def run_seeds(start: int, count: int, jobs: int, console: Console) -> bool:
 
 
 def _escape(text: str) -> str:
-    """Escape the markup of Rich."""
+    """Escape Rich markup."""
     return text.replace("[", "\\[")
 
 
@@ -222,7 +222,7 @@ def replay(
 def _minimise(
     options: Options, events: list[Event], outcome: Outcome, console: Console
 ) -> list[Event]:
-    """Find the smallest part of `events` that violates the same invariant, and print its trace."""
+    """Minimise `events` while the same invariant is still violated, and print the trace."""
     invariant = outcome.violation.partition(":")[0]
 
     def fails(events: list[Event]) -> bool:
@@ -243,8 +243,7 @@ def _minimise(
 
 #: Mutants that seeds must detect. Tests detect the others.
 SEED_MUTANTS = [name for name in mutants.MUTANTS if name not in mutants.BY_TESTS]
-#: Text in a violation if a mutant is outdated: the arguments of its method do not match the current
-#: code.
+#: Marks a violation caused by an outdated mutant, whose method signature no longer matches.
 _OUTDATED = "TypeError("
 
 

@@ -48,7 +48,7 @@ _HEADINGS = (
     ),
     *("gateway", "clients", "ready", "reserved", "delayed", "buried", "version"),
 )
-#: Columns that a narrow terminal omits, in this order.
+#: Columns to drop on a narrow terminal, in order.
 _OPTIONAL = (
     "version",
     "gateway",
@@ -117,7 +117,7 @@ class Nodes:
 
 
 class NodeStatus(Status, frozen=True, array_like=True, tag=40):
-    """A status with failures. Those of snapshots are None if the node is too old to report them."""
+    """A status with failure details. The snapshot fields are None for older nodes."""
 
     snapshot_failures: int | None = None
     snapshot_failing_s: float | None = None
@@ -130,7 +130,7 @@ def _find_members(
     tls: TlsFiles | None,
     credentials: CredentialFiles | None,
 ) -> list[HostPort]:
-    """Return the client listeners of all members, as the first node that replies reports them."""
+    """Return the client listeners of all members, according to the first node to reply."""
     for address in addresses:
         try:
             with Connection(address, timeout_s, tls, credentials) as connection:
@@ -149,7 +149,7 @@ def request_all(
     tls: TlsFiles | None = None,
     credentials: CredentialFiles | None = None,
 ) -> list[StatusResult]:
-    """Request the status of all nodes at the same time."""
+    """Request the status of all nodes concurrently."""
 
     def request(address: HostPort) -> StatusResult:
         try:
@@ -177,7 +177,7 @@ def _request_failures(connection: Connection, level: int) -> object:
     except NoReply:
         if level:
             raise
-        return None  # an old node that does not know the level of its cluster
+        return None  # an old node that does not know its cluster's feature level
 
 
 def _with_failures(status: Status, failures: object) -> NodeStatus:
@@ -197,7 +197,7 @@ def all_replied(results: list[StatusResult]) -> bool:
 
 
 def size(count: float) -> str:
-    """Return a number of bytes with two or three digits and a unit."""
+    """Format a byte count with two or three digits and a unit."""
     for unit in ("B", "kB", "MB", "GB"):
         if count < 999.5:
             return f"{count:.0f} {unit}" if unit == "B" or count >= 10 else f"{count:.1f} {unit}"
@@ -231,7 +231,7 @@ def _row(address: HostPort, status: Status, leader: Status | None) -> list[str]:
 
 
 def table(addresses: list[HostPort], results: list[StatusResult], width: int) -> RenderableType:
-    """Return a table of the nodes with up to `width` columns, followed by warnings."""
+    """Return a table of the nodes at most `width` characters wide, followed by warnings."""
     replies = [result for result in results if isinstance(result, Status)]
     leader = max(
         (status for status in replies if status.role == "leader"),
@@ -317,7 +317,7 @@ def _fit_table(cells: list[list[str]], width: int) -> Table:
 
 
 def watch(nodes: Nodes, timeout_s: float, console: Console) -> NoReturn:
-    """Print the table every second until a signal ends the process."""
+    """Print the table every second until interrupted."""
     while not console.is_terminal:
         console.print(table(*nodes.request_status(timeout_s), console.width))
         time.sleep(_REFRESH_INTERVAL_S)

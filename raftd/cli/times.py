@@ -1,4 +1,4 @@
-"""Times as users write them in options."""
+"""Parsing and formatting of times on the command line."""
 
 from __future__ import annotations
 

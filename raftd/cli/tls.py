@@ -23,10 +23,10 @@ _DAYS = click.option(
     type=click.IntRange(1, 7300),
     default=365,
     show_default=True,
-    help="Validity of the certificates in days.",
+    help="Certificate lifetime in days.",
 )
 _CONFIG = click.option(
-    "--config", "-c", type=click.Path(), required=True, help="Configuration file of the cluster."
+    "--config", "-c", type=click.Path(), required=True, help="Cluster configuration file."
 )
 _DIRECTORY = click.option(
     "--directory",
@@ -34,17 +34,17 @@ _DIRECTORY = click.option(
     type=click.Path(path_type=Path),
     help="Directory for certificates and keys.  [default: tls, next to the configuration file]",
 )
-#: Validity of the certificate authority in days.
+#: Lifetime of the certificate authority in days.
 _AUTHORITY_DAYS = 3_650
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*")
 
 
 @click.group(short_help="Manage certificates.")
 def tls() -> None:
-    """Manage the certificates of the nodes and clients of a cluster."""
+    """Manage a cluster's node and client certificates."""
 
 
-@tls.command(short_help="Create an authority and the certificates of all nodes.")
+@tls.command(short_help="Create a certificate authority and node certificates.")
 @_CONFIG
 @_DIRECTORY
 @_DAYS
@@ -109,7 +109,7 @@ operator.key  key of operator.pem
 """
 
 
-@tls.command(short_help="Renew the certificates of nodes and clients.")
+@tls.command(short_help="Renew node and client certificates.")
 @_CONFIG
 @_DIRECTORY
 @_DAYS
@@ -123,11 +123,10 @@ operator.key  key of operator.pem
 def renew(config: str, directory: Path | None, days: int, node: tuple[int, ...]) -> None:
     """Create new certificates, signed by the authority in the directory.
 
-    Copy them to the nodes and clients. The key of a node changes only if it was revoked; then copy
-    the key too. Nodes read changed files within seconds, and keep their connections.
+    Copy them to the nodes and clients. A node's key changes only if it was revoked, in which case
+    copy the key too. Nodes reload changed files within seconds, without dropping connections.
 
-    Clients are those with a certificate and a key in the directory. Revoked certificates of clients
-    are not renewed.
+    A client certificate is renewed if it is in the directory with its key and is not revoked.
     """
     from raftd.authority import find_certificates, new_client, new_node, reusable_key, save
     from raftd.config import find_user, load
@@ -138,7 +137,7 @@ def renew(config: str, directory: Path | None, days: int, node: tuple[int, ...])
         loaded = load(config)
         for id in node:
             if id not in loaded.nodes:
-                fail(f"--node {id}: the configuration does not have this node. Nothing was changed")
+                fail(f"--node {id}: the configuration has no such node. Nothing was changed")
         authority = _read_authority(directory)
         for id in node or loaded.nodes:
             name, hosts = f"node-{id}", [loaded.address(id).host]
@@ -161,7 +160,7 @@ def _print_expiry(directory: Path, name: str, signed: Signed, note: str = "") ->
     click.echo(f"{directory}/{name}.pem is valid until {expires:%Y-%m-%d}{note}")
 
 
-@tls.command(short_help="Create the certificate of a client.")
+@tls.command(short_help="Create a client certificate.")
 @click.argument("user")
 @_CONFIG
 @_DIRECTORY
@@ -183,11 +182,11 @@ def client(user: str, config: str, directory: Path | None, days: int, renew: boo
     with handle_errors():
         if not _NAME.fullmatch(user):
             fail(
-                f"invalid name {user!r}: must have only letters, digits, '.', '_' and '-', and "
+                f"invalid name {user!r}: must contain only letters, digits, '.', '_' and '-', and "
                 "start with a letter or a digit"
             )
         if user in ("ca", "crl") or user.startswith("node-"):
-            fail(f"the name {user!r} is reserved for files of the cluster. Nothing was changed")
+            fail(f"the name {user!r} is reserved for cluster files. Nothing was changed")
         key_path = directory / f"{user}.key"
         if not renew and (key_path.exists() or (directory / f"{user}.pem").exists()):
             fail(
@@ -214,10 +213,10 @@ def client(user: str, config: str, directory: Path | None, days: int, renew: boo
 @_CONFIG
 @_DIRECTORY
 def revoke(certificates: tuple[Path, ...], config: str, directory: Path | None) -> None:
-    """Add the certificates in the files CERTIFICATES to the revocation list crl.pem.
+    """Add the given CERTIFICATES (PEM files) to the revocation list, crl.pem.
 
-    Copy the list to each node afterwards. All other certificates of the same keys are revoked too,
-    such as those from before a renewal.
+    Copy the list to each node afterwards. All other certificates with the same keys are revoked
+    too, such as those issued before a renewal.
     """
     from cryptography.hazmat.primitives.serialization import Encoding
 
@@ -241,7 +240,7 @@ def revoke(certificates: tuple[Path, ...], config: str, directory: Path | None) 
         crl_path, own = directory / "crl.pem", None
         if not crl_path.exists():
             click.echo(
-                f"{crl_path} is a new list: it does not have certificates that were revoked before",
+                f"{crl_path} is a new list: it does not include previously revoked certificates",
                 err=True,
             )
         others = b""
@@ -254,21 +253,22 @@ def revoke(certificates: tuple[Path, ...], config: str, directory: Path | None) 
         click.echo(f"Copy {crl_path} to each node, to the path of `crl` in its configuration")
 
 
-@tls.command(short_help="Check the certificates of nodes and clients.")
+@tls.command(short_help="Check node and client certificates.")
 @_CONFIG
 @click.option(
     "--warn",
     type=click.IntRange(0),
     default=CERTIFICATE_WARNING_DAYS,
     show_default=True,
-    help="Number of days before the expiry from which a certificate fails the check.",
+    help="Fail if a certificate expires within this many days.",
 )
 def check(config: str, warn: int) -> None:
     """Check the certificates of the nodes whose keys are on this machine.
 
-    Certificates of clients in the same directory are listed if they are revoked or expire soon.
+    Client certificates in the same directory are listed if they are revoked or expire soon.
 
-    Exit with status 1 if a certificate is invalid or expires soon, or if that of a node is revoked.
+    Exit with status 1 if a certificate is invalid or expires soon, or if a node certificate is
+    revoked.
     """
     from raftd.authority import find_certificates
     from raftd.config import find_user, load
@@ -284,7 +284,7 @@ def check(config: str, warn: int) -> None:
             )
         nodes = [node for node in loaded.nodes if Path(loaded.tls.of(node).key).exists()]
         if not nodes:
-            fail(f"this machine has no key of a node: {loaded.tls.key} does not exist")
+            fail(f"this machine has no node key: {loaded.tls.key} does not exist")
         for node in nodes:
             files = loaded.tls.of(node)
             try:
@@ -344,11 +344,11 @@ def _read_authority(directory: Path) -> Signed:
 
     if not (directory / "ca.key").exists():
         raise RaftdError(
-            f"the key of the authority, {directory}/ca.key, does not exist: specify its directory "
-            "with --directory"
+            f"the CA key, {directory}/ca.key, does not exist: specify its directory with "
+            "--directory"
         )
     key = read_key(directory / "ca.key")
     for certificate in read_certificates(directory / "ca.pem"):
         if certificate.public_key() == key.public_key():
             return Signed(certificate, key)
-    raise RaftdError(f"{directory}/ca.key is not the key of a certificate in {directory}/ca.pem")
+    raise RaftdError(f"{directory}/ca.key does not match any certificate in {directory}/ca.pem")

@@ -1,4 +1,4 @@
-"""`raftd tube`: policies of tubes, and replay of dead letters (docs/queues.md)."""
+"""`raftd tube`: tube policies and dead letter replay (docs/queues.md)."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ _VERSION = click.option(
 
 @click.group()
 def tube() -> None:
-    """Manage the policies of tubes, and replay dead letters."""
+    """Manage tube policies and replay dead letters."""
 
 
-@tube.command("set", short_help="Set the policy of a tube.")
+@tube.command("set", short_help="Set a tube's policy.")
 @click.argument("tube")
 @click.argument("fields", nargs=-1, required=True, metavar="FIELD=VALUE...")
 @click.option(
@@ -45,7 +45,7 @@ def set_policy(
     url: str | None,
     timeout: float,
 ) -> None:
-    """Set the policy of TUBE. Omitted fields return to their defaults, and are listed as removed.
+    """Set the policy of TUBE. Omitted fields are reset to their defaults and listed as removed.
 
     With --update, omitted fields do not change.
 
@@ -110,7 +110,7 @@ def _parse_fields(fields: Iterable[str], update: bool) -> dict[str, Any]:
     return dict(fitted)
 
 
-@tube.command("unset", short_help="Remove the policy of a tube.")
+@tube.command("unset", short_help="Remove a tube's policy.")
 @click.argument("tube")
 @_VERSION
 @cluster_options(15.0)
@@ -125,7 +125,7 @@ def unset_policy(tube: str, version: int | None, url: str | None, timeout: float
 @click.argument("tube", required=False)
 @cluster_options(15.0)
 def show_policies(tube: str | None, url: str | None, timeout: float) -> None:
-    """Show the policy of TUBE, or all policies, in the format of `raftd tube apply`.
+    """Show the policy of TUBE, or all policies, in the format read by `raftd tube apply`.
 
     Exit with status 1 if TUBE has no policy.
     """
@@ -133,7 +133,7 @@ def show_policies(tube: str | None, url: str | None, timeout: float) -> None:
         _print_policies(client.policies() if tube is None else [_find_policy(client, tube)])
 
 
-@tube.command("apply", short_help="Set the policies in a file.")
+@tube.command("apply", short_help="Apply policies from a file.")
 @click.argument("file", type=click.Path(exists=True, dir_okay=False))
 @click.option(
     "--prune", is_flag=True, help="Remove the policies of tubes that are not in the file."
@@ -145,7 +145,7 @@ def show_policies(tube: str | None, url: str | None, timeout: float) -> None:
 )
 @cluster_options(15.0)
 def apply_policies(file: str, prune: bool, dry_run: bool, url: str | None, timeout: float) -> None:
-    """Set all policies in the YAML file FILE. If a policy is invalid, none is changed.
+    """Set all policies in the YAML file FILE. If any policy is invalid, nothing is changed.
 
     The file maps each tube to the fields of its policy, or to null to remove the policy. The
     command fails if another client changes one of these policies at the same time.
@@ -188,16 +188,16 @@ _SKIP_REASONS = {
 @click.option(
     "--to",
     metavar="TUBE",
-    help="Target tube of the jobs.  [default: the tube in which each job died]",
+    help="Destination tube.  [default: the tube in which each job died]",
 )
 @click.option("--kick", is_flag=True, help="Make buried jobs ready in TUBE instead of moving them.")
 @click.option("--delete", is_flag=True, help="Delete the jobs instead of moving them.")
-@click.option("--error", default="", help="Text that the last error of the selected jobs contains.")
+@click.option("--error", default="", help="Select jobs whose last error contains this text.")
 @click.option(
     "--origin",
     default="",
     metavar="TUBE",
-    help="Source tube of the selected jobs, in which they died.",
+    help="Select jobs that died in this tube.",
 )
 @click.option(
     "--older",
@@ -227,7 +227,7 @@ def replay(
     url: str | None,
     timeout: float,
 ) -> None:
-    """Move the dead letters and buried jobs of TUBE back to their tubes, and print their number.
+    """Move dead letters and buried jobs from TUBE to their source tubes, and print the count.
 
     Jobs that die or are buried while the command runs are not moved. You can interrupt the command
     and run it again.
@@ -256,16 +256,16 @@ def replay(
         fail(f"jobs skipped: {skipped}. {_SKIP_REASONS[action]}")
 
 
-@tube.command("clear", short_help="Delete all jobs of a tube in one state.")
+@tube.command("clear", short_help="Delete a tube's jobs in a given state.")
 @click.argument("tube")
 @click.argument("state", type=click.Choice(["ready", "delayed", "buried"]))
 @cluster_options(15.0)
 def clear(
     tube: str, state: Literal["ready", "delayed", "buried"], url: str | None, timeout: float
 ) -> None:
-    """Delete all jobs of TUBE that are ready, delayed or buried, and print their number.
+    """Delete all jobs in TUBE that are in the given state, and print the count.
 
-    Jobs that are put while the command runs can be deleted, too. Reserved jobs are not affected.
+    Jobs that are put while the command runs may also be deleted. Reserved jobs are not affected.
     """
     with handle_errors(), connect(url, timeout) as client:
         click.echo(client.clear(tube, state))

@@ -19,8 +19,8 @@ _MAX_THREADS = 1_000
     "--exec",
     "command",
     metavar="COMMAND",
-    help="Command to run for each job instead of a function, without a shell. Its standard input "
-    "is the body.",
+    help="Command to run for each job instead of a function, without a shell. It receives the job "
+    "body on standard input.",
 )
 @click.option(
     "--tube",
@@ -35,7 +35,7 @@ _MAX_THREADS = 1_000
     type=click.IntRange(1, _MAX_THREADS),
     default=1,
     show_default=True,
-    help="Number of jobs to run at the same time.",
+    help="Number of jobs to run concurrently.",
 )
 @click.option(
     "--prefetch",
@@ -48,7 +48,7 @@ _MAX_THREADS = 1_000
     type=click.IntRange(1, _MAX_PROCESSES),
     default=1,
     show_default=True,
-    help="Number of processes, each with --threads.",
+    help="Number of processes, each running --threads jobs.",
 )
 @click.option(
     "--retry-delay",
@@ -81,14 +81,14 @@ def work(
     """Call FUNCTION of MODULE for each job in the tubes.
 
     MODULE can be in the current directory. A job is deleted when the function returns. If the
-    function raises an exception, the attempt has failed, and the job becomes ready again after
-    --retry-delay. For other results, raise an exception of raftd.work: Snooze(seconds),
+    function raises an exception, the attempt fails, and the job becomes ready again after
+    --retry-delay. For other outcomes, raise an exception from raftd.work: Snooze(seconds),
     Retry(seconds) or Dead(error). The function can be an `async def` function: up to --threads
-    calls run at the same time. With --exec, a job is deleted if the command exits with status 0.
+    calls run concurrently. With --exec, a job is deleted if the command exits with status 0.
 
-    After SIGTERM or Ctrl-C, the worker reserves no more jobs, and running jobs have --grace seconds
-    to finish. After this time, or after a second signal, unfinished jobs are released without a
-    failed attempt.
+    After SIGTERM or Ctrl-C, the worker stops reserving jobs, and running jobs have --grace seconds
+    to finish. After this time, or after a second signal, unfinished jobs are released without
+    counting a failed attempt.
 
     Exit with status 0 if no job was interrupted, 1 if jobs were interrupted after --grace, or 128
     plus the signal number after a second signal.
@@ -139,7 +139,7 @@ def _run(options: Any, name: str | None, command: str | None) -> int:
     from raftd.work.tasks import Tasks
 
     function = _load_command(command) if command is not None else _load_function(str(name))
-    # Configure logging after the import, so that a configuration made by the module is kept.
+    # Configure logging after the import, so that the module's own configuration takes precedence.
     logging.basicConfig(
         level=logging.INFO,
         stream=sys.stderr,

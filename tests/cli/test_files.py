@@ -255,7 +255,7 @@ def test_job_prints_the_history_of_a_job(stopped_node):
     )
     unknown = run("job", "99", *config_option(stopped_node))
     assert (unknown.returncode, unknown.stdout) == (1, "")
-    assert "has no event of job 99" in unknown.stderr
+    assert "has no events for job 99" in unknown.stderr
 
 
 def test_job_history_starts_with_the_snapshot_after_compaction(tmp_path):
@@ -402,7 +402,7 @@ def test_restore_rejects_a_damaged_backup(stopped_node, tmp_path, damage):
     (tmp_path / "damaged").write_bytes(data)
     refused = run("restore", str(tmp_path / "damaged"), *new_node_option(tmp_path))
     assert refused.returncode == 1
-    assert "is not a backup of raftd, or it is damaged" in refused.stderr
+    assert "is not a raftd backup, or it is damaged" in refused.stderr
     assert refused.stderr.endswith("Nothing was changed\n")
     assert not (tmp_path / "new").exists()
 
@@ -413,7 +413,10 @@ def test_restore_is_rejected_while_the_node_runs(stopped_node, tmp_path):
     cluster = ProcessCluster(tmp_path, 1)
     with socket.create_server(cluster.address(1, "peer")):
         refused = run("restore", str(stopped_node / "backup"), "--config", str(cluster.config))
-    assert (refused.returncode, "uses its peer listener 127.0.0.1:" in refused.stderr) == (1, True)
+    assert (refused.returncode, "is using its peer listener 127.0.0.1:" in refused.stderr) == (
+        1,
+        True,
+    )
     assert not (tmp_path / "data").exists()
 
 
@@ -453,7 +456,7 @@ def test_errors_of_backup_and_restore(stopped_node, tmp_path):
     both = run("backup", str(tmp_path / "file"), "--directory", "x", "--endpoint", "127.0.0.1:1")
     assert both.returncode == 2
     missing = run("backup", str(tmp_path / "file"), "--directory", str(tmp_path / "nothing"))
-    assert (missing.returncode, "is not a data directory" in missing.stderr) == (1, True)
+    assert (missing.returncode, "is not a raftd data directory" in missing.stderr) == (1, True)
     assert list(tmp_path.iterdir()) == []
 
 
@@ -572,7 +575,7 @@ def test_failed_new_cluster_changes_no_files(stopped_node, tmp_path, monkeypatch
 
 def test_new_cluster_requires_a_data_directory(tmp_path):
     result = run("recover", "--new-cluster", "--data", str(tmp_path))
-    assert (result.returncode, "has no data directory of a node" in result.stderr) == (1, True)
+    assert (result.returncode, "contains no raftd data directory" in result.stderr) == (1, True)
     assert list(tmp_path.iterdir()) == []
 
 

@@ -111,7 +111,7 @@ def test_renew_keeps_keys_and_check_reports_expiry(directory):
     assert run_tls("check -c c.yaml").exit_code == 0
     assert (
         run_tls("renew -c c.yaml --node 9").output
-        == "raftd: --node 9: the configuration does not have this node. Nothing was changed\n"
+        == "raftd: --node 9: the configuration has no such node. Nothing was changed\n"
     )
     (directory / "tls/node-1.key").write_bytes((directory / "tls/node-2.key").read_bytes())
     assert "node 1: " in run_tls("check -c c.yaml").output
@@ -149,7 +149,7 @@ def test_client_certificate_can_be_created_renewed_and_revoked(directory):
         == "raftd: other/operator.pem was not signed by the authority in tls. Nothing was changed\n"
     )
     (directory / "tls/crl.pem").write_text("no")
-    assert "must contain revocation lists" in run_tls("revoke tls/me.pem -c c.yaml").output
+    assert "must contain PEM revocation lists" in run_tls("revoke tls/me.pem -c c.yaml").output
 
 
 def read_key_file(path: Path) -> bytes:
@@ -302,13 +302,11 @@ def test_renew_does_not_create_a_client_of_a_mistyped_name(directory):
 
 
 def test_errors_for_missing_and_invalid_files(directory):
-    assert (
-        "the key of the authority, tls/ca.key, does not exist" in run_tls("renew -c c.yaml").output
-    )
+    assert "the CA key, tls/ca.key, does not exist" in run_tls("renew -c c.yaml").output
     run_tls("init -c c.yaml")
     run_tls("init -c c.yaml -d other")
     (directory / "tls/ca.pem").write_bytes((directory / "other/ca.pem").read_bytes())
-    assert "is not the key of a certificate in" in run_tls("client me -c c.yaml").output
+    assert "does not match any certificate in" in run_tls("client me -c c.yaml").output
     assert (
         run_tls("check -c c.yaml").output
         == "raftd: c.yaml has no `tls`: run `raftd tls init` to create certificates, and add the settings that it prints\n"
