@@ -1,1 +1,1 @@
-"""The HTTP listener, which uses the protocol of twisted.web with its own routing."""
+"""The HTTP listener, which uses twisted.web's HTTP protocol with custom routing."""

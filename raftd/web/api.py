@@ -1,8 +1,8 @@
-"""The calls of `/v1` for tubes and jobs.
+"""The `/v1` endpoints for tubes and jobs.
 
-Each call has its own session. Reserved jobs belong to this session until the reply was sent. If the
-client disconnects before, they are released. After that, the client only needs their tokens and can
-use other connections.
+Each call has its own session. Reserved jobs belong to this session until the reply has been sent,
+and are released if the client disconnects first. After that, the client only needs their tokens and
+can use other connections.
 """
 
 from __future__ import annotations
@@ -125,7 +125,7 @@ def _page_of(machine: StateMachine, tube: Tube, page: _JobPage) -> tuple[list[in
 
     Jobs are in the order in which they will leave their state. Reserved jobs are sorted by id. They
     are not in a queue, so each call scans a limited number of all jobs, and a page can be empty
-    although more pages follow.
+    even if more pages follow.
     """
     limit, (first, id) = page.limit, page.position
     if page.state == "reserved":
@@ -175,7 +175,7 @@ class Api(QueueApi):
         "PUT", "/v1/tubes/{tube}", problems=("no-such-tube", "outcome-unknown"), links=_TUBE_LINKS
     )
     async def _declare(self, request: RoutedCall) -> s.TubeView:
-        """Declare a tube, so that it exists without jobs."""
+        """Declare a tube, so that it persists even when empty."""
         await self._command(request, c.Declare, request.parts["tube"])
         return self._view(self._node.machine, request.parts["tube"])
 
@@ -196,7 +196,7 @@ class Api(QueueApi):
         problems=("no-such-tube", "not-declared", "tube-not-empty", "outcome-unknown"),
     )
     async def _undeclare(self, request: RoutedCall) -> None:
-        """Delete a declared tube that is empty."""
+        """Delete an empty declared tube."""
         reply = await self._command(request, c.Undeclare, request.parts["tube"])
         if isinstance(reply, r.NotEmpty):
             raise Rejected("tube-not-empty", f"The tube has {reply.count} jobs. Delete them first.")
@@ -246,7 +246,7 @@ class Api(QueueApi):
         problems=("no-such-tube", "no-such-job"),
     )
     async def _peek(self, request: RoutedCall) -> s.JobView:
-        """Show the next job in a state, without reserving it."""
+        """Show the next job in a given state, without reserving it."""
         name, state = request.parts["tube"], request.query.state
 
         def query(machine: StateMachine, now_ms: int) -> s.JobView:
@@ -259,7 +259,7 @@ class Api(QueueApi):
 
     @route("GET", "/v1/tubes/{tube}/jobs", Needs.READ, query=_JobPage, problems=("no-such-tube",))
     async def _list_jobs(self, request: RoutedCall) -> s.JobList:
-        """List the jobs of a tube in one state, without bodies."""
+        """List a tube's jobs in a given state, without bodies."""
         page: _JobPage = request.query
 
         def query(machine: StateMachine, now_ms: int) -> s.JobList:
@@ -289,7 +289,7 @@ class Api(QueueApi):
         links=_PUT_LINKS,
     )
     async def _put(self, request: RoutedCall) -> s.Stored | None:
-        """Put one or more jobs: all of them, or none."""
+        """Put one or more jobs atomically."""
         key, jobs, unique = self._parse_put(request)
         tube = request.parts["tube"]
         fingerprint = (
@@ -310,7 +310,7 @@ class Api(QueueApi):
                 ids = list(range(reply.first, reply.first + reply.count))
                 if not reply.is_repeat:
                     return s.Stored(ids)
-                if unique is not None:  # the id is that of the existing job
+                if unique is not None:  # return the existing job's id
                     request.call.reply_json(200, s.Stored(ids, exists=True))
                 else:
                     request.call.reply_json(201, s.Stored(ids), {"Idempotency-Replayed": "true"})
@@ -371,7 +371,7 @@ class Api(QueueApi):
         for place, job in enumerate(jobs):
             if len(job.body) > largest:
                 raise BadRequest(
-                    f"Job {place} has {len(job.body)} bytes; the maximum is {largest}.",
+                    f"Job {place} is {len(job.body)} bytes; the maximum is {largest}.",
                     "job-too-large",
                 )
         if sum(len(job.body) for job in jobs) > max(HTTP_BODY_BYTES, largest):
@@ -389,7 +389,7 @@ class Api(QueueApi):
         ttr_s: float | msgspec.UnsetType,
         body: bytes,
     ) -> c.NewJob:
-        """Return a job with the defaults of the tube policy, as known to this node."""
+        """Return a job with the tube's defaults applied, as known to this node."""
         known_tube = self._node.machine.policies.tubes.get(tube)
         policy = known_tube.policy if known_tube is not None else None
         if isinstance(priority, msgspec.UnsetType):
@@ -410,7 +410,7 @@ class Api(QueueApi):
 
     @route("POST", "/v1/reserve", answer=s.Reservations, body=s.Reserve, links=_RESERVE_LINKS)
     async def _reserve(self, request: RoutedCall) -> None:
-        """Reserve jobs. Wait for the first job."""
+        """Reserve jobs, optionally waiting until one is available."""
         options: s.Reserve = request.body
         within_s = options.timeout_s + HTTP_REPLY_TIMEOUT_S
         with Exchange(self._node, self._clock, request.call, within_s, is_undone=True) as exchange:
@@ -438,7 +438,7 @@ class Api(QueueApi):
             exchange.cancel_deadline()
             request.call.reply_json(200, s.Reservations(found))
             if await wait_for(request.call.leaving):
-                exchange.session.leave()  # keep the reservations after the end of the session
+                exchange.session.leave()  # keep the reservations after the session ends
 
     # -- one job ------------------------------------------------------------------------------
 
@@ -517,10 +517,10 @@ class Api(QueueApi):
 
     @route("POST", "/v1/jobs/{id}/touch", body=s.Held, problems=_RESERVATION_PROBLEMS)
     async def _touch(self, request: RoutedCall) -> s.Touched:
-        """Touch a job: its time to run starts again."""
+        """Touch a job to restart its time to run."""
         await self._change_job(request, c.Touch, request.body.token)
         job = self._node.machine.jobs.get(request.parts["id"])
-        if job is None:  # deleted at the same time
+        if job is None:  # deleted concurrently
             raise Rejected("no-such-job")
         return s.Touched(s.format_time(job.deadline_ms))
 
@@ -552,7 +552,7 @@ class Api(QueueApi):
             if not newest and job is None:
                 raise Rejected(
                     "no-such-job",
-                    f"This node has no events of the job since log entry {known_from}.",
+                    f"This node has no events for the job since log entry {known_from}.",
                 )
             events = [s.job_event(event) for event in reversed(newest)]
             now = (
@@ -571,7 +571,7 @@ class Api(QueueApi):
 
     @route("GET", "/v1/stats", Needs.OVERVIEW)
     async def _stats(self, request: RoutedCall) -> s.QueueStats:
-        """Show statistics of the queue and of this node."""
+        """Show queue and node statistics."""
         node, machine, counters = self._node, self._node.machine, self._counters
         counts = machine.counts
         status = node.status()

@@ -27,7 +27,7 @@ class BackupApi:
 
     @route("GET", "/v1/backup", Needs.OPERATE, answer=bytes, kind=RAW, problems=("no-snapshot",))
     async def _back_up(self, request: RoutedCall) -> None:
-        """Back the queue up: a file for `raftd restore`."""
+        """Download a backup for `raftd restore`."""
         call = request.call
         if call.is_foreign:  # a link on another site could start a download of all data
             raise Rejected("cross-site")
@@ -48,7 +48,7 @@ class BackupApi:
 
 @implementer(IPushProducer)
 class _Copy:
-    """A producer that sends a snapshot in parts, as fast as the client reads it."""
+    """A producer that sends a snapshot in chunks, as fast as the client reads it."""
 
     def __init__(self, node: Node, clock: Any, snapshot: Snapshot) -> None:
         self._node = node

@@ -30,7 +30,7 @@ class Page(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class Version(msgspec.Struct, forbid_unknown_fields=True):
-    """The version that is changed. A different current version is an error. 0: create only."""
+    """The expected current version, or 0 to create only. A mismatch is an error."""
 
     version: Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)] | msgspec.UnsetType = (
         msgspec.UNSET

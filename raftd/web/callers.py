@@ -24,7 +24,7 @@ from raftd.web.site import Call
 OPEN = (["healthz"], ["readyz"], ["v1", "openapi.json"], ["v1", "problems"])
 #: Health checks, which are also allowed for unknown host names.
 _HEALTH = (["healthz"], ["readyz"])
-#: The first parts of the paths for which the session cookie is accepted.
+#: Top-level paths that accept the session cookie.
 _COOKIE_PATHS = ("v1", "summary", "events")
 _CHALLENGES = 'Bearer realm="raftd", Basic realm="raftd", charset="UTF-8"'
 
@@ -41,12 +41,12 @@ class Callers:
         self._authentication = authentication
 
     async def authenticate(self, call: Call) -> None:
-        """Set the login of the call. Raises Rejected if authentication is required or fails."""
+        """Set the call's login. Raises Rejected if authentication is required or fails."""
         authorization = call.header("Authorization")
         if call.has_foreign_name and call.parts not in _HEALTH:
             raise Rejected("unknown-name")
         if not self._node.has_users or call.parts in OPEN or is_page(call.parts):
-            # Keep a token even if no users are known, because this node may lag behind.
+            # Keep a token even if no users are known, because this node may be lagging.
             if authorization is not None and authorization[:7].lower() == "bearer ":
                 call.login = self._authentication.by_token("", authorization[7:].strip())
             return
@@ -100,7 +100,7 @@ class Callers:
         )
 
     async def _log_in(self, call: Call, authorization: str | None) -> Login:
-        """Log in with the header `authorization`, or with the certificate if it is None. Return the
+        """Log in with the Authorization header, or with the certificate if it is None. Return the
         login. Raises Rejected."""
         login = await self._find_login(call, authorization)
         is_valid = bool(login.proof) or login.how not in ("token", "password")
@@ -113,18 +113,18 @@ class Callers:
         )
         if not is_valid:
             call.log_refusal(
-                "failed-login", f"invalid {login.how} of {login.user or 'an unknown user'}"
+                "failed-login", f"invalid {login.how} for {login.user or 'an unknown user'}"
             )
             await wait_for(self._clock.callLater, delay_s)
             raise Rejected("not-authenticated", headers=_make_challenge(call))
-        if not call.is_open:  # a login of a closed connection would never be removed
+        if not call.is_open:  # a login on a closed connection would never be removed
             raise CancelledError
         _log_in_connection(call, login)
         call.known_logins[authorization or ""] = login
         return login
 
     async def _find_login(self, call: Call, authorization: str | None) -> Login:
-        """Return the login for the credentials, which is not checked yet. Raises Rejected."""
+        """Return an unverified login for the credentials. Raises Rejected."""
         if authorization is None:
             login = self._authentication.by_certificate(call.transport)
             if login is None:
@@ -152,8 +152,8 @@ class Callers:
         return login
 
     async def _confirm(self, call: Call, login: Login) -> bool:
-        """Return whether the login is valid. This is a linearizable read, because this node may lag
-        behind."""
+        """Return whether the login is valid. This is a linearizable read, because this node may be
+        lagging."""
         permissions = Permissions(self._node, login)
         with Exchange(self._node, self._clock, call, is_undone=True) as exchange:
             return bool(await exchange.read(is_login_valid(lambda: permissions)))

@@ -1,5 +1,4 @@
-"""Members and leadership of the cluster (`/v1/cluster`), as `raftd member` and
-`raftd leader transfer`."""
+"""Cluster membership and leadership (`/v1/cluster`), like `raftd member` and `raftd leader`."""
 
 from __future__ import annotations
 
@@ -63,7 +62,7 @@ def cluster_view(node: Node) -> s.Cluster:
 
 
 class _Span(msgspec.Struct, forbid_unknown_fields=True):
-    """The time range: a quarter of an hour, three hours or a day."""
+    """The time range: 15 minutes, 3 hours or 1 day."""
 
     span: Literal["15m", "3h", "1d"] = "15m"
 
@@ -89,7 +88,7 @@ class ClusterApi:
         return s.SeriesView(series.step_s, **{name: series.points(name) for name in FIELDS})
 
     async def _administer(self, request: RoutedCall, admin_request: AdminRequest) -> s.Cluster:
-        """Record a request of an operator in the audit log, then execute it. Return the cluster."""
+        """Record an admin request in the audit log, then execute it. Return the cluster."""
         with self._exchange(request) as exchange:
             if not await exchange.read(check_operator(exchange.permissions)):
                 raise Rejected("not-authorized")
@@ -133,7 +132,7 @@ class ClusterApi:
 
     @route("POST", "/v1/cluster/members/{node}/promote", Needs.OPERATE, problems=_PROBLEMS)
     async def _promote(self, request: RoutedCall) -> s.Cluster:
-        """Promote a learner that has caught up to a voter."""
+        """Promote a caught-up learner to voter."""
         return await self._administer(request, PromoteMember(request.parts["node"]))
 
     @route("DELETE", "/v1/cluster/members/{node}", Needs.OPERATE, problems=_PROBLEMS)

@@ -1,6 +1,6 @@
-"""The files of the dashboard (`docs/dashboard.md`), which are served from memory.
+"""The dashboard's files (`docs/dashboard.md`), which are served from memory.
 
-The page uses `/v1` like any other client, and has only the permissions of its user.
+The page uses `/v1` like any other client, and has only its user's permissions.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ _KINDS = {
     ".js": "text/javascript; charset=utf-8",
     ".svg": "image/svg+xml",
 }
-#: The Content-Security-Policy. It allows only files and data of the nodes, and forbids inline
-#: scripts, HTML from strings (Trusted Types) and frames.
+#: The Content-Security-Policy. It allows only resources from the nodes, and forbids inline scripts,
+#: HTML from strings (Trusted Types) and frames.
 _POLICY = (
     "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src "
     "'self' {others}; base-uri 'none'; "
@@ -47,8 +47,8 @@ def is_page(parts: list[str]) -> bool:
 
 
 def others_of(config: Config) -> list[str]:
-    """Return the origins of the dashboards of all configured nodes. A page switches to another node
-    if its node fails."""
+    """Return every configured node's dashboard origin. A page switches to another node if its node
+    fails."""
     schemes = (
         ["http"]
         if config.tls is None
@@ -70,14 +70,14 @@ def others_of(config: Config) -> list[str]:
 
 
 class DashboardFiles:
-    """Serves the files. `others` are the origins of the dashboards of other nodes."""
+    """Serves the files. `others` are the other nodes' dashboard origins."""
 
     def __init__(self, mode: Dashboard, others: list[str]) -> None:
         self._policy = _POLICY.format(others=" ".join(others))
         self._files = _read() if mode is not Dashboard.OFF else {}
 
     def handles(self, call: Call) -> bool:
-        """Reply if the path belongs to the dashboard. Return whether it does."""
+        """Serve a dashboard file. Return whether the request was handled."""
         if not is_page(call.parts):
             return False
         found = self._files.get(call.parts[-1] or "index.html")
@@ -99,7 +99,7 @@ class DashboardFiles:
 
 
 def _has_tag(header: str, tag: str) -> bool:
-    """Return whether the header If-None-Match contains the tag. Proxies that compress a file mark
+    """Return whether the If-None-Match header contains the tag. Proxies that compress a file mark
     its tag as weak (`W/`)."""
     tags = [item.strip().removeprefix("W/") for item in header.split(",")]
     return tag in tags or tags == ["*"]

@@ -27,11 +27,11 @@ def _nothing() -> None:
 
 
 class Exchange:
-    """The session of a call. It ends with the `with` block.
+    """A call's session. It ends with the `with` block.
 
     If the coroutine has not finished after `within_s` seconds, or if its outcome can no longer be
     determined, the call receives an error and the coroutine is cancelled. It is also cancelled if
-    the client disconnects. If `is_undone`, the effects of commands after the timeout are undone or
+    the client disconnects. If `is_undone`, commands that complete after the timeout are undone or
     harmless, so the error states that nothing was changed.
     """
 
@@ -72,8 +72,7 @@ class Exchange:
         return self.session.number
 
     def end_with_login(self) -> None:
-        """Reply with 401 when the login of the caller ends. Use this for calls that can wait for a
-        long time."""
+        """Reply with 401 when the caller's login expires or is revoked. Use this for long polls."""
 
         def ended() -> None:
             if self._call.is_open:
@@ -83,7 +82,7 @@ class Exchange:
         self._call.on_login_ended = ended
 
     def permissions(self) -> Permissions:
-        """Return the current permissions of the caller."""
+        """Return the caller's current permissions."""
         return Permissions(self._node, self.session.login)
 
     async def ask(self, *commands: c.Command) -> Any:
@@ -136,7 +135,7 @@ class Exchange:
         return await done
 
     async def compute(self, make_reply: Callable[[], object], steps: int) -> Any:
-        """Call `make_reply` when the node has time for its cost in `steps`. Return the result."""
+        """Call `make_reply` once the work budget allows for `steps`. Return the result."""
         done = self._start_wait()
         self.session.local(make_reply, lambda result, index: self._resume(done, result), steps)
         self._node.wake()
@@ -176,8 +175,8 @@ class Exchange:
         self._deadline = None
 
     def reply_late(self, may_be_submitted: bool) -> None:
-        """Reply with a timeout error. `may_be_submitted`: whether a command may have been sent to
-        the cluster."""
+        """Reply with a timeout error. `may_be_submitted` indicates whether a command may have been
+        sent to the cluster."""
         is_unknown = may_be_submitted and not self._is_undone
         self._call.problem("outcome-unknown" if is_unknown else "not-committed", headers=_RETRY)
 
@@ -192,7 +191,7 @@ class Exchange:
         self.cancel()
 
     def _lost(self) -> None:
-        """Reply that the outcome is unknown: the cluster has closed the gateway of this node."""
+        """Reply that the outcome is unknown: the cluster has closed this node's gateway."""
         self.reply_late(True)
         Exchange.cancel(self)
 

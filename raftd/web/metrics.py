@@ -22,7 +22,7 @@ from raftd.histogram import Histogram
 from raftd.node.loop import Node
 from raftd.server.stats import Counters
 
-#: The number of tubes with separate metrics. Only the largest tubes have them, because each adds
+#: The number of tubes with per-tube metrics. Only the largest are included, because each adds
 #: several lines to every scrape.
 METRIC_TUBES = 100
 
@@ -45,14 +45,12 @@ class NodeCollector(Collector):
         node, raft = self._node, self._node.raft
         yield _gauge(
             "raftd_info",
-            "Version and cluster of the node.",
+            "Node version and cluster name.",
             {"version": raftd.__version__, "cluster": node.config.cluster},
             1,
         )
         role = str(node.status()["role"])
-        roles = GaugeMetricFamily(
-            "raftd_role", "1 for the current role of the node.", labels=["role"]
-        )
+        roles = GaugeMetricFamily("raftd_role", "1 for the node's current role.", labels=["role"])
         for name in _ROLES:
             roles.add_metric([name], float(name == role))
         yield roles
@@ -83,7 +81,7 @@ class NodeCollector(Collector):
         )
         lag = GaugeMetricFamily(
             "raftd_peer_lag_entries",
-            "Number of log entries that a member lacks, on the leader.",
+            "Number of log entries by which a member trails the leader (leader only).",
             labels=["peer"],
         )
         for peer, progress in sorted(raft.progress.items()):
@@ -99,26 +97,26 @@ class NodeCollector(Collector):
         )
         yield _histogram(
             "raftd_commit_seconds",
-            "Commit latency: time until a batch of this node is applied here.",
+            "Commit latency: time until a batch from this node is applied locally.",
             node.gateway.commit_s,
         )
         yield _histogram(
             "raftd_batch_commands",
-            "Commands in a batch of this node.",
+            "Commands per batch submitted by this node.",
             node.gateway.batch_commands,
         )
         if (ahead_ms := node.wall_clock.ahead_ms) is not None:
-            text = "Difference between the wall clock of this node and that of the leader."
+            text = "Offset of this node's wall clock from the leader's."
             yield GaugeMetricFamily("raftd_clock_ahead_seconds", text, value=ahead_ms / 1000)
         if (certificates := self._counters.certificates) is not None:
-            text = "Time until the first certificate of this node expires."
+            text = "Time until this node's earliest certificate expiry."
             yield GaugeMetricFamily(
                 "raftd_certificate_expiry_seconds", text, value=certificates.left_s
             )
-        text = "Event loop lag: time by which the timers of this node were late."
+        text = "Event loop lag: how late timers fire."
         yield _histogram("raftd_event_loop_lag_seconds", text, node.ticks.delay_s)
         if (pauses := self._counters.pauses) is not None:
-            text = "Longest pause of the reactor, except for forks."
+            text = "Longest reactor pause, excluding forks."
             yield GaugeMetricFamily("raftd_longest_pause_seconds", text, value=pauses.longest_s)
 
     def _storage(self) -> Iterable[Metric]:
@@ -129,7 +127,7 @@ class NodeCollector(Collector):
             node.write_s,
         )
         yield GaugeMetricFamily("raftd_log_bytes", "Size of the log.", value=node.log_bytes)
-        yield CounterMetricFamily("raftd_turns", "Loop iterations of the node.", value=node.turns)
+        yield CounterMetricFamily("raftd_turns", "Node loop iterations.", value=node.turns)
         snapshot = raft.snapshot
         yield GaugeMetricFamily(
             "raftd_snapshot_bytes",
@@ -148,12 +146,12 @@ class NodeCollector(Collector):
         )
         yield GaugeMetricFamily(
             "raftd_snapshot_failing_seconds",
-            "Time since the first failed snapshot after the last successful one, 0 if none failed.",
+            "How long snapshots have been failing, or 0 if they are not.",
             value=node.compaction.failing_s,
         )
         yield GaugeMetricFamily(
             "raftd_disk_free_bytes",
-            "Free space on the disk of the data directory.",
+            "Free disk space in the data directory.",
             value=node.free_bytes,
         )
         yield GaugeMetricFamily(
@@ -178,11 +176,11 @@ class NodeCollector(Collector):
             "raftd_idempotency_keys", "Stored idempotency keys.", value=len(machine.keys.used)
         )
         yield CounterMetricFamily(
-            "raftd_jobs_put", "Jobs put since the start of the cluster.", value=machine.total_jobs
+            "raftd_jobs_put", "Jobs put since the cluster was created.", value=machine.total_jobs
         )
         yield CounterMetricFamily(
             "raftd_job_timeouts",
-            "Reservations whose time to run has ended.",
+            "Reservations whose time to run has expired.",
             value=machine.job_timeouts,
         )
         ended = CounterMetricFamily(
@@ -218,7 +216,7 @@ class NodeCollector(Collector):
         )
         yield GaugeMetricFamily("raftd_tubes", "Number of tubes.", value=len(machine.tubes))
         waiting = GaugeMetricFamily(
-            "raftd_tube_waiting", "Workers that wait for a job of the tube.", labels=["tube"]
+            "raftd_tube_waiting", "Workers waiting for a job from the tube.", labels=["tube"]
         )
         by_tube = GaugeMetricFamily(
             "raftd_tube_jobs",
@@ -252,16 +250,16 @@ class NodeCollector(Collector):
         )
         yield GaugeMetricFamily(
             "raftd_sessions",
-            "Client sessions of this node on all listeners.",
+            "Client sessions on this node, across all listeners.",
             value=len(node.gateway.sessions),
         )
         yield GaugeMetricFamily(
             "raftd_held_bytes",
-            "Size of the client commands without a reply.",
+            "Total size of client commands awaiting a reply.",
             value=node.gateway.held_bytes,
         )
         commands = CounterMetricFamily(
-            "raftd_commands", "Commands of the line protocol.", labels=["command"]
+            "raftd_commands", "Line protocol commands received.", labels=["command"]
         )
         for name, count in sorted(counters.commands.items()):
             commands.add_metric([name], count)

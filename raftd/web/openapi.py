@@ -14,7 +14,7 @@ from raftd.web.shapes import MORE_SCHEMA
 from raftd.web.site import JSON
 from raftd.web.stream import EVENT_STREAM
 
-#: Problem types of all calls, of calls with a body, of changes, and of calls that require a login.
+#: Problem types common to all calls, calls with a body, writes, and authenticated calls.
 _ALWAYS = (
     "bad-request",
     "unknown-name",
@@ -51,7 +51,7 @@ _FAILURE = {
 }
 _NOT_LEADER = 400
 _LEADER_HEADER = {
-    "description": "HTTP listener of the leader, with `topics_leader_only`.",
+    "description": "The leader's HTTP address, if `topics_leader_only` is set.",
     "schema": {"type": "string"},
 }
 
@@ -72,8 +72,8 @@ def specification(routes: list[Route]) -> bytes:
             "info": {
                 "title": "raftd",
                 "version": raftd.__version__,
-                "description": "A replicated job queue. Every node serves every call. "
-                "A change is on the disks of a majority before the reply is sent.",
+                "description": "A replicated job queue. Any node can serve any request. "
+                "Changes are durable on a majority of nodes before the reply is sent.",
             },
             "paths": paths,
             "components": {"schemas": components, "securitySchemes": _SECURITY},
@@ -113,7 +113,7 @@ def _operation(route: Route, schema_of: dict[str, Any]) -> dict[str, Any]:
         ]
     if route.key is not None:
         description = (
-            "A repeated request with the same key changes nothing and returns the first reply. "
+            "A repeated request with the same key has no effect and returns the original reply. "
             f"Keys are kept for an hour, up to {KEYS_KEPT:,} keys."
         )
         schema = schema_of[repr(route.key)]
@@ -151,7 +151,7 @@ def _operation(route: Route, schema_of: dict[str, Any]) -> dict[str, Any]:
         responses[str(status)] = dict(responses[str(route.status)])
     if route.key is not None:
         replayed = {
-            "description": "true if the request is a repetition.",
+            "description": "true if the request is a retry.",
             "schema": {"type": "string"},
         }
         responses[str(route.status)]["headers"] = {"Idempotency-Replayed": replayed}

@@ -11,9 +11,9 @@ from raftd.server.stats import Counters
 from raftd.web.metrics import KIND, Metrics
 from raftd.web.site import Call
 
-#: The maximum number of committed entries that a ready node has not applied.
+#: The maximum apply lag, in entries, at which a node still reports ready.
 READY_LAG_ENTRIES = 10_000
-#: The minimum time in seconds between two computations of the metrics.
+#: How long metrics are cached, in seconds.
 METRICS_FRESH_S = 0.2
 
 
@@ -27,7 +27,7 @@ class Operations:
         self._measured_s = -METRICS_FRESH_S
 
     def handles(self, call: Call) -> bool:
-        """Reply if this is one of the paths. Return whether it is."""
+        """Serve /healthz, /readyz and /metrics. Return whether the request was handled."""
         answers: dict[str, Callable[[Call], None]]
         answers = {"healthz": self._alive, "readyz": self._ready, "metrics": self._measure}
         answer = answers.get(call.parts[0]) if len(call.parts) == 1 else None
@@ -40,12 +40,12 @@ class Operations:
         return True
 
     def _alive(self, call: Call) -> None:
-        """Reply 200 while the process runs, also without a majority: a restart would not help."""
+        """Reply 200 while the process runs, even without a majority: a restart would not help."""
         # The dashboards of other nodes use this check, too.
         call.reply_json(200, {"alive": True}, {"Cross-Origin-Resource-Policy": "cross-origin"})
 
     def _ready(self, call: Call) -> None:
-        """Reply whether clients should use this node."""
+        """Report whether clients should use this node."""
         raft, machine = self._node.raft, self._node.machine
         lag = raft.log.commit_index - machine.applied_index
         if self._counters.draining:
@@ -65,7 +65,7 @@ class Operations:
         call.reply_json(503 if why else 200, told)
 
     def _measure(self, call: Call) -> None:
-        """Reply with the metrics. Requests shortly after each other get the same reply."""
+        """Reply with the metrics, which are cached briefly."""
         if not can_read_everything(self._node, call.login):
             call.problem("not-authorized")
             return

@@ -1,9 +1,8 @@
-"""Protection against requests from pages of other sites (CSRF).
+"""Protection against cross-site request forgery (CSRF).
 
-In a cluster without users, every browser in the network has full access, so pages of other sites
-must not be able to send requests. Browsers describe the origin of a request in several headers, but
-none of these headers is always present. Requests of other programs have none of them, and are
-allowed.
+In a cluster without users, every browser on the network has full access, so other sites must not be
+able to send requests. Browsers describe the origin of a request in several headers, but none of
+these headers is always present. Non-browser clients send none of them, and are allowed.
 """
 
 from __future__ import annotations
@@ -17,15 +16,14 @@ import idna
 
 from raftd.addresses import parse_address
 
-#: Accepted values of Sec-Fetch-Site: a request of the page itself, or of a user who entered the
-#: URL.
+#: Accepted values of Sec-Fetch-Site: same-origin requests, and URLs entered by the user.
 _OWN = ("same-origin", "none")
 _HOST = re.compile(r"[a-z0-9_.:%-]+")
 
 
 def host_name(text: str) -> str:
-    """Return the host in an address or URL in the format of browsers: in lower case, with
-    international names in ASCII. Return "" if it is invalid."""
+    """Return the host in an address or URL as browsers normalize it: lowercase, with international
+    names in ASCII. Return "" if it is invalid."""
     try:
         host, _ = parse_address(text.rpartition("://")[2].partition("/")[0])
         name = host if host.isascii() else idna.encode(host, uts46=True).decode()
@@ -36,11 +34,10 @@ def host_name(text: str) -> str:
 
 
 def is_foreign(method: str, header: Callable[[str], str | None], names: Container[str]) -> bool:
-    """Return whether the request comes from a page of another site, or from a browser that hides
-    the origin.
+    """Return whether the request comes from another site, or from a browser that hides the origin.
 
-    `names` are the host names of the cluster in the format of `host_name`. A different name may
-    belong to an attacker and resolve to the address of this node (DNS rebinding).
+    `names` are the cluster's host names as normalized by `host_name`. A different name may belong
+    to an attacker and resolve to the address of this node (DNS rebinding).
     """
     host, site, origin, referer = (
         header("Host"),
@@ -65,15 +62,16 @@ def is_foreign(method: str, header: Callable[[str], str | None], names: Containe
 def has_foreign_name(
     method: str, header: Callable[[str], str | None], names: Container[str]
 ) -> bool:
-    """Return whether a browser uses a host name that does not belong to the cluster. Pages of the
-    owner of this name could read the reply."""
+    """Return whether a browser uses a host name that does not belong to the cluster. A page served
+    by that name's owner could read the reply."""
     return _is_browser(method, header) and not _is_own_name(header("Host"), names)
 
 
 def _is_browser(method: str, header: Callable[[str], str | None]) -> bool:
     # Browsers always send the origin with methods other than GET. For an image on a page that hides
-    # its origin, they send neither of the two headers over plain HTTP. They are then detected by
-    # User-Agent and Accept-Language. Programs that only claim to be Mozilla do not send the latter.
+    # its origin, they send neither of the two headers over plain HTTP. Such requests are detected
+    # by User-Agent and Accept-Language. Programs that only claim to be Mozilla do not send
+    # Accept-Language.
     hides_origin = (
         method == "GET"
         and (header("User-Agent") or "").startswith("Mozilla/")

@@ -1,4 +1,4 @@
-"""Tube policies and replays of dead letters (`docs/queues.md`)."""
+"""Tube policies and dead letter replay (`docs/queues.md`)."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def _parse_time_ms(given: str | None, name: str) -> int:
 
 
 class PolicyApi(QueueApi):
-    """The calls for policies and replays."""
+    """Policy and replay endpoints."""
 
     @route("GET", "/v1/policies", query=Page)
     async def _list_policies(self, request: RoutedCall) -> s.PolicyList:
@@ -66,7 +66,7 @@ class PolicyApi(QueueApi):
 
     @route("GET", "/v1/tubes/{tube}/policy", Needs.READ, problems=("no-policy",))
     async def _show_policy(self, request: RoutedCall) -> TubePolicy:
-        """Show the policy of a tube."""
+        """Show a tube's policy."""
 
         def query(machine: StateMachine, now_ms: int) -> TubePolicy:
             tube = machine.policies.tubes.get(request.parts["tube"])
@@ -84,7 +84,7 @@ class PolicyApi(QueueApi):
         problems=_POLICY_PROBLEMS,
     )
     async def _set_policy(self, request: RoutedCall) -> TubePolicy:
-        """Set or replace the policy of a tube."""
+        """Set or replace a tube's policy."""
         try:
             policy = to_policy(request.body)
         except ValueError as error:
@@ -99,7 +99,7 @@ class PolicyApi(QueueApi):
         problems=("policy-changed", "older-node", "outcome-unknown"),
     )
     async def _unset_policy(self, request: RoutedCall) -> None:
-        """Remove the policy of a tube."""
+        """Remove a tube's policy."""
         await self._change_policy(request, None)
 
     async def _change_policy(self, request: RoutedCall, policy: Policy | None) -> int:
@@ -110,7 +110,7 @@ class PolicyApi(QueueApi):
             case r.PoliciesSet(version=version):
                 return version
             case r.PolicyRefused(why="conflict", version=version):
-                has = f"It has version {version}." if version else "The tube has no policy."
+                has = f"The current version is {version}." if version else "The tube has no policy."
                 raise Rejected("policy-changed", has)
             case r.PolicyRefused(why="circle"):
                 raise Rejected(
@@ -130,7 +130,8 @@ class PolicyApi(QueueApi):
         selection = _selection(request, filters, from_ms, before_ms)
 
         def query(machine: StateMachine, now_ms: int) -> s.DeadCount:
-            # Exclude jobs that die or are buried later. Their log time is not before the current.
+            # Exclude jobs that die or are buried later. Their timestamps are at least the current
+            # log time.
             before = min(selection.before_ms or now_ms, max(1, machine.now_ms))
             limited = msgspec.structs.replace(
                 selection, before_ms=before, up_to=selection.up_to or max(1, machine.last_id)
@@ -153,7 +154,7 @@ class PolicyApi(QueueApi):
         problems=("older-node", "outcome-unknown"),
     )
     async def _replay(self, request: RoutedCall) -> s.Replayed:
-        """Move, kick or delete dead letters and buried jobs, in one step."""
+        """Move, kick or delete one batch of dead letters and buried jobs."""
         filters: s.Replay = request.body
         from_ms, before_ms = (
             s.to_log_time_ms(date) if date is not None else 0
@@ -174,7 +175,7 @@ class PolicyApi(QueueApi):
         problems=("older-node", "outcome-unknown"),
     )
     async def _clear(self, request: RoutedCall) -> s.Replayed:
-        """Delete all jobs of a tube in one state, in one step."""
+        """Delete one batch of a tube's jobs in a given state."""
         body: s.Clear = request.body
         operation = operations.Clear(request.parts["tube"], body.state, after=body.after)
         reply = await self._command(request, c.Perform, operation)

@@ -1,4 +1,4 @@
-"""Errors of HTTP calls as problem details (RFC 9457)."""
+"""HTTP errors as problem details (RFC 9457)."""
 
 from __future__ import annotations
 
@@ -42,17 +42,17 @@ PROBLEMS: dict[str, ProblemKind] = {
     "not-authorized": ProblemKind(
         403,
         "The user is not authorized",
-        "An operator of the cluster can grant the right (`raftd grant`).",
+        "A cluster operator can grant the right (`raftd grant`).",
     ),
     "cross-site": ProblemKind(
         403,
-        "The request comes from a page of another site",
-        "Only pages of the same host and port can make changes.",
+        "Cross-site requests are not allowed",
+        "Only pages served from the same host and port can make changes.",
     ),
     "unknown-name": ProblemKind(
         403,
         "The host name is unknown",
-        "Use an address of a node, or add the name to `http_names` in the configuration.",
+        "Use a node's address, or add the name to `http_names` in the configuration.",
     ),
     "read-only": ProblemKind(
         403,
@@ -70,7 +70,7 @@ PROBLEMS: dict[str, ProblemKind] = {
         404, "The job does not exist", "It was deleted, or the user cannot read it."
     ),
     "no-such-method": ProblemKind(
-        405, "The path does not support the method", "The header Allow lists the supported methods."
+        405, "The path does not support the method", "The Allow header lists the supported methods."
     ),
     "too-slow": ProblemKind(
         408, "The request did not arrive in time", "Send the whole request within ten seconds."
@@ -100,19 +100,19 @@ PROBLEMS: dict[str, ProblemKind] = {
         "Try again in a second, or use a token.",
     ),
     "over-quota": ProblemKind(
-        429, "The quota of the user is exhausted", "Nothing was done. Try again later."
+        429, "The user's quota is exceeded", "Nothing was changed. Try again later."
     ),
     "bad-job": ProblemKind(422, "The job is invalid", "The detail names the conflicting values."),
     "no-result": ProblemKind(
         404,
         "The result of the job is unknown",
-        "Results are only kept if the tube policy has `retain_s`, and for that time.",
+        "Results are kept only for the tube policy's `retain_s`, if set.",
     ),
     "no-schedule": ProblemKind(404, "The schedule does not exist", "Create it with PUT."),
     "schedule-changed": ProblemKind(
         409,
-        "The schedule has another version",
-        "It was changed meanwhile. Read the current version and try again.",
+        "The schedule version does not match",
+        "It was modified concurrently. Read the current version and try again.",
     ),
     "bad-schedule": ProblemKind(
         422, "The schedule is invalid", "The detail names the invalid field."
@@ -120,14 +120,14 @@ PROBLEMS: dict[str, ProblemKind] = {
     "no-policy": ProblemKind(404, "The tube has no policy", "Create one with PUT."),
     "policy-changed": ProblemKind(
         409,
-        "The policy has another version",
-        "It was changed meanwhile. Read the current version and try again.",
+        "The policy version does not match",
+        "It was modified concurrently. Read the current version and try again.",
     ),
     "bad-policy": ProblemKind(422, "The policy is invalid", "The detail names the invalid field."),
     "older-node": ProblemKind(409, "Not all nodes support this feature", "Upgrade all nodes."),
-    "tube-not-empty": ProblemKind(409, "The tube has jobs", "Delete the jobs first."),
+    "tube-not-empty": ProblemKind(409, "The tube is not empty", "Delete the jobs first."),
     "refused": ProblemKind(
-        409, "The cluster rejected the request", "The detail has the reason. Nothing was changed."
+        409, "The cluster rejected the request", "The detail gives the reason. Nothing was changed."
     ),
     "job-too-large": ProblemKind(
         413,
@@ -147,29 +147,29 @@ PROBLEMS: dict[str, ProblemKind] = {
     ),
     "bad-place": ProblemKind(
         422,
-        "The start of the page is invalid",
-        "Use `after` of the previous page, with the same sort order.",
+        "The page cursor is invalid",
+        "Use `after` from the previous page, with the same sort order.",
     ),
     "no-users": ProblemKind(
         409,
         "Authentication is disabled",
-        "The cluster has no users. `raftd init` creates the first.",
+        "The cluster has no users. Create one with `raftd init`.",
     ),
-    "no-snapshot": ProblemKind(503, "No snapshot could be written", "The detail has the reason."),
+    "no-snapshot": ProblemKind(503, "No snapshot could be written", "The detail gives the reason."),
     "not-declared": ProblemKind(
         409,
         "The tube was not declared",
         "An undeclared tube is removed when it is empty and unused.",
     ),
     "internal": ProblemKind(
-        500, "Internal error", "The log of the node has the traceback. Please report it."
+        500, "Internal error", "The traceback is in the node's log. Please report it."
     ),
     "too-many-streams": ProblemKind(
         503, "Too many event streams on this node", "Use another node."
     ),
     "not-ready": ProblemKind(503, "The node is starting", "Try again, or use another node."),
     "stopping": ProblemKind(
-        503, "The node is stopping", "The request may take effect. Use another node."
+        503, "The node is stopping", "The request may still take effect. Use another node."
     ),
     "draining": ProblemKind(503, "The node is draining and rejects new jobs", "Use another node."),
     "overloaded": ProblemKind(
@@ -185,11 +185,11 @@ PROBLEMS: dict[str, ProblemKind] = {
     "outcome-unknown": ProblemKind(
         503,
         "The outcome is unknown",
-        "The request may take effect. A put with an idempotency key can safely be repeated.",
+        "The request may still take effect. A put with an idempotency key is safe to retry.",
     ),
 }
 
-#: Earlier names of problem types, with the current names.
+#: Former problem type names, mapped to their current names.
 ALIASES = {"no-room": "overloaded"}
 PROBLEMS.update({alias: PROBLEMS[name] for alias, name in ALIASES.items()})
 
@@ -197,7 +197,7 @@ PROBLEMS.update({alias: PROBLEMS[name] for alias, name in ALIASES.items()})
 class Problem(msgspec.Struct, omit_defaults=True):
     """A problem document.
 
-    `success` is for callers of `/topic` and `/message`. `aliases` has the earlier names of `type`.
+    `success` is for callers of `/topic` and `/message`. `aliases` lists former names of `type`.
     """
 
     type: str

@@ -27,7 +27,7 @@ from raftd.web.shapes import PARTS
 from raftd.web.site import JSON, Call
 from raftd.wire.policy import TUBE_NAME
 
-#: The maximum size in bytes of a body in which integers can have the format 3.0. They require a
+#: The maximum size in bytes of a body in which integers may be written as 3.0, which requires a
 #: slower decoder.
 WHOLE_NUMBER_BYTES = 16 << 10
 
@@ -60,11 +60,11 @@ class Needs(Enum):
 
 
 class Route(msgspec.Struct, frozen=True, kw_only=True):
-    """A call of the API.
+    """An API endpoint.
 
     `path` contains parameters in the format `{name}`. `body` is the type of the JSON body, or None.
     `raw` is the type of the headers if the body can also be binary. `answer` is the type of the
-    reply, or None. `problems` are the problem types of this call, in addition to those of all calls
+    reply, or None. `problems` are the problem types of this call, in addition to the common ones
     (`openapi.py`).
     """
 
@@ -73,7 +73,7 @@ class Route(msgspec.Struct, frozen=True, kw_only=True):
     answer: Any
     needs: Needs
     status: int = 200
-    also: tuple[int, ...] = ()  # further status codes for success
+    also: tuple[int, ...] = ()  # additional success status codes
     query: type[msgspec.Struct] = Nothing
     body: Any = None
     body_is_optional: bool = False
@@ -83,7 +83,7 @@ class Route(msgspec.Struct, frozen=True, kw_only=True):
     is_of_session: bool = False  # whether the call only changes the browser session
     kind: str = JSON  # the media type of the reply
     failures: tuple[int, ...] = ()  # status codes with the body `{"success": false}`
-    events: dict[str, Any] = {}  # the types of the data of its server-sent events, by name
+    events: dict[str, Any] = {}  # payload types of server-sent events, by name
     links: dict[str, dict[str, Any]] = {}  # OpenAPI links: calls that can use the reply, by name
     summary: str = ""
     name: str = ""
@@ -118,8 +118,8 @@ def route(
     """Mark a method as the handler of a route. `rest` contains other fields of `Route`.
 
     The method returns the body of the reply. It returns None if the reply has no body, or if it has
-    already sent the reply. The default of `answer` is the annotated return type. The first line of
-    the docstring is the summary in the specification.
+    already sent the reply. `answer` defaults to the annotated return type. The first line of the
+    docstring is the summary in the specification.
     """
 
     def mark(function: _Method) -> _Method:
@@ -141,7 +141,7 @@ def route(
 
 
 def routes_of(owner: object) -> list[Route]:
-    """Return the routes of the methods of `owner`, an object or a class, in order of definition."""
+    """Return the routes defined by `owner`, an object or a class, in definition order."""
     kind = owner if isinstance(owner, type) else type(owner)
     return [
         msgspec.structs.replace(function.route, handler=getattr(owner, name))
@@ -166,13 +166,13 @@ class RoutedCall:
 
     @property
     def permissions(self) -> Permissions:
-        """The current permissions of the caller."""
+        """The caller's current permissions."""
         return Permissions(self._node, self.call.login)
 
     def find_problem(self, machine: StateMachine, otherwise: str, *rights: Right) -> str:
         """Return the problem type for a call that has not changed the job in the path.
 
-        This is `otherwise` if the caller has one of the `rights` to the job. If not, the type only
+        This is `otherwise` if the caller has one of the `rights` on the job. If not, the type only
         reveals that the job exists if the caller can read it.
         """
         job = machine.jobs.get(self.parts["id"])
@@ -195,7 +195,7 @@ class BadRequest(Rejected):
 
 
 class Router:
-    """Passes calls to the handlers of `routes`. All paths must have the same first part."""
+    """Passes calls to the handlers of `routes`. All paths must share their first segment."""
 
     def __init__(self, routes: list[Route], node: Node, dashboard: Dashboard) -> None:
         self.routes = routes
@@ -208,7 +208,7 @@ class Router:
         }
 
     async def handles(self, call: Call) -> bool:
-        """Reply if the path belongs to this router. Return whether it does."""
+        """Dispatch the request to its route. Return whether it was handled."""
         if call.parts[0] != self.routes[0].path.split("/")[1]:
             return False
         matching = [
@@ -236,7 +236,7 @@ class Router:
         return True
 
     def _is_read_only(self, call: Call) -> bool:
-        """Return whether the call belongs to a read-only session of the dashboard."""
+        """Return whether the call belongs to a read-only dashboard session."""
         if call.session is not None and call.session.is_read_only:
             return True
         return self._dashboard is Dashboard.READ_ONLY and call.header(PAGE_HEADER) is not None
@@ -265,7 +265,7 @@ class Router:
     def _body(self, call: Call, route: Route) -> Any:
         if route.body is None:
             if call.body:
-                raise BadRequest("this call has no body")
+                raise BadRequest("this call does not accept a body")
             return None
         kind = (call.header("Content-Type") or "").partition(";")[0].strip().lower()
         if route.raw is not None and kind == RAW:
@@ -291,14 +291,14 @@ class Router:
 
 
 def to_utf8(body: bytes) -> bytes:
-    """Convert a JSON body to UTF-8 without a byte order mark. Windows programs also send UTF-16.
+    """Convert a JSON body to UTF-8 without a byte order mark. Windows programs may send UTF-16.
     Raises UnicodeDecodeError."""
     encoding = json.detect_encoding(body)
     return body if encoding == "utf-8" else body.decode(encoding).encode()
 
 
 def _convert_whole_floats(value: Any) -> Any:
-    """Convert all floats without a fraction to integers, also in lists and dictionaries."""
+    """Recursively convert whole-number floats to integers."""
     if isinstance(value, float) and value.is_integer():
         return int(value)
     if isinstance(value, list):
@@ -346,7 +346,7 @@ def convert(value: Any, kind: Any, what: str) -> Any:
 
 
 def describe_error(error: Exception) -> str:
-    """Convert an error of msgspec to a message for users."""
+    """Convert a msgspec error to a user-facing message."""
     if "truncated" in str(error):
         return "invalid JSON: it is empty or incomplete, or contains an unpaired surrogate"
     return _PATTERN.sub(

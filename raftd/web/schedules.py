@@ -22,7 +22,7 @@ from raftd.wire.schedule import ScheduleDocument, to_plan
 
 
 class ScheduleApi(QueueApi):
-    """The calls for schedules."""
+    """Schedule endpoints."""
 
     @route("GET", "/v1/schedules", query=Page)
     async def _list_schedules(self, request: RoutedCall) -> s.ScheduleList:
@@ -88,7 +88,7 @@ class ScheduleApi(QueueApi):
         problems=("schedule-changed", "older-node", "outcome-unknown"),
     )
     async def _remove_schedule(self, request: RoutedCall) -> None:
-        """Remove a schedule. Its jobs stay."""
+        """Remove a schedule. Existing jobs are not affected."""
         name = request.parts["name"]
         await self._submit(request, operations.SetSchedule(name, None, request.query.wanted))
 
@@ -111,7 +111,7 @@ class ScheduleApi(QueueApi):
         problems=("no-schedule", "tube-full", "older-node", "outcome-unknown"),
     )
     async def _run_schedule(self, request: RoutedCall) -> s.Stored:
-        """Put the job of a schedule now."""
+        """Put a schedule's job now."""
         reply = await self._submit(request, operations.RunSchedule(request.parts["name"]))
         return s.Stored([reply.first])
 
@@ -121,7 +121,7 @@ class ScheduleApi(QueueApi):
         """Run an operation and return the changed schedule. Raises Rejected."""
         await self._submit(request, operation)
         schedule = self._node.machine.schedules.by_name.get(request.parts["name"])
-        if schedule is None:  # removed at the same time
+        if schedule is None:  # removed concurrently
             raise Rejected("no-schedule")
         return s.schedule_view(schedule)
 
@@ -134,7 +134,11 @@ class ScheduleApi(QueueApi):
             case r.TubeFull():
                 raise Rejected("tube-full", headers={"Retry-After": "1"})
             case r.ScheduleRefused(why="conflict", version=version):
-                has = f"It has version {version}." if version else "The schedule does not exist."
+                has = (
+                    f"The current version is {version}."
+                    if version
+                    else "The schedule does not exist."
+                )
                 raise Rejected("schedule-changed", has)
             case r.ScheduleRefused():
                 raise Rejected(

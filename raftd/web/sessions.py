@@ -1,9 +1,9 @@
 """Browser sessions, which are identified by a cookie.
 
-Browsers need a cookie because they cannot send other credentials for event streams. It is a random
-value that this process stores for up to twelve hours. Scripts cannot read it, and browsers do not
-send it with requests from other sites. They do send it to all ports of a host, so changes also
-require a secret that only the dashboard page knows.
+Browsers need a cookie because they cannot send other credentials for event streams. The cookie is a
+random value that this process stores for up to twelve hours. Scripts cannot read it, and browsers
+do not send it with requests from other sites. They do send it to all ports of a host, so changes
+also require a secret that only the dashboard page knows.
 """
 
 from __future__ import annotations
@@ -21,14 +21,13 @@ from raftd.server.access import Permissions
 
 #: The maximum duration of a session in seconds.
 SESSION_S = 12 * 3600
-#: The maximum number of sessions of a user, and of all users. A new one replaces the least recently
-#: used one.
+#: The maximum number of sessions per user and in total. The least recently used is evicted.
 SESSIONS_PER_USER = 20
 BROWSER_SESSIONS = 1_000
 #: The maximum number of characters of a Cookie header that are searched.
 COOKIE_CHARACTERS = 8 << 10
 
-#: The header with the secret of the page. It is empty before the user has signed in.
+#: The header that carries the page secret. It is empty before the user has signed in.
 PAGE_HEADER = "Raftd-Page"
 
 
@@ -65,7 +64,7 @@ class BrowserSession:
         )
 
     def is_from_page(self, header: str | None) -> bool:
-        """Return whether `header`, the value of PAGE_HEADER, is the secret of the page."""
+        """Return whether `header`, the value of PAGE_HEADER, is the page's secret."""
         return header is not None and hmac.compare_digest(header.encode(), self.secret.encode())
 
 
@@ -78,7 +77,7 @@ class BrowserSessions:
         self._name = f"raftd-{sha256(cluster.encode()).hexdigest()[:8]}-{node}"
         self._sessions: OrderedDict[str, BrowserSession] = (
             OrderedDict()
-        )  # the most recently used one is the last
+        )  # least recently used first
 
     def _cookie_name(self, is_secure: bool) -> str:
         """Return the name of the cookie. Browsers accept the prefix `__Host-` only over TLS, and
@@ -106,8 +105,8 @@ class BrowserSessions:
     def find(self, cookies: str | None, is_secure: bool) -> BrowserSession | None:
         """Return the session that the Cookie header identifies, or None.
 
-        This does not use Python's cookie parser, which needs a second for some of the cookies that
-        other servers on the host could set.
+        This does not use Python's cookie parser, which takes a second on some cookies that other
+        servers on the host could set.
         """
         name = self._cookie_name(is_secure)
         for part in (cookies or "")[:COOKIE_CHARACTERS].split(";"):

@@ -1,7 +1,7 @@
 """Request and reply bodies of `/v1`.
 
-They validate requests and generate the OpenAPI specification. Times are in seconds, and dates in
-RFC 3339, in log time. A job body is a string, or base64 if it is not UTF-8.
+These types validate requests and generate the OpenAPI specification. Durations are in seconds;
+timestamps are log time in RFC 3339 format. A job body is a string, or base64 if it is not UTF-8.
 """
 
 from __future__ import annotations
@@ -30,8 +30,8 @@ RESERVE_TUBES = 100
 
 _U32 = 0xFFFF_FFFF
 
-#: The id of an event: the index of its log entry and its number in this entry, or "". `stream.py`
-#: validates it.
+#: An event id: the log index and the event's number within that entry, or "". `stream.py` validates
+#: it.
 EventId = Annotated[str, Meta(extra_json_schema={"pattern": r"^([0-9]{1,18}\.[0-9]{1,9})?$(?!\n)"})]
 JobId = Annotated[int, Meta(ge=1, le=(1 << 63) - 1)]
 NodeId = Annotated[int, Meta(ge=1, le=(1 << 31) - 1)]
@@ -40,9 +40,7 @@ Token = Annotated[
     Meta(
         ge=1,
         le=(1 << 63) - 1,
-        description=(
-            "Token of the reservation. Later reservations, also of other jobs, have greater tokens."
-        ),
+        description=("Reservation token. Tokens increase monotonically across all jobs."),
     ),
 ]
 Priority = Annotated[int, Meta(ge=0, le=_U32, description="0 is the highest priority.")]
@@ -68,8 +66,7 @@ def ms(seconds: float) -> int:
 
 
 def to_log_time_ms(date: datetime) -> int:
-    """Convert a date to log time in milliseconds. Dates out of range become the first or the last
-    valid time."""
+    """Convert a date to log time in milliseconds, clamped to the valid range."""
     return min(max(1, ms(date.timestamp())), _LAST_MS)
 
 
@@ -89,7 +86,7 @@ class _Given(Struct, forbid_unknown_fields=True):
 
 
 class Unique(_Given):
-    """A unique key: while the tube has a job with this key, no other job with it is put."""
+    """A unique key: a tube accepts only one job with this key at a time."""
 
     key: Annotated[str, Meta(min_length=1, max_length=UNIQUE_CHARACTERS)]
     until: Annotated[
@@ -115,8 +112,8 @@ class Unique(_Given):
 
 
 class NewJob(_Given):
-    """A job to put, with either `body` or `base64`. The default priority and time to run are those
-    of the tube policy, or 65536 and 60 s."""
+    """A job to put, with either `body` or `base64`. The default priority and time to run come from
+    the tube policy, falling back to 65536 and 60 s."""
 
     body: str | UnsetType = UNSET
     base64: Base64 | UnsetType = UNSET
@@ -125,9 +122,7 @@ class NewJob(_Given):
     run_at: (
         Annotated[
             datetime,
-            Meta(
-                tz=True, description="Time from which the job can be reserved, instead of a delay."
-            ),
+            Meta(tz=True, description="Time at which the job becomes ready, instead of a delay."),
         ]
         | UnsetType
     ) = UNSET
@@ -137,7 +132,7 @@ class NewJob(_Given):
 
 NewJobs = NewJob | Annotated[list[NewJob], Meta(min_length=1, max_length=JOBS_PER_PUT)]
 
-#: Additional JSON Schema of some types, by name.
+#: Additional JSON Schema for some types, by name.
 MORE_SCHEMA = {"NewJob": {"oneOf": [{"required": ["body"]}, {"required": ["base64"]}]}}
 
 
@@ -185,7 +180,7 @@ class Bury(_Given):
 
 
 class Pause(_Given):
-    seconds: Annotated[float, Meta(ge=0, le=_U32, description="0 ends a pause.")]
+    seconds: Annotated[float, Meta(ge=0, le=_U32, description="0 resumes the tube.")]
 
 
 class Kick(_Given):
@@ -193,9 +188,9 @@ class Kick(_Given):
 
 
 class Selected(_Given):
-    """A selection of the dead letters and buried jobs of a tube. `error`: a part of the last error.
-    `origin`: the source tube. `from`, `before`: when the job died or was buried. `up_to`: the
-    maximum id."""
+    """A selection of the dead letters and buried jobs of a tube. `error`: a substring of the last
+    error. `origin`: the source tube. `from`, `before`: when the job died or was buried. `up_to`:
+    the maximum id."""
 
     error: Annotated[str, Meta(max_length=SEARCH_CHARACTERS)] = ""
     origin: TubeName | None = None
@@ -217,7 +212,7 @@ class Replay(Selected):
 
 
 class Clear(_Given):
-    """One step of the deletion of all jobs in one state, with ids greater than `after`."""
+    """One step in clearing a tube: deletes jobs in `state` with ids greater than `after`."""
 
     state: Literal["ready", "delayed", "buried"]
     after: Annotated[int, Meta(ge=0, le=(1 << 63) - 1)] = 0
@@ -249,7 +244,7 @@ class NewMember(_Given):
 
 class Stored(Struct):
     """The ids of the new jobs, in order. `exists`: nothing was put, because the tube already has a
-    job with this unique key; `ids` has the id of the existing job."""
+    job with this unique key; `ids` contains the id of the existing job."""
 
     ids: list[JobId]
     exists: bool | UnsetType = UNSET
@@ -286,7 +281,7 @@ class JobView(Struct):
 
     `left_s`: the remaining delay or time to run. `held_by`: the session that has reserved it;
     `node` is 0 for sessions of the client protocol. `attempts`: the number of failed attempts.
-    `error`: the reason of the last failure, if known. `buried_at`: null unless the job was buried
+    `error`: the reason for the last failure, if known. `buried_at`: null unless the job was buried
     at feature level 6 or later.
     """
 
@@ -343,7 +338,7 @@ class Kicked(Struct):
 class TubeView(Struct):
     """A tube.
 
-    `is_topic`: whether it was declared, so that it exists without jobs. `urgent`: ready jobs with a
+    `is_topic`: whether it was declared, so that it persists when empty. `urgent`: ready jobs with a
     priority below 1024. `bytes`: the size of all job bodies. `policy_version`: 0 without a policy.
     `dead`: jobs that a policy has declared dead. `oldest_s`: the age of the oldest ready job.
     `in_per_s`, `out_per_s`: new and removed jobs per second, measured by this node.
@@ -371,7 +366,7 @@ class TubeView(Struct):
 
 
 class PolicyList(Struct):
-    """Policies, sorted by tube. `more`: there are more; pass the last tube as `after`."""
+    """Policies, sorted by tube. `more`: more results exist; pass the last tube as `after`."""
 
     policies: list[TubePolicy]
     more: bool
@@ -381,7 +376,7 @@ class DeadCount(Struct):
     """The number of selected jobs, and how many of them are `buried`.
 
     `before` and `up_to` exclude later jobs from the selection; pass them to a replay. `more`: the
-    count is not complete; repeat the call with all three and add the counts.
+    count is not complete; repeat the call with `before`, `up_to` and `after`, and sum the counts.
     """
 
     count: int
@@ -406,10 +401,10 @@ class Replayed(Struct):
 class ScheduleView(Struct):
     """A schedule and its state.
 
-    `next` and `last` are occurrences by the clock of the leader, null if unknown. `last_job`: the
-    job of the last occurrence. `put` and `skipped` count occurrences: one is skipped if it was
-    missed, came too early, or the tube was full. `body_omitted`: the body is empty because lists
-    omit bodies.
+    `next` and `last` are occurrence times according to the leader's clock, null if unknown.
+    `last_job`: the job put by the last occurrence. `put` and `skipped` count occurrences: an
+    occurrence is skipped if it was missed, came too early, or the tube was full. `body_omitted`:
+    the body is empty because lists omit bodies.
     """
 
     name: str
@@ -425,15 +420,15 @@ class ScheduleView(Struct):
 
 
 class ScheduleList(Struct):
-    """Schedules, sorted by name. `more`: there are more; pass the last name as `after`."""
+    """Schedules, sorted by name. `more`: more results exist; pass the last name as `after`."""
 
     schedules: list[ScheduleView]
     more: bool
 
 
 class TubeList(Struct):
-    """Tubes. `more`: there are more; pass this `after`. (In a list sorted by name, it is the last
-    name.)"""
+    """Tubes. `more`: more results exist; pass this `after`. (In a list sorted by name, it is the
+    last name.)"""
 
     tubes: list[TubeView]
     more: bool
@@ -441,7 +436,7 @@ class TubeList(Struct):
 
 
 class JobEvent(Struct):
-    """An event of a job. `entry`: the log entry. `number`: the number of the event in this entry.
+    """A job event. `entry`: the log entry. `number`: the number of the event within that entry.
     `by`: the session, or null for a timer. `until`: the end of the delay or time to run."""
 
     entry: int
@@ -466,7 +461,7 @@ class History(Struct):
 
 
 class QueueStats(Struct):
-    """Statistics of the whole queue, as applied by this node, and of the node itself."""
+    """Statistics for this node and its copy of the queue."""
 
     urgent: int
     ready: int
@@ -529,7 +524,7 @@ class TokenView(Struct):
 
 
 class QuotaView(Struct):
-    """The quota of a user. 0: no limit."""
+    """A user's quota. 0: no limit."""
 
     jobs_per_s: int
     bytes_per_s: int
@@ -546,15 +541,15 @@ class UserView(Struct):
 
 
 class UserList(Struct):
-    """Users, sorted by name. `more`: there are more; pass the last name as `after`."""
+    """Users, sorted by name. `more`: more results exist; pass the last name as `after`."""
 
     users: list[UserView]
     more: bool
 
 
 class RecordView(Struct):
-    """A record of the audit log: an action on an object, the user ("" without authentication), the
-    node that received the request, and the log entry. Numbers are consecutive."""
+    """An audit record: the action, its target, the user ("" without authentication), the node that
+    received the request, and the log entry. Numbers are consecutive."""
 
     number: int
     entry: int
@@ -566,18 +561,18 @@ class RecordView(Struct):
 
 
 class RecordList(Struct):
-    """Records, newest first. `more`: there are more; pass the last number as `before`."""
+    """Records, newest first. `more`: more results exist; pass the last number as `before`."""
 
     records: list[RecordView]
     more: bool
 
 
 class SessionView(Struct):
-    """The login of the caller.
+    """The caller's login.
 
     `user`: null without a login. `sees_all`: can read every tube, or operate the cluster.
     `operates`: can operate the cluster. `is_read_only`: the session rejects changes. `secret`:
-    required for changes, in the header Raftd-Page; only the reply to POST contains it.
+    required for changes, in the Raftd-Page header; only the reply to POST contains it.
     """
 
     cluster: str
@@ -594,12 +589,12 @@ class SessionView(Struct):
 
 
 class SeriesView(Struct):
-    """Measurements of this node, oldest first, with one value every `step_s` seconds, null if
+    """Measurements from this node, oldest first, with one value every `step_s` seconds, null if
     unknown.
 
-    Per second: new jobs (`put`), reservations (`taken`), removed jobs (`gone`), expired
-    reservations (`timed_out`). Then jobs by state, and latencies in seconds: of the commit of
-    commands, and of disk syncs.
+    Rates per second: new jobs (`put`), reservations (`taken`), removed jobs (`gone`), expired
+    reservations (`timed_out`). The other series are job counts by state, and commit and fsync
+    latencies in seconds.
     """
 
     step_s: int
@@ -632,7 +627,7 @@ _STATES: dict[State, Literal["ready", "delayed", "reserved", "buried"]] = {
 
 
 class JobList(Struct):
-    """Jobs. `more`: there are more; pass this `after`."""
+    """Jobs. `more`: more results exist; pass this `after`."""
 
     jobs: list[JobView]
     after: str

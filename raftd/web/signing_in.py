@@ -1,4 +1,4 @@
-"""Calls to sign in and out with a browser, and to show the current login (`/v1/session`)."""
+"""Browser sign-in and sign-out, and the current login (`/v1/session`)."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class SessionApi:
 
     @route("GET", "/v1/session", Needs.NOTHING)
     async def _show_session(self, request: RoutedCall) -> s.SessionView:
-        """Show the login of the caller and its permissions."""
+        """Show the caller's login and permissions."""
         return self._view(request)
 
     def _view(self, request: RoutedCall, secret: str = "") -> s.SessionView:
@@ -58,7 +58,7 @@ class SessionApi:
         problems=("no-users",),
     )
     async def _sign_in(self, request: RoutedCall) -> None:
-        """Sign in with a browser. The reply sets a cookie for later calls."""
+        """Start a browser session. The reply sets a cookie for later calls."""
         call = request.call
         if call.login is None or not self._node.has_users:
             raise Rejected("no-users")
@@ -80,7 +80,7 @@ class SessionApi:
 
     @route("DELETE", "/v1/session", is_of_session=True)
     async def _sign_out(self, request: RoutedCall) -> None:
-        """Sign out with a browser."""
+        """End the browser session."""
         call, session = request.call, request.call.session
         if session is not None:
             self._sessions.end(session)

@@ -33,23 +33,23 @@ from raftd.web import problems
 from raftd.web.origin import has_foreign_name, is_foreign
 from raftd.web.sessions import BrowserSession
 
-#: Seconds between checks whether a reply has been sent completely.
+#: Seconds between checks for a fully sent reply.
 SENT_CHECK_S = 0.1
-#: Seconds for which the rest of a rejected request is read. If the connection were closed
-#: immediately, the client might not receive the reply.
+#: Seconds to keep draining a rejected request. If the connection were closed immediately, the
+#: client might not receive the reply.
 HTTP_LINGER_S = 1.0
 #: The maximum time in seconds for receiving a request.
 HTTP_ARRIVAL_S = 10.0
 HTTP_IDLE_S = 60
 #: The maximum total size in bytes of incomplete request bodies.
 HTTP_ARRIVING_BYTES = 64 << 20
-#: The size in bytes that a request body can have in addition to twice the size of the largest job.
-#: (JSON can double the size of a job.)
+#: Bytes allowed in a request body beyond twice the maximum job size. (JSON can double the size of a
+#: job.)
 HTTP_BODY_SLACK = 64 << 10
 
 JSON = "application/json"
-#: Headers of all replies. They prevent browsers from running scripts, showing frames and exposing
-#: replies to other sites.
+#: Headers sent with every reply. They prevent browsers from running scripts, framing replies and
+#: exposing them to other sites.
 _SAFE = {
     "Cache-Control": "no-store",
     "Content-Security-Policy": (
@@ -59,7 +59,7 @@ _SAFE = {
     "Referrer-Policy": "no-referrer",
     "X-Content-Type-Options": "nosniff",
 }
-#: The path of a request target without a path, such as `*` or `host:80`.
+#: The placeholder for a request target without a path, such as `*` or `host:80`.
 NO_PATH = "*"
 
 
@@ -72,13 +72,13 @@ class Call:
             unquote_to_bytes(part).decode("utf-8", "replace")
             for part in _path(request.path).split(b"/")[1:]
         ] or [NO_PATH]
-        #: The query string, not decoded.
+        #: The raw query string.
         self.query: str = request.uri.partition(b"?")[2].decode("ascii", "replace")
         self.body: bytes = request.content.read() if request.content is not None else b""
         self._headers = request.requestHeaders
         self._channel: Channel = request.channel
         self._request: _Request | None = request
-        #: The login of the caller, if any (`callers.py`).
+        #: The caller's login, if any (`callers.py`).
         self.login: Login | None = None
         #: The browser session, if the login comes from its cookie.
         self.session: BrowserSession | None = None
@@ -92,7 +92,7 @@ class Call:
 
     @property
     def is_open(self) -> bool:
-        """Whether the client still waits for a reply."""
+        """Whether the client is still waiting for a reply."""
         return self._request is not None
 
     def header(self, name: str) -> str | None:
@@ -102,12 +102,12 @@ class Call:
 
     @property
     def is_foreign(self) -> bool:
-        """Whether a page of another site has sent the request."""
+        """Whether this is a cross-site request."""
         return is_foreign(self.method, self.header, self._channel.site.names)
 
     @property
     def has_foreign_name(self) -> bool:
-        """Whether a browser uses a host name that no node has."""
+        """Whether a browser used an unrecognized host name."""
         return has_foreign_name(self.method, self.header, self._channel.site.names)
 
     def _client_disconnected(self, failure: Failure) -> None:
@@ -156,9 +156,9 @@ class Call:
         return self._channel.known_logins
 
     def log_in(self, login: Login) -> bool:
-        """Log the connection in. Return False if this exceeds the connection quota of the user.
+        """Log the connection in. Return False if this exceeds the user's connection quota.
 
-        This removes earlier logins, because a proxy can send the requests of several users over one
+        This removes earlier logins, because a proxy can send requests from several users over one
         connection.
         """
         return self._channel.log_in(login)
@@ -184,7 +184,7 @@ class Call:
         self.problem("internal")
 
     def leaving(self, on_sent: Callable[[bool], None]) -> None:
-        """Call `on_sent` when the reply has been sent, with whether the client was still connected.
+        """Once the reply is sent, call `on_sent` with True if the client was still connected.
 
         The call happens in a later reactor iteration. The connection is closed if the client reads
         nothing for too long.
@@ -196,8 +196,8 @@ class Call:
     ) -> Stream | None:
         """Start a streamed reply. Return None if the client has disconnected, or for HEAD requests.
 
-        `producer` (an IPushProducer) is paused while the client reads too slowly, and stopped when
-        the client disconnects.
+        `producer` (an IPushProducer) is paused while the client is reading too slowly, and stopped
+        when the client disconnects.
         """
         request = self._take_request()
         if request is None:
@@ -223,7 +223,7 @@ def _path(target: bytes) -> bytes:
 
 
 class Stream:
-    """A reply that is sent in parts."""
+    """A streamed reply."""
 
     def __init__(self, request: _Request) -> None:
         self._request = request
@@ -252,7 +252,7 @@ def _begin(request: _Request, status: int, kind: str, headers: Mapping[str, str]
 
 
 def _headers(status: int, kind: str) -> dict[str, str]:
-    """Return the headers of all replies with this status and media type."""
+    """Return the headers common to all replies with this status and media type."""
     content = {} if status in http.NO_BODY_CODES else {"Content-Type": kind}
     return {**content, "Date": http.datetimeToString().decode(), **_SAFE}
 
@@ -266,7 +266,7 @@ async def respond(call: Call, handler: Handler) -> None:
     """Call the handler. If it raises an exception, reply with an error."""
     try:
         await handler(call)
-    except CancelledError:  # the call has its reply, or the client has disconnected
+    except CancelledError:  # already answered, or the client has disconnected
         pass
     except problems.Rejected as rejected:
         call.problem(rejected.problem, str(rejected), rejected.headers)
@@ -286,8 +286,8 @@ class _Request(http.Request):
         self._max_bytes: int = self.channel.max_body_bytes()
         if length is not None and length > self._max_bytes:
             self._too_large()
-        # For more than 100 kB, Twisted would create a temporary file. The limit on connections does
-        # not include its descriptor.
+        # Above 100 kB, Twisted would use a temporary file, whose descriptor the connection limit
+        # does not account for.
         self.content = BytesIO()
 
     def handleContentChunk(self, data: bytes) -> None:
@@ -322,8 +322,8 @@ class _Request(http.Request):
     _arrived = 0
 
     def process(self) -> None:
-        """Handle the complete request. If there are many, wait for a later reactor iteration, so
-        that heartbeats are not delayed."""
+        """Handle the complete request. Under load, wait for a later reactor iteration, so that
+        heartbeats are not delayed."""
         limiter = self.channel.site.limiter
         if self._refused:
             return
@@ -334,7 +334,7 @@ class _Request(http.Request):
             limiter.wait(self)
 
     def resume(self) -> None:
-        """As `LimitedConnection.resume`."""
+        """See `LimitedConnection.resume`."""
         self._serve()
 
     def hung_up(self, is_gone: bool) -> None:
@@ -355,7 +355,7 @@ class _Request(http.Request):
 
 
 class Channel(http.HTTPChannel):
-    """A connection."""
+    """An HTTP connection."""
 
     requestFactory = cast(Any, _Request)
     maxHeaders = 100
@@ -372,7 +372,7 @@ class Channel(http.HTTPChannel):
         self.call: Call | None = None
 
     def log_in(self, login: Login) -> bool:
-        """As `Call.enters`."""
+        """See `Call.log_in`."""
         self.known_logins.clear()
         is_accepted = self.site.authentication.log_in(self.site.node, login, self)
         if is_accepted:
@@ -387,15 +387,15 @@ class Channel(http.HTTPChannel):
 
     @property
     def is_login_required(self) -> bool:
-        """As `UnauthenticatedConnection.is_login_required`."""
+        """See `UnauthenticatedConnection.is_login_required`."""
         return self.site.node.has_users
 
     def check_login(self) -> bool:
-        """As `UnauthenticatedConnection.check_login`: each request has its own login."""
+        """See `UnauthenticatedConnection.check_login`: each request has its own login."""
         return False
 
     def abort(self) -> None:
-        """As `UnauthenticatedConnection.abort`."""
+        """See `UnauthenticatedConnection.abort`."""
         self.transport.abortConnection()
 
     def login_ended(self) -> None:
@@ -414,8 +414,8 @@ class Channel(http.HTTPChannel):
         return max(HTTP_BODY_BYTES, self.site.node.max_job_size * 2 + HTTP_BODY_SLACK)
 
     def leaving(self, on_sent: Callable[[bool], None]) -> None:
-        """As `Call.leaving`. The first check is in the next iteration, because a disconnect may not
-        have been detected yet."""
+        """See `Call.leaving`. The first check is in the next iteration, because a disconnect may
+        not have been detected yet."""
         self.callLater(0, partial(self._check_sent, on_sent, unsent(self.transport), 0.0))
 
     def _check_sent(self, on_sent: Callable[[bool], None], before: int, idle_s: float) -> None:
@@ -446,7 +446,7 @@ class Channel(http.HTTPChannel):
         """Drop requests that arrive before the reply to the current request, and close the
         connection after this reply.
 
-        The connection is still read, so that it detects a disconnect.
+        Keep reading in order to detect a disconnect.
         """
         if self._is_refused:
             return
@@ -535,7 +535,7 @@ class Site(http.HTTPFactory):
         handler: Handler,
         names: frozenset[str],
     ) -> None:
-        """`names` are the host names of the cluster, in the format of `origin.host_name`."""
+        """`names` are the cluster's host names, normalized by `origin.host_name`."""
         super().__init__(timeout=HTTP_IDLE_S, reactor=clock)
         self.clock = clock
         self.counters = counters
@@ -548,7 +548,7 @@ class Site(http.HTTPFactory):
         self.arriving_bytes = 0
 
     def log_refusal(self, call: Call, reason: str, detail: str) -> None:
-        """As `Call.log_refusal`."""
+        """See `Call.log_refusal`."""
         self.limiter.refusals["http", reason] += 1
         user = Permissions(self.node, call.login).user
         if self.limiter.can_log(call.host):

@@ -1,8 +1,8 @@
 """Server-sent events (`/events`).
 
-The id of a job event is its position in the log, which is the same on every node. A client can
-therefore continue on any node with Last-Event-ID and receives every event exactly once, unless the
-node no longer has the events.
+A job event's id is its position in the log, which is the same on every node. A client can therefore
+resume on any node with Last-Event-ID and receive every event exactly once, unless the node no
+longer has the events.
 """
 
 from __future__ import annotations
@@ -29,13 +29,13 @@ from raftd.wire.policy import TubeName
 
 #: The maximum number of streams.
 EVENT_STREAMS = 256
-#: The maximum number of events that all streams together receive in one loop iteration.
+#: The maximum number of events sent per loop iteration, across all streams.
 EVENTS_PER_ITERATION = 4_000
 #: Seconds between heartbeats. A client that has read nothing since the last heartbeat is
 #: disconnected.
 EVENT_BEAT_S = 10.0
 
-#: Events that only users who can read all tubes receive.
+#: Events sent only to users who can read all tubes.
 _FOR_OVERVIEW = frozenset({"note", "gateway-closed", "gateway-silent"})
 
 EVENT_STREAM = "text/event-stream; charset=utf-8"
@@ -57,7 +57,7 @@ class LastEvent(msgspec.Struct):
 
 
 class RoleEvent(msgspec.Struct):
-    """The role of this node."""
+    """This node's role."""
 
     node: int
     role: _Role
@@ -88,7 +88,7 @@ class GatewayClosedEvent(msgspec.Struct):
 
 
 class GatewaySilentEvent(msgspec.Struct):
-    """The cluster has released the jobs of the clients of node `silent`."""
+    """The cluster has released the jobs reserved through node `silent`."""
 
     node: int
     silent: int
@@ -96,7 +96,7 @@ class GatewaySilentEvent(msgspec.Struct):
 
 
 class GapEvent(msgspec.Struct):
-    """Events before the log entry `known_from` are no longer known."""
+    """Events before the log entry `known_from` are no longer available."""
 
     known_from: int
 
@@ -143,7 +143,7 @@ class Events:
         problems=("cross-site", "too-many-streams"),
     )
     def _stream_events(self, call: Call) -> None:
-        """Stream events of jobs and of this node."""
+        """Stream job and node events."""
         recent = self._node.job_events
         filters = read_query(call.query, EventQuery)
         named = call.header("Last-Event-ID") or filters.last_event_id
@@ -176,10 +176,10 @@ class Events:
         self.resume(listener)
 
     def _check_position(self, listener: EventListener) -> None:
-        """Check the position of a client whose last event is not in the log of this node yet.
+        """Check the position of a client whose last event is not in this node's log yet.
 
-        Either this node lags behind, or the event is from before a restore of the cluster. A
-        linearizable read shows which of the two is the case.
+        Either this node lags behind, or the event predates a restore. A linearizable read
+        distinguishes the two cases.
         """
         session = self._node.open_session(lambda: None)
 
@@ -208,8 +208,8 @@ class Events:
         self._node.job_events.when_more = self._events_added
 
     def _events_added(self) -> None:
-        """Schedule the sending of new job events at the end of the loop iteration, because one
-        iteration can add many events."""
+        """Send new job events at the end of the loop iteration, because one iteration can add many
+        events."""
         self._node.call_at_iteration_end(self._iteration_ended)
 
     def _iteration_ended(self) -> None:
@@ -257,7 +257,7 @@ class Events:
 
 @implementer(IPushProducer)
 class EventListener:
-    """An event stream of one client."""
+    """One client's event stream."""
 
     stream: Stream
 
@@ -282,7 +282,7 @@ class EventListener:
         self._unsent = 0  # at the last check
 
     def send(self, event: str, fields: dict[str, object]) -> None:
-        """Send an event of the node. It is dropped if the client reads too slowly."""
+        """Send a node event. It is dropped if the client is reading too slowly."""
         if self._is_over(self._node):
             return
         is_allowed = event not in _FOR_OVERVIEW or Permissions(self._node, self._login).can_read_all
@@ -327,7 +327,7 @@ class EventListener:
             self.stream.finish()
 
     def _wants(self, event: JobEvent) -> bool:
-        # The client may have received events from another node that this node adds only now.
+        # The client may already have received these events from a node that is further ahead.
         return (
             event.place > self._after
             and (not self._tubes or event.tube in self._tubes)
@@ -367,7 +367,7 @@ class EventListener:
         self._unsent = unsent
 
     def pauseProducing(self) -> None:
-        """Pause: the client reads too slowly."""
+        """Pause: the client is reading too slowly."""
         self._is_paused = True
 
     def resumeProducing(self) -> None:
@@ -388,7 +388,7 @@ def can_begin(call: Call, is_full: bool) -> bool:
     elif call.is_foreign and (call.header("Origin") or call.header("Sec-Fetch-Site")):
         call.problem(
             "cross-site"
-        )  # a page of another site could not read the stream, but would use up a slot
+        )  # another site could not read the stream, but would use up a slot
     elif is_full:
         call.problem("too-many-streams")
     else:
@@ -397,7 +397,7 @@ def can_begin(call: Call, is_full: bool) -> bool:
 
 
 def is_login_active(node: Node, login: Login | None, session: BrowserSession | None) -> bool:
-    """Return whether the login is still valid, and the browser session if it is not None."""
+    """Return whether the login and the browser session, if any, are still valid."""
     if not node.has_users:
         return True
     if session is not None:

@@ -1,8 +1,8 @@
-"""The data of the dashboard as server-sent events (`/summary`).
+"""Dashboard data as server-sent events (`/summary`).
 
-Each page has only one stream, because browsers limit the number of connections to a host. It
-receives summaries instead of single job events, and only data of the visible tubes. No summaries
-are computed while no page is open.
+Each page has only one stream, because browsers limit the number of connections to a host. The
+stream carries summaries rather than individual job events, and covers only the visible tubes. No
+summaries are computed while no page is open.
 """
 
 from __future__ import annotations
@@ -35,27 +35,26 @@ from raftd.web.tables import TubePage, TubeTable, check_place
 from raftd.wire.peer import PeerStatusReply
 from raftd.wire.policy import TubeName
 
-#: The minimum time in seconds between two summaries of a page.
+#: The minimum time in seconds between summaries sent to a page.
 SUMMARY_S = 1.0
-#: The time in seconds between two summaries if nothing has changed.
+#: The time in seconds between summaries if nothing has changed.
 QUIET_S = 2.0
-#: Seconds between two checks for changes.
+#: Seconds between checks for changes.
 _CHECK_S = 0.125
 #: The maximum number of streams.
 SUMMARY_STREAMS = 100
 STREAMS_PER_USER = 20
-#: The maximum share of processor time for one page.
+#: The maximum share of CPU time for one page.
 PAGE_SHARE = 0.02
 #: The number of stored role changes.
 ROLES_KEPT = 20
-#: Seconds after which a member without a reply is shown as not connected.
+#: Seconds after which an unresponsive member is shown as disconnected.
 SILENT_S = 3.0
-#: Seconds after the first request in which a missing reply does not mean that a member is
-#: disconnected.
+#: Seconds to wait for a member's first reply before showing it as disconnected.
 FIRST_REPLY_S = 1.0
-#: Seconds after which a stream that takes no data is closed.
+#: Seconds after which a stalled stream is closed.
 STUCK_S = 30.0
-#: Milliseconds after its last reservation for which a client is counted as a worker of the tube.
+#: How long a client counts as a worker after its last reservation, in milliseconds.
 WORKER_MS = 60_000
 #: The maximum number of events, and of reservations, that are scanned for workers (about 1 ms).
 WORKERS_SCANNED = 10_000
@@ -84,7 +83,7 @@ class NodeRow(msgspec.Struct):
 
 
 class RoleView(msgspec.Struct):
-    """A role change of this node, or a new leader. `time` is from the wall clock of this node."""
+    """A role change on this node, or a new leader. `time` is from this node's wall clock."""
 
     time: str
     role: str
@@ -139,7 +138,7 @@ class SummaryView(msgspec.Struct):
 
 
 def count_workers(machine: StateMachine, events: JobEventBuffer, tube: Tube) -> int:
-    """Return the number of clients that wait for a job of `tube` or have reserved one recently.
+    """Count the clients that are waiting for a job from `tube` or have reserved one recently.
 
     Unlike `Tube.watching`, it includes clients that watch the tube only while they wait, such as
     the Python clients. Each job that is reserved over HTTP counts as a client, because it belongs
@@ -164,8 +163,7 @@ def count_workers(machine: StateMachine, events: JobEventBuffer, tube: Tube) -> 
 
 
 class Summary:
-    """All summary streams of this node. `http_address` returns the address of the HTTP listener of
-    a node."""
+    """All summary streams of this node. `http_address` returns a node's HTTP address."""
 
     def __init__(
         self,
@@ -221,7 +219,7 @@ class Summary:
             self._schedule_update([viewer])
 
     def _of_same_user(self, call: Call) -> int:
-        """Return the number of streams of this user, 0 without authentication."""
+        """Return this user's stream count, or 0 if authentication is disabled."""
         name = Permissions(self._node, call.login).user
         return (
             sum(Permissions(self._node, viewer.login).user == name for viewer in self._viewers)
@@ -387,7 +385,7 @@ class Summary:
 
 @implementer(IPushProducer)
 class Viewer:
-    """The stream of one page."""
+    """One page's summary stream."""
 
     stream: Stream
 
@@ -401,13 +399,13 @@ class Viewer:
         self._is_paused = False
         self._updated_s = 0.0
         #: The earliest time of the next summary, which limits the cost of the page, and whether a
-        #: summary is scheduled for this time.
+        #: summary is scheduled for that time.
         self.not_before_s = 0.0
         self.is_delayed = False
 
     def send(self, node: Node, clock_s: float) -> None:
-        """Send a summary, unless the client reads too slowly. If the login has ended, send `over`
-        and close the stream."""
+        """Send a summary, unless the client is reading too slowly. If the login has ended, send
+        `over` and close the stream."""
         if self._is_paused:
             if clock_s - self._updated_s > STUCK_S:
                 self.stream.abort()
@@ -423,7 +421,7 @@ class Viewer:
             self.not_before_s = clock_s + (time.perf_counter() - began_s) / PAGE_SHARE
 
     def pauseProducing(self) -> None:
-        """Pause: the client reads too slowly."""
+        """Pause: the client is reading too slowly."""
         self._is_paused = True
 
     def resumeProducing(self) -> None:

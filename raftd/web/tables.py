@@ -1,6 +1,6 @@
 """Sorted and filtered lists of tubes.
 
-Tubes are sorted at most once a second, in several reactor iterations, and all users share the
+Tubes are sorted at most once a second, across several reactor iterations, and all users share the
 result. The other values are only computed for the tubes on the requested page. Additional users
 therefore cost little, even with ten thousand tubes.
 """
@@ -23,8 +23,8 @@ from raftd.node.series import History
 from raftd.web import shapes as s
 from raftd.web.routes import BadRequest
 
-#: The maximum age of a sorted list in seconds. It can be older if sorting would otherwise take more
-#: than 1 % of the time.
+#: The maximum age of a sorted list in seconds. Lists are kept longer if sorting would otherwise
+#: take more than 1 % of the time.
 ORDER_FRESH_S = 1.0
 _ORDER_SHARE = 0.01
 #: The maximum number of priorities to search for the oldest ready job of a tube.
@@ -51,8 +51,8 @@ _Cursor = Annotated[str, msgspec.Meta(max_length=250)]
 
 
 class TubePage(msgspec.Struct, forbid_unknown_fields=True):
-    """A page of a list. `sort`: the order is descending, except for `name`. `contains`: a part of
-    the name. `having`: only tubes with a job in this state, with a waiting client, or that are
+    """A page of a list. `sort`: the order is descending, except for `name`. `contains`: a substring
+    of the name. `having`: only tubes that have a job in this state, have a waiting client, or are
     paused."""
 
     sort: Sort = "name"
@@ -89,12 +89,8 @@ class TubeTable:
     def __init__(self, clock: Any, history: History) -> None:
         self.history = history
         self._clock = clock
-        self._orders: dict[
-            str, tuple[float, _Order]
-        ] = {}  # with the time until which each is valid
-        self._waiting: dict[
-            str, list[Callable[[], None]]
-        ] = {}  # for the orders that are being computed
+        self._orders: dict[str, tuple[float, _Order]] = {}  # each with its expiry time
+        self._waiting: dict[str, list[Callable[[], None]]] = {}  # callbacks for sorts in progress
 
     def refresh(self, machine: StateMachine, sort: str, then: Callable[[], None]) -> None:
         """Call `then` when a recent list is available: immediately, or after it has been sorted in
@@ -111,7 +107,7 @@ class TubeTable:
     def _sort_next(
         self, sort: str, runs: Iterator[_SortedRun], order: _Order, spent_s: float
     ) -> None:
-        """Sort the next part of the tubes (a run), one in each reactor iteration."""
+        """Sort the next run of tubes, one run per reactor iteration."""
         began_s = time.monotonic()
         run = next(runs, None)
         spent_s += time.monotonic() - began_s
@@ -156,7 +152,7 @@ class TubeTable:
     def recent_page(
         self, machine: StateMachine, page_query: TubePage, readable: Container[str] | None
     ) -> Rows:
-        """As `page`, but a list sorted by name can lack new tubes, too."""
+        """Like `page`, but always use the cached order, which may omit new tubes."""
         _, order = self._orders.get(page_query.sort) or (
             0.0,
             list(self._runs(machine, page_query.sort)),
@@ -175,7 +171,7 @@ class TubeTable:
             ]
         existing = (
             pair for pair in merge(*remaining) if pair[1] in machine.tubes
-        )  # the order can be older than the state
+        )  # the cached order may be stale
         found = list(islice(existing, page_query.limit + 1))
         after = ""
         if len(found) > page_query.limit:

@@ -1,4 +1,4 @@
-"""Topics and messages: a small REST API that several systems have in common.
+"""Topics and messages: a small REST API shared by several queue systems.
 
 A topic is a declared tube, and a message is a job with the default priority and no delay. Reading a
 message removes it. Clients wait for one second, so every call receives a reply within 0.9 s. The
@@ -56,7 +56,7 @@ class NewMessage(msgspec.Struct):
 
 
 class _AnyMessage(msgspec.Struct):
-    """As `NewMessage`, but without validation of the topic. A topic with an invalid name does not
+    """Like `NewMessage`, but the topic is not validated. A topic with an invalid name does not
     exist, so the reply is 404 instead of 400."""
 
     topic: str
@@ -78,7 +78,7 @@ class TopicList(_Reply):
 
 
 class Message(_Reply):
-    """`encoding` exists only if the message is not valid UTF-8."""
+    """`encoding` is present only if the message is not valid UTF-8."""
 
     message: str
     encoding: Literal["base64"] | msgspec.UnsetType = msgspec.UNSET
@@ -116,8 +116,7 @@ def _decode(decoder: msgspec.json.Decoder[_T], call: Call) -> _T:
 
 
 class Topics:
-    """The calls of the API. `leader_address` returns the address of the HTTP listener of a node, or
-    None if it is unknown."""
+    """The topic endpoints. `leader_address` returns a node's HTTP address, or None if unknown."""
 
     def __init__(
         self,
@@ -135,7 +134,7 @@ class Topics:
         self._routes = routes_of(self)
 
     async def handles(self, call: Call) -> bool:
-        """Reply if the path belongs to this API. Return whether it does."""
+        """Serve a topic API request. Return whether the request was handled."""
         found = {
             route.method: partial(route.handler, call, *parts.values())
             for route in self._routes
@@ -163,7 +162,7 @@ class Topics:
 
     @route("GET", "/status", Needs.OVERVIEW)
     async def _show_status(self, call: Call) -> NodeStatus:
-        """Show the role of this node."""
+        """Show this node's role."""
         if not can_read_everything(self._node, call.login):
             raise Rejected("not-authorized")
         status: Any = self._node.status()
@@ -260,7 +259,7 @@ def _as_message(body: bytes) -> Message:
 class _TopicExchange(Exchange):
     """An exchange that is not cancelled during a deletion, so that it can undo a late deletion."""
 
-    #: Whether the deletion of the message was sent.
+    #: Whether the delete command has been submitted.
     is_deleting = False
 
     def __enter__(self) -> _TopicExchange:

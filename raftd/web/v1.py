@@ -54,14 +54,14 @@ OTHER_ROUTES = [
         query=SummaryQuery,
         events={"summary": SummaryView, "over": OverEvent},
         problems=("bad-place", "cross-site", "too-many-streams"),
-        summary="Stream the data of the dashboard.",
+        summary="Stream dashboard data.",
         name="stream_summary",
     ),
 ]
 
 
 class _About:
-    """Calls about the API itself."""
+    """Endpoints that describe the API."""
 
     def __init__(self) -> None:
         self.document = b""
@@ -91,7 +91,7 @@ def v1(
     sessions: BrowserSessions,
     dashboard: Dashboard,
 ) -> Router:
-    """Return the router for all calls of `/v1`."""
+    """Return the router for all `/v1` endpoints."""
     about = _About()
     parts = [
         Api(node, clock, counters, table),
