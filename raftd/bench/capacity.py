@@ -28,7 +28,7 @@ _JOBS_PER_ROUND = 10_000
 _POLL_S = 0.25
 _TIMEOUT_S = 600.0
 _FORK = re.compile(
-    r"wrote a snapshot in ([\d.]+) s; the fork took ([\d.]+) ms, and the process (\d+) MB"
+    r"wrote a snapshot in ([\d.]+) s; the fork took ([\d.]+) ms, and the child used (\d+) MB"
 )
 
 

@@ -27,8 +27,8 @@ from raftd.raft.messages import (
     TransferLeadership,
 )
 
-#: The cost of an item whose permission is checked, in steps. (Measured: 0.3 µs, and 0.1 µs without
-#: the check.)
+#: The cost of scanning an item with a permission check, in steps. (Measured: 0.3 µs, and 0.1 µs
+#: without the check.)
 _STEPS_WITH_PERMISSION = 3
 
 _EVERY_TUBE = Tubes([Grant(Right.READ, ALL_TUBES)], Right.READ)
@@ -37,7 +37,7 @@ _EVERY_TUBE = Tubes([Grant(Right.READ, ALL_TUBES)], Right.READ)
 class Permissions(NamedTuple):
     """The current permissions of `login`, as known to `node`.
 
-    Expiration is checked with the running log clock. With the time of the last log entry, an
+    Expiration is checked against the running log clock. If the last entry's timestamp were used, an
     expired token would stay valid while the cluster is idle.
     """
 
@@ -51,8 +51,7 @@ class Permissions(NamedTuple):
 
     @property
     def joining(self) -> int:
-        """The id of the node that the client certificate identifies, if this node can still join
-        the cluster. Otherwise 0."""
+        """The node id in the client certificate if that node can still join, otherwise 0."""
         if self.login is None or self.login.how != "node":
             return 0
         node, membership = _parse_node_id(self.login), self.node.raft.membership
@@ -70,12 +69,12 @@ class Permissions(NamedTuple):
 
     @property
     def user(self) -> str | None:
-        """The name of the user, or None if the login is not valid."""
+        """The user's name, or None if the login is not valid."""
         return self.node.machine.access.find_user(self._valid_login, self.now_ms)
 
     @property
     def identity(self) -> str:
-        """A permanent identifier of the user. Unlike a name, it is never used again."""
+        """A permanent identifier of the user. Unlike a name, it is never reused."""
         return self.node.machine.access.identity(self._valid_login, self.now_ms)
 
     @property
@@ -100,7 +99,7 @@ class Permissions(NamedTuple):
         )
 
     def allows(self, right: Right, tube: str) -> bool:
-        """Return whether the client has the right to the tube."""
+        """Return whether the client has the right on the tube."""
         return self.node.machine.access.allows(self._valid_login, right, tube, self.now_ms)
 
     def can_read(self, tube: str) -> bool:
@@ -120,7 +119,7 @@ class Permissions(NamedTuple):
 
 
 def _parse_node_id(login: Login) -> int:
-    """Return the node id in a login of a node, which `Authentication.by_certificate` created."""
+    """Return the node id from a node login created by `Authentication.by_certificate`."""
     return int(login.user.removeprefix("node "))
 
 
@@ -131,12 +130,12 @@ _ADMIN_ACTIONS: dict[type, str] = {
     RemoveMember: "remove-member",
 }
 
-#: Returns the permissions of a client at the time of the call.
+#: Returns a client's permissions at the time of the call.
 Viewer = Callable[[], Permissions]
 
 
 def hide_unreadable_dead_letter(policy: Policy, readable: Container[str]) -> Policy:
-    """Return the policy without a dead letter tube that the client cannot read."""
+    """Return the policy with its dead letter tube omitted if the client cannot read it."""
     is_visible = not policy.dead_letter or policy.dead_letter in readable
     return policy if is_visible else msgspec.structs.replace(policy, dead_letter="")
 
@@ -166,7 +165,7 @@ def hide_unreadable_origin(permissions: Permissions, replay: Replay) -> Replay:
     which = replay.which
     if not which.origin or permissions.can_read(which.origin):
         return replay
-    # no job was buried or died before the second millisecond of log time
+    # before_ms=1 matches no jobs
     return msgspec.structs.replace(replay, which=msgspec.structs.replace(which, before_ms=1))
 
 
@@ -178,8 +177,8 @@ def can_read_everything(node: Node, login: Login | None) -> bool:
 def check_operator(viewer: Viewer, joining: int = 0) -> Query:
     """Return a query that checks whether the client can operate the cluster.
 
-    `joining` is the id of a node to be added, or 0. A client with the certificate of this node is
-    also allowed to add it.
+    `joining` is the id of a node to be added, or 0. A client with that node's certificate is also
+    allowed to add it.
     """
 
     def query(machine: StateMachine, now_ms: int, node: int, number: int) -> bool:
@@ -191,14 +190,14 @@ def check_operator(viewer: Viewer, joining: int = 0) -> Query:
 
 
 def describe_admin_request(request: AdminRequest, is_refused: bool = False) -> tuple[str, str]:
-    """Return the action and its object for the audit log. A request is recorded before it is
+    """Return the action and its target for the audit log. A request is recorded before it is
     executed, and again if the cluster rejects it."""
     action = _ADMIN_ACTIONS[type(request)]
     return f"{action}-refused" if is_refused else action, f"node {request.node}"
 
 
 def is_login_valid(viewer: Viewer) -> Query:
-    """Return a query that checks whether the login of the client is valid."""
+    """Return a query that checks whether the client's login is valid."""
 
     def query(machine: StateMachine, now_ms: int, node: int, number: int) -> bool:
         return viewer().is_valid
@@ -207,9 +206,9 @@ def is_login_valid(viewer: Viewer) -> Query:
 
 
 def submit_login(session: Session, viewer: Viewer, on_refused: Callable[[], None]) -> None:
-    """Submit the login of the session. This must precede its first command.
+    """Submit the session's login. This must precede its first command.
 
-    If the client has the certificate of a node, a linearizable read first checks that the node is a
+    If the client has a node's certificate, a linearizable read first checks that the node is a
     member, because the state machine does not know the members. If it is not a member, the session
     is closed and `on_refused` is called.
     """
@@ -233,7 +232,7 @@ def count_checked(machine: StateMachine, items: int) -> int:
 
 
 def allow_all(viewer: Viewer, query: Query) -> Query:
-    """Restrict `query`, which only returns data of the session, to clients with a valid login."""
+    """Restrict `query`, which only returns session data, to clients with a valid login."""
 
     def checked(machine: StateMachine, now_ms: int, node: int, number: int) -> object:
         return query(machine, now_ms, node, number) if viewer().is_valid else NotAuthorized()
@@ -242,7 +241,7 @@ def allow_all(viewer: Viewer, query: Query) -> Query:
 
 
 def require_tube_right(viewer: Viewer, query: Query, tube: str, right: Right = Right.READ) -> Query:
-    """Restrict `query` to clients that have the right to the tube."""
+    """Restrict `query` to clients that have the right on the tube."""
 
     def checked(machine: StateMachine, now_ms: int, node: int, number: int) -> object:
         is_allowed = viewer().allows(right, tube)
@@ -264,8 +263,8 @@ def require_used_tube(viewer: Viewer, query: Query) -> Query:
 
 
 def hide_unreadable_job(viewer: Viewer, query: Query, id: int) -> Query:
-    """Restrict `query` to clients that can read the tube of the job. For other clients, the job
-    does not exist."""
+    """Restrict `query` to clients that can read the job's tube. For other clients, the job appears
+    not to exist."""
 
     def checked(machine: StateMachine, now_ms: int, node: int, number: int) -> object:
         permissions = viewer()

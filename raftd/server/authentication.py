@@ -40,8 +40,8 @@ from raftd.wire.checks import is_user_name
 #: Delay in seconds after the first failure above LOGIN_FAILURES. It doubles with each further
 #: failure.
 _FIRST_WAIT_S = 0.1
-#: Maximum delay in seconds of the reply to a rejected token. Python clients wait two seconds for a
-#: reply. After that they would assume that the node has no majority, and retry without end.
+#: Maximum delay in seconds before rejecting a token. Python clients wait two seconds for a reply.
+#: After that they would assume that the node has no majority, and retry indefinitely.
 _TOKEN_DELAY_S = 1.0
 _NO_SALT = bytes(SALT_BYTES)  # for users without a password, and for unknown users
 
@@ -55,7 +55,7 @@ class Connection(Protocol):
     """A connection whose client has logged in."""
 
     def login_ended(self) -> None:
-        """End pending requests: the login has expired or was revoked."""
+        """Abort pending requests: the login has expired or was revoked."""
 
 
 class Failures:
@@ -64,7 +64,7 @@ class Failures:
 
     def __init__(self, clock: Any) -> None:
         self._clock = clock
-        #: The number of failures and the time of the last failure, ordered by this time.
+        #: The number of failures and the time of the last failure, ordered by that time.
         self._counts: OrderedDict[str, tuple[int, float]] = OrderedDict()
 
     def _find(self, key: str) -> tuple[int, float]:
@@ -73,7 +73,7 @@ class Failures:
         return (count, last_s) if is_recent else (0, 0.0)
 
     def count(self, *keys: str) -> int:
-        """Return the number of recent failures of the key with the most failures."""
+        """Return the highest recent failure count among `keys`."""
         return max(self._find(key)[0] for key in keys)
 
     def wait_s(self, *keys: str) -> float:
@@ -93,8 +93,7 @@ class Failures:
         return _delay_s(self.count(*keys))
 
     def succeeded(self, source: str, user: str) -> None:
-        """Reset the failures of a user at an address. Failures of other users at this address still
-        count."""
+        """Reset a user's failure count at an address. Other users' failures still count."""
         own, _ = self._find(user)
         self._counts.pop(user, None)
         count, last_s = self._find(source)
@@ -122,9 +121,9 @@ class _Attempt(NamedTuple):
 
 
 class Authentication:
-    """The authentication of all clients of this process.
+    """Authenticates clients on all listeners.
 
-    `local_user` is the user of line connections from this machine that do not log in.
+    `local_user` is the user for local line connections that do not log in.
     """
 
     _log = Logger("raftd")
@@ -134,8 +133,8 @@ class Authentication:
         self._clock = clock
         self._cluster = cluster
         self._local_user = local_user
-        #: Waiting attempts by source address. The most recently served address is the first, new
-        #: addresses are added at the end.
+        #: Waiting attempts by source address. The most recently served address comes first; new
+        #: addresses are appended.
         self._passwords: OrderedDict[str, deque[_Attempt]] = OrderedDict()
         self._next_check_timer: Any = None  # runs when the next attempt is allowed
         self._is_hashing = False
@@ -143,16 +142,16 @@ class Authentication:
         self._digests: OrderedDict[str, tuple[bytes, bytes]] = OrderedDict()
         self._secret = secrets.token_bytes()
         self._logged_in: dict[Permissions, dict[Connection, None]] = {}
-        self._logins: dict[Connection, tuple[Permissions, str]] = {}  # with the name of the user
+        self._logins: dict[Connection, tuple[Permissions, str]] = {}  # with the user's name
         self._connections: Counter[str] = Counter()  # by user
         self._login_check_timer: Any = None
         self._pool: ThreadPool | None = None  # created for the first password
 
     def log_in(self, node: Node, login: Login, connection: Connection) -> bool:
-        """Count the connection for the quota of its user. Return False if the quota is exceeded.
+        """Count the connection against its user's quota. Return False if the quota is exceeded.
 
         Connections with a login that this node does not know are accepted but not counted, because
-        the node may lag behind.
+        the node may be lagging.
         """
         self.log_out(connection)
         permissions = Permissions(node, login)
@@ -194,8 +193,8 @@ class Authentication:
     def by_certificate(self, transport: Any) -> Login | None:
         """Return the login for the client certificate, or None without a certificate.
 
-        The certificate identifies a node, or a user by a URI (`raftd tls` adds it) or by the common
-        name. The TLS handshake has verified it.
+        The certificate, already verified by the TLS handshake, identifies a node or a user. The
+        user name comes from a URI (added by `raftd tls`) or from the common name.
         """
         if not is_secure(transport):
             return None
@@ -237,9 +236,9 @@ class Authentication:
 
         `done` receives None if too many attempts are waiting, or if this attempt has waited too
         long. Only one password is hashed at a time, in a thread, because each hash uses 128 MiB,
-        even if the user does not exist. The address with the fewest failures is served first, and
-        the newest of these. Failures delay the next attempt. A user who logs in again with the same
-        password does not wait (`_find_digest`).
+        even if the user does not exist. The address with the fewest failures is served first, with
+        ties going to the newest. Failures delay the next attempt. A user who logs in again with the
+        same password does not wait (`_find_digest`).
         """
         if len(password.encode()) > PASSWORD_BYTES or not is_user_name(user):
             done(Login("password", "", b""))
@@ -262,8 +261,7 @@ class Authentication:
         return hmac.digest(self._secret, attempt.salt + attempt.password.encode(), "sha256")
 
     def _find_digest(self, attempt: _Attempt) -> bytes | None:
-        """Return the digest of the password if it was the last password of the user at this
-        address.
+        """Return the cached digest if the user last sent the same password from this address.
 
         A different password removes the stored digest. Otherwise an attacker at the same address
         could guess many passwords without the slow hash.
@@ -281,8 +279,8 @@ class Authentication:
             self._digests.popitem(last=False)
 
     def _has_room(self, source: str) -> bool:
-        """Return whether an attempt from `source` can wait. If necessary, reject the attempts from
-        the address with the most failures."""
+        """Return whether an attempt from `source` can be queued. If necessary, reject the attempts
+        from the address with the most failures."""
         if source in self._passwords or len(self._passwords) < PASSWORDS_WAITING:
             return len(self._passwords.get(source, ())) < PASSWORDS_OF_ADDRESS
         worst = max(self._passwords, key=self._failures.count)
@@ -322,8 +320,8 @@ class Authentication:
     def _drop_stale_attempts(self) -> None:
         """Drop attempts whose clients have disconnected, and attempts that have waited too long.
 
-        Attempts that have waited too long count as failures. Otherwise the next attempt of an
-        attacker would have the same priority as the first attempt of a user.
+        Attempts that have waited too long count as failures. Otherwise an attacker's next attempt
+        would have the same priority as a user's first attempt.
         """
         oldest_s = self._clock.seconds() - PASSWORD_TIMEOUT_S
         for source, queue in list(self._passwords.items()):
@@ -375,11 +373,11 @@ class Authentication:
     def _report_login(self, done: LoginCallback, login: Login | None) -> None:
         try:
             done(login)
-        except Exception:  # an error of one client must not stop the others
+        except Exception:  # one client's error must not affect the others
             self._log.failure("internal error: the result of a password check was not delivered")
 
     def decided(self, is_valid: bool, host: str | None, login: Login) -> float:
-        """Count the result of a login. Return the delay in seconds before the reply is sent.
+        """Record the result of a login. Return the delay in seconds before the reply is sent.
 
         The reply to a rejected password is not delayed, because the next attempt is delayed
         instead.
@@ -393,5 +391,5 @@ class Authentication:
 
 
 def _keys(source: str, user: str) -> tuple[str, str]:
-    """Return the keys of an address, and of a user at this address, for counting failures."""
+    """Return the failure counter keys for an address and for a user at that address."""
     return source, f"{user} at {source}"

@@ -1,6 +1,6 @@
 """The certificate of a node and the authorities that it trusts.
 
-Changed PEM files are loaded without a restart. The certificate of a node contains the name of its
+Changed PEM files are loaded without a restart. A node's certificate contains the name of its
 cluster and its id (`URI:raftd://CLUSTER/node/ID`). Host names are not checked.
 """
 
@@ -30,16 +30,16 @@ from raftd.errors import ConfigError
 from raftd.limits import CERTIFICATE_WARNING_DAYS
 
 _HTTP = b"http/1.1"
-#: Ciphers for TLS 1.2 with forward secrecy and authenticated encryption, as in TLS 1.3. The default
-#: of Twisted also includes CBC ciphers.
+#: Ciphers for TLS 1.2 with forward secrecy and authenticated encryption, as in TLS 1.3. Twisted's
+#: default also includes CBC ciphers.
 _CIPHERS = ssl.AcceptableCiphers.fromOpenSSLCipherString("ECDHE+AESGCM:ECDHE+CHACHA20")
-#: The extension of a revocation list entry that contains the `key_hash` of the revoked certificate.
-#: All certificates of this key are revoked, including earlier and later ones, because a renewal can
-#: keep a stolen key.
+#: The CRL entry extension that contains the `key_hash` of the revoked certificate. All certificates
+#: with this key are revoked, including earlier and later ones, because a renewal can keep a stolen
+#: key.
 KEY_HASH = x509.ObjectIdentifier("2.25.231334653074918533759245277220032054866")
 _KEY_HASH_TAG = b"\x04\x20"  # an OCTET STRING of 32 bytes
 _REVOKED = 23
-#: Messages for the verification errors of OpenSSL.
+#: Messages for OpenSSL verification errors.
 _REASONS = {
     3: "its authority has no revocation list",
     8: "the revocation list is not signed by its authority",
@@ -56,7 +56,7 @@ _REASONS = {
 
 
 class CertificateId(NamedTuple):
-    """The properties by which a revocation list identifies a certificate. `issuer` is in DER."""
+    """The fields that identify a certificate in a revocation list. `issuer` is DER-encoded."""
 
     issuer: bytes
     serial: int
@@ -80,7 +80,7 @@ def key_hash(key: PublicKeyTypes) -> bytes:
 
 
 def key_hash_extension(key: PublicKeyTypes) -> x509.UnrecognizedExtension:
-    """Return the extension `KEY_HASH` for the revocation list entry of a certificate."""
+    """Return the `KEY_HASH` extension for a certificate's CRL entry."""
     return x509.UnrecognizedExtension(KEY_HASH, _KEY_HASH_TAG + key_hash(key))
 
 
@@ -111,7 +111,7 @@ class Revocations:
 
 
 class Certificates:
-    """The TLS contexts of node `node` of `cluster`. Raises ConfigError if the files are invalid."""
+    """A node's TLS contexts. Raises ConfigError if the files are invalid."""
 
     _log = Logger("raftd")
 
@@ -133,7 +133,7 @@ class Certificates:
         if self.is_revoked and now >= self._next_warning:
             self._next_warning = now + timedelta(days=1)
             self._log.warn(
-                "the certificate of this node is revoked, so other nodes refuse it; renew it "
+                "this node's certificate is revoked, so other nodes refuse it; renew it "
                 "(docs/security.md)"
             )
         if (
@@ -149,7 +149,7 @@ class Certificates:
 
     @property
     def expires(self) -> datetime:
-        """The time at which the first certificate or revocation list of this node expires."""
+        """The earliest expiry time among this node's certificates and revocation lists."""
         return self._loaded.expires
 
     @property
@@ -198,7 +198,7 @@ class Certificates:
 
     @property
     def is_revoked(self) -> bool:
-        """Whether the certificate of this node is revoked. Other nodes then refuse it."""
+        """Whether this node's certificate is revoked. Other nodes then refuse it."""
         return self._loaded.id in self._loaded.revocations
 
     def peer_context(self) -> SSL.Context:
@@ -216,7 +216,7 @@ class Certificates:
         ]
 
     def _stat_files(self) -> list[tuple[int, ...]]:
-        """Return properties that differ after any change to a file."""
+        """Return file metadata that changes whenever a file is modified."""
         file_stats: list[tuple[int, ...]] = []
         for name in self._file_names():
             try:
@@ -297,7 +297,7 @@ class Certificates:
     def _verified(
         self, connection: SSL.Connection, certificate: crypto.X509, number: int, depth: int, ok: int
     ) -> bool:
-        """Return whether both OpenSSL and this node trust a certificate of the remote side."""
+        """Return whether both OpenSSL and this node trust a remote certificate."""
         transport = connection.get_app_data()  # a `tls.SecureTransport`
         if ok and depth == 0:
             self._peers[transport] = identify(certificate.to_cryptography())
@@ -329,7 +329,7 @@ def _certificates(path: str) -> list[x509.Certificate]:
     try:
         return x509.load_pem_x509_certificates(_read(path))
     except ValueError as error:
-        raise ConfigError(f"{path}: must contain certificates in PEM: {error}") from None
+        raise ConfigError(f"{path}: must contain PEM certificates: {error}") from None
 
 
 def read_crls(path: str) -> list[x509.CertificateRevocationList]:
@@ -338,9 +338,9 @@ def read_crls(path: str) -> list[x509.CertificateRevocationList]:
     try:
         found = [x509.load_pem_x509_crl(mark + part) for part in data.split(mark)[1:]]
     except ValueError as error:
-        raise ConfigError(f"{path}: must contain revocation lists in PEM: {error}") from None
+        raise ConfigError(f"{path}: must contain PEM revocation lists: {error}") from None
     if not found:
-        raise ConfigError(f"{path}: must contain revocation lists in PEM")
+        raise ConfigError(f"{path}: must contain PEM revocation lists")
     return found
 
 
@@ -355,9 +355,7 @@ def _key(path: str) -> PrivateKeyTypes:
     try:
         return load_pem_private_key(data, None)
     except (ValueError, TypeError, UnsupportedAlgorithm):
-        raise ConfigError(
-            f"{path}: must contain a private key in PEM without a passphrase"
-        ) from None
+        raise ConfigError(f"{path}: must contain a PEM private key without a passphrase") from None
 
 
 def uris_in(certificate: x509.Certificate) -> list[str]:

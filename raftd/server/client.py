@@ -65,12 +65,12 @@ from raftd.wire.early import EarlyFailed, EarlyRequest, to_command
 from raftd.wire.frames import FrameDecoder
 
 _REQUEST_BYTES = 64
-#: Seconds without data after which a connection with a session is closed. Its machine may have
-#: failed, and pending reserves would still receive jobs.
+#: Seconds without data after which a connection with a session is closed. The client's host may
+#: have failed, and pending reserves would still receive jobs.
 SILENCE_S = 15.0
 
 
-#: The reply to unauthorized requests other than operations. All versions of clients support it.
+#: The reply to unauthorized requests other than operations. All client versions support it.
 _NOT_AUTHORIZED = w.Failed(
     Outcome.NOT_AUTHORIZED,
     "not authorized (`raftd user whoami` shows the permissions)",
@@ -82,7 +82,7 @@ _DRAINING = w.Failed(
 
 
 def _to_early_reply(reply: object) -> Any:
-    """Convert a reply to the format for clients of feature level 1."""
+    """Convert a reply to the format for clients at feature level 1."""
     match reply:
         case r.NotAuthorized():
             return EarlyFailed(_NOT_AUTHORIZED.text)
@@ -97,7 +97,7 @@ _Message = w.ClientHello | w.SessionHello | w.Request | EarlyRequest | w.Unknown
 
 
 class ClientProtocol(ClientConnection):
-    """A connection of the client protocol."""
+    """A client protocol connection."""
 
     listener = "client"
     _log = Logger("raftd.client")
@@ -113,7 +113,7 @@ class ClientProtocol(ClientConnection):
         self._client: ClientSession | None = None
         self._name = ""  # the name that the client has sent, for log messages
         self._applied_id = (
-            0  # requests up to this one were applied before; a repetition asks for the reply
+            0  # requests up to this id are already applied; a retry only fetches the reply
         )
         self._request_sizes: dict[int, int] = {}  # sizes of pending requests by id
         self._waiting_reserves: set[int] = set()  # ids of pending reserves with a timeout
@@ -154,10 +154,10 @@ class ClientProtocol(ClientConnection):
         return True
 
     def _awaits_level(self, message: _Message) -> bool:
-        """Delay a request until it is known whether all nodes support it. Return whether this is
-        necessary.
+        """Delay a request until it is known whether all nodes support it. Return whether the
+        request was delayed.
 
-        The nodes of a new cluster do not know the versions of the other nodes yet.
+        The nodes of a new cluster do not yet know each other's versions.
         """
         level = _needed_level(message)
         if self.node.machine.level >= level:
@@ -264,8 +264,8 @@ class ClientProtocol(ClientConnection):
         return result
 
     async def _check_certificate(self, hello: w.ClientHello | w.SessionHello, login: Login) -> None:
-        """Raise Refused if the login by certificate is not valid. A node that joins the cluster is
-        not a member yet, but can connect without a session."""
+        """Raise Refused if the certificate login is not valid. A joining node is not a member yet,
+        but can connect without a session."""
         self.set_paused(True)
         has_session = isinstance(hello, w.SessionHello) and bool(hello.session)
         if await self._wait_for(self.confirm, login) or (
@@ -273,16 +273,16 @@ class ClientProtocol(ClientConnection):
         ):
             return
         if login.how == "node":
-            text = f"the certificate is that of {login.user}, which is not a member of the cluster"
+            text = f"the certificate belongs to {login.user}, which is not a member of the cluster"
         else:
             text = (
-                f"the certificate is that of {login.user!r}, which is not a user of the cluster "
+                f"the certificate belongs to {login.user!r}, which is not a user of the cluster "
                 "(`raftd user add`)"
             )
         raise Refused(Outcome.NOT_AUTHORIZED, text)
 
     def _acquire_connection(self) -> bool:
-        """Return whether the connection is within the quota of the user. Otherwise refuse it."""
+        """Acquire a slot in the user's quota, or refuse the connection and return False."""
         login = self.session.login
         if login is None or self.log_in(login):
             return True
@@ -334,7 +334,7 @@ class ClientProtocol(ClientConnection):
         outcome: Outcome = Outcome.INVALID,
         counted_as: str | None = "failed-login",
     ) -> None:
-        """Close the connection. `counted_as` is the metric label of an unauthorized hello."""
+        """Close the connection. `counted_as` is the metric label for an unauthorized hello."""
         if not self.is_closed:
             reason = reason[:STRANGER_TEXT]
             address = self.transport.getPeer()
@@ -418,7 +418,7 @@ class ClientProtocol(ClientConnection):
                 self._handle_early(cast(EarlyRequest, request))
 
     def _handle_early(self, request: EarlyRequest) -> None:
-        """Execute a request of a client of feature level 1 as a command of the connection."""
+        """Execute a feature level 1 request as a command in this connection's session."""
         command, arguments = to_command(request, self.session.number)
         size = size_of(command)
         if isinstance(command, c.Reserve):
@@ -462,7 +462,7 @@ class ClientProtocol(ClientConnection):
         if not self.node.supports_users:
             text = "not all nodes support users yet; start and upgrade all nodes"
         elif not self.node.has_users and not self._is_local:
-            text = "create the first user on the machine of a node (`raftd init`)"
+            text = "create the first user on the same host as a node (`raftd init`)"
         if text:
             self.send(w.encode_response(w.Answer(request.id, 0, w.Failed(Outcome.INVALID, text))))
             return
@@ -480,7 +480,7 @@ class ClientProtocol(ClientConnection):
         self._reply_to(id, size, await reply, 0)
 
     async def _administer(self, request: _AdminRequest) -> object:
-        """Record a request of an operator in the audit log, then execute it. Return the reply."""
+        """Record an admin request in the audit log, then execute it. Return the reply."""
         admin_request = _admin_request(request)
         joining = request.node if isinstance(request, w.AddMemberRequest) else 0
         allowed = wait_for(self.session.read, check_operator(self.permissions, joining))
@@ -563,7 +563,7 @@ class ClientProtocol(ClientConnection):
         elif id in self._request_sizes or id in self._waiting_reserves or not 0 < id < 1 << 63:
             text = "id: must be greater than all previous ids, and at least 1"
         elif len(request.waiting) > WAITING_RESERVES:
-            text = f"waiting: must have at most {WAITING_RESERVES} ids"
+            text = f"waiting: must contain at most {WAITING_RESERVES} ids"
         elif level < c.FEATURE_LEVEL and level < c.required_level(operation):
             text = "not all nodes support this operation yet; upgrade all nodes"
         elif id <= self._applied_id:
@@ -583,7 +583,7 @@ class ClientProtocol(ClientConnection):
             and len(operation.jobs) > 1
             and sum(len(job.body) for job in operation.jobs) > PUT_BYTES
         ):
-            text = f"jobs: several jobs must have at most {PUT_BYTES} bytes in total"
+            text = f"jobs: the total size must be at most {PUT_BYTES} bytes"
         elif isinstance(operation, operations.Put) and any(
             len(job.body) > self.node.max_job_size for job in operation.jobs
         ):
@@ -602,8 +602,8 @@ class ClientProtocol(ClientConnection):
         self._submit(request, operation)
 
     def _check_calendar(self, request: w.OperationRequest, plan: operations.Plan) -> None:
-        """Validate the times of a schedule, then submit the operation. The validation of a cron
-        expression is slow, so it may have to wait for a later loop iteration."""
+        """Validate the times of a schedule, then submit the operation. Validating a cron expression
+        is slow, so it may have to wait for a later loop iteration."""
         self.request_started(_REQUEST_BYTES)
 
         def checked(problem: Any, index: int) -> None:
@@ -622,7 +622,7 @@ class ClientProtocol(ClientConnection):
         if self._client is None:
             return
         if isinstance(operation, operations.Reserve) and operation.timeout_ms != 0:
-            # It can wait for a long time, so it is not counted as in flight.
+            # A reserve can wait for a long time, so it is not counted as in flight.
             if len(self._waiting_reserves) >= WAITING_RESERVES:
                 self._reject_operation(id, r.TooMany())
                 return
@@ -690,7 +690,7 @@ class ClientProtocol(ClientConnection):
             self._silence_timer = self._clock.callLater(SILENCE_S, self._check_silence)
         elif not self.is_closed:
             self._log.info(
-                "closed the connection of client {name!r}: no data for {seconds:g} s",
+                "closed the connection from client {name!r}: no data for {seconds:g} s",
                 name=self._name,
                 seconds=SILENCE_S,
             )
@@ -737,7 +737,7 @@ class Need(Enum):
     OPERATE = auto()
 
 
-#: The required permission by type of request.
+#: The required permission by request type.
 NEEDS: dict[type, Need] = {
     w.OperationRequest: Need.USER,
     w.PingRequest: Need.USER,
@@ -807,8 +807,7 @@ def _needed_level(message: _Message) -> int:
 
 
 def with_defaults(put: operations.Put, machine: StateMachine) -> operations.Put:
-    """Replace a missing priority or time to run with the default of the tube policy, as known to
-    this node."""
+    """Replace a missing priority or time to run with the tube's default, as known to this node."""
     tube = machine.policies.tubes.get(put.tube)
     if tube is None or tube.policy is None:
         return put

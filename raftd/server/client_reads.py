@@ -1,4 +1,4 @@
-"""Read requests of the client protocol."""
+"""Client protocol read requests."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ RECORDS_LISTED = 1_000
 
 
 class _View(NamedTuple):
-    """The input of a read: the state, the log time, the permissions of the client, and events."""
+    """The context of a read: the state, the log time, the client's permissions, and events."""
 
     machine: StateMachine
     now_ms: int
@@ -64,7 +64,7 @@ def make_query(read: w.Read, events: JobEventBuffer, viewer: Viewer) -> Query:
 
 
 def _find_required_tube(read: w.Read) -> str:
-    """Return the tube for which the request requires the right to read, or ""."""
+    """Return the tube on which the request needs the read right, or ""."""
     return read.which.tube if isinstance(read, w.CountRequest) else getattr(read, "tube", "")
 
 
@@ -268,8 +268,8 @@ def records_kept(machine: StateMachine) -> int:
 
 
 def audit(machine: StateMachine, now_ms: int, before: int, max_records: int) -> w.AuditFound:
-    """Return up to `max_records` records before number `before`, the newest first. 0 returns the
-    newest records."""
+    """Return up to `max_records` records before number `before`, newest first. If `before` is 0,
+    start from the newest record."""
     rings = (reversed(machine.access.records), reversed(machine.access.tube_records))
     merged = merge(*rings, key=lambda record: record.number, reverse=True)
     newest = (record for record in merged if not before or record.number < before)
@@ -303,7 +303,7 @@ def _find_history(view: _View, read: w.HistoryRequest) -> w.History:
     return w.History(view.events.known_from, entries)
 
 
-#: The handlers by type of read request.
+#: The handlers by read request type.
 READS: dict[type, _Read] = {
     w.JobRequest: _Read(_find_job),
     w.NextRequest: _Read(_find_next),

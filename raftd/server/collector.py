@@ -3,7 +3,7 @@
 A full collection visits every object. With a million jobs it stops the process for half a second,
 which is longer than an election timeout, and any client could trigger it. Automatic full
 collections are therefore disabled. Instead, `CycleCollector` collects once a minute, unless the
-queue has grown by many items. If the queue is large, it then excludes all existing objects from
+queue has grown substantially. If the queue is large, it then excludes all existing objects from
 later collections (`gc.freeze`), so that the next collection is short.
 
 Excluded objects are still freed when nothing refers to them, but reference cycles among them are
@@ -19,7 +19,7 @@ from typing import Any
 
 from twisted.application import internet
 
-#: Seconds between two collections.
+#: Seconds between collections.
 _INTERVAL_S = 60.0
 #: The number of queue items that a collection visits in less than 20 ms.
 _FEW = 50_000

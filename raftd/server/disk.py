@@ -12,19 +12,19 @@ from raftd.server.reactor import find_call_soon
 
 _Job = tuple[Callable[[], None], Callable[[BaseException | None], None]]
 
-#: The maximum duration in seconds of a fast job. On a busy machine, passing a job to the thread
+#: The maximum duration in seconds of a fast job. On a busy machine, handing a job off to the thread
 #: takes longer.
 _FAST_S = 0.0005
-#: The number of consecutive fast jobs after which the disk is considered fast. If it stalls, it
-#: blocks the reactor only once, because the next jobs run in the thread again.
+#: The number of consecutive fast jobs after which the disk is considered fast. A stall blocks the
+#: reactor only once, because the next jobs run in the thread again.
 _FAST_JOBS = 16
 
 
 class DiskThread:
     """A thread that runs one job at a time.
 
-    It starts with the first job, because threads do not survive the fork of `twistd`. It is a
-    daemon thread, so that the process can end even if the disk does not respond.
+    It starts with the first job, because threads do not survive `twistd` daemonizing. It is a
+    daemon thread, so that the process can exit even if the disk does not respond.
     """
 
     def __init__(self, reactor: Any, name: str) -> None:
@@ -42,11 +42,11 @@ class DiskThread:
         done: Callable[[BaseException | None], None],
         is_small: bool = False,
     ) -> None:
-        """Run `job` in the thread. Then call `done` in the reactor thread with the exception that
-        the job has raised, or None.
+        """Run `job` in the thread. Then call `done` in the reactor thread with the exception it
+        raised, or None.
 
         If the job `is_small` and the disk is fast and idle, the job runs in the reactor thread
-        instead, after the data of this iteration was sent.
+        instead, after this iteration's output has been sent.
         """
         if is_small and self._fast_jobs >= _FAST_JOBS and not self._queued:
             self._call_soon(self._run_in_reactor, job, done)
@@ -63,12 +63,12 @@ class DiskThread:
         done(self._run(job))
 
     def _run(self, job: Callable[[], None]) -> BaseException | None:
-        """Run `job` and measure its duration. Return the exception that it has raised, or None."""
+        """Run `job` and measure its duration. Return the exception it raised, or None."""
         began_s = perf_counter()
         try:
             job()
         except BaseException as error:
-            return error  # `done` ends the process
+            return error  # `done` terminates the process
         self._fast_jobs = self._fast_jobs + 1 if perf_counter() - began_s < _FAST_S else 0
         return None
 

@@ -1,8 +1,8 @@
 """Snapshots are written by a forked child process, so that the node is only blocked by the fork.
 
-The child shares the memory of its parent until one of them changes a page. It closes all inherited
+The child shares its parent's memory until one of them changes a page. It closes all inherited
 descriptors (the lock, listeners and clients), resets the signal handlers, logs nothing, is killed
-when its parent ends, and runs no exit handlers.
+when its parent exits, and runs no exit handlers.
 """
 
 from __future__ import annotations
@@ -25,17 +25,17 @@ from raftd.limits import MAX_DESCRIPTORS
 from raftd.storage.snapshots import Done
 
 #: Seconds after which a snapshot is aborted if its file has not grown. Even on a slow disk, the
-#: fsync of a large file takes less.
+#: fsync of a large file takes less time.
 SNAPSHOT_STALL_S = 120.0
 
 _PR_SET_PDEATHSIG = 1
 _PR_SET_DUMPABLE = 4
-_NICE = 5  # clients of the parent have priority
+_NICE = 5  # give priority to serving clients
 _REPORT_BYTES = 4_096
 
 
 class _Report(FileDescriptor):
-    """The reading end of the pipe from the child. It reports the end of the child."""
+    """The read end of the pipe from the child, used to detect when the child exits."""
 
     def __init__(self, reactor: Any, descriptor: int, on_exit: Callable[[bytes], None]) -> None:
         super().__init__(reactor)
@@ -66,21 +66,21 @@ class ForkCopier:
     _log = Logger("raftd.snapshot")
 
     def __init__(self, reactor: Any, stall_s: float = SNAPSHOT_STALL_S) -> None:
-        """`stall_s`: seconds without progress after which a snapshot is aborted."""
+        """Abort a snapshot after `stall_s` seconds without progress."""
         self._reactor = reactor
         self._stall_s = stall_s
-        #: Total time in seconds for which forks have blocked this process, and its processor time.
+        #: Total elapsed time and CPU time that this process has spent forking, in seconds.
         self.forked_s = 0.0
         self.forked_work_s = 0.0
-        # Find the function before the fork: in the child, a lock of the loader could be held by a
-        # thread that no longer exists.
+        # Resolve the function before the fork: in the child, the dynamic loader's lock could be
+        # held by a thread that no longer exists.
         self._prctl = ctypes.CDLL(None, use_errno=True).prctl
         self._lowers_priority = self._can_lower_priority()
 
     def _can_lower_priority(self) -> bool:
         """Return whether a child process can lower its priority.
 
-        A sandbox can forbid this, for example `SystemCallFilter=~@resources` of systemd, and kill
+        A sandbox can forbid this, for example systemd's `SystemCallFilter=~@resources`, and kill
         the process that tries. The check therefore runs in a separate child process.
         """
         try:
@@ -131,8 +131,8 @@ class ForkCopier:
             took_s = time.monotonic() - started_s
             if os.waitstatus_to_exitcode(status) == 0:
                 self._log.info(
-                    "wrote a snapshot in {seconds} s; the fork took {fork} ms, and the process "
-                    "{own} of additional memory",
+                    "wrote a snapshot in {seconds} s; the fork took {fork} ms, and the child "
+                    "used {own} of additional memory",
                     fork=round(forked_s * 1000, 1),
                     seconds=round(took_s, 2),
                     own=output.decode(),
@@ -177,7 +177,7 @@ class ForkCopier:
                 signal.signal(number, signal.SIG_DFL)
             self._prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
             if os.getppid() != parent:
-                os._exit(1)  # the parent has already ended
+                os._exit(1)  # the parent has already exited
             gc.disable()
             null = os.open(os.devnull, os.O_RDWR)
             for descriptor in range(3):

@@ -1,9 +1,9 @@
 """Joining a running cluster (`twistd raftd --join`) without a configuration file.
 
 Before it starts, the new node requests the list of members from any member, and asks to be added.
-An id can only be used once, so everything that could prevent the start is checked first. When the
-node is restarted with the same options, it only checks that the cluster is the same. It does not
-need a reply for this, because its log contains the members.
+An id can only be used once, so everything that could prevent startup is checked first. When the
+node is restarted with the same options, it only checks that the cluster is the same. It can start
+without a reply, because its log contains the members.
 """
 
 from __future__ import annotations
@@ -44,10 +44,10 @@ class Joined(NamedTuple):
 
 
 def join(seed: HostPort, config: Config, node: int, has_file: bool) -> Joined:
-    """Add `node` to the cluster of the member with the client listener `seed`.
+    """Add `node` to a cluster through the member whose client address is `seed`.
 
-    `config` contains the listeners of the new node. If `has_file` is false, the timeouts of the
-    cluster are used. This function blocks. Raises ConfigError if the node cannot join.
+    `config` contains the new node's listeners. If `has_file` is false, the cluster's timeouts are
+    used. This function blocks. Raises ConfigError if the node cannot join.
     """
     own, tls = config.address(node), _tls_files(config, node)
     try:
@@ -72,7 +72,7 @@ def join(seed: HostPort, config: Config, node: int, has_file: bool) -> Joined:
         members,
         has_file,
     )
-    # The data directory of an earlier attempt contains the voters at that time.
+    # The data directory left by an earlier attempt records the voters at that time.
     voters = identity.voters if identity is not None else members.configuration.voters
     return Joined(config, voters, f"joined cluster {members.cluster!r} at {format_address(*seed)}")
 
@@ -99,9 +99,8 @@ def _rejoin(
     else:
         if members.configuration.cluster_id not in (b"", identity.cluster_id):
             raise ConfigError(
-                f"{config.data}/{identity.node} contains data of another cluster, "
-                f"{identity.cluster!r}; "
-                "move it away, or omit --join to stay in that cluster"
+                f"{config.data}/{identity.node} contains data from another cluster, "
+                f"{identity.cluster!r}; move it away, or omit --join to stay in that cluster"
             )
         config = _with_timings(config, members, has_file)
         note = f"already a member of cluster {identity.cluster!r}"
@@ -158,7 +157,7 @@ def _check_port(host: str, port: int) -> None:
 
 
 def _find_credentials(tls: TlsFiles | None) -> CredentialFiles | None:
-    """Return empty credentials if the certificate of the node is used, otherwise None, so that
+    """Return empty credentials if the node's certificate is used, otherwise None, so that
     $RAFTD_TOKEN is used."""
     return CredentialFiles() if tls is not None else None
 

@@ -4,8 +4,8 @@ Control characters are escaped and tokens are redacted, because messages can con
 values from clients.
 
 A JSON object has the fields `time`, `level`, `system` and `message`, and a field for each value in
-the message. Events that are also sent on `/events` have the same fields there, and their name in
-the field `event`.
+the message. Events that are also sent on `/events` include the same fields, plus their name in
+`event`.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ _RESERVED_FIELDS = ("time", "level", "system", "message")
 
 
 def escape(text: str) -> str:
-    """Escape control characters as in Python, so that a log cannot control a terminal."""
+    """Escape control characters as in Python, so that log output cannot manipulate a terminal."""
     if text.isprintable():
         return text
     return "".join(
@@ -49,15 +49,15 @@ def _escape_lines(text: str) -> list[str]:
 def _split_lines(event: LogEvent, text: str) -> list[str]:
     """Split the text of an event into lines without control characters.
 
-    Only tracebacks and messages of Twisted's legacy log can have several lines. In other messages,
-    a line break is escaped, because it comes from a value and could forge a log message.
+    Only tracebacks and messages from Twisted's legacy log can have several lines. In other
+    messages, a line break is escaped, because it comes from a value and could forge a log message.
     """
     has_lines = "log_failure" in event or "log_legacy" in event
     return _escape_lines(text) if has_lines else [escape(text)]
 
 
 def as_text(event: LogEvent) -> str | None:
-    """Return the event in the text format of Twisted, or None if it has no text."""
+    """Return the event in Twisted's text format, or None if it has no text."""
     text = redact_tokens(eventAsText(event))
     return "\n\t".join(_split_lines(event, text)) + "\n" if text else None
 
@@ -76,7 +76,7 @@ def as_line(event: LogEvent) -> str:
     if failure is not None:
         line["traceback"] = "\n".join(_escape_lines(failure.getTraceback()))
     for name, value in event.items():
-        # Events of Twisted's legacy log have other keys, and repeat the message in `text`.
+        # Events from Twisted's legacy log have different keys, and repeat the message in `text`.
         if (
             not name.startswith("log_")
             and name not in _RESERVED_FIELDS
@@ -91,7 +91,7 @@ _options: Mapping[str, Any] = {}
 
 
 def choose(options: Mapping[str, Any], is_json: bool) -> str:
-    """Configure the log format of `twistd`. Return the value for its option `--logger`: the name of
+    """Configure the log format of `twistd`. Return the value for its `--logger` option: the name of
     the function that creates the observer."""
     global _options
     _options = options
@@ -125,7 +125,7 @@ def make_syslog_observer() -> Callable[[LogEvent], None]:
 
 
 def _open_log() -> Any:
-    """Open the log file that the options of `twistd` specify."""
+    """Open the log file specified by the `twistd` options."""
     name = _options.get("logfile")
     if name == "-" or (not name and _options.get("nodaemon")):
         return sys.stdout

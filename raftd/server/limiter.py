@@ -1,9 +1,8 @@
-"""Limits for all clients of this process: their number, and their time in each reactor iteration.
+"""Process-wide limits on the number of clients and on their share of each reactor iteration.
 
-`protocol.py` limits each single connection. The requests of all clients together can use
-CLIENT_TURN_MS of an iteration. The remaining connections wait in a queue for the next iterations.
-Between iterations, the node handles ticks and messages of other nodes, so that a leader does not
-lose its leadership because of many clients.
+`protocol.py` limits individual connections. All clients share CLIENT_TURN_MS per iteration. The
+remaining connections wait in a queue for the next iterations. Between iterations, the node handles
+ticks and peer messages, so that client load cannot depose a leader.
 """
 
 from __future__ import annotations
@@ -26,10 +25,10 @@ from raftd.limits import (
 from raftd.server.reactor import find_call_soon
 from raftd.server.sockets import source_of
 
-#: Milliseconds of each reactor iteration for requests of clients.
+#: Milliseconds of each reactor iteration for client requests.
 CLIENT_TURN_MS = 10
-#: Descriptors that clients cannot use. They are reserved for the log, listeners and connections of
-#: peers. A node that cannot open its next log segment must stop.
+#: Descriptors that clients cannot use. They are reserved for the log, listeners and peer
+#: connections. A node that cannot open its next log segment must stop.
 RESERVED_DESCRIPTORS = 256
 #: One in RESERVED_SHARE connections is reserved for authenticated clients.
 RESERVED_SHARE = 4
@@ -52,8 +51,7 @@ class RefusalLog:
 
     def __init__(self, clock: Any) -> None:
         self._clock = clock
-        #: The start of the current period and the number of its log messages by source address, the
-        #: oldest period first.
+        #: Period start and message count for each source address, oldest period first.
         self._periods: OrderedDict[str, tuple[float, int]] = OrderedDict()
 
     def allows(self, host: str | None) -> bool:
@@ -83,7 +81,7 @@ class RefusalLog:
 
 
 class LimitedConnection(Protocol):
-    """A connection with limited requests."""
+    """A connection whose requests are throttled."""
 
     transport: Any
 
@@ -91,7 +89,7 @@ class LimitedConnection(Protocol):
         """Continue handling requests after `ConnectionLimiter.wait`."""
 
     def hung_up(self, is_gone: bool) -> None:
-        """Handle a disconnect that was detected while the connection was not read.
+        """Handle a disconnect that was detected while reading was paused.
 
         If `is_gone` is false, the client has only closed its side of the connection.
         """
@@ -101,7 +99,7 @@ class UnauthenticatedConnection(Protocol):
     """A connection whose client has not logged in."""
 
     host: str | None
-    #: The name of the listener.
+    #: The listener's name.
     listener: str
 
     @property
@@ -121,8 +119,8 @@ class UnauthenticatedConnection(Protocol):
 class ConnectionLimiter:
     """Limits the number of connections to all client listeners.
 
-    Up to `max_connections` are accepted, and half of them from one address, unless it is a loopback
-    address. If there are more, the oldest unauthenticated connection is closed.
+    Up to `max_connections` are accepted, at most half of them from any one non-loopback address.
+    Beyond that, the oldest unauthenticated connection is closed.
     """
 
     _log = Logger("raftd")
@@ -136,11 +134,10 @@ class ConnectionLimiter:
         self._crowded_host: str | None = (
             None  # the address in the last log message about too many connections
         )
-        self._is_full = False  # whether it was logged that there are too many connections
+        self._is_full = False  # whether reaching the limit has been logged
         self._waiting: OrderedDict[LimitedConnection, None] = OrderedDict()
         self._unread: OrderedDict[LimitedConnection, None] = OrderedDict()
-        #: Unauthenticated connections with the time of their start or last request, the oldest
-        #: first.
+        #: Unauthenticated connections with the time of their start or last request, oldest first.
         self._unauthenticated: OrderedDict[UnauthenticatedConnection, float] = OrderedDict()
         self._login_check_timer: Any = None
         self._required_after_s = 0.0  # the last time at which authentication was not required
@@ -149,7 +146,7 @@ class ConnectionLimiter:
         #: reason.
         self.refusals: Counter[tuple[str, str]] = Counter()
         self._turn_ends_s: float | None = (
-            None  # the end of the time for clients in this iteration, None before it has started
+            None  # when this iteration's client time slice ends, or None if it has not started
         )
 
     # -- connections --------------------------------------------------------------------------
@@ -189,8 +186,8 @@ class ConnectionLimiter:
         if host is None and not self._is_full:
             self._is_full = True
             self._log.warn(
-                "refusing clients: {most} are connected, the maximum for the limit on open files "
-                "(ulimit -n minus {reserved} descriptors)",
+                "refusing clients: {most} are connected, the maximum allowed by the open file "
+                "limit (ulimit -n minus {reserved} descriptors)",
                 most=self.max_connections,
                 reserved=RESERVED_DESCRIPTORS,
             )
@@ -305,8 +302,8 @@ class ConnectionLimiter:
         self._unread.pop(connection, None)
 
     def _next_turn(self) -> None:
-        """Resume waiting connections before new data is read. Connections with more requests are
-        queued again at the end."""
+        """Resume waiting connections before new data is read. Connections with more requests go to
+        the back of the queue."""
         self._turn_ends_s = None
         for _ in range(len(self._waiting)):
             if not self.has_time(self._clock.seconds()):
@@ -317,16 +314,15 @@ class ConnectionLimiter:
     # -- disconnected clients -----------------------------------------------------------------
 
     def reading(self, connection: LimitedConnection, is_read: bool) -> None:
-        """Register whether the connection is read. If not, only `check_hangups` detects that the
-        client has disconnected."""
+        """Record whether the connection is being read. If not, only `check_hangups` detects that
+        the client has disconnected."""
         if is_read:
             self._unread.pop(connection, None)
         else:
             self._unread[connection] = None
 
     def check_hangups(self) -> None:
-        """Detect disconnected clients of connections that are not read. Call this every
-        HANGUP_CHECK_S."""
+        """Detect disconnects on paused connections. Call this every HANGUP_CHECK_S."""
         self.refusal_log.end_periods()
         poll = select.poll()
         places: dict[int, LimitedConnection] = {}
@@ -343,13 +339,12 @@ class ConnectionLimiter:
     # -- log ----------------------------------------------------------------------------------
 
     def can_log(self, host: str | None = None) -> bool:
-        """As `RefusalLog.allows`."""
+        """See `RefusalLog.allows`."""
         return self.refusal_log.allows(host)
 
 
 def max_client_connections() -> int:
-    """Raise the limit on open files as far as possible. Return the maximum number of client
-    connections under this limit."""
+    """Raise the open file limit as far as possible, and return the resulting connection limit."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     limit = MAX_DESCRIPTORS if hard == resource.RLIM_INFINITY else min(hard, MAX_DESCRIPTORS)
     if soft != resource.RLIM_INFINITY and soft < limit:

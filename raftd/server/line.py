@@ -1,4 +1,4 @@
-"""The line listener, which supports the protocol of beanstalkd (`wire/line.py`)."""
+"""The line listener, which implements the beanstalkd protocol (`wire/line.py`)."""
 
 from __future__ import annotations
 
@@ -61,8 +61,8 @@ def _read_job(query: Callable[[int], q.Query]) -> Callable[[Viewer, int], q.Quer
     return lambda viewer, id: hide_unreadable_job(viewer, query(id), id)
 
 
-#: For each read: a function of the client and the arguments that returns the query, restricted to
-#: the client's permissions, and the encoder for its result.
+#: Maps each read command to a function that builds its permission-checked query, and to the encoder
+#: for the result.
 _READS: dict[str, tuple[Callable[..., q.Query], Callable[[Any], bytes]]] = {
     "peek": (_read_job(q.peek), _found),
     "peek-ready": (lambda viewer: require_used_tube(viewer, q.peek_ready), _found),
@@ -87,7 +87,7 @@ def _all_tubes(machine: StateMachine) -> int:
 
 
 class LineProtocol(ClientConnection):
-    """A connection of the line protocol."""
+    """A line protocol connection."""
 
     listener = "line"
 
@@ -100,9 +100,7 @@ class LineProtocol(ClientConnection):
         self._is_producer = False
         self._is_worker = False
         self._has_unsent_login = False  # the login must be submitted before the first command
-        self._sizes: deque[int] = (
-            deque()
-        )  # of requests without a reply; replies have the order of the requests
+        self._sizes: deque[int] = deque()  # sizes of pending requests, in reply order
 
     def connectionMade(self) -> None:
         super().connectionMade()
@@ -153,20 +151,20 @@ class LineProtocol(ClientConnection):
             self._handle_locally(verb, args)
 
     def _submit_login(self) -> None:
-        """Submit the login of the connection, unless this was done before."""
+        """Submit the connection's login if it has not been submitted yet."""
         login = self.session.login
         if self._has_unsent_login and login is not None and self.node.supports_users:
             self._has_unsent_login = False
             submit_login(self.session, self.permissions, self._reject_node)
 
     def _reject_node(self) -> None:
-        """Close the connection of a client with the certificate of a node that is not a member."""
-        self.refused("the certificate is that of a node that is not a member")
+        """Close a connection whose certificate belongs to a non-member node."""
+        self.refused("the certificate belongs to a node that is not a member")
         self.send(NOT_AUTHORIZED)
         self.finish()
 
     def _log_in(self, user: str, token: str) -> None:
-        """Handle `auth`. No other command is read until the reply was sent."""
+        """Handle `auth`. No other command is read until the reply has been sent."""
         self.request_started(_REQUEST_BYTES)
         self.set_paused(True)
         self._has_unsent_login = False
@@ -288,7 +286,7 @@ class LineProtocol(ClientConnection):
             self._counters.producers += 1
 
     def _replied(self, reply: object, index: int) -> None:
-        self._reply(encode_reply(reply))  # type: ignore[arg-type]  # a session gives commands their replies
+        self._reply(encode_reply(reply))  # type: ignore[arg-type]  # always a Reply
 
     def _replied_to(
         self, verb: str, args: tuple[int | str | bytes, ...], reply: object, index: int
@@ -300,7 +298,7 @@ class LineProtocol(ClientConnection):
         self._replied(reply, index)
 
     def _send_reply(self, line: object, index: int) -> None:
-        self._reply(line)  # type: ignore[arg-type]  # what `local` was given
+        self._reply(line)  # type: ignore[arg-type]  # always bytes
 
 
 class LineServerFactory(ConnectionFactory):

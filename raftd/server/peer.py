@@ -1,6 +1,6 @@
 """The peer listener: one connection per pair of nodes, opened by the node with the higher id.
 
-Each side first sends a hello. Messages follow when both sides have accepted the other's.
+Each side first sends a hello. Messages follow once both hellos have been accepted.
 """
 
 from __future__ import annotations
@@ -48,14 +48,14 @@ _RETRY_LAST_S = 1.0
 class State(Enum):
     """The states of a connection, in order. It can close at any time."""
 
-    GREETING = "greeting"  # waiting for the hello of the peer
-    WAITING = "waiting"  # waiting until the identity of the peer is durable
+    GREETING = "greeting"  # waiting for the peer's hello
+    WAITING = "waiting"  # waiting until the peer's identity is durable
     OPEN = "open"
     CLOSED = "closed"
 
 
 class PeerProtocol(Protocol):
-    """A connection. `expected`: the node that was dialled, 0 for an incoming connection."""
+    """A peer connection. `expected` is the node that was dialled, or 0 if incoming."""
 
     transport: Any
 
@@ -65,7 +65,7 @@ class PeerProtocol(Protocol):
         self._decoder = FrameDecoder()
         self._state = State.GREETING
         self._hello_timeout: Any = None
-        self._too_late: Any = None  # the timeout of an orderly close
+        self._too_late: Any = None  # timeout for a graceful close
         self.peer = 0
         self.outbox: list[bytes] = []
 
@@ -102,17 +102,11 @@ class PeerProtocol(Protocol):
         hello = decode_hello(body)
         self._hello_timeout.cancel()
         if not self._peers.is_certified(self.transport, hello.node):
-            text = (
-                f"the certificate at this connection is not that of node {hello.node} of this "
-                "cluster"
-            )
+            text = f"the certificate does not belong to node {hello.node} of this cluster"
             self._refuse(Refusal(RefusalCode.OTHER_NODE, text))
             return
         if self._expected and hello.node != self._expected:
-            text = (
-                f"node {hello.node} answers at the address that the configuration gives for "
-                f"node {self._expected}"
-            )
+            text = f"node {hello.node} replied at the address configured for node {self._expected}"
             self._refuse(Refusal(RefusalCode.OTHER_NODE, text))
             return
         self._state = State.WAITING
@@ -125,7 +119,7 @@ class PeerProtocol(Protocol):
 
     def _accepted(self) -> None:
         if self._state is not State.WAITING:
-            return  # the connection was lost meanwhile
+            return  # the connection has since been lost
         self._state = State.OPEN
         self.transport.resumeProducing()
         self._peers.opened(self)
@@ -148,9 +142,8 @@ class PeerProtocol(Protocol):
         self.close()
 
     def close(self) -> None:
-        """Close the connection after the peer has read the last message, but not later than a
-        timeout. With TLS, closing waits for the peer, and a connection that is not read would not
-        notice its reply."""
+        """Close the connection once the peer has read the last message, or after a timeout. Reading
+        resumes because a TLS shutdown waits for the peer's reply."""
         if self._state is State.CLOSED:
             return
         self._state = State.CLOSED
@@ -197,7 +190,7 @@ class PeerFactory(Factory):
 
 
 class PeerService(ClientService):
-    """Keeps a connection to one node."""
+    """Maintains a connection to one node."""
 
     # Twisted logs each attempt, once a second for a node that is down.
     _log = Logger(observer=cast(Any, lambda event: None))
@@ -226,11 +219,11 @@ class PeerTransport:
     node: Node
 
     def __init__(self, clock: Any, random: Random) -> None:
-        #: With TLS: the cluster that certificates of nodes must contain.
+        #: The cluster name required in node certificates, or None without TLS.
         self.own_cluster: str | None = None
         #: Whether nodes without TLS are accepted, during a switch to TLS.
         self.accepts_plain = False
-        self._openings: dict[int, int] = {}  # connections so far by node
+        self._openings: dict[int, int] = {}  # connection count by node
         self.clock = clock
         self._log = Logger("raftd.peer")
         self._open: dict[int, PeerProtocol] = {}
@@ -239,7 +232,7 @@ class PeerTransport:
             OrderedDict()
         )  # incoming connections without a valid hello
         self.refusal_log = RefusalLog(clock)
-        #: As `ConnectionLimiter.refusals`.
+        #: See `ConnectionLimiter.refusals`.
         self.refusals: Counter[tuple[str, str]] = Counter()
         self._dirty: list[PeerProtocol] = []
         self._told: dict[
@@ -250,8 +243,8 @@ class PeerTransport:
         self._backoff = backoffPolicy(_RETRY_FIRST_S, _RETRY_LAST_S, 1.5, random.random)
 
     def build(self, expected: int) -> PeerProtocol | None:
-        """Return a protocol, or None if too many unknown connections are open. Closed ones still
-        use descriptors for a moment."""
+        """Return a protocol, or None if too many unauthenticated connections are open. Closed
+        connections briefly keep their descriptors."""
         if not expected and len(self._unauthenticated) >= 2 * MAX_UNKNOWN_PEERS:
             return None
         protocol = PeerProtocol(self, expected)
@@ -266,8 +259,8 @@ class PeerTransport:
         return protocol
 
     def retry_policy(self, peer: int) -> Callable[[int], float]:
-        """Return the delay before the next attempt. Twisted's own backoff would restart after each
-        refused connection, because it was established."""
+        """Return the delay before the next attempt. Twisted's own backoff would reset after each
+        refused connection, because the TCP connection was established."""
         return lambda attempt: _RETRY_LAST_S if peer in self._told else self._backoff(attempt)
 
     # -- the node's Transport -----------------------------------------------------------------
@@ -296,7 +289,7 @@ class PeerTransport:
         self._open[peer] = connection
         self._openings[peer] = self._openings.get(peer, 0) + 1
         if older is not None:
-            older.close()  # the peer has given it up, because it has connected again
+            older.close()  # the peer has reconnected, so this connection is stale
         if (
             peer not in self._told
         ):  # otherwise the last connection was refused, and this one may be, too
@@ -309,11 +302,11 @@ class PeerTransport:
             self._log.info("connected with node {peer}", peer=peer)
 
     def opened_with(self, peer: int) -> int:
-        """Return the number of connections with the peer so far."""
+        """Return how many connections have been established with the peer."""
         return self._openings.get(peer, 0)
 
     def is_certified(self, transport: Any, peer: int) -> bool:
-        """Return whether the certificate of the connection, if required, is that of the peer."""
+        """Return whether the connection's certificate, if required, belongs to the peer."""
         if self.own_cluster is None:
             return True
         if not is_secure(transport):
@@ -328,7 +321,7 @@ class PeerTransport:
         return set(self._open)
 
     def connection_failed(self, peer: int, reason: str) -> None:
-        """Store why a connection could not be opened or was lost. `peer` is 0 if it is unknown."""
+        """Record why a connection could not be opened or was lost. `peer` is 0 if unknown."""
         if peer:
             self._failures[peer] = reason.rstrip(".")
 
@@ -355,7 +348,7 @@ class PeerTransport:
         reason = reason[:STRANGER_TEXT]
         who = f"node {peer}" if peer else f"a connection from {getattr(address, 'host', address)}"
         if self._is_news(peer or getattr(address, "host", None), reason):
-            self._log.warn("{who} is refused: {reason}", who=who, reason=reason)
+            self._log.warn("refused {who}: {reason}", who=who, reason=reason)
 
     def was_refused(self, peer: int, refusal: Refusal) -> None:
         if self._is_news(peer, f"it refuses the connection: {refusal.text}"):
@@ -369,9 +362,9 @@ class PeerTransport:
         if self._told.get(who) == reason:
             return False
         if len(self._told) > 1_000:
-            self._told.clear()  # unknown clients must not fill the memory
+            self._told.clear()  # stop unauthenticated clients from exhausting memory
         self._told[who] = reason
-        # an unauthenticated client can give another reason each time
+        # an unauthenticated client can give a different reason each time
         return isinstance(who, int) or self.refusal_log.allows(str(who))
 
     def abort_all(self) -> None:
@@ -380,7 +373,7 @@ class PeerTransport:
 
 
 def dial(peers: PeerTransport, peer: int, endpoint: Any, clock: Any) -> PeerService:
-    """Return a service that keeps a connection to `peer`."""
+    """Return a service that maintains a connection to `peer`."""
     reporting = _Endpoint(endpoint, partial(peers.connection_failed, peer))
     return PeerService(
         cast(Any, reporting),

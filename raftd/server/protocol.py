@@ -1,8 +1,8 @@
-"""The base class of client connections, with a session, ordered replies and limits.
+"""The base class for client connections, with a session, ordered replies and limits.
 
-Each connection writes its replies once, at the end of a loop iteration of the node. It stops
-reading while too many requests have no reply or too much data is unsent. This limits the memory and
-the processor time for clients that send too many requests or do not read replies.
+Each connection writes its replies once, at the end of each loop iteration. It stops reading while
+too many requests are pending or too much data is unsent. This limits the memory and CPU time used
+by clients that send too many requests or do not read replies.
 """
 
 from __future__ import annotations
@@ -31,11 +31,10 @@ from raftd.server.stats import Counters
 #: The maximum time in milliseconds for one connection in each reactor iteration. It is a part of
 #: `limiter.CLIENT_TURN_MS`, so that one client cannot delay the others for long.
 CLIENT_SHARE_MS = 1
-#: The number of requests between two checks of the clock.
+#: The number of requests between checks of the clock.
 _TIME_CHECK = 8
 #: The maximum number and total size of pending requests. Above these limits, the connection stops
-#: reading. The size of a reserve is that of the largest possible job. A single request is always
-#: allowed.
+#: reading. A reserve counts as the largest possible job. A single request is always allowed.
 CONNECTION_IN_FLIGHT = 128
 CONNECTION_BYTES = 1 << 20
 
@@ -84,7 +83,7 @@ _CLOSED = State.CLOSED
 
 @implementer(IPushProducer, IHalfCloseableProtocol)
 class ClientConnection(Protocol, ABC):
-    """The connection of a client. Subclasses parse the requests.
+    """A client connection. Subclasses parse the requests.
 
                      CLIENT_CLOSED
             OPEN ───────────────────▶ HALF_CLOSED ──┐ answered
@@ -93,11 +92,11 @@ class ClientConnection(Protocol, ABC):
             QUIT ───────────────────▶ ENDING ────────▶ CLOSED    (CLOSE: from every state)
 
     The connection does not read while the output buffer is full, while it waits for the next
-    iteration, and while too many requests have no reply.
+    iteration, and while too many requests are pending.
     """
 
     transport: Any
-    #: The name of the listener.
+    #: The listener's name.
     listener: str
     _log = Logger("raftd")
 
@@ -152,7 +151,7 @@ class ClientConnection(Protocol, ABC):
         self._bytes_in_flight -= size
 
     def answer(self, data: bytes, size: int) -> None:
-        """Send the reply to a request. `size` is that passed to `request_started`."""
+        """Send the reply to a request. `size` is the value passed to `request_started`."""
         if self._state is _CLOSED:
             return
         self._in_flight -= 1
@@ -179,7 +178,7 @@ class ClientConnection(Protocol, ABC):
         self._advance(Event.CLIENT_QUIT)
 
     def finish(self) -> None:
-        """Close the connection after all data was sent."""
+        """Close the connection after all data has been sent."""
         self._flush()
         self._advance(Event.CLOSE)
         self._watch_progress()
@@ -187,7 +186,7 @@ class ClientConnection(Protocol, ABC):
         self.transport.loseConnection()
 
     def log_in(self, login: Login) -> bool:
-        """Log the client in. Return False if this exceeds the connection quota of the user."""
+        """Log the client in. Return False if this exceeds the user's connection quota."""
         is_accepted = self.authentication.log_in(self.node, login, self)
         self.session.login = login if is_accepted else None
         if self.permissions().user is not None:
@@ -202,11 +201,11 @@ class ClientConnection(Protocol, ABC):
 
     @property
     def is_login_required(self) -> bool:
-        """As `UnauthenticatedConnection.is_login_required`."""
+        """See `UnauthenticatedConnection.is_login_required`."""
         return self.node.has_users
 
     def check_login(self) -> bool:
-        """As `UnauthenticatedConnection.check_login`."""
+        """See `UnauthenticatedConnection.check_login`."""
         login = self.session.login
         return login is not None and self.permissions().user is not None and self.log_in(login)
 
@@ -223,9 +222,9 @@ class ClientConnection(Protocol, ABC):
             self.abort()
 
     def confirm(self, login: Login, then: Callable[[bool], None]) -> None:
-        """Call `then` with whether the login is valid. This does not write to the log.
+        """Check the login without writing to the log, and pass the result to `then`.
 
-        If this node does not know the login, it may lag behind. A linearizable read then decides.
+        An unknown login is confirmed with a linearizable read, because this node may be lagging.
         """
         permissions = Permissions(self.node, login)
         if not self.node.has_users or permissions.user is not None:
@@ -237,11 +236,11 @@ class ClientConnection(Protocol, ABC):
         self.node.wake()
 
     def permissions(self) -> Permissions:
-        """Return the current permissions of the client."""
+        """Return the client's current permissions."""
         return Permissions(self.node, self.session.login)
 
     def is_unauthenticated(self) -> bool:
-        """Return whether authentication is required and the client has no login. Requests of such
+        """Return whether authentication is required and the client has no login. Requests from such
         clients are never sent to other nodes."""
         return self.session.login is None and self.node.has_users
 
@@ -249,11 +248,11 @@ class ClientConnection(Protocol, ABC):
         """Log and count a rejected request, which `what` describes. Log the client out if its login
         is not valid.
 
-        `login` is the rejected login if it is not that of the session.
+        `login` is the rejected login if it differs from the session's.
         """
         user = Permissions(self.node, login or self.session.login).user
         if user is None:
-            # Unlike `log_out`, keep the call of `login_ended`, which ends waiting requests.
+            # Unlike `log_out`, stay registered for `login_ended`, which aborts waiting requests.
             self.session.login = None
             self._limiter.await_login(self)
         reason = reason or ("not-authorized" if user is not None else "not-authenticated")
@@ -316,7 +315,7 @@ class ClientConnection(Protocol, ABC):
         """Do nothing: this side is never half-closed."""
 
     def pauseProducing(self) -> None:
-        """Pause: the buffer of the transport is full."""
+        """Pause: the transport's buffer is full."""
         self._output_full = True
         self.session.pause(True)
         self._watch_progress()
@@ -334,7 +333,7 @@ class ClientConnection(Protocol, ABC):
         """Do nothing: connectionLost follows."""
 
     def hung_up(self, is_gone: bool) -> None:
-        """As `LimitedConnection.hung_up`. Received requests are still executed, but the client no
+        """See `LimitedConnection.hung_up`. Received requests are still executed, but the client no
         longer waits for jobs."""
         if is_gone:
             self.abort()
@@ -385,7 +384,7 @@ class ClientConnection(Protocol, ABC):
         elif self.is_closed and is_secure(self.transport):
             self.transport.abortConnection()  # TLS waits for the client to close its side
 
-    # -- within -------------------------------------------------------------------------------
+    # -- internals ----------------------------------------------------------------------------
 
     def _read(self) -> None:
         """Handle received requests within the limits."""
@@ -414,8 +413,8 @@ class ClientConnection(Protocol, ABC):
     def _can_handle_next(self) -> bool:
         """Whether another request can start.
 
-        A single pending request is allowed regardless of its size, because a connection that is not
-        read does not detect that the client has disconnected.
+        A single pending request is allowed regardless of its size, because a paused connection
+        cannot detect that the client has disconnected.
         """
         if (
             self._state not in _ACCEPTS_REQUESTS
@@ -427,7 +426,7 @@ class ClientConnection(Protocol, ABC):
         return self._in_flight <= 1 or self._bytes_in_flight < CONNECTION_BYTES
 
     def resume(self) -> None:
-        """As `LimitedConnection.resume`."""
+        """See `LimitedConnection.resume`."""
         self._is_queued = False
         self._read_guarded()
         self._finish_if_done()
@@ -454,7 +453,7 @@ class ClientConnection(Protocol, ABC):
 
     def _read_guarded(self) -> None:
         """Call `_read`. If it raises an exception, close the connection, because the exception
-        would otherwise end the loop iteration of the node."""
+        would otherwise abort the node's loop iteration."""
         try:
             self._read()
         except Exception:
@@ -483,7 +482,7 @@ class ConnectionFactory(Factory):
     noisy = False
     node: Node
     protocol: Callable[[Node, Any, ConnectionLimiter, Counters], ClientConnection]
-    #: The name of the listener.
+    #: The listener's name.
     listener: str
 
     def __init__(

@@ -1,8 +1,8 @@
-"""Twisted's epoll reactor with extensions for the loop of a node.
+"""Twisted's epoll reactor with extensions for a node's loop.
 
-`call_soon` calls a function when no more data has arrived, without the cost of a timer. Events are
-passed to connections without a logging context, because the log messages of raftd contain their
-source. The reactor also measures for how long it delays timers.
+`call_soon` calls a function once pending input has been read, without the cost of a timer. Events
+are passed to connections without a logging context, because raftd's log messages identify their
+source. The reactor also measures how long it delays timers.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ MAX_POLLS_S = 0.002
 
 
 class Pauses:
-    """The longest time for which the reactor has delayed timers (`longest_s`), and the longest
-    processor time in such a delay (`longest_work_s`). `clocks` returns both times in seconds."""
+    """The longest timer delay (`longest_s`), and the most CPU time used during one delay
+    (`longest_work_s`). `clocks` returns elapsed time and CPU time in seconds."""
 
     def __init__(self, clocks: Callable[[], tuple[float, float]]) -> None:
         self.longest_s = 0.0
@@ -45,7 +45,7 @@ class Pauses:
 
 
 class IterationReactor(EPollReactor):
-    """The reactor of a node."""
+    """A node's reactor."""
 
     _log = Logger("raftd")
 
@@ -56,12 +56,11 @@ class IterationReactor(EPollReactor):
         self.pauses: Pauses | None = None
 
     def call_soon(self, call: Callable[..., object], *arguments: object) -> None:
-        """Call a function when the sockets have no more data, or after MAX_POLLS or
-        MAX_POLLS_S.
+        """Call a function when no socket is readable, or after MAX_POLLS or MAX_POLLS_S.
 
-        After a reply, clients send their next commands one after the other. Waiting for all of
-        these commands costs little more than handling the first. Functions that are added by a call
-        run after another poll.
+        After a reply, clients send their next commands in quick succession. Waiting for all of
+        these commands costs little more than handling the first. Functions scheduled from a
+        callback run after the next poll.
         """
         self._call_soon.append((call, arguments))
 
@@ -109,7 +108,7 @@ def install() -> None:
 
 
 def find_call_soon(reactor: Any) -> Callable[..., object]:
-    """Return `call_soon` of `reactor`, or an equivalent function for other reactors."""
+    """Return `reactor.call_soon`, or an equivalent function for other reactors."""
     return (
         reactor.call_soon
         if isinstance(reactor, IterationReactor)

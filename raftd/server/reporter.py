@@ -1,4 +1,4 @@
-"""Reporting of node events as text in the log, and with separate fields on `/events`."""
+"""Reports node events to the log as text, and to `/events` as structured data."""
 
 from __future__ import annotations
 
@@ -91,7 +91,7 @@ class EventReporter:
 
     def gateway_silent(self, node: int, incarnation: int) -> None:
         text = (
-            f"released the jobs of the clients of node {node} (incarnation {incarnation}), "
-            "which did not respond within the session timeout"
+            f"released the jobs reserved through node {node} (incarnation {incarnation}), which "
+            "did not respond within the session timeout"
         )
         self._report("gateway-silent", text, True, silent=node, incarnation=incarnation)

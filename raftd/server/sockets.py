@@ -43,7 +43,7 @@ def source_of(host: str | None) -> str:
 def write_at_once(transport: Any, data: bytes) -> None:
     """Write as much as the socket accepts immediately, and queue the rest.
 
-    `transport.write` would wait for the next poll of the reactor. This reduces the throughput of
+    `transport.write` would wait for the next poll of the reactor, which reduces the throughput of
     clients that wait for each reply by 30 to 50 %. It is only used if the transport is not a TCP
     connection, or already has queued data.
     """
@@ -84,8 +84,8 @@ def unsent(transport: Any) -> int:
 
 
 def remove_stale_socket(path: str) -> str | None:
-    """Remove the Unix socket of a process that has ended. Return an error message if the path
-    cannot be used, otherwise None."""
+    """Remove the Unix socket left by a dead process. Return an error message if the path cannot be
+    used, otherwise None."""
     try:
         if not stat.S_ISSOCK(os.stat(path).st_mode):
             return f"{path} exists and is not a socket"

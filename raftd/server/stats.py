@@ -1,4 +1,4 @@
-"""The `stats` command: beanstalkd's keys in the same order, then those of raftd."""
+"""The `stats` command: beanstalkd's keys in the same order, followed by raftd's own."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ _COMMANDS = (
 
 
 class Counters:
-    """Counters of this process."""
+    """Per-process counters."""
 
     def __init__(self) -> None:
         self.commands: Counter[str] = Counter()
@@ -57,22 +57,21 @@ class Counters:
         self.total_connections = 0
         self.started_s = time.monotonic()
         self.draining = False
-        #: The certificates of this node, None without TLS.
+        #: This node's certificates, or None without TLS.
         self.certificates: Certificates | None = None
-        #: Whether other machines reach this node without TLS.
+        #: Whether other machines can reach this node without TLS.
         self.is_insecure = False
-        #: Whether every client can do everything unless the cluster has users, because TLS requires
-        #: no client certificates.
+        #: Whether access is unrestricted until users exist, because client certificates are
+        #: optional.
         self.needs_users = False
-        #: The pauses of the reactor, except for forks; None with another reactor
-        #: (`twistd --reactor`).
+        #: Reactor pauses, excluding forks, or None with a different reactor (`twistd --reactor`).
         self.pauses: Pauses | None = None
-        #: Returns why a node without a leader has no working connection with others, by node.
+        #: Returns the connection error for each unreachable peer while no leader is known.
         self.find_peer_problems: Callable[[], dict[int, str]] = dict
         self.elections = 0
         self.leader_changes = 0
         self.http_answers: Counter[int] = Counter()
-        #: As `ConnectionLimiter.refusals`, which replaces it.
+        #: Replaced by `ConnectionLimiter.refusals` at startup.
         self.refusals: Counter[tuple[str, str]] = Counter()
         self.id = os.urandom(8).hex()
         self.version = raftd.__version__
@@ -83,8 +82,7 @@ class Counters:
 
 
 def stats(node: Node, counters: Counters) -> Stats:
-    """Return the statistics of the queue as applied here, and of the connections of this
-    process."""
+    """Return statistics for this node's copy of the queue and for its connections."""
     machine = node.machine
     usage = resource.getrusage(resource.RUSAGE_SELF)
     system = platform.uname()
@@ -122,7 +120,7 @@ def stats(node: Node, counters: Counters) -> Stats:
 
 
 def overview(node: Node, counters: Counters) -> Status:
-    """Return `stats` and the role of the node in its cluster, for operators."""
+    """Return `stats` and the node's role in its cluster, for operators."""
     machine, raft = node.machine, node.raft
     counts = machine.counts
     snapshot = raft.snapshot
@@ -163,7 +161,7 @@ def overview(node: Node, counters: Counters) -> Status:
 
 
 def own_status(node: Node, counters: Counters, http: str) -> PeerStatusReply:
-    """Return the status that other members receive. `http`: the HTTP listener of this node."""
+    """Return the status to send to other members. `http` is this node's HTTP address."""
     raft, snapshot = node.raft, node.raft.snapshot
     gateway = node.machine.gateways.get(node.config.node)
     return PeerStatusReply(

@@ -26,8 +26,8 @@ from raftd.server.sockets import speaks_tls
 
 
 def uris_of(transport: Any) -> frozenset[str] | None:
-    """Return the URIs in the certificate of the remote side, or None without TLS. The set is empty
-    if the remote side has no certificate."""
+    """Return the URIs in the remote certificate, or None without TLS. The set is empty if the
+    remote side has no certificate."""
     if not isinstance(transport, SecureTransport):
         return None
     certificate = transport.getPeerCertificate()
@@ -37,7 +37,7 @@ def uris_of(transport: Any) -> frozenset[str] | None:
 
 
 def name_of(transport: Any) -> str:
-    """Return the common name in the certificate of the remote side, or ""."""
+    """Return the common name in the remote certificate, or ""."""
     certificate = transport.getPeerCertificate()
     return name_in(certificate.to_cryptography()) if certificate is not None else ""
 
@@ -45,7 +45,7 @@ def name_of(transport: Any) -> str:
 class SecureTransport(TLSMemoryBIOProtocol):
     """A connection with TLS.
 
-    `distrust` is the reason why the certificate of the remote side is not trusted, or "".
+    `distrust` is the reason why the remote certificate is not trusted, or "".
     """
 
     is_secure = True  # used by `sockets.py`
@@ -70,7 +70,7 @@ class _Creator:
 class _TlsFactory(TLSMemoryBIOFactory):
     """A factory for connections that encrypt data immediately.
 
-    The buffering of Twisted has no advantage, because each iteration writes all data at once.
+    Twisted's buffering would not help, because each iteration writes all data at once.
     """
 
     protocol = SecureTransport
@@ -117,8 +117,8 @@ class _HandshakeFactory(Factory):
         return _ServerHandshake(self._listener, addr)
 
 
-_DISTRUSTED = "it does not trust the certificate of this node: "
-#: Messages for users by error message of OpenSSL.
+_DISTRUSTED = "it does not trust this node's certificate: "
+#: Maps OpenSSL errors to user-facing messages.
 _MESSAGES = {
     "peer did not return a certificate": "it has no certificate",
     "wrong version number": "it uses plain text, or another version of TLS",
@@ -126,17 +126,17 @@ _MESSAGES = {
     "unsupported protocol": "its TLS version is too old",
     "no shared cipher": "it supports none of the required ciphers",
     "tlsv1 alert unknown ca": f"{_DISTRUSTED}it is signed by another authority",
-    "sslv3 alert bad certificate": f"{_DISTRUSTED}it has other host names",
+    "sslv3 alert bad certificate": f"{_DISTRUSTED}the host name does not match",
     "sslv3 alert certificate expired": f"{_DISTRUSTED}it has expired",
     "sslv3 alert certificate revoked": f"{_DISTRUSTED}it is revoked",
-    "tlsv13 alert certificate required": "it requires a certificate of this node",
+    "tlsv13 alert certificate required": "it requires a certificate from this node",
 }
-# Newer versions of OpenSSL use another prefix.
+# Newer versions of OpenSSL use a different prefix.
 _MESSAGES |= {name.replace("sslv3", "ssl/tls"): text for name, text in _MESSAGES.items()}
 
 
 def why(reason: Failure, transport: Any = None) -> str:
-    """Return the reason why a connection with TLS was lost."""
+    """Return the reason why a TLS connection was lost."""
     distrust = getattr(transport, "distrust", "")
     if distrust:
         return f"its certificate is not trusted: {distrust}"
@@ -152,7 +152,7 @@ def why(reason: Failure, transport: Any = None) -> str:
 
 
 class _FirstByte(Protocol):
-    """The protocol of a new connection. It detects TLS by the first byte."""
+    """The protocol of a new connection. It detects TLS from the first byte."""
 
     transport: Any
     #: As in `UnauthenticatedConnection`. A client cannot log in before the handshake.
@@ -180,7 +180,7 @@ class _FirstByte(Protocol):
             self.become(factory, data)
 
     def become(self, factory: Any, data: bytes = b"") -> None:
-        """Pass the connection to a protocol of `factory`."""
+        """Pass the connection to a protocol built by `factory`."""
         self.is_over = True
         protocol = factory.buildProtocol(self.address)
         if protocol is None:
@@ -196,8 +196,8 @@ class _FirstByte(Protocol):
 
 
 class SecureListener(Factory):
-    """A TLS listener that passes connections to `factory`. In the mode `accept`, it also accepts
-    plain text."""
+    """A TLS listener that passes connections to `factory`. In `accept` mode, it also accepts plain
+    text."""
 
     noisy = False
     _log = Logger("raftd")
@@ -218,7 +218,7 @@ class SecureListener(Factory):
         self._clock = clock
         self._limiter = limiter
         self._tls = _TlsFactory(context, False, _HandshakeFactory(self))
-        #: Connections before the end of their handshake, with their timeouts, the oldest first.
+        #: Connections that are still handshaking, with their timeouts, oldest first.
         self._unauthenticated: OrderedDict[Any, Any] = OrderedDict()
         self._is_for_peers = name == "peer"
         self._max_handshakes = PEER_HANDSHAKES if self._is_for_peers else HANDSHAKES
@@ -250,8 +250,8 @@ class SecureListener(Factory):
             self._abort(self._connections[oldest], "too many TLS handshakes are incomplete")
 
     def _timed_out(self, protocol: _FirstByte) -> None:
-        """Handle the timeout of the handshake. If plain text is accepted and the client has sent
-        nothing, it may be an idle client of the line protocol. Other connections are closed."""
+        """Handle a handshake timeout by closing the connection. If plain text is allowed, keep a
+        client that has sent nothing: it may be an idle line protocol client."""
         connection = protocol.transport
         if self._mode is TlsMode.ACCEPT and not protocol.is_over:
             self.connection_finished(connection)
@@ -260,7 +260,7 @@ class SecureListener(Factory):
             self._abort(protocol, f"no TLS handshake within {HELLO_TIMEOUT_S:g} s")
 
     def _abort(self, protocol: _FirstByte, reason: str) -> None:
-        """Close a connection before the end of its handshake."""
+        """Close a connection before its handshake completes."""
         if not protocol.is_over:  # otherwise `_ServerHandshake` reports the failure
             self.failed(protocol.address, reason)
         protocol.abort()
@@ -271,8 +271,8 @@ class SecureListener(Factory):
             timeout.cancel()
 
     def connection_finished(self, connection: Any) -> None:
-        """Cancel the timeout of a connection: it is closed, its handshake is complete, or it uses
-        plain text, which is accepted."""
+        """Cancel the timeout once a connection closes, completes TLS or is accepted as plain
+        text."""
         self._forget(connection)
         if connection in self._connections:
             protocol = self._connections.pop(connection)
@@ -313,7 +313,7 @@ class SecureListener(Factory):
 
 @implementer(interfaces.IStreamClientEndpoint)
 class SecureEndpoint:
-    """An endpoint with TLS. In the mode `accept`, it switches between TLS and plain text after each
+    """An endpoint with TLS. In `accept` mode, it switches between TLS and plain text after each
     failure.
 
     `successes` returns the number of successful connections to the node.

@@ -1,4 +1,4 @@
-"""Awaitable versions of functions with a callback."""
+"""Awaitable wrappers for callback-based functions."""
 
 from __future__ import annotations
 

@@ -176,7 +176,7 @@ def test_all_clients_require_a_token(cluster, users):
         )
     with (
         Client(cluster.url(), timeout=10) as unauthenticated,
-        pytest.raises(NotAuthorized, match="certificate is that of 'tester'"),
+        pytest.raises(NotAuthorized, match="certificate belongs to 'tester'"),
     ):
         unauthenticated.put("tokens", "x")  # the user of its certificate does not exist
 

@@ -227,7 +227,7 @@ def test_client_certificate_is_refused_at_the_peer_listener(cluster):
     wait_for_log(
         cluster,
         1,
-        "is refused: the certificate at this connection is not that of node 2 of this cluster",
+        "the certificate does not belong to node 2 of this cluster",
     )
 
 
@@ -272,11 +272,11 @@ def test_1000_unfinished_handshakes_do_not_block_clients(cluster):
         ),
         (
             lambda files: (files / "node-1.pem").write_text("no"),
-            "tls: {files}/node-1.pem: must contain certificates in PEM",
+            "tls: {files}/node-1.pem: must contain PEM certificates",
         ),
         (
             lambda files: (files / "node-1.key").write_text("no"),
-            "tls: {files}/node-1.key: must contain a private key in PEM",
+            "tls: {files}/node-1.key: must contain a PEM private key",
         ),
         (
             lambda files: (files / "node-1.key").chmod(0o644),

@@ -422,13 +422,13 @@ class ClientListenerTests(SynchronousTestCase):
             self.assertIn("must ", reply.text)
         self.assertEqual(client.submit(put(b"x" * 65_536)), [(len(invalid) + 1, JobTooBig())])
         self.assertIn(
-            "jobs: several jobs must have", client.submit(put(*[b"x" * 65_535] * 17))[0][1].text
+            "jobs: the total size must be", client.submit(put(*[b"x" * 65_535] * 17))[0][1].text
         )
         self.assertIn(
             "must be greater", client.send(w.OperationRequest(0, 0, [], put(b"x")))[0][1].text
         )
         self.assertIn(
-            "waiting: must have",
+            "waiting: must contain",
             client.send(w.OperationRequest(90, 0, list(range(129)), put(b"x")))[0][1].text,
         )
         client.submit(operations.Reserve(["none"], 1, None))

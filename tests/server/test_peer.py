@@ -143,9 +143,7 @@ class PeerTransportTests(SynchronousTestCase):
                 self.decode_sent(protocol)[-1], Refusal(RefusalCode.OTHER_CLUSTER, self.node.reason)
             )
         self.assertEqual(
-            len(
-                [line for line in self.lines if "node 2 is refused: it belongs to cluster" in line]
-            ),
+            len([line for line in self.lines if "refused node 2: it belongs to cluster" in line]),
             1,
         )
         self.assertEqual(self.listener.retry_policy(2)(0), 1.0)
@@ -244,7 +242,7 @@ class PeerTransportTests(SynchronousTestCase):
         protocol = self.connect(expected=3)
         protocol.dataReceived(HELLO)
         self.assertTrue(protocol.transport.disconnecting)
-        self.assertTrue(any("node 2 answers at the address" in line for line in self.lines))
+        self.assertTrue(any("node 2 replied at the address" in line for line in self.lines))
 
     def test_new_connection_replaces_previous_one(self) -> None:
         older, newer = self.connect(), self.connect()
