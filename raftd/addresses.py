@@ -1,4 +1,4 @@
-"""Addresses of listeners: HOST:PORT, with brackets around an IPv6 address."""
+"""Listener addresses: HOST:PORT, with brackets around an IPv6 address."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Certificates of the authority, the nodes and the clients of a cluster, and revocation lists.
+"""Creation of CA, node and client certificates, and of revocation lists.
 
-Keys use the curve P-256 and have no passphrase. Only the owner can read their files.
+Keys use the P-256 curve and have no passphrase. Key files are readable only by their owner.
 """
 
 from __future__ import annotations
@@ -35,9 +35,9 @@ from raftd.server.certificates import (
     read_crls,
 )
 
-#: The validity of certificates starts this long before their creation, because clocks can differ.
+#: Certificates are backdated by this much to allow for clock skew.
 _CLOCK_TOLERANCE = timedelta(hours=1)
-#: Validity of revocation lists. If a list has expired, all certificates are rejected.
+#: Lifetime of revocation lists. If a list has expired, all certificates are rejected.
 _CRL_VALIDITY = timedelta(days=10 * 365)
 _CURVE = ec.SECP256R1()
 
@@ -77,9 +77,9 @@ def new_node(
     days: int,
     key: ec.EllipticCurvePrivateKey | None = None,
 ) -> Signed:
-    """Create the certificate of a node with the host names and addresses `hosts`.
+    """Create a node certificate for the host names and addresses in `hosts`.
 
-    `key` is an existing key, by default a new one. Raises RaftdError.
+    A key is generated unless `key` is given. Raises RaftdError.
     """
     names: list[x509.GeneralName] = [x509.UniformResourceIdentifier(node_uri(cluster, node))]
     for host in dict.fromkeys([*hosts, "localhost", "127.0.0.1", "::1"]):
@@ -98,7 +98,7 @@ def new_client(
     days: int,
     key: ec.EllipticCurvePrivateKey | None = None,
 ) -> Signed:
-    """Create a client certificate of a user. `key` is an existing key, by default a new one.
+    """Create a client certificate for a user. A key is generated unless `key` is given.
 
     Raises RaftdError.
     """
@@ -118,7 +118,7 @@ def create_revocation_list(
     certificates: Iterable[x509.Certificate],
     before: x509.CertificateRevocationList | None,
 ) -> bytes:
-    """Return a revocation list in PEM, with `certificates` and the entries of the previous list."""
+    """Return a PEM revocation list that adds `certificates` to the previous list."""
     now = datetime.now(UTC)
     builder = x509.CertificateRevocationListBuilder().issuer_name(authority.certificate.subject)
     builder = builder.last_update(now - _CLOCK_TOLERANCE).next_update(now + _CRL_VALIDITY)
@@ -217,13 +217,13 @@ def _key_usage(signs_others: bool) -> x509.KeyUsage:
 
 
 def read_certificates(path: Path) -> list[x509.Certificate]:
-    """Read a PEM file with certificates. Raises RaftdError."""
+    """Read the certificates in a PEM file. Raises RaftdError."""
     try:
         return x509.load_pem_x509_certificates(path.read_bytes())
     except OSError as error:
         raise RaftdError(f"{path}: {error.strerror}") from None
     except ValueError:
-        raise RaftdError(f"{path} has no valid certificates: must be a PEM file") from None
+        raise RaftdError(f"{path} contains no valid PEM certificates") from None
 
 
 def find_certificates(directory: Path) -> Iterator[tuple[Path, x509.Certificate]]:
@@ -234,7 +234,7 @@ def find_certificates(directory: Path) -> Iterator[tuple[Path, x509.Certificate]
 
 
 def read_revocation_lists(directory: Path) -> list[x509.CertificateRevocationList]:
-    """Read the revocation lists in crl.pem, which can be missing. Raises RaftdError."""
+    """Read the revocation lists in crl.pem, if it exists. Raises RaftdError."""
     path = directory / "crl.pem"
     return read_crls(str(path)) if path.exists() else []
 
@@ -255,18 +255,16 @@ def read_key(path: Path) -> ec.EllipticCurvePrivateKey:
     except OSError as error:
         raise RaftdError(f"{path}: {error.strerror}") from None
     except (ValueError, TypeError):
-        raise RaftdError(f"{path} is not a private key in PEM without a passphrase") from None
+        raise RaftdError(f"{path} is not an unencrypted PEM private key") from None
     if not isinstance(key, ec.EllipticCurvePrivateKey):
-        raise RaftdError(
-            f"{path} is not a key of an elliptic curve, such as those of `raftd tls init`"
-        )
+        raise RaftdError(f"{path} is not an elliptic curve key, as created by `raftd tls init`")
     return key
 
 
 def reusable_key(directory: Path, name: str) -> ec.EllipticCurvePrivateKey | None:
     """Return the key in `name.key` if it can be used for a new certificate, or else None.
 
-    A key whose certificate has been revoked cannot be used again, because it may have been stolen.
+    A key whose certificate has been revoked cannot be reused, because it may have been stolen.
     Raises RaftdError.
     """
     path = directory / f"{name}.key"

@@ -1,6 +1,6 @@
 """The configuration file.
 
-Errors have one line with the key in the file and the problem.
+Each error is a single line that names the key and the problem.
 """
 
 from __future__ import annotations
@@ -31,9 +31,9 @@ Port = Annotated[int, msgspec.Meta(ge=1, le=65_535)]
 class NodeAddress(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The address of a node, and the ports of its listeners.
 
-    Other nodes and clients connect to `host`. The listeners bind `listen`, by default the same
-    address. All listeners except `peer` are optional. `line_socket` is the path of a Unix socket
-    for the line protocol.
+    Other nodes and clients connect to `host`. The listeners bind to `listen`, which defaults to
+    `host`. All listeners except `peer` are optional. `line_socket` is the path of a Unix socket for
+    the line protocol.
     """
 
     host: Annotated[str, msgspec.Meta(min_length=1)]
@@ -46,7 +46,7 @@ class NodeAddress(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def interface(self) -> str:
-        """The address that the listeners bind."""
+        """The bind address."""
         return self.listen or self.host
 
 
@@ -55,10 +55,10 @@ _DOMAIN = re.compile(r"[A-Za-z0-9_~-]{1,63}(\.[A-Za-z0-9_~-]{1,63})*")
 
 
 def _uri_prefixes(cluster: str) -> list[str]:
-    """Return how the URIs of a cluster start: first in new certificates, then in older ones.
+    """Return a cluster's URI prefixes: the current one, then the legacy one if it differs.
 
     Go rejects certificates with a URI whose host is not a domain name, even if it is quoted. Other
-    names are therefore in the path.
+    names therefore go in the path.
     """
     name = quote(cluster, safe="")
     older = f"raftd://{name}"
@@ -81,18 +81,18 @@ def is_node(cluster: str, node: int, uris: Collection[str]) -> bool:
 
 
 def find_user(cluster: str, uris: Iterable[str]) -> str:
-    """Return the user of the cluster in the URIs of a certificate, or ""."""
+    """Return the user identified by a certificate's URIs, or ""."""
     return unquote(_find_name(cluster, "user", uris))
 
 
 def find_node(cluster: str, uris: Iterable[str]) -> int | None:
-    """Return the node of the cluster in the URIs of a certificate, or None."""
+    """Return the node identified by a certificate's URIs, or None."""
     id = _find_name(cluster, "node", uris)
     return int(id) if id.isascii() and id.isdigit() else None
 
 
 def _find_name(cluster: str, kind: str, uris: Iterable[str]) -> str:
-    """Return the end of the first URI of this kind, or ""."""
+    """Return the name in the first URI of this kind, or ""."""
     prefixes = [f"{prefix}/{kind}/" for prefix in _uri_prefixes(cluster)]
     found = (
         uri.removeprefix(prefix) for uri in uris for prefix in prefixes if uri.startswith(prefix)
@@ -112,7 +112,7 @@ class TlsMode(StrEnum):
 
 _File = Annotated[str, msgspec.Meta(min_length=1)]
 
-#: Earlier names of keys, which remain valid, and their current names.
+#: Former key names, which remain valid, mapped to their current names.
 ALIASES = {
     "session_grace_ms": "session_timeout_ms",
     "disk_low_bytes": "min_free_disk_bytes",
@@ -121,7 +121,7 @@ ALIASES = {
 
 
 class Tls(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """TLS settings of all listeners. The files are PEM; `{node}` in a path is the id of the node.
+    """TLS settings for all listeners. The files are PEM; `{node}` in a path is the node id.
 
     - `ca`: certificate authorities of nodes and clients. To replace an authority, list both.
     - `certificate`: certificate of the node, followed by intermediate certificates.
@@ -138,11 +138,11 @@ class Tls(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     verify_clients: bool = True
 
     def of(self, node: int) -> Tls:
-        """Return the settings with the id of the node in all paths."""
+        """Return the settings with the node id substituted into all paths."""
         return self._change_paths(lambda path: path.replace("{node}", str(node)))
 
     def resolve_paths(self, base: str) -> Tls:
-        """Return the settings with absolute paths. Relative paths start at `base`."""
+        """Return the settings with relative paths resolved against `base`."""
         return self._change_paths(lambda path: os.path.join(base, os.path.expanduser(path)))
 
     def _change_paths(self, change: Callable[[str], str]) -> Tls:
@@ -158,7 +158,7 @@ class Dashboard(StrEnum):
     """The dashboard at `/` of the HTTP listener."""
 
     FULL = "full"
-    #: The dashboard has no functions that change the queue, for any user.
+    #: No user can modify the queue from the dashboard.
     READ_ONLY = "read-only"
     OFF = "off"
 
@@ -167,7 +167,7 @@ class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The configuration of a cluster, usually the same on all nodes.
 
     - `insecure`: whether nodes without TLS can be reachable from other machines.
-    - `local_user`: user of line connections from the machine of the node (loopback or the Unix
+    - `local_user`: default user for local line connections (loopback or the Unix
       socket) that do not log in.
     - `http_names`: host names that browsers can use in addition to those of the nodes, such as the
       name of an ingress.
@@ -204,7 +204,7 @@ class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return address
 
 
-#: Configuration of `twistd -n raftd` without a file: one node on loopback.
+#: The default configuration: one node on loopback.
 DEFAULT_NODE = {"host": "127.0.0.1", "line": 11300, "client": 11301, "peer": 11302, "http": 11303}
 DEFAULT: dict[str, Any] = {"cluster": "raftd", "data": "raftd-data", "nodes": {1: DEFAULT_NODE}}
 
@@ -212,7 +212,7 @@ DEFAULT: dict[str, Any] = {"cluster": "raftd", "data": "raftd-data", "nodes": {1
 def load(path: str | None, data: str | None = None) -> Config:
     """Load a configuration file, or the default if `path` is None. All paths are absolute.
 
-    `data` replaces the data directory in the file. Raises ConfigError.
+    `data` overrides the configured data directory. Raises ConfigError.
     """
     if path is None:
         raw: object = DEFAULT
@@ -228,9 +228,9 @@ def load(path: str | None, data: str | None = None) -> Config:
 
 
 def resolve_paths(config: Config, base: str, data: str | None = None) -> Config:
-    """Return the configuration with absolute paths. Relative paths in it start at `base`.
+    """Return the configuration with relative paths resolved against `base`.
 
-    `data` replaces the data directory. It is relative to the current directory.
+    `data` overrides the data directory. It is relative to the current directory.
     """
     directory = (
         os.path.abspath(data)
@@ -248,7 +248,7 @@ def resolve_paths(config: Config, base: str, data: str | None = None) -> Config:
 
 
 def choose_node(config: Config, node: str | None) -> int:
-    """Parse the id of a node, which can be None if there is only one. Raises ConfigError."""
+    """Parse a node id, which is optional in a single-node configuration. Raises ConfigError."""
     known = ", ".join(map(str, sorted(config.nodes)))
     if node is None:
         if len(config.nodes) > 1:
@@ -273,7 +273,7 @@ def check_exposure(config: Config, node: int) -> None:
 
 
 def find_changes(running: Config, node: int, path: str, keeps_data: bool) -> list[str]:
-    """Return the keys of the file whose values differ from the running configuration.
+    """Return the keys in the file whose values differ from the running configuration.
 
     With `keeps_data`, the data directory is set by an option, not by the file. Raises ConfigError
     if the node could not start with the file.
@@ -322,19 +322,19 @@ def check(raw: object) -> Config:
     if config.heartbeat_ms * 2 > config.election_timeout_ms:
         raise ConfigError(
             "heartbeat_ms: must be at most half of election_timeout_ms "
-            f"({config.election_timeout_ms}), or elections would not end"
+            f"({config.election_timeout_ms}), or elections would never complete"
         )
     if config.session_timeout_ms < 2 * config.election_timeout_ms:
         raise ConfigError(
             "session_timeout_ms: must be at least twice election_timeout_ms "
-            f"({config.election_timeout_ms}), or elections would end sessions"
+            f"({config.election_timeout_ms}), or sessions would expire during elections"
         )
     tls = config.tls if config.tls is None or config.tls.mode is not TlsMode.OFF else None
     return msgspec.structs.replace(config, nodes=nodes, tls=tls)
 
 
 def _rename_aliases(raw: object) -> object:
-    """Replace earlier names of keys with the current names. Raises ConfigError."""
+    """Replace former key names with the current names. Raises ConfigError."""
     if not isinstance(raw, dict):
         return raw
     current = {key: value for key, value in raw.items() if key not in ALIASES}
@@ -354,7 +354,7 @@ def is_loopback(host: str) -> bool:
         return host.lower() == "localhost"
 
 
-#: Names of types in error messages, by their names in messages of msgspec.
+#: Maps msgspec type names to the wording used in error messages.
 _TYPES = {
     "object": "a mapping",
     "null": "null",

@@ -1,4 +1,4 @@
-"""Exceptions that several modules use."""
+"""Shared exceptions."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ ADVICE = "Do not restore an older copy of the directory; see docs/operations.md,
 
 
 class RaftdError(Exception):
-    """Base class of the exceptions of raftd. Their messages are shown to users."""
+    """Base class for raftd exceptions. Their messages are shown to users."""
 
 
 class ConfigError(RaftdError):
@@ -43,7 +43,7 @@ class NoReply(RaftdError):
 
 
 class LocalError(RaftdError):
-    """A process that a command has started failed. The message contains the end of its output."""
+    """A child process failed. The message includes the last lines of its output."""
 
 
 class LoadError(RaftdError):
@@ -67,7 +67,7 @@ class StorageError(RaftdError):
 
 
 class DirectoryLocked(StorageError):
-    """Another process uses the data directory."""
+    """Another process is using the data directory."""
 
 
 class TooOld(StorageError):
@@ -83,7 +83,7 @@ _SHOWN_CHARACTERS = 60
 
 
 def describe_value(data: object, path: str) -> str:
-    """Return the value at `path` in `data`, to append it to an error message after a space.
+    """Return the value at `path` in `data`, with a leading space, for an error message.
 
     `path` has the form `backoff[1]`. Return "" if the value does not exist, or is null, a list or a
     mapping.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Sequence
 
-#: Bounds for latencies in seconds.
+#: Bucket bounds for latencies, in seconds.
 LATENCIES = (
     0.0001,
     0.0002,
@@ -23,15 +23,15 @@ LATENCIES = (
     2.0,
     5.0,
 )
-#: Bounds for numbers of items.
+#: Bucket bounds for item counts.
 COUNTS = (1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 1_024, 2_048, 4_096)
 
 
 def quantile(bounds: Sequence[float], counts: Sequence[int], share: float) -> float:
     """Return the quantile `share` of the values in a histogram, or NaN if it is empty.
 
-    `share` is from 0 to 1, and `counts` has the format of `Histogram.counts`. The result is
-    interpolated within its bucket, as by `histogram_quantile` in Prometheus. It cannot exceed the
+    `share` is between 0 and 1, and `counts` has the format of `Histogram.counts`. The result is
+    interpolated within its bucket, like `histogram_quantile` in Prometheus. It cannot exceed the
     highest bound.
     """
     rank = share * sum(counts)
@@ -45,7 +45,7 @@ def quantile(bounds: Sequence[float], counts: Sequence[int], share: float) -> fl
 
 
 class Histogram:
-    """A histogram with a bucket for each upper bound in `bounds`, and a last one without a bound.
+    """A histogram with a bucket for each upper bound in `bounds`, plus an overflow bucket.
 
     `bounds` must be ascending.
     """
@@ -62,7 +62,7 @@ class Histogram:
     def cumulative(self) -> list[tuple[str, float]]:
         """Return the upper bounds, each with the number of values that do not exceed it.
 
-        The bounds are formatted as the label `le` in Prometheus.
+        The bounds are formatted for the Prometheus `le` label.
         """
         buckets = []
         total = 0

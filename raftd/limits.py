@@ -14,11 +14,11 @@ import msgspec
 #: nodes on one machine are idle most of the time.
 TICK_MS = 10
 
-#: Defaults of the consensus timings, in milliseconds. Election timeouts are random, from [T, 2T).
+#: Default consensus timings, in milliseconds. Election timeouts are drawn from [T, 2T).
 ELECTION_TIMEOUT_MS = 250
 HEARTBEAT_MS = 50
 
-#: Time for which the cluster keeps the sessions of an inactive node, in milliseconds.
+#: How long the cluster keeps the sessions of an inactive node, in milliseconds.
 SESSION_TIMEOUT_MS = 5_000
 
 #: Bounds of the configurable timings, in milliseconds. With lower values a busy Python process
@@ -29,44 +29,44 @@ HEARTBEAT_MIN_MS = 10
 SESSION_TIMEOUT_MIN_MS = 100
 SESSION_TIMEOUT_MAX_MS = 3_600_000
 
-#: Seconds after which a connection without a hello is closed.
+#: Seconds to wait for a hello before closing the connection.
 HELLO_TIMEOUT_S = 5.0
 
 #: Seconds after which a closing connection to another node is aborted.
 CLOSE_TIMEOUT_S = 1.0
 
-#: Maximum time in seconds for an HTTP reply, in addition to the timeout of requests that wait for
-#: jobs. It is longer than an election.
+#: Maximum time in seconds for an HTTP reply, plus any reserve timeout. It is longer than an
+#: election.
 HTTP_REPLY_TIMEOUT_S = 5.0
 
-#: Interval in seconds of the check for disconnected clients on connections that are not being read.
+#: Seconds between checks for disconnected clients on connections that are not being read.
 HANGUP_CHECK_S = 1.0
 
-#: Interval in seconds of the check for changed certificate files, and the number of days before the
-#: expiry of a certificate from which the node logs warnings.
+#: Seconds between checks for changed certificate files, and days of warning before a certificate
+#: expires.
 CERTIFICATE_CHECK_S = 5.0
 CERTIFICATE_WARNING_DAYS = 21
 
-#: Interval in seconds at which a node requests the wall clock of the leader, and the difference in
+#: Interval in seconds at which a node requests the leader's wall clock, and the difference in
 #: milliseconds above which it warns. Replies that take longer than `CLOCK_REPLY_TIMEOUT_MS` are
-#: ignored, because the error of the comparison is half of that time.
+#: ignored, because the measurement error is half the round-trip time.
 CLOCK_CHECK_S = 5.0
 CLOCK_DIFFERENCE_MS = 1_000
 CLOCK_REPLY_TIMEOUT_MS = 500
 
 #: Time in milliseconds after which the kernel closes a peer connection with unacknowledged data.
-#: After a partition, a new connection is faster than the retransmissions of TCP.
+#: After a partition, reconnecting is faster than waiting for TCP retransmission.
 PEER_TCP_TIMEOUT_MS = 5_000
 
-#: Maximum number of unfinished TLS handshakes of a listener. If there are more, the oldest
-#: connection is closed. Connections of clients also count toward the limit on clients. The peer
-#: listener can temporarily have twice as many, until closed connections have ended.
+#: Maximum number of unfinished TLS handshakes per listener. If there are more, the oldest
+#: connection is closed. Client connections also count toward the client limit. The peer listener
+#: can temporarily have twice as many, while connections are closing.
 HANDSHAKES = 256
 PEER_HANDSHAKES = 32
 
 # -- sizes --------------------------------------------------------------------------------------
 
-#: Default and maximum of `max_job_size`, in bytes. A job must fit in one frame.
+#: Default and maximum for `max_job_size`, in bytes. A job must fit in one frame.
 MAX_JOB_BYTES = 65_535
 MAX_JOB_BYTES_CEILING = 16 << 20
 
@@ -74,20 +74,19 @@ MAX_JOB_BYTES_CEILING = 16 << 20
 #: client can use.
 HELLO_FRAME_BYTES = 8 << 10
 
-#: Maximum size of a frame, in bytes: the largest job with all other fields.
+#: Maximum size of a frame, in bytes: the largest job plus all other fields.
 FRAME_BYTES = MAX_JOB_BYTES_CEILING + (1 << 20)
 
-#: Default and minimum of `snapshot_log_bytes`, in bytes. It limits disk usage and the time of a
-#: start.
+#: Default and minimum for `snapshot_log_bytes`, in bytes. It limits disk usage and startup time.
 SNAPSHOT_LOG_BYTES = 256 << 20
 SNAPSHOT_LOG_MIN_BYTES = 1 << 20
 
-#: Default of `min_free_disk_bytes`. Disk space is low if less than this size, plus the size of the
-#: next snapshot, is free. Values below the size of two segments have no effect.
+#: Default for `min_free_disk_bytes`. Disk space is low when free space falls below this value plus
+#: the size of the next snapshot. Values below the size of two segments have no effect.
 MIN_FREE_DISK_BYTES = 256 << 20
 
 #: Maximum number of unacknowledged snapshot chunks for each follower, so that a heartbeat never
-#: waits for more than a megabyte.
+#: queues behind more than a megabyte.
 SNAPSHOT_CHUNKS_IN_FLIGHT = 4
 
 #: Size in bytes of the smallest unit that a disk writes atomically. Disks with sectors of 4 KiB
@@ -99,12 +98,11 @@ SECTOR_BYTES = 512
 #: Maximum number of open files that a node requests from the system. Each client also needs memory.
 MAX_DESCRIPTORS = 1 << 16
 
-#: Maximum number of connections to the peer listener that are not authenticated. If there are more,
-#: the oldest is closed.
+#: Maximum number of unauthenticated peer connections. If there are more, the oldest is closed.
 MAX_UNKNOWN_PEERS = 64
 
-#: Log lines about refused clients: the maximum for each source address in a period, the period in
-#: seconds, and the number of source addresses with a separate limit. All others share one limit.
+#: Rate limit for logging refused clients: lines per source address per period, the period in
+#: seconds, and the number of addresses tracked separately. All other addresses share one limit.
 REFUSAL_LINES = 10
 REFUSAL_LINES_S = 10.0
 REFUSAL_SOURCES = 100
@@ -114,7 +112,7 @@ STRANGER_TEXT = 200
 
 # -- counts -------------------------------------------------------------------------------------
 
-#: Maximum size of the body of an HTTP request in bytes, or the size of two jobs if that is larger.
+#: Maximum HTTP request body size in bytes, or twice the job size limit if that is larger.
 HTTP_BODY_BYTES = 1 << 20
 
 #: Maximum number of stored idempotency keys. They use about 30 MB of memory on each node.
@@ -129,15 +127,14 @@ JOBS_PER_PUT = 1_000
 #: Maximum number of tubes that a session watches. A reserve checks each of them, on every node.
 WATCHED_TUBES = 1_024
 
-#: Maximum number of jobs in one operation of a client session, and in one reserve. They limit the
-#: work of a single command.
+#: Maximum number of jobs per operation and per reserve. These bound the work done by a single
+#: command.
 JOBS_PER_OPERATION = 400
 JOBS_PER_RESERVE = 100
 
-#: Maximum numbers for a client session: replies that the client has not confirmed, waiting
-#: reserves, subscriptions, jobs that can be pushed to a subscription, and tubes that all
-#: subscriptions watch. Every node stores these items, and a single log entry can require a check of
-#: all of them.
+#: Per-session limits: unconfirmed replies, waiting reserves, subscriptions, jobs that can be pushed
+#: to a subscription, and tubes watched across all subscriptions. Every node stores these items, and
+#: a single log entry can require scanning all of them.
 UNCONFIRMED_REPLIES = 1_024
 WAITING_RESERVES = 128
 SUBSCRIPTIONS = 16
@@ -145,7 +142,7 @@ CREDIT = 1_000
 SESSION_TUBES = 256
 
 #: Maximum size in bytes of the bodies in the reply to a reserve, and of pushed jobs that the client
-#: has not confirmed. One job can exceed it.
+#: has not confirmed. A single job may exceed the limit.
 DELIVERED_BYTES = 1 << 20
 
 #: Maximum size in bytes of all bodies in one put, or of one job if that is larger. They must fit in
@@ -158,26 +155,26 @@ ERROR_CHARACTERS = 1_024
 #: Length of the random token of a client session, in bytes.
 SESSION_TOKEN_BYTES = 16
 
-#: Maximum number of jobs that one kick moves, if the budget of its entry allows it. The reply has
-#: the number of moved jobs, so that the client can repeat the command.
+#: Maximum number of jobs that one kick moves, subject to the entry's budget. The reply gives the
+#: number moved, so that the client can repeat the command.
 KICKED_JOBS = 4_096
 
 #: Maximum number of tubes with a policy.
 POLICIES = 10_000
 
-#: Maximum number of finished jobs whose result is stored on each node, the maximum size of all
-#: results in bytes, and that of one result.
+#: Limits on stored job results: the number per node, their total size in bytes, and the size of
+#: each.
 FINISHED_JOBS = 100_000
 FINISHED_BYTES = 16 << 20
 RESULT_BYTES = 4_096
 
-#: Maximum number of jobs that one step of a replay checks, that it changes, and that one step of a
-#: count checks.
+#: Maximum number of jobs scanned per replay step, changed per replay step, and scanned per count
+#: step.
 REPLAY_SCANNED = 4_000
 REPLAY_JOBS = 200
 COUNTED_JOBS = 10_000
 
-#: Maximum length in characters of a text to search for in errors.
+#: Maximum length of an error search string, in characters.
 SEARCH_CHARACTERS = 64
 
 #: Maximum number of schedules, and the maximum length of their names in characters.
@@ -187,8 +184,8 @@ SCHEDULE_CHARACTERS = 200
 #: Maximum length of a unique key in characters.
 UNIQUE_CHARACTERS = 255
 
-#: Maximum number of users, of grants and tokens of each user, and of changes in one command; and
-#: the maximum length in characters of the names of users and tokens, and of tube patterns.
+#: Maximum number of users, grants and tokens per user, and changes per command; and the maximum
+#: length in characters of user names, token names and tube patterns.
 USERS = 10_000
 GRANTS_PER_USER = 100
 TOKENS_PER_USER = 100
@@ -204,12 +201,12 @@ AUDIT_RECORDS = 10_000
 SALT_BYTES = 16
 DIGEST_BYTES = 32
 
-#: Size of a burst that a quota allows, in seconds of its rate.
+#: Burst allowance of a quota, in seconds at the full rate.
 QUOTA_BURST_S = 5
 
-#: Failed logins from an address, or of a user at an address, before replies are delayed; the
+#: Failed logins allowed per address, or per user and address, before replies are delayed; the
 #: maximum delay in seconds (less than `HELLO_TIMEOUT_S`); the time in seconds without a failure
-#: after which the count is reset; and the maximum number of addresses and users with a count.
+#: after which the count is reset; and the maximum number of addresses and users tracked.
 LOGIN_FAILURES = 3
 LOGIN_MAX_DELAY_S = 4.0
 LOGIN_FORGOTTEN_S = 60.0
@@ -219,9 +216,9 @@ STRANGERS_REMEMBERED = 10_000
 #: required. This is long enough to enter a token manually.
 LOGIN_TIMEOUT_S = 30.0
 
-#: Limits of the queue for password hashing, which processes one password at a time: the maximum
-#: number of passwords from an address, the maximum number of addresses, and the maximum waiting
-#: time in seconds.
+#: Limits on the password hashing queue, which processes one password at a time: the maximum number
+#: of passwords per address, the maximum number of addresses, and the maximum waiting time in
+#: seconds.
 PASSWORDS_OF_ADDRESS = 4
 PASSWORDS_WAITING = 256
 PASSWORD_TIMEOUT_S = 10.0
@@ -234,19 +231,18 @@ POLICIES_PER_OPERATION = 1_000
 
 #: Maximum size in bytes of the committed entries that are applied at a time, or the size of one
 #: entry if that is larger. A loop iteration does this up to four times, and stops when it has
-#: applied this size in total. Therefore, a node that replays a long log continues to send
-#: heartbeats.
+#: applied this size in total. This lets a node keep sending heartbeats while it replays a long log.
 APPLY_BYTES = 64 << 10
 
-#: Maximum size in bytes of unsent replies before a connection is closed. One job can exceed it.
-#: The node stops reading earlier, when the buffer of the transport (64 KiB) is full.
+#: Maximum size in bytes of unsent replies before a connection is closed. A single job may exceed
+#: the limit. The node stops reading earlier, when the transport's buffer (64 KiB) is full.
 REPLY_BYTES = 4 << 20
 
 # -- limits that tests can lower ----------------------------------------------------------------
 
 
 class Limits(msgspec.Struct, frozen=True, kw_only=True):
-    """Limits of one node. They are not replicated: nodes of a cluster can have different limits."""
+    """Per-node limits. They are not replicated and may differ between nodes."""
 
     # storage
     #: Size in bytes at which a log segment is closed.
@@ -263,17 +259,16 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True):
     #: Size of the data in one InstallSnapshot, in bytes.
     snapshot_chunk_bytes: int = 256 << 10
 
-    # snapshots
-    #: Minimum size in bytes of the entries that are applied between two snapshots.
+    # snapshots : Minimum size in bytes of the entries that are applied between snapshots.
     snapshot_min_bytes: int = 16 << 20
     #: A snapshot is written when the entries since the last one are this many times as large as
-    #: that snapshot, with the minimum `snapshot_min_bytes` and the maximum `snapshot_log_bytes`
-    #: of the configuration. Thus the cost of snapshots is proportional to that of the log.
+    #: that snapshot, clamped between `snapshot_min_bytes` and `snapshot_log_bytes`. This keeps the
+    #: cost of snapshots proportional to log growth.
     snapshot_factor: int = 2
-    #: Number of ticks for which a snapshot for backups is kept after it was last read: one minute.
+    #: Ticks to keep a backup snapshot after it was last read (one minute).
     backup_hold_ticks: int = 6_000
-    #: Minimum number of ticks between two snapshots for backups: ten seconds. Backups that start
-    #: within this time share a snapshot.
+    #: Minimum number of ticks between backup snapshots: ten seconds. Backups that start within this
+    #: time share a snapshot.
     backup_ticks: int = 1_000
 
     # replication
@@ -284,7 +279,7 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True):
     window_messages: int = 256
     window_bytes: int = 16 << 20
     #: Size in bytes of the uncommitted entries at which the leader refuses batches. Their gateways
-    #: send them again.
+    #: resend them.
     uncommitted_bytes: int = 64 << 20
     #: Number of committed entries that are applied at a time.
     apply_entries: int = 512
@@ -293,7 +288,7 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True):
     #: Maximum number of unapplied batches of a gateway. With one batch, the measured throughput is
     #: a third lower. More than four batches do not increase it.
     gateway_in_flight: int = 4
-    #: Size in bytes of the unapplied commands of a gateway at which it rejects puts.
+    #: Bytes of unapplied commands at which a gateway starts rejecting puts.
     gateway_bytes: int = 64 << 20
     #: Size in bytes of the commands in one batch, or of one command if that is larger. For the
     #: number of commands, see `jobs/budget.py`.

@@ -1,4 +1,4 @@
-"""Log messages of the modules without I/O."""
+"""Log messages from modules that perform no I/O."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 
 class Note(NamedTuple):
-    """A message for the log and for `/events`. Warnings require an action by the operator."""
+    """A message for the log and for `/events`. Warnings require operator action."""
 
     text: str
     is_warning: bool = False

@@ -1,4 +1,4 @@
-"""Hashes of passwords and tokens."""
+"""Password and token hashing."""
 
 from __future__ import annotations
 
@@ -8,18 +8,18 @@ import secrets
 
 from raftd.limits import DIGEST_BYTES, SALT_BYTES
 
-#: Parameters of scrypt (RFC 7914): 128 MiB and about 0.4 s for each password.
+#: scrypt parameters (RFC 7914): 128 MiB and about 0.4 s for each password.
 _N = 1 << 17
 _R = 8
 _P = 1
 _MEMORY_BYTES = 192 << 20
-#: Maximum length of a password in bytes. It limits the input of scrypt.
+#: Maximum length of a password in bytes. It limits the input to scrypt.
 PASSWORD_BYTES = 1_024
 
-#: Prefix of tokens. It allows secret scanners to detect tokens that were published by mistake.
+#: The token prefix, which lets secret scanners detect leaked tokens.
 TOKEN_PREFIX = "raftd-"
 _TOKEN_BYTES = 32
-#: A token in a text. It must have a capital letter, so that long host names do not match.
+#: Matches a token. An uppercase letter is required, so that long host names do not match.
 _TOKEN = re.compile(TOKEN_PREFIX + r"(?=[\w-]{0,42}[A-Z])[\w-]{43}", re.ASCII)
 
 
@@ -35,7 +35,7 @@ def hash_password(password: str, salt: bytes) -> bytes:
 
 
 def new_token() -> str:
-    """Return a random token. It has only characters that the line protocol accepts."""
+    """Return a random token made of characters that the line protocol accepts."""
     return TOKEN_PREFIX + secrets.token_urlsafe(_TOKEN_BYTES)
 
 
@@ -45,5 +45,5 @@ def hash_token(token: str) -> bytes:
 
 
 def redact_tokens(text: str) -> str:
-    """Return the text without tokens, which users can enter in place of a name by mistake."""
+    """Redact tokens, which users may enter in place of a name by mistake."""
     return _TOKEN.sub(f"{TOKEN_PREFIX}[redacted]", text)

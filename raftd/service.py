@@ -1,7 +1,7 @@
 """A node as a Twisted service: its listeners, data directory, timers and shutdown.
 
 The service first opens the ports, then locks and reads the data directory, then connects to the
-other nodes. So an accidental second start fails at the ports, before it touches any data. The
+other nodes. An accidental second instance therefore fails to bind before it touches any data. The
 reactor starts after that, so clients are served only when everything is ready.
 """
 
@@ -69,20 +69,18 @@ if TYPE_CHECKING:
 
 #: Seconds between log messages while no leader is known.
 NO_LEADER_REMINDER_S = 10.0
-#: Seconds for which a removed node keeps running, so that the others receive its last message: that
-#: the removal is committed.
+#: Seconds that a removed node keeps running, so that its peers learn that the removal is committed.
 LAST_WORDS_S = 0.5
-#: Seconds that an orderly stop waits for the transfer of leadership, before it waits for the disk.
-#: Both together must be
-#: shorter than two seconds.
+#: Seconds that a graceful shutdown waits for the leadership transfer before waiting for the disk.
+#: The two timeouts must total less than two seconds.
 HAND_OVER_S = 0.5
-#: Seconds that an orderly stop waits for the disk. SIGTERM must end a node in 2 s.
+#: Seconds that a graceful shutdown waits for the disk. A node must exit within 2 s of SIGTERM.
 STOP_TIMEOUT_S = 1.0
-#: The minimum number of segments between two snapshots. Only whole segments can be removed, so a
-#: smaller log needs smaller ones.
+#: The minimum number of segments between snapshots. Only whole segments can be removed, so a
+#: smaller log needs smaller segments.
 SEGMENTS_PER_SNAPSHOT = 4
 
-_EXIT_FATAL = 70  # EX_SOFTWARE of sysexits.h
+_EXIT_FATAL = 70  # EX_SOFTWARE from sysexits.h
 
 
 def build(
@@ -92,7 +90,7 @@ def build(
     voters: tuple[int, ...] | None = None,
     find_changes: Callable[[], list[str]] | None = None,
 ) -> RaftdService:
-    """Return the service for the installed reactor, which must not be imported before."""
+    """Return the service for the installed reactor, which must not be imported earlier."""
     from twisted.internet import reactor
 
     use_monotonic_time(reactor)
@@ -100,7 +98,7 @@ def build(
 
 
 def use_monotonic_time(reactor: Any) -> None:
-    """Let the reactor use monotonic time.
+    """Make the reactor use monotonic time.
 
     Twisted's reactors use the wall clock: if it is set back by a minute, no timer fires for a
     minute; if it is set forward, all fire at once. Call this before anything is scheduled.
@@ -111,7 +109,7 @@ def use_monotonic_time(reactor: Any) -> None:
 
 
 def boot_clock() -> BootClock:
-    """Return the boot clock of this machine, or none if the kernel does not identify the boot."""
+    """Return this machine's boot clock, or NO_BOOT_CLOCK if the kernel provides no boot id."""
     try:
         with open("/proc/sys/kernel/random/boot_id") as file:
             return BootClock(file.read().strip(), partial(time.clock_gettime, time.CLOCK_BOOTTIME))
@@ -120,16 +118,16 @@ def boot_clock() -> BootClock:
 
 
 def majority_text(voter_sets: Iterable[Collection[int]]) -> str:
-    """Return the number of voters in a majority of each set, as a text for log messages."""
+    """Describe the majority required in each voter set, for log messages."""
     return " and ".join(f"{len(voters) // 2 + 1} of {sorted(voters)}" for voters in voter_sets)
 
 
 class RaftdService(service.MultiService):
-    """Node `node` of `config`.
+    """The service that runs `node` as configured in `config`.
 
-    `cannot_start` is called with the reason in one line, and does not return. `voters`: the voters
-    of an existing cluster, None to create one with those of the file. `find_changes` returns the
-    keys of the configuration file that have changed; None without a file.
+    `cannot_start` is called with a one-line reason and does not return. `voters` lists the voters
+    of an existing cluster, or is None to bootstrap from `config`. `find_changes`, if given, returns
+    the keys that have changed in the configuration file.
     """
 
     _log = Logger("raftd")
@@ -286,7 +284,8 @@ class RaftdService(service.MultiService):
             self._cannot_start(f"cannot listen on {where}: {taken.socketError}")
 
     def startService(self) -> None:
-        # By default these signals end the process. Reading the data directory can take minutes.
+        # By default these signals terminate the process. Reading the data directory can take
+        # minutes.
         for number, call in ((signal.SIGHUP, self._reload), (signal.SIGUSR1, self._drain)):
             signal.signal(number, partial(self._signal_received, call))
         try:
@@ -308,7 +307,7 @@ class RaftdService(service.MultiService):
         self._log.info("{line}", line=self._introduction())
         if self._counters.is_insecure:
             self._log.warn(
-                "this node accepts connections without TLS: every client can do everything "
+                "this node accepts connections without TLS: every client has full access "
                 "(docs/security.md)"
             )
         for note in opened.notes:
@@ -316,7 +315,7 @@ class RaftdService(service.MultiService):
             log("recovery: {note}", note=note.text)
         if opened.identity.uncertain:
             self._log.warn(
-                "this node may have lost acknowledged entries; its votes count less until it "
+                "this node may have lost acknowledged entries; its vote is restricted until it "
                 "has caught up"
             )
         self._dial_members(node.raft.membership.latest)
@@ -333,7 +332,7 @@ class RaftdService(service.MultiService):
         self._ticks.start(TICK_MS / 1000, now=False).addErrback(self._tick_died)
 
     def _serve_pages(self, node: Node) -> None:
-        """Create the handlers of the HTTP listener."""
+        """Create the HTTP handlers."""
         clock, counters, dashboard = self._reactor, self._counters, self.config.dashboard
         node.statuses.own = partial(
             own_status, node, counters, self._http_address(self.node_id) or ""
@@ -363,8 +362,7 @@ class RaftdService(service.MultiService):
         )
 
     def _sample(self, history: History) -> None:
-        """Take a sample in slices, one in each reactor iteration, unless the last sample is not
-        finished."""
+        """Take a sample, one slice per reactor iteration, unless sampling is in progress."""
         if self._is_sampling:
             return
         self._is_sampling = True
@@ -379,8 +377,8 @@ class RaftdService(service.MultiService):
         go_on()
 
     def _dial_members(self, configuration: Configuration) -> None:
-        """Connect to the members with lower ids; the others connect to this node. The addresses are
-        those in the log, or those of the file before the cluster exists."""
+        """Connect to the members with lower ids; the others connect to this node. Addresses come
+        from the log, or from the configuration file during bootstrap."""
         addresses = {**self._addresses, **configuration.addresses}
         members = {*configuration.voters, *configuration.outgoing, *configuration.learners}
         wanted = {
@@ -389,7 +387,7 @@ class RaftdService(service.MultiService):
         for peer, (address, dialler) in list(self._diallers.items()):
             if wanted.get(peer) != address:
                 del self._diallers[peer]
-                # A removed node must first receive that its removal is committed.
+                # A removed node must first learn that its removal is committed.
                 delay_s = 0 if peer in members else LAST_WORDS_S
                 self._reactor.callLater(delay_s, self._stop_dialling, dialler)
         for peer, address in wanted.items():
@@ -407,25 +405,24 @@ class RaftdService(service.MultiService):
                 self._diallers[peer] = (address, dialler)
 
     def _stop_dialling(self, dialler: PeerService) -> None:
-        if dialler.parent is not None:  # this node may have stopped meanwhile
+        if dialler.parent is not None:  # this node may have since stopped
             defer.maybeDeferred(dialler.disownServiceParent)
 
     def _check_own_address(self, configuration: Configuration) -> None:
         known, own = configuration.addresses.get(self.node_id), self._addresses[self.node_id]
         if known is not None and (known.host, known.peer) != (own.host, own.peer):
             self._log.warn(
-                "other nodes may not reach this node: the cluster knows it at {known}, but it "
-                "listens at {own}. "
-                "Start it at the old address, or replace it (docs/operations.md: Add, replace "
-                "and remove nodes)",
+                "other nodes may not reach this node: its registered address is {known}, but it "
+                "listens on {own}. Start it at the old address, or replace it "
+                "(docs/operations.md: Add, replace and remove nodes)",
                 known=format_address(known.host, known.peer),
                 own=format_address(own.host, own.peer),
             )
 
     def _was_removed(self) -> None:
         self._log.critical(
-            "this node was removed from the cluster and ends now; its id cannot be used again, "
-            "and its data is no longer needed"
+            "this node was removed from the cluster and is exiting; its id cannot be reused, and "
+            "its data is no longer needed"
         )
         self._reactor.callLater(LAST_WORDS_S, self._reactor.stop)
 
@@ -437,7 +434,7 @@ class RaftdService(service.MultiService):
         }
 
     def _remind(self) -> None:
-        """Log why this node serves no commands."""
+        """Log why this node cannot serve commands."""
         if self.node is None or self.node.raft.leader:
             return
         nodes = sorted(self.node.raft.voters)
@@ -456,9 +453,9 @@ class RaftdService(service.MultiService):
         )
 
     def _find_peer_problems(self) -> dict[int, str]:
-        """Return why this node has no working connection with other voters, by node.
+        """Return the connection error for each unreachable voter.
 
-        Empty while a leader is known.
+        The result is empty while a leader is known.
         """
         problems: dict[int, str] = {}
         if self.node is None or self.node.raft.leader:
@@ -485,7 +482,7 @@ class RaftdService(service.MultiService):
         )  # from now, not at multiples of the interval since the start
 
     def _clocks(self) -> tuple[float, float]:
-        """Return monotonic time and the processor time of this thread, without forks."""
+        """Return monotonic time and the CPU time of this thread, excluding forks."""
         return (
             self._reactor.seconds() - self._copier.forked_s,
             time.thread_time() - self._copier.forked_work_s,
@@ -525,7 +522,7 @@ class RaftdService(service.MultiService):
         )
 
     def _introduction(self) -> str:
-        """Return the log message with the listeners and the data directory of this node."""
+        """Return the startup message, which lists the listeners and the data directory."""
         address = self.config.address(self.node_id)
         names = ("line", "client", "peer", "http")
         listeners = [
@@ -565,7 +562,7 @@ class RaftdService(service.MultiService):
         self._reactor.callFromThread(call)
 
     def _reload(self) -> None:
-        """Load the certificates again and log which changes of the configuration need a restart."""
+        """Reload the certificates, and log any configuration changes that require a restart."""
         if self._certificates is not None:
             self._certificates.reload(True)
         if self._find_changes is None:
@@ -588,7 +585,7 @@ class RaftdService(service.MultiService):
             self._log.info("SIGHUP: the configuration file has no changes that need a restart")
 
     def _drain(self) -> None:
-        """Reject new jobs on SIGUSR1, as beanstalkd does; accept them again on the next one."""
+        """Toggle drain mode, which rejects new jobs. As in beanstalkd, SIGUSR1 triggers it."""
         self._counters.draining = not self._counters.draining
         if self._counters.draining:
             self._log.info("draining: this node rejects new jobs until it receives SIGUSR1 again")
@@ -598,7 +595,7 @@ class RaftdService(service.MultiService):
     # -- stopping -----------------------------------------------------------------------------
 
     def stopService(self) -> defer.Deferred[None]:
-        """Stop. Everything acknowledged is on disk, so only the lock must be released in order."""
+        """Shut down. All acknowledged data is on disk, so only the lock needs a clean release."""
         return defer.Deferred.fromCoroutine(self._hand_over_and_stop())
 
     async def _hand_over_and_stop(self) -> None:
@@ -612,7 +609,7 @@ class RaftdService(service.MultiService):
         if self._ticks is not None and self._ticks.running:
             self._ticks.stop()
         self._http.stop()
-        self._peers.abort_all()  # an orderly close would wait for peers that do not read
+        self._peers.abort_all()  # a graceful close would wait for peers that do not read
         services = defer.maybeDeferred(super().stopService)
         if self.node is None:
             return services
@@ -630,23 +627,22 @@ class RaftdService(service.MultiService):
         return stopped
 
     def _fatal(self, cause: BaseException) -> None:
-        """Log the cause and end the process, because continuing could break a guarantee (R17,
-        R35)."""
+        """Log the cause and exit, because continuing could break a guarantee (R17, R35)."""
         if isinstance(cause, TooOld):
             self._log.critical(
-                "FATAL: {error}. This node ends now. Nothing acknowledged is lost", error=cause
+                "FATAL: {error}. This node is exiting. No acknowledged data is lost", error=cause
             )
         elif isinstance(cause, OSError):
             self._log.critical(
-                "FATAL: the data directory {directory} failed: {error}. "
-                "This node ends now. Nothing acknowledged is lost",
+                "FATAL: the data directory {directory} failed: {error}. This node is exiting. No "
+                "acknowledged data is lost",
                 directory=self._store.directory,
                 error=cause,
             )
         else:
             self._log.failure(
-                "FATAL: internal error. This node ends now, because it could no longer "
-                "guarantee correctness",
+                "FATAL: internal error. This node is exiting because it can no longer guarantee "
+                "correctness",
                 Failure(cause),
             )
         sys.stdout.flush()

@@ -1,7 +1,7 @@
-"""Signals that end a command.
+"""Termination signal handling for commands.
 
-SIGINT (Ctrl-C), SIGTERM and SIGHUP raise SystemExit with the status 128 plus the signal number.
-Therefore, `finally` blocks run, which end the processes that the command has started.
+SIGINT (Ctrl-C), SIGTERM and SIGHUP raise SystemExit with status 128 plus the signal number, so that
+`finally` blocks run and stop any child processes.
 """
 
 from __future__ import annotations
@@ -37,9 +37,9 @@ def exit_on_signals() -> None:
 
 
 def _raise_again(unraisable: sys.UnraisableHookArgs) -> None:
-    """Raise a SystemExit again after a short delay if Python has ignored it.
+    """Re-raise SystemExit after a short delay if Python swallowed it.
 
-    Python ignores exceptions in destructors and in callbacks of the garbage collector.
+    Python ignores exceptions in destructors and garbage collector callbacks.
     """
     if not isinstance(unraisable.exc_value, SystemExit):
         sys.__unraisablehook__(unraisable)
@@ -57,7 +57,7 @@ def _raise_again(unraisable: sys.UnraisableHookArgs) -> None:
 def held() -> Iterator[None]:
     """Context manager that delays signals until it exits.
 
-    Otherwise, a process could continue to run if a signal arrives while it is being started.
+    Otherwise, a signal that arrives while a child process is starting could leave it orphaned.
     """
     global _delay_depth, _delayed_signal
     _delay_depth += 1

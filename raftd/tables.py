@@ -1,4 +1,4 @@
-"""Width of tables in the output of commands."""
+"""Table width in command output."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`twistd raftd`: its options, and the service of a node."""
+"""Options and service construction for `twistd raftd`."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from raftd.errors import ConfigError
 
 
 def _fail(reason: str) -> NoReturn:
-    """Print an error message in one line, and exit with status 1.
+    """Print a one-line error message and exit with status 1.
 
     A UsageError would also print all options.
     """
@@ -44,45 +44,45 @@ class Options(usage.Options):
     """Options of `twistd raftd`."""
 
     longdesc = (
-        "Start a node of raftd, a replicated job queue that is compatible with beanstalkd. Without "
-        "--config, the node is a cluster of its own and listens on 127.0.0.1:11300. With "
-        "--config, the file sets the listeners."
+        "Start a raftd node. raftd is a replicated job queue that is compatible with beanstalkd. "
+        "Without --config, the node forms a single-node cluster and listens on 127.0.0.1:11300. "
+        "With --config, the file defines the listeners."
     )
     optParameters = [  # noqa: RUF012 - Twisted's interface
-        ["config", "c", None, "Configuration file of the cluster (YAML)."],
+        ["config", "c", None, "Cluster configuration file (YAML)."],
         ["node", "n", None, "Id of the node to start."],
         [
             "data",
             "d",
             None,
-            "Directory with the data of the nodes, instead of `data` in the configuration.",
+            "Parent of the nodes' data directories; overrides `data` in the configuration.",
         ],
         [
             "join",
             "j",
             None,
-            "HOST:PORT of the client listener of a member of the cluster to join.",
+            "Join a cluster through the member at this client address (HOST:PORT).",
         ],
         [
             "host",
             None,
             None,
-            "Address at which other nodes reach this node, with --join.  [default: 127.0.0.1]",
+            "Address at which other nodes reach this node; requires --join.  [default: 127.0.0.1]",
         ],
-        ["line", None, None, "Port of the line listener, with --join.  [default: 11300]"],
-        ["client", None, None, "Port of the client listener, with --join.  [default: 11301]"],
-        ["peer", None, None, "Port of the peer listener, with --join.  [default: 11302]"],
-        ["http", None, None, "Port of the HTTP listener, with --join.  [default: 11303]"],
+        ["line", None, None, "Line protocol port; requires --join.  [default: 11300]"],
+        ["client", None, None, "Client port; requires --join.  [default: 11301]"],
+        ["peer", None, None, "Peer port; requires --join.  [default: 11302]"],
+        ["http", None, None, "HTTP port; requires --join.  [default: 11303]"],
         [
             "log-format",
             None,
             "text",
-            "Format of the log: text, or json for one object per line.",
+            "Log format: text, or json for one object per line.",
         ],
     ]
 
     optFlags = [  # noqa: RUF012
-        ["insecure", None, "Allow connections from other machines without TLS, with --join."]
+        ["insecure", None, "Allow remote connections without TLS; requires --join."]
     ]
 
     def __init__(self) -> None:
@@ -113,7 +113,7 @@ class Options(usage.Options):
         is_json = self["log-format"] == "json"
         if is_json and (twistd.get("syslog") or twistd.get("logger")):
             raise ConfigError(
-                "--log-format json cannot be combined with --syslog or --logger of twistd"
+                "--log-format json cannot be combined with twistd's --syslog or --logger"
             )
         if twistd.get("logger"):
             return
@@ -134,7 +134,7 @@ class Options(usage.Options):
             self.config = load(self["config"], self["data"])
             self.node = choose_node(self.config, self["node"])
             if self["config"] is not None:
-                # --rundir of twistd changes the directory later
+                # twistd's --rundir changes the directory later
                 path, has_data = os.path.abspath(self["config"]), self["data"] is not None
                 self.find_changes = partial(find_changes, self.config, self.node, path, has_data)
         else:
@@ -187,13 +187,13 @@ def _parse_host_port(value: str) -> tuple[str, int]:
         if port is not None:
             return host, port
     raise ConfigError(
-        f"--join {without_secrets(value)}: must be HOST:PORT of the client listener of a member, "
-        "with brackets around an IPv6 address"
+        f"--join {without_secrets(value)}: must be HOST:PORT of a member's client listener, with "
+        "brackets around an IPv6 address"
     )
 
 
 def find_port_remedy(options: Options, port: int | str) -> str:
-    """Return instructions to change a port of the node, or "" if the node does not use the port."""
+    """Return instructions for changing a port, or "" if the node does not use the port."""
     address = options.config.address(options.node)
     listener = next((name for name in _LISTENERS if getattr(address, name) == port), None)
     if listener is None:

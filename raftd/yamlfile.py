@@ -1,8 +1,8 @@
-"""YAML files, with the core schema of YAML 1.2.
+"""YAML parsing with the YAML 1.2 core schema.
 
-The type of a value without quotes depends on its field: in a text field, `1.10` and `off` are text.
-For compatibility with earlier versions of raftd, which used YAML 1.1, boolean fields also accept
-`yes`, `no`, `on` and `off`, and number fields accept underscores.
+The type of an unquoted value depends on its field: in a text field, `1.10` and `off` are text. For
+compatibility with earlier versions of raftd, which used YAML 1.1, boolean fields also accept `yes`,
+`no`, `on` and `off`, and number fields accept underscores.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ _NUMBERS = (inspect.IntType, inspect.FloatType)
 
 
 class Plain(str):
-    """A value without quotes. Its type depends on the field: see `fit`."""
+    """An unquoted value. Its type depends on the field: see `fit`."""
 
     __slots__ = ()
 
@@ -49,7 +49,7 @@ class _Loader(yaml.BaseLoader):  # type: ignore[misc]  # PyYAML has no types
 
 
 def read_yaml(path: str) -> object:
-    """Read a YAML file. Values without quotes are `Plain`. Raises ConfigError."""
+    """Read a YAML file. Unquoted values are `Plain`. Raises ConfigError."""
     try:
         return parse_yaml(read_text(path))
     except OSError as error:
@@ -61,7 +61,7 @@ def read_yaml(path: str) -> object:
 
 
 def parse_yaml(text: str) -> object:
-    """Parse a YAML document. Values without quotes are `Plain`. Raises ValueError."""
+    """Parse a YAML document. Unquoted values are `Plain`. Raises ValueError."""
     try:
         node = yaml.compose(text, _Loader)
         return _construct(node, {}) if node is not None else Plain()
@@ -77,7 +77,7 @@ def parse_yaml(text: str) -> object:
 
 
 def _construct(node: Any, known: dict[Any, object]) -> object:
-    """Return the value of a YAML node. `known` has the values of earlier nodes, for aliases."""
+    """Return the value of a YAML node. `known` caches earlier nodes, for aliases."""
     if node not in known:
         line = node.start_mark.line + 1
         if isinstance(node, yaml.ScalarNode):
@@ -165,7 +165,7 @@ def _convert_scalar(text: Plain, kinds: tuple[inspect.Type, ...]) -> object:
 
 
 def resolve(text: str) -> object:
-    """Return the value of text without quotes according to the core schema."""
+    """Return the value of unquoted text according to the core schema."""
     if text in _NULL:
         return None
     if text in _BOOLEANS:
@@ -189,6 +189,6 @@ _Dumper.add_implicit_resolver(
 
 
 def to_yaml(value: object) -> str:
-    """Return the value as YAML in one line."""
+    """Return the value as a single line of YAML."""
     text: str = yaml.dump(value, Dumper=_Dumper, default_flow_style=True, width=10_000)
     return text.removesuffix("\n").removesuffix("\n...")

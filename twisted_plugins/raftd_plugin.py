@@ -1,4 +1,4 @@
-"""Tells twistd of raftd, without importing it."""
+"""Registers raftd with twistd without importing it."""
 
 from twisted.application.service import ServiceMaker
 

@@ -131,7 +131,10 @@ def test_json_log_can_be_written_to_standard_output(tmp_path):
     ("options", "message"),
     [
         (["raftd", "--log-format", "xml"], "must be text or json"),
-        (["--syslog", "raftd", "--log-format", "json"], "cannot be combined with --syslog"),
+        (
+            ["--syslog", "raftd", "--log-format", "json"],
+            "cannot be combined with twistd's --syslog",
+        ),
     ],
 )
 def test_invalid_log_format_is_rejected_with_one_line(tmp_path, options, message):

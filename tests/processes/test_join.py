@@ -117,11 +117,11 @@ def test_single_node_cluster_grows_by_a_join(tmp_path: Path):
     [
         (
             ["--join", "nowhere", "--node", "4"],
-            "--join nowhere: must be HOST:PORT of the client listener of a member",
+            "--join nowhere: must be HOST:PORT of a member's client listener",
         ),
         (
             ["--join", "raftd://nowhere?token=secret", "--node", "4"],
-            "--join raftd://nowhere: must be HOST:PORT of the client listener of a member",
+            "--join raftd://nowhere: must be HOST:PORT of a member's client listener",
         ),
         (
             ["--join", "127.0.0.1:1"],
@@ -181,7 +181,7 @@ def test_member_replace_replaces_a_lost_node(tmp_path: Path):
         for arguments, reason in (
             (("9", "4", *address_options), "node 9 is not a member"),
             (("3", "3", *address_options), "node id 3 has been used before"),
-            (("3", "2", *address_options), "node 2 is already a member with another address"),
+            (("3", "2", *address_options), "node 2 is already a member with a different address"),
             (
                 ("3", "2", *config),
                 "node 2 is already a voter: to remove node 3, run `raftd member remove 3`",
@@ -278,7 +278,7 @@ def test_join_rejects_data_of_another_cluster(tmp_path: Path):
         arguments[arguments.index("--data") + 1] = str(tmp_path / "old/joined")
         refused = run_twistd(arguments, tmp_path)
         assert refused.returncode == 1
-        assert "data of another cluster, 'test'" in refused.stderr
+        assert "data from another cluster, 'test'" in refused.stderr
         assert "move it away" in refused.stderr
         assert list_members(new) == {1: "voter"}
 
