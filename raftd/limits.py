@@ -108,7 +108,7 @@ REFUSAL_LINES_S = 10.0
 REFUSAL_SOURCES = 100
 
 #: Maximum number of characters from an unauthenticated client in a log line.
-STRANGER_TEXT = 200
+UNTRUSTED_TEXT_CHARACTERS = 200
 
 # -- counts -------------------------------------------------------------------------------------
 
@@ -170,7 +170,7 @@ RESULT_BYTES = 4_096
 
 #: Maximum number of jobs scanned per replay step, changed per replay step, and scanned per count
 #: step.
-REPLAY_SCANNED = 4_000
+MAX_REPLAY_SCAN = 4_000
 REPLAY_JOBS = 200
 COUNTED_JOBS = 10_000
 
@@ -209,8 +209,8 @@ QUOTA_BURST_S = 5
 #: after which the count is reset; and the maximum number of addresses and users tracked.
 LOGIN_FAILURES = 3
 LOGIN_MAX_DELAY_S = 4.0
-LOGIN_FORGOTTEN_S = 60.0
-STRANGERS_REMEMBERED = 10_000
+LOGIN_FAILURE_RESET_S = 60.0
+MAX_LOGIN_RECORDS = 10_000
 
 #: Seconds after which a client that has not logged in is disconnected, if authentication is
 #: required. This is long enough to enter a token manually.
@@ -219,7 +219,7 @@ LOGIN_TIMEOUT_S = 30.0
 #: Limits on the password hashing queue, which processes one password at a time: the maximum number
 #: of passwords per address, the maximum number of addresses, and the maximum waiting time in
 #: seconds.
-PASSWORDS_OF_ADDRESS = 4
+PASSWORDS_PER_ADDRESS = 4
 PASSWORDS_WAITING = 256
 PASSWORD_TIMEOUT_S = 10.0
 

@@ -39,7 +39,7 @@ from raftd.server.authentication import Authentication
 from raftd.server.client import ClientServerFactory
 from raftd.server.collector import CycleCollector
 from raftd.server.disk import DiskThread
-from raftd.server.fork import ForkCopier
+from raftd.server.fork import ForkSnapshotWriter
 from raftd.server.limiter import ConnectionLimiter, max_client_connections
 from raftd.server.line import LineServerFactory
 from raftd.server.peer import PeerFactory, PeerService, PeerTransport, dial
@@ -70,10 +70,10 @@ if TYPE_CHECKING:
 #: Seconds between log messages while no leader is known.
 NO_LEADER_REMINDER_S = 10.0
 #: Seconds that a removed node keeps running, so that its peers learn that the removal is committed.
-LAST_WORDS_S = 0.5
+REMOVAL_GRACE_S = 0.5
 #: Seconds that a graceful shutdown waits for the leadership transfer before waiting for the disk.
 #: The two timeouts must total less than two seconds.
-HAND_OVER_S = 0.5
+TRANSFER_TIMEOUT_S = 0.5
 #: Seconds that a graceful shutdown waits for the disk. A node must exit within 2 s of SIGTERM.
 STOP_TIMEOUT_S = 1.0
 #: The minimum number of segments between snapshots. Only whole segments can be removed, so a
@@ -158,7 +158,7 @@ class RaftdService(service.MultiService):
         self._voters = tuple(sorted(config.nodes)) if voters is None else voters
         owner = Identity(node, config.cluster, self._voters)
         directory = f"{config.data}/{node}"
-        self._copier = ForkCopier(reactor)
+        self._snapshot_writer = ForkSnapshotWriter(reactor)
         self._store = Store(
             RealFileSystem(),
             directory,
@@ -166,7 +166,7 @@ class RaftdService(service.MultiService):
             self._random,
             DiskThread(reactor, "raftd-disk"),
             DiskThread(reactor, "raftd-read"),
-            self._copier,
+            self._snapshot_writer,
             reactor,
             self._fatal,
             self._limits,
@@ -194,7 +194,7 @@ class RaftdService(service.MultiService):
         hangups.setServiceParent(self)
         self._diallers: dict[int, tuple[MemberAddress, PeerService]] = {}
         self._ticks: task.LoopingCall | None = None
-        self._reminder = internet.TimerService(NO_LEADER_REMINDER_S, self._remind)
+        self._reminder = internet.TimerService(NO_LEADER_REMINDER_S, self._log_no_leader)
         self._reminder.clock = reactor
         self._reminder.setServiceParent(self)
         is_open = config.tls is None and not is_loopback(config.address(node).interface)
@@ -304,7 +304,7 @@ class RaftdService(service.MultiService):
             node
         )
         self._serve_pages(node)
-        self._log.info("{line}", line=self._introduction())
+        self._log.info("{line}", line=self._startup_message())
         if self._counters.is_insecure:
             self._log.warn(
                 "this node accepts connections without TLS: every client has full access "
@@ -329,7 +329,7 @@ class RaftdService(service.MultiService):
             self._reactor.pauses = self._counters.pauses = Pauses(self._clocks)
         self._ticks = task.LoopingCall(self._tick, node)
         self._ticks.clock = self._reactor
-        self._ticks.start(TICK_MS / 1000, now=False).addErrback(self._tick_died)
+        self._ticks.start(TICK_MS / 1000, now=False).addErrback(self._tick_failed)
 
     def _serve_pages(self, node: Node) -> None:
         """Create the HTTP handlers."""
@@ -368,13 +368,13 @@ class RaftdService(service.MultiService):
         self._is_sampling = True
         slices = history.sample()
 
-        def go_on() -> None:
+        def run_next_slice() -> None:
             for _ in slices:
-                self._reactor.callLater(0, go_on)
+                self._reactor.callLater(0, run_next_slice)
                 return
             self._is_sampling = False
 
-        go_on()
+        run_next_slice()
 
     def _dial_members(self, configuration: Configuration) -> None:
         """Connect to the members with lower ids; the others connect to this node. Addresses come
@@ -388,7 +388,7 @@ class RaftdService(service.MultiService):
             if wanted.get(peer) != address:
                 del self._diallers[peer]
                 # A removed node must first learn that its removal is committed.
-                delay_s = 0 if peer in members else LAST_WORDS_S
+                delay_s = 0 if peer in members else REMOVAL_GRACE_S
                 self._reactor.callLater(delay_s, self._stop_dialling, dialler)
         for peer, address in wanted.items():
             if peer not in self._diallers:
@@ -396,7 +396,7 @@ class RaftdService(service.MultiService):
                 if self._certificates is not None and self.config.tls is not None:
                     from raftd.server.tls import SecureEndpoint
 
-                    opened = partial(self._peers.opened_with, peer)
+                    opened = partial(self._peers.connection_count, peer)
                     endpoint = SecureEndpoint(
                         endpoint, self._certificates.peer_context, self.config.tls.mode, opened
                     )
@@ -424,7 +424,7 @@ class RaftdService(service.MultiService):
             "this node was removed from the cluster and is exiting; its id cannot be reused, and "
             "its data is no longer needed"
         )
-        self._reactor.callLater(LAST_WORDS_S, self._reactor.stop)
+        self._reactor.callLater(REMOVAL_GRACE_S, self._reactor.stop)
 
     @property
     def _addresses(self) -> dict[int, MemberAddress]:
@@ -433,7 +433,7 @@ class RaftdService(service.MultiService):
             for node, place in self.config.nodes.items()
         }
 
-    def _remind(self) -> None:
+    def _log_no_leader(self) -> None:
         """Log why this node cannot serve commands."""
         if self.node is None or self.node.raft.leader:
             return
@@ -468,7 +468,7 @@ class RaftdService(service.MultiService):
                 problems[peer] = problem
         return problems
 
-    def _hasten(self, delay_s: float) -> None:
+    def _reschedule_tick(self, delay_s: float) -> None:
         """Schedule the next tick after this many seconds."""
         if self._ticks is not None and self._ticks.running:
             self._ticks.interval = delay_s
@@ -484,11 +484,11 @@ class RaftdService(service.MultiService):
     def _clocks(self) -> tuple[float, float]:
         """Return monotonic time and the CPU time of this thread, excluding forks."""
         return (
-            self._reactor.seconds() - self._copier.forked_s,
-            time.thread_time() - self._copier.forked_work_s,
+            self._reactor.seconds() - self._snapshot_writer.forked_s,
+            time.thread_time() - self._snapshot_writer.forked_work_s,
         )
 
-    def _tick_died(self, failure: Failure) -> None:
+    def _tick_failed(self, failure: Failure) -> None:
         self._fatal(failure.value or failure)
 
     def _make_node(self, opened: Opened) -> Node:
@@ -511,7 +511,7 @@ class RaftdService(service.MultiService):
                 time.time,
                 self._random,
                 find_call_soon(self._reactor),
-                self._hasten,
+                self._reschedule_tick,
                 self._fatal,
                 boot_clock(),
             ),
@@ -521,7 +521,7 @@ class RaftdService(service.MultiService):
             opened,
         )
 
-    def _introduction(self) -> str:
+    def _startup_message(self) -> str:
         """Return the startup message, which lists the listeners and the data directory."""
         address = self.config.address(self.node_id)
         names = ("line", "client", "peer", "http")
@@ -596,12 +596,14 @@ class RaftdService(service.MultiService):
 
     def stopService(self) -> defer.Deferred[None]:
         """Shut down. All acknowledged data is on disk, so only the lock needs a clean release."""
-        return defer.Deferred.fromCoroutine(self._hand_over_and_stop())
+        return defer.Deferred.fromCoroutine(self._transfer_and_stop())
 
-    async def _hand_over_and_stop(self) -> None:
+    async def _transfer_and_stop(self) -> None:
         if self.node is not None:
             with suppress(defer.TimeoutError):
-                await wait_for(self.node.hand_over).addTimeout(HAND_OVER_S, self._reactor)
+                await wait_for(self.node.prepare_shutdown).addTimeout(
+                    TRANSFER_TIMEOUT_S, self._reactor
+                )
         await self._stop()
 
     def _stop(self) -> defer.Deferred[None]:
@@ -613,11 +615,11 @@ class RaftdService(service.MultiService):
         services = defer.maybeDeferred(super().stopService)
         if self.node is None:
             return services
-        too_late = self._reactor.callLater(STOP_TIMEOUT_S, stopped.callback, None)
+        timeout = self._reactor.callLater(STOP_TIMEOUT_S, stopped.callback, None)
 
         def closed() -> None:
-            if too_late.active():
-                too_late.cancel()
+            if timeout.active():
+                timeout.cancel()
                 stopped.callback(None)
 
         def store_closed() -> None:

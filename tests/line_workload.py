@@ -70,10 +70,10 @@ class LineWorkload(Workload):
             try:
                 job = client.reserve(_RESERVE_S)
                 with self._lock:
-                    self.handed_out[job.body] += 1
+                    self.reservation_counts[job.body] += 1
                 client.delete(job)
                 with self._lock:
-                    self.worked[job.body] += 1
+                    self.completed[job.body] += 1
             except (
                 greenstalk.TimedOutError,
                 greenstalk.DeadlineSoonError,
@@ -85,4 +85,4 @@ class LineWorkload(Workload):
                 client = None
                 if job is not None:
                     with self._lock:
-                        self.perhaps_worked.add(job.body)
+                        self.possibly_completed.add(job.body)

@@ -446,7 +446,7 @@ class Chaos:
         self._problems += self._python_clients.problems + self._policies.problems
         problems = self._problems + verdict.problems
         self._show(verdict, problems, entries, ", ".join(sorted(set(hashes.values()))))
-        return not problems and verdict.proves_something
+        return not problems and verdict.is_conclusive
 
     def _committed(self, node: int, commit: int) -> list[Entry]:
         """Read the committed entries from a node's disk."""
@@ -501,7 +501,7 @@ class Chaos:
             console.print(problem, style="red", markup=False, highlight=False, soft_wrap=True)
         if not verdict.calls:
             console.print("inconclusive: no request was sent", style="red")
-        elif not verdict.proves_something:
+        elif not verdict.is_conclusive:
             console.print(
                 f"inconclusive: more than {history.MAX_UNKNOWN:.0%} of the requests have no reply",
                 style="red",

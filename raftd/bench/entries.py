@@ -176,7 +176,7 @@ class Queue:
         batch: list[c.Command] = []
         steps = 0
         for command in commands:
-            steps += COSTS.of(command, watched)
+            steps += COSTS.command_cost(command, watched)
             if batch and steps > COSTS.commands:
                 break
             batch.append(command)

@@ -31,7 +31,7 @@ from raftd.bench.chaos import ProxiedCluster
 from raftd.bench.load import CONNECTIONS
 from raftd.bench.loaders.connection import Connection, LoadError
 from raftd.bench.local import wait_for
-from raftd.bench.servers import OTHERS, NotInstalled, Server, raftd_server
+from raftd.bench.servers import COMPARISON_SERVERS, NotInstalled, Server, raftd_server
 from raftd.tables import ensure_width
 
 reactor = cast(Any, _reactor)
@@ -106,7 +106,7 @@ class _Clients:
             connection.puts_done = 0
             self.reply_times.append(time.monotonic())
 
-    def gap_s(self, began: float, ended: float) -> float:
+    def measure_outage_s(self, began: float, ended: float) -> float:
         """Wait for recovery and return the longest gap between replies, in seconds.
 
         The fault must have been injected between `began` and `ended`. Raises LocalError.
@@ -194,11 +194,13 @@ def measure(server: Server, fault: Fault, times: int, report: Callable[[str], No
         for number in range(1, times + 1):
             server.processes()  # waits for a leader
             began = time.monotonic()
-            clients.gap_s(began, began + _STEADY_S)  # wait until puts succeed continuously
+            clients.measure_outage_s(
+                began, began + _STEADY_S
+            )  # wait until puts succeed continuously
             began = time.monotonic()
             repair = _inject_fault(server, fault)
             try:
-                gaps.append(clients.gap_s(began, time.monotonic()))
+                gaps.append(clients.measure_outage_s(began, time.monotonic()))
             finally:
                 repair()
             report(f"{server.name}, {fault}, {number} of {times}: {gaps[-1] * 1e3:,.0f} ms")
@@ -213,7 +215,7 @@ def run(options: Options, console: Console) -> None:
 
     def started(name: str, top: Path, faults: tuple[Fault, ...]) -> AbstractContextManager[Server]:
         if name != "raftd":
-            return OTHERS[name](top)
+            return COMPARISON_SERVERS[name](top)
         return _start_proxied_server(top) if faults == ("isolation",) else raftd_server(top, _NODES)
 
     table = Table(caption="Longest time without a reply to any client, in ms.", box=box.SIMPLE)

@@ -74,7 +74,7 @@ def _run_gateway() -> int:
             )
         assert len(gateway.collect(0)) == 1
         for session in sessions:
-            session.answered(Inserted(seq), seq)
+            session.reply_received(Inserted(seq), seq)
         row.seq = seq
         gateway.applied(machine, 0)
     return len(replies)

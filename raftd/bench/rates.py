@@ -28,7 +28,7 @@ from raftd.bench.background import BackgroundLoad
 from raftd.bench.load import Result, Spec, Work
 from raftd.bench.local import LocalError
 from raftd.bench.rounds import Measured, Round, Row
-from raftd.bench.servers import OTHERS, NotInstalled, Server, raftd_server
+from raftd.bench.servers import COMPARISON_SERVERS, NotInstalled, Server, raftd_server
 
 WARM_UP_S = 1.0
 _LOAD_MARGIN_S = 30.0
@@ -245,7 +245,7 @@ def _start(
             continue
         (directory / name).mkdir()
         try:
-            servers.append(stack.enter_context(OTHERS[name](directory / name)))
+            servers.append(stack.enter_context(COMPARISON_SERVERS[name](directory / name)))
         except NotInstalled as error:
             missing.add(name)
             console.print(f"skipped: {error}", highlight=False, soft_wrap=True)

@@ -542,7 +542,7 @@ def _find_erlang_process(pid: int) -> int:
 
 
 #: Servers to compare with raftd, keyed by command-line name.
-OTHERS: dict[str, Callable[[Path], AbstractContextManager[Server]]] = {
+COMPARISON_SERVERS: dict[str, Callable[[Path], AbstractContextManager[Server]]] = {
     "beanstalkd": beanstalkd_server,
     "raftd-tls": raftd_tls_server,
     "nats": nats_server,

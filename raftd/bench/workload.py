@@ -43,11 +43,11 @@ class Workload:
         #: Number of unanswered puts, which may or may not have created jobs.
         self.unanswered_puts = 0
         #: Successful deletes per job. More than one indicates a duplicate.
-        self.worked: Counter[bytes] = Counter()
+        self.completed: Counter[bytes] = Counter()
         #: Jobs with an unanswered delete. They may have been deleted or redelivered.
-        self.perhaps_worked: set[bytes] = set()
+        self.possibly_completed: set[bytes] = set()
         #: Reservations per job. More than one means that a reservation expired.
-        self.handed_out: Counter[bytes] = Counter()
+        self.reservation_counts: Counter[bytes] = Counter()
         #: Unexpected exceptions that terminated a thread.
         self.errors: list[BaseException] = []
         self._stop_putting = threading.Event()
@@ -105,16 +105,16 @@ class Workload:
     def missing(self) -> set[bytes]:
         """Return the acknowledged jobs that are not known to be completed."""
         with self._lock:
-            return set(self.acknowledged) - set(self.worked) - self.perhaps_worked
+            return set(self.acknowledged) - set(self.completed) - self.possibly_completed
 
     def counts(self) -> tuple[int, int]:
         """Return the number of acknowledged jobs, and how many of them are completed."""
         with self._lock:
-            return len(self.acknowledged), len(self.acknowledged.keys() & self.worked.keys())
+            return len(self.acknowledged), len(self.acknowledged.keys() & self.completed.keys())
 
-    def doubled(self) -> int:
+    def count_duplicates(self) -> int:
         """Return the number of duplicate successful deletes."""
-        return sum(self.worked.values()) - len(self.worked)
+        return sum(self.completed.values()) - len(self.completed)
 
     def longest_gap_s(self, since: float, until: float) -> float:
         """Return the longest gap between acknowledged puts across all clients, in seconds."""
@@ -158,14 +158,14 @@ class Workload:
                 if job is None:
                     continue
                 with self._lock:
-                    self.handed_out[job.body] += 1
+                    self.reservation_counts[job.body] += 1
                 try:
                     job.delete()
                 except LostReservation:
                     continue  # another worker has reserved the job
                 except (Unreachable, *_UNKNOWN_OUTCOME_ERRORS):
                     with self._lock:
-                        self.perhaps_worked.add(job.body)
+                        self.possibly_completed.add(job.body)
                     continue
                 with self._lock:
-                    self.worked[job.body] += 1
+                    self.completed[job.body] += 1

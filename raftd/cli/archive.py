@@ -34,7 +34,7 @@ from raftd.storage.filesystem import RealFileSystem
 from raftd.storage.inspect import read_log
 from raftd.storage.records import ID_BYTES, Damage, new_id
 from raftd.storage.snapshots import Meta, SnapshotReader, encode, snapshot_path
-from raftd.storage.vote import SLOTS, Identity, VoteFile
+from raftd.storage.vote import VOTE_FILES, Identity, VoteFile
 from raftd.wire.client import BackupReply, BackupRequest, Chunk, ChunkRequest
 
 #: Name of the token that replaces the tokens of a backup.
@@ -131,7 +131,7 @@ def back_up_directory(
 
 def check_directory(directory: str) -> None:
     """Raise CommandRefused if this is not a raftd data directory."""
-    if any(os.path.exists(f"{directory}/{slot}") for slot in SLOTS):
+    if any(os.path.exists(f"{directory}/{slot}") for slot in VOTE_FILES):
         return
     nodes = sorted(
         name

@@ -40,16 +40,16 @@ def fail(reason: object) -> NoReturn:
 
 
 @contextmanager
-def handle_errors(ends_on_signals: bool = True) -> Iterator[None]:
+def handle_errors(exits_on_signals: bool = True) -> Iterator[None]:
     """Context manager that prints expected errors on one line and exits with status 1.
 
-    With `ends_on_signals`, signals raise SystemExit, so that the command also stops its child
+    With `exits_on_signals`, signals raise SystemExit, so that the command also stops its child
     processes.
     """
     from raftd import signals
     from raftd.client.connection import NoReply, NotAuthorized, Unreachable
 
-    if ends_on_signals:
+    if exits_on_signals:
         signals.exit_on_signals()
     try:
         yield

@@ -190,8 +190,8 @@ class Demo:
 
     def _print_result(self) -> bool:
         load = self._load
-        lost, duplicated = len(load.missing()) + self._vanished, load.doubled()
-        reserved_again = sum(load.handed_out.values()) - len(load.handed_out)
+        lost, duplicated = len(load.missing()) + self._vanished, load.count_duplicates()
+        reserved_again = sum(load.reservation_counts.values()) - len(load.reservation_counts)
         table = Table(box=box.SIMPLE, show_header=False)
         table.add_column(no_wrap=True)
         table.add_column(justify="right", no_wrap=True)

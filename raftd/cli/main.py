@@ -204,7 +204,7 @@ def bench(context: click.Context, /, **arguments: Any) -> None:
     from rich.console import Console
 
     from raftd.bench import rates
-    from raftd.bench.servers import OTHERS
+    from raftd.bench.servers import COMPARISON_SERVERS
 
     if context.invoked_subcommand is not None:
         if any(_is_specified(name) for name in arguments):
@@ -213,7 +213,7 @@ def bench(context: click.Context, /, **arguments: Any) -> None:
             )
         return
     if "all" in arguments["against"]:
-        arguments["against"] = tuple(name for name in OTHERS if name != "raftd-tls")
+        arguments["against"] = tuple(name for name in COMPARISON_SERVERS if name != "raftd-tls")
     options = rates.Options(**arguments)
     if any(
         row.connections < options.processes * (2 if row.work == "handoff" else 1)

@@ -116,7 +116,7 @@ def work(
     )
 
     def run() -> int:
-        with handle_errors(ends_on_signals=processes == 1):
+        with handle_errors(exits_on_signals=processes == 1):
             try:
                 return _run(options, function, command)
             except click.UsageError as error:  # in a child process, click does not print it

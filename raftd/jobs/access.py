@@ -63,14 +63,14 @@ class Access:
 
     def __init__(self) -> None:
         #: Whether authentication is required.
-        self.is_on = False
+        self.is_enabled = False
         self.users: dict[str, User] = {}
         #: The audit log. User and membership changes are kept apart from tube changes, so that
         #: frequent tube changes cannot evict permission records.
         self.records: deque[Record] = deque(maxlen=AUDIT_RECORDS)
         self.tube_records: deque[Record] = deque(maxlen=AUDIT_RECORDS)
         #: User (`identity`) that reserved each job, by job id. Reservations that were made before
-        #: the first user was added or before `HOLDERS_LEVEL` are not tracked.
+        #: the first user was added or before `RESERVATION_OWNER_LEVEL` are not tracked.
         self.holders: dict[int, str] = {}
         #: Number of declared tubes for each user (`identity`).
         self.declared_counts: Counter[str] = Counter()
@@ -98,7 +98,7 @@ class Access:
             self._by_digest.update((token.digest, (name, token)) for token in user.tokens.values())
             if user.is_allowed_everywhere(Right.OPERATE):
                 self._operators.add(name)
-        self.is_on = bool(self.users)
+        self.is_enabled = bool(self.users)
 
     def find_user(self, login: Login | None, now_ms: int) -> str | None:
         """Return the name of the user, or None if the login is invalid, revoked or expired."""
@@ -133,11 +133,11 @@ class Access:
 
     def allows(self, login: Login | None, right: Right, tube: str, now_ms: int) -> bool:
         """Return whether the login has `right` on the tube, or authentication is disabled."""
-        return not self.is_on or self.has_right(login, right, tube, now_ms)
+        return not self.is_enabled or self.has_right(login, right, tube, now_ms)
 
-    def knows(self, login: Login | None, now_ms: int) -> bool:
+    def is_valid_login(self, login: Login | None, now_ms: int) -> bool:
         """Return whether the login is valid, or authentication is disabled."""
-        return not self.is_on or self.find_user(login, now_ms) is not None
+        return not self.is_enabled or self.find_user(login, now_ms) is not None
 
     def tubes(self, login: Login | None, right: Right, now_ms: int) -> Tubes:
         """Return the tubes for which the login has the permission, for repeated checks."""
@@ -160,7 +160,7 @@ class Access:
 
     def scope_key(self, login: Login | None, key: str, now_ms: int) -> str:
         """Return the stored form of an idempotency key, which is scoped to the user."""
-        return f"{self.identity(login, now_ms)}\n{key}" if self.is_on and key else key
+        return f"{self.identity(login, now_ms)}\n{key}" if self.is_enabled and key else key
 
     def is_allowed_everywhere(self, login: Login | None, right: Right, now_ms: int) -> bool:
         """Return whether the login has the permission for all tubes."""

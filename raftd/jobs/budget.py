@@ -22,7 +22,7 @@ import msgspec
 
 from raftd.jobs import commands as c
 from raftd.jobs import operations as o
-from raftd.limits import REPLAY_JOBS, REPLAY_SCANNED, SESSION_TUBES, Limits
+from raftd.limits import MAX_REPLAY_SCAN, REPLAY_JOBS, SESSION_TUBES, Limits
 
 
 class Costs(msgspec.Struct, frozen=True):
@@ -46,13 +46,13 @@ class Costs(msgspec.Struct, frozen=True):
     paused: int
     died: int
 
-    def of(self, command: c.Command, watched: int) -> int:
+    def command_cost(self, command: c.Command, watched: int) -> int:
         """Return the cost of `command` in a session that watches up to `watched` tubes."""
         match command:
             case c.Reserve():
                 steps = self.granted + 2 * watched * self.tube
             case c.SessionRequest() | c.Replay() | c.Perform():
-                steps = self.of_operation(command.what)
+                steps = self.operation_cost(command.what)
             case c.ReserveJob():
                 steps = self.granted
             case c.Touch(id=0):
@@ -65,10 +65,10 @@ class Costs(msgspec.Struct, frozen=True):
             case c.Attach() | c.AttachAs() | c.Detach():
                 steps = SESSION_TUBES * self.tube
             case _:
-                steps = self.of_operation(command)
+                steps = self.operation_cost(command)
         return self.command + steps
 
-    def of_operation(self, operation: o.Operation | o.ConnectionOperation | c.Command) -> int:
+    def operation_cost(self, operation: o.Operation | o.ConnectionOperation | c.Command) -> int:
         """Return the cost of an operation, excluding the enclosing command."""
         match operation:
             case o.Put(jobs=items) | c.PutMany(jobs=items):
@@ -82,7 +82,7 @@ class Costs(msgspec.Struct, frozen=True):
             case o.Flow() | o.Cancel() | o.End():
                 return SESSION_TUBES * self.tube
             case o.Replay() | o.Clear():
-                return REPLAY_SCANNED * self.tube + REPLAY_JOBS * (self.kicked + self.died)
+                return MAX_REPLAY_SCAN * self.tube + REPLAY_JOBS * (self.kicked + self.died)
             case o.Kick() | c.Kick() | c.KickJob():
                 return self.kicked
             case o.KickJobs(jobs=ids):
@@ -137,7 +137,7 @@ LONG_REPLY_STEPS = 600
 CALENDAR_STEPS = 25_000
 
 #: Closing a client connection after the cluster has closed this node's gateway.
-ABANDONED_STEPS = 300
+ABANDON_SESSION_STEPS = 300
 
 #: A read with its reply, each item in the reply, and each item that is only scanned.
 READ_STEPS = 200

@@ -28,7 +28,7 @@ def attach(
     clients, number, owner = queue.clients, command.session, ""
     login = command.login if type(command) is AttachAs else None
     session = clients.by_token.get(command.token)
-    if queue.access.is_on:
+    if queue.access.is_enabled:
         owner = queue.access.identity(login, queue.now_ms)
         if not owner or (session is not None and session.owner not in ("", owner)):
             return r.NotAuthorized()

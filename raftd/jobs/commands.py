@@ -388,7 +388,7 @@ ATTEMPTS_LEVEL = 7
 
 #: From this level on, a reservation belongs to the user who made it, and a command on a job that
 #: the user can only read fails as not authorized rather than not found.
-HOLDERS_LEVEL = 7
+RESERVATION_OWNER_LEVEL = 7
 
 #: From this level on, schedules adjust to clock corrections, and dead jobs do not count as running.
 SCHEDULES_LEVEL = 7

@@ -37,7 +37,7 @@ def open_session(queue: Queue, gateway: Gateway, number: int) -> Session:
 def log_in(queue: Queue, session: Session, command: c.LogIn) -> r.LoggedIn | r.NotAuthorized:
     """Authenticate the session. An invalid login leaves it unauthenticated."""
     name = queue.access.find_user(command.login, queue.now_ms)
-    session.login = command.login if name is not None or not queue.access.is_on else None
+    session.login = command.login if name is not None or not queue.access.is_enabled else None
     session.permitted_tubes = None
     return r.LoggedIn(name or "") if session.login is not None else r.NotAuthorized()
 
@@ -79,7 +79,7 @@ def ignore(queue: Queue, session: Session, ignore: c.Ignore) -> r.Watching | r.N
 def reserve(queue: Queue, session: Session, reserve: c.Reserve) -> r.Reply | None:
     queue.charge_to_batch(len(session.watched) * queue.costs.tube)
     watched: Iterable[Tube] = session.watched.values()
-    if queue.access.is_on:
+    if queue.access.is_enabled:
         watched = permissions.permitted_tubes(queue, session)
         if not watched:
             return r.NotAuthorized()

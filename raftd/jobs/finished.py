@@ -11,7 +11,7 @@ from typing import NamedTuple
 from raftd.limits import FINISHED_BYTES, FINISHED_JOBS
 
 #: Maximum number of results evicted per insertion, to bound the work per entry.
-MAX_FORGOTTEN = 16
+MAX_EVICTIONS = 16
 
 
 class FinishedJob(NamedTuple):
@@ -44,7 +44,7 @@ class FinishedJobs:
         """Add a job, and evict old jobs that have expired or exceed the limits."""
         self.forget(id)  # the job may have been restored and finished again
         self.add(id, job)
-        for _ in range(MAX_FORGOTTEN):
+        for _ in range(MAX_EVICTIONS):
             oldest, oldest_job = next(iter(self.jobs.items()))
             if (
                 len(self.jobs) <= self._max_jobs

@@ -27,7 +27,7 @@ def put_job(queue: Queue, session: Session, put: c.Put) -> r.Reply:
         return r.JobTooBig()
     if queue.space_is_scarce:
         return r.OutOfMemory()
-    if queue.access.is_on and not permissions.charge_quota(queue, session, 1, size_bytes):
+    if queue.access.is_enabled and not permissions.charge_quota(queue, session, 1, size_bytes):
         return r.OverQuota()
     tube = queue.tube(put.tube) if put.tube else session.used
     if tube.policy is not None and not policies.make_room(queue, tube, 1, size_bytes):

@@ -16,7 +16,7 @@ from raftd.limits import KEYS_KEPT
 #: seconds or minutes.
 KEY_WINDOW_MS = 3_600_000
 #: Maximum number of keys evicted per insertion, to bound the work per entry.
-MAX_FORGOTTEN = 16
+MAX_EVICTIONS = 16
 
 
 class KeyUse(NamedTuple):
@@ -58,7 +58,7 @@ class Keys:
         """Add a key, and evict old keys that have expired or exceed the limit."""
         self.used.pop(key, None)  # a reused key moves to the end
         self.used[key] = used
-        for _ in range(MAX_FORGOTTEN):
+        for _ in range(MAX_EVICTIONS):
             oldest = next(iter(self.used.values()))
             if len(self.used) <= self._max_keys and used.time_ms - oldest.time_ms < KEY_WINDOW_MS:
                 return

@@ -141,7 +141,7 @@ class StateMachine(Queue):
                 # the wait.
                 reservations.end_wait(self, session)
                 answers.append((node, number, r.TimedOut()))
-            if row is None or self.access.is_on:
+            if row is None or self.access.is_enabled:
                 reply = transitions.apply_command(self, session, command)
             else:
                 reply = row[0](self, session, command)

@@ -34,7 +34,9 @@ def identity(queue: Queue, session: AnySession) -> str:
 def charge_quota(queue: Queue, session: AnySession, jobs: int, size_bytes: int) -> bool:
     """Charge jobs and bytes to the user's quota. Return False if it is exhausted."""
     access = queue.access
-    return not access.is_on or access.charge_quota(session.login, jobs, size_bytes, queue.now_ms)
+    return not access.is_enabled or access.charge_quota(
+        session.login, jobs, size_bytes, queue.now_ms
+    )
 
 
 def permitted_tubes(queue: Queue, session: Session) -> list[Tube]:
@@ -61,12 +63,14 @@ def refuse_job(queue: Queue, session: AnySession, job: Job) -> Refusal:
     A job that the session cannot read is reported as not found.
     """
     can_read = has_right(queue, session, Right.READ, job.tube)
-    return r.NotAuthorized() if can_read and queue.level >= c.HOLDERS_LEVEL else r.NotFound()
+    return (
+        r.NotAuthorized() if can_read and queue.level >= c.RESERVATION_OWNER_LEVEL else r.NotFound()
+    )
 
 
 def job_reserved(queue: Queue, session: AnySession, job: Job) -> None:
     """Store the user that reserved `job`."""
-    if queue.level >= c.HOLDERS_LEVEL:
+    if queue.level >= c.RESERVATION_OWNER_LEVEL:
         queue.access.holders[job.id] = identity(queue, session)
 
 

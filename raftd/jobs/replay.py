@@ -14,7 +14,7 @@ from raftd.jobs.commands import REPLAYS_LEVEL, UNIQUE_LEVEL
 from raftd.jobs.model import AnySession, Job, JobEventKind, State
 from raftd.jobs.operations import Clear, Replay, Selection
 from raftd.jobs.queue import Queue
-from raftd.limits import REPLAY_JOBS, REPLAY_SCANNED
+from raftd.limits import MAX_REPLAY_SCAN, REPLAY_JOBS
 
 
 def is_selected(queue: Queue, selection: Selection, job: Job) -> bool:
@@ -60,7 +60,7 @@ def replay(queue: Queue, session: AnySession, operation: Replay) -> r.Replayed:
     after, selection = operation.after, operation.which
     reply = _process(
         queue,
-        queue.jobs.ids_after(after, REPLAY_SCANNED),
+        queue.jobs.ids_after(after, MAX_REPLAY_SCAN),
         after,
         selection.up_to,
         lambda job: is_selected(queue, selection, job),
@@ -78,8 +78,8 @@ def clear(queue: Queue, session: AnySession, operation: Clear) -> r.Replayed:
     jobs = {"ready": tube.ready, "delayed": tube.delayed, "buried": tube.buried}[state]
     ids = (
         sorted(id for _, id in jobs if id > after)
-        if len(jobs) < REPLAY_SCANNED
-        else queue.jobs.ids_after(after, REPLAY_SCANNED)
+        if len(jobs) < MAX_REPLAY_SCAN
+        else queue.jobs.ids_after(after, MAX_REPLAY_SCAN)
     )
     reply = _process(
         queue,
@@ -105,7 +105,7 @@ def _process(
 
     The gateway budgeted for the worst case; this charges the actual cost.
     """
-    costs, is_last = queue.costs, len(ids) < REPLAY_SCANNED
+    costs, is_last = queue.costs, len(ids) < MAX_REPLAY_SCAN
     scanned = done = skipped = 0
     for id in ids:
         if (up_to and id > up_to) or done + skipped == REPLAY_JOBS:

@@ -35,7 +35,7 @@ def dispatch(queue: Queue, tube: Tube) -> None:
             continue
         reply: r.Reply
         # The permission may have been revoked while the session waited.
-        if queue.access.is_on and not permissions.has_right(queue, waiter, Right.WORK, tube):
+        if queue.access.is_enabled and not permissions.has_right(queue, waiter, Right.WORK, tube):
             queue.steps += queue.costs.granted
             end_wait(queue, waiter)
             reply = r.NotAuthorized()
@@ -167,7 +167,7 @@ def reserve(queue: Queue, session: AnySession, job: Job) -> None:
     tube.reserved += 1
     queue.counts.reserved += 1
     session.add_reservation(job, queue.jobs)
-    if queue.access.is_on:
+    if queue.access.is_enabled:
         permissions.job_reserved(queue, session, job)
     queue.timers.add((job.deadline_ms, Kind.TTR, job.id))
     if tube.policy is not None:

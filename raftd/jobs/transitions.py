@@ -161,13 +161,13 @@ def charge_operation(queue: Queue, operation: AnyOperation) -> None:
     Operations that were budgeted for the worst case charge their actual cost themselves.
     """
     if not isinstance(operation, o.Flow | o.Cancel | o.End | o.Replay | o.Clear):
-        queue.charge_to_batch(queue.costs.of_operation(operation))
+        queue.charge_to_batch(queue.costs.operation_cost(operation))
 
 
 def check_permission(queue: Queue, session: AnySession, command: object) -> Refusal | None:
     """Return an error reply if a command or operation is not permitted, otherwise None."""
     _, check = TRANSITIONS[type(command)]
-    if check is None or not queue.access.is_on:
+    if check is None or not queue.access.is_enabled:
         return None
     if queue.access.find_user(session.login, queue.now_ms) is None:
         return r.NotAuthorized()
@@ -183,5 +183,5 @@ def apply_command(queue: Queue, session: Session, command: c.Command) -> r.Reply
         if type(command) is c.Perform:
             charge_operation(queue, operation)
         row = TRANSITIONS[type(operation)]
-    refusal = check_permission(queue, session, operation) if queue.access.is_on else None
+    refusal = check_permission(queue, session, operation) if queue.access.is_enabled else None
     return refusal or row[0](queue, session, operation)

@@ -31,7 +31,7 @@ def declare(queue: Queue, session: AnySession, declare: o.Declare) -> r.Declared
     name, access = declare.tube, queue.access
     is_new = name not in queue.topics
     if is_new:
-        owner = permissions.identity(queue, session) if access.is_on else ""
+        owner = permissions.identity(queue, session) if access.is_enabled else ""
         if owner and not access.can_declare_tube(session.login, queue.now_ms):
             return r.OverQuota()
         queue.add_topic(name, owner)

@@ -12,7 +12,7 @@ from raftd.storage.store import Store
 from raftd.wire.peer import Hello, Refusal, RefusalCode
 
 _REMOVED = (
-    "node {} was removed from this cluster; its id is not used again "
+    "node {} was removed from this cluster; its id cannot be reused "
     "(docs/operations.md: Add, replace and remove nodes)"
 )
 
@@ -57,7 +57,7 @@ class Admission:
         is_bootstrapped = bool(hello.cluster_id or identity.cluster_id)
         if not is_bootstrapped and hello.voters != self._config.voters:
             text = (
-                f"its configuration has the nodes {hello.voters}, that of this node has "
+                f"its configuration lists nodes {hello.voters}, but this node's lists "
                 f"{self._config.voters}: they must be the same on all nodes"
             )
             return Refusal(RefusalCode.OTHER_CONFIGURATION, text)
@@ -68,7 +68,7 @@ class Admission:
             )
             return Refusal(RefusalCode.OTHER_CLUSTER, text)
         if node == self._config.node:
-            return Refusal(RefusalCode.OTHER_NODE, f"it has the id of this node, {node}")
+            return Refusal(RefusalCode.OTHER_NODE, f"it has the same id as this node, {node}")
         removal = self.find_removal(node)
         if removal is not None:
             return removal
@@ -88,7 +88,7 @@ class Admission:
         if known != hello.directory_id:
             return Refusal(
                 RefusalCode.OTHER_DIRECTORY,
-                f"node {node} has returned with another data directory "
+                f"node {node} reconnected with a different data directory "
                 f"({hello.directory_id.hex()}, not {known.hex()}): its disk was wiped or replaced, "
                 "so its votes and log entries are lost "
                 "(docs/operations.md: Troubleshooting)",
@@ -126,7 +126,7 @@ class Admission:
         else:
             # Store the directory id before the peer's first acknowledgement takes effect, so that
             # this node still recognizes its disk after a crash.
-            self._store.remember(accept, peers={**peers, hello.node: hello.directory_id})
+            self._store.update_identity(accept, peers={**peers, hello.node: hello.directory_id})
 
     def members_changed(self, on_stored: Callable[[], None]) -> None:
         """Store the directory ids of new members that connected before they were known (R28)."""
@@ -141,4 +141,4 @@ class Admission:
             self._unconfirmed = {
                 node: id for node, id in self._unconfirmed.items() if node not in new
             }
-            self._store.remember(on_stored, peers={**known, **new})
+            self._store.update_identity(on_stored, peers={**known, **new})

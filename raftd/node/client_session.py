@@ -81,7 +81,7 @@ class ClientSession(CommandQueue):
         """The command that detaches the connection and keeps the session."""
         return Detach(self.number)
 
-    def answered(self, reply: r.Reply, index: int) -> None:
+    def reply_received(self, reply: r.Reply, index: int) -> None:
         """Process a reply to `attach` or to a request.
 
         A reply can also report that another connection has attached to the session.

@@ -333,11 +333,11 @@ class Compaction:
         """Store received chunks of a leader's snapshot."""
         for sender, message in chunks:
             on_stored = partial(self._run_guarded, self._chunk_stored, sender, message.snapshot)
-            self._snapshots.keep(message.snapshot, message.offset, message.data, on_stored)
+            self._snapshots.store_chunk(message.snapshot, message.offset, message.data, on_stored)
 
     def _chunk_stored(self, sender: int, snapshot: Snapshot, have: int) -> None:
         self._raft.chunk_stored(sender, snapshot, have)
-        if self._snapshots.is_whole(snapshot):
+        if self._snapshots.is_complete(snapshot):
             self._snapshots.verify_received(
                 partial(self._run_guarded, self._snapshot_verified, sender, snapshot)
             )
@@ -352,7 +352,9 @@ class Compaction:
             cluster_id and meta.configuration.cluster_id != cluster_id
         ):
             self._on_note(
-                Note(f"ignored a snapshot of another cluster ({meta.cluster!r}) from node {sender}")
+                Note(
+                    f"ignored a snapshot from another cluster ({meta.cluster!r}) from node {sender}"
+                )
             )
         elif self._raft.begin_installation(snapshot):
             self._on_note(

@@ -44,10 +44,10 @@ class DiskSpace:
             self.is_low = False
         if self.is_low and not was_low:
             text = (
-                f"disk space is low: {free_bytes >> 20} MiB are free; "
-                f"this warning ends at {sufficient_bytes >> 20} MiB. "
+                f"disk space is low: {free_bytes >> 20} MiB free, "
+                f"{sufficient_bytes >> 20} MiB required. "
                 "If too few nodes have free disk space, the cluster rejects puts"
             )
             self._on_note(Note(text, is_warning=True))
         elif was_low and not self.is_low:
-            self._on_note(Note(f"disk space is sufficient again: {free_bytes >> 20} MiB are free"))
+            self._on_note(Note(f"disk space is sufficient again: {free_bytes >> 20} MiB free"))

@@ -61,5 +61,5 @@ class Observer(Protocol):
         Client connections are closed, and the node continues under the new `incarnation`.
         """
 
-    def gateway_silent(self, node: int, incarnation: int) -> None:
+    def gateway_timed_out(self, node: int, incarnation: int) -> None:
         """Called when this leader closes the sessions of an unresponsive node."""

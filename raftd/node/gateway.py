@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from raftd.histogram import COUNTS, LATENCIES, Histogram
 from raftd.jobs import operations
-from raftd.jobs.budget import ABANDONED_STEPS, PLAIN, Costs, StepBudget
+from raftd.jobs.budget import ABANDON_SESSION_STEPS, PLAIN, Costs, StepBudget
 from raftd.jobs.commands import (
     Batch,
     Command,
@@ -78,7 +78,7 @@ class Gateway:
         self.reads: dict[Session, Read] = {}
         self.sessions: dict[int, CommandQueue] = {}
         #: Total size of the commands awaiting a reply.
-        self.held_bytes = 0
+        self.pending_bytes = 0
         #: Whether puts are rejected for lack of disk space. The state machine would also reject
         #: them, but only after they have taken space in the log.
         self.space_is_scarce = False
@@ -124,8 +124,8 @@ class Gateway:
             "sessions with commands": len(self._with_commands),
             "close commands": len(self._close_commands),
             "reads": len(self.reads),
-            "pending bytes of sessions": self.held_bytes
-            - sum(session.held_bytes for session in self.sessions.values()),
+            "pending bytes of sessions": self.pending_bytes
+            - sum(session.pending_bytes for session in self.sessions.values()),
         }
 
     @property
@@ -141,7 +141,7 @@ class Gateway:
     def begin_iteration(self) -> None:
         """Resume deferred sessions and notify abandoned sessions, within the reply budget."""
         while self._abandoned and self._reply_budget.left > 0:
-            self._reply_budget.spend(ABANDONED_STEPS)
+            self._reply_budget.spend(ABANDON_SESSION_STEPS)
             self._abandoned.popleft().abandon()
         for _ in range(len(self._deferred)):
             if self._reply_budget.left <= 0 or not self._deferred:
@@ -170,7 +170,7 @@ class Gateway:
         if not isinstance(put, Put | PutMany | PutUnique | operations.Put):
             return False
         has_key = not isinstance(put, Put) and bool(put.key)
-        return self.held_bytes >= self._limits.gateway_bytes or (
+        return self.pending_bytes >= self._limits.gateway_bytes or (
             self.space_is_scarce and not has_key
         )
 
@@ -294,7 +294,9 @@ class Gateway:
                 command = queued[0]
                 command_bytes = size_of(command)
                 steps += (
-                    costs.command if type(command) in PLAIN else costs.of(command, session.watched)
+                    costs.command
+                    if type(command) in PLAIN
+                    else costs.command_cost(command, session.watched)
                 )
                 if commands and (size_bytes + command_bytes > max_bytes or steps > max_steps):
                     is_full = True

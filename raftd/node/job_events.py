@@ -58,7 +58,7 @@ class JobEventBuffer:
         #: Position of the next event.
         self.end = 0
         #: One-shot callback for the next event. It must re-register to be called again.
-        self.when_more: Callable[[], None] | None = None
+        self.on_next_event: Callable[[], None] | None = None
         self._machine = machine
         self.follow(machine)
 
@@ -103,8 +103,8 @@ class JobEventBuffer:
             deadline_ms,
         )
         self.end = end + 1
-        if self.when_more is not None:
-            call, self.when_more = self.when_more, None
+        if self.on_next_event is not None:
+            call, self.on_next_event = self.on_next_event, None
             call()
 
     @property

@@ -96,7 +96,7 @@ class Node(NodeState):
         self._clocks = MachineClocks(
             environment.boot_clock,
             opened.identity.clocks,
-            lambda readings: store.remember(lambda: None, clocks=readings),
+            lambda readings: store.update_identity(lambda: None, clocks=readings),
             observer.message_logged,
         )
         self.ticks = Ticks(environment, self.raft, self._clocks, observer.message_logged)
@@ -119,7 +119,7 @@ class Node(NodeState):
             self._clocks,
             environment.clock,
             self.wake,
-            observer.gateway_silent,
+            observer.gateway_timed_out,
             self._admission,
             self.levels,
         )
@@ -138,7 +138,7 @@ class Node(NodeState):
         self._members = MemberEvents(self.raft, self._admission, observer, self.wake)
         self._settings = SettingsCheck(self, observer.message_logged)
         #: Number of loop iterations since startup.
-        self.turns = 0
+        self.iterations = 0
         self.ticks.set_time()
         self._clocks.restore()
         self.ticks.set_time()  # with the restored log time
@@ -193,7 +193,7 @@ class Node(NodeState):
         """
         return self.compaction.copy(index, offset, done)
 
-    def hand_over(self, done: Callable[[], None]) -> None:
+    def prepare_shutdown(self, done: Callable[[], None]) -> None:
         """Prepare for a graceful shutdown: release line clients' jobs and transfer leadership.
 
         `done` is called once, after at most `RELEASE_TIMEOUT_S` plus one election timeout.
@@ -366,7 +366,7 @@ class Node(NodeState):
     def _run_iteration(self) -> None:
         self._is_scheduled = False
         self._in_iteration = True
-        self.turns += 1
+        self.iterations += 1
         # Timeouts started in this iteration must not be based on a stale tick count.
         now_ms = self.ticks.count()
         self.budgets.begin()

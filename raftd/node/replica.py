@@ -48,7 +48,7 @@ class Replica:
             # replies must not be delivered.
             is_own = node.is_gateway_open
             if entry.kind is EntryKind.CONFIG and not store.identity.cluster_id:
-                store.remember(self._wake, cluster_id=decode(entry.data).cluster_id)
+                store.update_identity(self._wake, cluster_id=decode(entry.data).cluster_id)
             effects = machine.apply(
                 entry.index, entry.time_ms, entry.data if entry.kind is EntryKind.BATCH else b""
             )
@@ -58,7 +58,7 @@ class Replica:
                 if owner != number:
                     affected.add(owner)
                 elif is_own and (session := gateway.sessions.get(session_number)) is not None:
-                    session.answered(reply, entry.index)
+                    session.reply_received(reply, entry.index)
             if number in effects.gaps:
                 gateway.resend()
         budget.spend(machine.steps - steps_before)
@@ -102,8 +102,8 @@ class Replica:
                 else "accepting puts again: enough nodes have free disk space"
             )
             self._observer.message_logged(Note(text, is_low))
-        if machine.access.is_on and not store.identity.has_users:
-            store.remember(self._wake, has_users=True)
+        if machine.access.is_enabled and not store.identity.has_users:
+            store.update_identity(self._wake, has_users=True)
 
     def _reopen_gateway(self) -> None:
         """Reopen this node's gateway as a new incarnation if the cluster has closed it."""
@@ -121,4 +121,4 @@ class Replica:
             gateway.reopen(incarnation)
             self._wake()
 
-        store.remember(durable, incarnation=incarnation)
+        store.update_identity(durable, incarnation=incarnation)

@@ -83,7 +83,7 @@ class SessionOwner(Protocol):
     """The part of `Gateway` that sessions use."""
 
     #: Total size of the commands awaiting a reply.
-    held_bytes: int
+    pending_bytes: int
 
     @property
     def sessions(self) -> Mapping[int, object]: ...
@@ -146,7 +146,7 @@ class CommandQueue(ABC):
         self._held_bytes = 0
 
     @property
-    def held_bytes(self) -> int:
+    def pending_bytes(self) -> int:
         """The size of all commands awaiting a reply."""
         return self._held_bytes
 
@@ -156,7 +156,7 @@ class CommandQueue(ABC):
         """The command that is logged when the connection closes."""
 
     @abstractmethod
-    def answered(self, reply: Reply, index: int) -> None:
+    def reply_received(self, reply: Reply, index: int) -> None:
         """Process a reply from the state machine."""
 
     @abstractmethod
@@ -204,7 +204,7 @@ class CommandQueue(ABC):
 
     def _count_bytes(self, size: int) -> None:
         self._held_bytes += size
-        self._gateway.held_bytes += size
+        self._gateway.pending_bytes += size
 
 
 class Session(CommandQueue):
@@ -358,7 +358,7 @@ class Session(CommandQueue):
     def _start_local(self, argument: tuple[Callable[[], object], int], done: Done) -> None:
         done(argument[0](), 0)
 
-    def answered(self, reply: Reply, index: int) -> None:
+    def reply_received(self, reply: Reply, index: int) -> None:
         """Process the reply to the oldest pending command."""
         done, size = self._awaiting_reply.popleft()
         self._count_bytes(-size)

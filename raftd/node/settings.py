@@ -38,11 +38,11 @@ class SettingsCheck:
             if used == configured:
                 continue
             text = (
-                f"changing {name} of the cluster from {used} to {configured}, the value in the "
-                "configuration of this node, because it is the leader"
+                f"changing the cluster's {name} from {used} to {configured}, the value in "
+                "this node's configuration, because it is the leader"
                 if raft.is_leader
-                else f"{name} is {configured} in the configuration of this node, but the cluster "
-                f"uses {used}, the value of the leader. If this node becomes leader, {configured} "
+                else f"{name} is {configured} in this node's configuration, but the cluster "
+                f"uses {used}, the leader's value. If this node becomes leader, {configured} "
                 "takes effect"
             )
             self._on_note(Note(f"{text}. Configure the same value on all nodes", is_warning=True))

@@ -44,7 +44,7 @@ class NodeState:
         self.raft = Raft(
             config.raft,
             config.first_configuration if snapshots.meta is None else snapshots.meta.configuration,
-            Log(opened.entries, opened.base, opened.older, config.limits.log_memory_bytes),
+            Log(opened.entries, opened.base, opened.retained_runs, config.limits.log_memory_bytes),
             HardState(identity.term, identity.voted_for, identity.uncertain),
             identity.incarnation,
             random,
@@ -115,7 +115,7 @@ class NodeState:
 
         This is known at startup, before any entry is applied.
         """
-        return self.machine.access.is_on or self.store.identity.has_users
+        return self.machine.access.is_enabled or self.store.identity.has_users
 
     def status(self) -> Mapping[str, str | int]:
         """Return the keys that raftd adds to `stats`: this node's local view."""

@@ -39,17 +39,19 @@ class Log:
         self,
         entries: Sequence[Entry] = (),
         base: Base = NO_BASE,
-        older: Sequence[tuple[int, int]] = (),
+        retained_runs: Sequence[tuple[int, int]] = (),
         memory_bytes: int = LIMITS.log_memory_bytes,
     ) -> None:
         """`base` is the last entry of the snapshot. `entries` follow it and are already durable.
 
-        `older` lists the runs of entries up to `base` that are still on disk, as (first index,
-        term). `memory_bytes` is described in `Limits`.
+        `retained_runs` lists the runs of entries up to `base` that are still on disk, as (first
+        index, term). `memory_bytes` is described in `Limits`.
         """
         self._memory_bytes = memory_bytes
         # The term before the first entry is unknown, so the first entry counts as purged too.
-        self.offset, self.offset_term = older[0] if older else (base.index, base.term)
+        self.offset, self.offset_term = (
+            retained_runs[0] if retained_runs else (base.index, base.term)
+        )
         #: All entries up to this index have been evicted from memory.
         self.evicted_index = base.index
         self._entries: list[Entry] = list(entries)
@@ -59,8 +61,12 @@ class Log:
                     f"found entry {entry.index} instead of {base.index + 1 + position}"
                 )
         self._runs: list[_Run] = []
-        for position, (first, term) in enumerate(older):
-            last = older[position + 1][0] - 1 if position + 1 < len(older) else base.index
+        for position, (first, term) in enumerate(retained_runs):
+            last = (
+                retained_runs[position + 1][0] - 1
+                if position + 1 < len(retained_runs)
+                else base.index
+            )
             if last > self.offset:
                 self._runs.append(_Run(max(first, self.offset + 1), term))
         self._add_runs(self._entries)

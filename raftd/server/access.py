@@ -80,7 +80,7 @@ class Permissions(NamedTuple):
     @property
     def is_valid(self) -> bool:
         """Whether the login is valid, or authentication is not required."""
-        return self.node.machine.access.knows(self._valid_login, self.now_ms)
+        return self.node.machine.access.is_valid_login(self._valid_login, self.now_ms)
 
     @property
     def is_operator(self) -> bool:
@@ -113,7 +113,7 @@ class Permissions(NamedTuple):
         access = self.node.machine.access
         return (
             access.tubes(self._valid_login, Right.READ, self.now_ms)
-            if access.is_on
+            if access.is_enabled
             else _EVERY_TUBE
         )
 
@@ -131,7 +131,7 @@ _ADMIN_ACTIONS: dict[type, str] = {
 }
 
 #: Returns a client's permissions at the time of the call.
-Viewer = Callable[[], Permissions]
+PermissionsGetter = Callable[[], Permissions]
 
 
 def hide_unreadable_dead_letter(policy: Policy, readable: Container[str]) -> Policy:
@@ -174,7 +174,7 @@ def can_read_everything(node: Node, login: Login | None) -> bool:
     return Permissions(node, login).can_read_all
 
 
-def check_operator(viewer: Viewer, joining: int = 0) -> Query:
+def check_operator(get_permissions: PermissionsGetter, joining: int = 0) -> Query:
     """Return a query that checks whether the client can operate the cluster.
 
     `joining` is the id of a node to be added, or 0. A client with that node's certificate is also
@@ -182,9 +182,9 @@ def check_operator(viewer: Viewer, joining: int = 0) -> Query:
     """
 
     def query(machine: StateMachine, now_ms: int, node: int, number: int) -> bool:
-        permissions = viewer()
+        permissions = get_permissions()
         is_joining = joining != 0 and permissions.joining == joining
-        return not machine.access.is_on or permissions.is_operator or is_joining
+        return not machine.access.is_enabled or permissions.is_operator or is_joining
 
     return query
 
@@ -196,23 +196,25 @@ def describe_admin_request(request: AdminRequest, is_refused: bool = False) -> t
     return f"{action}-refused" if is_refused else action, f"node {request.node}"
 
 
-def is_login_valid(viewer: Viewer) -> Query:
+def is_login_valid(get_permissions: PermissionsGetter) -> Query:
     """Return a query that checks whether the client's login is valid."""
 
     def query(machine: StateMachine, now_ms: int, node: int, number: int) -> bool:
-        return viewer().is_valid
+        return get_permissions().is_valid
 
     return query
 
 
-def submit_login(session: Session, viewer: Viewer, on_refused: Callable[[], None]) -> None:
+def submit_login(
+    session: Session, get_permissions: PermissionsGetter, on_refused: Callable[[], None]
+) -> None:
     """Submit the session's login. This must precede its first command.
 
     If the client has a node's certificate, a linearizable read first checks that the node is a
     member, because the state machine does not know the members. If it is not a member, the session
     is closed and `on_refused` is called.
     """
-    login = viewer().login
+    login = get_permissions().login
     if login is None:
         return
 
@@ -222,52 +224,56 @@ def submit_login(session: Session, viewer: Viewer, on_refused: Callable[[], None
             on_refused()
 
     if login.how == "node":
-        session.read(is_login_valid(viewer), checked)
+        session.read(is_login_valid(get_permissions), checked)
     session.submit(LogIn(session.number, login), lambda reply, index: None)
 
 
 def count_checked(machine: StateMachine, items: int) -> int:
     """Return the cost in steps of scanning `items` and checking the permission for each."""
-    return items * _STEPS_WITH_PERMISSION if machine.access.is_on else items
+    return items * _STEPS_WITH_PERMISSION if machine.access.is_enabled else items
 
 
-def allow_all(viewer: Viewer, query: Query) -> Query:
+def allow_all(get_permissions: PermissionsGetter, query: Query) -> Query:
     """Restrict `query`, which only returns session data, to clients with a valid login."""
 
     def checked(machine: StateMachine, now_ms: int, node: int, number: int) -> object:
-        return query(machine, now_ms, node, number) if viewer().is_valid else NotAuthorized()
+        return (
+            query(machine, now_ms, node, number) if get_permissions().is_valid else NotAuthorized()
+        )
 
     return checked
 
 
-def require_tube_right(viewer: Viewer, query: Query, tube: str, right: Right = Right.READ) -> Query:
+def require_tube_right(
+    get_permissions: PermissionsGetter, query: Query, tube: str, right: Right = Right.READ
+) -> Query:
     """Restrict `query` to clients that have the right on the tube."""
 
     def checked(machine: StateMachine, now_ms: int, node: int, number: int) -> object:
-        is_allowed = viewer().allows(right, tube)
+        is_allowed = get_permissions().allows(right, tube)
         return query(machine, now_ms, node, number) if is_allowed else NotAuthorized()
 
     return checked
 
 
-def require_used_tube(viewer: Viewer, query: Query) -> Query:
+def require_used_tube(get_permissions: PermissionsGetter, query: Query) -> Query:
     """Restrict `query` to clients that can read the tube used by their session."""
 
     def checked(machine: StateMachine, now_ms: int, node: int, number: int) -> object:
         session = machine.session(node, number)
         tube = session.used if session is not None else machine.default
-        is_allowed = viewer().can_read(tube.name)
+        is_allowed = get_permissions().can_read(tube.name)
         return query(machine, now_ms, node, number) if is_allowed else NotAuthorized()
 
     return checked
 
 
-def hide_unreadable_job(viewer: Viewer, query: Query, id: int) -> Query:
+def hide_unreadable_job(get_permissions: PermissionsGetter, query: Query, id: int) -> Query:
     """Restrict `query` to clients that can read the job's tube. For other clients, the job appears
     not to exist."""
 
     def checked(machine: StateMachine, now_ms: int, node: int, number: int) -> object:
-        permissions = viewer()
+        permissions = get_permissions()
         if not permissions.is_valid:
             return NotAuthorized()
         job = machine.jobs.get(id)
@@ -277,16 +283,16 @@ def hide_unreadable_job(viewer: Viewer, query: Query, id: int) -> Query:
     return checked
 
 
-def filter_unreadable(viewer: Viewer, query: Query) -> Query:
+def filter_unreadable(get_permissions: PermissionsGetter, query: Query) -> Query:
     """Remove tubes that the client cannot read from the list of names that `query` returns."""
 
     def checked(machine: StateMachine, now_ms: int, node: int, number: int) -> object:
-        permissions = viewer()
+        permissions = get_permissions()
         if not permissions.is_valid:
             return NotAuthorized()
         names = query(machine, now_ms, node, number)
         assert isinstance(names, list)
         readable = permissions.readable
-        return [name for name in names if name in readable] if machine.access.is_on else names
+        return [name for name in names if name in readable] if machine.access.is_enabled else names
 
     return checked

@@ -21,20 +21,20 @@ from raftd.config import find_node, find_user, is_loopback
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.rights import Login
 from raftd.limits import (
+    LOGIN_FAILURE_RESET_S,
     LOGIN_FAILURES,
-    LOGIN_FORGOTTEN_S,
     LOGIN_MAX_DELAY_S,
+    MAX_LOGIN_RECORDS,
     PASSWORD_TIMEOUT_S,
-    PASSWORDS_OF_ADDRESS,
+    PASSWORDS_PER_ADDRESS,
     PASSWORDS_WAITING,
     SALT_BYTES,
-    STRANGERS_REMEMBERED,
     TOKEN_CHARACTERS,
 )
 from raftd.node.loop import Node
 from raftd.passwords import PASSWORD_BYTES, hash_password, hash_token
 from raftd.server.access import Permissions
-from raftd.server.sockets import is_secure, source_of
+from raftd.server.sockets import is_secure, source_key
 from raftd.wire.checks import is_user_name
 
 #: Delay in seconds after the first failure above LOGIN_FAILURES. It doubles with each further
@@ -69,7 +69,7 @@ class Failures:
 
     def _find(self, key: str) -> tuple[int, float]:
         count, last_s = self._counts.get(key, (0, 0.0))
-        is_recent = self._clock.seconds() - last_s < LOGIN_FORGOTTEN_S
+        is_recent = self._clock.seconds() - last_s < LOGIN_FAILURE_RESET_S
         return (count, last_s) if is_recent else (0, 0.0)
 
     def count(self, *keys: str) -> int:
@@ -88,7 +88,7 @@ class Failures:
             count, _ = self._find(key)
             self._counts.pop(key, None)
             self._counts[key] = count + 1, self._clock.seconds()
-        while len(self._counts) > STRANGERS_REMEMBERED:
+        while len(self._counts) > MAX_LOGIN_RECORDS:
             self._counts.popitem(last=False)
         return _delay_s(self.count(*keys))
 
@@ -198,16 +198,16 @@ class Authentication:
         """
         if not is_secure(transport):
             return None
-        from raftd.server.tls import name_of, uris_of
+        from raftd.server.tls import find_remote_name, find_remote_uris
 
-        uris = uris_of(transport) or frozenset()
+        uris = find_remote_uris(transport) or frozenset()
         node = find_node(self._cluster, uris)
         if node is not None:
             return Login("node", f"node {node}")
-        name = find_user(self._cluster, uris) or name_of(transport)
+        name = find_user(self._cluster, uris) or find_remote_name(transport)
         return Login("certificate", name) if name else None
 
-    def by_place(self, host: str | None) -> Login | None:
+    def by_local_address(self, host: str | None) -> Login | None:
         """Return the login of a line connection from this machine, or None for other connections.
 
         `host` is None for the Unix socket.
@@ -245,7 +245,7 @@ class Authentication:
             return
         known = machine.access.users.get(user)
         salt = known.password.salt if known is not None and known.password is not None else _NO_SALT
-        source = source_of(host)
+        source = source_key(host)
         attempt = _Attempt(user, password, salt, source, is_connected, done, self._clock.seconds())
         digest = self._find_digest(attempt)
         if digest is not None:
@@ -275,14 +275,14 @@ class Authentication:
 
     def _store_digest(self, attempt: _Attempt, digest: bytes) -> None:
         self._digests[_keys(attempt.source, attempt.user)[1]] = self._fast_hash(attempt), digest
-        if len(self._digests) > STRANGERS_REMEMBERED:
+        if len(self._digests) > MAX_LOGIN_RECORDS:
             self._digests.popitem(last=False)
 
     def _has_room(self, source: str) -> bool:
         """Return whether an attempt from `source` can be queued. If necessary, reject the attempts
         from the address with the most failures."""
         if source in self._passwords or len(self._passwords) < PASSWORDS_WAITING:
-            return len(self._passwords.get(source, ())) < PASSWORDS_OF_ADDRESS
+            return len(self._passwords.get(source, ())) < PASSWORDS_PER_ADDRESS
         worst = max(self._passwords, key=self._failures.count)
         if self._failures.count(worst) <= self._failures.count(source):
             return False
@@ -376,13 +376,13 @@ class Authentication:
         except Exception:  # one client's error must not affect the others
             self._log.failure("internal error: the result of a password check was not delivered")
 
-    def decided(self, is_valid: bool, host: str | None, login: Login) -> float:
+    def record_result(self, is_valid: bool, host: str | None, login: Login) -> float:
         """Record the result of a login. Return the delay in seconds before the reply is sent.
 
         The reply to a rejected password is not delayed, because the next attempt is delayed
         instead.
         """
-        keys = _keys(source_of(host), login.user)
+        keys = _keys(source_key(host), login.user)
         if is_valid:
             self._failures.succeeded(*keys)
             return 0.0

@@ -29,7 +29,7 @@ from raftd.limits import (
     PASSWORD_TIMEOUT_S,
     PUT_BYTES,
     SESSION_TOKEN_BYTES,
-    STRANGER_TEXT,
+    UNTRUSTED_TEXT_CHARACTERS,
     WAITING_RESERVES,
 )
 from raftd.node.client_session import ClientSession
@@ -249,7 +249,7 @@ class ClientProtocol(ClientConnection):
                 )
         is_valid = login is not None and await self._wait_for(self.confirm, login)
         login = login or Login("token", hello.user)
-        delay_s = self.authentication.decided(is_valid, self.host, login)
+        delay_s = self.authentication.record_result(is_valid, self.host, login)
         if not is_valid:
             await self._wait_for(self._clock.callLater, delay_s)
             raise Refused(Outcome.NOT_AUTHORIZED, _LOGIN_FAILED)
@@ -336,7 +336,7 @@ class ClientProtocol(ClientConnection):
     ) -> None:
         """Close the connection. `counted_as` is the metric label for an unauthorized hello."""
         if not self.is_closed:
-            reason = reason[:STRANGER_TEXT]
+            reason = reason[:UNTRUSTED_TEXT_CHARACTERS]
             address = self.transport.getPeer()
             who = format_address(
                 str(getattr(address, "host", address)), getattr(address, "port", "")
@@ -526,7 +526,7 @@ class ClientProtocol(ClientConnection):
     async def _attach(self, hello: w.SessionHello) -> None:
         """Attach the connection to the session. No request is read before the reply."""
         self._stop_waiting_for_hello()
-        self._name = hello.client[:STRANGER_TEXT]
+        self._name = hello.client[:UNTRUSTED_TEXT_CHARACTERS]
         self.set_paused(True)
         self._silence_timer = self._clock.callLater(SILENCE_S, self._check_silence)
         login = self.session.login if self.node.supports_users else None

@@ -21,7 +21,12 @@ from raftd.jobs.schedules import without_body
 from raftd.limits import COUNTED_JOBS
 from raftd.node.job_events import JobEventBuffer
 from raftd.node.session import scan_nothing
-from raftd.server.access import Permissions, Viewer, count_checked, hide_unreadable_dead_letter
+from raftd.server.access import (
+    Permissions,
+    PermissionsGetter,
+    count_checked,
+    hide_unreadable_dead_letter,
+)
 from raftd.wire import client as w
 from raftd.wire.checks import find_problem
 
@@ -50,12 +55,12 @@ class _Read(NamedTuple):
     scanned: Callable[[StateMachine], int] = scan_nothing
 
 
-def make_query(read: w.Read, events: JobEventBuffer, viewer: Viewer) -> Query:
+def make_query(read: w.Read, events: JobEventBuffer, get_permissions: PermissionsGetter) -> Query:
     """Return the query for a read request, limited to what the client can read."""
     find, tube = READS[type(read)].find, _find_required_tube(read)
 
     def query(machine: StateMachine, now_ms: int, node: int, session: int) -> object:
-        permissions = viewer()
+        permissions = get_permissions()
         if tube and not permissions.can_read(tube):
             return NotAuthorized()
         return find(_View(machine, now_ms, permissions, events), read)
@@ -254,7 +259,7 @@ def _user(user: User, now_ms: int) -> w.UserInfo:
 
 def _find_own_user(view: _View, read: w.WhoAmIRequest) -> w.UsersFound:
     login, name = view.permissions.login, view.permissions.user
-    if not view.machine.access.is_on or login is None or name is None:
+    if not view.machine.access.is_enabled or login is None or name is None:
         return w.UsersFound([], has_more=False)
     if login.how == "node":
         grants = [Grant(right, ALL_TUBES) for right in Right]

@@ -60,7 +60,7 @@ class _Report(FileDescriptor):
         self._on_exit(self._output)
 
 
-class ForkCopier:
+class ForkSnapshotWriter:
     """Writes one snapshot at a time."""
 
     _log = Logger("raftd.snapshot")
@@ -98,7 +98,7 @@ class ForkCopier:
         return status == 0
 
     def write(self, path: str, parts: Callable[[], Iterator[bytes]], done: Done) -> None:
-        """Write `parts` to a file as specified by `Copier`, then call `done`."""
+        """Write `parts` to a file as specified by `SnapshotWriter`, then call `done`."""
         parent = os.getpid()
         started_s, worked_s = time.monotonic(), time.thread_time()
         try:

@@ -1,6 +1,6 @@
 """Process-wide limits on the number of clients and on their share of each reactor iteration.
 
-`protocol.py` limits individual connections. All clients share CLIENT_TURN_MS per iteration. The
+`protocol.py` limits individual connections. All clients share CLIENT_BUDGET_MS per iteration. The
 remaining connections wait in a queue for the next iterations. Between iterations, the node handles
 ticks and peer messages, so that client load cannot depose a leader.
 """
@@ -23,10 +23,10 @@ from raftd.limits import (
     REFUSAL_SOURCES,
 )
 from raftd.server.reactor import find_call_soon
-from raftd.server.sockets import source_of
+from raftd.server.sockets import source_key
 
 #: Milliseconds of each reactor iteration for client requests.
-CLIENT_TURN_MS = 10
+CLIENT_BUDGET_MS = 10
 #: Descriptors that clients cannot use. They are reserved for the log, listeners and peer
 #: connections. A node that cannot open its next log segment must stop.
 RESERVED_DESCRIPTORS = 256
@@ -57,7 +57,7 @@ class RefusalLog:
     def allows(self, host: str | None) -> bool:
         """Count a log message about a client from `host`. Return whether it can be logged."""
         self.end_periods()
-        source = source_of(host)
+        source = source_key(host)
         if source not in self._periods and len(self._periods) >= REFUSAL_SOURCES:
             source = "other addresses"
         begin_s, lines = self._periods.get(source, (float(self._clock.seconds()), 0))
@@ -152,7 +152,7 @@ class ConnectionLimiter:
     # -- connections --------------------------------------------------------------------------
 
     def admit(self, host: str | None = None) -> bool:
-        """Return whether a new connection is accepted. It is counted until `left` is called.
+        """Return whether a new connection is accepted. It is counted until `release` is called.
 
         `host` is the source address, or None for a Unix socket.
         """
@@ -199,7 +199,7 @@ class ConnectionLimiter:
                 host=host,
             )
 
-    def left(self, host: str | None = None) -> None:
+    def release(self, host: str | None = None) -> None:
         """Release the connection slot of a client from `host`."""
         self._count -= 1
         if host is not None:
@@ -286,7 +286,7 @@ class ConnectionLimiter:
     def has_time(self, now_s: float) -> bool:
         """Return whether more requests can be handled in this iteration."""
         if self._turn_ends_s is None:
-            self._turn_ends_s = now_s + CLIENT_TURN_MS / 1000
+            self._turn_ends_s = now_s + CLIENT_BUDGET_MS / 1000
             self._call_soon(self._next_turn)
         return now_s < self._turn_ends_s
 

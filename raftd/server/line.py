@@ -20,7 +20,7 @@ from raftd.jobs.rights import Login
 from raftd.node.loop import Node
 from raftd.node.session import scan_nothing
 from raftd.server.access import (
-    Viewer,
+    PermissionsGetter,
     allow_all,
     count_checked,
     filter_unreadable,
@@ -57,25 +57,43 @@ def _using(tube: str) -> bytes:
     return encode_reply(r.Using(tube))
 
 
-def _read_job(query: Callable[[int], q.Query]) -> Callable[[Viewer, int], q.Query]:
-    return lambda viewer, id: hide_unreadable_job(viewer, query(id), id)
+def _read_job(query: Callable[[int], q.Query]) -> Callable[[PermissionsGetter, int], q.Query]:
+    return lambda get_permissions, id: hide_unreadable_job(get_permissions, query(id), id)
 
 
 #: Maps each read command to a function that builds its permission-checked query, and to the encoder
 #: for the result.
 _READS: dict[str, tuple[Callable[..., q.Query], Callable[[Any], bytes]]] = {
     "peek": (_read_job(q.peek), _found),
-    "peek-ready": (lambda viewer: require_used_tube(viewer, q.peek_ready), _found),
-    "peek-delayed": (lambda viewer: require_used_tube(viewer, q.peek_delayed), _found),
-    "peek-buried": (lambda viewer: require_used_tube(viewer, q.peek_buried), _found),
+    "peek-ready": (
+        lambda get_permissions: require_used_tube(get_permissions, q.peek_ready),
+        _found,
+    ),
+    "peek-delayed": (
+        lambda get_permissions: require_used_tube(get_permissions, q.peek_delayed),
+        _found,
+    ),
+    "peek-buried": (
+        lambda get_permissions: require_used_tube(get_permissions, q.peek_buried),
+        _found,
+    ),
     "stats-job": (_read_job(q.stats_job), encode_stats),
     "stats-tube": (
-        lambda viewer, tube: require_tube_right(viewer, q.stats_tube(tube), tube),
+        lambda get_permissions, tube: require_tube_right(get_permissions, q.stats_tube(tube), tube),
         encode_stats,
     ),
-    "list-tubes": (lambda viewer: filter_unreadable(viewer, q.list_tubes), encode_list),
-    "list-tubes-watched": (lambda viewer: allow_all(viewer, q.list_tubes_watched), encode_list),
-    "list-tube-used": (lambda viewer: allow_all(viewer, q.list_tube_used), _using),
+    "list-tubes": (
+        lambda get_permissions: filter_unreadable(get_permissions, q.list_tubes),
+        encode_list,
+    ),
+    "list-tubes-watched": (
+        lambda get_permissions: allow_all(get_permissions, q.list_tubes_watched),
+        encode_list,
+    ),
+    "list-tube-used": (
+        lambda get_permissions: allow_all(get_permissions, q.list_tube_used),
+        _using,
+    ),
 }
 #: Verbs that do not require a login.
 _WITHOUT_LOGIN = frozenset({"quit", "error"})
@@ -83,7 +101,7 @@ _WITHOUT_LOGIN = frozenset({"quit", "error"})
 
 def _all_tubes(machine: StateMachine) -> int:
     """Return the cost of scanning all tubes, including those that the reply omits."""
-    return count_checked(machine, len(machine.tubes)) if machine.access.is_on else 0
+    return count_checked(machine, len(machine.tubes)) if machine.access.is_enabled else 0
 
 
 class LineProtocol(ClientConnection):
@@ -104,7 +122,9 @@ class LineProtocol(ClientConnection):
 
     def connectionMade(self) -> None:
         super().connectionMade()
-        local = self.authentication.by_place(self.host) if self.session.login is None else None
+        local = (
+            self.authentication.by_local_address(self.host) if self.session.login is None else None
+        )
         if local is not None:
             self.log_in(local)
         self._has_unsent_login = self.session.login is not None
@@ -177,7 +197,7 @@ class LineProtocol(ClientConnection):
     def _confirmed(self, user: str, login: Login, is_login_valid: bool) -> None:
         if self.is_closed:
             return
-        delay_s = self.authentication.decided(is_login_valid, self.host, login)
+        delay_s = self.authentication.record_result(is_login_valid, self.host, login)
         if is_login_valid and self.node.supports_users:
             self.session.submit(
                 c.LogIn(self.session.number, login), partial(self._logged_in, user, login)

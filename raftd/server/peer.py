@@ -25,7 +25,7 @@ from raftd.limits import (
     CLOSE_TIMEOUT_S,
     HELLO_TIMEOUT_S,
     MAX_UNKNOWN_PEERS,
-    STRANGER_TEXT,
+    UNTRUSTED_TEXT_CHARACTERS,
 )
 from raftd.node.loop import Node
 from raftd.server.limiter import RefusalLog
@@ -65,7 +65,7 @@ class PeerProtocol(Protocol):
         self._decoder = FrameDecoder()
         self._state = State.GREETING
         self._hello_timeout: Any = None
-        self._too_late: Any = None  # timeout for a graceful close
+        self._close_timeout: Any = None  # timeout for a graceful close
         self.peer = 0
         self.outbox: list[bytes] = []
 
@@ -130,7 +130,7 @@ class PeerProtocol(Protocol):
             self._peers.was_refused(self.peer, message)
             self.close()
         else:
-            self._peers.heard(self.peer)
+            self._peers.message_received(self.peer)
             self._peers.node.receive(self.peer, message)
 
     def _refuse(self, refusal: Refusal) -> None:
@@ -147,7 +147,7 @@ class PeerProtocol(Protocol):
         if self._state is State.CLOSED:
             return
         self._state = State.CLOSED
-        self._too_late = self._peers.clock.callLater(CLOSE_TIMEOUT_S, self.abort)
+        self._close_timeout = self._peers.clock.callLater(CLOSE_TIMEOUT_S, self.abort)
         self.transport.resumeProducing()
         self.transport.loseConnection()
 
@@ -162,7 +162,7 @@ class PeerProtocol(Protocol):
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         was_greeting, was_closed = self._state is State.GREETING, self.is_closed
         self._state = State.CLOSED
-        for timer in (self._hello_timeout, self._too_late):
+        for timer in (self._hello_timeout, self._close_timeout):
             if timer is not None and timer.active():
                 timer.cancel()
         if is_secure(self.transport):
@@ -235,7 +235,7 @@ class PeerTransport:
         #: See `ConnectionLimiter.refusals`.
         self.refusals: Counter[tuple[str, str]] = Counter()
         self._dirty: list[PeerProtocol] = []
-        self._told: dict[
+        self._logged_reasons: dict[
             object, str
         ] = {}  # the last logged reason, so that retries are not logged again
         #: Why the last connection with a member failed, by node.
@@ -261,7 +261,9 @@ class PeerTransport:
     def retry_policy(self, peer: int) -> Callable[[int], float]:
         """Return the delay before the next attempt. Twisted's own backoff would reset after each
         refused connection, because the TCP connection was established."""
-        return lambda attempt: _RETRY_LAST_S if peer in self._told else self._backoff(attempt)
+        return lambda attempt: (
+            _RETRY_LAST_S if peer in self._logged_reasons else self._backoff(attempt)
+        )
 
     # -- the node's Transport -----------------------------------------------------------------
 
@@ -291,17 +293,17 @@ class PeerTransport:
         if older is not None:
             older.close()  # the peer has reconnected, so this connection is stale
         if (
-            peer not in self._told
+            peer not in self._logged_reasons
         ):  # otherwise the last connection was refused, and this one may be, too
             self._log.info("connected with node {peer}", peer=peer)
         self.node.link_changed(peer)
 
-    def heard(self, peer: int) -> None:
+    def message_received(self, peer: int) -> None:
         """Handle a message other than a refusal."""
-        if self._told.pop(peer, None) is not None:
+        if self._logged_reasons.pop(peer, None) is not None:
             self._log.info("connected with node {peer}", peer=peer)
 
-    def opened_with(self, peer: int) -> int:
+    def connection_count(self, peer: int) -> int:
         """Return how many connections have been established with the peer."""
         return self._openings.get(peer, 0)
 
@@ -311,9 +313,9 @@ class PeerTransport:
             return True
         if not is_secure(transport):
             return self.accepts_plain
-        from raftd.server.tls import uris_of
+        from raftd.server.tls import find_remote_uris
 
-        return is_node(self.own_cluster, peer, uris_of(transport) or ())
+        return is_node(self.own_cluster, peer, find_remote_uris(transport) or ())
 
     @property
     def reachable(self) -> set[int]:
@@ -327,7 +329,7 @@ class PeerTransport:
 
     def find_problem(self, peer: int) -> str:
         """Return why this node has no working connection with the peer, or "" if it is unknown."""
-        return self._failures.get(peer) or self._told.get(peer, "")
+        return self._failures.get(peer) or self._logged_reasons.get(peer, "")
 
     def closed(self, connection: PeerProtocol, reason: str) -> None:
         self._all.discard(connection)
@@ -335,7 +337,7 @@ class PeerTransport:
         connection.outbox.clear()
         if self._open.get(connection.peer) is connection:
             del self._open[connection.peer]
-            if connection.peer not in self._told:
+            if connection.peer not in self._logged_reasons:
                 self._log.info(
                     "lost the connection with node {peer}: {reason}",
                     peer=connection.peer,
@@ -345,25 +347,25 @@ class PeerTransport:
 
     def refused(self, peer: int, address: Any, reason: str) -> None:
         self.refusals["peer", "refused"] += 1
-        reason = reason[:STRANGER_TEXT]
+        reason = reason[:UNTRUSTED_TEXT_CHARACTERS]
         who = f"node {peer}" if peer else f"a connection from {getattr(address, 'host', address)}"
-        if self._is_news(peer or getattr(address, "host", None), reason):
+        if self._should_log(peer or getattr(address, "host", None), reason):
             self._log.warn("refused {who}: {reason}", who=who, reason=reason)
 
     def was_refused(self, peer: int, refusal: Refusal) -> None:
-        if self._is_news(peer, f"it refuses the connection: {refusal.text}"):
+        if self._should_log(peer, f"it refuses the connection: {refusal.text}"):
             self._log.warn(
                 "node {peer} refuses this node: {reason}", peer=peer, reason=refusal.text
             )
         self.node.was_refused(refusal)
 
-    def _is_news(self, who: object, reason: str) -> bool:
+    def _should_log(self, who: object, reason: str) -> bool:
         self._failures.pop(who, None)
-        if self._told.get(who) == reason:
+        if self._logged_reasons.get(who) == reason:
             return False
-        if len(self._told) > 1_000:
-            self._told.clear()  # stop unauthenticated clients from exhausting memory
-        self._told[who] = reason
+        if len(self._logged_reasons) > 1_000:
+            self._logged_reasons.clear()  # stop unauthenticated clients from exhausting memory
+        self._logged_reasons[who] = reason
         # an unauthenticated client can give a different reason each time
         return isinstance(who, int) or self.refusal_log.allows(str(who))
 

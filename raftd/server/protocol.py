@@ -29,7 +29,7 @@ from raftd.server.sockets import is_secure, tune, unsent, write_at_once
 from raftd.server.stats import Counters
 
 #: The maximum time in milliseconds for one connection in each reactor iteration. It is a part of
-#: `limiter.CLIENT_TURN_MS`, so that one client cannot delay the others for long.
+#: `limiter.CLIENT_BUDGET_MS`, so that one client cannot delay the others for long.
 CLIENT_SHARE_MS = 1
 #: The number of requests between checks of the clock.
 _TIME_CHECK = 8
@@ -291,7 +291,7 @@ class ClientConnection(Protocol, ABC):
         self._advance(Event.CLOSE)
         self._limiter.forget(self)
         self._limiter.logged_in(self)
-        self._limiter.left(self.host)
+        self._limiter.release(self.host)
         self.authentication.log_out(self)
         for watch in (self._progress_timer, self._reply_timer):
             if watch is not None:

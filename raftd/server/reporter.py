@@ -89,7 +89,7 @@ class EventReporter:
         )
         self._report("gateway-closed", text, True, incarnation=incarnation)
 
-    def gateway_silent(self, node: int, incarnation: int) -> None:
+    def gateway_timed_out(self, node: int, incarnation: int) -> None:
         text = (
             f"released the jobs reserved through node {node} (incarnation {incarnation}), which "
             "did not respond within the session timeout"

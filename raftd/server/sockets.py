@@ -21,12 +21,12 @@ def is_secure(transport: Any) -> bool:
     return getattr(transport, "is_secure", False) is True
 
 
-def speaks_tls(data: bytes) -> bool:
+def is_tls_handshake(data: bytes) -> bool:
     """Return whether the first bytes of a connection start a TLS handshake."""
     return data[:1] == b"\x16"
 
 
-def source_of(host: str | None) -> str:
+def source_key(host: str | None) -> str:
     """Return the key for limits by source address: an IPv4 address, or a /64 network for IPv6.
 
     `host` is None for a Unix socket.

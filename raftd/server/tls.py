@@ -22,10 +22,10 @@ from raftd.config import TlsMode
 from raftd.limits import HANDSHAKES, HELLO_TIMEOUT_S, PEER_HANDSHAKES
 from raftd.server.certificates import name_in, uris_in
 from raftd.server.limiter import ConnectionLimiter
-from raftd.server.sockets import speaks_tls
+from raftd.server.sockets import is_tls_handshake
 
 
-def uris_of(transport: Any) -> frozenset[str] | None:
+def find_remote_uris(transport: Any) -> frozenset[str] | None:
     """Return the URIs in the remote certificate, or None without TLS. The set is empty if the
     remote side has no certificate."""
     if not isinstance(transport, SecureTransport):
@@ -36,7 +36,7 @@ def uris_of(transport: Any) -> frozenset[str] | None:
     return frozenset(uris_in(certificate.to_cryptography()))
 
 
-def name_of(transport: Any) -> str:
+def find_remote_name(transport: Any) -> str:
     """Return the common name in the remote certificate, or ""."""
     certificate = transport.getPeerCertificate()
     return name_in(certificate.to_cryptography()) if certificate is not None else ""
@@ -163,7 +163,7 @@ class _FirstByte(Protocol):
         self.listener = listener.name
         self.address = address
         self.host: str | None = getattr(address, "host", None)
-        self.is_over = False
+        self.is_handed_off = False
 
     def check_login(self) -> bool:
         return False
@@ -181,7 +181,7 @@ class _FirstByte(Protocol):
 
     def become(self, factory: Any, data: bytes = b"") -> None:
         """Pass the connection to a protocol built by `factory`."""
-        self.is_over = True
+        self.is_handed_off = True
         protocol = factory.buildProtocol(self.address)
         if protocol is None:
             self.transport.abortConnection()
@@ -253,7 +253,7 @@ class SecureListener(Factory):
         """Handle a handshake timeout by closing the connection. If plain text is allowed, keep a
         client that has sent nothing: it may be an idle line protocol client."""
         connection = protocol.transport
-        if self._mode is TlsMode.ACCEPT and not protocol.is_over:
+        if self._mode is TlsMode.ACCEPT and not protocol.is_handed_off:
             self.connection_finished(connection)
             protocol.become(self.factory)
         else:
@@ -261,7 +261,7 @@ class SecureListener(Factory):
 
     def _abort(self, protocol: _FirstByte, reason: str) -> None:
         """Close a connection before its handshake completes."""
-        if not protocol.is_over:  # otherwise `_ServerHandshake` reports the failure
+        if not protocol.is_handed_off:  # otherwise `_ServerHandshake` reports the failure
             self.failed(protocol.address, reason)
         protocol.abort()
 
@@ -278,11 +278,11 @@ class SecureListener(Factory):
             protocol = self._connections.pop(connection)
             if not self._is_for_peers:
                 self._limiter.logged_in(protocol)
-                self._limiter.left(protocol.host)
+                self._limiter.release(protocol.host)
 
     def factory_for(self, first: bytes, address: Any, connection: Any) -> Any:
         """Return the factory for a connection with this first byte, or None if it is refused."""
-        if speaks_tls(first):
+        if is_tls_handshake(first):
             return self._tls
         if self._mode is TlsMode.ACCEPT:
             self.connection_finished(connection)

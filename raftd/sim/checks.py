@@ -808,7 +808,7 @@ class Checks:
             command.what for command in payload.commands if isinstance(command, SessionRequest)
         ]
         alone = (
-            self.costs.of_operation(requested[0])
+            self.costs.operation_cost(requested[0])
             if len(payload.commands) == len(requested) == 1
             else 0
         )

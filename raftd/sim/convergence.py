@@ -428,5 +428,5 @@ class ConvergenceCheck:
         )
         if verdict.problems:
             raise Violation(f"history: {verdict.problems[0]}")
-        if not verdict.proves_something:
+        if not verdict.is_conclusive:
             self._sim.counted("(run with few replies)")

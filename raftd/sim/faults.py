@@ -368,7 +368,7 @@ class Faults:
                 sim.end(process, power=False)
                 sim.start_later(node, ms)
 
-        process.call_soon(process.node.hand_over, ready_to_stop)
+        process.call_soon(process.node.prepare_shutdown, ready_to_stop)
         return True
 
     def _power_loss_everywhere(

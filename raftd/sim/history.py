@@ -95,7 +95,7 @@ class Verdict(msgspec.Struct):
     unknown: int = 0
 
     @property
-    def proves_something(self) -> bool:
+    def is_conclusive(self) -> bool:
         return self.calls > 0 and self.unknown <= MAX_UNKNOWN * self.calls
 
 
@@ -306,7 +306,7 @@ def _check_session_order(
             ):  # a put may have been rejected without a reply
                 problems.append(
                     f"order: entry {command.entry} contains {command.command}, "
-                    f"but the next request of its connection was {call.command}"
+                    f"but the next request on its connection was {call.command}"
                 )
                 return
         else:

@@ -355,7 +355,7 @@ class Model:
         return self._answers
 
     @property
-    def has_left_over(self) -> bool:
+    def has_deferred_work(self) -> bool:
         """Whether the next entry has deferred work to do, even if no time passes."""
         return bool(
             self.closing or self.detaching or self.undispatched or self._first_due() is not None

@@ -161,7 +161,7 @@ class Network:
                 return
             if self._refused.get((node, peer)) != refusal:
                 self._refused[node, peer] = refusal
-                process.log(f"node {peer} is refused: {refusal.text}")
+                process.log(f"refused node {peer}: {refusal.text}")
             other = connection.ends[peer].process
             if (node, peer) not in self.cut:
                 self._scheduler.after(

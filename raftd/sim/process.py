@@ -143,7 +143,7 @@ class Worker:
             execute()
 
 
-class Copier:
+class SnapshotWriter:
     """The forked child process that writes snapshots.
 
     It captures the state at fork time and takes as long as one disk write.
@@ -223,7 +223,7 @@ class Process:
             random,
             self.worker,
             self.reader,
-            Copier(self, disk),
+            SnapshotWriter(self, disk),
             clock,
             self._fail,
             config.limits,
@@ -370,5 +370,5 @@ class Process:
     def gateway_closed(self, incarnation: int) -> None:
         self.log(f"the cluster closed its gateway; it continues as incarnation {incarnation}")
 
-    def gateway_silent(self, node: int, incarnation: int) -> None:
+    def gateway_timed_out(self, node: int, incarnation: int) -> None:
         self.log(f"closed the sessions of inactive node {node}")

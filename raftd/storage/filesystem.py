@@ -146,7 +146,8 @@ class RealFileSystem:
         except BlockingIOError:
             os.close(descriptor)
             raise DirectoryLocked(
-                f"{os.path.dirname(path)}: another raftd uses this data directory; stop it first"
+                f"{os.path.dirname(path)}: the data directory is in use by another raftd process; "
+                "stop it first"
             ) from None
         self._locks[path] = descriptor
 

@@ -17,7 +17,7 @@ from raftd.storage.log import SegmentedLog, Tail, parse_name
 from raftd.storage.records import Damage, Scan, scan_segment
 from raftd.storage.snapshots import SUFFIX, Meta, SnapshotReader
 from raftd.storage.store import recover_log
-from raftd.storage.vote import SLOTS, Identity, VoteFile, decode_slot
+from raftd.storage.vote import VOTE_FILES, Identity, VoteFile, decode_slot
 
 _T = TypeVar("_T")
 _MAX_READS = 5
@@ -54,7 +54,7 @@ class SnapshotFound(NamedTuple):
 def find_identity(fs: FileSystem, directory: str) -> tuple[Identity | None, list[str]]:
     """Return the contents of the vote file, or None, and a list of problems."""
     problems = []
-    for slot in SLOTS:
+    for slot in VOTE_FILES:
         path = f"{directory}/{slot}"
         if not fs.exists(path):
             problems.append(f"{slot} is missing")

@@ -60,7 +60,7 @@ class RecoveredLog:
         #: Entries after `base`.
         self.entries: list[Entry] = []
         #: (first index, term) of each run of entries up to `base` that still exist.
-        self.older: list[tuple[int, int]] = []
+        self.retained_runs: list[tuple[int, int]] = []
         self.last_index = 0
         self.segments = 0
         self.size_bytes = 0
@@ -72,8 +72,10 @@ class RecoveredLog:
 
         Otherwise the snapshot replaces the whole log (R29).
         """
-        if self.older:
-            return self.last_index >= self.base.index and self.older[-1][1] == self.base.term
+        if self.retained_runs:
+            return (
+                self.last_index >= self.base.index and self.retained_runs[-1][1] == self.base.term
+            )
         return not self.entries or self.entries[0].index == self.base.index + 1
 
     def add(self, entry: Entry, name: str) -> None:
@@ -90,10 +92,10 @@ class RecoveredLog:
             self.entries.append(entry)
         else:
             self.entries.clear()
-            while self.older and self.older[-1][0] >= index:
-                self.older.pop()
-            if not self.older or self.older[-1][1] != entry.term:
-                self.older.append((index, entry.term))
+            while self.retained_runs and self.retained_runs[-1][0] >= index:
+                self.retained_runs.pop()
+            if not self.retained_runs or self.retained_runs[-1][1] != entry.term:
+                self.retained_runs.append((index, entry.term))
 
 
 def parse_name(name: str) -> tuple[int, bytes] | None:
@@ -197,7 +199,7 @@ class SegmentedLog:
                 segments.append((*parsed, name))
             elif parsed is None and name.endswith(_SUFFIX):
                 raise CorruptionError(
-                    f"{self._directory}/{name}: invalid name of a log segment. "
+                    f"{self._directory}/{name}: invalid log segment name. "
                     f"Nothing was changed. Restore the name or remove the file"
                 )
         for position, (number, segment_id, name) in enumerate(segments):

@@ -7,8 +7,8 @@ Every CRC includes the previous one, so each piece can be verified separately, a
 covers the whole file. A file is renamed to `*.snap` only after it is durable and has been verified.
 Damage in such a file is therefore never the result of an interrupted write.
 
-A forked child process writes new snapshots (`Copier`). Snapshots from the leader are written from
-received chunks. Reads for followers and verification run in a separate thread.
+A forked child process writes new snapshots (`SnapshotWriter`). Snapshots from the leader are
+written from received chunks. Reads for followers and verification run in a separate thread.
 """
 
 from __future__ import annotations
@@ -173,7 +173,7 @@ def inspect_snapshots(fs: FileSystem, directory: str) -> Meta | None:
 Done = Callable[[BaseException | None], None]
 
 
-class Copier(Protocol):
+class SnapshotWriter(Protocol):
     """Writes files in a forked child process while this process continues."""
 
     def write(self, path: str, parts: Callable[[], Iterator[bytes]], done: Done) -> None:
@@ -204,7 +204,7 @@ class Snapshots:
         self,
         fs: FileSystem,
         directory: str,
-        copier: Copier,
+        copier: SnapshotWriter,
         worker: Worker,
         fail: Callable[[BaseException], None],
         chunk_bytes: int = LIMITS.snapshot_chunk_bytes,
@@ -214,7 +214,7 @@ class Snapshots:
         self.newest: Snapshot | None = None
         self.meta: Meta | None = None
         self._fs = fs
-        self._copier = copier
+        self._snapshot_writer = copier
         self._worker = worker
         self._fail = fail
         self._chunk_bytes = chunk_bytes
@@ -295,7 +295,9 @@ class Snapshots:
                 self._run(verify, verified)
 
         self._pending_operations += 1
-        self._copier.write(path, lambda: _limit_size(max_bytes, encode(meta, pieces())), written)
+        self._snapshot_writer.write(
+            path, lambda: _limit_size(max_bytes, encode(meta, pieces())), written
+        )
 
     def _remove_if_exists(self, path: str) -> None:
         if self._fs.exists(path):
@@ -355,7 +357,7 @@ class Snapshots:
 
     # -- receiving from the leader ------------------------------------------------------------
 
-    def keep(
+    def store_chunk(
         self, snapshot: Snapshot, offset: int, data: bytes, done: Callable[[int], None]
     ) -> None:
         """Store a chunk of the leader's snapshot. Call `done` with the number of stored bytes."""
@@ -387,7 +389,7 @@ class Snapshots:
             done(self._received_bytes)
             queued, self._queued_chunks = self._queued_chunks, []
             for chunk in queued:
-                self.keep(*chunk)
+                self.store_chunk(*chunk)
 
         self._run(write, written)
 
@@ -411,7 +413,7 @@ class Snapshots:
             self._receiving, self._received_bytes = None, 0
             self._run(lambda: self._remove_if_exists(self._received_path), lambda: None)
 
-    def is_whole(self, snapshot: Snapshot) -> bool:
+    def is_complete(self, snapshot: Snapshot) -> bool:
         """Return whether `snapshot` has been received completely."""
         return (
             snapshot == self._receiving

@@ -24,7 +24,7 @@ from raftd.raft.ready import NO_BASE, Base, Persist
 from raftd.storage.filesystem import FileSystem
 from raftd.storage.log import RecoveredLog, SegmentedLog
 from raftd.storage.records import Damage, new_id
-from raftd.storage.snapshots import Copier, Meta, Snapshots, Worker, inspect_snapshots
+from raftd.storage.snapshots import Meta, Snapshots, SnapshotWriter, Worker, inspect_snapshots
 from raftd.storage.vote import Identity, VoteFile
 
 #: Maximum size of a small write, which holds commands from only a few clients. Handing it to a
@@ -51,16 +51,16 @@ class Clock(Protocol):
 class Opened(NamedTuple):
     """An opened data directory.
 
-    `base` is the last entry of the snapshot, and `entries` follow it. `older` lists the runs of
-    entries up to `base` that are still on disk, as (first index, term). `notes` describe the
-    recovery.
+    `base` is the last entry of the snapshot, and `entries` follow it. `retained_runs` lists the
+    runs of entries up to `base` that are still on disk, as (first index, term). `notes` describe
+    the recovery.
     """
 
     identity: Identity
     base: Base
     entries: list[Entry]
     notes: list[Note]
-    older: list[tuple[int, int]]
+    retained_runs: list[tuple[int, int]]
 
 
 def recover_log(
@@ -86,7 +86,7 @@ def recover_log(
     last_term = recovered.entries[-1].term if recovered.entries else base.term
     if last_term > identity.term:
         raise CorruptionError(
-            f"{directory}: the vote file is an old copy: it has term {identity.term}, "
+            f"{directory}: the vote file is stale: it has term {identity.term}, "
             f"and the log has entries of term {last_term}. Nothing was changed. {ADVICE}"
         )
     if recovered.entries and recovered.entries[0].index > base.index + 1:
@@ -125,7 +125,7 @@ def _list(nodes: tuple[int, ...]) -> str:
 
 
 class Store:
-    """The data directory. Call `open` once, then `persist` and `remember`, and `close` at the end.
+    """The data directory. Call `open` once, then `persist` and `update_identity`, then `close`.
 
     `fail` is called with the first OSError and must terminate the process. After that, no callback
     is called.
@@ -139,7 +139,7 @@ class Store:
         random: Random,
         worker: Worker,
         reader: Worker,
-        copier: Copier,
+        copier: SnapshotWriter,
         clock: Clock,
         fail: Callable[[BaseException], None],
         limits: Limits = LIMITS,
@@ -273,10 +273,10 @@ class Store:
                 notes.append(Note(text, is_warning=True))
         self._log.sync_recovered()
         first = identity.first_segment
-        entries, older = recovered.entries, recovered.older
+        entries, retained_runs = recovered.entries, recovered.retained_runs
         if not recovered.contains_base:
             first = self._log.end_segment()  # R29: the snapshot replaces the log
-            entries, older = [], []
+            entries, retained_runs = [], []
         self.identity = msgspec.structs.replace(
             identity,
             incarnation=identity.incarnation + 1,
@@ -285,7 +285,7 @@ class Store:
         )
         self._vote.write(self.identity)
         self._log.drop(first)()
-        return Opened(self.identity, base, entries, notes, older)
+        return Opened(self.identity, base, entries, notes, retained_runs)
 
     def _check_snapshot(self, meta: Meta, identity: Identity) -> None:
         cluster_id = meta.configuration.cluster_id
@@ -293,7 +293,7 @@ class Store:
             identity.cluster_id and cluster_id != identity.cluster_id
         ):
             raise StorageError(
-                f"{self.snapshots.directory} has a snapshot of another cluster "
+                f"{self.snapshots.directory} has a snapshot from another cluster "
                 f"({meta.cluster!r}, {cluster_id.hex()}). Nothing was changed. "
                 f"Use the data directory of this node"
             )
@@ -373,7 +373,7 @@ class Store:
         # loss.
         newest = self.snapshots.newest
         assert newest is not None
-        self.remember(
+        self.update_identity(
             lambda: self._run_exclusively(lambda: remove, lambda: None),
             first_segment=first,
             snapshot_index=newest.index,
@@ -444,7 +444,7 @@ class Store:
             self._entries += persist.entries
         self._enqueue(done)
 
-    def remember(self, done: Done, **changes: object) -> None:
+    def update_identity(self, done: Done, **changes: object) -> None:
         """Durably update identity fields, then call `done`.
 
         Use `persist` to change Raft's hard state.

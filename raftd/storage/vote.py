@@ -18,7 +18,7 @@ from raftd.storage.filesystem import FileSystem
 _MAGIC = b"raftdvot"
 _FORMAT = 1
 _HEAD = struct.Struct("<8sIQII")  # magic, format, sequence, length, crc over all but magic and crc
-SLOTS = ("vote.a", "vote.b")
+VOTE_FILES = ("vote.a", "vote.b")
 
 
 class ClockReadings(msgspec.Struct, frozen=True):
@@ -107,7 +107,7 @@ class VoteFile:
     def __init__(self, fs: FileSystem, directory: str) -> None:
         self._fs = fs
         self._directory = directory
-        self._paths = [f"{directory}/{name}" for name in SLOTS]
+        self._paths = [f"{directory}/{name}" for name in VOTE_FILES]
         self._sequence = 0
 
     def read(self) -> Identity | None:

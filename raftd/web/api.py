@@ -38,7 +38,7 @@ from raftd.web.base import QueueApi
 from raftd.web.exchange import Exchange
 from raftd.web.problems import Rejected
 from raftd.web.routes import RAW, BadRequest, Needs, RoutedCall, convert, route
-from raftd.web.tables import TubePage, TubeTable, check_place
+from raftd.web.tables import TubePage, TubeTable, check_cursor
 
 #: The maximum number of events in the history of a job.
 HISTORY_EVENTS = 1_000
@@ -154,13 +154,13 @@ class Api(QueueApi):
     async def _list_tubes(self, request: RoutedCall) -> s.TubeList:
         """List tubes, sorted by name or by a value such as the number of jobs."""
         page: TubePage = request.query
-        check_place(page)
+        check_cursor(page)
         if page.sort != "name":
             await wait_for(self._table.refresh, self._node.machine, page.sort)
 
         def query(machine: StateMachine, now_ms: int) -> s.TubeList:
             rows = self._table.page(
-                machine, page, request.permissions.readable if machine.access.is_on else None
+                machine, page, request.permissions.readable if machine.access.is_enabled else None
             )
             views = [self._table.view(machine, tube, now_ms) for tube in rows.tubes]
             return s.TubeList(views, rows.more, rows.after)
@@ -235,7 +235,7 @@ class Api(QueueApi):
             if not await exchange.read(find):
                 raise Rejected("no-such-tube")
             number = exchange.number
-            reply = await exchange.ask(c.Use(number, name), c.Kick(number, request.body.count))
+            reply = await exchange.submit(c.Use(number, name), c.Kick(number, request.body.count))
         return s.Kicked(reply.count or 0)
 
     @route(
@@ -428,7 +428,7 @@ class Api(QueueApi):
                 fitting = max(1, (REPLY_BYTES - size) // self._node.max_job_size)
                 count = 1 if timeout_ms else min(options.count - len(found), fitting)
                 commands += [c.Reserve(number, timeout_ms)] * count
-                for reply in (await exchange.ask_all(*commands))[-count:]:
+                for reply in (await exchange.submit_all(*commands))[-count:]:
                     is_more = is_more and isinstance(reply, r.Reserved)
                     job = self._node.machine.jobs.get(getattr(reply, "id", 0))
                     if job is not None and job.token == reply.token:
@@ -437,7 +437,7 @@ class Api(QueueApi):
                 commands, timeout_ms = [], 0
             exchange.cancel_deadline()
             request.call.reply_json(200, s.Reservations(found))
-            if await wait_for(request.call.leaving):
+            if await wait_for(request.call.when_sent):
                 exchange.session.leave()  # keep the reservations after the session ends
 
     # -- one job ------------------------------------------------------------------------------

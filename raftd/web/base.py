@@ -68,7 +68,7 @@ class QueueApi:
         if self._node.machine.level < c.FEATURE_LEVEL:
             await self._require(c.required_level(command(0, *args)))
         with Exchange(self._node, self._clock, request.call) as exchange:
-            return await exchange.ask(command(exchange.number, *args))
+            return await exchange.submit(command(exchange.number, *args))
 
     async def _read(
         self,

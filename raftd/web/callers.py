@@ -107,7 +107,7 @@ class Callers:
         if is_valid and Permissions(self._node, login).user is None:
             is_valid = await self._confirm(call, login)
         delay_s = (
-            self._authentication.decided(is_valid, call.host, login)
+            self._authentication.record_result(is_valid, call.host, login)
             if login.how in ("token", "password")
             else 0.0
         )

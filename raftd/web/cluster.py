@@ -93,7 +93,7 @@ class ClusterApi:
             if not await exchange.read(check_operator(exchange.permissions)):
                 raise Rejected("not-authorized")
             if self._node.supports_users:  # otherwise the cluster cannot have users yet
-                await exchange.ask(
+                await exchange.submit(
                     c.Operate(exchange.number, *describe_admin_request(admin_request))
                 )
         timeout = self._clock.callLater(
@@ -112,7 +112,7 @@ class ClusterApi:
         if self._node.supports_users:
             with self._exchange(request) as exchange:
                 action = describe_admin_request(admin_request, is_refused=True)
-                await exchange.ask(c.Operate(exchange.number, *action))
+                await exchange.submit(c.Operate(exchange.number, *action))
         raise Rejected("refused", result.text)
 
     def _exchange(self, request: RoutedCall) -> Exchange:

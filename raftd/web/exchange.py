@@ -85,11 +85,11 @@ class Exchange:
         """Return the caller's current permissions."""
         return Permissions(self._node, self.session.login)
 
-    async def ask(self, *commands: c.Command) -> Any:
+    async def submit(self, *commands: c.Command) -> Any:
         """Run the commands. Return the reply to the last one."""
-        return (await self.ask_all(*commands))[-1]
+        return (await self.submit_all(*commands))[-1]
 
-    async def ask_all(self, *commands: c.Command) -> list[Any]:
+    async def submit_all(self, *commands: c.Command) -> list[Any]:
         """Run the commands. Return their replies. Raises Rejected."""
         if (
             not self._is_login_submitted
@@ -174,7 +174,7 @@ class Exchange:
             self._deadline.cancel()
         self._deadline = None
 
-    def reply_late(self, may_be_submitted: bool) -> None:
+    def reply_timeout(self, may_be_submitted: bool) -> None:
         """Reply with a timeout error. `may_be_submitted` indicates whether a command may have been
         sent to the cluster."""
         is_unknown = may_be_submitted and not self._is_undone
@@ -187,12 +187,12 @@ class Exchange:
             self._waiting.cancel()
 
     def _give_up(self) -> None:
-        self.reply_late(self.session.state is State.REPLICATED)
+        self.reply_timeout(self.session.state is State.REPLICATED)
         self.cancel()
 
     def _lost(self) -> None:
         """Reply that the outcome is unknown: the cluster has closed this node's gateway."""
-        self.reply_late(True)
+        self.reply_timeout(True)
         Exchange.cancel(self)
 
 

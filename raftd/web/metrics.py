@@ -26,7 +26,7 @@ from raftd.server.stats import Counters
 #: several lines to every scrape.
 METRIC_TUBES = 100
 
-KIND = "text/plain; version=0.0.4; charset=utf-8"
+CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 _ROLES = ("leader", "follower", "candidate")
 
 
@@ -127,7 +127,7 @@ class NodeCollector(Collector):
             node.write_s,
         )
         yield GaugeMetricFamily("raftd_log_bytes", "Size of the log.", value=node.log_bytes)
-        yield CounterMetricFamily("raftd_turns", "Node loop iterations.", value=node.turns)
+        yield CounterMetricFamily("raftd_turns", "Node loop iterations.", value=node.iterations)
         snapshot = raft.snapshot
         yield GaugeMetricFamily(
             "raftd_snapshot_bytes",
@@ -256,7 +256,7 @@ class NodeCollector(Collector):
         yield GaugeMetricFamily(
             "raftd_held_bytes",
             "Total size of client commands awaiting a reply.",
-            value=node.gateway.held_bytes,
+            value=node.gateway.pending_bytes,
         )
         commands = CounterMetricFamily(
             "raftd_commands", "Line protocol commands received.", labels=["command"]

@@ -170,7 +170,7 @@ def _operation(route: Route, schema_of: dict[str, Any]) -> dict[str, Any]:
             str(kind.status),
             {
                 "description": "",
-                "content": {problems.KIND: {"schema": schema_of[repr(problems.Problem)]}},
+                "content": {problems.CONTENT_TYPE: {"schema": schema_of[repr(problems.Problem)]}},
             },
         )
         response["description"] = (

@@ -8,7 +8,7 @@ from typing import Any
 from raftd.node.loop import Node
 from raftd.server.access import can_read_everything
 from raftd.server.stats import Counters
-from raftd.web.metrics import KIND, Metrics
+from raftd.web.metrics import CONTENT_TYPE, Metrics
 from raftd.web.site import Call
 
 #: The maximum apply lag, in entries, at which a node still reports ready.
@@ -29,7 +29,7 @@ class Operations:
     def handles(self, call: Call) -> bool:
         """Serve /healthz, /readyz and /metrics. Return whether the request was handled."""
         answers: dict[str, Callable[[Call], None]]
-        answers = {"healthz": self._alive, "readyz": self._ready, "metrics": self._measure}
+        answers = {"healthz": self._alive, "readyz": self._ready, "metrics": self._serve_metrics}
         answer = answers.get(call.parts[0]) if len(call.parts) == 1 else None
         if answer is None:
             return False
@@ -56,15 +56,15 @@ class Operations:
             why = "it is catching up"
         else:
             why = ""
-        told: dict[str, object] = {"ready": not why, "reason": why}
+        fields: dict[str, object] = {"ready": not why, "reason": why}
         if not self._node.has_users:
-            told |= {"leader": raft.leader, "lag": lag}
+            fields |= {"leader": raft.leader, "lag": lag}
         problems = self._counters.find_peer_problems()
         if problems and can_read_everything(self._node, call.login) and not call.has_foreign_name:
-            told["peer_problems"] = problems
-        call.reply_json(503 if why else 200, told)
+            fields["peer_problems"] = problems
+        call.reply_json(503 if why else 200, fields)
 
-    def _measure(self, call: Call) -> None:
+    def _serve_metrics(self, call: Call) -> None:
         """Reply with the metrics, which are cached briefly."""
         if not can_read_everything(self._node, call.login):
             call.problem("not-authorized")
@@ -72,4 +72,4 @@ class Operations:
         now_s = self._clock.seconds()
         if now_s - self._measured_s >= METRICS_FRESH_S:
             self._measured, self._measured_s = self._metrics.text(), now_s
-        call.reply(200, self._measured, KIND)
+        call.reply(200, self._measured, CONTENT_TYPE)

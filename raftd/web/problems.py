@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 import msgspec
 
-KIND = "application/problem+json"
+CONTENT_TYPE = "application/problem+json"
 #: The path that lists and explains all problems.
 PATH = "/v1/problems"
 

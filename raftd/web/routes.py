@@ -140,7 +140,7 @@ def route(
     return mark
 
 
-def routes_of(owner: object) -> list[Route]:
+def collect_routes(owner: object) -> list[Route]:
     """Return the routes defined by `owner`, an object or a class, in definition order."""
     kind = owner if isinstance(owner, type) else type(owner)
     return [

@@ -172,7 +172,10 @@ class Call:
     ) -> None:
         """Reply with an error. `name` is a problem type in `problems.py`."""
         self.reply(
-            problems.PROBLEMS[name].status, problems.encode(name, detail), problems.KIND, headers
+            problems.PROBLEMS[name].status,
+            problems.encode(name, detail),
+            problems.CONTENT_TYPE,
+            headers,
         )
         if name == "not-authorized":
             self.log_refusal(name)
@@ -183,13 +186,13 @@ class Call:
             _log.failure("internal error: replied to a call with 500; the node continues")
         self.problem("internal")
 
-    def leaving(self, on_sent: Callable[[bool], None]) -> None:
+    def when_sent(self, on_sent: Callable[[bool], None]) -> None:
         """Once the reply is sent, call `on_sent` with True if the client was still connected.
 
         The call happens in a later reactor iteration. The connection is closed if the client reads
         nothing for too long.
         """
-        self._channel.leaving(on_sent)
+        self._channel.when_sent(on_sent)
 
     def stream(
         self, kind: str, producer: Any, headers: Mapping[str, str] | None = None
@@ -310,10 +313,10 @@ class _Request(http.Request):
     def _refuse(self, problem: str, detail: str) -> None:
         if not self._refused:
             self._refused = True
-            self._has_arrived()
+            self._release_body_bytes()
             self.channel.refuse(problem, detail)
 
-    def _has_arrived(self) -> None:
+    def _release_body_bytes(self) -> None:
         """Stop counting the body as incomplete."""
         self.channel.site.arriving_bytes -= self._arrived
         self._arrived = 0
@@ -327,7 +330,7 @@ class _Request(http.Request):
         limiter = self.channel.site.limiter
         if self._refused:
             return
-        self._has_arrived()
+        self._release_body_bytes()
         if limiter.has_time(self.channel.site.clock.seconds()):
             self._serve()
         else:
@@ -343,7 +346,7 @@ class _Request(http.Request):
     def connectionLost(self, reason: Failure) -> None:
         if self.channel is not None:
             self.channel.site.limiter.forget(self)
-            self._has_arrived()
+            self._release_body_bytes()
         super().connectionLost(reason)
 
     def _serve(self) -> None:
@@ -413,8 +416,8 @@ class Channel(http.HTTPChannel):
     def max_body_bytes(self) -> int:
         return max(HTTP_BODY_BYTES, self.site.node.max_job_size * 2 + HTTP_BODY_SLACK)
 
-    def leaving(self, on_sent: Callable[[bool], None]) -> None:
-        """See `Call.leaving`. The first check is in the next iteration, because a disconnect may
+    def when_sent(self, on_sent: Callable[[bool], None]) -> None:
+        """See `Call.when_sent`. The first check is in the next iteration, because a disconnect may
         not have been detected yet."""
         self.callLater(0, partial(self._check_sent, on_sent, unsent(self.transport), 0.0))
 
@@ -474,11 +477,11 @@ class Channel(http.HTTPChannel):
             super()._send100Continue()
 
     def allContentReceived(self) -> None:
-        self._has_arrived()
+        self._cancel_request_timeout()
         self.site.limiter.renew(self)
         super().allContentReceived()
 
-    def _has_arrived(self) -> None:
+    def _cancel_request_timeout(self) -> None:
         if self._arrival is not None and self._arrival.active():
             self._arrival.cancel()
         self._arrival = None
@@ -492,10 +495,10 @@ class Channel(http.HTTPChannel):
         if self._is_refused:
             return
         self._is_refused = True
-        self._has_arrived()
+        self._cancel_request_timeout()
         status = problems.PROBLEMS[problem].status
         body = problems.encode(problem, detail)
-        headers = _headers(status, problems.KIND) | {
+        headers = _headers(status, problems.CONTENT_TYPE) | {
             "Content-Length": str(len(body)),
             "Connection": "close",
         }
@@ -508,12 +511,12 @@ class Channel(http.HTTPChannel):
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         self._is_lost = True
         self._was_all_sent = not unsent(self.transport)
-        self._has_arrived()
+        self._cancel_request_timeout()
         self.site.authentication.log_out(self)
         self.site.limiter.logged_in(self)
         self.call = None
         super().connectionLost(reason)
-        self.site.limiter.left(self.host)
+        self.site.limiter.release(self.host)
 
 
 class Site(http.HTTPFactory):

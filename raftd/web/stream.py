@@ -147,7 +147,7 @@ class Events:
         recent = self._node.job_events
         filters = read_query(call.query, EventQuery)
         named = call.header("Last-Event-ID") or filters.last_event_id
-        after = _place(named) if named else None
+        after = _parse_event_id(named) if named else None
         position = recent.end if after is None else recent.after(after)
         listener = EventListener(self, self._node, filters, position, after or (0, 0), call)
         if after is not None and after[0] > self._node.machine.applied_index:
@@ -205,7 +205,7 @@ class Events:
     # -- events -------------------------------------------------------------------------------
 
     def _wait(self) -> None:
-        self._node.job_events.when_more = self._events_added
+        self._node.job_events.on_next_event = self._events_added
 
     def _events_added(self) -> None:
         """Send new job events at the end of the loop iteration, because one iteration can add many
@@ -405,7 +405,7 @@ def is_login_active(node: Node, login: Login | None, session: BrowserSession | N
     return Permissions(node, login).user is not None
 
 
-def _place(text: str) -> _Place:
+def _parse_event_id(text: str) -> _Place:
     found = _PLACE.fullmatch(text)
     if found is None:
         raise BadRequest("Last-Event-ID: must be the id of an event, such as 12.3")

@@ -31,7 +31,7 @@ from raftd.web.cluster import cluster_view
 from raftd.web.routes import BadRequest, read_query
 from raftd.web.site import Call, Stream
 from raftd.web.stream import EVENT_STREAM, can_begin, encode_event, is_login_active
-from raftd.web.tables import TubePage, TubeTable, check_place
+from raftd.web.tables import TubePage, TubeTable, check_cursor
 from raftd.wire.peer import PeerStatusReply
 from raftd.wire.policy import TubeName
 
@@ -192,7 +192,8 @@ class Summary:
             return False
         if can_begin(
             call,
-            len(self._viewers) >= SUMMARY_STREAMS or self._of_same_user(call) >= STREAMS_PER_USER,
+            len(self._viewers) >= SUMMARY_STREAMS
+            or self._count_user_streams(call) >= STREAMS_PER_USER,
         ):
             self._begin(call)
         return True
@@ -200,7 +201,7 @@ class Summary:
     def _begin(self, call: Call) -> None:
         try:
             view = read_query(call.query, SummaryQuery)
-            check_place(view)
+            check_cursor(view)
         except BadRequest as wrong:
             call.problem(wrong.problem, str(wrong))
             return
@@ -218,7 +219,7 @@ class Summary:
         elif viewer not in self._due:
             self._schedule_update([viewer])
 
-    def _of_same_user(self, call: Call) -> int:
+    def _count_user_streams(self, call: Call) -> int:
         """Return this user's stream count, or 0 if authentication is disabled."""
         name = Permissions(self._node, call.login).user
         return (
@@ -298,7 +299,7 @@ class Summary:
         tubes: list[Tube] = []
         after, more = "", False
         if view.limit:
-            readable = permissions.readable if machine.access.is_on else None
+            readable = permissions.readable if machine.access.is_enabled else None
             tubes, after, more = self._table.recent_page(machine, view, readable)
         own = machine.tubes.get(view.tube or "")
         if own is not None and not permissions.can_read(own.name):
@@ -340,9 +341,9 @@ class Summary:
         statuses: dict[int, PeerStatusReply] = {}
         if node.statuses.own is not None:
             statuses[node.config.node] = node.statuses.own()
-        for member, heard in node.statuses.received.items():
-            if raft.now_ms - heard.at_ms < SILENT_S * 1000:
-                statuses[member] = heard.status
+        for member, received in node.statuses.received.items():
+            if raft.now_ms - received.at_ms < SILENT_S * 1000:
+                statuses[member] = received.status
         is_polled = self._clock.seconds() - self._polling_since_s >= FIRST_REPLY_S
         leader = statuses.get(raft.leader)
         rows = []

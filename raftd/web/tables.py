@@ -227,7 +227,7 @@ def _has(tube: Tube, having: str, now_ms: int) -> bool:
     return tube.pause_until_ms > now_ms if having == "paused" else _KEYS[having](tube) > 0
 
 
-def check_place(page_query: TubePage) -> None:
+def check_cursor(page_query: TubePage) -> None:
     """Validate the start of the page. Raises BadRequest."""
     if page_query.after:
         _parse_cursor(page_query)

@@ -31,7 +31,7 @@ from raftd.server.access import (
 from raftd.server.stats import Counters
 from raftd.web.exchange import Exchange
 from raftd.web.problems import Rejected
-from raftd.web.routes import Needs, describe_error, route, routes_of, to_utf8
+from raftd.web.routes import Needs, collect_routes, describe_error, route, to_utf8
 from raftd.web.site import Call
 from raftd.wire.policy import TubeName
 
@@ -131,7 +131,7 @@ class Topics:
         self._clock = clock
         self._leader_only = leader_only
         self._leader_address = leader_address
-        self._routes = routes_of(self)
+        self._routes = collect_routes(self)
 
     async def handles(self, call: Call) -> bool:
         """Serve a topic API request. Return whether the request was handled."""
@@ -174,7 +174,7 @@ class Topics:
         """Create a topic."""
         name = _decode(_topic_decoder, call).topic
         with self._begin(call) as exchange:
-            reply: r.Declared = await exchange.ask(c.Declare(exchange.number, name))
+            reply: r.Declared = await exchange.submit(c.Declare(exchange.number, name))
         if not reply.is_new:
             raise _Failed(400, "the topic already exists")
         return _YES
@@ -197,7 +197,7 @@ class Topics:
             raise _Failed(503)
         jobs = [c.NewJob(_PRI, 0, _TTR_MS, body)]
         with self._begin(call) as exchange:
-            reply = await exchange.ask(
+            reply = await exchange.submit(
                 c.PutMany(exchange.number, new_message.topic, jobs, only_topic=True)
             )
         match reply:
@@ -226,7 +226,7 @@ class Topics:
             commands: list[c.Command] = []
             if name != "default":
                 commands = [c.Watch(number, name), c.Ignore(number, "default")]
-            reply = await exchange.ask(*commands, c.Reserve(number, 0))
+            reply = await exchange.submit(*commands, c.Reserve(number, 0))
             if not isinstance(reply, r.Reserved):
                 raise _Failed(404)
             job = self._node.machine.jobs.get(reply.id)
@@ -234,10 +234,10 @@ class Topics:
                 raise _Failed(503)
             back = c.PutBack(number, job.id, name, job.pri, job.ttr_ms, job.body)
             exchange.is_deleting = True
-            if not isinstance(await exchange.ask(c.Delete(number, reply.id)), r.Deleted):
+            if not isinstance(await exchange.submit(c.Delete(number, reply.id)), r.Deleted):
                 raise _Failed(503)  # the reservation has expired
             if not call.is_open:  # the client has not received the message
-                await exchange.ask(back)
+                await exchange.submit(back)
             return _as_message(reply.body)
 
     def _begin(self, call: Call) -> _TopicExchange:
@@ -246,7 +246,7 @@ class Topics:
 
 def _all_topics(machine: StateMachine) -> int:
     """Return the cost of scanning all topics, including those that the reply omits."""
-    return count_checked(machine, len(machine.topics)) if machine.access.is_on else 0
+    return count_checked(machine, len(machine.topics)) if machine.access.is_enabled else 0
 
 
 def _as_message(body: bytes) -> Message:
@@ -265,7 +265,7 @@ class _TopicExchange(Exchange):
     def __enter__(self) -> _TopicExchange:
         return self
 
-    def reply_late(self, may_be_submitted: bool) -> None:
+    def reply_timeout(self, may_be_submitted: bool) -> None:
         self._call.reply_json(503, _NO)
 
     def cancel(self) -> None:

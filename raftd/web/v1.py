@@ -15,7 +15,7 @@ from raftd.web.backup import BackupApi
 from raftd.web.cluster import ClusterApi
 from raftd.web.openapi import specification
 from raftd.web.policies import PolicyApi
-from raftd.web.routes import Needs, Route, RoutedCall, Router, route, routes_of
+from raftd.web.routes import Needs, Route, RoutedCall, Router, collect_routes, route
 from raftd.web.schedules import ScheduleApi
 from raftd.web.sessions import BrowserSessions
 from raftd.web.signing_in import SessionApi
@@ -44,8 +44,8 @@ class OverEvent(msgspec.Struct):
 
 #: Calls outside `/v1` that are part of the specification.
 OTHER_ROUTES = [
-    *routes_of(Topics),
-    *routes_of(Events),
+    *collect_routes(Topics),
+    *collect_routes(Events),
     Route(
         method="GET",
         path="/summary",
@@ -103,6 +103,6 @@ def v1(
         SessionApi(node, sessions, dashboard),
         about,
     ]
-    routes = [route for part in parts for route in routes_of(part)]
+    routes = [route for part in parts for route in collect_routes(part)]
     about.document = specification([*routes, *OTHER_ROUTES])
     return Router(routes, node, dashboard)

@@ -86,11 +86,13 @@ def _find_checks(kind: type[msgspec.Struct]) -> list[tuple[str, _Check]]:
 
 
 def _check_range(name: str, number: int, maximum: int, minimum: int = 0) -> str:
-    return "" if minimum <= number <= maximum else f"{name}: must be {minimum} to {maximum}"
+    return (
+        "" if minimum <= number <= maximum else f"{name}: must be between {minimum} and {maximum}"
+    )
 
 
 def _check_count(name: str, count: int, maximum: int) -> str:
-    return "" if 1 <= count <= maximum else f"{name}: number must be 1 to {maximum}"
+    return "" if 1 <= count <= maximum else f"{name}: count must be between 1 and {maximum}"
 
 
 def _up_to(maximum: int, minimum: int = 0) -> _Check:
@@ -99,7 +101,7 @@ def _up_to(maximum: int, minimum: int = 0) -> _Check:
 
 def _max_length(maximum: int, unit: str = "characters") -> _Check:
     return lambda name, value: (
-        "" if len(value) <= maximum else f"{name}: must have at most {maximum:,} {unit}"
+        "" if len(value) <= maximum else f"{name}: must be at most {maximum:,} {unit}"
     )
 
 
@@ -129,7 +131,7 @@ def _check_new_job(name: str, job: operations.NewJob) -> str:
 def _check_job_id(name: str, job: int | operations.Held) -> str:
     id, token = job if isinstance(job, tuple) else (job, 0)
     is_valid = 0 <= id <= _MAX_ID and 0 <= token <= _MAX_ID
-    return "" if is_valid else f"{name}: ids and tokens must be 0 to 2 ** 63 - 1"
+    return "" if is_valid else f"{name}: ids and tokens must be between 0 and 2^63 - 1"
 
 
 def _check_tube(name: str, tube: str) -> str:

@@ -785,7 +785,7 @@ def _answer_type() -> msgspec.inspect.Type:
 
 def _remove_magic(body: bytes) -> bytes:
     if not body.startswith(_MAGIC) or len(body) <= len(_MAGIC):
-        raise FrameError("not a hello of the client protocol")
+        raise FrameError("invalid client handshake")
     version = body[len(_MAGIC)]
     if version != VERSION:
         raise FrameError(

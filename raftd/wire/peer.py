@@ -133,9 +133,7 @@ def encode_hello(hello: Hello) -> bytes:
 def decode_hello(body: bytes) -> Hello:
     """Decode a node's hello. Raises FrameError if the protocol or version does not match."""
     if not body.startswith(_MAGIC) or len(body) <= len(_MAGIC):
-        raise FrameError(
-            "not a hello of a raftd node; clients must use the port of the client listener"
-        )
+        raise FrameError("invalid peer handshake; clients must use the client port")
     version = body[len(_MAGIC)]
     if version != VERSION:
         raise FrameError(

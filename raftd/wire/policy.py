@@ -265,7 +265,7 @@ def find_policy_problem(policy: Policy) -> str:
     if policy.dead_letter and not is_tube_name(policy.dead_letter):
         return f"dead_letter: must be {TUBE_NAME}"
     if not 1 <= policy.burst <= _MAX_BURST:
-        return f"burst: must be 1 to {_MAX_BURST:,}"
+        return f"burst: must be between 1 and {_MAX_BURST:,}"
     if policy.burst > 1 and not policy.rate:
         return "burst: requires rate"
     if policy.on_expire != "discard" and not policy.ttl_ms:

@@ -53,7 +53,7 @@ class ConnectionLog:
         """Update the connection state. `problem` is the last error, or "" while connected."""
         if not problem:
             if self._is_outage_logged:
-                log.warning("connected to a node again")
+                log.warning("reconnected to a node")
             self._outage_start_s, self._is_outage_logged = None, False
             return
         if self._outage_start_s is None:

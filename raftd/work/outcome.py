@@ -116,4 +116,4 @@ def format_line(
     text = describe_error(detail)
     reason = f": {printable(text)}" if text else ""
     elapsed_s = time.monotonic() - started_s
-    return f"job {job.id} of {job.tube}: {result}, {elapsed_s:.3f} s{attempt}{reason}"
+    return f"job {job.id} in tube {job.tube}: {result}, {elapsed_s:.3f} s{attempt}{reason}"

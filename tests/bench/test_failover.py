@@ -19,8 +19,8 @@ def test_puts_resume_after_every_fault(tmp_path):
     with raftd_server(tmp_path, 3) as server:
         for fault in FAULTS:
             first = server.processes()[0]
-            (gap_s,) = measure(server, fault, 1, lines.append)
-            assert gap_s > 0
+            (measure_outage_s,) = measure(server, fault, 1, lines.append)
+            assert measure_outage_s > 0
             assert server.processes()[0] != first, fault
         server.check()
     assert [line.split(",")[2].strip() for line in lines] == list(FAULTS)

@@ -225,7 +225,7 @@ def test_demo_fails_if_jobs_are_lost_or_duplicated(worked, good):
     demo = Demo(Console(file=io.StringIO()))
     demo._load = Workload([], 0, 0)
     demo._load.acknowledged = {b"a": 1.0, b"b": 2.0}
-    demo._load.worked.update(worked)
+    demo._load.completed.update(worked)
     assert demo._print_result() is good
 
 

@@ -11,7 +11,7 @@ import pytest
 from raftd.bench import load
 from raftd.bench.loaders.amqp import AmqpConnection
 from raftd.bench.local import LocalError, wait_for
-from raftd.bench.servers import OTHERS, NotInstalled, raftd_server
+from raftd.bench.servers import COMPARISON_SERVERS, NotInstalled, raftd_server
 
 
 def run_load(server, work, **changes):
@@ -39,10 +39,10 @@ def run_load(server, work, **changes):
 
 
 @pytest.mark.load
-@pytest.mark.parametrize("name", [name for name in OTHERS if name != "raftd-tls"])
+@pytest.mark.parametrize("name", [name for name in COMPARISON_SERVERS if name != "raftd-tls"])
 def test_each_server_supports_every_work(name, tmp_path):
     try:
-        with OTHERS[name](tmp_path) as server:
+        with COMPARISON_SERVERS[name](tmp_path) as server:
             before = server.counts()
             for work in ("put", "cycle", "handoff"):
                 result = run_load(server, work)
@@ -67,7 +67,7 @@ def test_raftd_supports_every_work(tmp_path):
 
 
 def test_raftd_with_tls(tmp_path):
-    with OTHERS["raftd-tls"](tmp_path) as server:
+    with COMPARISON_SERVERS["raftd-tls"](tmp_path) as server:
         assert server.tls is not None
         assert sum(run_load(server, "cycle").latencies.values()) > 0
         assert server.counts().fsyncs

@@ -585,5 +585,5 @@ def test_recover_rejects_a_data_directory_in_use(tmp_path):
         result = run("recover", "--config", str(cluster.config))
         assert (
             result.returncode,
-            "another raftd uses this data directory; stop it first" in result.stderr,
+            "the data directory is in use by another raftd process; stop it first" in result.stderr,
         ) == (1, True)

@@ -22,7 +22,7 @@ from raftd.web.v1 import OTHER_ROUTES
         ("members", lambda reporter: reporter.members_changed(Configuration(b"", (1,)))),
         ("note", lambda reporter: reporter.message_logged(Note("text"))),
         ("gateway-closed", lambda reporter: reporter.gateway_closed(2)),
-        ("gateway-silent", lambda reporter: reporter.gateway_silent(2, 3)),
+        ("gateway-silent", lambda reporter: reporter.gateway_timed_out(2, 3)),
     ],
 )
 def test_specification_has_all_fields_of_node_events(name, report):

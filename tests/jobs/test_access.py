@@ -326,7 +326,7 @@ def test_the_first_user_must_be_an_administrator():
     assert queue.do(c.ChangeAccess(1, [g.AddUser("ann")])) == [
         (1, r.AccessRefused("no-operator", ""))
     ]
-    assert not queue.machine.access.is_on
+    assert not queue.machine.access.is_enabled
 
 
 REFUSED = {
@@ -672,9 +672,9 @@ ASKS_ABOUT_A_JOB = (
 @pytest.mark.parametrize(
     ("granted", "level", "reply"),
     [
-        (Right.READ, c.HOLDERS_LEVEL, r.NotAuthorized()),
-        (Right.PUT, c.HOLDERS_LEVEL, r.NotFound()),
-        (Right.READ, c.HOLDERS_LEVEL - 1, r.NotFound()),
+        (Right.READ, c.RESERVATION_OWNER_LEVEL, r.NotAuthorized()),
+        (Right.PUT, c.RESERVATION_OWNER_LEVEL, r.NotFound()),
+        (Right.READ, c.RESERVATION_OWNER_LEVEL - 1, r.NotFound()),
     ],
 )
 def test_a_job_that_the_user_can_only_read_is_not_authorized(granted, level, reply):
@@ -795,8 +795,8 @@ def test_a_new_user_does_not_inherit_the_reservations_of_a_removed_one():
 
 
 def test_before_level_7_a_reservation_belongs_to_its_token():
-    queue = TwoWorkers(Right.WORK, level=c.HOLDERS_LEVEL - 1)
-    queue.machine.level = c.HOLDERS_LEVEL
+    queue = TwoWorkers(Right.WORK, level=c.RESERVATION_OWNER_LEVEL - 1)
+    queue.machine.level = c.RESERVATION_OWNER_LEVEL
     assert only(queue.do(OF_A_RESERVATION[-1])) == r.Deleted()
 
 

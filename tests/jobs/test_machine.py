@@ -13,7 +13,7 @@ from raftd.jobs import commands as c
 from raftd.jobs import queries
 from raftd.jobs import replies as r
 from raftd.jobs.budget import COSTS, COSTS_BEFORE_LEVEL_2
-from raftd.jobs.keys import KEY_WINDOW_MS, MAX_FORGOTTEN, Keys
+from raftd.jobs.keys import KEY_WINDOW_MS, MAX_EVICTIONS, Keys
 from raftd.jobs.machine import StateMachine
 from raftd.limits import WATCHED_TUBES
 
@@ -508,7 +508,7 @@ def test_idempotency_keys_expire():
     assert queue.do(many(b"x", key="k0"), later=KEY_WINDOW_MS - 1)[0][1].is_repeat
     assert not queue.do(many(b"x", key="k0"), later=1)[0][1].is_repeat
     assert (
-        len(queue.machine.keys.used) == 100 - MAX_FORGOTTEN + 1 - 1
+        len(queue.machine.keys.used) == 100 - MAX_EVICTIONS + 1 - 1
     )  # the number that one put can remove; k0 was used last
     for n in range(100, 110):
         queue.do(many(b"x", key=f"k{n}"))

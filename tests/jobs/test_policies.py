@@ -11,7 +11,7 @@ from raftd.jobs import commands as c
 from raftd.jobs import operations, policies, replay
 from raftd.jobs import replies as r
 from raftd.jobs.budget import COSTS
-from raftd.jobs.finished import MAX_FORGOTTEN, FinishedJob, FinishedJobs
+from raftd.jobs.finished import MAX_EVICTIONS, FinishedJob, FinishedJobs
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import JobEventKind, State
 from raftd.jobs.policy import DEAD_LETTER_TUBES, Policy, PolicyChange
@@ -572,7 +572,7 @@ def test_the_number_and_size_of_results_are_limited():
         assert jobs.bytes == sum(len(job.result) for job in jobs.jobs.values()) <= 1_000
     assert list(jobs.jobs) == list(range(980, 1_000))
     jobs.remember(1_000, FinishedJob("t", 0, 10_000_000, 10_000_001, b""))
-    assert len(jobs.jobs) == 21 - MAX_FORGOTTEN
+    assert len(jobs.jobs) == 21 - MAX_EVICTIONS
 
 
 # -- replay -------------------------------------------------------------------------------------
@@ -800,7 +800,7 @@ def test_clearing_a_large_tube_is_bounded():
         steps += 1
     assert not queue.machine.jobs
     assert steps == 5 * JOBS_PER_PUT // REPLAY_JOBS
-    assert queue.longest <= COSTS.entry + COSTS.of_operation(what)
+    assert queue.longest <= COSTS.entry + COSTS.operation_cost(what)
 
 
 def test_burying_a_dead_letter_updates_its_time():
@@ -886,7 +886,7 @@ def test_steps_of_a_replay_are_limited_and_can_be_repeated():
         if reply.is_done:
             break
     assert (done, queue.machine.tubes["again"].jobs, steps) == (count, count, 11)
-    assert queue.longest <= COSTS.entry + COSTS.of_operation(what)
+    assert queue.longest <= COSTS.entry + COSTS.operation_cost(what)
 
 
 def test_counting_scans_a_limited_number_of_jobs():

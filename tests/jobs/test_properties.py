@@ -302,7 +302,7 @@ class Life(RuleBasedStateMachine):
         assert self.machine.digest() == self.twin.digest()
         self.states_and_counts_equal_what_looking_finds()
         due = self.machine.next_due_ms()
-        assert (due is not None and due <= self.now) == self.model.has_left_over
+        assert (due is not None and due <= self.now) == self.model.has_deferred_work
 
     def states_and_counts_equal_what_looking_finds(self):
         jobs = Counter((job["tube"], job["state"]) for job in self.model.jobs.values())

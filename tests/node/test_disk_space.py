@@ -51,7 +51,7 @@ def test_two_low_disks_of_three_reject_puts_on_all_nodes(whose):
     cluster.run(500)
     worker.submit(delete(worker))
     cluster.run(500)
-    assert [type(told) for told in worker.results] == [
+    assert [type(reply) for reply in worker.results] == [
         r.Inserted,
         r.Reserved,
         r.Deleted,
@@ -62,7 +62,7 @@ def test_two_low_disks_of_three_reject_puts_on_all_nodes(whose):
 
 
 def delete(client: Client) -> c.Delete:
-    reserved = next(told for told in client.results if type(told) is r.Reserved)
+    reserved = next(reply for reply in client.results if type(reply) is r.Reserved)
     return c.Delete(client.session.number, reserved.id)
 
 
@@ -126,8 +126,8 @@ def test_low_disk_space_causes_earlier_compaction_and_purges_log():
     cluster.disks[1].leave_space(1 << 20)
     cluster.run(2_000)
     assert scarce(cluster) == {True}
-    for told in list(client.results):
-        client.submit(c.Delete(client.session.number, told.id))
+    for reply in list(client.results):
+        client.submit(c.Delete(client.session.number, reply.id))
         cluster.run(20)
     cluster.run(500)
     segments = [name for name in cluster.disks[1].names("data/1/log") if name.endswith(".log")]
@@ -223,7 +223,7 @@ def put_until_refused(cluster: SimCluster, max_jobs: int) -> tuple[Client, list[
         if type(client.results[-1]) is r.OutOfMemory:
             break
     assert not cluster.failures  # no disk is full
-    return client, [told.id for told in client.results if type(told) is r.Inserted]
+    return client, [reply.id for reply in client.results if type(reply) is r.Inserted]
 
 
 @pytest.mark.parametrize("count", [1, 3])
@@ -250,7 +250,7 @@ def test_snapshot_on_low_disk_does_not_fill_it(size):
             cluster.failures
         )
     assert not cluster.failures
-    refused = [told for told in client.results if type(told) is r.OutOfMemory]
+    refused = [reply for reply in client.results if type(reply) is r.OutOfMemory]
     assert len(refused) > 100
     cluster.run(2_000)
     assert len(scarce(cluster)) == 1

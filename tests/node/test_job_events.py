@@ -105,6 +105,6 @@ def test_callback_for_next_event_is_called_once():
     queue = Queue()
     recent = JobEventBuffer(queue.machine)
     calls = []
-    recent.when_more = lambda: calls.append(recent.end)
+    recent.on_next_event = lambda: calls.append(recent.end)
     queue.do(put(), put())
     assert calls == [1]

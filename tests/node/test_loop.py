@@ -14,7 +14,7 @@ import pytest
 from raftd.jobs import commands as c
 from raftd.jobs import queries
 from raftd.jobs import replies as r
-from raftd.jobs.budget import ABANDONED_STEPS, COSTS, LONG_REPLY_STEPS, StepBudget
+from raftd.jobs.budget import ABANDON_SESSION_STEPS, COSTS, LONG_REPLY_STEPS, StepBudget
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.snapshot import dump, load
 from raftd.limits import HEARTBEAT_MS, LIMITS, SESSION_TIMEOUT_MS, Limits
@@ -332,7 +332,7 @@ def test_clients_without_quorum_do_not_leak_memory():
         client.submit(c.Watch(client.session.number, "t"))
         client.session.close()
     gateway = cluster[node].gateway
-    assert (len(gateway._with_commands), len(gateway._close_commands), gateway.held_bytes) == (
+    assert (len(gateway._with_commands), len(gateway._close_commands), gateway.pending_bytes) == (
         0,
         0,
         0,
@@ -349,7 +349,7 @@ def test_command_of_closed_session_is_dropped_and_not_counted():
     client.put(bytes(1_000))
     cluster.run(100)
     assert client.results == []
-    assert cluster[1].gateway.held_bytes == 0
+    assert cluster[1].gateway.pending_bytes == 0
 
 
 def test_puts_after_waiting_reserve_count_towards_memory_limit():
@@ -363,7 +363,7 @@ def test_puts_after_waiting_reserve_count_towards_memory_limit():
     cluster.run(200)
     kinds = [type(reply) for reply in client.results]
     assert kinds == [r.Reserved] + [r.Inserted] * 5 + [r.OutOfMemory] * 5
-    assert cluster[1].gateway.held_bytes == 0
+    assert cluster[1].gateway.pending_bytes == 0
 
 
 def test_new_incarnation_is_not_used_before_it_is_durable():
@@ -373,11 +373,11 @@ def test_new_incarnation_is_not_used_before_it_is_durable():
     Client(cluster, node).put(b"x")
     cluster.partition({node}, set(cluster.config.voters) - {node})
     cluster.run(6_000)
-    heard = []
+    incarnations = []
 
     def note(sender: int, to: int, message: object) -> int:
         if sender == node:
-            heard.append(getattr(message, "incarnation", 1))
+            incarnations.append(getattr(message, "incarnation", 1))
         return 1
 
     cluster.network.interfere = note
@@ -385,11 +385,11 @@ def test_new_incarnation_is_not_used_before_it_is_durable():
     cluster.heal()
     cluster.run(1_000)
     assert cluster[node].gateway.is_closed
-    assert set(heard) == {1}
+    assert set(incarnations) == {1}
     assert cluster[node].hello().incarnation == 1
     cluster.processes[node].worker.resume()
     cluster.run(1_000)
-    assert 2 in heard
+    assert 2 in incarnations
     assert not cluster[node].gateway.is_closed
 
 
@@ -457,7 +457,7 @@ def test_admission_to_bootstrapped_cluster():
         node=4, cluster_id=b""
     )
     assert "another cluster of the same name" in met(cluster_id=b"x" * 16)
-    assert "it has the id of this node, 2" in met(node=2)
+    assert "it has the same id as this node, 2" in met(node=2)
     assert "its disk was wiped or replaced" in met(directory_id=b"y" * 16)
     assert accepted == []
     # Its configuration file is old, which no longer matters.
@@ -812,7 +812,7 @@ def test_clients_of_closed_gateway_are_notified_over_several_iterations():
     cluster[cluster.leader].wake()
     assert cluster.run(1_000, lambda: any(client.lost for client in clients))
     results = [client.lost for client in clients]
-    assert 0 < sum(results) <= LIMITS.reply_steps // ABANDONED_STEPS + 1
+    assert 0 < sum(results) <= LIMITS.reply_steps // ABANDON_SESSION_STEPS + 1
     late = clients[-1]
     assert not late.lost
     late.put(b"to nobody")
@@ -820,7 +820,7 @@ def test_clients_of_closed_gateway_are_notified_over_several_iterations():
     cluster.run(500)
     assert len(late.results) == 1
     assert node.machine.total_jobs == 1_000
-    assert node.gateway.held_bytes == 0
+    assert node.gateway.pending_bytes == 0
     assert node.machine.gateways[node.config.node].sessions == {}
 
 

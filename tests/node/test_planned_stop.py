@@ -15,7 +15,7 @@ from tests.node.test_loop import Client, follower, started
 def stop(cluster: SimCluster, node: int) -> None:
     """Stop like the service: end the process when the node is ready, or after 0.5 s."""
     done: list[None] = []
-    cluster[node].hand_over(lambda: done.append(None))
+    cluster[node].prepare_shutdown(lambda: done.append(None))
     cluster.run(500, lambda: bool(done))
     cluster[node].stop(lambda: None)
     cluster.crash(node)
@@ -48,7 +48,7 @@ def test_planned_stop_does_not_wait_for_majority(role):
     reserve(cluster, node)
     cluster.partition({node})
     done: list[None] = []
-    cluster[node].hand_over(lambda: done.append(None))
+    cluster[node].prepare_shutdown(lambda: done.append(None))
     assert cluster.run(1_000, lambda: bool(done))
 
 

@@ -23,8 +23,8 @@ def test_different_settings_are_logged_with_both_values():
     cluster.start(node)
     cluster.run(1_000)
     assert [line for line in lines if "max_job_size" in line] == [
-        f"node {node}: max_job_size is 1000 in the configuration of this node, but the cluster "
-        f"uses {MAX_JOB_BYTES}, the value of the leader. If this node becomes leader, 1000 takes "
+        f"node {node}: max_job_size is 1000 in this node's configuration, but the cluster "
+        f"uses {MAX_JOB_BYTES}, the leader's value. If this node becomes leader, 1000 takes "
         "effect. Configure the same value on all nodes"
     ]
 
@@ -34,12 +34,12 @@ def test_different_settings_are_logged_with_both_values():
     cluster.run(500)
     assert sorted(line for line in lines if "max_job_size" in line) == sorted(
         [
-            f"node {node}: changing max_job_size of the cluster from {MAX_JOB_BYTES} to 1000, the "
-            "value in the configuration of this node, because it is the leader. Configure the same "
+            f"node {node}: changing the cluster's max_job_size from {MAX_JOB_BYTES} to 1000, the "
+            "value in this node's configuration, because it is the leader. Configure the same "
             "value on all nodes",
             *(
-                f"node {each}: max_job_size is {MAX_JOB_BYTES} in the configuration of this node, "
-                "but the cluster uses 1000, the value of the leader. If this node becomes leader, "
+                f"node {each}: max_job_size is {MAX_JOB_BYTES} in this node's configuration, "
+                "but the cluster uses 1000, the leader's value. If this node becomes leader, "
                 f"{MAX_JOB_BYTES} takes effect. Configure the same value on all nodes"
                 for each in {1, 2, 3} - {node}
             ),

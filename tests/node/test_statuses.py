@@ -9,7 +9,7 @@ from raftd.jobs.commands import STATUS_LEVEL
 from raftd.node.statuses import Statuses
 from raftd.wire.peer import PeerStatusReply, PeerStatusRequest
 
-TOLD = PeerStatusReply(
+STATUS = PeerStatusReply(
     "follower", 5, 1, 12, 11, 10, {}, 1 << 20, 0, 0, 1 << 30, False, False, 3, 60, "1.0", "a:1"
 )
 
@@ -34,8 +34,8 @@ def test_status_is_requested_only_from_nodes_that_support_it():
 def test_status_is_kept_until_node_is_removed():
     member = Member()
     for node in (2, 3):
-        member.statuses.receive(node, TOLD)
-    assert {node: heard.at_ms for node, heard in member.statuses.received.items()} == {
+        member.statuses.receive(node, STATUS)
+    assert {node: received.at_ms for node, received in member.statuses.received.items()} == {
         2: 5_000,
         3: 5_000,
     }
@@ -48,6 +48,6 @@ def test_status_request_receives_reply_once_status_is_available():
     member = Member()
     member.statuses.receive(2, PeerStatusRequest())
     assert member.sent == []
-    member.statuses.own = lambda: TOLD
+    member.statuses.own = lambda: STATUS
     member.statuses.receive(2, PeerStatusRequest())
-    assert member.sent == [(2, TOLD)]
+    assert member.sent == [(2, STATUS)]

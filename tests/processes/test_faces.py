@@ -343,7 +343,7 @@ def test_data_directory_in_use_prevents_the_start(tmp_path):
     with ProcessCluster(tmp_path, 1) as cluster:
         cluster.client(1).put(b"x")
         write_config(tmp_path / "c.yaml", cluster="test")  # other ports, the same data
-        assert_start_fails(tmp_path, "another raftd uses this data directory")
+        assert_start_fails(tmp_path, "the data directory is in use by another raftd process")
         assert cluster.client(1).put(b"y") == 2
 
 

@@ -131,7 +131,7 @@ def test_members_are_added_replaced_and_removed_under_load(tmp_path, capsys):
             f"{len(missing)} lost, longest put gap {gap * 1000:.0f} ms"
         )
     assert not missing
-    assert load.doubled() == 0
+    assert load.count_duplicates() == 0
     assert len(load.acknowledged) > 100
 
 
@@ -171,7 +171,7 @@ def test_invalid_membership_changes_are_rejected_and_old_configuration_files_wor
         # a removed node cannot join again
         cluster.running[4] = LocalNode(cluster.find_config(4), 4, tmp_path / "4.log")
         wait_for(
-            lambda: "its id is not used again" in cluster.log(2) + cluster.log(1),
+            lambda: "its id cannot be reused" in cluster.log(2) + cluster.log(1),
             what="the removed node being refused",
         )
 

@@ -39,7 +39,7 @@ def test_no_job_is_lost_when_the_leader_is_killed_under_load(tmp_path, capsys):
         missing = load.missing()
         states = [cluster.stats(node) for node in cluster.nodes]
     with capsys.disabled():
-        doubled = load.doubled()
+        doubled = load.count_duplicates()
         print(
             f"\n  leader killed 3 times: {len(load.acknowledged)} jobs acknowledged, {len(missing)} lost, {doubled} deleted twice, "
             f"longest put gaps {', '.join(f'{gap:.2f} s' for gap in gaps)}"

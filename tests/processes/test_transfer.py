@@ -54,7 +54,7 @@ def test_leadership_is_transferred_by_command_and_at_a_stop_under_load(tmp_path,
             f"longest put gaps {', '.join(f'{gap * 1000:.0f} ms' for gap in gaps)}"
         )
     assert not missing
-    assert load.doubled() == 0
+    assert load.count_duplicates() == 0
     assert stops[0] < 2
 
 

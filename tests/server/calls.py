@@ -125,7 +125,7 @@ class FakeCall:
     def fail(self) -> None:
         self.problem("internal")
 
-    def leaving(self, on_sent: Callable[[bool], None]) -> None:
+    def when_sent(self, on_sent: Callable[[bool], None]) -> None:
         self.on_sent = on_sent
 
     def stream(

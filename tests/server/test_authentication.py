@@ -11,11 +11,11 @@ from raftd.client.core import _HELLO_TIMEOUT_S as HELLO_S
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.rights import Login
 from raftd.limits import (
+    LOGIN_FAILURE_RESET_S,
     LOGIN_FAILURES,
-    LOGIN_FORGOTTEN_S,
     LOGIN_MAX_DELAY_S,
     PASSWORD_TIMEOUT_S,
-    PASSWORDS_OF_ADDRESS,
+    PASSWORDS_PER_ADDRESS,
     PASSWORDS_WAITING,
 )
 from raftd.passwords import TOKEN_PREFIX, hash_password, hash_token, new_token
@@ -44,47 +44,47 @@ def test_login_delay_applies_to_one_address_and_expires():
     for _ in range(50):
         failures.failed("there")
     assert failures.failed("elsewhere") == 0
-    clock.advance(LOGIN_FORGOTTEN_S)
+    clock.advance(LOGIN_FAILURE_RESET_S)
     assert failures.failed("there") == 0
 
 
 def test_successful_login_resets_delay():
     authentication = Authentication(Clock())
     waits = [
-        authentication.decided(False, "10.0.0.1", Login("token", "ann"))
+        authentication.record_result(False, "10.0.0.1", Login("token", "ann"))
         for _ in range(LOGIN_FAILURES + 2)
     ]
     assert waits[-1] > 0
-    assert authentication.decided(True, "10.0.0.1", Login("token", "ann")) == 0
-    assert authentication.decided(False, "10.0.0.1", Login("token", "ann")) == 0
+    assert authentication.record_result(True, "10.0.0.1", Login("token", "ann")) == 0
+    assert authentication.record_result(False, "10.0.0.1", Login("token", "ann")) == 0
 
 
 def test_successful_login_keeps_failures_of_other_users():
     """Otherwise a user could guess passwords of others and log in between guesses."""
     authentication = Authentication(Clock())
     for number in range(LOGIN_FAILURES + 2):
-        authentication.decided(False, "10.0.0.1", Login("password", f"user{number}"))
-        authentication.decided(False, "10.0.0.1", Login("password", "ann"))
-        authentication.decided(True, "10.0.0.1", Login("password", "ann"))
-    assert authentication.decided(False, "10.0.0.1", Login("token", "")) > 0
+        authentication.record_result(False, "10.0.0.1", Login("password", f"user{number}"))
+        authentication.record_result(False, "10.0.0.1", Login("password", "ann"))
+        authentication.record_result(True, "10.0.0.1", Login("password", "ann"))
+    assert authentication.record_result(False, "10.0.0.1", Login("token", "")) > 0
 
 
 def test_reply_to_rejected_token_arrives_before_client_times_out():
     """Otherwise a client with an expired token would retry without learning the reason."""
     authentication = Authentication(Clock())
     for _ in range(LOGIN_FAILURES + 10):
-        delay_s = authentication.decided(False, "10.0.0.1", Login("token", "ann"))
+        delay_s = authentication.record_result(False, "10.0.0.1", Login("token", "ann"))
     assert 0 < delay_s <= HELLO_S / 2
 
 
 def test_ipv6_network_counts_as_one_address():
     authentication = Authentication(Clock())
     waits = [
-        authentication.decided(False, f"2001:db8::{number}", Login("token", ""))
+        authentication.record_result(False, f"2001:db8::{number}", Login("token", ""))
         for number in range(LOGIN_FAILURES + 2)
     ]
     assert waits[-1] > 0
-    assert authentication.decided(False, "2001:db8:0:1::1", Login("token", "")) == 0
+    assert authentication.record_result(False, "2001:db8:0:1::1", Login("token", "")) == 0
 
 
 def test_token_is_random_and_fits_into_auth_command():
@@ -106,9 +106,9 @@ def test_token_is_random_and_fits_into_auth_command():
     ],
 )
 def test_local_user_applies_to_loopback_addresses_only(host, user):
-    login = Authentication(Clock(), "c", "app").by_place(host)
+    login = Authentication(Clock(), "c", "app").by_local_address(host)
     assert (login.user if login is not None else None) == user
-    assert Authentication(Clock(), "c").by_place(host) is None
+    assert Authentication(Clock(), "c").by_local_address(host) is None
 
 
 def test_password_digest_depends_on_salt():
@@ -149,7 +149,7 @@ class Passwords(Authentication):
         (attempt,) = self.hashing
         self.hashing.clear()
         if host is not None:
-            self.decided(False, host, Login("password", attempt.user))
+            self.record_result(False, host, Login("password", attempt.user))
         self._hashed(attempt, b"digest")
         return str(attempt.user)
 
@@ -159,7 +159,7 @@ def test_passwords_of_different_addresses_are_hashed_in_turn():
     passwords = Passwords()
     for number in range(20):
         passwords.submit(f"flood{number}", "10.0.0.1")
-    assert [login for _, login in passwords.results] == [None] * (20 - 1 - PASSWORDS_OF_ADDRESS)
+    assert [login for _, login in passwords.results] == [None] * (20 - 1 - PASSWORDS_PER_ADDRESS)
     passwords.submit("ann", "10.0.0.2")
     order = [passwords.finish() for _ in range(3)]
     assert order.index("ann") <= 2
@@ -239,7 +239,7 @@ def test_full_password_queue_drops_passwords_of_guessers_first():
     passwords = Passwords()
     hosts = [f"10.0.{number >> 8}.{number & 255}" for number in range(PASSWORDS_WAITING + 1)]
     for host in hosts:
-        passwords.decided(False, host, Login("password", "guesser"))
+        passwords.record_result(False, host, Login("password", "guesser"))
         passwords.submit("guesser", host)
     assert not passwords.results
     passwords.submit("guesser", "10.9.9.9")
@@ -257,7 +257,7 @@ def test_full_password_queue_drops_passwords_of_guessers_first():
 def test_passwords_of_disconnected_clients_are_not_hashed():
     passwords = Passwords()
     passwords.submit("first", "10.0.0.1")
-    for _ in range(PASSWORDS_OF_ADDRESS):
+    for _ in range(PASSWORDS_PER_ADDRESS):
         passwords.submit("gone", "10.0.0.1", is_wanted=False)
     passwords.submit("ann", "10.0.0.2")
     assert [passwords.finish() for _ in range(2)] == ["first", "ann"]

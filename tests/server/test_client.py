@@ -160,7 +160,7 @@ class ClientListenerTests(SynchronousTestCase):
         self.assertEqual(
             [responses[1], responses[2]], [InsertedMany(1, 1, False), InsertedMany(1, 1, True)]
         )
-        self.assertIn("jobs: number must be 1 to", responses[3].text)
+        self.assertIn("jobs: count must be between 1 and", responses[3].text)
         self.assertEqual(
             client.submit(operations.Put("mail", put(b"a").jobs, "k", b"other")), [(5, KeyReused())]
         )
@@ -203,7 +203,7 @@ class ClientListenerTests(SynchronousTestCase):
         node, iterations = self.listeners.cluster[self.node], []
 
         def count(plan: operations.Plan) -> str:
-            iterations.append(node.turns)
+            iterations.append(node.iterations)
             return "cron: it is never due"
 
         with pytest.MonkeyPatch.context() as patch:

@@ -123,7 +123,7 @@ def test_events_are_filtered_by_tube_and_kind():
     put(cluster, b"2", tube="b")
     put(cluster, b"3", tube="c")
     assert [job for _, job, _ in jobs(tube_stream)] == [1, 2]
-    listener.reporter.gateway_silent(3, 7)
+    listener.reporter.gateway_timed_out(3, 7)
     listener.reporter.members_changed(listener.node.raft.membership.latest)
     assert [event for _, event, _ in role_stream.take_events()] == ["role", "members"]
     assert [event for _, event, _ in tube_stream.take_events()] == ["gateway-silent", "members"]

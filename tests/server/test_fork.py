@@ -14,10 +14,10 @@ import pytest_twisted
 from twisted.internet import reactor
 from twisted.internet.defer import Deferred
 
-from raftd.server.fork import ForkCopier
+from raftd.server.fork import ForkSnapshotWriter
 
 
-def write(copier: ForkCopier, path: str, parts) -> Deferred[object]:
+def write(copier: ForkSnapshotWriter, path: str, parts) -> Deferred[object]:
     done: Deferred[object] = Deferred()
     copier.write(path, parts, done.callback)
     return done.addTimeout(20, reactor)
@@ -26,7 +26,7 @@ def write(copier: ForkCopier, path: str, parts) -> Deferred[object]:
 @pytest_twisted.inlineCallbacks
 def test_forked_child_writes_file(tmp_path):
     path = str(tmp_path / "file")
-    assert (yield write(ForkCopier(reactor), path, lambda: iter([b"one ", b"two"]))) is None
+    assert (yield write(ForkSnapshotWriter(reactor), path, lambda: iter([b"one ", b"two"]))) is None
     with open(path, "rb") as file:
         assert file.read() == b"one two"
 
@@ -37,7 +37,7 @@ def test_exception_in_forked_child_is_reported(tmp_path):
         yield b"one"
         raise OSError("disk failure")
 
-    error = yield write(ForkCopier(reactor), str(tmp_path / "file"), parts)
+    error = yield write(ForkSnapshotWriter(reactor), str(tmp_path / "file"), parts)
     assert isinstance(error, OSError)
     assert "disk failure" in str(error)
 
@@ -51,7 +51,7 @@ def test_hanging_child_is_killed_and_next_write_succeeds(tmp_path):
         yield b"one"
         time.sleep(600)  # a hanging disk
 
-    copier = ForkCopier(reactor, stall_s=0.3)
+    copier = ForkSnapshotWriter(reactor, stall_s=0.3)
     error = yield write(copier, str(tmp_path / "file"), parts)
     assert isinstance(error, OSError)
     assert "its file has not grown for 0.3 s" in str(error)
@@ -80,13 +80,13 @@ assert libc.prctl(38, 1, 0, 0, 0) == 0, "PR_SET_NO_NEW_PRIVS"
 assert libc.prctl(22, 2, head, 0, 0) == 0, "PR_SET_SECCOMP"
 
 from twisted.internet import reactor
-from raftd.server.fork import ForkCopier
+from raftd.server.fork import ForkSnapshotWriter
 
 def done(error):
     print(error)
     reactor.stop()
 
-ForkCopier(reactor).write(sys.argv[1], lambda: iter([b"written"]), done)
+ForkSnapshotWriter(reactor).write(sys.argv[1], lambda: iter([b"written"]), done)
 reactor.run()
 """
 

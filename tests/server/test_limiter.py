@@ -10,7 +10,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from raftd.limits import MAX_DESCRIPTORS
 from raftd.server import limiter
 from raftd.server.limiter import (
-    CLIENT_TURN_MS,
+    CLIENT_BUDGET_MS,
     MIN_CLIENTS,
     RESERVED_DESCRIPTORS,
     ConnectionLimiter,
@@ -73,26 +73,26 @@ class ConnectionLimiterTests(SynchronousTestCase):
 
     def test_connections_above_limit_are_refused(self) -> None:
         self.assertEqual([self.limiter.admit() for _ in range(5)], [True, True, True, False, False])
-        self.limiter.left()
+        self.limiter.release()
         self.assertEqual([self.limiter.admit(), self.limiter.admit()], [True, False])
 
     def test_remote_address_gets_up_to_half_of_connections(self) -> None:
         limiter = ConnectionLimiter(self.clock, 6)
         self.assertEqual([limiter.admit("10.0.0.1") for _ in range(4)], [True, True, True, False])
         self.assertEqual([limiter.admit("10.0.0.2"), limiter.admit("127.0.0.1")], [True, True])
-        limiter.left("10.0.0.1")
+        limiter.release("10.0.0.1")
         self.assertEqual([limiter.admit("10.0.0.1"), limiter.admit("10.0.0.1")], [True, False])
         local = ConnectionLimiter(self.clock, 6)
         self.assertEqual([local.admit("127.0.0.1") for _ in range(7)], [True] * 6 + [False])
 
     def test_clients_share_time_of_loop_iteration(self) -> None:
         for name in "abc":
-            self.create_client(name, 10, CLIENT_TURN_MS / 5).resume()
+            self.create_client(name, 10, CLIENT_BUDGET_MS / 5).resume()
         self.assertEqual(self.log, ["a"] * 5)
 
     def test_waiting_clients_resume_in_order(self) -> None:
         for name in "abc":
-            self.create_client(name, 10, CLIENT_TURN_MS / 5).resume()
+            self.create_client(name, 10, CLIENT_BUDGET_MS / 5).resume()
         iterations = []
         for _ in range(5):
             self.log.clear()
@@ -101,7 +101,7 @@ class ConnectionLimiterTests(SynchronousTestCase):
         self.assertEqual(iterations, ["aaaaa", "bbbbb", "ccccc", "bbbbb", "ccccc"])
 
     def test_each_loop_iteration_handles_at_least_one_request(self) -> None:
-        self.create_client("a", 3, 10 * CLIENT_TURN_MS).resume()
+        self.create_client("a", 3, 10 * CLIENT_BUDGET_MS).resume()
         self.assertEqual(self.log, ["a"])
         self.clock.next_iteration()
         self.clock.next_iteration()
@@ -117,7 +117,7 @@ class ConnectionLimiterTests(SynchronousTestCase):
 
     def test_next_loop_iteration_has_new_time_budget(self) -> None:
         self.assertTrue(self.limiter.has_time(self.clock.seconds()))
-        self.clock.now_s += CLIENT_TURN_MS / 1000
+        self.clock.now_s += CLIENT_BUDGET_MS / 1000
         self.assertFalse(self.limiter.has_time(self.clock.seconds()))
         self.clock.next_iteration()
         self.assertTrue(self.limiter.has_time(self.clock.seconds()))

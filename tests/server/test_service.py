@@ -157,7 +157,7 @@ async def test_log_has_reasons_for_missing_connections(tmp_path):
     try:
         assert await until(lambda: service._peers.find_problem(1))
         with capturedLogs() as events:
-            service._remind()
+            service._log_no_leader()
         (line,) = map(formatEvent, events)
         assert "cannot reach [1, 3] of the nodes [1, 2, 3]" in line
         assert "Node 1: Connection was refused by other side" in line
@@ -206,7 +206,7 @@ async def test_metrics_report_failed_snapshots(tmp_path, monkeypatch):
     try:
         assert await until(lambda: node.machine.applied_index > 0)
         with monkeypatch.context() as patch:
-            patch.setattr(service._copier, "write", refuse)
+            patch.setattr(service._snapshot_writer, "write", refuse)
             await take()
             measured = await take()
         assert b"\nraftd_snapshot_failures_total 2.0\n" in measured

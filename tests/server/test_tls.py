@@ -34,7 +34,7 @@ from raftd.config import Tls, TlsMode
 from raftd.limits import HANDSHAKES, HELLO_TIMEOUT_S, PEER_HANDSHAKES
 from raftd.server.certificates import Certificates
 from raftd.server.limiter import ConnectionLimiter
-from raftd.server.tls import SecureListener, uris_of
+from raftd.server.tls import SecureListener, find_remote_uris
 from tests.server.harness import MemoryTransport
 
 # TLS would fail with a later version of pyOpenSSL or cryptography that removes a deprecated
@@ -52,7 +52,7 @@ class Echo(Protocol):
         self.received = received
 
     def connectionMade(self) -> None:
-        self.received.append(uris_of(self.transport))
+        self.received.append(find_remote_uris(self.transport))
 
     def dataReceived(self, data: bytes) -> None:
         self.received.append(data)

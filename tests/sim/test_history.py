@@ -41,7 +41,7 @@ def calls(**changes: dict[str, object]) -> list[Call]:
 def test_correct_history_has_no_problems():
     verdict = check(ENTRIES, calls())
     assert verdict.problems == []
-    assert verdict.proves_something
+    assert verdict.is_conclusive
 
 
 def test_session_of_client_can_be_unknown():
@@ -154,9 +154,9 @@ def test_calls_with_known_session_are_matched_first():
 def test_command_is_not_applied_before_its_request():
     """A call without a reply cannot explain an entry that another client already knew."""
     entries = log([c.Put(7, 0, 0, 60_000, b"a")], [c.Use(7, "t")])
-    told = Call([2, "t"], 1.0, None, 2.0, 3, [3, "t"])
-    assert check(entries, [told, Call(PUT, 1.5)]).problems == []
-    assert check(entries, [told, Call(PUT, 2.5)]).problems == [
+    use = Call([2, "t"], 1.0, None, 2.0, 3, [3, "t"])
+    assert check(entries, [use, Call(PUT, 1.5)]).problems == []
+    assert check(entries, [use, Call(PUT, 2.5)]).problems == [
         "phantom: entry 2 contains [1, 0, 0, 60000, b'a', ''], which no client requested"
     ]
 
@@ -178,9 +178,9 @@ def test_reply_matches_only_one_call():
 
 def test_history_with_few_replies_is_inconclusive():
     unknown = Call(PUT, 1.0, (1, 8))
-    assert not check([], []).proves_something
-    assert not check(ENTRIES, [*calls(), unknown, unknown]).proves_something
-    assert check(ENTRIES, [*calls(), unknown]).proves_something
+    assert not check([], []).is_conclusive
+    assert not check(ENTRIES, [*calls(), unknown, unknown]).is_conclusive
+    assert check(ENTRIES, [*calls(), unknown]).is_conclusive
     assert [check(ENTRIES, calls()[:count]).calls for count in (1, 2)] == [1, 2]
 
 
@@ -201,7 +201,7 @@ def test_commands_of_connection_are_applied_in_order():
     swapped = [Call(what, 1.0, connection=5) for what in (USE, A, B)]
     assert check(entries, swapped).problems == [
         "order: entry 2 contains [1, 0, 0, 60000, b'a', ''], "
-        "but the next request of its connection was [2, 't']"
+        "but the next request on its connection was [2, 't']"
     ]
     refused = [1, 0, 0, 60_000, b"refused, and the connection was lost with the answer", ""]
     assert (

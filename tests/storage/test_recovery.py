@@ -598,7 +598,7 @@ def test_foreign_segment_is_rejected_and_not_changed():
     machine.disk.files[other] = machine.disk.files.pop(later)
     refused("does not match the file name")
     machine.disk.files[path + ".log"] = machine.disk.files.pop(other)
-    refused("invalid name of a log segment")
+    refused("invalid log segment name")
 
 
 def test_segment_that_does_not_follow_the_previous_one_is_corruption():
@@ -657,7 +657,7 @@ def test_vote_file_older_than_the_log_is_rejected():
     machine.disk.crash()
     for slot, data in old.items():
         machine.disk.files[f"{DATA}/{slot}"].cached[:] = data
-    with pytest.raises(CorruptionError, match="the vote file is an old copy"):
+    with pytest.raises(CorruptionError, match="the vote file is stale"):
         machine.start()
 
 

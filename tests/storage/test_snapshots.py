@@ -100,7 +100,7 @@ def test_node_starts_from_its_snapshot_and_later_entries():
     opened = machine.power_cycle()
     assert (opened.base.index, opened.base.term) == (8, 1)
     assert [item.index for item in opened.entries] == [9, 10]
-    assert opened.older == [(5, 1)]
+    assert opened.retained_runs == [(5, 1)]
     assert list(machine.store.snapshots.pieces()) == PIECES
     assert "found a snapshot" in opened.notes[1].text
     assert machine.disk.names(f"{DATA}/snap") == ["0000000000000008-1.snap"]
@@ -132,7 +132,7 @@ def test_snapshot_of_another_cluster_is_rejected():
     machine.write([entry(1)])
     machine.disk.crash()
     written(machine, b"".join(encode(msgspec.structs.replace(META, cluster="other"), PIECES)))
-    with pytest.raises(StorageError, match="has a snapshot of another cluster"):
+    with pytest.raises(StorageError, match="has a snapshot from another cluster"):
         machine.start()
 
 
@@ -164,7 +164,7 @@ def test_failed_snapshot_keeps_the_log():
         def write(self, path, parts, done):
             done(OSError(errno.ENOSPC, "no space left on device"))
 
-    machine.store.snapshots._copier = Full()
+    machine.store.snapshots._snapshot_writer = Full()
     machine.store.snapshots.take(
         META, lambda: iter(PIECES), ENOUGH, lambda snapshot, why: error.append(why)
     )
@@ -331,7 +331,7 @@ def receive(
     have = 0
     for offset in range(0, len(data), sizes):
         progress: list[int] = []
-        machine.store.snapshots.keep(
+        machine.store.snapshots.store_chunk(
             snapshot, offset, data[offset : offset + sizes], progress.append
         )
         (have,) = progress
@@ -366,13 +366,13 @@ def test_chunk_with_a_wrong_offset_is_not_stored():
     machine.start()
     data = b"".join(encode(META, PIECES))
     progress: list[int] = []
-    keep = machine.store.snapshots.keep
+    store_chunk = machine.store.snapshots.store_chunk
     for offset in (100, 0, 0, 500):
-        keep(of(data), offset, data[offset : offset + 100], progress.append)
+        store_chunk(of(data), offset, data[offset : offset + 100], progress.append)
     assert progress == [0, 100, 100, 100]
     other = Snapshot(9, 1, 5, 5)
-    keep(other, 100, b"x", progress.append)
-    keep(of(data), 0, b"", progress.append)
+    store_chunk(other, 100, b"x", progress.append)
+    store_chunk(of(data), 0, b"", progress.append)
     assert progress[-2:] == [0, 0]  # only one snapshot at a time
 
 
@@ -385,7 +385,9 @@ def test_chunks_received_during_a_write_are_stored_after_it():
     data = b"".join(encode(META, PIECES))
     progress: list[int] = []
     for offset in range(0, 400, 100):
-        machine.store.snapshots.keep(of(data), offset, data[offset : offset + 100], progress.append)
+        machine.store.snapshots.store_chunk(
+            of(data), offset, data[offset : offset + 100], progress.append
+        )
     assert progress == []
     while worker.jobs:
         worker.step()
@@ -399,7 +401,7 @@ def test_damaged_received_snapshot_is_discarded():
     for place in (0, 40, len(whole) - 1):
         data = whole[:place] + bytes([whole[place] ^ 1]) + whole[place + 1 :]
         assert receive(machine, data, of(whole)) == [None]
-        assert not machine.store.snapshots.is_whole(of(whole))
+        assert not machine.store.snapshots.is_complete(of(whole))
     assert receive(machine, whole, of(whole)) == [META]
     assert machine.failures == []
 
@@ -408,7 +410,7 @@ def test_partial_snapshot_of_an_earlier_process_is_removed():
     machine = Machine()
     machine.start()
     data = b"".join(encode(META, PIECES))
-    machine.store.snapshots.keep(of(data), 0, data[:100], lambda have: None)
+    machine.store.snapshots.store_chunk(of(data), 0, data[:100], lambda have: None)
     machine.disk.sync_directory(f"{DATA}/snap")
     assert machine.disk.names(f"{DATA}/snap") == ["received.part"]
     machine.power_cycle()

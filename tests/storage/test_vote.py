@@ -39,7 +39,7 @@ def test_clock_readings_survive_a_power_failure():
     machine.start()
     readings = ClockReadings(3_000, 1_000, 2_000, "boot")
     durable = []
-    machine.store.remember(lambda: durable.append(True), clocks=readings)
+    machine.store.update_identity(lambda: durable.append(True), clocks=readings)
     machine.write(state=HardState(4, 2))
     assert durable
     assert machine.power_cycle().identity.clocks == readings
@@ -104,7 +104,7 @@ def test_damaged_vote_slot_is_repaired_before_the_other_is_overwritten():
             machine = Machine()
             machine.start()
             # The next incarnation is one byte longer, which changes every sector of the record.
-            machine.store.remember(
+            machine.store.update_identity(
                 lambda: None,
                 incarnation=127,
                 peers={number: b"%016d" % number for number in range(60)},

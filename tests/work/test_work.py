@@ -245,9 +245,11 @@ def test_outcomes_of_jobs(function, queue, workers):
     assert workers.notes().count("begun snooze\n") == 2
     assert workers.notes().count("begun retry\n") == 3
     lines = [line.partition("]: ")[2] for line in log.splitlines()]
-    assert any(line.startswith(f"job {jobs['fine']} of {workers.tube}: done, 0.") for line in lines)
     assert any(
-        f"job {jobs['retry']} of {workers.tube}: failed" in line
+        line.startswith(f"job {jobs['fine']} in tube {workers.tube}: done, 0.") for line in lines
+    )
+    assert any(
+        f"job {jobs['retry']} in tube {workers.tube}: failed" in line
         and line.endswith("attempt 2: not yet")
         for line in lines
     )
@@ -306,7 +308,7 @@ def test_shutdown_does_not_count_as_failed_attempt(function, queue, workers):
     workers.wait_for("begun wait forever")
     status, log = workers.stop(process)
     assert (status, queue.peek(job).state, queue.peek(job).attempts) == (1, "ready", 0), log
-    assert f"job {job} of {workers.tube}: released because the worker is stopping, " in log
+    assert f"job {job} in tube {workers.tube}: released because the worker is stopping, " in log
     if function.endswith("async"):
         assert "cancelled wait forever" in workers.notes()
 
@@ -646,7 +648,7 @@ def test_worker_logs_an_outage_and_resumes(tmp_path, workers):
         while "no node is reachable" not in log:
             log = process.stderr.readline()
         cluster.start(1)
-        while "connected to a node again" not in log:
+        while "reconnected to a node" not in log:
             log = process.stderr.readline()
         with Client(url(cluster)) as queue:
             job = queue.put(workers.tube, "a")

@@ -102,13 +102,13 @@ def _commands_overtake_reserve(original: Any) -> Any:
     return start
 
 
-@mutant("memory of completed commands not released", Session, "answered")
+@mutant("memory of completed commands not released", Session, "reply_received")
 def _memory_not_released(original: Any) -> Any:
-    def answered(self: Session, reply: Any, index: int) -> None:
-        self._gateway.held_bytes += 1
+    def reply_received(self: Session, reply: Any, index: int) -> None:
+        self._gateway.pending_bytes += 1
         original(self, reply, index)
 
-    return answered
+    return reply_received
 
 
 @mutant("read one entry too early", Reads, "run", by_seeds=False)

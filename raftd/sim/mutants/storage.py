@@ -48,7 +48,9 @@ def _term_and_vote_written_separately(original: Any) -> Any:
             vote = changes.pop("voted_for")
             original(self, voted_for=0, **changes)
             if self.identity.term == changes.get("term"):
-                self._clock.callLater(0.05, lambda: self.remember(lambda: None, voted_for=vote))
+                self._clock.callLater(
+                    0.05, lambda: self.update_identity(lambda: None, voted_for=vote)
+                )
             return
         original(self, **changes)
 
