@@ -7,7 +7,7 @@ from typing import Any
 
 import click
 
-from raftd.cli.common import cluster_options, handle_errors
+from raftd.cli.common import cluster_options, find_nodes, handle_errors
 
 _MAX_PROCESSES = 256
 _MAX_THREADS = 1_000
@@ -111,6 +111,8 @@ def work(
         check_subscription(list(tubes) or ["default"], max_reserved)
     except Refused as error:
         raise click.UsageError(str(error)) from None
+    with handle_errors(exits_on_signals=False):
+        find_nodes(url)  # report unreadable credentials before any worker starts
     options = Options(
         url, tubes or ("default",), retry_delay, threads, max_reserved, grace, traceback
     )

@@ -636,6 +636,14 @@ def test_invalid_command_line(arguments: list[str], error: str, workers: Any) ->
     assert "Traceback" not in log
 
 
+@pytest.mark.parametrize("processes", ["1", "2"])
+def test_missing_token_file_is_reported_before_workers_start(processes: str, workers: Any) -> None:
+    workers._url += "?token=missing.token"
+    status, log = workers.wait(workers.start("tasks:work", "--processes", processes))
+    assert status == 1
+    assert log == "raftd: cannot read the token from token=FILE: No such file or directory\n"
+
+
 def test_worker_logs_an_outage_and_resumes(tmp_path, workers):
     with LocalCluster(tmp_path, 1) as cluster:
         cluster.leader()
