@@ -138,7 +138,8 @@ class Script:
         for node, process in sorted(self.cluster.processes.items()):
             status = process.node.status()
             self.output.append(
-                f"node {node}: {status['role']} in term {status['term']}, leader {status['leader']}, applied {status['applied-index']}"
+                f"node {node}: {status['role']} in term {status['term']}, leader "
+                f"{status['leader']}, applied {status['applied-index']}"
             )
 
     def do_jobs(self, node: str) -> None:

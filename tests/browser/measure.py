@@ -35,7 +35,10 @@ ROUND_S = 4.0
 PUT_ROUNDS = 15
 IDLE_S = 20.0
 _BATCH = 1_000
-_IS_COMPLETE = "document.querySelector('main h1') && !document.querySelector('main').textContent.includes('Loading …')"
+_IS_COMPLETE = (
+    "document.querySelector('main h1') && "
+    "!document.querySelector('main').textContent.includes('Loading …')"
+)
 VIEWS = ("#/", "#/tubes", "#/tube/t-00077", "#/nodes")
 
 
@@ -114,7 +117,8 @@ def measure_first_paints(cluster: ProcessCluster, node: int) -> None:
                 )
                 page.context.close()
             click.echo(
-                f"{view:15} first paint {statistics.median(paints):4.0f} ms, complete page {statistics.median(complete):4.0f} ms"
+                f"{view:15} first paint {statistics.median(paints):4.0f} ms, complete page "
+                f"{statistics.median(complete):4.0f} ms"
             )
         browser.close()
 
@@ -136,7 +140,8 @@ def measure_updates(cluster: ProcessCluster, node: int) -> None:
     size = sum(value for _, value in counts)
     each_ms = (with_pages - without_pages) * 1000 / (PAGES * IDLE_S)
     click.echo(
-        f"an update takes {each_ms:.1f} ms of the node's processor time ({PAGES} pages, {IDLE_S:.0f} s) and has {size / max(1, count) / 1024:.0f} KiB"
+        f"an update takes {each_ms:.1f} ms of the node's processor time ({PAGES} pages, "
+        f"{IDLE_S:.0f} s) and has {size / max(1, count) / 1024:.0f} KiB"
     )
     host, port = cluster.address(node, "http")
     connection = http.client.HTTPConnection(host, port)
@@ -186,7 +191,8 @@ def main(tubes: int, jobs: int) -> None:
                     reader.stop()
         without_pages, with_pages = (statistics.median(rates[mode]) for mode in ("without", "with"))
         click.echo(
-            f"puts/s of 64 connections: {without_pages:,.0f} without pages, {with_pages:,.0f} with {PAGES} pages ({with_pages / without_pages - 1:+.1%}); all: {rates}"
+            f"puts/s of 64 connections: {without_pages:,.0f} without pages, {with_pages:,.0f} "
+            f"with {PAGES} pages ({with_pages / without_pages - 1:+.1%}); all: {rates}"
         )
 
 

@@ -80,7 +80,9 @@ def test_new_job_appears_without_a_reload(cluster, queue, open_page):
     page = open_page(get_origin(cluster, 1), "#/tube/seen")
     page.get_by_text("The tube does not exist").wait_for()
     page.evaluate(
-        """() => new MutationObserver(() => { if (document.querySelector(".tiles")) window.seen ??= Date.now(); })
+        """() => new MutationObserver(() => {
+            if (document.querySelector(".tiles")) window.seen ??= Date.now();
+        })
             .observe(document.getElementById("page"), { childList: true, subtree: true })"""
     )
     before = time.time() * 1000
@@ -449,7 +451,9 @@ def test_memory_of_an_open_page_is_bounded(cluster, queue, open_page):
             """async (times) => {
                 const { live, state } = await import("/page/app.js");
                 for (let round = 0; round < times; round += 1) {
-                    live.handlers.summaryReceived({ ...state.summary, tubes: structuredClone(state.summary.tubes) });
+                    live.handlers.summaryReceived({
+                        ...state.summary, tubes: structuredClone(state.summary.tubes),
+                    });
                     if (round % 100 === 0) await new Promise(requestAnimationFrame);
                 }
             }""",

@@ -15,7 +15,10 @@ from raftd.client.tls import TlsFiles
 CONFIG = """
 cluster: demo
 data: d
-nodes: {1: {host: a, peer: 1, client: 2}, 2: {host: "::1", peer: 3, client: 4}, 3: {host: c, peer: 5}}
+nodes:
+  1: {host: a, peer: 1, client: 2}
+  2: {host: "::1", peer: 3, client: 4}
+  3: {host: c, peer: 5}
 """
 TLS = "tls: {ca: ca.pem, certificate: 'node {node}.pem', key: '{node}.key'}\n"
 #: Commands that read only files, or start their own nodes.

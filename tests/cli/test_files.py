@@ -251,7 +251,8 @@ def test_job_prints_the_history_of_a_job(stopped_node):
     text = run("job", "1", *config_option(stopped_node)).stdout.splitlines()
     assert (
         text[-1]
-        == "(the log starts with the first entry of the cluster; the newest entries may not be committed)"
+        == "(the log starts with the first entry of the cluster; the newest entries may not be "
+        "committed)"
     )
     unknown = run("job", "99", *config_option(stopped_node))
     assert (unknown.returncode, unknown.stdout) == (1, "")
@@ -345,12 +346,14 @@ def test_encrypted_backup_requires_its_passphrase(stopped_node, tmp_path):
     without = run("restore", encrypted, *new_node)
     assert (
         without.stderr
-        == f"raftd: {encrypted} is encrypted: specify its passphrase with --passphrase-file. Nothing was changed\n"
+        == f"raftd: {encrypted} is encrypted: specify its passphrase with --passphrase-file. "
+        "Nothing was changed\n"
     )
     wrong = run("restore", encrypted, *new_node, "--passphrase-file", str(tmp_path / "wrong"))
     assert (
         wrong.stderr
-        == f"raftd: {encrypted}: the passphrase is wrong, or the file is damaged. Nothing was changed\n"
+        == f"raftd: {encrypted}: the passphrase is wrong, or the file is damaged. Nothing was "
+        "changed\n"
     )
     plain = run(
         "restore",
@@ -361,7 +364,8 @@ def test_encrypted_backup_requires_its_passphrase(stopped_node, tmp_path):
     )
     assert (
         plain.stderr
-        == f"raftd: {stopped_node / 'backup'} is not encrypted: omit --passphrase-file. Nothing was changed\n"
+        == f"raftd: {stopped_node / 'backup'} is not encrypted: omit --passphrase-file. Nothing "
+        "was changed\n"
     )
     assert (
         run(

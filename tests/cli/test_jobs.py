@@ -238,8 +238,8 @@ def test_tube_policy_can_be_set_shown_and_removed(raftd, queue, tube, tmp_path):
     )
     version = queue.policy(tube).version
     assert (
-        output
-        == f"{tube}:  # version {version}\n  max_attempts: 3\n  backoff: [1.0, 60.0]\n  dead_letter: {tube}.dead\n"
+        output == f"{tube}:  # version {version}\n  max_attempts: 3\n  backoff: [1.0, 60.0]\n"
+        f"  dead_letter: {tube}.dead\n"
     )
     assert raftd("tube", "show", tube) == output
     assert f"it now has version {version}" in get_error(
@@ -397,7 +397,10 @@ def test_tube_apply_applies_all_policies_or_none(raftd, queue, tube, tmp_path):
     )
     file = tmp_path / "policies.yaml"
     file.write_text(f"{tube}1: {{max_jobs: 9, ttl_s: 60}}\n{tube}2: null\n{tube}4:\n  rate: 2.5\n")
-    difference = f"{tube}1:\n  -max_jobs: 1\n  +ttl_s: 60.0\n  +max_jobs: 9\n{tube}2:\n  -max_jobs: 2\n{tube}4:\n  +rate: 2.5\n"
+    difference = (
+        f"{tube}1:\n  -max_jobs: 1\n  +ttl_s: 60.0\n  +max_jobs: 9\n{tube}2:\n  -max_jobs: 2\n"
+        f"{tube}4:\n  +rate: 2.5\n"
+    )
     result = run("tube", "apply", file, "--dry-run")
     assert (result.returncode, result.stdout, result.stderr) == (2, difference, "")
     assert queue.policy(f"{tube}1").policy.max_jobs == 1

@@ -47,9 +47,15 @@ def test_pipe_gets_all_replies(cluster):
     stats, _ = run_in_pipe(cluster, b"stats\n")
     assert stats.startswith(b"OK ")
     assert b"\ncurrent-jobs-ready: 0\n" in stats
-    commands = b"use pipe\r\nput 0 0 60 5\r\nhel\nx\r\nput 5 0 60\nno size given\n\nwatch pipe\npeek-ready\nreserve\nreserve-with-timeout 1\nnonsense\n"
+    commands = (
+        b"use pipe\r\nput 0 0 60 5\r\nhel\nx\r\nput 5 0 60\nno size given\n\nwatch pipe\n"
+        b"peek-ready\nreserve\nreserve-with-timeout 1\nnonsense\n"
+    )
     output, _ = run_in_pipe(cluster, commands)
-    pattern = rb"USING pipe\nINSERTED (\d+)\nINSERTED (\d+)\nWATCHING 2\nFOUND \1 5\r\nhel\nx\r\nRESERVED \1 5\r\nhel\nx\r\nRESERVED \2 13\r\n"
+    pattern = (
+        rb"USING pipe\nINSERTED (\d+)\nINSERTED (\d+)\nWATCHING 2\nFOUND \1 5\r\nhel\nx\r\n"
+        rb"RESERVED \1 5\r\nhel\nx\r\nRESERVED \2 13\r\n"
+    )
     assert re.fullmatch(pattern + rb"no size given\r\nUNKNOWN_COMMAND\n", output)
     assert run_in_pipe(cluster, b"") == (b"", b"")
     assert run_in_pipe(cluster, b"list-tube-used\nquit\nstats\n") == (b"USING default\n", b"")
@@ -150,7 +156,10 @@ def test_pipe_connects_to_a_node_of_the_url():
 
 
 def test_closed_output_ends_the_console(cluster):
-    command = f"printf 'stats\\n%.0s' $(seq 200) | {' '.join(RAFTD)} console {format_address(cluster)} | head -n 1"
+    command = (
+        f"printf 'stats\\n%.0s' $(seq 200) | {' '.join(RAFTD)} console {format_address(cluster)} "
+        "| head -n 1"
+    )
     result = subprocess.run(
         ["bash", "-c", f"set -o pipefail; {command}"], capture_output=True, timeout=60, check=False
     )
@@ -326,7 +335,10 @@ def test_console_reconnects_to_another_node(tmp_path):
 
 
 def test_replies_are_parsed_from_parts_of_any_size():
-    data = b"INSERTED 1\r\nRESERVED 7 4\r\na\r\nb\r\nOK 2\r\n{}\r\nFOUND 8 0\r\n\r\nOK x\r\nDELETED\r\n"
+    data = (
+        b"INSERTED 1\r\nRESERVED 7 4\r\na\r\nb\r\nOK 2\r\n{}\r\nFOUND 8 0\r\n\r\nOK x\r\n"
+        b"DELETED\r\n"
+    )
     expected = [
         b"INSERTED 1\r\n",
         b"RESERVED 7 4\r\na\r\nb\r\n",

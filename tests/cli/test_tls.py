@@ -22,8 +22,14 @@ from raftd.server.certificates import read_crls, uris_in
 
 # Removed functions of pyOpenSSL or cryptography would break TLS with a later version.
 pytestmark = pytest.mark.filterwarnings("error::DeprecationWarning")
-CONFIG = "cluster: demo\ndata: d\nnodes:\n  1: {host: 127.0.0.1, peer: 7}\n  2: {host: queue.example, peer: 8}\n"
-TLS = "tls: {ca: tls/ca.pem, certificate: 'tls/node-{node}.pem', key: 'tls/node-{node}.key', crl: tls/crl.pem}\n"
+CONFIG = (
+    "cluster: demo\ndata: d\nnodes:\n  1: {host: 127.0.0.1, peer: 7}\n"
+    "  2: {host: queue.example, peer: 8}\n"
+)
+TLS = (
+    "tls: {ca: tls/ca.pem, certificate: 'tls/node-{node}.pem', key: 'tls/node-{node}.key', crl: "
+    "tls/crl.pem}\n"
+)
 
 
 @pytest.fixture
@@ -40,10 +46,14 @@ def run_tls(line: str) -> Result:
 def test_init_creates_all_certificates_and_overwrites_no_files(directory):
     result = run_tls("init -c c.yaml")
     assert result.exit_code == 0, result.output
-    names = "  ca: tls/ca.pem\n  certificate: tls/node-{node}.pem\n  key: tls/node-{node}.key\n  crl: tls/crl.pem\n"
+    names = (
+        "  ca: tls/ca.pem\n  certificate: tls/node-{node}.pem\n  key: tls/node-{node}.key\n"
+        "  crl: tls/crl.pem\n"
+    )
     assert (
         result.output
-        == f"Created certificates for the nodes 1, 2 in tls. Add to the configuration file:\n\ntls:\n{names}"
+        == "Created certificates for the nodes 1, 2 in tls. Add to the configuration file:\n\n"
+        f"tls:\n{names}"
     )
     modes = {path.name: path.stat().st_mode & 0o777 for path in (directory / "tls").iterdir()}
     assert {name for name, mode in modes.items() if mode == 0o600} == {
@@ -309,7 +319,8 @@ def test_errors_for_missing_and_invalid_files(directory):
     assert "does not match any certificate in" in run_tls("client me -c c.yaml").output
     assert (
         run_tls("check -c c.yaml").output
-        == "raftd: c.yaml has no `tls`: run `raftd tls init` to create certificates, and add the settings that it prints\n"
+        == "raftd: c.yaml has no `tls`: run `raftd tls init` to create certificates, and add the "
+        "settings that it prints\n"
     )
     (directory / "odd.yaml").write_text(CONFIG.replace("queue.example", "a..b"))
     assert "invalid host name" in run_tls("init -c odd.yaml -d odd").output

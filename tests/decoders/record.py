@@ -98,9 +98,12 @@ class _Client(Client):
 
 
 _COMMANDS = (
-    b"use mail\r\nput 5 0 60 5\r\nhello\r\nput 1 2 3 0\r\n\r\nwatch mail\r\nreserve-with-timeout 0\r\nstats\r\n",
-    b"reserve-job 1\r\nrelease 1 7 0\r\nreserve\r\ntouch 1\r\nbury 1 3\r\nkick 10\r\nkick-job 1\r\npeek 1\r\npeek-ready\r\n",
-    b"peek-delayed\r\npeek-buried\r\npause-tube mail 0\r\nstats-job 1\r\nstats-tube mail\r\nlist-tubes\r\nlist-tube-used\r\n",
+    b"use mail\r\nput 5 0 60 5\r\nhello\r\nput 1 2 3 0\r\n\r\nwatch mail\r\n"
+    b"reserve-with-timeout 0\r\nstats\r\n",
+    b"reserve-job 1\r\nrelease 1 7 0\r\nreserve\r\ntouch 1\r\nbury 1 3\r\nkick 10\r\n"
+    b"kick-job 1\r\npeek 1\r\npeek-ready\r\n",
+    b"peek-delayed\r\npeek-buried\r\npause-tube mail 0\r\nstats-job 1\r\nstats-tube mail\r\n"
+    b"list-tubes\r\nlist-tube-used\r\n",
     b"list-tubes-watched\r\nignore default\r\ndelete 1\r\nnonsense\r\nput 0 0 0 70000\r\n"
     + b"x" * 300
     + b"\r\nquit\r\n",

@@ -362,7 +362,11 @@ SCRIPT = """
 from tests.jobs.test_machine import *
 queue = Queue()
 for number in range(40):
-    queue.do(c.Use(number % 7, "tube%d" % (number % 5)), c.Watch(number % 3, "tube%d" % (number % 4)), put(number % 7, delay=number % 3 * 700))
+    queue.do(
+        c.Use(number % 7, "tube%d" % (number % 5)),
+        c.Watch(number % 3, "tube%d" % (number % 4)),
+        put(number % 7, delay=number % 3 * 700),
+    )
     queue.do(c.Reserve(number % 3, 500), later=300)
 print(queue.machine.digest())
 """

@@ -20,7 +20,7 @@ from tests.node.test_loop import started
 
 @pytest.mark.parametrize("change", ["add", "remove"])
 def test_disconnected_leader_replies_to_its_own_client(change):
-    """It stepped down and received no more messages, so it never reported the outcome."""
+    """The leader stepped down and received no further messages, so it reported no outcome."""
     cluster = started()
     leader = cluster.leader
     others = set(cluster.config.voters) - {leader}

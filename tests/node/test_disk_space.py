@@ -85,7 +85,7 @@ def test_put_after_disk_space_entry_in_log_is_rejected():
 
 
 def test_inactive_node_counts_as_low_on_disk_space():
-    """With one of three nodes down and one low, committed entries would fill the low one."""
+    """With one of three nodes down, new entries would fill up the node that is low on disk."""
     cluster = started()
     leader = cluster.leader
     others = [node for node in cluster.config.voters if node != leader]

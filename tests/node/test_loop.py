@@ -1006,7 +1006,7 @@ def test_batch_does_not_exceed_step_budget(ask, monkeypatch):
 
 
 def test_many_clients_that_stop_waiting_do_not_create_expensive_entry():
-    """Each of them waits for a thousand tubes, which makes the touch that ends the wait expensive."""
+    """Each reserve waits on a thousand tubes, so the touch that ends the wait is expensive."""
     cluster = started()
     node = cluster[cluster.leader]
     clients = [Client(cluster, node.config.node) for _ in range(80)]

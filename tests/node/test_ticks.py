@@ -72,7 +72,7 @@ def test_idle_time_does_not_delay_election():
 
 
 def test_suspended_process_counts_only_expected_ticks():
-    """Its election timeout must not end immediately: it may have unread messages of the leader."""
+    """The node must not time out immediately: it may have unread messages from the leader."""
     cluster = started()
     cluster.run(300)
     before = {node: cluster[node].raft.tick_count for node in (1, 2, 3)}
@@ -98,7 +98,7 @@ def steps_down_after_ms(gap_ms: int) -> int:
         cluster.run(1)
         if not cluster[leader].raft.is_leader:
             return passed_ms
-    raise AssertionError("it leads for ever")
+    raise AssertionError("the leader never stepped down")
 
 
 def test_earlier_tick_does_not_lose_idle_ticks():

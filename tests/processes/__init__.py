@@ -1,1 +1,1 @@
-"""Tests with whole processes: `twistd raftd` as a user starts it, and SIGKILL as a machine failure."""
+"""Tests that run real `twistd raftd` processes, with SIGKILL simulating machine failure."""

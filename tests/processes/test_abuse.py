@@ -116,7 +116,8 @@ def test_leader_keeps_leadership_under_abuse(tmp_path, capsys, kind):
             growth_mb = memory_mb(cluster.running[leader], "VmHWM") - memory_before_mb
         print_result(
             capsys,
-            f"{kind}, {count} connections, {seconds:g} s: {result}; memory grew by {growth_mb:.0f} MB; another client completed {served} cycles",
+            f"{kind}, {count} connections, {seconds:g} s: {result}; memory grew by "
+            f"{growth_mb:.0f} MB; another client completed {served} cycles",
         )
         assert max_mb is None or growth_mb < max_mb
         if after == before:
@@ -160,7 +161,8 @@ def test_leader_serves_64_busy_and_2000_idle_connections(tmp_path, capsys):
         cycles = sum(result.latencies.values()) / result.seconds
         print_result(
             capsys,
-            f"{idle} idle connections: {memory_before_mb:.0f} MB before, {with_idle:.0f} MB with them, {1024 * (with_idle - memory_before_mb) / idle:.1f} KB each; "
+            f"{idle} idle connections: {memory_before_mb:.0f} MB before, {with_idle:.0f} MB with "
+            f"them, {1024 * (with_idle - memory_before_mb) / idle:.1f} KB each; "
             f"{busy} busy connections: {cycles:,.0f} cycles/s",
         )
         assert int(stats["current-connections"]) >= idle

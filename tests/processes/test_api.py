@@ -55,7 +55,10 @@ def open_waiting_reserve(cluster: ProcessCluster, node: int, seconds: float) -> 
     """Return a connection whose reserve request waits for a job."""
     body = json.dumps({"tubes": ["t"], "timeout_s": seconds}).encode()
     connection = socket.create_connection(cluster.address(node, "http"), timeout=10)
-    head = b"POST /v1/reserve HTTP/1.1\r\nHost: x\r\nContent-Type: application/json\r\nContent-Length: %d\r\n\r\n"
+    head = (
+        b"POST /v1/reserve HTTP/1.1\r\nHost: x\r\nContent-Type: application/json\r\n"
+        b"Content-Length: %d\r\n\r\n"
+    )
     connection.sendall(head % len(body) + body)
     return connection
 

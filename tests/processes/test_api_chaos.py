@@ -178,7 +178,8 @@ def test_http_jobs_are_worked_exactly_once_while_nodes_are_killed(tmp_path, caps
     retries = sum(client.retries for client in (*producers, *workers))
     with capsys.disabled():
         print(
-            f"\n  {SECONDS} s over HTTP, {kills} nodes killed: {len(put_ids)} jobs put and worked, {retries} requests repeated, 0 lost, 0 worked twice"
+            f"\n  {SECONDS} s over HTTP, {kills} nodes killed: {len(put_ids)} jobs put and "
+            f"worked, {retries} requests repeated, 0 lost, 0 worked twice"
         )
 
 

@@ -165,7 +165,8 @@ def test_expensive_commands_do_not_delay_other_clients(name, nodes, tmp_path, ca
         is_second_pass_cheap = result.cpu_s[1] <= NOISE * result.cpu_s[0] + NOISE_S
         print_result(
             capsys,
-            f"{name} on {nodes}: `stats` took up to {result.longest_stats_ms:.0f} ms, including {result.longest_work_ms:.0f} ms of work "
+            f"{name} on {nodes}: `stats` took up to {result.longest_stats_ms:.0f} ms, including "
+            f"{result.longest_work_ms:.0f} ms of work "
             f"(limit {max_ms:.0f}); "
             f"passes used {', '.join(f'{cost:.2f}' for cost in result.cpu_s)} s of processor",
         )
@@ -210,7 +211,8 @@ def test_closing_the_sessions_of_a_killed_node_does_not_delay_the_leader(tmp_pat
         max_ms = WORK_MS * slowness()
         print_result(
             capsys,
-            f"a node dies with 200 sessions of 1,000 tubes: up to {work_ms:.0f} ms of work (limit {max_ms:.0f})",
+            f"a node dies with 200 sessions of 1,000 tubes: up to {work_ms:.0f} ms of work (limit "
+            f"{max_ms:.0f})",
         )
         if kept_leadership and work_ms <= max_ms:
             return
@@ -245,6 +247,7 @@ def test_closing_many_waiting_reads_is_cheap(tmp_path, capsys):
         work_ms = get_longest_work_ms(cluster, survivor)
         print_result(
             capsys,
-            f"closing 2,000 waiting reads: {used_s:.2f} s of processor time, up to {work_ms:.0f} ms of work at a time",
+            f"closing 2,000 waiting reads: {used_s:.2f} s of processor time, up to {work_ms:.0f} "
+            "ms of work at a time",
         )
         assert used_s < 2 * slowness()

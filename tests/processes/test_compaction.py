@@ -64,7 +64,8 @@ def test_disk_usage_is_bounded_and_a_restart_loads_the_snapshot(tmp_path, capsys
         assert "found a snapshot of the state" in read_log(cluster, 1)
     with capsys.disabled():
         print(
-            f"\n  20 MB of jobs put and deleted: the data directory had up to {largest / 1e6:.1f} MB"
+            f"\n  20 MB of jobs put and deleted: the data directory had up to {largest / 1e6:.1f} "
+            "MB"
         )
 
 

@@ -375,7 +375,8 @@ def test_data_directory_of_another_cluster_prevents_the_start(tmp_path):
         write_config(tmp_path / "c.yaml")  # a cluster of one node with the same directory
         assert_start_fails(
             tmp_path,
-            "belongs to node 1 of cluster 'test' with the nodes 1, 2, 3, but the configuration is for node 1 of 't'",
+            "belongs to node 1 of cluster 'test' with the nodes 1, 2, 3, but the configuration is "
+            "for node 1 of 't'",
         )
 
 

@@ -109,7 +109,8 @@ def test_puts_are_rejected_before_the_disk_is_full(tmp_path, small_disks, capsys
         assert all(client_of_node_3.reserve_and_delete(id) for id in kept)
     with capsys.disabled():
         print(
-            f"\n  {len(ids)} jobs of {len(BODY)} bytes on 32 MiB; {min_free_bytes / MEBI:.1f} MiB were free when puts were rejected"
+            f"\n  {len(ids)} jobs of {len(BODY)} bytes on 32 MiB; {min_free_bytes / MEBI:.1f} MiB "
+            "were free when puts were rejected"
         )
 
 

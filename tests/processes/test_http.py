@@ -155,7 +155,8 @@ def test_root_is_the_dashboard_and_unknown_paths_are_404(tmp_path):
         (b"GET /" + b"a" * 20_000 + b" HTTP/1.1\r\n\r\n", 400),
         (b"OPTIONS * HTTP/1.1\r\nConnection: close\r\n\r\n", 400),
         (
-            b"POST /v1/tubes/t/jobs HTTP/1.1\r\nContent-Length: 99999999\r\nExpect: 100-continue\r\n\r\n",
+            b"POST /v1/tubes/t/jobs HTTP/1.1\r\nContent-Length: 99999999\r\n"
+            b"Expect: 100-continue\r\n\r\n",
             413,
         ),
     ],
@@ -203,7 +204,8 @@ def test_invalid_requests_do_not_stop_the_node_or_log_a_traceback(tmp_path):
             + b"40000\r\n"
             + b"x" * 0x40000
             + b"\r\n",
-            b"PUT /topic HTTP/1.1\r\nContent-Type: multipart/form-data\r\nContent-Length: 3\r\n\r\nabc",
+            b"PUT /topic HTTP/1.1\r\nContent-Type: multipart/form-data\r\n"
+            b"Content-Length: 3\r\n\r\nabc",
             b"POST /message/%ff%00 HTTP/1.1\r\nContent-Length: 0\r\n\r\n",
             b"GET /message/%ff%00%0d%0a HTTP/1.1\r\n\r\n",
         ):
@@ -256,5 +258,6 @@ def test_1000_slow_clients_do_not_cause_an_election(tmp_path, capsys):
                 connection.close()
     with capsys.disabled():
         print(
-            f"\n  1,000 slow HTTP clients for 12 s: another client completed {served} cycles, no election"
+            f"\n  1,000 slow HTTP clients for 12 s: another client completed {served} cycles, no "
+            "election"
         )

@@ -141,7 +141,8 @@ def test_single_node_cluster_grows_by_a_join(tmp_path: Path):
         ),
         (
             ["--line", "11300"],
-            "--line requires --join, and cannot be combined with --config: set it in the configuration file instead",
+            "--line requires --join, and cannot be combined with --config: set it in the "
+            "configuration file instead",
         ),
     ],
 )

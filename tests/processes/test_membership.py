@@ -127,7 +127,8 @@ def test_members_are_added_replaced_and_removed_under_load(tmp_path, capsys):
         missing = load.missing()
     with capsys.disabled():
         print(
-            f"\n  from 3 to 5 nodes, one replaced, back to 3, 3 changes of leadership: {len(load.acknowledged)} jobs acknowledged, "
+            "\n  from 3 to 5 nodes, one replaced, back to 3, 3 changes of leadership: "
+            f"{len(load.acknowledged)} jobs acknowledged, "
             f"{len(missing)} lost, longest put gap {gap * 1000:.0f} ms"
         )
     assert not missing

@@ -37,7 +37,7 @@ pytestmark = pytest.mark.skipif(
 
 
 class Server:
-    """One of the two servers, with its connections and its ids of the jobs of a stream."""
+    """One of the two servers, with its connections and its job ids for a stream."""
 
     def __init__(self, port: int) -> None:
         self.port = port
@@ -378,7 +378,8 @@ def test_all_commands_before_a_half_close_get_replies(servers):
     for server in servers:
         with socket.create_connection(("127.0.0.1", server.port), timeout=10) as client:
             client.sendall(
-                b"put 1 0 100 1\r\na\r\nuse t\r\nreserve\r\ndelete 999999999\r\nreserve\r\nlist-tube-used\r\n"
+                b"put 1 0 100 1\r\na\r\nuse t\r\nreserve\r\ndelete 999999999\r\nreserve\r\n"
+                b"list-tube-used\r\n"
             )
             client.shutdown(socket.SHUT_WR)
             received = b""

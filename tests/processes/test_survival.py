@@ -41,7 +41,8 @@ def test_no_job_is_lost_when_the_leader_is_killed_under_load(tmp_path, capsys):
     with capsys.disabled():
         doubled = load.count_duplicates()
         print(
-            f"\n  leader killed 3 times: {len(load.acknowledged)} jobs acknowledged, {len(missing)} lost, {doubled} deleted twice, "
+            f"\n  leader killed 3 times: {len(load.acknowledged)} jobs acknowledged, "
+            f"{len(missing)} lost, {doubled} deleted twice, "
             f"longest put gaps {', '.join(f'{gap:.2f} s' for gap in gaps)}"
         )
     assert not missing
@@ -90,7 +91,8 @@ def test_acknowledged_jobs_survive_the_failure_of_all_nodes(tmp_path, capsys):
                 reserved.clear()
     with capsys.disabled():
         print(
-            f"\n  all killed at once: {len(load.acknowledged)} jobs acknowledged, {len(reserved)} found afterwards"
+            f"\n  all killed at once: {len(load.acknowledged)} jobs acknowledged, {len(reserved)} "
+            "found afterwards"
         )
     assert set(load.acknowledged) <= set(reserved.values())
 
@@ -133,7 +135,8 @@ def test_leader_commits_many_puts_with_one_fsync(tmp_path, capsys):
             raise AssertionError("leadership changed in each of three measurements")
     with capsys.disabled():
         print(
-            f"\n  64 closed-loop connections on three nodes: {puts} puts, {fsyncs} fsyncs of the leader, {puts / fsyncs:.1f} puts each"
+            f"\n  64 closed-loop connections on three nodes: {puts} puts, {fsyncs} fsyncs of the "
+            f"leader, {puts / fsyncs:.1f} puts each"
         )
     assert puts / fsyncs >= 4
 

@@ -50,7 +50,8 @@ def test_leadership_is_transferred_by_command_and_at_a_stop_under_load(tmp_path,
         missing = load.missing()
     with capsys.disabled():
         print(
-            f"\n  leadership transferred twice and at a stop ({stops[0]:.2f} s): {len(load.acknowledged)} jobs acknowledged, {len(missing)} lost, "
+            f"\n  leadership transferred twice and at a stop ({stops[0]:.2f} s): "
+            f"{len(load.acknowledged)} jobs acknowledged, {len(missing)} lost, "
             f"longest put gaps {', '.join(f'{gap * 1000:.0f} ms' for gap in gaps)}"
         )
     assert not missing

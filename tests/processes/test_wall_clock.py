@@ -41,7 +41,10 @@ def test_wall_clock_difference_is_reported(tmp_path):
         leader = cluster.leader()
         follower = 3 - leader
         direction = "ahead of" if follower == 2 else "behind"
-        text = rf"this node's wall clock is (90\.|89\.9)\d* s {direction} that of node {leader}, the leader"
+        text = (
+            rf"this node's wall clock is (90\.|89\.9)\d* s {direction} that of node {leader}, the "
+            r"leader"
+        )
         wait_for(lambda: re.search(text, cluster.log(follower)), what="a warning")
         ahead_s = get_metrics(cluster, follower)["raftd_clock_ahead_seconds", ()]
         assert abs(abs(ahead_s) - 90) < 0.5

@@ -326,7 +326,7 @@ def test_r27_node_being_removed_leads_until_a_restarted_voter_has_the_removal():
 
 
 def test_r27_restarted_node_being_removed_campaigns():
-    """It was no voter yet in the configuration that it knows to be committed after the restart."""
+    """After the restart, the node is not yet a voter in its last committed configuration."""
     cluster = Cluster(1)
     cluster.elect(1)
     join(cluster, 2)

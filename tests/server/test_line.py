@@ -112,8 +112,10 @@ class LineListenerTests(SynchronousTestCase):
 
     def test_replies_keep_order_of_pipelined_commands(self) -> None:
         self.expect(
-            b"put 0 0 9 1\r\na\r\nnonsense\r\nput 0 0 9 1\r\nb\r\nuse \r\nreserve\r\nreserve-with-timeout 0\r\ndelete 1\r\ndelete 7\r\n",
-            b"INSERTED 1\r\nUNKNOWN_COMMAND\r\nINSERTED 2\r\nBAD_FORMAT\r\nRESERVED 1 1\r\na\r\nRESERVED 2 1\r\nb\r\nDELETED\r\nNOT_FOUND\r\n",
+            b"put 0 0 9 1\r\na\r\nnonsense\r\nput 0 0 9 1\r\nb\r\nuse \r\nreserve\r\n"
+            b"reserve-with-timeout 0\r\ndelete 1\r\ndelete 7\r\n",
+            b"INSERTED 1\r\nUNKNOWN_COMMAND\r\nINSERTED 2\r\nBAD_FORMAT\r\nRESERVED 1 1\r\na\r\n"
+            b"RESERVED 2 1\r\nb\r\nDELETED\r\nNOT_FOUND\r\n",
         )
 
     def test_waiting_reserve_delays_later_commands(self) -> None:

@@ -232,7 +232,8 @@ service.startService()
 
 def talk():
     import socket
-    with socket.create_connection(("127.0.0.1", service.config.address(1).line), timeout=30) as client:
+    address = ("127.0.0.1", service.config.address(1).line)
+    with socket.create_connection(address, timeout=30) as client:
         for step[0] in (0, -3600, 3600):
             client.sendall(b"put 0 1 60 1\\r\\nx\\r\\nreserve-with-timeout 20\\r\\n")
             asked, got = time.monotonic(), b""

@@ -352,7 +352,7 @@ class CertificateFileTests(SynchronousTestCase):
         self.assertLess(certificates.left_s, 7_201)
 
     def test_authorities_of_same_cluster_have_different_names(self) -> None:
-        """With the same name, the revocation list of one would apply to the other."""
+        """If two authorities shared a name, each one's revocation list would apply to both."""
         self.assertNotEqual(
             self.authority.certificate.subject, new_authority("t", 9).certificate.subject
         )

@@ -63,30 +63,54 @@ def test_seeds_detect_sample_of_mutants(name):
 
 
 CAUGHT_BY = {
-    "job delivered to a detached session": attempts.test_session_without_a_connection_receives_no_jobs,
-    "occurrence put by each leader": schedules.test_each_occurrence_is_put_once_despite_leader_changes,
+    "job delivered to a detached session": (
+        attempts.test_session_without_a_connection_receives_no_jobs
+    ),
+    "occurrence put by each leader": (
+        schedules.test_each_occurrence_is_put_once_despite_leader_changes
+    ),
     "cycle of dead letter tubes accepted": policies.test_cycles_of_dead_letter_tubes_are_rejected,
-    "size limit of dead letter tubes ignored": policies.test_a_dead_job_is_buried_if_the_dead_letter_tube_is_full,
-    "snapshot removes a matching log tail": raft.test_r29_log_with_the_last_entry_of_the_snapshot_stays,
+    "size limit of dead letter tubes ignored": (
+        policies.test_a_dead_job_is_buried_if_the_dead_letter_tube_is_full
+    ),
+    "snapshot removes a matching log tail": (
+        raft.test_r29_log_with_the_last_entry_of_the_snapshot_stays
+    ),
     "received snapshot without a directory fsync": lambda: crash_states.check_all(
         crash_states.crash_points(crash_states.snapshot_received), Random(1)
     ),
-    "whole durable log acknowledged": replication.test_r10_identical_entries_do_not_truncate_the_log,
+    "whole durable log acknowledged": (
+        replication.test_r10_identical_entries_do_not_truncate_the_log
+    ),
     "truncated configuration stays in effect": membership.test_r24_truncated_change_is_undone,
-    "log time estimate decreases": elections.test_log_time_estimate_follows_a_slower_leader_without_decreasing,
+    "log time estimate decreases": (
+        elections.test_log_time_estimate_follows_a_slower_leader_without_decreasing
+    ),
     "leader does not wait for a log time estimate": lambda: (
         elections.test_log_time_estimate_takes_precedence_over_wall_clocks(True)
     ),
     "wiped disk accepted": node.test_r28_wiped_disk_is_refused_by_member_that_never_connected,
-    "directory ids not replicated": node.test_r28_wiped_disk_is_refused_by_member_that_never_connected,
+    "directory ids not replicated": (
+        node.test_r28_wiped_disk_is_refused_by_member_that_never_connected
+    ),
     "kick without a step limit": budget.test_kicks_of_an_entry_share_its_steps_and_each_kicks_a_job,
     "unlimited loop iteration": node.test_loop_iteration_ends_when_entry_budget_is_exhausted,
-    "incarnation used before it is durable": node.test_new_incarnation_is_not_used_before_it_is_durable,
+    "incarnation used before it is durable": (
+        node.test_new_incarnation_is_not_used_before_it_is_durable
+    ),
     "clients not notified after a snapshot": node.test_clients_of_node_that_installs_snapshot,
-    "tubes to dispatch missing from the snapshot": budget.test_remaining_tubes_are_dispatched_in_order_after_a_restore,
-    "remaining tubes dispatched in the wrong order": budget.test_remaining_tubes_are_dispatched_in_order,
-    "closed gateway accepts commands": node.test_clients_of_closed_gateway_are_notified_over_several_iterations,
-    "new session mistaken for the old one": client_core.test_new_session_is_recognized_by_its_number,
+    "tubes to dispatch missing from the snapshot": (
+        budget.test_remaining_tubes_are_dispatched_in_order_after_a_restore
+    ),
+    "remaining tubes dispatched in the wrong order": (
+        budget.test_remaining_tubes_are_dispatched_in_order
+    ),
+    "closed gateway accepts commands": (
+        node.test_clients_of_closed_gateway_are_notified_over_several_iterations
+    ),
+    "new session mistaken for the old one": (
+        client_core.test_new_session_is_recognized_by_its_number
+    ),
     "read one entry too early": node.test_read_waits_until_read_index_is_applied,
     "replaced entries sent from the disk": raft.test_replaced_entries_from_the_disk_are_not_sent,
 }

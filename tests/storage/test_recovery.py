@@ -384,7 +384,8 @@ def test_missing_newest_segment_is_detected(starts):
     for _ in range(2):
         with pytest.raises(
             CorruptionError,
-            match=rf"segment {starts}, which the vote file mentions, is missing. The last segment is {starts - 1}",
+            match=rf"segment {starts}, which the vote file mentions, is missing. The last segment "
+            rf"is {starts - 1}",
         ):
             machine.start()
 

@@ -479,7 +479,8 @@ def test_failed_process_is_restarted(queue, workers):
         ("tasks:work_async",),
         (
             "--exec",
-            "sh -c 'read text; echo begun $text >> notes; until grep -q end notes; do sleep 1; done'",
+            "sh -c 'read text; echo begun $text >> notes; until grep -q end notes; do sleep 1; "
+            "done'",
         ),
     ],
 )
@@ -552,7 +553,10 @@ def command(*code: str) -> str:
 
 def test_command_reads_the_body_and_completes_with_status_0(queue, workers):
     job = queue.put(workers.tube, "the body")
-    show = 'print(sys.stdin.read(), *[os.environ["RAFTD_" + n] for n in ("JOB", "TUBE", "ATTEMPTS")], file=open("notes", "a"))'
+    show = (
+        'print(sys.stdin.read(), *[os.environ["RAFTD_" + n] for n in ("JOB", "TUBE", '
+        '"ATTEMPTS")], file=open("notes", "a"))'
+    )
     process = workers.start("--exec", command("import os, sys", show))
     workers.wait_for(f"the body {job} {workers.tube} 0")
     wait_for(lambda: are_deleted(queue, job), 20, "the job is deleted")

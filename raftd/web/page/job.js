@@ -51,7 +51,7 @@ export function jobView(id) {
       !job && errorText(problem),
       job && [actions(job), properties(job), h("h2", {}, "Body"), body(job, view)],
       h("h2", {}, "History"),
-      history ? events(history) : quiet("This node has no events of this job."),
+      history ? events(history) : quiet("This node has no events for this job."),
       h("p", {}, button("Refresh", view.reload)),
     ];
   };
@@ -242,7 +242,7 @@ function events(history) {
       ],
       rows: [...history.events].reverse(),
       key: (event) => `${event.entry}.${event.number}`,
-      empty: "This node has no events of this job.",
+      empty: "This node has no events for this job.",
     }),
     quiet(`This node has the events since log entry ${history.known_from}.`),
   ];

@@ -210,7 +210,7 @@ function charts(series) {
 }
 
 function leaderChanges(roles) {
-  if (!roles.length) return quiet("None since the start of this node.");
+  if (!roles.length) return quiet("None since this node started.");
   const describeChange = ({ role, leader, term, reason }) => {
     if (role === "leader") return `this node became leader in term ${term}: ${reason}`;
     if (leader) return `node ${leader} became leader in term ${term}`;

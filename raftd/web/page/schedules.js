@@ -97,7 +97,7 @@ function actions({ name, schedule: { tube }, is_paused: isPaused }) {
   };
   const remove = () => openDialog({
     title: `Remove schedule ${name}?`,
-    text: "Existing jobs of the schedule stay.",
+    text: "Existing jobs are not affected.",
     verb: "Remove",
     isDangerous: true,
     act: async () => {

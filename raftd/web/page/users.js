@@ -28,7 +28,7 @@ export function usersView() {
       : h(
           "p",
           {},
-          "Authentication is disabled: every client can do everything. ",
+          "Authentication is disabled: every client has full access. ",
           h("code", {}, "raftd init"),
           " creates the first user.",
         ),
