@@ -1,7 +1,7 @@
 """Fill a node with one of everything that its version knows.
 
-Nothing ends by itself for 100 years. Run by the Python of the released version for what only its
-own client can do: `python fill.py STEP URL BACKUP_COMMAND`.
+Nothing expires for 100 years. Steps that need the released client run under that version's Python:
+`python fill.py STEP URL BACKUP_COMMAND`.
 """
 
 from __future__ import annotations
@@ -19,8 +19,11 @@ Call = Callable[..., list[Any]]
 
 
 def fill_queue(call: Call, line: Callable[[bytes], object]) -> None:
-    """What level 1 knows. `call(method, path, body, headers)`: an HTTP call that must succeed;
-    `line(lines)`: commands on one connection of the line listener, which then closes."""
+    """Create the objects that feature level 1 supports.
+
+    `call(method, path, body, headers)` makes an HTTP request that must succeed. `line(lines)` sends
+    commands on a new line protocol connection, and then closes it.
+    """
 
     def put(tube: str, *jobs: object, **headers: str) -> list[int]:
         named = {name.replace("_", "-"): value for name, value in headers.items()}
@@ -46,7 +49,7 @@ def fill_queue(call: Call, line: Callable[[bytes], object]) -> None:
             call("POST", f"/v1/jobs/{id}/bury", {**held, "priority": 4})
     call("POST", f"/v1/jobs/{id}/kick")
     call("POST", "/v1/tubes/later/kick", {"count": 1})
-    line(b"watch later\r\nignore default\r\nreserve-with-timeout 0\r\n")  # and given back
+    line(b"watch later\r\nignore default\r\nreserve-with-timeout 0\r\n")  # released on close
     put("paused", {"body": "not now"})
     call("POST", "/v1/tubes/paused/pause", {"seconds": CENTURY_S})
     for topic in ("news", "empty"):
@@ -55,7 +58,7 @@ def fill_queue(call: Call, line: Callable[[bytes], object]) -> None:
 
 
 def fill_after_snapshot(call: Call) -> None:
-    """Changes of what the snapshot has, and new jobs."""
+    """Modify objects that are in the snapshot, and put new jobs."""
     (job,) = call("POST", "/v1/reserve", {"tubes": ["mail"]})[1]["jobs"]
     call("DELETE", f"/v1/jobs/{job['id']}?token={job['token']}")
     body = [{"body": "after the snapshot", "priority": 1}, {"body": "", "delay_s": CENTURY_S}]
@@ -65,7 +68,7 @@ def fill_after_snapshot(call: Call) -> None:
 
 
 def fill_policies(queue: Any) -> None:
-    """What level 4 adds: policies, dead letters, unique keys, results, schedules."""
+    """Create policies, dead letters, unique keys, results and schedules (feature level 4)."""
     queue.set_policies(
         {
             "tried": {"max_attempts": 1, "dead_letter": "dead"},
