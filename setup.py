@@ -49,6 +49,7 @@ setup(
             "greenstalk>=2.1",
             "celery>=5.7",
             "dramatiq>=2.2",
+            "taskiq>=0.13",
             "pytest-twisted>=1.14",
             "pytest-xdist>=3.6",
             "pytest-cov>=6",
