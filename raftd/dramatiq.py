@@ -8,10 +8,13 @@ A queue is a tube, and a message is a job. Delayed messages wait in the queue, n
 from __future__ import annotations
 
 import time
+from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
-from threading import Event
+from itertools import count
+from threading import Event, Lock
 from uuid import uuid4
+from weakref import WeakSet
 
 from dramatiq import Broker, Consumer, Message, MessageProxy, Middleware
 from dramatiq.errors import ConnectionClosed, DecodeError, QueueJoinTimeout, QueueNotFound
@@ -31,6 +34,13 @@ _PRIORITY = 65_536
 _PRIORITY_STEP = 1_000
 _MAX_PREFETCH = 1_000
 _JOIN_INTERVAL_S = 0.05
+#: Number of consumers that share a client. A client can have 16 subscriptions, including those
+#: whose cancellation has not reached the cluster yet.
+_CONSUMERS_PER_CLIENT = 8
+
+#: Open consumers by URL and number of the client.
+_consumers: defaultdict[tuple[str | None, int], WeakSet[_Consumer]] = defaultdict(WeakSet)
+_consumers_lock = Lock()
 
 
 @contextmanager
@@ -142,7 +152,13 @@ class _Consumer(Consumer):
         self._logger = broker.logger
         self._timeout_s = timeout_s
         self._arrived = Event()
-        self._jobs = broker.client.jobs(queue, prefetch=min(prefetch, _MAX_PREFETCH))
+        url = broker.url
+        with _consumers_lock:
+            number = next(n for n in count() if len(_consumers[url, n]) < _CONSUMERS_PER_CLIENT)
+            self._others = _consumers[url, number]
+            self._others.add(self)
+            client = Client.shared(url, number)
+        self._jobs = client.jobs(queue, prefetch=min(prefetch, _MAX_PREFETCH))
         self._jobs.on_arrival(self._arrived.set)
 
     def __next__(self) -> _Message | None:
@@ -186,3 +202,4 @@ class _Consumer(Consumer):
 
     def close(self) -> None:
         self._jobs.stop()
+        self._others.discard(self)

@@ -87,6 +87,17 @@ def test_priority_and_flush(broker, raftd):
     broker.join("flushed", timeout=10)
 
 
+def test_worker_can_consume_many_queues(broker, worker):
+    names, done = {f"queue-{number}" for number in range(40)}, set()
+
+    def work(name):
+        done.add(name)
+
+    for name in names:
+        dramatiq.actor(work, broker=broker, actor_name=name, queue_name=name).send(name)
+    wait_for(lambda: done == names)
+
+
 def test_queues_must_be_declared(broker):
     with pytest.raises(dramatiq.QueueNotFound):
         broker.consume("undeclared")
