@@ -84,7 +84,6 @@ class RaftdBroker(Broker):
 
     def enqueue(self, message: Message, *, delay: int | None = None) -> Message:
         """Put a message, which becomes ready after `delay` milliseconds."""
-        self._check(message.queue_name)
         self.emit_before("enqueue", message, delay)
         priority = _PRIORITY - _PRIORITY_STEP * (message.options.get("broker_priority") or 0)
         with _convert_errors():
@@ -99,7 +98,6 @@ class RaftdBroker(Broker):
         return message
 
     def consume(self, queue_name: str, prefetch: int = 1, timeout: int = 30_000) -> Consumer:
-        self._check(queue_name)
         return _Consumer(self, queue_name, prefetch, timeout / 1000)
 
     def flush(self, queue_name: str) -> None:

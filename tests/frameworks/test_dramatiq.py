@@ -98,6 +98,16 @@ def test_worker_can_consume_many_queues(broker, worker):
     wait_for(lambda: done == names)
 
 
-def test_queues_must_be_declared(broker):
+def test_messages_can_be_sent_to_actors_of_other_programs(broker):
+    broker.enqueue(dramatiq.Message("undeclared", "remote", (), {}, {}))
+    assert broker.get_declared_queues() == set()  # or local workers would consume the queue
+    consumer = broker.consume("undeclared", timeout=100)
+    message = wait_for(lambda: next(consumer))
+    assert message.actor_name == "remote"
+    consumer.ack(message)
+    consumer.close()
+
+
+def test_only_declared_queues_can_be_joined(broker):
     with pytest.raises(dramatiq.QueueNotFound):
-        broker.consume("undeclared")
+        broker.join("undeclared")
