@@ -98,6 +98,25 @@ def _parse_eta(headers: dict[str, Any]) -> datetime | None:
     return None
 
 
+def _find_url(connection: Any) -> str:
+    """Return the current URL of a connection of kombu. Raises ValueError.
+
+    When kombu switches to an alternate URL, it splits that URL into scheme, host and port. It would
+    fail at this point for URLs with several nodes or with parameters.
+    """
+    for url in connection.alt:
+        if url.startswith("raftd") and not re.fullmatch(r"[^,?]+:\d+/?", url):
+            raise ValueError(
+                f"invalid alternate URL {without_secrets(url)!r}: must have one HOST:PORT and no "
+                "parameters; list all nodes in one URL instead, such as raftd://a,b,c:11301"
+            )
+    host = connection.hostname
+    if not connection.port or "://" in host:
+        return host
+    scheme = "raftds" if connection.transport_cls == "raftds" else "raftd"
+    return f"{scheme}://{f'[{host}]' if ':' in host else host}:{connection.port}"
+
+
 class QoS(virtual.QoS):
     """The unacknowledged messages of a channel."""
 
@@ -352,7 +371,7 @@ class Transport(virtual.Transport):
     recoverable_channel_errors = ()
 
     def establish_connection(self) -> Transport:
-        url = self.client.hostname
+        url = _find_url(self.client)
         number = next(n for n in count() if len(_connections[url, n]) < _CONNECTIONS_PER_CLIENT)
         self._others = _connections[url, number]
         self._others.add(self)

@@ -11,9 +11,9 @@ import pytest
 
 kombu = pytest.importorskip("kombu", reason="requires kombu: pip install 'raftd[celery]'")
 
-from raftd.bench.local import wait_for  # noqa: E402
+from raftd.bench.local import free_ports, wait_for  # noqa: E402
 from raftd.client import Client, Unreachable  # noqa: E402
-from raftd.kombu import from_tube, to_tube  # noqa: E402
+from raftd.kombu import _find_url, from_tube, to_tube  # noqa: E402
 
 
 @pytest.fixture
@@ -42,10 +42,24 @@ def bodies(messages):
 
 
 def test_unreachable_cluster_is_reported():
-    with kombu.Connection("raftd://127.0.0.1:1", connect_timeout=0.2) as connection:
+    (port,) = free_ports(1)
+    with kombu.Connection(f"raftd://127.0.0.1:{port}", connect_timeout=0.2) as connection:
         with pytest.raises(Unreachable):
             connection.transport.establish_connection()
         assert Unreachable in connection.recoverable_connection_errors
+
+
+@pytest.mark.parametrize("url", ["raftd://b:2", "raftds://b:2", "raftd://[::1]:2"])
+def test_alternate_url_keeps_its_port_and_tls(url):
+    connection = kombu.Connection(f"raftd://a:1;{url}")
+    connection.maybe_switch_next()
+    assert _find_url(connection) == _find_url(connection.clone()) == url
+
+
+@pytest.mark.parametrize("url", ["raftd://b", "raftd://b:2,c:3", "raftds://b:2?ca=ca.pem"])
+def test_unusable_alternate_url_is_rejected_before_a_failover(url):
+    with pytest.raises(ValueError, match="list all nodes in one URL"):
+        _find_url(kombu.Connection(f"raftd://a:1;{url}"))
 
 
 def test_messages_are_received_by_priority(connection):
