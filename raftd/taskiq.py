@@ -9,11 +9,13 @@ Tasks can have the labels `delay` (seconds) and `priority` (lower numbers run fi
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator
+from functools import partial
 from uuid import uuid4
 
+from msgspec import structs
 from taskiq import AckableMessage, AsyncBroker, BrokerMessage
 
-from raftd.client import AsyncClient
+from raftd.client import AsyncClient, AsyncJob, calls
 
 
 class RaftdBroker(AsyncBroker):
@@ -51,4 +53,8 @@ class RaftdBroker(AsyncBroker):
 
     async def listen(self) -> AsyncGenerator[AckableMessage, None]:
         async for job in self._client.jobs(self._tube, prefetch=self._prefetch):
-            yield AckableMessage(data=job.body, ack=job.delete)
+            yield AckableMessage(data=job.body, ack=partial(self._acknowledge, job))
+
+    async def _acknowledge(self, job: AsyncJob) -> None:
+        """Delete a job. Wait without a timeout, because Taskiq does not repeat the call."""
+        await self._client._call(structs.replace(calls.deleted(job._reservation), wait_s=None))

@@ -11,7 +11,9 @@ pytest.importorskip("taskiq", reason="requires Taskiq: pip install 'raftd[taskiq
 
 from taskiq.api import run_receiver_task
 
+from raftd.bench.local import LocalCluster
 from raftd.taskiq import RaftdBroker
+from tests.client.test_clients import url
 
 
 def test_tasks_run_after_their_delay_and_are_acknowledged(node_url, raftd):
@@ -39,6 +41,26 @@ def test_tasks_run_after_their_delay_and_are_acknowledged(node_url, raftd):
     asyncio.run(run())
     assert times["late"] - times["now"] > 0.5
     assert raftd.stats("taskiq-test") is None
+
+
+def test_acknowledgement_waits_longer_than_the_timeout_of_the_client(tmp_path):
+    async def run(cluster):
+        broker = RaftdBroker(url(cluster))
+        async with broker:
+            id = await broker._client.put("taskiq", "task")
+            messages = broker.listen()
+            message = await anext(messages)
+            cluster.kill(1)
+            with pytest.MonkeyPatch.context() as patch:
+                patch.setattr(broker._client, "_timeout_s", 0.01)
+                ack = asyncio.create_task(message.ack())
+                await asyncio.sleep(0.2)
+            cluster.start(1)
+            await asyncio.wait_for(ack, 30)
+            assert await broker._client.peek(id) is None
+
+    with LocalCluster(tmp_path, 1, session_timeout_ms=60_000) as cluster:
+        asyncio.run(run(cluster))
 
 
 def test_priorities(node_url, raftd):
