@@ -10,6 +10,7 @@ import time
 from collections import Counter
 from collections.abc import Iterator
 from importlib import import_module
+from pathlib import Path
 
 import pytest
 
@@ -126,3 +127,11 @@ def test_killed_worker_and_leader_lose_no_tasks(celery):
     celery.tasks.record.delay("without-leader")
     _, repeated = celery.wait_for([*texts, "without-leader"])
     assert len(repeated) <= 1
+
+
+@pytest.mark.load
+def test_example_in_the_documentation():
+    example = Path(__file__).parents[2] / "docs/celery_example.py"
+    output = subprocess.check_output([sys.executable, example], text=True)
+    assert "killed the leader" in output
+    assert output.endswith("square(9) = 81\nall 10 tasks are done\n")

@@ -1,0 +1,56 @@
+"""Run Celery tasks on three local nodes, and kill the leader while they are running."""
+
+import os
+import subprocess
+import sys
+import time
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from celery import Celery
+
+from raftd.bench.local import LocalCluster
+from raftd.client import Client
+
+app = Celery("example", backend="rpc://")
+app.conf.broker_transport = "raftd.kombu:Transport"
+app.conf.task_acks_late = True
+app.conf.task_reject_on_worker_lost = True
+app.conf.worker_prefetch_multiplier = 1
+
+
+@app.task(name="square")
+def square(number: int) -> int:
+    time.sleep(0.1)
+    return number * number
+
+
+def run_tasks(cluster: LocalCluster) -> None:
+    results = [square.delay(number) for number in range(10)]
+    for number, result in enumerate(results):
+        print(f"square({number}) = {result.get(timeout=60)}")
+        if number == 3:
+            leader = cluster.leader()
+            cluster.kill(leader)
+            print(f"killed the leader, node {leader}")
+    print(f"all {len(results)} tasks are done")
+
+
+def main() -> None:
+    with TemporaryDirectory() as directory, LocalCluster(Path(directory), 3) as cluster:
+        print(f"started three nodes; node {cluster.leader()} is the leader")
+        addresses = [cluster.address(node, "client") for node in cluster.nodes]
+        url = "raftd://" + ",".join(f"{host}:{port}" for host, port in addresses)
+        os.environ["CELERY_BROKER_URL"] = url  # for this process and the worker
+        command = "-m celery --quiet --app celery_example worker --pool solo"
+        worker = subprocess.Popen([sys.executable, *command.split()], cwd=Path(__file__).parent)
+        try:
+            with Client.shared(url):  # closes the client of Celery before the nodes stop
+                run_tasks(cluster)
+        finally:
+            worker.kill()
+            worker.wait()
+
+
+if __name__ == "__main__":
+    main()
