@@ -1,0 +1,133 @@
+"""Compare brokers of Celery: `python -m tests.frameworks.measure [BROKER ...]`.
+
+Requires redis-server, rabbitmq-server and `pip install redis`.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+import time
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+from statistics import median
+from tempfile import TemporaryDirectory
+
+from celery import Celery
+from kombu import Exchange, Queue
+
+import raftd.kombu  # noqa: F401
+from raftd.bench import servers
+from raftd.bench.local import LocalCluster, free_ports, wait_for
+
+TASKS, ROUNDS, DELAYED, DELAY_S, WAIT_S = 2_000, 3, 100, 2, 240
+
+
+def record(due_s):
+    with open("done", "a") as file:
+        file.write(f"{time.time() - due_s}\n")
+
+
+def create_app(url):
+    app = Celery(broker=url, task_acks_late=True, worker_prefetch_multiplier=16)
+    if url.startswith("amqp"):
+        # With quorum queues, Celery needs a topic exchange for delays.
+        quorum = {"x-queue-type": "quorum"}
+        queue = Queue("celery", Exchange("tasks", "topic"), "celery", queue_arguments=quorum)
+        app.conf.update(task_queues=[queue], broker_transport_options={"confirm_publish": True})
+    return app, app.task(record, name="record", shared=False)
+
+
+@contextmanager
+def run_raftd(directory):
+    """Yield the URL, the process ids, and a function that restarts killed processes."""
+    cluster = LocalCluster(directory, 3)
+    with servers.raftd_server(directory, 3, cluster) as server:
+        hosts = [f"127.0.0.1:{cluster.address(node, 'client')[1]}" for node in cluster.nodes]
+        yield "raftd://" + ",".join(hosts), server.processes(), server.restart
+
+
+@contextmanager
+def run_redis(directory, options=""):
+    (port,) = free_ports(1)
+    command = f"redis-server --bind 127.0.0.1 --port {port} {options}".split()
+    with servers._Processes("Redis", directory, [command]) as server:
+        yield f"redis://127.0.0.1:{port}", [server.running[0].pid], server.restart
+
+
+@contextmanager
+def run_rabbitmq(directory):
+    with servers.rabbitmq_server(directory) as server:
+        yield f"amqp://127.0.0.1:{server.addresses[0][1]}", server.processes(), server.restart
+
+
+BROKERS = {
+    "raftd": run_raftd,
+    "redis": run_redis,
+    "redis-fsync": partial(run_redis, options="--appendonly yes --appendfsync always"),
+    "rabbitmq": run_rabbitmq,
+}
+
+
+@contextmanager
+def run_worker(url):
+    """Yield a function that waits for a number of tasks, and returns all recorded times."""
+    command = [sys.executable, "-m", "tests.frameworks.measure", "--worker", url]
+    environment = {"PYTHONPATH": str(Path(__file__).parents[2])}
+    with TemporaryDirectory() as directory:
+        done = Path(directory, "done")
+        done.touch()
+
+        def wait(count):
+            wait_for(lambda: worker.check() or done.read_text().count("\n") >= count, WAIT_S)
+            return [float(line) for line in done.read_text().split()]
+
+        with servers._Processes("worker", done.parent, [command], [environment]) as worker:
+            yield wait
+            worker.running[0].terminate()
+            worker.running[0].wait(WAIT_S)
+
+
+def measure(url, pids, restart):
+    app, task = create_app(url)
+
+    def send():
+        started_s = time.monotonic()
+        for _ in range(TASKS):
+            task.delay(0)
+        return round(TASKS / (time.monotonic() - started_s))
+
+    app.connection().ensure_connection(timeout=WAIT_S).release()
+    for number in range(1, ROUNDS + 1):
+        rate = send()
+        with run_worker(url) as wait:
+            times = wait(TASKS)
+            print(f"  per second: {rate} sent, {TASKS / (max(times) - min(times)):.0f} run")
+            if number == ROUNDS:
+                for _ in range(DELAYED):
+                    task.apply_async([time.time() + DELAY_S], countdown=DELAY_S)
+                    time.sleep(0.03)
+                late = [1000 * late_s for late_s in wait(TASKS + DELAYED)[TASKS:]]
+                print(f"  late by {min(late):.0f} to {max(late):.0f} ms, median {median(late):.0f}")
+    send()
+    for pid in pids:
+        os.kill(pid, signal.SIGKILL)
+    time.sleep(3)
+    restart()
+    with app.connection().ensure_connection(timeout=WAIT_S) as connection:
+        time.sleep(20 if url.startswith("amqp") else 0)  # queues recover after the port is open
+        kept = app.amqp.queues["celery"](connection).queue_declare().message_count
+    print(f"  lost after SIGKILL: {TASKS - kept} of {TASKS}; load {os.getloadavg()[0]:.1f}")
+
+
+if __name__ == "__main__":
+    if sys.argv[1:2] == ["--worker"]:
+        options = ["--concurrency=2", "--without-mingle", "--without-gossip"]
+        create_app(sys.argv[2])[0].worker_main(["worker", *options])
+    else:
+        for name in sys.argv[1:] or BROKERS:
+            print(name)
+            with TemporaryDirectory() as directory, BROKERS[name](Path(directory)) as broker:
+                measure(*broker)
