@@ -233,6 +233,8 @@ class Channel(virtual.Channel):
             message: dict[str, Any] = loads(job.body)
             properties = message["properties"]
             properties["delivery_tag"] = tag
+            # With its key, the message would be dropped if the program publishes it again.
+            properties.pop("raftd_key", None)
             properties["delivery_info"]["redelivered"] = job.attempts > 0
             # Celery reports expired tasks as revoked.
             if "task" in message["headers"] or time() < properties.get("expires_at", time() + 1):

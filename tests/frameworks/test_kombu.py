@@ -137,6 +137,15 @@ def test_repeated_publish_puts_one_job(connection, raftd):
     assert raftd.stats("repeated").total_jobs == 1
 
 
+def test_received_message_can_be_published_again(connection, raftd):
+    producer = connection.Producer()
+    producer.publish("a", routing_key="again")
+    message = connection.default_channel.basic_get("again")
+    producer.publish("a", routing_key="again", **message.properties)
+    message.ack()
+    assert raftd.peek_next("again") is not None
+
+
 def test_other_jobs_are_buried(connection, raftd):
     id = raftd.put("foreign", "hello")
     assert receive(connection, kombu.Queue("foreign")) == []
