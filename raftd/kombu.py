@@ -378,7 +378,8 @@ class Transport(virtual.Transport):
         self._others = _connections[url, number]
         self._others.add(self)
         self.raftd = Client.shared(url, number)
-        self.raftd.connect(self.client.connect_timeout or 10)
+        # kombu tries alternate URLs only until the same timeout expires.
+        self.raftd.connect((self.client.connect_timeout or 10) / max(1, len(self.client.alt)))
         self._session = self.raftd.session
         self._loop: Any = None
         self._wakeup_reader, self._wakeup_writer = socket.socketpair()

@@ -6,6 +6,7 @@ import os
 import socket
 from contextlib import ExitStack
 from datetime import UTC, datetime, timedelta
+from unittest.mock import patch
 
 import pytest
 
@@ -60,6 +61,16 @@ def test_alternate_url_keeps_its_port_and_tls(url):
 def test_unusable_alternate_url_is_rejected_before_a_failover(url):
     with pytest.raises(ValueError, match="list all nodes in one URL"):
         _find_url(kombu.Connection(f"raftd://a:1;{url}"))
+
+
+def test_alternate_urls_share_the_connect_timeout(node_url):
+    (port,) = free_ports(1)
+    with (
+        kombu.Connection(f"raftd://127.0.0.1:{port};{node_url}", connect_timeout=4) as connection,
+        patch.object(Client, "shared") as shared,
+    ):
+        connection.connect()
+    shared().connect.assert_called_once_with(2)
 
 
 def test_messages_are_received_by_priority(connection):
