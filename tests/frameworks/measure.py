@@ -22,7 +22,7 @@ import raftd.kombu  # noqa: F401
 from raftd.bench import servers
 from raftd.bench.local import LocalCluster, free_ports, wait_for
 
-TASKS, ROUNDS, DELAYED, DELAY_S, WAIT_S = 2_000, 3, 100, 2, 240
+TASKS, ROUNDS, DELAYED, DELAY_S, WAIT_S = 1_000, 3, 100, 2, 240
 
 
 def record(due_s):
@@ -75,7 +75,7 @@ BROKERS = {
 def run_worker(url):
     """Yield a function that waits for a number of tasks, and returns all recorded times."""
     command = [sys.executable, "-m", "tests.frameworks.measure", "--worker", url]
-    environment = {"PYTHONPATH": str(Path(__file__).parents[2])}
+    environment = {"PYTHONPATH": os.pathsep.join(sys.path)}
     with TemporaryDirectory() as directory:
         done = Path(directory, "done")
         done.touch()
