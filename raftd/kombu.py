@@ -98,6 +98,25 @@ def _parse_eta(headers: dict[str, Any]) -> datetime | None:
     return None
 
 
+def _find_url(connection: Any) -> str:
+    """Return the current URL of a connection of kombu. Raises ValueError.
+
+    When kombu switches to an alternate URL, it splits that URL into scheme, host and port. It would
+    fail at this point for URLs with several nodes or with parameters.
+    """
+    for url in connection.alt:
+        if url.startswith("raftd") and not re.fullmatch(r"[^,?]+:\d+/?", url):
+            raise ValueError(
+                f"invalid alternate URL {without_secrets(url)!r}: must have one HOST:PORT and no "
+                "parameters; list all nodes in one URL instead, such as raftd://a,b,c:11301"
+            )
+    host = connection.hostname
+    if not connection.port or "://" in host:
+        return host
+    scheme = "raftds" if connection.transport_cls == "raftds" else "raftd"
+    return f"{scheme}://{f'[{host}]' if ':' in host else host}:{connection.port}"
+
+
 class QoS(virtual.QoS):
     """The unacknowledged messages of a channel."""
 
@@ -214,6 +233,8 @@ class Channel(virtual.Channel):
             message: dict[str, Any] = loads(job.body)
             properties = message["properties"]
             properties["delivery_tag"] = tag
+            # With its key, the message would be dropped if the program publishes it again.
+            properties.pop("raftd_key", None)
             properties["delivery_info"]["redelivered"] = job.attempts > 0
             # Celery reports expired tasks as revoked.
             if "task" in message["headers"] or time() < properties.get("expires_at", time() + 1):
@@ -352,12 +373,13 @@ class Transport(virtual.Transport):
     recoverable_channel_errors = ()
 
     def establish_connection(self) -> Transport:
-        url = self.client.hostname
+        url = _find_url(self.client)
         number = next(n for n in count() if len(_connections[url, n]) < _CONNECTIONS_PER_CLIENT)
         self._others = _connections[url, number]
         self._others.add(self)
         self.raftd = Client.shared(url, number)
-        self.raftd.connect(self.client.connect_timeout or 10)
+        # kombu tries alternate URLs only until the same timeout expires.
+        self.raftd.connect((self.client.connect_timeout or 10) / max(1, len(self.client.alt)))
         self._session = self.raftd.session
         self._loop: Any = None
         self._wakeup_reader, self._wakeup_writer = socket.socketpair()

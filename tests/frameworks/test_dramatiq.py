@@ -87,6 +87,27 @@ def test_priority_and_flush(broker, raftd):
     broker.join("flushed", timeout=10)
 
 
-def test_queues_must_be_declared(broker):
+def test_worker_can_consume_many_queues(broker, worker):
+    names, done = {f"queue-{number}" for number in range(40)}, set()
+
+    def work(name):
+        done.add(name)
+
+    for name in names:
+        dramatiq.actor(work, broker=broker, actor_name=name, queue_name=name).send(name)
+    wait_for(lambda: done == names)
+
+
+def test_messages_can_be_sent_to_actors_of_other_programs(broker):
+    broker.enqueue(dramatiq.Message("undeclared", "remote", (), {}, {}))
+    assert broker.get_declared_queues() == set()  # or local workers would consume the queue
+    consumer = broker.consume("undeclared", timeout=100)
+    message = wait_for(lambda: next(consumer))
+    assert message.actor_name == "remote"
+    consumer.ack(message)
+    consumer.close()
+
+
+def test_only_declared_queues_can_be_joined(broker):
     with pytest.raises(dramatiq.QueueNotFound):
-        broker.consume("undeclared")
+        broker.join("undeclared")
