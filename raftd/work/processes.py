@@ -14,10 +14,12 @@ from queue import Empty, SimpleQueue
 from typing import NoReturn
 
 from raftd.work.options import exit_now
-from raftd.work.signals import PARENT_STOP_SIGNAL, STOP_SIGNALS, signal_name, stop_only_by_parent
+from raftd.work.signals import STOP_SIGNALS, request_stop, signal_name, stop_only_by_parent
 
 #: Time in seconds before a worker process is restarted.
 _RESTART_DELAY_S = 1.0
+#: Maximum wait in seconds. If a signal arrives just before a wait, Python handles it afterwards.
+_MAX_WAIT_S = 1.0
 #: Exit status for a usage error. Restarting would not help, so all workers are stopped.
 USAGE_STATUS = 2
 _SIGNALS = (*STOP_SIGNALS, signal.SIGCHLD)
@@ -50,10 +52,9 @@ class Processes:
             for start_s in [start_s for start_s in self._start_times_s if start_s <= now_s]:
                 self._start_times_s.remove(start_s)
                 self._start()
+            wake_s = min(self._start_times_s, default=now_s + _MAX_WAIT_S)
             try:
-                number = self._signals.get(
-                    timeout=min(self._start_times_s) - now_s if self._start_times_s else None
-                )
+                number = self._signals.get(timeout=wake_s - now_s)
             except Empty:
                 continue
             if number == signal.SIGCHLD:
@@ -136,9 +137,9 @@ class Processes:
         def forward_stop_requests() -> None:
             while os.read(reader, 1):
                 stopping.set()
-                os.kill(os.getpid(), PARENT_STOP_SIGNAL)
+                request_stop()
             if not stopping.is_set():  # the parent process has exited
-                os.kill(os.getpid(), PARENT_STOP_SIGNAL)
+                request_stop()
 
         threading.Thread(target=forward_stop_requests, daemon=True).start()
         try:

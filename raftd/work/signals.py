@@ -10,51 +10,62 @@ from types import FrameType
 
 #: Signals that stop a standalone worker.
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
-#: The only signal that stops a supervised worker. systemd sends SIGTERM to every process, which
-#: would otherwise count as a second signal and make the worker exit immediately.
-PARENT_STOP_SIGNAL = signal.SIGUSR1
 
 _registered: list[int] = []
 _fork_state = threading.local()
-_has_parent = False
+#: Handles the stop requests of the parent process. None in a standalone worker.
+_on_stop_request: Callable[[int], object] | None = None
 
 
 def handle_stop_signals(on_signal: Callable[[int], object]) -> None:
     """Call `on_signal` with the signal number whenever a stop signal arrives.
 
-    Forked child processes use the default signal handlers.
+    `on_signal` must be thread-safe. Forked child processes use the default signal handlers.
     """
-    if _has_parent:
-        _handle(STOP_SIGNALS, lambda number: None)
-        _handle((PARENT_STOP_SIGNAL,), on_signal)
+    global _on_stop_request
+    if _on_stop_request is None:
+        _handle(on_signal)
     else:
-        _handle(STOP_SIGNALS, on_signal)
+        _handle(lambda number: None)
+        _on_stop_request = on_signal
 
 
 def stop_only_by_parent() -> None:
-    """Ignore all stop signals except PARENT_STOP_SIGNAL.
+    """Ignore stop signals, so that only `request_stop` stops this worker.
 
-    Call this before `handle_stop_signals`. The other signals get a no-op handler instead of
-    SIG_IGN, which child processes would inherit.
+    Call this before `handle_stop_signals`. systemd sends SIGTERM to every process, which would
+    otherwise count as a second signal. The signals get a no-op handler instead of SIG_IGN, which
+    child processes would inherit.
     """
-    global _has_parent
-    _has_parent = True
-    _handle(STOP_SIGNALS, lambda number: None)
-    # Until `handle_stop_signals` replaces this handler, the worker has no jobs to finish.
-    signal.signal(PARENT_STOP_SIGNAL, lambda number, frame: os._exit(0))
+    global _on_stop_request
+    _handle(lambda number: None)
+    _on_stop_request = _exit_without_jobs
 
 
-def _handle(numbers: tuple[signal.Signals, ...], on_signal: Callable[[int], object]) -> None:
+def _exit_without_jobs(number: int) -> None:
+    os._exit(0)
+
+
+def request_stop() -> None:
+    """Deliver a stop request from the parent process. Any thread can call this.
+
+    A signal would not be reliable: two pending signals of the same kind are merged.
+    """
+    assert _on_stop_request is not None
+    _on_stop_request(signal.SIGTERM)
+
+
+def _handle(on_signal: Callable[[int], object]) -> None:
     def handler(number: int, frame: FrameType | None) -> None:
         on_signal(number)
 
-    for signum in numbers:
+    for signum in STOP_SIGNALS:
         signal.signal(signum, handler)
     if not _registered:
         os.register_at_fork(
             before=_block_signals, after_in_parent=_restore_mask, after_in_child=_reset_handlers
         )
-    _registered.extend(numbers)
+    _registered.extend(STOP_SIGNALS)
 
 
 def _block_signals() -> None:

@@ -530,6 +530,21 @@ def test_second_signal_to_the_parent_stops_all_processes(queue, workers):
     wait_for(lambda: queue.peek(job).state == "ready", 20, "the job is released")
 
 
+def test_two_signals_in_quick_succession_both_reach_the_processes(queue, workers):
+    """Signals of the same kind merge while the main thread cannot handle them."""
+    (workers.directory / "masked.py").write_text(
+        "import signal\n"
+        "from tasks import work\n"
+        "signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())\n"
+    )
+    queue.put(workers.tube, "wait forever")
+    process = workers.start("masked:work", "--processes", "2", "--grace", "600")
+    workers.wait_for("begun wait forever")
+    process.send_signal(signal.SIGINT)
+    process.send_signal(signal.SIGTERM)
+    assert process.wait(20) in (128 + signal.SIGINT, 128 + signal.SIGTERM)
+
+
 def test_processes_finish_their_jobs_and_exit_with_their_parent(queue, workers):
     jobs = queue.put_many(workers.tube, ["wait a", "wait b"])
     process = workers.start("tasks:work", "--processes", "2")
