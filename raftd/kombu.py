@@ -1,4 +1,4 @@
-"""A transport for kombu, so that Celery can use raftd as its broker.
+"""A kombu transport that lets Celery use raftd as its broker.
 
     app = Celery(broker_url="raftd://a,b,c:11301")   # after `import raftd.kombu`
 
@@ -42,13 +42,13 @@ from raftd.client.url import without_secrets
 
 log = logging.getLogger("raftd.kombu")
 
-#: Number of unacknowledged messages of a channel for which the client sets no limit.
+#: Default and maximum number of unacknowledged messages per channel.
 _PREFETCH = 100
 _MAX_PREFETCH = 1_000
-#: Job priority for the message priority 0, and its decrease for each higher message priority.
+#: Job priority for message priority 0, and the amount subtracted for each higher priority.
 _PRIORITY = 65_536
 _PRIORITY_STEP = 1_000
-#: Delays in seconds of the jobs for bindings. A temporary binding remains at least for this time,
+#: Delays in seconds for the jobs that store bindings. A temporary binding lasts at least this long,
 #: even without a consumer.
 _TEMPORARY_S = 600
 _PERMANENT_S = 100 * 365 * 86_400
@@ -59,12 +59,12 @@ _TRANSIENT = 1
 #: client can have 16 subscriptions.
 _CONNECTIONS_PER_CLIENT = 8
 
-#: Open connections by URL and number of the client.
+#: Open connections by URL and client number.
 _connections: defaultdict[tuple[str, int], WeakSet[Transport]] = defaultdict(WeakSet)
 
 
 def to_tube(name: str) -> str:
-    """Return the tube for a name in kombu, with invalid characters as hexadecimal numbers.
+    """Convert a kombu name to a tube name, escaping invalid characters in hexadecimal.
 
     >>> to_tube("celery@host.pidbox")
     'celery(40)host.pidbox'
@@ -75,7 +75,7 @@ def to_tube(name: str) -> str:
 
 
 def from_tube(tube: str) -> str:
-    """Return the name in kombu for a tube.
+    """Convert a tube name back to a kombu name.
 
     >>> from_tube("celery(40)host.pidbox")
     'celery@host.pidbox'
@@ -90,7 +90,7 @@ def _binding_tube(*names: str) -> str:
 
 
 def _parse_eta(headers: dict[str, Any]) -> datetime | None:
-    """Return the time at which the task of a message is due, or None if it is due now."""
+    """Return the time at which a message's task is due, or None if it is due now."""
     with suppress(TypeError, ValueError):
         eta = datetime.fromisoformat(headers.get("eta") or "")
         # Without a time zone, only the worker can interpret the time, so it receives the task now.
@@ -99,7 +99,7 @@ def _parse_eta(headers: dict[str, Any]) -> datetime | None:
 
 
 def _find_url(connection: Any) -> str:
-    """Return the current URL of a connection of kombu. Raises ValueError.
+    """Return the current URL of a kombu connection. Raises ValueError.
 
     When kombu switches to an alternate URL, it splits that URL into scheme, host and port. It would
     fail at this point for URLs with several nodes or with parameters.
@@ -125,7 +125,7 @@ class QoS(virtual.QoS):
         super().ack(delivery_tag)
 
     def reject(self, delivery_tag: str, requeue: bool = False) -> None:
-        """Bury the job of a message, or return it to the queue after a failed attempt."""
+        """Bury the message's job, or requeue it and record a failed attempt."""
         if requeue:
             self.channel.finish(delivery_tag, calls.failed, "requeued by the worker", 0, False)
         else:
@@ -226,21 +226,21 @@ class Channel(virtual.Channel):
         return False
 
     def _receive(self, job: Job) -> dict[str, Any] | None:
-        """Return the message of a job. Bury invalid messages, and delete expired ones."""
+        """Decode the message in a job. Bury invalid messages, and delete expired ones."""
         tag = f"{job.id}.{job.token}"
         self._unfinished[tag] = job
         try:
             message: dict[str, Any] = loads(job.body)
             properties = message["properties"]
             properties["delivery_tag"] = tag
-            # With its key, the message would be dropped if the program publishes it again.
+            # Remove the idempotency key, or a republished message would be dropped.
             properties.pop("raftd_key", None)
             properties["delivery_info"]["redelivered"] = job.attempts > 0
             # Celery reports expired tasks as revoked.
             if "task" in message["headers"] or time() < properties.get("expires_at", time() + 1):
                 return message
         except (KeyError, TypeError, ValueError) as error:
-            log.error("buried job %d of tube %s: not a message of kombu", job.id, job.tube)
+            log.error("buried job %d in tube %s: not a kombu message", job.id, job.tube)
             self.finish(tag, calls.buried, None, error)
         else:
             self.finish(tag, calls.deleted)
@@ -259,7 +259,7 @@ class Channel(virtual.Channel):
         return message
 
     def finish(self, tag: str, call: Callable[..., calls.Call[None]], *arguments: Any) -> None:
-        """Finish the job of a message, without waiting for the result."""
+        """Finish a message's job without waiting for the result."""
         job = self._unfinished.pop(tag, None)
         if job is None:
             return
@@ -271,7 +271,7 @@ class Channel(virtual.Channel):
         self._client._send(call(job._reservation, *arguments), finished)
 
     def _restore(self, message: Any) -> None:
-        """Release the job of a message when the channel is closed."""
+        """Release a message's job when the channel is closed."""
         self.finish(message.delivery_tag, calls.released, 0, None)
 
     # -- queues and bindings ------------------------------------------------------------------
@@ -331,7 +331,7 @@ class Channel(virtual.Channel):
         return self._empty(to_tube(queue))
 
     def _empty(self, tube: str) -> int:
-        """Delete the ready and delayed jobs of a tube. Return their number."""
+        """Delete the ready and delayed jobs of a tube. Return the number deleted."""
         deleted = 0
         if self._client.stats(tube) is None:
             return deleted
@@ -355,7 +355,7 @@ class Channel(virtual.Channel):
 
 
 class Transport(virtual.Transport):
-    """A connection of kombu. The connections of a process share clients."""
+    """A kombu connection. Connections in the same process share clients."""
 
     Channel = Channel
     can_parse_url = True
