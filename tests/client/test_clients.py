@@ -502,7 +502,8 @@ WORKER = """
 import sys
 from tests.client.faces import FACES
 clients = [make(sys.argv[1]) for make in FACES.values()]
-jobs = [iter(client.jobs(f"{sys.argv[2]}.{face}", prefetch=4)) for face, client in zip(FACES, clients)]
+jobs = [iter(client.jobs(f"{sys.argv[2]}.{face}", prefetch=4))
+        for face, client in zip(FACES, clients)]
 ids = [next(one).id for one in jobs for _ in range(2)]
 for client in clients:
     client.peek(ids[0])  # the node has now read that two jobs are in progress

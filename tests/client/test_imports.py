@@ -15,7 +15,10 @@ from raftd.bench.local import LocalCluster
 from raftd.client import Client, address
 from tests.client.test_clients import url
 
-_SHOW = "import sys; print(' '.join(sorted({{name.partition('.')[0] for name in sys.modules}} | {{n for n in sys.modules if n.startswith('raftd')}})))"
+_SHOW = (
+    "import sys; print(' '.join(sorted({{name.partition('.')[0] for name in sys.modules}} "
+    "| {{n for n in sys.modules if n.startswith('raftd')}})))"
+)
 
 
 @pytest.fixture(scope="module")
@@ -55,7 +58,10 @@ def test_client_imports_no_server_code_and_no_reactor(name, foreign):
 def test_import_time():
     """Compare the fastest of up to seven imports with that of asyncio: a slow machine is slow for
     both."""
-    code = "import sys, time; began = time.perf_counter(); import {}; print(time.perf_counter() - began)"
+    code = (
+        "import sys, time; began = time.perf_counter(); import {}; "
+        "print(time.perf_counter() - began)"
+    )
 
     def import_s(module: str) -> float:
         return float(
