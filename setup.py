@@ -1,4 +1,4 @@
-"""What is installed. Settings of tools stand in pyproject.toml."""
+"""Package definition. Tool settings are in pyproject.toml."""
 
 import re
 from pathlib import Path
@@ -23,7 +23,7 @@ setup(
         "raftd.web": ["page/*"],
     },
     package_dir={"twisted.plugins": "twisted_plugins"},
-    # Without strict mode an editable install would lose the plugin in silence.
+    # Without strict mode, an editable install silently omits the plugin.
     options={"editable_wheel": {"mode": "strict"}},
     install_requires=[
         "Twisted[tls]>=26.4",

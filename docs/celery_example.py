@@ -45,7 +45,7 @@ def main() -> None:
         command = "-m celery --quiet --app celery_example worker --pool solo"
         worker = subprocess.Popen([sys.executable, *command.split()], cwd=Path(__file__).parent)
         try:
-            with Client.shared(url):  # closes the client of Celery before the nodes stop
+            with Client.shared(url):  # closes Celery's client before the nodes stop
                 run_tasks(cluster)
         finally:
             worker.kill()

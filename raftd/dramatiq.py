@@ -29,7 +29,7 @@ from raftd.client import (
     Unreachable,
 )
 
-#: Job priority for `broker_priority` 0, the default, and its decrease for each higher value.
+#: Job priority for `broker_priority` 0 (the default), and the amount subtracted per level.
 _PRIORITY = 65_536
 _PRIORITY_STEP = 1_000
 _MAX_PREFETCH = 1_000
@@ -38,14 +38,14 @@ _JOIN_INTERVAL_S = 0.05
 #: whose cancellation has not reached the cluster yet.
 _CONSUMERS_PER_CLIENT = 8
 
-#: Open consumers by URL and number of the client.
+#: Open consumers by URL and client number.
 _consumers: defaultdict[tuple[str | None, int], WeakSet[_Consumer]] = defaultdict(WeakSet)
 _consumers_lock = Lock()
 
 
 @contextmanager
 def _convert_errors() -> Iterator[None]:
-    """Convert connection errors to ConnectionClosed, after which Dramatiq retries."""
+    """Convert connection errors to ConnectionClosed, so that Dramatiq retries."""
     try:
         yield
     except (Unreachable, OutcomeUnknown, TimedOut) as error:
@@ -101,7 +101,7 @@ class RaftdBroker(Broker):
         return _Consumer(self, queue_name, prefetch, timeout / 1000)
 
     def flush(self, queue_name: str) -> None:
-        """Delete the ready and delayed messages of a queue."""
+        """Delete the ready and delayed messages in a queue."""
         self._check(queue_name)
         with _convert_errors():
             for state in ("ready", "delayed"):
@@ -144,7 +144,7 @@ class _Message(MessageProxy):
 
 
 class _Consumer(Consumer):
-    """A subscription to the messages of a queue."""
+    """A subscription to the messages in a queue."""
 
     def __init__(self, broker: RaftdBroker, queue: str, prefetch: int, timeout_s: float) -> None:
         self._logger = broker.logger
@@ -171,7 +171,7 @@ class _Consumer(Consumer):
             try:
                 return _Message(job)
             except DecodeError as error:
-                self._logger.error("buried job %d: not a message of Dramatiq", job.id)
+                self._logger.error("buried job %d: not a Dramatiq message", job.id)
                 job.bury(error)
                 return None
 
@@ -189,7 +189,7 @@ class _Consumer(Consumer):
             message.job.delete()
 
     def nack(self, message: _Message) -> None:
-        """Bury the job of a message that has failed permanently."""
+        """Bury a message that has failed permanently."""
         with self._handle_errors():
             message.job.bury(message.error)
 

@@ -56,5 +56,5 @@ class RaftdBroker(AsyncBroker):
             yield AckableMessage(data=job.body, ack=partial(self._acknowledge, job))
 
     async def _acknowledge(self, job: AsyncJob) -> None:
-        """Delete a job. Wait without a timeout, because Taskiq does not repeat the call."""
+        """Delete a job. Wait without a timeout, because Taskiq does not retry the call."""
         await self._client._call(structs.replace(calls.deleted(job._reservation), wait_s=None))

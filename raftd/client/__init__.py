@@ -1,6 +1,6 @@
 """Clients of a raftd cluster: `Client` for threads, `AsyncClient` for asyncio, and `TwistedClient`.
 
-They do not import the server. This package imports a class only when it is first used: a program
+They do not import the server. Classes are imported lazily, so a program
 loads only the client that it needs.
 """
 

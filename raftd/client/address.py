@@ -1,4 +1,4 @@
-"""URLs of clusters: raftd://HOST[:PORT],HOST[:PORT],…, or raftds:// with TLS."""
+"""Cluster URLs: raftd://HOST[:PORT],HOST[:PORT],…, or raftds:// with TLS."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ DEFAULT_URL = "raftd://127.0.0.1:11301"
 
 
 def url_or_default(url: str | None) -> str:
-    """Return `url`. If it is None, return $RAFTD_URL, or the URL of the node on this machine.
+    """Return `url`, falling back to $RAFTD_URL and then to the local node if it is None.
 
-    Raises ValueError if `url` is not text.
+    Raises ValueError if `url` is not a string.
     """
     if not isinstance(url, str | None):
         raise ValueError(
@@ -28,7 +28,7 @@ def url_or_default(url: str | None) -> str:
 def parse_addresses(url: str | None) -> list[HostPort]:
     """Return the client listeners in `url`, or in the default URL if it is None.
 
-    A port also applies to the preceding hosts without a port. Raises ValueError.
+    A host without a port uses the next port in the list. Raises ValueError.
 
     >>> parse_addresses("raftd://a,b:1,c:2")
     [('a', 1), ('b', 1), ('c', 2)]

@@ -1,6 +1,6 @@
-"""Validation and conversion of the arguments of client methods.
+"""Validation and conversion of client method arguments.
 
-Values of another type are converted if the result is unambiguous. Otherwise, all functions raise
+Values of other types are converted if the result is unambiguous. Otherwise, all functions raise
 Refused, with the name of the argument in the message.
 """
 
@@ -53,7 +53,7 @@ def milliseconds(name: str, seconds: float) -> int:
 def tubes(names: Iterable[str | Iterable[str]]) -> list[str]:
     """Return a flat list of tube names, by default `["default"]`. Items can be lists of names.
 
-    For a number, which is probably a timeout, the message explains how to specify a timeout.
+    A number was probably meant as a timeout, so the error message suggests `timeout=`.
     """
     found: list[str] = []
     for name in names or ("default",):

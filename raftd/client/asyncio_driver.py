@@ -1,4 +1,4 @@
-"""The I/O of the client for asyncio."""
+"""I/O driver for the asyncio client."""
 
 from __future__ import annotations
 
@@ -10,18 +10,18 @@ from typing import Any, Self, TypeVar
 from raftd.addresses import format_address
 from raftd.client.calls import Call
 from raftd.client.core import Reservation, Subscription
-from raftd.client.driver import CLOSE_S, Driver
+from raftd.client.driver import CLOSE_TIMEOUT_S, Driver
 from raftd.client.errors import Unreachable
 from raftd.client.retry import Retry
 from raftd.client.tls import why
 
 T = TypeVar("T")
 
-_CONNECT_S = 2.0
+_CONNECT_TIMEOUT_S = 2.0
 
 
 class AsyncSubscription(Subscription):
-    """A subscription whose event `changed` wakes waiting tasks."""
+    """A subscription whose `changed` event wakes waiting tasks."""
 
     def __init__(self, tubes: list[str], prefetch: int, concurrency: int) -> None:
         self.changed = asyncio.Event()
@@ -29,7 +29,7 @@ class AsyncSubscription(Subscription):
 
 
 class AsyncDriver(Driver):
-    """The I/O of a client. It is bound to the event loop in which it is first used."""
+    """An I/O driver bound to the event loop in which it is first used."""
 
     def __init__(
         self,
@@ -42,7 +42,7 @@ class AsyncDriver(Driver):
     ) -> None:
         super().__init__(url, name=name, timeout=timeout, retry=retry, cluster=cluster)
         if self._tls is not None:
-            self._tls.context()  # report unusable files at once; each connection reads them again
+            self._tls.context()  # fail early on unusable files; each connection reloads them
         self._loop: asyncio.AbstractEventLoop | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._transport: asyncio.Transport | None = None
@@ -54,7 +54,7 @@ class AsyncDriver(Driver):
         await self._end(keeps_jobs=False)
 
     async def __aenter__(self) -> Self:
-        self._begin_loop()
+        self._bind_loop()
         return self
 
     async def __aexit__(
@@ -80,7 +80,7 @@ class AsyncDriver(Driver):
         self.core.close(self._now_s, done, keeps_jobs)
         self._flush()
         try:
-            async with asyncio.timeout(CLOSE_S):
+            async with asyncio.timeout(CLOSE_TIMEOUT_S):
                 await ended.wait()
         except TimeoutError:
             pass
@@ -100,7 +100,7 @@ class AsyncDriver(Driver):
         """Send a request and return its result."""
         if self._stopped:
             raise Unreachable("the client is closed")
-        future: asyncio.Future[Any] = self._begin_loop().create_future()
+        future: asyncio.Future[Any] = self._bind_loop().create_future()
 
         def done(reply: Any) -> None:
             if not future.done():
@@ -122,7 +122,7 @@ class AsyncDriver(Driver):
         return call.parse(reply)
 
     def _subscribe(self, tubes: list[str], prefetch: int, concurrency: int) -> AsyncSubscription:
-        self._begin_loop()
+        self._bind_loop()
         subscription = AsyncSubscription(tubes, prefetch, concurrency)
         self.core.subscribe(subscription, self._now_s)
         self._flush()
@@ -152,7 +152,7 @@ class AsyncDriver(Driver):
         used = self._transport.get_extra_info("socket") if self._transport is not None else None
         return int(used.fileno()) if used is not None else -1
 
-    def _begin_loop(self) -> asyncio.AbstractEventLoop:
+    def _bind_loop(self) -> asyncio.AbstractEventLoop:
         loop = asyncio.get_running_loop()
         if self._loop is None:
             self._loop = loop
@@ -183,7 +183,7 @@ class AsyncDriver(Driver):
         assert self._loop is not None
         host, port = self.core.address
         try:
-            async with asyncio.timeout(_CONNECT_S):
+            async with asyncio.timeout(_CONNECT_TIMEOUT_S):
                 context = self._tls.context() if self._tls is not None else None
                 await self._loop.create_connection(
                     lambda: _Connection(self), host, port, ssl=context

@@ -1,4 +1,4 @@
-"""The requests of all clients and the meaning of their replies. Times are in seconds."""
+"""Request builders and reply parsers shared by all clients. Times are in seconds."""
 
 from __future__ import annotations
 
@@ -45,15 +45,15 @@ from raftd.wire.policy import PolicyDocument as PolicyDocument
 from raftd.wire.policy import TubePolicy as TubePolicy
 from raftd.wire.policy import parse_document, to_document, to_policy
 from raftd.wire.schedule import ScheduleDocument as ScheduleDocument
-from raftd.wire.schedule import parse_document as document_from_schedule
-from raftd.wire.schedule import to_document as document_of_plan
+from raftd.wire.schedule import parse_document as parse_schedule
+from raftd.wire.schedule import to_document as plan_to_document
 from raftd.wire.schedule import to_plan
 
-#: Message of the error if no node confirms `detach`.
+#: Error message used when no node confirms `detach`.
 DETACH_UNCONFIRMED = "no node has confirmed the detach; the jobs may have been released"
 PRIORITY = 65_536
 TTR_S = 60.0
-#: Maximum number of jobs of one `reserve_many`. It sends several requests, because a single large
+#: Maximum number of jobs per `reserve_many` call. It sends several requests, because a single large
 #: command would delay other clients.
 RESERVED_JOBS = 1_000
 _FINGERPRINT_BYTES = 16
@@ -64,7 +64,7 @@ Method = TypeVar("Method", bound=Callable[..., object])
 
 
 def accepts_job(method: Method) -> Method:
-    """Accept the former name `job` of the parameter `id` of a method."""
+    """Accept `job` as a legacy alias for a method's `id` parameter."""
 
     @wraps(method)
     def call(*arguments: object, job: int | None = None, **named: object) -> object:
@@ -74,7 +74,7 @@ def accepts_job(method: Method) -> Method:
 
 
 def accepts_which(method: Method) -> Method:
-    """Accept the former name `which` of the parameter `selection` of a method."""
+    """Accept `which` as a legacy alias for a method's `selection` parameter."""
 
     @wraps(method)
     def call(
@@ -88,10 +88,10 @@ def accepts_which(method: Method) -> Method:
 class Call(msgspec.Struct, Generic[T], frozen=True):
     """A request to the cluster.
 
-    `operation` is an operation, or a function that creates a read request with the id that is
-    passed to it. `parse` converts the reply to the result of the call, or raises an exception.
-    `wait_s` is the maximum time in seconds that the cluster waits for a job, or None for no limit.
-    `reservation` is the reserved job that the operation changes, if any.
+    `operation` is an operation, or a function that creates a read request from a request id.
+    `parse` converts the reply to the result of the call, or raises an exception. `wait_s` is the
+    maximum time in seconds that the cluster waits for a job, or None for no limit. `reservation` is
+    the reserved job that the operation changes, if any.
     """
 
     operation: operations.Operation | Callable[[int], w.Request]
@@ -103,7 +103,7 @@ class Call(msgspec.Struct, Generic[T], frozen=True):
 class Stats(msgspec.Struct, frozen=True):
     """Statistics of a tube.
 
-    `bytes` is the total size of the job bodies, `pause_left` the remaining time of a pause in
+    `bytes` is the total size of the job bodies, `pause_left` the remaining pause time in
     seconds, and `policy_version` the version of the policy, or 0 if the tube has no policy.
     """
 
@@ -129,7 +129,7 @@ class _Body:
 
     @property
     def text(self) -> str:
-        """The body as UTF-8. Raises UnicodeDecodeError."""
+        """The body decoded as UTF-8. Raises UnicodeDecodeError."""
         return self.body.decode()
 
     @property
@@ -159,7 +159,7 @@ class JobInfo(_Body, msgspec.Struct, frozen=True):
     """A job and its state. Times are in seconds.
 
     `left` is the remaining delay or time to run, `attempts` the number of failed attempts, and
-    `error` the error of the last one.
+    `error` the most recent error.
 
     If a policy has declared the job dead, `death` is the reason: `attempts`, `expired` or
     `overflow`. `origin` is the tube in which it died, `death_attempts` the number of failed
@@ -194,22 +194,22 @@ class JobInfo(_Body, msgspec.Struct, frozen=True):
 
     @property
     def remaining(self) -> float:
-        """The same as `left`."""
+        """The remaining delay or time to run (`left`)."""
         return self.left
 
     @property
     def dead_reason(self) -> str:
-        """The same as `death`."""
+        """The reason the job was declared dead (`death`)."""
         return self.death
 
     @property
     def source_tube(self) -> str:
-        """The same as `origin`."""
+        """The tube in which the job died (`origin`)."""
         return self.origin
 
     @property
     def attempts_at_death(self) -> int:
-        """The same as `death_attempts`."""
+        """The number of failed attempts when the job died (`death_attempts`)."""
         return self.death_attempts
 
 
@@ -314,7 +314,7 @@ def put(
             case r.InsertedMany(first=first, count=count):
                 return list(range(first, first + count))
             case r.JobTooBig():
-                raise TooLarge("a job exceeds the limit of the cluster (max_job_size)")
+                raise TooLarge("a job exceeds the cluster's size limit (max_job_size)")
             case r.OutOfMemory():
                 raise TubeFull("the cluster rejects new jobs: it is low on memory or disk space")
             case r.TubeFull():
@@ -357,9 +357,9 @@ def reserve(tubes: Sequence[str], count: int, timeout: float | None) -> Call[lis
 def reserve_more(
     tubes: Sequence[str], count: int, jobs: Sequence[r.Job]
 ) -> Call[list[r.Job]] | None:
-    """Return the next step of a reserve of `count` jobs, or None if there is no further step.
+    """Return the next step in reserving `count` jobs, or None when done.
 
-    `jobs` are the jobs of the previous steps. If a step returned fewer jobs than requested, it was
+    `jobs` holds the jobs reserved so far. If a step returned fewer jobs than requested, it was
     the last one: no other job is ready, or the bodies have reached the size limit.
     """
     is_last = len(jobs) == count or len(jobs) % JOBS_PER_RESERVE > 0 or not jobs
@@ -369,7 +369,7 @@ def reserve_more(
 
 
 def check_subscription(tubes: list[str], prefetch: int, concurrency: int = 1) -> None:
-    """Raise Refused if the arguments of the subscription are invalid."""
+    """Raise Refused if the subscription arguments are invalid."""
     for name, number in (("prefetch", prefetch), ("concurrency", concurrency)):
         if number < 1:
             raise Refused(f"{name} {number}: must be from 1 to {CREDIT}")
@@ -389,9 +389,9 @@ def change_reserved(
 
 
 def delete(job: int, token: int) -> Call[None]:
-    """Delete the job that was reserved with `token`, or with token 0 a job that is not reserved.
+    """Delete the job reserved with `token`, or an unreserved job if `token` is 0.
 
-    Raises NotFound, or StaleToken if there is a token.
+    Raises NotFound, or StaleToken if a token is given.
     """
     job, token = whole_number("id", job), whole_number("token", token)
     error = NotFound(f"job {job} does not exist or is reserved by another client")
@@ -442,7 +442,7 @@ def _change_job(operation: operations.Operation, error: NotFound) -> Call[None]:
 
 
 def kick(tube: str, count: int) -> Call[int]:
-    """Make up to `count` buried or delayed jobs ready, and return their number."""
+    """Make up to `count` buried or delayed jobs ready, and return the count."""
     tube = text("tube", tube)
 
     def parse(reply: object) -> int:
@@ -551,7 +551,7 @@ def _stats(tube: w.TubeInfo) -> Stats:
 
 
 def set_policies(policies: Policies, versions: Mapping[str, int]) -> Call[int]:
-    """Set the policies of several tubes, all or none, and return the new version.
+    """Set the policies of several tubes atomically and return the new version.
 
     None removes a policy. `versions` contains the expected versions of current policies, or 0 for
     tubes that must not have a policy. Raises Conflict.
@@ -568,7 +568,7 @@ def set_policies(policies: Policies, versions: Mapping[str, int]) -> Call[int]:
             )
             new = to_policy(document) if document is not None else None
         except ValueError as error:
-            raise Refused(f"invalid policy of tube {tube!r}: {error}") from None
+            raise Refused(f"invalid policy for tube {tube!r}: {error}") from None
         changes.append(PolicyChange(tube, new, whole_number_or_none("version", versions.get(tube))))
 
     def parse(reply: object) -> int:
@@ -596,11 +596,11 @@ def set_policies(policies: Policies, versions: Mapping[str, int]) -> Call[int]:
 class ScheduleInfo(msgspec.Struct, frozen=True):
     """A schedule and its state.
 
-    `next` and `last` are the times of the next and of the last occurrence, or None, and `last_job`
-    is the id of the job of the last occurrence. `put` and `skipped` are numbers of occurrences. An
+    `next` and `last` are the times of the next and previous occurrences, or None. `last_job` is the
+    id of the job that the previous occurrence created. `put` and `skipped` count occurrences. An
     occurrence is skipped, for example, if it was missed, if the previous job was unfinished, or if
-    the tube was full. `body_omitted` is whether `schedule.body` is empty because lists do not
-    contain bodies.
+    the tube was full. `body_omitted` indicates that `schedule.body` is empty because listings omit
+    bodies.
     """
 
     name: str
@@ -624,7 +624,7 @@ def set_schedule(
         document = (
             schedule
             if schedule is None or isinstance(schedule, ScheduleDocument)
-            else document_from_schedule(schedule)
+            else parse_schedule(schedule)
         )
         plan = to_plan(document) if document is not None else None
     except ValueError as error:
@@ -643,7 +643,7 @@ def set_schedule(
             case r.ScheduleRefused():
                 raise Refused(f"the number of schedules must be at most {SCHEDULES:,}")
             case r.JobTooBig():
-                raise TooLarge("the job exceeds the limit of the cluster (max_job_size)")
+                raise TooLarge("the job exceeds the cluster's size limit (max_job_size)")
         _unexpected(reply)
 
     return Call(_check(operations.SetSchedule(name, plan, version)), parse)
@@ -662,7 +662,7 @@ def pause_schedule(name: str, is_paused: bool) -> Call[None]:
 
 
 def run_schedule(name: str) -> Call[int]:
-    """Put the job of a schedule now and return its id. Raises NotFound or TubeFull."""
+    """Put a schedule's job now and return its id. Raises NotFound or TubeFull."""
     name = text("name", name)
 
     def parse(reply: object) -> int:
@@ -702,7 +702,7 @@ def _schedule(found: w.ScheduleInfo, body_omitted: bool) -> ScheduleInfo:
     return ScheduleInfo(
         found.name,
         found.version,
-        document_of_plan(found.plan),
+        plan_to_document(found.plan),
         found.is_paused,
         datetime.fromtimestamp(found.next_ms / 1000, UTC) if found.next_ms else None,
         datetime.fromtimestamp(found.last_ms / 1000, UTC) if found.last_ms else None,
@@ -714,7 +714,7 @@ def _schedule(found: w.ScheduleInfo, body_omitted: bool) -> ScheduleInfo:
 
 
 class Step(NamedTuple):
-    """Result of one step of a replay: the number of processed jobs, and of skipped jobs.
+    """Result of one replay step: the number of jobs processed and skipped.
 
     `after` is the position of the next step, or None after the last step.
     """
@@ -725,7 +725,7 @@ class Step(NamedTuple):
 
 
 class CountStep(NamedTuple):
-    """Result of one step of a count: the number of dead letters and buried jobs that it found.
+    """Result of one counting step: the number of dead letters and buried jobs found.
 
     `selection` is the selection to pass to the next step and to `replay`. `after` is the position
     of the next step, or None after the last step.
@@ -777,7 +777,7 @@ def replay(
 
 
 def clear(tube: str, state: operations.QueuedState, after: int) -> Call[Step]:
-    """Delete jobs of a tube in one state, in one step."""
+    """Delete one batch of a tube's jobs in the given state."""
     if state not in ("ready", "delayed", "buried"):
         raise Refused(f"invalid state {state!r}: must be ready, delayed or buried")
 
@@ -872,14 +872,14 @@ def _error(error: BaseException | str) -> str:
 
 
 def text_of(error: BaseException | str) -> str:
-    """Return the text of an error, without characters that cannot be encoded."""
+    """Return an error's message, escaping characters that cannot be encoded."""
     try:
         text = (
             error
             if isinstance(error, str)
             else f"{type(error).__name__}: {error}".removesuffix(": ")
         )
-    except Exception:  # the __str__ method of the exception can fail
+    except Exception:  # the exception's __str__ can fail
         text = type(error).__name__
     return text.encode(errors="backslashreplace").decode()
 

@@ -19,7 +19,7 @@ from raftd.wire.frames import FrameDecoder
 _T = TypeVar("_T")
 
 _RECV_BYTES = 64 << 10
-_HELLO_S = 5.0
+_HELLO_TIMEOUT_S = 5.0
 
 
 class Unreachable(NoReply):
@@ -31,7 +31,7 @@ class NotAuthorized(NoReply):
 
 
 class Refused(Unreachable):
-    """The node refuses this client. The text has the reason."""
+    """The node refused this client. The message gives the reason."""
 
 
 class TimedOut(NoReply):
@@ -41,7 +41,7 @@ class TimedOut(NoReply):
 class Connection:
     """A connection to a client listener, for one request at a time.
 
-    As a context manager, it closes the connection. All methods raise NoReply. In this case, the
+    As a context manager, it closes on exit. Any method can raise NoReply, in which case the
     request may have taken effect.
     """
 
@@ -59,7 +59,7 @@ class Connection:
             values = (
                 credentials if credentials is not None else parse_credentials(url_or_default(None))
             ).read()
-            self._socket = connected(address, min(timeout_s, _HELLO_S), tls)
+            self._socket = connected(address, min(timeout_s, _HELLO_TIMEOUT_S), tls)
         except (OSError, ValueError) as error:
             raise Unreachable(why(error)) from None
         try:
@@ -68,14 +68,15 @@ class Connection:
                     w.SessionHello("", b"", "", *values) if any(values) else w.ClientHello()
                 )
             )
-            self._receive(w.decode_node_hello, min(timeout_s, _HELLO_S))
+            self._receive(w.decode_node_hello, min(timeout_s, _HELLO_TIMEOUT_S))
         except (NotAuthorized, Refused):
             self._socket.close()
             raise
         except TimedOut:
             self._socket.close()
             raise Unreachable(
-                f"no hello within {min(timeout_s, _HELLO_S):g} s; is this the client listener?"
+                f"no hello within {min(timeout_s, _HELLO_TIMEOUT_S):g} s; "
+                "is this the client listener?"
             ) from None
         except NoReply as reason:
             self._socket.close()
@@ -132,7 +133,7 @@ class Connection:
         except HelloRefused as error:
             raise Refused(str(error)) from None
         except FrameError as error:
-            raise NoReply(f"the port is not a client listener of raftd ({error})") from None
+            raise NoReply(f"the port is not a raftd client listener ({error})") from None
 
 
 def connect_to_any(

@@ -1,16 +1,16 @@
-"""The common part of all clients, without I/O: session, requests, reservations, failover.
+"""I/O-free logic shared by all clients: session, requests, reservations, failover.
 
 A driver (`thread_driver.py`, `asyncio_driver.py`, `twisted_driver.py`) does the I/O:
 
 | method | the driver |
 |---|---|
 | `wants_connection` | connects to `address` if this returns true |
-| `connected`, `received`, `lost` | reports events of the connection |
+| `connected`, `received`, `lost` | reports connection events |
 | `output` | sends the returned bytes, after each call |
-| `tick` | calls this not later than `next_tick()` |
+| `tick` | calls this no later than `next_tick()` |
 
-Each request has a callback, which is called once with the result or with an error. The class of the
-error shows whether the request took effect.
+Each request has a callback, which is called once with the result or with an error. The exception
+type indicates whether the request took effect.
 """
 
 from __future__ import annotations
@@ -57,10 +57,10 @@ Done = Callable[[Any], None]
 _MAX_IN_FLIGHT = 96
 #: Timeout in seconds for the reply to the hello. A node without a majority does not reply.
 _HELLO_TIMEOUT_S = 2.0
-#: The same for a hello with a password, which the node must hash.
+#: Timeout in seconds for a hello with a password, which the node must hash.
 _PASSWORD_HELLO_TIMEOUT_S = 5.0
-#: Seconds without received data before the client sends a ping, and from the ping until it
-#: disconnects.
+#: Idle time before the client sends a ping, and how long it then waits for data before
+#: disconnecting, in seconds.
 _PING_AFTER_S = 1.5
 _PING_TIMEOUT_S = 2.5
 #: Fraction of the time to run after which a reserved job is touched.
@@ -68,9 +68,9 @@ _TOUCH_FRACTION = 1 / 3
 #: Total size in bytes of pushed jobs after which the client confirms them. Nodes stop pushing at
 #: 1 MiB of unconfirmed jobs.
 _CONFIRM_BYTES = 256 << 10
-#: Interval of the checks for timeouts and due touches, in seconds.
+#: Seconds between checks for timeouts and due touches.
 _TICK_S = 0.05
-#: Interval of requests for the members of the cluster, in seconds.
+#: Seconds between refreshes of the member list.
 _MEMBERS_INTERVAL_S = 30.0
 
 
@@ -98,11 +98,11 @@ class Reservation:
 
     def __init__(self, job: r.Job, now_s: float, subscription: Subscription | None) -> None:
         self.job = job
-        #: Whether the reservation has ended without a request of this client.
+        #: Whether the reservation ended without this client requesting it.
         self.lost = False
         #: Whether the program has received the job. Until then, it waits in `Subscription.ready`.
         self.is_delivered = False
-        #: Whether an attempt to finish the job had an unknown outcome. The program can repeat it.
+        #: Whether an attempt to finish the job had an unknown outcome. The program can retry it.
         self.is_outcome_unknown = False
         #: Called when the reservation is lost, unless a call for this job raises the error.
         self.on_lost: Callable[[], object] = _do_nothing
@@ -119,7 +119,7 @@ class Reservation:
 class Subscription:
     """A stream of jobs from `tubes`, with up to `prefetch` reserved jobs at a time.
 
-    `on_arrival` is called after each job that is added to `ready`, when the subscription ends, and
+    `on_arrival` is called whenever a job is added to `ready`, when the subscription ends, and
     when the client subscribes again because the cluster has ended the session. `concurrency` is the
     number of jobs that the program is expected to process at the same time.
     """
@@ -130,7 +130,7 @@ class Subscription:
         self.tubes = tubes
         self.prefetch = prefetch
         self.on_arrival = on_arrival
-        #: The expected number of concurrent jobs, or the highest actual number if that is larger.
+        #: The expected number of concurrent jobs, or the observed peak if that is larger.
         self.concurrency = concurrency
         #: Number of jobs that the program has received and not finished, as known to the cluster.
         self.delivered = 0
@@ -139,7 +139,7 @@ class Subscription:
         #: Reason why the subscription has ended.
         self.error: RaftdError | None = None
         self.is_closed = False
-        self.id = 0  # of the subscribe request, or 0 before it is sent
+        self.id = 0  # subscribe request id, or 0 before it is sent
         self.received = 0  # number of the last pushed job
         self.unconfirmed_bytes = 0  # size of pushed bodies since the last confirmation
         #: Number of finished jobs since credit was last sent. If `prefetch` is reduced, it becomes
@@ -177,7 +177,7 @@ class _PendingRead:
 
 
 def _convert_refusal(reply: object) -> object:
-    """Convert a refusal that any operation can receive to an exception. Return other replies."""
+    """Convert a generic rejection to an exception. Return other replies unchanged."""
     match reply:
         case w.Failed(text=text) if w.is_authorization_failure(reply):
             return NotAuthorized(text)
@@ -189,7 +189,7 @@ def _convert_refusal(reply: object) -> object:
                 "see `raftd user whoami`"
             )
         case r.OverQuota():
-            return OverQuota("the quota of this user is exhausted; nothing was changed")
+            return OverQuota("this user's quota is exhausted; nothing was changed")
     return reply
 
 
@@ -214,23 +214,23 @@ class Core:
         self._cluster = cluster
         #: Random token that identifies the session.
         self.token = random.randbytes(SESSION_TOKEN_BYTES)
-        self._session = 0  # number of the session in the cluster, or 0 before the first hello
+        self._session = 0  # cluster-assigned session number, or 0 before the first hello
         self._address_index = 0
         self._failures = 0
         self._connect_at_s = self._last_tick_s = 0.0
-        self._applied_id = 0  # id of the last applied operation, from the hello of the node
+        self._applied_id = 0  # id of the last applied operation, from the node's hello
         self._problem = "no connection has been attempted yet"
         self._decoder: FrameDecoder | None = None  # None while disconnected
         self._hello_until_s = 0.0
         self._is_attached = False
         self._has_replied = False  # since the hello
-        self._max_job_bytes = MAX_JOB_BYTES_CEILING  # from the hello of the node
+        self._max_job_bytes = MAX_JOB_BYTES_CEILING  # from the node's hello
         self._received_s = self._sent_s = 0.0
         self._members_s = 0.0
         self._out: list[bytes] = []
         self._next_id = 1
         self._unsent: deque[_PendingOperation] = deque()
-        #: Operations in flight by id, except reserves that wait for a job: these are in `_waiting`.
+        #: Operations in flight by id, except blocking reserves, which are in `_waiting`.
         self._in_flight: OrderedDict[int, _PendingOperation] = OrderedDict()
         self._waiting: dict[int, _PendingOperation] = {}
         self._reads: dict[int, _PendingRead] = {}
@@ -261,7 +261,7 @@ class Core:
 
     @property
     def session(self) -> int:
-        """The number of the session in the cluster, or 0 before the first connection."""
+        """The cluster-assigned session number, or 0 before the first connection."""
         return self._session
 
     def wants_connection(self, now_s: float) -> bool:
@@ -295,7 +295,7 @@ class Core:
         self._out = []
 
     def output(self) -> bytes:
-        """Return and remove the bytes to send."""
+        """Drain the output buffer and return its contents."""
         if not self._out:
             return b""
         data = b"".join(self._out)
@@ -327,9 +327,9 @@ class Core:
         return True
 
     def _fail_unsent_requests(self, error: RaftdError) -> None:
-        """End requests with `error` because authentication failed.
+        """Fail requests with `error` because authentication failed.
 
-        Operations that have been sent before continue to wait, because they may have taken effect.
+        Operations that were already sent remain pending, because they may have taken effect.
         """
         rejected = [pending for pending in self._unsent if not pending.was_sent]
         for pending in rejected:
@@ -349,7 +349,7 @@ class Core:
         log.info("connected to %s, node %d of cluster %s", where, hello.node, hello.cluster)
         calls: list[Callable[[], object]] = []
         if self._session and self._session != hello.session:
-            calls = self._session_has_ended()
+            calls = self._session_ended()
         elif self._session:
             self.resumed += 1
         self._session = hello.session
@@ -373,11 +373,11 @@ class Core:
         for call in calls:  # after all other changes, because callbacks can start new requests
             call()
 
-    def _session_has_ended(self) -> list[Callable[[], object]]:
-        """Reset the state after the end of the session, which has released all jobs.
+    def _session_ended(self) -> list[Callable[[], object]]:
+        """Reset the state after the session has ended and its jobs were released.
 
-        Reserves, and puts with an idempotency key, are repeated. Other operations have an unknown
-        outcome. Return callbacks that the caller must call.
+        Reserves, and puts with an idempotency key, are retried. Other operations have an unknown
+        outcome. Return callbacks for the caller to invoke.
         """
         calls: list[Callable[[], object]] = []
         self._unsent_subscriptions += self._subscriptions.values()
@@ -394,20 +394,20 @@ class Core:
         without_reply = [*self._in_flight.values(), *self._waiting.values()]
         self._in_flight.clear()
         self._waiting.clear()
-        to_repeat: list[_PendingOperation] = []
+        to_retry: list[_PendingOperation] = []
         for pending in without_reply:
             if isinstance(pending.operation, operations.Reserve) or (
                 isinstance(pending.operation, operations.Put) and pending.operation.key
             ):
                 if pending.done != self._release_jobs:
                     pending.id = 0
-                    to_repeat.append(pending)
+                    to_retry.append(pending)
             else:
                 error = OutcomeUnknown(
                     "the session ended before a reply arrived; the operation may have taken effect"
                 )
                 calls.append(partial(pending.done, error))
-        self._unsent.extendleft(reversed(to_repeat))
+        self._unsent.extendleft(reversed(to_retry))
         self.reservations = {}
         return calls
 
@@ -467,7 +467,7 @@ class Core:
         return True
 
     def _expire(self, now_s: float) -> None:
-        """End requests whose deadline has passed.
+        """Time out requests whose deadline has passed.
 
         Callbacks are called last, because they can start new requests or close the client.
         """
@@ -566,7 +566,7 @@ class Core:
         self._job_finished(reservation)
         try:
             reservation.on_lost()
-        except Exception:  # it must not stop the client
+        except Exception:  # a callback must not stop the client
             log.exception("the on_lost callback of job %d failed", reservation.job.id)
 
     # -- requests -----------------------------------------------------------------------------
@@ -574,7 +574,7 @@ class Core:
     def ask(
         self, operation: operations.Operation, now_s: float, deadline_s: float, done: Done
     ) -> None:
-        """Send an operation, which is applied only once even if the client must send it again.
+        """Send an operation, which is applied only once even if the client resends it.
 
         `done` receives the reply or error.
         """
@@ -594,12 +594,10 @@ class Core:
         done: Done,
         now_s: float = 0.0,
     ) -> None:
-        """Send a read request. `create_request` creates it with the id that is passed to it."""
+        """Send a read request. `create_request` builds it from a request id."""
         id = self._new_id()
         read = _PendingRead(create_request(id), deadline_s, done)
-        w.encode_request(
-            read.request
-        )  # so that an invalid request raises an exception in the caller
+        w.encode_request(read.request)  # raise in the caller if the request is invalid
         self._reads[id] = read
         if self._is_attached:
             self._write(read.request, now_s or self._sent_s)
@@ -623,7 +621,7 @@ class Core:
                     partial(
                         pending.done,
                         TooLarge(
-                            f"a job exceeds the limit of the cluster, {self._max_job_bytes:,} bytes"
+                            f"a job exceeds the cluster's limit of {self._max_job_bytes:,} bytes"
                         ),
                     )
                 )
@@ -668,7 +666,7 @@ class Core:
         elif (read := self._reads.pop(id, None)) is not None:
             read.done(_convert_refusal(reply))
         elif isinstance(reply, r.Jobs):
-            # The caller no longer waits for these jobs.
+            # The caller is no longer waiting for these jobs.
             self._release(
                 [key for job in reply.jobs if (key := (job.id, job.token)) not in self.reservations]
             )
@@ -762,7 +760,7 @@ class Core:
             self._ask(release, self._sent_s + _MEMBERS_INTERVAL_S, _ignore)
 
     def discard_result(self, result: object) -> None:
-        """Release the jobs of a result that the caller no longer waits for."""
+        """Release the jobs in a result that the caller is no longer waiting for."""
         self._release_jobs(result)
 
     def cancel_call(self, done: Done, now_s: float) -> None:
@@ -786,7 +784,7 @@ class Core:
         self._send(now_s)
 
     def release_all(self, now_s: float) -> None:
-        """Release all reserved jobs without a failed attempt."""
+        """Release all reserved jobs without recording a failed attempt."""
         self._release(list(self.reservations))
         self._send(now_s)
 
@@ -835,7 +833,7 @@ class Core:
             self._release([reservation.key])
             return
         if pushed.number <= subscription.received:
-            return  # the job has already arrived through an earlier connection
+            return  # the job already arrived on an earlier connection
         subscription.received = pushed.number
         subscription.unconfirmed_bytes += len(pushed.job.body)
         subscription.ready.append(self._add_reservation(pushed.job, now_s, subscription))
@@ -846,7 +844,7 @@ class Core:
     def take(self, subscription: Subscription, now_s: float) -> Reservation | None:
         """Return the next job for the program, or None if no job has arrived.
 
-        If the program now processes more jobs at the same time than before, report the number to
+        If the number of jobs in progress reaches a new peak, report it to
         the cluster. If the client fails, the cluster counts a failed attempt only for these jobs.
         """
         while subscription.ready:
@@ -863,9 +861,9 @@ class Core:
         return None
 
     def _job_finished(self, reservation: Reservation) -> None:
-        """Add credit for one more job to the subscription of a finished job.
+        """Return one credit to a finished job's subscription.
 
-        Credit is sent for several jobs at once, or at the next tick.
+        Credit is sent in batches, or at the next tick.
         """
         subscription = reservation.subscription
         if (
@@ -890,7 +888,7 @@ class Core:
             self._ask(flow, float("inf"), _ignore)
 
     def set_prefetch(self, subscription: Subscription, prefetch: int, now_s: float) -> None:
-        """Change the maximum number of reserved jobs. Jobs that exceed it stay reserved."""
+        """Change the maximum number of reserved jobs. Any excess jobs stay reserved."""
         if subscription.id:
             subscription.unsent_credit += prefetch - subscription.prefetch
             self._send_credit(subscription)
@@ -910,7 +908,7 @@ class Core:
         self._send(now_s)
 
     def _release_undelivered(self, subscription: Subscription) -> Done:
-        """Return a callback that releases the jobs in the reply that have never arrived."""
+        """Return a callback that releases any undelivered jobs listed in the reply."""
         known = set(self.reservations)
 
         def reply_received(result: object) -> None:
@@ -933,7 +931,7 @@ class Core:
         self._ask(operations.Cancel(id), now_s + _MEMBERS_INTERVAL_S, reply_received)
 
     def _is_cancelling(self) -> bool:
-        """Return whether a cancel operation has not received its reply yet."""
+        """Return whether a cancel operation is still pending."""
         return any(
             isinstance(pending.operation, operations.Cancel)
             for pending in [*self._in_flight.values(), *self._unsent]
@@ -968,7 +966,7 @@ class Core:
             self.ask(operations.End(keeps_jobs), now_s, now_s + _HELLO_TIMEOUT_S, done)
 
     def abandon(self) -> None:
-        """End all requests with an error, because the driver has stopped."""
+        """Fail all pending requests because the driver has stopped."""
         self.is_closed = True
         unfinished = [*self._unsent, *self._in_flight.values(), *self._waiting.values()]
         self._unsent.clear()

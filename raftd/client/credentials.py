@@ -1,4 +1,4 @@
-"""Credentials of a client: a token, or a user name and a password. Certificates are in `tls.py`."""
+"""Client credentials: a token, or a user name and a password. Certificates are in `tls.py`."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ NO_CREDENTIALS = Credentials()
 
 
 class CredentialFiles:
-    """Credentials that are read from files. `token` is a token itself, not a file name."""
+    """Credentials that are read from files. `token` is a literal token, not a file name."""
 
     def __init__(
         self, token_file: str = "", user: str = "", password_file: str = "", token: str = ""
@@ -44,7 +44,7 @@ class CredentialFiles:
         )
 
     def read(self) -> Credentials:
-        """Read the files again, and return their contents. On errors, return the last contents."""
+        """Reload and return the credentials. On error, return the previous values."""
         with suppress(ValueError):
             self._read()
         return self._credentials
@@ -53,7 +53,7 @@ class CredentialFiles:
 def parse_credentials(url: str) -> CredentialFiles:
     """Return the credentials in a URL, or else the token in $RAFTD_TOKEN. Raises ValueError.
 
-    The URL has `?token=FILE` or `?user=NAME&password=FILE`.
+    The URL specifies `?token=FILE` or `?user=NAME&password=FILE`.
 
     >>> parse_credentials("raftds://queue.example?token=worker.token")
     Traceback (most recent call last):

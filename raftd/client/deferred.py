@@ -54,7 +54,7 @@ from raftd.jobs.operations import Action, QueuedState, Selection
 class TwistedJob(JobView):
     """A reserved job.
 
-    In an `async with` statement, the job is deleted at the end, failed if an exception is raised,
+    When used as a context manager, the job is deleted on success, failed if an exception is raised,
     and released if the task is cancelled. The client touches the job until then. All methods raise
     LostReservation if the reservation has expired."""
 
@@ -74,20 +74,20 @@ class TwistedJob(JobView):
         return self._client._is_held(self._reservation)
 
     def on_lost(self, call: Callable[[], object]) -> None:
-        """Call `call` once if the reservation expires. It must not block."""
+        """Call `call` once if the reservation expires. The callback must not block."""
         self._client._set_on_lost(self._reservation, call)
 
     #: Former name.
     when_lost = on_lost
 
     def delete(self, result: Body = b"") -> Deferred[None]:
-        """Delete the job, because it is finished.
+        """Delete the job to mark it as finished.
 
-        `result` is stored for some time if the policy of the tube retains finished jobs."""
+        `result` is stored temporarily if the tube's policy retains finished jobs."""
         return self._client._call(calls.deleted(self._reservation, result))
 
     def release(self, delay: float = 0, priority: int | None = None) -> Deferred[None]:
-        """Return the job to the queue, after `delay` seconds. This is not a failed attempt."""
+        """Return the job to the queue after `delay` seconds. This is not a failed attempt."""
         return self._client._call(calls.released(self._reservation, delay, priority))
 
     def snooze(self, delay: float) -> Deferred[None]:
@@ -99,7 +99,7 @@ class TwistedJob(JobView):
     ) -> Deferred[None]:
         """Report a failed attempt, and return the job to the queue after `delay` seconds.
 
-        With a delay of 0 the backoff of the tube's policy applies. With `unless_backoff`, `delay`
+        With a delay of 0, the tube's backoff policy applies. With `unless_backoff`, `delay`
         applies only if the policy has no backoff. `error` is stored with the job."""
         return self._client._call(calls.failed(self._reservation, error, delay, unless_backoff))
 
@@ -140,7 +140,7 @@ class TwistedJob(JobView):
 
 
 class TwistedJobs:
-    """The jobs of a subscription, in order of arrival. Several consumers can share this object.
+    """An iterator over a subscription's jobs, in order of arrival. Several consumers can share it.
 
     After `stop`, or when the object is no longer referenced, jobs that no consumer has received are
     released."""
@@ -150,7 +150,7 @@ class TwistedJobs:
         self._subscription = subscription
 
     def get(self) -> Deferred[TwistedJob]:
-        """Wait for the next job. Raises Unreachable after `stop`, and when the client is closed."""
+        """Wait for the next job. Raises Unreachable after `stop` or if the client is closed."""
 
         async def run() -> TwistedJob:
             reservation = await self._client._next(self._subscription)
@@ -161,7 +161,7 @@ class TwistedJobs:
         return start(run())
 
     def get_nowait(self) -> TwistedJob | None:
-        """Return the next job if one has arrived, or else None. Raises the errors of `get`."""
+        """Return the next job without waiting, or None. Raises the same errors as `get`."""
         reservation = self._client._take(self._subscription)
         return TwistedJob(self._client, reservation) if reservation is not None else None
 
@@ -190,7 +190,7 @@ class TwistedJobs:
         return start(run())
 
     def stop(self) -> None:
-        """End the subscription. Consumers that wait for a job are notified."""
+        """End the subscription and wake any waiting consumers."""
         self._client._unsubscribe(self._subscription)
 
     def __del__(self) -> None:
@@ -198,9 +198,9 @@ class TwistedJobs:
 
 
 class TwistedClient(TwistedDriver):
-    """A client of the cluster at `url`, or at `$RAFTD_URL`.
+    """A client for the cluster at `url`, or at `$RAFTD_URL`.
 
-    `timeout` is the maximum time of a call in seconds, in addition to the timeout of a reserve.
+    A call times out after `timeout` seconds; a reserve adds its own timeout to this limit.
     Calls raise Unreachable, TimedOut, OutcomeUnknown or Refused, all subclasses of RaftdError."""
 
     def connect(self, timeout: float = 10) -> Deferred[None]:
@@ -223,7 +223,7 @@ class TwistedClient(TwistedDriver):
         """Put a job and return its id.
 
         The job becomes ready after `delay` seconds or at the time `run_at`. `ttr` and `priority`
-        default to those of the tube's policy, or else to 60 seconds and 65,536. If the same put was
+        default to the values in the tube's policy, or 60 seconds and 65,536. If the same put was
         made with the same `key` within the last hour, return the id of that job instead."""
         delay = calls.delay_until(run_at, delay)
         return self._call(calls.put_one(tube, body, delay, ttr, priority, key))
@@ -245,8 +245,8 @@ class TwistedClient(TwistedDriver):
         """Put a job, unless the tube has a job with the same `unique` key.
 
         Return the id of the job and whether it is new. The key blocks other jobs until its job is
-        deleted or dead, or with `until="reserved"` until the job is reserved for the first time,
-        and for a maximum of `unique_for` seconds. The other arguments are those of `put`."""
+        deleted or dead (or first reserved, with `until="reserved"`), but for no longer than
+        `unique_for` seconds. See `put` for the other arguments."""
         delay = calls.delay_until(run_at, delay)
         return self._call(
             calls.put_unique(tube, body, delay, ttr, priority, key, unique, until, unique_for)
@@ -262,13 +262,13 @@ class TwistedClient(TwistedDriver):
         priority: int | None = None,
         key: str | None = None,
     ) -> Deferred[list[int]]:
-        """Put up to 1,000 jobs, all or none, and return their ids."""
+        """Put up to 1,000 jobs atomically and return their ids."""
         return self._call(calls.put(tube, bodies, delay, ttr, priority, key))
 
     def reserve(self, *tubes: str, timeout: float | None = None) -> Deferred[TwistedJob | None]:
         """Reserve the ready job with the highest priority.
 
-        If no job is ready, wait up to `timeout` seconds, or without a limit if `timeout` is None.
+        If no job is ready, wait up to `timeout` seconds, or indefinitely if `timeout` is None.
         Return None if the timeout expires."""
 
         async def run() -> TwistedJob | None:
@@ -280,9 +280,9 @@ class TwistedClient(TwistedDriver):
     def reserve_many(
         self, *tubes: str, count: int, timeout: float | None = None
     ) -> Deferred[list[TwistedJob]]:
-        """Reserve up to `count` ready jobs, with a maximum of 1,000.
+        """Reserve up to `count` ready jobs (at most 1,000).
 
-        If no job is ready, wait up to `timeout` seconds for the first. Fewer jobs are returned if
+        If no job is ready, wait up to `timeout` seconds for one. Fewer jobs are returned if
         their bodies exceed 1 MiB in total."""
 
         async def run() -> list[TwistedJob]:
@@ -303,13 +303,13 @@ class TwistedClient(TwistedDriver):
         return start(run())
 
     def jobs(self, *tubes: str, prefetch: int = 1, concurrency: int = 1) -> TwistedJobs:
-        """Subscribe to the jobs of these tubes.
+        """Subscribe to the given tubes.
 
-        Up to `prefetch` jobs are reserved at a time. When a job is finished, the next job arrives.
+        Up to `prefetch` jobs are reserved at a time. Finishing a job makes room for the next.
 
         `concurrency` is the number of jobs that the program processes at the same time. The client
         increases it automatically. If the program crashes, the cluster counts a failed attempt for
-        this number of jobs, but not for jobs that were only prefetched."""
+        that many jobs, but not for jobs that were only prefetched."""
         wanted = arguments.tubes(tubes)
         prefetch = arguments.whole_number("prefetch", prefetch)
         concurrency = arguments.whole_number("concurrency", concurrency)
@@ -320,7 +320,7 @@ class TwistedClient(TwistedDriver):
     def delete(self, id: int, token: int = 0) -> Deferred[None]:
         """Delete a job that is not reserved, or the job that was reserved with `token`.
 
-        Raises NotFound, or LostReservation if there is a token."""
+        Raises NotFound, or LostReservation if a token is given."""
         return self._call(calls.delete(id, token))
 
     @calls.accepts_job
@@ -363,7 +363,7 @@ class TwistedClient(TwistedDriver):
         return self._call(calls.peek_next(tube, state))
 
     def pause(self, tube: str, seconds: float) -> Deferred[None]:
-        """Reserve no jobs from a tube for `seconds` seconds. 0 ends a pause. Raises NotFound."""
+        """Pause reservations from a tube for `seconds` seconds; 0 resumes them. Raises NotFound."""
         return self._call(calls.pause(tube, seconds))
 
     def stats(self, tube: str) -> Deferred[Stats | None]:
@@ -371,7 +371,7 @@ class TwistedClient(TwistedDriver):
         return self._call(calls.stats(tube))
 
     def tubes(self, after: str = "") -> Deferred[list[Stats]]:
-        """Return the statistics of all tubes whose names are greater than `after`, by name."""
+        """Return statistics for all tubes in name order, starting after the name `after`."""
 
         async def run() -> AsyncIterator[Stats]:
             last, has_more = after, True
@@ -400,7 +400,7 @@ class TwistedClient(TwistedDriver):
     def set_policies(
         self, policies: Policies, versions: Mapping[str, int] | None = None
     ) -> Deferred[int]:
-        """Set the policies of several tubes, all or none. See `set_policy`."""
+        """Set the policies of several tubes atomically. See `set_policy`."""
         return self._call(calls.set_policies(policies, versions or {}))
 
     def policy(self, tube: str) -> Deferred[TubePolicy | None]:
@@ -408,7 +408,7 @@ class TwistedClient(TwistedDriver):
         return self._call(calls.policy(tube))
 
     def policies(self) -> Deferred[list[TubePolicy]]:
-        """Return all policies, by the names of their tubes."""
+        """Return all policies, sorted by tube name."""
 
         async def run() -> AsyncIterator[TubePolicy]:
             after, has_more = "", True
@@ -430,12 +430,12 @@ class TwistedClient(TwistedDriver):
         older: float = 0,
         newer: float | None = None,
     ) -> Deferred[tuple[int, Selection]]:
-        """Count the buried jobs and dead letters of a tube.
+        """Count the buried jobs and dead letters in a tube.
 
         Count only jobs whose last error contains `error`, that died in the tube `source_tube`, and
-        that have been dead or buried for `older` to `newer` seconds. Return their number, and a
-        selection to pass to `replay`. It excludes jobs that die or are buried later. `origin` is
-        the former name of `source_tube`."""
+        that have been dead or buried for `older` to `newer` seconds. Return the count and a
+        selection to pass to `replay`. The selection excludes jobs that die or are buried later.
+        `origin` is the former name of `source_tube`."""
 
         async def run() -> tuple[int, Selection]:
             selection = Selection(
@@ -459,7 +459,7 @@ class TwistedClient(TwistedDriver):
         """Move, kick or delete the jobs that `count_dead` selected.
 
         `move` moves each job to the tube `to`, by default to the tube in which it died. Return the
-        number of processed jobs, and the number of jobs that were skipped, for example because the
+        number of jobs processed and the number skipped, for example because the
         tube is full. The jobs are processed in steps. No job is processed twice."""
 
         async def run() -> tuple[int, int]:
@@ -480,9 +480,9 @@ class TwistedClient(TwistedDriver):
         return self._call(calls.replay(selection, action, to, after))
 
     def clear(self, tube: str, state: QueuedState) -> Deferred[int]:
-        """Delete all jobs of a tube that are `ready`, `delayed` or `buried`. Return their number.
+        """Delete all `ready`, `delayed` or `buried` jobs in a tube. Return the number deleted.
 
-        The jobs are deleted in steps. Jobs that are put meanwhile can be deleted, too."""
+        The jobs are deleted in steps. Jobs added in the meantime may also be deleted."""
 
         async def run() -> int:
             done = 0
@@ -515,11 +515,11 @@ class TwistedClient(TwistedDriver):
         return self._call(calls.pause_schedule(name, True))
 
     def resume_schedule(self, name: str) -> Deferred[None]:
-        """Resume a schedule with its next occurrence. Raises NotFound."""
+        """Resume a schedule from its next occurrence. Raises NotFound."""
         return self._call(calls.pause_schedule(name, False))
 
     def run_schedule(self, name: str) -> Deferred[int]:
-        """Put the job of a schedule immediately, and return its id. Raises NotFound."""
+        """Put a schedule's job immediately, and return its id. Raises NotFound."""
         return self._call(calls.run_schedule(name))
 
     def schedule(self, name: str) -> Deferred[ScheduleInfo | None]:
@@ -532,7 +532,7 @@ class TwistedClient(TwistedDriver):
         return start(run())
 
     def schedules(self) -> Deferred[list[ScheduleInfo]]:
-        """Return all schedules by name. Job bodies are omitted, and `body_omitted` is True."""
+        """Return all schedules in name order. Bodies are omitted, and `body_omitted` is True."""
 
         async def run() -> AsyncIterator[ScheduleInfo]:
             after, has_more = "", True

@@ -1,6 +1,6 @@
-"""The common part of the clients for threads, asyncio and Twisted.
+"""Code shared by the blocking, asyncio and Twisted clients.
 
-A driver does the I/O of a client: it connects to a node, passes bytes to the core and back, and
+A driver performs a client's I/O: it connects to a node, passes bytes to and from the core, and
 calls the core when its next timer is due.
 """
 
@@ -25,16 +25,16 @@ from raftd.jobs import replies as r
 from raftd.wire.client import MembersRequest
 
 #: Seconds to wait until a node confirms the end of the session.
-CLOSE_S = 3.0
+CLOSE_TIMEOUT_S = 3.0
 
 _drivers: WeakSet[Driver] = WeakSet()
 
 
 def _disconnect_forked() -> None:
-    """Close the connections of the parent in a forked child process.
+    """Close the inherited connections in a forked child process.
 
-    Otherwise, the connections would stay open after the parent has exited. The descriptors now
-    refer to /dev/null and stay valid, because the objects that own them will close them.
+    Otherwise, the connections would stay open after the parent has exited. The descriptors are
+    redirected to /dev/null rather than freed, because the objects that own them will close them.
     """
     connected = [number for driver in _drivers if (number := driver._fileno()) >= 0]
     if connected:
@@ -47,12 +47,12 @@ os.register_at_fork(after_in_child=_disconnect_forked)
 
 
 class Driver(ABC):
-    """Base class of the drivers, with the connection options and the calls to the core."""
+    """Base class for drivers. It holds the connection options and wraps the core."""
 
     #: The class of `core`. Tests replace it to record calls.
     core_type: type[Core] = Core
 
-    #: Lock for the core. Only the client for threads needs one.
+    #: Lock for the core. Only the blocking client needs one.
     _lock: AbstractContextManager[Any] = nullcontext()
 
     def __init__(
@@ -77,7 +77,7 @@ class Driver(ABC):
 
     @property
     def last_error(self) -> str:
-        """The reason why the client is not connected, or "". It reconnects automatically."""
+        """The last connection error, or "" while connected. Reconnection is automatic."""
         with self._lock:
             return self.core.last_error
 
@@ -86,7 +86,7 @@ class Driver(ABC):
 
     @property
     def session(self) -> int:
-        """The number of the session in the cluster, or 0 before the first connection.
+        """The cluster-assigned session number, or 0 before the first connection.
 
         It changes if the cluster has ended the session, which releases all jobs.
         """
@@ -100,19 +100,19 @@ class Driver(ABC):
 
     @property
     def _next_tick_s(self) -> float:
-        """The time of the next `Core.tick`, at least 1 ms from now, so that I/O continues."""
+        """The time of the next `Core.tick`, at least 1 ms from now, so that I/O is not starved."""
         return max(self.core.next_tick(), self._now_s + 0.001)
 
     @abstractmethod
     def _flush(self) -> None:
-        """Send the output of the core."""
+        """Send the core's pending output."""
 
     @abstractmethod
     def _fileno(self) -> int:
         """Return the file descriptor of the connection, or -1 if there is no connection."""
 
     def _connect_call(self, timeout: float) -> Call[None]:
-        """Return a call that succeeds as soon as a node is connected."""
+        """Return a call that succeeds as soon as the client is connected."""
         return Call(MembersRequest, lambda reply: None, timeout - self._timeout_s)
 
     def _start_call(self, call: Call[Any], done: Callable[[Any], None]) -> None:
@@ -131,7 +131,7 @@ class Driver(ABC):
         self._flush()
 
     def _is_failure(self, error: BaseException) -> bool:
-        """Return whether a job that raised `error` has failed, and was not only interrupted."""
+        """Return whether `error` is a job failure rather than an interruption."""
         return isinstance(error, Exception)
 
     def _is_held(self, reservation: Reservation) -> bool:
@@ -158,7 +158,7 @@ class Driver(ABC):
             self._flush()
 
     def _take(self, subscription: Subscription) -> Reservation | None:
-        """Return the next job that has arrived, or None. Raises the error of the subscription."""
+        """Return the next job that has arrived, or None. Raises the subscription's error."""
         with self._lock:
             reservation = self.core.take(subscription, self._now_s)
             self._flush()
@@ -184,7 +184,7 @@ class Driver(ABC):
 
     def _unsubscribe(self, subscription: Subscription) -> None:
         if os.getpid() != self._pid:
-            return  # a forked child process does not use the session of its parent
+            return  # a forked child process does not use its parent's session
         with self._lock:
             if not subscription.is_closed:
                 self.core.unsubscribe(subscription, self._now_s)

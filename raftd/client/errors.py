@@ -1,4 +1,4 @@
-"""Errors of the clients. The class of an error shows whether the request took effect."""
+"""Client exceptions. The exception type indicates whether the request took effect."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ class OutcomeUnknown(RaftdError):
 
 
 class Refused(RaftdError):
-    """The cluster rejected the request, which did not take effect. The text has the reason."""
+    """The cluster rejected the request, which did not take effect. The message gives the reason."""
 
 
 class NotFound(Refused):
@@ -26,7 +26,7 @@ class NotFound(Refused):
 
 
 class TooLarge(Refused):
-    """A job exceeds the size limit of the cluster."""
+    """A job exceeds the cluster's size limit."""
 
 
 class TubeFull(Refused):
@@ -34,11 +34,11 @@ class TubeFull(Refused):
 
 
 class OverQuota(Refused):
-    """The quota of the user is exhausted: too many recent puts, or too many tubes."""
+    """The user's quota is exhausted: too many recent puts, or too many tubes."""
 
 
 class NotAuthorized(Refused):
-    """Authentication failed, or the user lacks the permission."""
+    """Authentication failed, or the user lacks permission."""
 
 
 class Conflict(Refused):
@@ -50,14 +50,14 @@ class KeyReused(Refused):
 
 
 class LostReservation(RaftdError):
-    """The reservation of the job has expired, or its session has ended.
+    """The job's reservation has expired, or its session has ended.
 
     Another worker may have reserved the job.
     """
 
 
 class StaleToken(LostReservation, NotFound):
-    """The token does not belong to the current reservation of the job.
+    """The token does not match the job's current reservation.
 
     This is also a `NotFound`, which earlier versions raised.
     """

@@ -8,7 +8,7 @@ import msgspec
 
 
 class Retry(msgspec.Struct, frozen=True):
-    """Delays that increase from `initial_s` by `factor` up to `longest_s`, in seconds.
+    """Exponential backoff: delays grow by `factor` from `initial_s` to `longest_s` seconds.
 
     Each delay is reduced by a random fraction of up to `jitter` (0 to 1), so that clients of a
     failed node do not all reconnect at the same time.
@@ -24,6 +24,6 @@ class Retry(msgspec.Struct, frozen=True):
     jitter: float = 0.5
 
     def wait_s(self, failures: int, random: Random) -> float:
-        """Return the delay after `failures` consecutive failures, 1 or more."""
+        """Return the delay after `failures` consecutive failures (at least 1)."""
         wait_s = min(self.longest_s, self.initial_s * self.factor ** (min(failures, 64) - 1))
         return wait_s * (1 - self.jitter * random.random())

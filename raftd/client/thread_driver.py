@@ -1,4 +1,4 @@
-"""The I/O of the blocking client, in a separate thread that touches jobs while workers are busy."""
+"""I/O driver for the blocking client. A background thread touches jobs while workers are busy."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from msgspec import structs
 from raftd.addresses import format_address
 from raftd.client.calls import Call
 from raftd.client.core import Reservation, Subscription
-from raftd.client.driver import CLOSE_S, Driver
+from raftd.client.driver import CLOSE_TIMEOUT_S, Driver
 from raftd.client.errors import Unreachable
 from raftd.client.retry import Retry
 from raftd.client.tls import SecureSocket, why
@@ -35,9 +35,9 @@ _shared: dict[tuple[int, str | None, int], Any] = {}
 
 
 class ThreadDriver(Driver):
-    """The I/O of a client that any number of threads can use."""
+    """A thread-safe I/O driver."""
 
-    #: Defined in the class, because another thread can fork before the constructor has finished.
+    #: A class attribute, because another thread can fork before the constructor has finished.
     _socket: socket.socket | SecureSocket | None = None
 
     def __init__(
@@ -51,13 +51,13 @@ class ThreadDriver(Driver):
     ) -> None:
         super().__init__(url, name=name, timeout=timeout, retry=retry, cluster=cluster)
         if self._tls is not None:
-            self._tls.context()  # report unusable files at once; each connection reads them again
+            self._tls.context()  # fail early on unusable files; each connection reloads them
         self._lock = threading.RLock()
         self._changed = threading.Condition(self._lock)
         self._wake_in, self._wake_out = socket.socketpair()
         self._wake_in.setblocking(False)
         self._wake_out.setblocking(False)
-        self._is_connecting = False  # or in the TLS handshake
+        self._is_connecting = False  # includes the TLS handshake
         self._unsent = b""
         self._stopped = False
         self._thread = threading.Thread(target=self._run, name="raftd client", daemon=True)
@@ -65,10 +65,10 @@ class ThreadDriver(Driver):
 
     @classmethod
     def shared(cls, url: str | None = None, number: int = 0) -> Self:
-        """Return the client that all parts of this process share for a URL.
+        """Return the process-wide shared client for a URL.
 
         It is closed when the process exits. A forked child process gets a new client. Each `number`
-        selects a different client, for programs with more subscriptions than a session can have.
+        selects a different client, for programs that exceed the per-session subscription limit.
         """
         key = os.getpid(), url, number
         client: Self | None = _shared.get(key)
@@ -108,14 +108,14 @@ class ThreadDriver(Driver):
                 return None
             self.core.close(self._now_s, done, keeps_jobs)
             self._flush()
-        ended.wait(CLOSE_S)
+        ended.wait(CLOSE_TIMEOUT_S)
         with self._lock:
             self._stopped = True
             self.core.abandon()
             self._changed.notify_all()
         self._wake()
         if threading.current_thread() is not self._thread:
-            self._thread.join(CLOSE_S)
+            self._thread.join(CLOSE_TIMEOUT_S)
         return results[0] if results else None
 
     # -- calls --------------------------------------------------------------------------------
@@ -131,7 +131,7 @@ class ThreadDriver(Driver):
     def _call(self, call: Call[T]) -> T:
         """Send a request and return its result."""
         if threading.current_thread() is self._thread:
-            raise RuntimeError("a callback of the client must not call the client")
+            raise RuntimeError("a client callback must not call the client")
         self._check_process()
         completed = threading.Event()
         result: list[Any] = []
@@ -160,10 +160,9 @@ class ThreadDriver(Driver):
         return call.parse(reply)
 
     def _send(self, call: Call[Any], done: Callable[[Any], None]) -> None:
-        """Send a request without waiting for its result, and repeat it until a reply arrives.
+        """Send a request without waiting for its result, and retry it until a reply arrives.
 
-        `done` receives the reply or error. It must not block, because the thread of the client
-        calls it.
+        `done` receives the reply or error. It must not block, because it runs in the I/O thread.
         """
         self._check_process()
         with self._lock:
@@ -185,7 +184,7 @@ class ThreadDriver(Driver):
                 known = subscription.concurrency
                 reservation = self.core.take(subscription, self._now_s)
                 if subscription.concurrency != known:
-                    self._flush()  # before the program can crash
+                    self._flush()  # report the new peak before the program can crash
                 if reservation is not None:
                     return reservation
                 if subscription.error is not None:
@@ -203,10 +202,9 @@ class ThreadDriver(Driver):
             self._wake_out.send(b"x")
 
     def _flush(self) -> None:
-        """Send the output of the core. The caller must hold the lock.
+        """Send the core's pending output. The caller must hold the lock.
 
-        If possible, send in the calling thread, which is faster than waking the thread of the
-        client.
+        If possible, send in the calling thread, which is faster than waking the I/O thread.
         """
         self._unsent += self.core.output()
         if self._socket is None or self._is_connecting or not self._unsent:
@@ -226,7 +224,7 @@ class ThreadDriver(Driver):
     def _run(self) -> None:
         try:
             self._serve()
-        finally:  # after an unexpected exception too, so that no call waits forever
+        finally:  # even after an unexpected exception, so that no call waits forever
             with self._lock:
                 self._stopped = True
                 self.core.abandon()
@@ -265,7 +263,7 @@ class ThreadDriver(Driver):
         self._wake_out.close()
 
     def _events(self, current: socket.socket | SecureSocket) -> int:
-        """Return the poll events that the socket waits for."""
+        """Return the poll events to wait for."""
         if not self._is_connecting:
             return select.POLLIN | (select.POLLOUT if self._unsent else 0)
         return (
@@ -294,7 +292,7 @@ class ThreadDriver(Driver):
         self.core.connected(now_s, self._credentials.read())
 
     def _is_connected(self, current: socket.socket | SecureSocket, host: str) -> bool:
-        """Continue to connect, and return whether the connection is ready. Raises OSError."""
+        """Continue connecting and return whether the connection is ready. Raises OSError."""
         if isinstance(current, SecureSocket):
             return current.do_handshake()
         error = current.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)

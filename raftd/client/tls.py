@@ -1,4 +1,4 @@
-"""TLS of the clients. The ssl module is imported only when TLS is used."""
+"""Client-side TLS. The ssl module is imported only when TLS is used."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _FORWARD_BYTES = 64 << 10
 class TlsFiles(NamedTuple):
     """PEM files for TLS.
 
-    `ca` contains the trusted certificate authorities, by default those of the system. `certificate`
+    `ca` holds the trusted CA certificates and defaults to the system trust store. `certificate`
     and `key` authenticate the client, and can be the same file.
     """
 
@@ -34,7 +34,7 @@ class TlsFiles(NamedTuple):
 
         try:
             if self.ca is None:
-                # Slow, because it loads all authorities of the system.
+                # Slow, because it loads the system trust store.
                 context = ssl.create_default_context()
             else:
                 context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -87,7 +87,7 @@ def connected(address: tuple[str, int], timeout_s: float, files: TlsFiles | None
 def tunnel(address: tuple[str, int], timeout_s: float, files: TlsFiles | None) -> socket.socket:
     """Return a connected socket that several threads can use.
 
-    For TLS, which does not support this, a separate thread forwards the data.
+    TLS sockets are not thread-safe, so with TLS a separate thread forwards the data.
     """
     remote = connected(address, timeout_s, files)
     if files is None:
@@ -125,7 +125,7 @@ def _forward(local: socket.socket, remote: socket.socket) -> None:
 
 
 def _call_nonblocking(call: Any, argument: Any) -> Any:
-    """Call a method of a TLS socket. Raises BlockingIOError instead of the errors of ssl."""
+    """Call a TLS socket method. Raises BlockingIOError if it would block."""
     import ssl
 
     try:
@@ -135,15 +135,15 @@ def _call_nonblocking(call: Any, argument: Any) -> Any:
 
 
 class SecureSocket:
-    """A non-blocking socket with TLS. It has the methods of a socket, and `do_handshake`."""
+    """A non-blocking TLS socket with the usual socket methods plus `do_handshake`."""
 
     def __init__(self, plain: socket.socket, context: ssl.SSLContext, host: str) -> None:
         self._socket = context.wrap_socket(
             plain, server_hostname=host, do_handshake_on_connect=False
         )
-        #: Whether the handshake is waiting to send data. Otherwise, it is waiting to receive data.
+        #: Whether the handshake is waiting to send rather than to receive.
         self.wants_to_write = False
-        #: Whether the other side has closed the connection. poll() does not always report this.
+        #: Whether the peer has closed the connection. poll() does not always report this.
         self.is_at_end = False
 
     def do_handshake(self) -> bool:
@@ -161,11 +161,11 @@ class SecureSocket:
         return True
 
     def send(self, data: bytes) -> int:
-        """Send data and return the number of sent bytes. Raises BlockingIOError."""
+        """Send data and return the number of bytes sent. Raises BlockingIOError."""
         return int(_call_nonblocking(self._socket.send, data))
 
     def recv(self, size: int) -> bytes:
-        """Return all received data, or b"" at the end. Raises BlockingIOError without data."""
+        """Return all received data, or b"" at EOF. Raises BlockingIOError if none is ready."""
         parts: list[bytes] = []
         while not self.is_at_end:
             try:
@@ -186,7 +186,7 @@ class SecureSocket:
 
 
 def why(error: BaseException) -> str:
-    """Return the reason why a connection failed, without the error codes of OpenSSL.
+    """Return the reason why a connection failed, without OpenSSL error codes.
 
     >>> why(OSError(1, "[SSL: VERIFY_FAILED] certificate has expired (_ssl.c:1000)"))
     'certificate has expired'

@@ -1,4 +1,4 @@
-"""The I/O of the client for Twisted. The client is a Service that can be part of an application."""
+"""I/O driver for the Twisted client, a Service that can be added to an application."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from twisted.python.failure import Failure
 
 from raftd.client.calls import Call
 from raftd.client.core import Reservation, Subscription
-from raftd.client.driver import CLOSE_S, Driver
+from raftd.client.driver import CLOSE_TIMEOUT_S, Driver
 from raftd.client.errors import Refused
 from raftd.client.retry import Retry
 from raftd.client.tls import TlsFiles
 
 T = TypeVar("T")
 
-_CONNECT_S = 2
+_CONNECT_TIMEOUT_S = 2
 
 
 def start(coroutine: Coroutine[Any, Any, T]) -> Deferred[T]:
@@ -68,7 +68,7 @@ class TwistedSubscription(Subscription):
 
 
 class TwistedDriver(Driver, Service):
-    """The I/O of a client. It connects when the service starts."""
+    """An I/O driver that connects when the service starts."""
 
     def __init__(
         self,
@@ -82,16 +82,16 @@ class TwistedDriver(Driver, Service):
     ) -> None:
         super().__init__(url, name=name, timeout=timeout, retry=retry, cluster=cluster)
         if reactor is None:
-            from twisted.internet import reactor  # here, because the import installs the reactor
+            from twisted.internet import reactor  # imported late, as this installs the reactor
         self._reactor: Any = reactor
         if self._tls is not None:
-            secure(self._tls)  # report unusable files at once; each connection reads them again
+            secure(self._tls)  # fail early on unusable files; each connection reloads them
         self._timer: Any = None
         self._connection: _Connection | None = None
         self._connector: Any = None
 
     def startService(self) -> None:
-        # Twisted has no types for it.
+        # Twisted does not annotate this method.
         super().startService()  # type: ignore[no-untyped-call]
         self._tick()
 
@@ -106,10 +106,10 @@ class TwistedDriver(Driver, Service):
             self._now_s, lambda result: None if ended.called else ended.callback(result), keeps_jobs
         )
         self._flush()
-        ended.addTimeout(CLOSE_S, self._reactor)
+        ended.addTimeout(CLOSE_TIMEOUT_S, self._reactor)
 
         def stop(result: object) -> object:
-            # Twisted has no types for it.
+            # Twisted does not annotate this method.
             super(TwistedDriver, self).stopService()  # type: ignore[no-untyped-call]
             self.core.abandon()
             if self._timer is not None and self._timer.active():
@@ -183,7 +183,9 @@ class TwistedDriver(Driver, Service):
             except ValueError as error:
                 self.core.lost(self._now_s, str(error))
             else:
-                self._connector = self._reactor.connectTCP(host, port, factory, timeout=_CONNECT_S)
+                self._connector = self._reactor.connectTCP(
+                    host, port, factory, timeout=_CONNECT_TIMEOUT_S
+                )
         self._flush()
         if self.core.is_closed:
             return
@@ -256,13 +258,13 @@ def secure(files: TlsFiles) -> Callable[[Any, str], Any]:
                 raise ValueError("the file has no certificate")
             trusted = ssl.trustRootFromCertificates(authorities)
         if files.certificate is not None:
-            # ssl.PrivateCertificate passes objects of pyOpenSSL, which is deprecated.
+            # ssl.PrivateCertificate passes pyOpenSSL objects, a usage that is deprecated.
             certificate = load_pem_x509_certificate(read(files.certificate))
             key = load_pem_private_key(read(files.key or files.certificate), None)
             if key.public_key() != certificate.public_key():
                 raise ValueError("the key does not match the certificate")
             identity = {"certificate": certificate, "privateKey": key}
-    except Exception as error:  # OpenSSL and Twisted raise many types
+    except Exception as error:  # OpenSSL and Twisted raise many exception types
         names = ", ".join(name for name in files if name is not None)
         raise ValueError(
             f"cannot use {names}: {getattr(error, 'strerror', None) or error}; "
@@ -274,7 +276,7 @@ def secure(files: TlsFiles) -> Callable[[Any, str], Any]:
     def wrap_factory(factory: Any, host: str) -> Any:
         try:
             options = ssl.optionsForClientTLS(host, extraCertificateOptions=identity, **trust)
-        except Exception as error:  # OpenSSL and Twisted raise many types
+        except Exception as error:  # OpenSSL and Twisted raise many exception types
             raise ValueError(f"{files.certificate or host}: {error}") from None
         return TLSMemoryBIOFactory(options, True, factory)
 
@@ -282,7 +284,7 @@ def secure(files: TlsFiles) -> Callable[[Any, str], Any]:
 
 
 def _describe_failure(reason: Failure) -> str:
-    """Return the reason why a connection was lost, without the error codes of OpenSSL."""
+    """Return the reason why a connection was lost, without OpenSSL error codes."""
     error: Any = reason.value
     parts = error.args[0] if type(error).__module__.startswith("OpenSSL") and error.args else None
     return (

@@ -1,4 +1,4 @@
-"""Parameters of cluster URLs: file names for TLS and credentials, and a user name."""
+"""Cluster URL parameters: file names for TLS and credentials, and a user name."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ _CREDENTIAL_PARAMETERS = ("token", "user", "password")
 
 
 def without_secrets(url: str) -> str:
-    """Return the URL for an error message: without parameters and credentials.
+    """Return the URL without parameters or credentials, for error messages.
 
     >>> without_secrets("raftds://user:secret@queue.example?token=secret")
     'raftds://queue.example'
@@ -24,8 +24,8 @@ def without_secrets(url: str) -> str:
 def describe_file(parameter: str, path: str) -> str:
     """Return the name of a secret file for an error message.
 
-    The user may have specified the secret itself instead of a file name. Therefore, the result
-    contains only names of existing files.
+    The user may have specified the secret itself instead of a file name, so the name is shown only
+    if the file exists.
     """
     return path if os.path.exists(path) else f"{parameter}=FILE"
 
