@@ -595,6 +595,9 @@ class Core:
         now_s: float = 0.0,
     ) -> None:
         """Send a read request. `create_request` builds it from a request id."""
+        if self.is_closed:
+            done(Unreachable("the client is closed"))
+            return
         id = self._new_id()
         read = _PendingRead(create_request(id), deadline_s, done)
         w.encode_request(read.request)  # raise in the caller if the request is invalid
