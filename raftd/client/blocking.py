@@ -146,7 +146,7 @@ class Jobs:
         return Job(self._client, reservation)
 
     def get_nowait(self) -> Job | None:
-        """Return the next job without waiting, or None. Raises the same errors as `get`."""
+        """Return the next job without waiting, or None. Raises Unreachable after `close`."""
         reservation = self._client._take(self._subscription)
         return Job(self._client, reservation) if reservation is not None else None
 
@@ -206,8 +206,7 @@ class Client(ThreadDriver):
         The job becomes ready after `delay` seconds or at the time `run_at`. `ttr` and `priority`
         default to the values in the tube's policy, or 60 seconds and 65,536. If the same put was
         made with the same `key` within the last hour, return the id of that job instead."""
-        delay = calls.delay_until(run_at, delay)
-        return self._call(calls.put_one(tube, body, delay, ttr, priority, key))
+        return self._call(calls.put_one(tube, body, delay, ttr, priority, key, run_at))
 
     def put_unique(
         self,
@@ -228,9 +227,10 @@ class Client(ThreadDriver):
         Return the id of the job and whether it is new. The key blocks other jobs until its job is
         deleted or dead (or first reserved, with `until="reserved"`), but for no longer than
         `unique_for` seconds. See `put` for the other arguments."""
-        delay = calls.delay_until(run_at, delay)
         return self._call(
-            calls.put_unique(tube, body, delay, ttr, priority, key, unique, until, unique_for)
+            calls.put_unique(
+                tube, body, delay, ttr, priority, key, unique, until, unique_for, run_at
+            )
         )
 
     def put_many(

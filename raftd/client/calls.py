@@ -256,6 +256,7 @@ def put_unique(
     unique: str,
     until: Until,
     unique_for: float | None,
+    run_at: datetime | None,
 ) -> Call[UniquePutResult]:
     """Put a job, unless the tube has a job with the key `unique`."""
     if until not in ("deleted", "reserved"):
@@ -265,7 +266,7 @@ def put_unique(
     only = operations.Unique(
         text("unique", unique), until == "reserved", milliseconds("unique_for", unique_for or 0)
     )
-    call = put(tube, [arguments.body("body", body)], delay, ttr, priority, key, only)
+    call = put(tube, [arguments.body("body", body)], delay, ttr, priority, key, only, run_at)
     return Call(
         call.operation,
         lambda reply: UniquePutResult(
@@ -274,7 +275,7 @@ def put_unique(
     )
 
 
-def delay_until(run_at: datetime | None, delay: float) -> float:
+def _delay_until(run_at: datetime | None, delay: float) -> float:
     """Return the delay in seconds until `run_at`, or `delay` if it is None.
 
     Raises Refused if both are given, or if `run_at` has no time zone.
@@ -296,18 +297,15 @@ def put(
     priority: int | None,
     key: str | None,
     unique: operations.Unique | None = None,
+    run_at: datetime | None = None,
 ) -> Call[list[int]]:
     """Put jobs and return their ids."""
     tube, key = text("tube", tube), None if key is None else text("key", key)
     pri = PRIORITY if priority is None else whole_number("priority", priority)
     ttr_ms = milliseconds("ttr", TTR_S if ttr is None else ttr)
-    delay_ms = milliseconds("delay", delay)
+    delay_ms = milliseconds("delay", _delay_until(run_at, delay))
     jobs = [operations.NewJob(pri, delay_ms, ttr_ms, body) for body in arguments.bodies(bodies)]
-    fingerprint = (
-        blake2b(msgspec.msgpack.encode([tube, jobs]), digest_size=_FINGERPRINT_BYTES).digest()
-        if key
-        else b""
-    )
+    fingerprint = _fingerprint(tube, jobs, run_at) if key else b""
 
     def parse(reply: object) -> list[int]:
         match reply:
@@ -333,11 +331,24 @@ def put(
     )
 
 
+def _fingerprint(tube: str, jobs: list[operations.NewJob], run_at: datetime | None) -> bytes:
+    """Return a digest that is the same for each retry of a put."""
+    if run_at is not None:  # the delay shrinks between retries
+        jobs = [msgspec.structs.replace(job, delay_ms=run_at.timestamp()) for job in jobs]
+    return blake2b(msgspec.msgpack.encode([tube, jobs]), digest_size=_FINGERPRINT_BYTES).digest()
+
+
 def put_one(
-    tube: str, body: Body, delay: float, ttr: float | None, priority: int | None, key: str | None
+    tube: str,
+    body: Body,
+    delay: float,
+    ttr: float | None,
+    priority: int | None,
+    key: str | None,
+    run_at: datetime | None,
 ) -> Call[int]:
     """Put one job and return its id."""
-    call = put(tube, [arguments.body("body", body)], delay, ttr, priority, key)
+    call = put(tube, [arguments.body("body", body)], delay, ttr, priority, key, run_at=run_at)
     return Call(call.operation, lambda reply: call.parse(reply)[0])
 
 

@@ -292,11 +292,7 @@ class Api(QueueApi):
         """Put one or more jobs atomically."""
         key, jobs, unique = self._parse_put(request)
         tube = request.parts["tube"]
-        fingerprint = (
-            sha256(msgspec.msgpack.encode((tube, jobs))).digest()[:_FINGERPRINT_BYTES]
-            if key
-            else b""
-        )
+        fingerprint = _fingerprint(tube, jobs, request.body) if key else b""
         if self._counters.draining:
             reply = await self._find_repeated(request, key, fingerprint)
         elif unique is not None:
@@ -590,6 +586,16 @@ def _body(job: s.NewJob) -> bytes:
     body = job.body.encode() if isinstance(job.body, str) else job.base64
     assert isinstance(body, bytes)
     return body
+
+
+def _fingerprint(tube: str, jobs: list[c.NewJob], body: bytes | s.NewJob | list[s.NewJob]) -> bytes:
+    """Return a digest that is the same for each retry of a put."""
+    jobs = list(jobs)
+    for index, given in enumerate(body if isinstance(body, list) else [body]):
+        if isinstance(given, s.NewJob) and not isinstance(given.run_at, msgspec.UnsetType):
+            # The delay shrinks between retries.
+            jobs[index] = msgspec.structs.replace(jobs[index], delay_ms=given.run_at.timestamp())
+    return sha256(msgspec.msgpack.encode((tube, jobs))).digest()[:_FINGERPRINT_BYTES]
 
 
 def _delay_ms(job: s.NewJob) -> int:

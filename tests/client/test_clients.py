@@ -167,6 +167,24 @@ def test_idempotency_key(queue, tube):
         queue.put(tube, "b", key=f"order {tube}")
 
 
+def test_put_with_a_time_and_a_key_can_be_repeated(queue, tube, monkeypatch):
+    run_at = datetime.now(UTC) + timedelta(hours=1)
+    first = queue.put(tube, "a", run_at=run_at, key=tube)
+    unique = queue.put_unique(tube, "b", "b", run_at=run_at, key=f"{tube} b")
+    monkeypatch.setattr(calls, "time", lambda: time.time() + 10)
+    assert queue.put(tube, "a", run_at=run_at, key=tube) == first
+    assert queue.put_unique(tube, "b", "b", run_at=run_at, key=f"{tube} b").id == unique.id
+    with pytest.raises(KeyReused):
+        queue.put(tube, "a", run_at=run_at + timedelta(seconds=10), key=tube)
+
+
+def test_read_fails_after_the_client_is_closed(make, cluster, tube):
+    queue = make(url(cluster))
+    queue.close()
+    with pytest.raises(Unreachable, match="the client is closed"):
+        queue.stats(tube)
+
+
 def test_failures_count_and_releases_do_not(queue, tube):
     id = queue.put(tube, '{"n": 1}')
     job = queue.reserve(tube, timeout=5)

@@ -527,6 +527,17 @@ def test_tubes_are_declared_listed_paused_and_deleted():
 # -- idempotency keys --------------------------------------------------------------------------
 
 
+def test_put_with_a_time_can_be_repeated(monkeypatch):
+    _, listener = create_listener()
+    headers = {**JSON, "Idempotency-Key": "order-17"}
+    job = {"body": "x", "run_at": "2030-01-01T00:00:00Z"}
+    for now_s in (1_800_000_000, 1_800_000_010):
+        monkeypatch.setattr("raftd.web.api.time", lambda now_s=now_s: now_s)
+        assert listener.complete("POST", PUT, job, headers).response == (201, {"ids": [1]})
+    later = {**job, "run_at": "2030-01-01T00:00:10Z"}
+    assert listener.problem("POST", PUT, later, headers) == (422, "key-reused")
+
+
 def test_repeated_put_at_another_node_creates_no_jobs():
     cluster, listener = create_listener()
     headers = {**JSON, "Idempotency-Key": "order-17"}
