@@ -194,7 +194,7 @@ class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     tls: Tls | None = None
     insecure: bool = False
     local_user: (
-        Annotated[str, msgspec.Meta(min_length=1, max_length=limits.USER_CHARACTERS)] | None
+        Annotated[str, msgspec.Meta(min_length=1, max_length=limits.MAX_USER_NAME_LENGTH)] | None
     ) = None
     http_names: tuple[Annotated[str, msgspec.Meta(min_length=1)], ...] = ()
     dashboard: Dashboard = Dashboard.FULL

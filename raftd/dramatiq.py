@@ -153,8 +153,8 @@ class _Consumer(Consumer):
         url = broker.url
         with _consumers_lock:
             number = next(n for n in count() if len(_consumers[url, n]) < _CONSUMERS_PER_CLIENT)
-            self._others = _consumers[url, number]
-            self._others.add(self)
+            self._consumers_sharing_client = _consumers[url, number]
+            self._consumers_sharing_client.add(self)
             client = Client.shared(url, number)
         self._jobs = client.jobs(queue, prefetch=min(prefetch, _MAX_PREFETCH))
         self._jobs.on_arrival(self._arrived.set)
@@ -200,4 +200,4 @@ class _Consumer(Consumer):
 
     def close(self) -> None:
         self._jobs.stop()
-        self._others.discard(self)
+        self._consumers_sharing_client.discard(self)

@@ -375,8 +375,8 @@ class Transport(virtual.Transport):
     def establish_connection(self) -> Transport:
         url = _find_url(self.client)
         number = next(n for n in count() if len(_connections[url, n]) < _CONNECTIONS_PER_CLIENT)
-        self._others = _connections[url, number]
-        self._others.add(self)
+        self._transports_sharing_client = _connections[url, number]
+        self._transports_sharing_client.add(self)
         self.raftd = Client.shared(url, number)
         # kombu tries alternate URLs only until the same timeout expires.
         self.raftd.connect((self.client.connect_timeout or 10) / max(1, len(self.client.alt)))
@@ -389,7 +389,7 @@ class Transport(virtual.Transport):
 
     def close_connection(self, connection: Transport) -> None:
         super().close_connection(connection)
-        self._others.discard(self)
+        self._transports_sharing_client.discard(self)
         if self._loop is not None:
             self._loop.remove_reader(self._wakeup_reader)
         self._wakeup_reader.close()

@@ -51,7 +51,7 @@ CERTIFICATE_WARNING_DAYS = 21
 #: milliseconds above which it warns. Replies that take longer than `CLOCK_REPLY_TIMEOUT_MS` are
 #: ignored, because the measurement error is half the round-trip time.
 CLOCK_CHECK_S = 5.0
-CLOCK_DIFFERENCE_MS = 1_000
+MAX_CLOCK_SKEW_MS = 1_000
 CLOCK_REPLY_TIMEOUT_MS = 500
 
 #: Time in milliseconds after which the kernel closes a peer connection with unacknowledged data.
@@ -61,8 +61,8 @@ PEER_TCP_TIMEOUT_MS = 5_000
 #: Maximum number of unfinished TLS handshakes per listener. If there are more, the oldest
 #: connection is closed. Client connections also count toward the client limit. The peer listener
 #: can temporarily have twice as many, while connections are closing.
-HANDSHAKES = 256
-PEER_HANDSHAKES = 32
+MAX_HANDSHAKES = 256
+MAX_PEER_HANDSHAKES = 32
 
 # -- sizes --------------------------------------------------------------------------------------
 
@@ -72,10 +72,10 @@ MAX_JOB_BYTES_CEILING = 16 << 20
 
 #: Maximum size of a frame before the hello, in bytes. It limits the memory that an unauthenticated
 #: client can use.
-HELLO_FRAME_BYTES = 8 << 10
+MAX_HELLO_FRAME_BYTES = 8 << 10
 
 #: Maximum size of a frame, in bytes: the largest job plus all other fields.
-FRAME_BYTES = MAX_JOB_BYTES_CEILING + (1 << 20)
+MAX_FRAME_BYTES = MAX_JOB_BYTES_CEILING + (1 << 20)
 
 #: Default and minimum for `snapshot_log_bytes`, in bytes. It limits disk usage and startup time.
 SNAPSHOT_LOG_BYTES = 256 << 20
@@ -103,9 +103,9 @@ MAX_UNKNOWN_PEERS = 64
 
 #: Rate limit for logging refused clients: lines per source address per period, the period in
 #: seconds, and the number of addresses tracked separately. All other addresses share one limit.
-REFUSAL_LINES = 10
-REFUSAL_LINES_S = 10.0
-REFUSAL_SOURCES = 100
+MAX_REFUSAL_LINES = 10
+REFUSAL_LOG_PERIOD_S = 10.0
+MAX_REFUSAL_SOURCES = 100
 
 #: Maximum number of characters from an unauthenticated client in a log line.
 UNTRUSTED_TEXT_CHARACTERS = 200
@@ -113,89 +113,89 @@ UNTRUSTED_TEXT_CHARACTERS = 200
 # -- counts -------------------------------------------------------------------------------------
 
 #: Maximum HTTP request body size in bytes, or twice the job size limit if that is larger.
-HTTP_BODY_BYTES = 1 << 20
+MAX_HTTP_BODY_BYTES = 1 << 20
 
 #: Maximum number of stored idempotency keys. They use about 30 MB of memory on each node.
-KEYS_KEPT = 100_000
+MAX_IDEMPOTENCY_KEYS = 100_000
 
 #: Maximum length of an idempotency key in characters.
-KEY_CHARACTERS = 255
+MAX_KEY_LENGTH = 255
 
 #: Maximum number of jobs in one put.
-JOBS_PER_PUT = 1_000
+MAX_JOBS_PER_PUT = 1_000
 
 #: Maximum number of tubes that a session watches. A reserve checks each of them, on every node.
-WATCHED_TUBES = 1_024
+MAX_WATCHED_TUBES = 1_024
 
 #: Maximum number of jobs per operation and per reserve. These bound the work done by a single
 #: command.
-JOBS_PER_OPERATION = 400
-JOBS_PER_RESERVE = 100
+MAX_JOBS_PER_OPERATION = 400
+MAX_JOBS_PER_RESERVE = 100
 
 #: Per-session limits: unconfirmed replies, waiting reserves, subscriptions, jobs that can be pushed
 #: to a subscription, and tubes watched across all subscriptions. Every node stores these items, and
 #: a single log entry can require scanning all of them.
-UNCONFIRMED_REPLIES = 1_024
-WAITING_RESERVES = 128
-SUBSCRIPTIONS = 16
-CREDIT = 1_000
-SESSION_TUBES = 256
+MAX_UNCONFIRMED_REPLIES = 1_024
+MAX_WAITING_RESERVES = 128
+MAX_SUBSCRIPTIONS = 16
+MAX_CREDIT = 1_000
+MAX_SESSION_TUBES = 256
 
 #: Maximum size in bytes of the bodies in the reply to a reserve, and of pushed jobs that the client
 #: has not confirmed. A single job may exceed the limit.
-DELIVERED_BYTES = 1 << 20
+MAX_DELIVERED_BYTES = 1 << 20
 
 #: Maximum size in bytes of all bodies in one put, or of one job if that is larger. They must fit in
 #: a frame and in a batch.
-PUT_BYTES = 1 << 20
+MAX_PUT_BYTES = 1 << 20
 
 #: Maximum length in characters of the error that is stored with a job.
-ERROR_CHARACTERS = 1_024
+MAX_ERROR_LENGTH = 1_024
 
 #: Length of the random token of a client session, in bytes.
 SESSION_TOKEN_BYTES = 16
 
 #: Maximum number of jobs that one kick moves, subject to the entry's budget. The reply gives the
 #: number moved, so that the client can repeat the command.
-KICKED_JOBS = 4_096
+MAX_KICKED_JOBS = 4_096
 
 #: Maximum number of tubes with a policy.
-POLICIES = 10_000
+MAX_POLICIES = 10_000
 
 #: Limits on stored job results: the number per node, their total size in bytes, and the size of
 #: each.
-FINISHED_JOBS = 100_000
-FINISHED_BYTES = 16 << 20
-RESULT_BYTES = 4_096
+MAX_FINISHED_JOBS = 100_000
+MAX_FINISHED_BYTES = 16 << 20
+MAX_RESULT_BYTES = 4_096
 
 #: Maximum number of jobs scanned per replay step, changed per replay step, and scanned per count
 #: step.
 MAX_REPLAY_SCAN = 4_000
-REPLAY_JOBS = 200
-COUNTED_JOBS = 10_000
+MAX_REPLAY_JOBS = 200
+MAX_COUNTED_JOBS = 10_000
 
 #: Maximum length of an error search string, in characters.
-SEARCH_CHARACTERS = 64
+MAX_SEARCH_LENGTH = 64
 
 #: Maximum number of schedules, and the maximum length of their names in characters.
-SCHEDULES = 1_000
-SCHEDULE_CHARACTERS = 200
+MAX_SCHEDULES = 1_000
+MAX_SCHEDULE_NAME_LENGTH = 200
 
 #: Maximum length of a unique key in characters.
-UNIQUE_CHARACTERS = 255
+MAX_UNIQUE_KEY_LENGTH = 255
 
 #: Maximum number of users, grants and tokens per user, and changes per command; and the maximum
 #: length in characters of user names, token names and tube patterns.
-USERS = 10_000
-GRANTS_PER_USER = 100
-TOKENS_PER_USER = 100
-CHANGES_PER_OPERATION = 100
-USER_CHARACTERS = 64
-PATTERN_CHARACTERS = 200
+MAX_USERS = 10_000
+MAX_GRANTS_PER_USER = 100
+MAX_TOKENS_PER_USER = 100
+MAX_CHANGES_PER_OPERATION = 100
+MAX_USER_NAME_LENGTH = 64
+MAX_PATTERN_LENGTH = 200
 
 #: Maximum number of records in each of the two audit logs: one for users and members, and one for
 #: tubes. Each log uses about 3 MB of memory on each node.
-AUDIT_RECORDS = 10_000
+MAX_AUDIT_RECORDS = 10_000
 
 #: Sizes of the salt and of the hash of a password or token, in bytes.
 SALT_BYTES = 16
@@ -207,7 +207,7 @@ QUOTA_BURST_S = 5
 #: Failed logins allowed per address, or per user and address, before replies are delayed; the
 #: maximum delay in seconds (less than `HELLO_TIMEOUT_S`); the time in seconds without a failure
 #: after which the count is reset; and the maximum number of addresses and users tracked.
-LOGIN_FAILURES = 3
+MAX_LOGIN_FAILURES = 3
 LOGIN_MAX_DELAY_S = 4.0
 LOGIN_FAILURE_RESET_S = 60.0
 MAX_LOGIN_RECORDS = 10_000
@@ -219,24 +219,24 @@ LOGIN_TIMEOUT_S = 30.0
 #: Limits on the password hashing queue, which processes one password at a time: the maximum number
 #: of passwords per address, the maximum number of addresses, and the maximum waiting time in
 #: seconds.
-PASSWORDS_PER_ADDRESS = 4
-PASSWORDS_WAITING = 256
+MAX_PASSWORDS_PER_ADDRESS = 4
+MAX_QUEUED_ADDRESSES = 256
 PASSWORD_TIMEOUT_S = 10.0
 
 #: Maximum length of a token in characters.
-TOKEN_CHARACTERS = 128
+MAX_TOKEN_LENGTH = 128
 
 #: Maximum number of policies that one command sets atomically.
-POLICIES_PER_OPERATION = 1_000
+MAX_POLICIES_PER_OPERATION = 1_000
 
 #: Maximum size in bytes of the committed entries that are applied at a time, or the size of one
 #: entry if that is larger. A loop iteration does this up to four times, and stops when it has
 #: applied this size in total. This lets a node keep sending heartbeats while it replays a long log.
-APPLY_BYTES = 64 << 10
+MAX_APPLY_BYTES = 64 << 10
 
 #: Maximum size in bytes of unsent replies before a connection is closed. A single job may exceed
 #: the limit. The node stops reading earlier, when the transport's buffer (64 KiB) is full.
-REPLY_BYTES = 4 << 20
+MAX_REPLY_BYTES = 4 << 20
 
 # -- limits that tests can lower ----------------------------------------------------------------
 
@@ -259,7 +259,8 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True):
     #: Size of the data in one InstallSnapshot, in bytes.
     snapshot_chunk_bytes: int = 256 << 10
 
-    # snapshots : Minimum size in bytes of the entries that are applied between snapshots.
+    # snapshots
+    #: Minimum size in bytes of the entries that are applied between snapshots.
     snapshot_min_bytes: int = 16 << 20
     #: A snapshot is written when the entries since the last one are this many times as large as
     #: that snapshot, clamped between `snapshot_min_bytes` and `snapshot_log_bytes`. This keeps the

@@ -14,7 +14,7 @@ _R = 8
 _P = 1
 _MEMORY_BYTES = 192 << 20
 #: Maximum length of a password in bytes. It limits the input to scrypt.
-PASSWORD_BYTES = 1_024
+MAX_PASSWORD_BYTES = 1_024
 
 #: The token prefix, which lets secret scanners detect leaked tokens.
 TOKEN_PREFIX = "raftd-"

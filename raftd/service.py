@@ -32,7 +32,7 @@ from raftd.limits import CERTIFICATE_CHECK_S, CLOCK_CHECK_S, HANGUP_CHECK_S, LIM
 from raftd.node.config import NodeConfig
 from raftd.node.environment import Environment
 from raftd.node.loop import Node
-from raftd.node.series import SAMPLE_S, History
+from raftd.node.series import SAMPLE_INTERVAL_S, History
 from raftd.node.wall_clock import NO_BOOT_CLOCK, BootClock
 from raftd.raft.messages import Configuration, MemberAddress
 from raftd.server.authentication import Authentication
@@ -340,7 +340,7 @@ class RaftdService(service.MultiService):
         history = History(
             lambda: node.machine, node.job_events, node.gateway.commit_s, node.write_s
         )
-        samples = internet.TimerService(SAMPLE_S, self._sample, history)
+        samples = internet.TimerService(SAMPLE_INTERVAL_S, self._sample, history)
         samples.clock = clock
         samples.setServiceParent(self)
         table, sessions = (

@@ -36,7 +36,7 @@ _TEXT = (inspect.StrType, inspect.LiteralType, inspect.EnumType)
 _NUMBERS = (inspect.IntType, inspect.FloatType)
 
 
-class Plain(str):
+class UnquotedScalar(str):
     """An unquoted value. Its type depends on the field: see `fit`."""
 
     __slots__ = ()
@@ -49,7 +49,7 @@ class _Loader(yaml.BaseLoader):  # type: ignore[misc]  # PyYAML has no types
 
 
 def read_yaml(path: str) -> object:
-    """Read a YAML file. Unquoted values are `Plain`. Raises ConfigError."""
+    """Read a YAML file. Unquoted values are `UnquotedScalar`. Raises ConfigError."""
     try:
         return parse_yaml(read_text(path))
     except OSError as error:
@@ -61,10 +61,10 @@ def read_yaml(path: str) -> object:
 
 
 def parse_yaml(text: str) -> object:
-    """Parse a YAML document. Unquoted values are `Plain`. Raises ValueError."""
+    """Parse a YAML document. Unquoted values are `UnquotedScalar`. Raises ValueError."""
     try:
         node = yaml.compose(text, _Loader)
-        return _construct(node, {}) if node is not None else Plain()
+        return _construct(node, {}) if node is not None else UnquotedScalar()
     except yaml.YAMLError as error:
         problem = " ".join(str(error).replace(' in "<unicode string>",', " at").split())
         lines = [str(number) for number, line in enumerate(text.split("\n"), 1) if "\xa0" in line]
@@ -86,7 +86,7 @@ def _construct(node: Any, known: dict[Any, object]) -> object:
             if node.tag not in {_NO_TAG, f"{_TAG}str", *_PLAIN_TAGS}:
                 raise ValueError(f"unknown tag {node.tag!r}, near line {line}")
             is_plain = is_plain or node.tag in _PLAIN_TAGS
-            known[node] = Plain(node.value) if is_plain else node.value
+            known[node] = UnquotedScalar(node.value) if is_plain else node.value
         elif isinstance(node, yaml.SequenceNode):
             known[node] = [_construct(item, known) for item in node.value]
         else:
@@ -117,7 +117,7 @@ def _construct_mapping(node: Any, known: dict[Any, object], line: int) -> dict[s
 
 
 def fit(value: object, kind: Any) -> object:
-    """Convert each `Plain` in `value` to the type of its field in `kind`, a msgspec type."""
+    """Convert each `UnquotedScalar` in `value` to the type of its field in `kind`, a msgspec type."""
     return _convert_to_type(value, inspect.type_info(kind))
 
 
@@ -126,7 +126,7 @@ def _convert_to_type(value: object, kind: inspect.Type) -> object:
         kind = kind.type
     kinds = kind.types if isinstance(kind, inspect.UnionType) else (kind,)
     kinds = tuple(item.type if isinstance(item, inspect.Metadata) else item for item in kinds)
-    if isinstance(value, Plain):
+    if isinstance(value, UnquotedScalar):
         return _convert_scalar(value, kinds)
     for item in kinds:
         if isinstance(value, dict) and isinstance(item, inspect.StructType):
@@ -148,7 +148,7 @@ def _convert_to_type(value: object, kind: inspect.Type) -> object:
     return value
 
 
-def _convert_scalar(text: Plain, kinds: tuple[inspect.Type, ...]) -> object:
+def _convert_scalar(text: UnquotedScalar, kinds: tuple[inspect.Type, ...]) -> object:
     value = resolve(text)
     if any(isinstance(kind, inspect.AnyType) for kind in kinds):
         return text

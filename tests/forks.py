@@ -218,9 +218,11 @@ if __name__ == "__main__":
     list(getPlugins(IServiceMaker))  # imports them
     assert "twisted.internet.reactor" not in sys.modules
     passwords._N = encryption._SCRYPT_N = CHEAP_SCRYPT_N
-    stream.EVENT_BEAT_S = service.CERTIFICATE_CHECK_S = service.CLOCK_CHECK_S = SHORT_INTERVAL_S
+    stream.EVENT_HEARTBEAT_S = service.CERTIFICATE_CHECK_S = service.CLOCK_CHECK_S = (
+        SHORT_INTERVAL_S
+    )
     ticks = int(SHORT_INTERVAL_S * 1000) // TICK_MS
-    compaction.SNAPSHOT_RETRY_TICKS = compaction.LOW_SNAPSHOT_TICKS = ticks
+    compaction.SNAPSHOT_RETRY_TICKS = compaction.LOW_DISK_SNAPSHOT_TICKS = ticks
     gc.freeze()
     sys.argv = _serve(socket.socket(fileno=int(sys.argv[1])))
     _run(twistd.run if sys.argv[0] == "twistd" else partial(main, prog_name="raftd"))

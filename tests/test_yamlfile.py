@@ -8,7 +8,7 @@ import yaml
 from raftd.config import Dashboard, check, check_exposure, load
 from raftd.errors import ConfigError
 from raftd.wire.policy import PolicyDocument, parse_document
-from raftd.yamlfile import Plain, fit, parse_yaml, resolve, to_yaml
+from raftd.yamlfile import UnquotedScalar, fit, parse_yaml, resolve, to_yaml
 
 CONFIG = """
 cluster: {cluster}
@@ -44,7 +44,7 @@ def test_values_without_quotes_follow_the_core_schema(text, value):
 def test_written_names_are_read_as_the_same_text(name):
     text = to_yaml(name)
     assert parse_yaml(f"{text}: {text}") == {name: name}
-    assert not isinstance(parse_yaml(text), Plain)
+    assert not isinstance(parse_yaml(text), UnquotedScalar)
     assert yaml.safe_load(text) == name  # as earlier versions do
     assert parse_yaml(f"{name}: {{}}") == {name: {}}
 

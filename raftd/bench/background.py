@@ -30,13 +30,13 @@ class BackgroundLoad:
     ) -> None:
         self._addresses = addresses
         self._tubes = tubes
-        self._waiting = waiting
+        self._backlog_size = waiting
         self._idle = idle
         self._size = size
         self._connections: list[socket.socket] = []
 
     def __enter__(self) -> Self:
-        if self._waiting or self._tubes > 1:
+        if self._backlog_size or self._tubes > 1:
             connection = BeanstalkdConnection(self._addresses[0], _TUBE, b"x" * self._size)
             try:
                 self._put_jobs(connection)
@@ -67,7 +67,7 @@ class BackgroundLoad:
             )
 
     def _put_jobs(self, connection: BeanstalkdConnection) -> None:
-        remaining = self._waiting
+        remaining = self._backlog_size
         while remaining:
             count = min(remaining, _PUTS_IN_FLIGHT)
             connection.put(count)

@@ -248,12 +248,12 @@ class Chaos:
         faults = (
             self._kill,
             self._kill,
-            self._stop,
+            self._suspend,
             self._isolate,
             self._disconnect_pair,
             self._cut_one_way,
             self._slow_down,
-            self._break,
+            self._break_connections,
             self._kill_all,
         )
         self._random.choice(faults)(node, other, seconds)
@@ -284,7 +284,7 @@ class Chaos:
         self._down_nodes.discard(node)
         self._cluster.start(node)
 
-    def _stop(self, node: int, other: int, seconds: float) -> None:
+    def _suspend(self, node: int, other: int, seconds: float) -> None:
         if node not in self._down_nodes:
             self._count("stop (SIGSTOP, SIGCONT)")
             self._down_nodes.add(node)
@@ -330,7 +330,7 @@ class Chaos:
         pairs = {(node, peer) for peer in self._cluster.nodes if peer != node} | {(other, node)}
         self._cluster.proxy.slow_down(pairs, seconds, (slowest / 4, slowest))
 
-    def _break(self, node: int, other: int, seconds: float) -> None:
+    def _break_connections(self, node: int, other: int, seconds: float) -> None:
         self._count("connection broken within a frame")
         self._cluster.proxy.break_connections((node, other))
 

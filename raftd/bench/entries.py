@@ -26,7 +26,7 @@ from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import State
 from raftd.jobs.policy import Policy, PolicyChange
 from raftd.jobs.queue import Answer
-from raftd.limits import JOBS_PER_PUT, WATCHED_TUBES
+from raftd.limits import MAX_JOBS_PER_PUT, MAX_WATCHED_TUBES
 
 _BODY = b"x" * 200
 _LONG_TTR_MS = 1 << 40
@@ -184,12 +184,12 @@ class Queue:
 
 
 #: Applies entries of one kind, yielding (command count, CPU seconds) for each.
-Kind = Callable[[Queue], Iterator[tuple[int, float]]]
-KINDS: dict[str, Kind] = {}
+EntryBenchmark = Callable[[Queue], Iterator[tuple[int, float]]]
+KINDS: dict[str, EntryBenchmark] = {}
 
 
-def _register(name: str) -> Callable[[Kind], Kind]:
-    def register(kind: Kind) -> Kind:
+def _register(name: str) -> Callable[[EntryBenchmark], EntryBenchmark]:
+    def register(kind: EntryBenchmark) -> EntryBenchmark:
         KINDS[name] = kind
         return kind
 
@@ -230,7 +230,9 @@ _register_commands(
 )
 _register_commands(
     "put of 1,000 jobs",
-    lambda q: [c.PutMany(5, q.name(next(q._tube)), [c.NewJob(5, 0, 60_000, _BODY)] * JOBS_PER_PUT)],
+    lambda q: [
+        c.PutMany(5, q.name(next(q._tube)), [c.NewJob(5, 0, 60_000, _BODY)] * MAX_JOBS_PER_PUT)
+    ],
 )
 _register_commands("use", lambda q: (c.Use(5, f"new{next(q._tube)}") for _ in range(_COMMANDS)))
 _register_commands(
@@ -411,8 +413,8 @@ def _delays(queue: Queue) -> Iterator[tuple[int, float]]:
 def _put_all(queue: Queue, tube: str, policy: Policy) -> None:
     """Put `queue.size.jobs` jobs into a tube with a policy."""
     queue.apply_all([c.SetPolicies(5, [PolicyChange(tube, policy)])])
-    put = c.PutMany(5, tube, [c.NewJob(5, 0, _TTR_MS, b"x")] * JOBS_PER_PUT)
-    for _ in range(queue.size.jobs // JOBS_PER_PUT):
+    put = c.PutMany(5, tube, [c.NewJob(5, 0, _TTR_MS, b"x")] * MAX_JOBS_PER_PUT)
+    for _ in range(queue.size.jobs // MAX_JOBS_PER_PUT):
         queue.batch([put])
         queue.apply_pending()
 
@@ -468,7 +470,7 @@ def _drop_oldest(queue: Queue) -> Iterator[tuple[int, float]]:
             )
         ]
     )
-    for _ in range(max_jobs // JOBS_PER_PUT + 20):
+    for _ in range(max_jobs // MAX_JOBS_PER_PUT + 20):
         yield (
             1,
             queue.batch(
@@ -476,7 +478,7 @@ def _drop_oldest(queue: Queue) -> Iterator[tuple[int, float]]:
                     c.PutMany(
                         5,
                         "pushed",
-                        [c.NewJob(5, 0, _LONG_TTR_MS, b"x")] * min(max_jobs, JOBS_PER_PUT),
+                        [c.NewJob(5, 0, _LONG_TTR_MS, b"x")] * min(max_jobs, MAX_JOBS_PER_PUT),
                     )
                 ]
             ),
@@ -532,4 +534,4 @@ def show(found: list[LongestEntry], console: Console) -> bool:
     return all(entry.ms <= _MAX_ENTRY_MS for entry in found)
 
 
-assert WATCHED_TUBES > _WATCHED
+assert MAX_WATCHED_TUBES > _WATCHED

@@ -102,8 +102,8 @@ class _Load:
         self._spec = spec
         self._now_ns = now_ns
         self.clients: dict[int, _Client] = {}
-        self._starters: deque[_Client] = deque()
-        self._handoffs: deque[int] = deque()
+        self._producers: deque[_Client] = deque()
+        self._handoff_start_times_ns: deque[int] = deque()
         body = b"x" * spec.body_bytes
         is_handoff = spec.work == "handoff"
         for number in range(spec.connections):
@@ -119,11 +119,11 @@ class _Load:
             )
             self.clients[connection.socket.fileno()] = client
             if client.work != "reserve":
-                self._starters.append(client)
+                self._producers.append(client)
 
     @property
     def unanswered(self) -> int:
-        return len(self._handoffs) + sum(
+        return len(self._handoff_start_times_ns) + sum(
             len(client.start_times_ns) for client in self.clients.values()
         )
 
@@ -137,17 +137,17 @@ class _Load:
 
     def start_next(self, at_ns: int) -> None:
         """Start one operation, scheduled for `at_ns`, on the next connection."""
-        self._start(self._starters[0], 1, at_ns)
-        self._starters.rotate(-1)
+        self._start(self._producers[0], 1, at_ns)
+        self._producers.rotate(-1)
 
     def _start(self, client: _Client, count: int, at_ns: int) -> None:
         if client.work == "work":
             client.connection.reserve(count)
         else:
             client.connection.put(count)
-        (self._handoffs if self._spec.work == "handoff" else client.start_times_ns).extend(
-            [at_ns] * count
-        )
+        (
+            self._handoff_start_times_ns if self._spec.work == "handoff" else client.start_times_ns
+        ).extend([at_ns] * count)
 
     def ready(self, client: _Client) -> None:
         """Read from a connection, record completed operations and start the next ones."""
@@ -166,8 +166,8 @@ class _Load:
                 self._complete(client.start_times_ns, deletes, client)
             elif client.work == "reserve":
                 connection.reserve(deletes)
-                self._complete(self._handoffs, deletes, self._starters[0])
-                self._starters.rotate(-1)
+                self._complete(self._handoff_start_times_ns, deletes, self._producers[0])
+                self._producers.rotate(-1)
 
     def _complete(self, start_times_ns: deque[int], count: int, starter: _Client) -> None:
         if not count:

@@ -17,7 +17,7 @@ from raftd.cli.common import (
     read_secret,
     send_request,
 )
-from raftd.cli.output import Form, json_rows, print_rows, with_aliases
+from raftd.cli.output import JsonFormat, json_rows, print_rows, with_aliases
 
 if TYPE_CHECKING:
     from raftd.client.connection import Connection
@@ -241,7 +241,7 @@ def user_list(
     name: str | None,
     url: str | None,
     timeout: float,
-    form: Form | None,
+    form: JsonFormat | None,
 ) -> None:
     """List all users, or the user NAME, with grants, credentials and quotas."""
     with handle_errors(), connect_node(url, timeout) as connection:
@@ -251,7 +251,7 @@ def user_list(
 @user.command("whoami", short_help="Show the current user.")
 @node_options()
 @json_rows("array")
-def whoami(url: str | None, timeout: float, form: Form | None) -> None:
+def whoami(url: str | None, timeout: float, form: JsonFormat | None) -> None:
     """Show the current user's grants, credentials and quota."""
     from raftd.wire.client import UsersFound, WhoAmIRequest
 
@@ -278,7 +278,7 @@ def _request_users(connection: Connection, name: str) -> list[UserInfo]:
     return users
 
 
-def _show_users(users: list[UserInfo], form: Form | None) -> None:
+def _show_users(users: list[UserInfo], form: JsonFormat | None) -> None:
     if form is not None:
         print_rows(map(_user_fields, users), form)
         return
@@ -369,7 +369,7 @@ def user_passwd(
     individually.
     """
     from raftd.jobs.rights import Password, SetPassword
-    from raftd.passwords import PASSWORD_BYTES, hash_password, new_salt
+    from raftd.passwords import MAX_PASSWORD_BYTES, hash_password, new_salt
 
     if remove and password_file is not None:
         raise click.UsageError("--remove and --password-file cannot be combined")
@@ -381,8 +381,8 @@ def user_passwd(
                 if password_file is not None
                 else click.prompt("Password", hide_input=True, confirmation_prompt=True)
             )
-            if not 8 <= len(text.encode(errors="replace")) <= PASSWORD_BYTES:
-                fail(f"invalid password: must be 8 to {PASSWORD_BYTES:,} bytes")
+            if not 8 <= len(text.encode(errors="replace")) <= MAX_PASSWORD_BYTES:
+                fail(f"invalid password: must be 8 to {MAX_PASSWORD_BYTES:,} bytes")
             if text != text.strip() or text != text.encode(errors="replace").decode():
                 fail(
                     "invalid password: must be valid Unicode text without leading or trailing "
@@ -589,7 +589,7 @@ def audit(
     by: str | None,
     url: str | None,
     timeout: float,
-    form: Form | None,
+    form: JsonFormat | None,
 ) -> None:
     """Show who changed users, grants, members, policies, schedules and tubes, newest first.
 

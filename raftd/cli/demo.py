@@ -57,7 +57,7 @@ class Demo:
         )
         self._start_s = time.monotonic()
         self._kills: list[Kill] = []
-        self._vanished = 0
+        self._missing_job_count = 0
         self._cluster: LocalCluster
         self._load: Workload
 
@@ -103,7 +103,7 @@ class Demo:
             self._load.finish_putting()
             self._wait_for(self._is_empty, "an empty queue on every node")
             self._load.finish()
-            self._vanished = self._count_vanished()
+            self._missing_job_count = self._count_vanished()
             self._advance(1)
         return self._print_result()
 
@@ -190,7 +190,7 @@ class Demo:
 
     def _print_result(self) -> bool:
         load = self._load
-        lost, duplicated = len(load.missing()) + self._vanished, load.count_duplicates()
+        lost, duplicated = len(load.missing()) + self._missing_job_count, load.count_duplicates()
         reserved_again = sum(load.reservation_counts.values()) - len(load.reservation_counts)
         table = Table(box=box.SIMPLE, show_header=False)
         table.add_column(no_wrap=True)

@@ -20,7 +20,7 @@ from raftd.cli.common import (
     node_options,
     read_secret_file,
 )
-from raftd.cli.output import Form, json_rows, print_rows
+from raftd.cli.output import JsonFormat, json_rows, print_rows
 
 if TYPE_CHECKING:
     from raftd.cli.archive import Progress
@@ -151,7 +151,7 @@ def log_dump(
     kind: str | None,
     job: int | None,
     tube: str | None,
-    form: Form | None,
+    form: JsonFormat | None,
 ) -> None:
     """Print the entries of the log, including entries that were replaced later.
 
@@ -179,7 +179,7 @@ def log_dump(
 @click.argument("id", type=click.IntRange(1))
 @data_directory
 @json_rows("lines")
-def job(id: int, directory: str, form: Form | None) -> None:
+def job(id: int, directory: str, form: JsonFormat | None) -> None:
     """Show the history of job ID from a node's log.
 
     Each event, such as put, reserved, released or deleted, is shown with its log index and time

@@ -12,7 +12,14 @@ from typing import IO, TYPE_CHECKING, Any, BinaryIO, Literal, cast
 import click
 
 from raftd.cli.common import cluster_options, connect, fail, handle_errors
-from raftd.cli.output import Form, json_object, json_rows, print_json, print_rows, with_aliases
+from raftd.cli.output import (
+    JsonFormat,
+    json_object,
+    json_rows,
+    print_json,
+    print_rows,
+    with_aliases,
+)
 from raftd.cli.times import parse_time
 from raftd.textfile import find_encoding_problem, read_raw_lines
 
@@ -510,7 +517,7 @@ def _print_fields(fields: dict[str, Any]) -> None:
 @click.command(short_help="List the tubes.")
 @json_rows("lines")
 @cluster_options(15.0)
-def tubes(form: Form | None, url: str | None, timeout: float) -> None:
+def tubes(form: JsonFormat | None, url: str | None, timeout: float) -> None:
     """List the tubes with the number of jobs in each state."""
     from rich import box
     from rich.console import Console

@@ -60,7 +60,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "help": ("[COMMAND]", "show the commands"),
 }
 _WIDTH = max(len(f"{name} {arguments}") for name, (arguments, _) in COMMANDS.items()) + 2
-_PUT_NUMBERS = 3
+_PUT_ARGS_BEFORE_SIZE = 3
 LINE_PORT = 11300
 
 
@@ -91,7 +91,7 @@ def readable(reply: bytes) -> str:
 
 def put_command(words: list[bytes], body: bytes) -> bytes:
     """Return the put command in `words`, with the size of `body` as its last argument."""
-    return b" ".join([*words[: 1 + _PUT_NUMBERS], b"%d" % len(body)])
+    return b" ".join([*words[: 1 + _PUT_ARGS_BEFORE_SIZE], b"%d" % len(body)])
 
 
 def _is_valid_put(words: list[bytes]) -> bool:
@@ -100,19 +100,19 @@ def _is_valid_put(words: list[bytes]) -> bool:
     If a node rejected the command, it would interpret the body as the next command.
     """
     parser = LineParser(max_job_size=MAX_JOB_BYTES_CEILING)
-    size = words[1 + _PUT_NUMBERS :] or [b"0"]
-    parser.feed(b" ".join([*words[: 1 + _PUT_NUMBERS], *size]) + b"\r\n")
+    size = words[1 + _PUT_ARGS_BEFORE_SIZE :] or [b"0"]
+    parser.feed(b" ".join([*words[: 1 + _PUT_ARGS_BEFORE_SIZE], *size]) + b"\r\n")
     return parser.next_request() is None  # it is waiting for the body
 
 
 def has_body_line(words: list[bytes]) -> bool:
     """Return whether this is a put without a size, whose body is the next line."""
-    return len(words) == 1 + _PUT_NUMBERS and words[0] == b"put" and _is_valid_put(words)
+    return len(words) == 1 + _PUT_ARGS_BEFORE_SIZE and words[0] == b"put" and _is_valid_put(words)
 
 
 def body_bytes(words: list[bytes]) -> int | None:
     """Return the size in a put, or None if `words` is not a put with a size."""
-    is_put = len(words) == 2 + _PUT_NUMBERS and words[0] == b"put" and _is_valid_put(words)
+    is_put = len(words) == 2 + _PUT_ARGS_BEFORE_SIZE and words[0] == b"put" and _is_valid_put(words)
     return int(words[-1]) if is_put else None
 
 

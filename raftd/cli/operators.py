@@ -22,7 +22,7 @@ from raftd.cli.common import (
     selected_config,
     send_request,
 )
-from raftd.cli.output import Form, json_object, json_rows, print_json, print_rows
+from raftd.cli.output import JsonFormat, json_object, json_rows, print_json, print_rows
 
 if TYPE_CHECKING:
     from raftd.client.connection import Connection
@@ -44,7 +44,11 @@ _F = TypeVar("_F", bound=Callable[..., Any])
 @json_rows("array")
 @click.option("--watch", is_flag=True, help="Refresh every second until Ctrl-C.")
 def status(
-    addresses: tuple[str, ...], url: str | None, timeout: float, form: Form | None, watch: bool
+    addresses: tuple[str, ...],
+    url: str | None,
+    timeout: float,
+    form: JsonFormat | None,
+    watch: bool,
 ) -> None:
     """Show the role, log, disk space, clients and jobs of each node.
 

@@ -14,14 +14,14 @@ json_object = click.option("--json", "as_json", is_flag=True, help="Print one JS
 
 
 #: Output format for multiple objects.
-Form = Literal["lines", "array"]
-_HELP: dict[Form, str] = {
+JsonFormat = Literal["lines", "array"]
+_HELP: dict[JsonFormat, str] = {
     "lines": "Print one JSON object per line.",
     "array": "Print one JSON array.",
 }
 
 
-def json_rows(default: Form) -> Callable[[_F], _F]:
+def json_rows(default: JsonFormat) -> Callable[[_F], _F]:
     """Return a decorator that adds `--json`, and `--json-lines` or `--json-array`.
 
     `--json` selects the format `default`, and the second option selects the other format. The
@@ -44,7 +44,7 @@ def print_json(value: object, is_indented: bool = False) -> None:
     click.echo(msgspec.json.format(text) if is_indented else text)
 
 
-def print_rows(rows: Iterable[object], form: Form, is_indented: bool = False) -> None:
+def print_rows(rows: Iterable[object], form: JsonFormat, is_indented: bool = False) -> None:
     """Print several objects. With `is_indented`, an array is printed with line breaks."""
     if form == "array":
         print_json([*rows], is_indented)

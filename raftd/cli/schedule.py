@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from raftd.cli.common import cluster_options, connect, fail, handle_errors
-from raftd.cli.output import Form, json_object, json_rows, print_json, print_rows
+from raftd.cli.output import JsonFormat, json_object, json_rows, print_json, print_rows
 from raftd.cli.times import format_time, parse_time
 
 if TYPE_CHECKING:
@@ -120,7 +120,7 @@ def add(
 @schedule.command("list", short_help="List the schedules.")
 @json_rows("lines")
 @cluster_options(15.0)
-def list_schedules(form: Form | None, url: str | None, timeout: float) -> None:
+def list_schedules(form: JsonFormat | None, url: str | None, timeout: float) -> None:
     """List the schedules by name."""
     from rich import box
     from rich.console import Console

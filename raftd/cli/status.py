@@ -20,7 +20,7 @@ from raftd.client.address import HostPort
 from raftd.client.connection import Connection, NoReply, printable
 from raftd.client.credentials import CredentialFiles
 from raftd.client.tls import TlsFiles
-from raftd.limits import CLOCK_DIFFERENCE_MS
+from raftd.limits import MAX_CLOCK_SKEW_MS
 from raftd.wire.client import (
     Failed,
     Members,
@@ -287,7 +287,7 @@ def _node_warnings(status: Status) -> Iterator[str]:
             "log for the reason"
         )
     ahead_ms = status.clock_ahead_ms or 0
-    if abs(ahead_ms) > CLOCK_DIFFERENCE_MS:
+    if abs(ahead_ms) > MAX_CLOCK_SKEW_MS:
         difference = f"{abs(ahead_ms) / 1000:.1f} s {'ahead of' if ahead_ms > 0 else 'behind'}"
         yield (
             f"the wall clock of {node} is {difference} the leader's: synchronize the clocks. "

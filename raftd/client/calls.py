@@ -29,14 +29,14 @@ from raftd.jobs import operations
 from raftd.jobs import replies as r
 from raftd.jobs.operations import Action as Action
 from raftd.jobs.operations import Selection as Selection
-from raftd.jobs.policy import DEAD_LETTER_TUBES, PolicyChange
+from raftd.jobs.policy import MAX_DEAD_LETTER_CHAIN, PolicyChange
 from raftd.limits import (
-    CREDIT,
-    DELIVERED_BYTES,
-    ERROR_CHARACTERS,
-    JOBS_PER_RESERVE,
-    POLICIES,
-    SCHEDULES,
+    MAX_CREDIT,
+    MAX_DELIVERED_BYTES,
+    MAX_ERROR_LENGTH,
+    MAX_JOBS_PER_RESERVE,
+    MAX_POLICIES,
+    MAX_SCHEDULES,
 )
 from raftd.wire import client as w
 from raftd.wire.checks import find_problem
@@ -361,7 +361,7 @@ def reserve(tubes: Sequence[str], count: int, timeout: float | None) -> Call[lis
         return reply.jobs if isinstance(reply, r.Jobs) else _unexpected(reply)
 
     timeout_ms = None if timeout is None else milliseconds("timeout", timeout)
-    step = min(count, JOBS_PER_RESERVE)
+    step = min(count, MAX_JOBS_PER_RESERVE)
     return Call(_check(operations.Reserve(list(tubes), step, timeout_ms)), parse, timeout)
 
 
@@ -373,8 +373,8 @@ def reserve_more(
     `jobs` holds the jobs reserved so far. If a step returned fewer jobs than requested, it was
     the last one: no other job is ready, or the bodies have reached the size limit.
     """
-    is_last = len(jobs) == count or len(jobs) % JOBS_PER_RESERVE > 0 or not jobs
-    if is_last or sum(len(job.body) for job in jobs) >= DELIVERED_BYTES:
+    is_last = len(jobs) == count or len(jobs) % MAX_JOBS_PER_RESERVE > 0 or not jobs
+    if is_last or sum(len(job.body) for job in jobs) >= MAX_DELIVERED_BYTES:
         return None
     return reserve(tubes, count - len(jobs), 0)
 
@@ -383,7 +383,7 @@ def check_subscription(tubes: list[str], prefetch: int, concurrency: int = 1) ->
     """Raise Refused if the subscription arguments are invalid."""
     for name, number in (("prefetch", prefetch), ("concurrency", concurrency)):
         if number < 1:
-            raise Refused(f"{name} {number}: must be from 1 to {CREDIT}")
+            raise Refused(f"{name} {number}: must be from 1 to {MAX_CREDIT}")
     _check(operations.Subscribe(tubes, prefetch, concurrency))
 
 
@@ -595,10 +595,10 @@ def set_policies(policies: Policies, versions: Mapping[str, int]) -> Call[int]:
             case r.PolicyRefused(why="circle", tube=tube):
                 raise Refused(
                     f"dead_letter of tube {tube!r}: dead letters would form a cycle or pass "
-                    f"through more than {DEAD_LETTER_TUBES} tubes"
+                    f"through more than {MAX_DEAD_LETTER_CHAIN} tubes"
                 )
             case r.PolicyRefused():
-                raise Refused(f"the number of policies must be at most {POLICIES:,}")
+                raise Refused(f"the number of policies must be at most {MAX_POLICIES:,}")
         _unexpected(reply)
 
     return Call(_check(operations.SetPolicies(changes)), parse)
@@ -652,7 +652,7 @@ def set_schedule(
                     "check it and try again"
                 )
             case r.ScheduleRefused():
-                raise Refused(f"the number of schedules must be at most {SCHEDULES:,}")
+                raise Refused(f"the number of schedules must be at most {MAX_SCHEDULES:,}")
             case r.JobTooBig():
                 raise TooLarge("the job exceeds the cluster's size limit (max_job_size)")
         _unexpected(reply)
@@ -879,7 +879,7 @@ def buried(
 
 
 def _error(error: BaseException | str) -> str:
-    return text_of(error)[:ERROR_CHARACTERS]
+    return text_of(error)[:MAX_ERROR_LENGTH]
 
 
 def text_of(error: BaseException | str) -> str:

@@ -40,10 +40,10 @@ from raftd.errors import FrameError, RaftdError, UnknownUser
 from raftd.jobs import operations
 from raftd.jobs import replies as r
 from raftd.limits import (
-    JOBS_PER_OPERATION,
     MAX_JOB_BYTES_CEILING,
+    MAX_JOBS_PER_OPERATION,
+    MAX_WAITING_RESERVES,
     SESSION_TOKEN_BYTES,
-    WAITING_RESERVES,
 )
 from raftd.wire import client as w
 from raftd.wire.frames import FrameDecoder
@@ -540,8 +540,8 @@ class Core:
             for reservation in self.reservations.values()
             if reservation.touch_s <= now_s
         ]
-        for start in range(0, len(due), JOBS_PER_OPERATION):
-            batch = due[start : start + JOBS_PER_OPERATION]
+        for start in range(0, len(due), MAX_JOBS_PER_OPERATION):
+            batch = due[start : start + MAX_JOBS_PER_OPERATION]
             for reservation in batch:
                 reservation.touch_s = now_s + reservation.job.ttr_ms / 1000 * _TOUCH_FRACTION
             self._ask(
@@ -614,7 +614,7 @@ class Core:
         rejected: list[Callable[[], object]] = []
         while self._is_attached and self._unsent and len(self._in_flight) < _MAX_IN_FLIGHT:
             pending = self._unsent.popleft()
-            if pending.can_wait and len(self._waiting) >= WAITING_RESERVES:
+            if pending.can_wait and len(self._waiting) >= MAX_WAITING_RESERVES:
                 postponed.append(pending)
                 continue
             if isinstance(pending.operation, operations.Put) and any(
@@ -758,8 +758,8 @@ class Core:
     def _release(self, keys: list[operations.Held]) -> None:
         for key in keys:
             self.reservations.pop(key, None)
-        for start in range(0, len(keys), JOBS_PER_OPERATION):
-            release = operations.Release(keys[start : start + JOBS_PER_OPERATION])
+        for start in range(0, len(keys), MAX_JOBS_PER_OPERATION):
+            release = operations.Release(keys[start : start + MAX_JOBS_PER_OPERATION])
             self._ask(release, self._sent_s + _MEMBERS_INTERVAL_S, _ignore)
 
     def discard_result(self, result: object) -> None:

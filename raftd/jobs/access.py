@@ -13,7 +13,13 @@ import msgspec
 from raftd.jobs import replies as r
 from raftd.jobs import rights as g
 from raftd.jobs.rights import ALL_TUBES, Grant, Login, Quota, Record, Right, Tubes
-from raftd.limits import AUDIT_RECORDS, GRANTS_PER_USER, QUOTA_BURST_S, TOKENS_PER_USER, USERS
+from raftd.limits import (
+    MAX_AUDIT_RECORDS,
+    MAX_GRANTS_PER_USER,
+    MAX_TOKENS_PER_USER,
+    MAX_USERS,
+    QUOTA_BURST_S,
+)
 
 _US = 1_000_000
 _ALL, _NONE = (
@@ -67,8 +73,8 @@ class Access:
         self.users: dict[str, User] = {}
         #: The audit log. User and membership changes are kept apart from tube changes, so that
         #: frequent tube changes cannot evict permission records.
-        self.records: deque[Record] = deque(maxlen=AUDIT_RECORDS)
-        self.tube_records: deque[Record] = deque(maxlen=AUDIT_RECORDS)
+        self.records: deque[Record] = deque(maxlen=MAX_AUDIT_RECORDS)
+        self.tube_records: deque[Record] = deque(maxlen=MAX_AUDIT_RECORDS)
         #: User (`identity`) that reserved each job, by job id. Reservations that were made before
         #: the first user was added or before `RESERVATION_OWNER_LEVEL` are not tracked.
         self.holders: dict[int, str] = {}
@@ -192,7 +198,7 @@ class Access:
         if (
             len(self.users)
             + sum((user is not None) - (name in self.users) for name, user in changed.items())
-            > USERS
+            > MAX_USERS
         ):
             return r.AccessRefused("too-many", "")
         has_new_operator = any(
@@ -271,5 +277,5 @@ def _apply_change(
         case g.RemoveToken(token=token):
             if user.tokens.pop(token, None) is None:
                 return "no-token"
-    exceeds_limit = len(user.grants) > GRANTS_PER_USER or len(user.tokens) > TOKENS_PER_USER
+    exceeds_limit = len(user.grants) > MAX_GRANTS_PER_USER or len(user.tokens) > MAX_TOKENS_PER_USER
     return "too-many" if exceeds_limit else user

@@ -22,7 +22,7 @@ import msgspec
 
 from raftd.jobs import commands as c
 from raftd.jobs import operations as o
-from raftd.limits import MAX_REPLAY_SCAN, REPLAY_JOBS, SESSION_TUBES, Limits
+from raftd.limits import MAX_REPLAY_JOBS, MAX_REPLAY_SCAN, MAX_SESSION_TUBES, Limits
 
 
 class Costs(msgspec.Struct, frozen=True):
@@ -63,7 +63,7 @@ class Costs(msgspec.Struct, frozen=True):
             case c.ChangeAccess(changes=changes):
                 steps = len(changes) * self.died
             case c.Attach() | c.AttachAs() | c.Detach():
-                steps = SESSION_TUBES * self.tube
+                steps = MAX_SESSION_TUBES * self.tube
             case _:
                 steps = self.operation_cost(command)
         return self.command + steps
@@ -80,9 +80,9 @@ class Costs(msgspec.Struct, frozen=True):
             case o.Subscribe(tubes=tubes):
                 return 2 * len(tubes) * self.tube
             case o.Flow() | o.Cancel() | o.End():
-                return SESSION_TUBES * self.tube
+                return MAX_SESSION_TUBES * self.tube
             case o.Replay() | o.Clear():
-                return MAX_REPLAY_SCAN * self.tube + REPLAY_JOBS * (self.kicked + self.died)
+                return MAX_REPLAY_SCAN * self.tube + MAX_REPLAY_JOBS * (self.kicked + self.died)
             case o.Kick() | c.Kick() | c.KickJob():
                 return self.kicked
             case o.KickJobs(jobs=ids):

@@ -15,7 +15,7 @@ from raftd.jobs.model import Gateway, JobEventKind, Session, State, Tube
 from raftd.jobs.queue import Queue
 from raftd.jobs.rights import Right
 from raftd.jobs.timers import Kind, Timer
-from raftd.limits import WATCHED_TUBES
+from raftd.limits import MAX_WATCHED_TUBES
 
 #: Remaining time to run at which a waiting worker receives DEADLINE_SOON (beanstalkd).
 _DEADLINE_SOON_MS = 1_000
@@ -53,7 +53,7 @@ def use(queue: Queue, session: Session, use: c.Use) -> r.Using:
 
 def watch(queue: Queue, session: Session, watch: c.Watch) -> r.Watching | r.OutOfMemory:
     if watch.tube not in session.watched:
-        if len(session.watched) >= WATCHED_TUBES:
+        if len(session.watched) >= MAX_WATCHED_TUBES:
             return r.OutOfMemory()
         tube = session.watched[watch.tube] = queue.tube(watch.tube)
         if session.permitted_tubes is not None:

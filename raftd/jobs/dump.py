@@ -16,7 +16,7 @@ from raftd.jobs import pieces as p
 from raftd.jobs.model import AnySession, Job, Session, State, Tube, Wait
 from raftd.jobs.queue import Clients, Policies, Queue
 from raftd.jobs.timers import Kind
-from raftd.limits import ERROR_CHARACTERS, KEY_CHARACTERS, LIMITS
+from raftd.limits import LIMITS, MAX_ERROR_LENGTH, MAX_KEY_LENGTH
 
 _T = TypeVar("_T")
 _ITEM_BYTES = 64  # per-item overhead
@@ -35,7 +35,7 @@ def dump(queue: Queue, piece_bytes: int = LIMITS.snapshot_piece_bytes) -> Iterat
 
 def _dump(queue: Queue, piece_bytes: int) -> Iterator[p.Piece]:
     max_items = max(1, piece_bytes // _ITEM_BYTES)
-    max_named_items = max(1, piece_bytes // (_ITEM_BYTES + KEY_CHARACTERS))
+    max_named_items = max(1, piece_bytes // (_ITEM_BYTES + MAX_KEY_LENGTH))
     yield p.Head(*(getattr(queue, name) for name in p.Head.__struct_fields__))
     tubes = queue.tubes.values()
     rows = (
@@ -172,7 +172,7 @@ def _dump_clients(clients: Clients, max_items: int, piece_bytes: int) -> Iterato
         if session.late_replies:
             yield p.Replies([], sorted(session.late_replies.items()))
         yield from _dump_reserved(session, max_items)
-    max_errors = max(1, piece_bytes // (_ITEM_BYTES + ERROR_CHARACTERS))
+    max_errors = max(1, piece_bytes // (_ITEM_BYTES + MAX_ERROR_LENGTH))
     yield from map(p.Errors, _batches(sorted(clients.errors.items()), max_errors))
     yield from map(p.Prefetched, _batches(sorted(clients.prefetched), max_items))
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import NamedTuple
 
-from raftd.limits import FINISHED_BYTES, FINISHED_JOBS
+from raftd.limits import MAX_FINISHED_BYTES, MAX_FINISHED_JOBS
 
 #: Maximum number of results evicted per insertion, to bound the work per entry.
 MAX_EVICTIONS = 16
@@ -30,7 +30,9 @@ class FinishedJob(NamedTuple):
 class FinishedJobs:
     """Finished jobs in order of completion. The limits must be the same on all nodes."""
 
-    def __init__(self, max_jobs: int = FINISHED_JOBS, max_bytes: int = FINISHED_BYTES) -> None:
+    def __init__(
+        self, max_jobs: int = MAX_FINISHED_JOBS, max_bytes: int = MAX_FINISHED_BYTES
+    ) -> None:
         self._max_jobs = max_jobs
         self._max_bytes = max_bytes
         self.jobs: OrderedDict[int, FinishedJob] = OrderedDict()

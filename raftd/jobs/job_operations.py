@@ -16,7 +16,7 @@ from raftd.jobs.permissions import Refusal
 from raftd.jobs.queue import Queue
 from raftd.jobs.rights import Right
 from raftd.jobs.timers import Kind
-from raftd.limits import ERROR_CHARACTERS, KICKED_JOBS
+from raftd.limits import MAX_ERROR_LENGTH, MAX_KICKED_JOBS
 
 # -- puts ---------------------------------------------------------------------------------------
 
@@ -191,7 +191,7 @@ def bury(
 
 def _store_error(queue: Queue, id: int, error: str) -> None:
     if error:
-        queue.clients.errors[id] = error[:ERROR_CHARACTERS]
+        queue.clients.errors[id] = error[:MAX_ERROR_LENGTH]
 
 
 def touch(queue: Queue, session: AnySession, id: int, token: int) -> r.Touched | Refusal:
@@ -221,7 +221,7 @@ def kick(queue: Queue, session: AnySession, kick: o.Kick) -> r.Kicked:
     if tube is None:
         return r.Kicked(0)
     jobs = tube.buried or tube.delayed
-    count, max_jobs = 0, min(kick.count, KICKED_JOBS)
+    count, max_jobs = 0, min(kick.count, MAX_KICKED_JOBS)
     while count < max_jobs and (first := jobs.min()) is not None:
         if count == 0:
             queue.limit += queue.costs.kicked  # a reply of 0 must mean "nothing to kick"

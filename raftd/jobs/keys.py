@@ -10,7 +10,7 @@ from collections import OrderedDict
 from typing import NamedTuple
 
 from raftd.jobs.replies import InsertedMany, KeyReused
-from raftd.limits import KEYS_KEPT
+from raftd.limits import MAX_IDEMPOTENCY_KEYS
 
 #: Lifetime of an idempotency key in milliseconds of log time (one hour). Producers retry within
 #: seconds or minutes.
@@ -34,7 +34,7 @@ class KeyUse(NamedTuple):
 class Keys:
     """Keys in order of use. `max_keys` must be the same on all nodes."""
 
-    def __init__(self, max_keys: int = KEYS_KEPT) -> None:
+    def __init__(self, max_keys: int = MAX_IDEMPOTENCY_KEYS) -> None:
         self._max_keys = max_keys
         self.used: OrderedDict[str, KeyUse] = OrderedDict()
 

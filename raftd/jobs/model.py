@@ -30,7 +30,7 @@ from raftd.jobs.pages import SortedPages
 from raftd.jobs.policy import Death, Policy
 from raftd.jobs.replies import OperationReply
 from raftd.jobs.rights import Login
-from raftd.limits import DELIVERED_BYTES
+from raftd.limits import MAX_DELIVERED_BYTES
 
 URGENT_PRI = 1024
 #: A session with more reservations than this keeps their deadlines sorted. With fewer, a scan is
@@ -483,7 +483,9 @@ class Wait:
     def accepts_jobs(self) -> bool:
         """Whether jobs can be delivered."""
         return (
-            not self.is_suspended and self.credit > 0 and self.unconfirmed_bytes < DELIVERED_BYTES
+            not self.is_suspended
+            and self.credit > 0
+            and self.unconfirmed_bytes < MAX_DELIVERED_BYTES
         )
 
 

@@ -19,7 +19,7 @@ from raftd.jobs.model import Job, JobEventKind, SessionKey, State, Tube
 from raftd.jobs.policy import Death, Policy, PolicyChange, forms_cycle
 from raftd.jobs.queue import Queue
 from raftd.jobs.timers import Kind
-from raftd.limits import POLICIES
+from raftd.limits import MAX_POLICIES
 
 # -- changes ------------------------------------------------------------------------------------
 
@@ -42,7 +42,7 @@ def apply_changes(queue: Queue, changes: list[PolicyChange]) -> r.PoliciesSet | 
         if forms_cycle(name, find_policy):
             return r.PolicyRefused("circle", name, 0)
     added = sum(policy is not None and name not in current for name, policy in new.items())
-    if added and len(current) + added > POLICIES:
+    if added and len(current) + added > MAX_POLICIES:
         return r.PolicyRefused("too-many", changes[0].tube, 0)
     policies.last_version += 1
     for name, policy in new.items():

@@ -9,7 +9,7 @@ from zlib import crc32
 import msgspec
 
 #: Maximum length of a chain of dead letter tubes. A cycle would move jobs forever.
-DEAD_LETTER_TUBES = 8
+MAX_DEAD_LETTER_CHAIN = 8
 #: Maximum retry jitter, in thousandths of the delay. It spreads out the retries of jobs that failed
 #: together.
 _JITTER = 100
@@ -84,7 +84,7 @@ Death = Literal["attempts", "expired", "overflow"]
 def forms_cycle(tube: str, find_policy: Callable[[str], Policy | None]) -> bool:
     """Return whether dead jobs from `tube` would return to it, or pass through too many tubes."""
     policy = find_policy(tube)
-    for _ in range(DEAD_LETTER_TUBES):
+    for _ in range(MAX_DEAD_LETTER_CHAIN):
         if policy is None or not policy.dead_letter:
             return False
         if policy.dead_letter == tube:

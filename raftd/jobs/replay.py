@@ -14,7 +14,7 @@ from raftd.jobs.commands import REPLAYS_LEVEL, UNIQUE_LEVEL
 from raftd.jobs.model import AnySession, Job, JobEventKind, State
 from raftd.jobs.operations import Clear, Replay, Selection
 from raftd.jobs.queue import Queue
-from raftd.limits import MAX_REPLAY_SCAN, REPLAY_JOBS
+from raftd.limits import MAX_REPLAY_JOBS, MAX_REPLAY_SCAN
 
 
 def is_selected(queue: Queue, selection: Selection, job: Job) -> bool:
@@ -108,8 +108,8 @@ def _process(
     costs, is_last = queue.costs, len(ids) < MAX_REPLAY_SCAN
     scanned = done = skipped = 0
     for id in ids:
-        if (up_to and id > up_to) or done + skipped == REPLAY_JOBS:
-            is_last = done + skipped < REPLAY_JOBS
+        if (up_to and id > up_to) or done + skipped == MAX_REPLAY_JOBS:
+            is_last = done + skipped < MAX_REPLAY_JOBS
             break
         scanned += 1
         job = queue.jobs.get(id)

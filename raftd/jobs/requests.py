@@ -15,7 +15,7 @@ from raftd.jobs.commands import SessionRequest
 from raftd.jobs.model import ClientSession, Gateway
 from raftd.jobs.queue import Queue
 from raftd.jobs.waits import find_reserved_jobs, join_queues, send_reply
-from raftd.limits import UNCONFIRMED_REPLIES
+from raftd.limits import MAX_UNCONFIRMED_REPLIES
 
 
 def apply_request(queue: Queue, gateway: Gateway, command: SessionRequest) -> None:
@@ -35,7 +35,7 @@ def apply_request(queue: Queue, gateway: Gateway, command: SessionRequest) -> No
             send_reply(queue, session, id, refusal)
         return
     session.last_id = id
-    if session.unconfirmed >= UNCONFIRMED_REPLIES:
+    if session.unconfirmed >= MAX_UNCONFIRMED_REPLIES:
         send_reply(queue, session, id, r.TooMany())
         return
     reply: r.OperationReply | None = refusal

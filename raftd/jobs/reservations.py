@@ -10,7 +10,7 @@ from raftd.jobs.model import URGENT_PRI, AnySession, Job, JobEventKind, Session,
 from raftd.jobs.queue import Queue
 from raftd.jobs.rights import Right
 from raftd.jobs.timers import Kind
-from raftd.limits import CREDIT
+from raftd.limits import MAX_CREDIT
 
 _US_PER_MS = 1_000
 #: `Policy.rate` is in thousandths of a job per second.
@@ -80,7 +80,7 @@ def deliver_job(queue: Queue, tube: Tube, wait: Wait, job: Job) -> None:
         waits.end_reserve(queue, wait, r.Jobs([waits.describe_job(queue, job)]))
         return
     # A client that holds more jobs than the maximum credit is not finishing them.
-    if wait.concurrency and len(wait.unfinished) < CREDIT:
+    if wait.concurrency and len(wait.unfinished) < MAX_CREDIT:
         wait.unfinished[job.token] = True
     wait.credit -= 1
     wait.pushed += 1

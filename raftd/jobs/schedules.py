@@ -7,7 +7,7 @@ import msgspec
 from raftd.jobs import replies as r
 from raftd.jobs.operations import Plan
 from raftd.jobs.pages import SortedPages
-from raftd.limits import SCHEDULES
+from raftd.limits import MAX_SCHEDULES
 
 
 class Schedule(msgspec.Struct, gc=False):
@@ -65,7 +65,7 @@ class Schedules:
         current_version = existing.version if existing is not None else 0
         if version not in (None, current_version):
             return r.ScheduleRefused("conflict", current_version)
-        if plan is not None and existing is None and len(self.by_name) >= SCHEDULES:
+        if plan is not None and existing is None and len(self.by_name) >= MAX_SCHEDULES:
             return r.ScheduleRefused("too-many", 0)
         self.last_version += 1
         if existing is not None:

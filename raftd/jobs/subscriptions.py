@@ -14,13 +14,13 @@ from raftd.jobs.commands import ATTEMPTS_LEVEL
 from raftd.jobs.model import ClientSession, Wait
 from raftd.jobs.queue import Queue
 from raftd.jobs.timers import Kind
-from raftd.limits import CREDIT, DELIVERED_BYTES, SUBSCRIPTIONS, WAITING_RESERVES
+from raftd.limits import MAX_CREDIT, MAX_DELIVERED_BYTES, MAX_SUBSCRIPTIONS, MAX_WAITING_RESERVES
 
 
 def reserve(queue: Queue, session: ClientSession, reserve: o.Reserve) -> r.Jobs | r.TooMany | None:
     reserved: list[r.Job] = []
     size_bytes = 0
-    while len(reserved) < reserve.count and size_bytes < DELIVERED_BYTES:
+    while len(reserved) < reserve.count and size_bytes < MAX_DELIVERED_BYTES:
         tubes = (queue.tubes[name] for name in reserve.tubes if name in queue.tubes)
         job = reservations.find_next_job(queue, tubes)
         if job is None:
@@ -30,7 +30,7 @@ def reserve(queue: Queue, session: ClientSession, reserve: o.Reserve) -> r.Jobs 
         size_bytes += len(job.body)
     if reserved or reserve.timeout_ms == 0:
         return r.Jobs(reserved)
-    if sum(not wait.is_subscription for wait in session.waits.values()) >= WAITING_RESERVES:
+    if sum(not wait.is_subscription for wait in session.waits.values()) >= MAX_WAITING_RESERVES:
         return r.TooMany()
     wait = waits.open_wait(queue, session, reserve.tubes, 1, is_subscription=False)
     if wait is None:
@@ -53,8 +53,8 @@ def subscribe(
     queue: Queue, session: ClientSession, subscribe: o.Subscribe
 ) -> r.Subscribed | r.TooMany:
     if (
-        subscribe.credit > CREDIT
-        or sum(wait.is_subscription for wait in session.waits.values()) >= SUBSCRIPTIONS
+        subscribe.credit > MAX_CREDIT
+        or sum(wait.is_subscription for wait in session.waits.values()) >= MAX_SUBSCRIPTIONS
     ):
         return r.TooMany()
     wait = waits.open_wait(queue, session, subscribe.tubes, subscribe.credit, is_subscription=True)
@@ -67,7 +67,7 @@ def subscribe(
 def _set_concurrency(queue: Queue, wait: Wait, concurrency: int) -> None:
     """Set a subscription's concurrency. 0 leaves it unchanged."""
     if concurrency > 0 and queue.level >= ATTEMPTS_LEVEL:
-        wait.concurrency = min(concurrency, CREDIT)
+        wait.concurrency = min(concurrency, MAX_CREDIT)
 
 
 def flow(queue: Queue, session: ClientSession, flow: o.Flow) -> r.Flowing | r.NotFound | r.TooMany:
@@ -79,7 +79,7 @@ def flow(queue: Queue, session: ClientSession, flow: o.Flow) -> r.Flowing | r.No
         wait.unconfirmed_bytes -= unconfirmed.popleft()[2]
     _set_concurrency(queue, wait, flow.concurrency)
     queue.charge_to_batch(len(wait.tubes) * queue.costs.tube)
-    if wait.credit + flow.credit > CREDIT:
+    if wait.credit + flow.credit > MAX_CREDIT:
         return r.TooMany()
     wait.credit += flow.credit
     return r.Flowing()

@@ -11,7 +11,7 @@ from raftd.jobs.model import NO_NODE, ClientSession, Job, State, Wait
 from raftd.jobs.queue import Queue
 from raftd.jobs.rights import Right
 from raftd.jobs.timers import Kind
-from raftd.limits import SESSION_TUBES
+from raftd.limits import MAX_SESSION_TUBES
 
 
 def send_reply(queue: Queue, session: ClientSession, id: int, reply: r.OperationReply) -> None:
@@ -50,7 +50,7 @@ def open_wait(
     The wait takes the current request's id.
     """
     names = list(dict.fromkeys(names))
-    if session.watching + len(names) > SESSION_TUBES:
+    if session.watching + len(names) > MAX_SESSION_TUBES:
         return None
     tubes = [queue.tube(name) for name in names]
     wait = Wait(session, session.last_id, tubes, credit, is_subscription)

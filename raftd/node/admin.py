@@ -26,7 +26,7 @@ from raftd.raft.outcomes import DONE, AdminResult, Outcome, Refused
 #: Ticks to wait for a reply from a leader that has been replaced.
 OLD_LEADER_REPLY_TICKS = 100
 #: Ticks to wait for the leader's reply: 1.5 times the longest election.
-ADMIN_TICKS = 1_000
+ADMIN_TIMEOUT_TICKS = 1_000
 #: Ticks to wait for a leader to be elected: the longest an election normally takes.
 LEADER_WAIT_TICKS = 500
 #: Maximum number of pending requests from this node's clients.
@@ -89,7 +89,7 @@ class Administration:
         elif leader:
             self._number += 1
             self._forwarded[self._number] = _ForwardedRequest(
-                request, on_result, leader, self._raft.tick_count + ADMIN_TICKS
+                request, on_result, leader, self._raft.tick_count + ADMIN_TIMEOUT_TICKS
             )
             self._send(leader, Admin(self._number, request))
         else:
@@ -165,7 +165,7 @@ class Administration:
         # First report any transfer that timed out on this tick.
         self._poll_transfer()
         self._raft.leadership.transfer(target)
-        self._transfer = (target, on_result, self._raft.tick_count + ADMIN_TICKS)
+        self._transfer = (target, on_result, self._raft.tick_count + ADMIN_TIMEOUT_TICKS)
 
     def _change(self, make: Change, on_result: OnResult) -> None:
         self._changes.append((self._raft.term, self._raft.leadership.change(make), on_result))
@@ -209,7 +209,7 @@ class Administration:
                 forwarded.on_result(AdminResult(Outcome.UNKNOWN, text))
 
     def _poll_transfer(self) -> None:
-        """Report the result of a transfer when a leader is known, or after `ADMIN_TICKS`."""
+        """Report the result of a transfer when a leader is known, or after `ADMIN_TIMEOUT_TICKS`."""
         raft = self._raft
         if self._transfer is None or raft.is_transferring:
             return

@@ -31,11 +31,11 @@ from raftd.storage.store import Clock
 
 #: Number of snapshots after which the log is purged even if a snapshot transfer still needs it. The
 #: transfer then restarts.
-SNAPSHOT_WAITS = 4
+MAX_DEFERRED_PURGES = 4
 #: Ticks between a failed snapshot and the next attempt (10 s).
 SNAPSHOT_RETRY_TICKS = 1_000
 #: Ticks between snapshots while disk space is low, if any entry was applied (10 s).
-LOW_SNAPSHOT_TICKS = 1_000
+LOW_DISK_SNAPSHOT_TICKS = 1_000
 
 #: Ticks between measurements of free disk space on an idle node (0.5 s). Writes measure it, too.
 FREE_SPACE_TICKS = 50
@@ -88,7 +88,7 @@ class Compaction:
         self._bytes_since_due = 0
         raft.snapshot = self._snapshots.newest
         #: Whether the next purge also removes the log before the newest snapshot.
-        self._purges_all = False
+        self._purge_to_latest_snapshot = False
         #: Index up to which the next purge removes the log.
         self._purge_index = raft.snapshot.index if raft.snapshot is not None else 0
         self._next_measure_tick = 0
@@ -170,8 +170,8 @@ class Compaction:
             # This snapshot may start right after the previous one, before a tick has checked the
             # disk space.
             self.check_disk_space()
-            self._purges_all = is_useful or self._space.is_low
-            if self._purges_all:
+            self._purge_to_latest_snapshot = is_useful or self._space.is_low
+            if self._purge_to_latest_snapshot:
                 self._store.end_segment()
             self.take(machine, is_due)
 
@@ -188,7 +188,7 @@ class Compaction:
             # A few small delete commands can free a lot of space.
             min_bytes = (
                 1
-                if self._raft.tick_count - self._taken_tick >= LOW_SNAPSHOT_TICKS
+                if self._raft.tick_count - self._taken_tick >= LOW_DISK_SNAPSHOT_TICKS
                 else self._store.segment_bytes
             )
         return self._bytes_since_due >= max(1, min(min_bytes, self._config.snapshot_log_bytes))
@@ -257,10 +257,18 @@ class Compaction:
         log while a follower receives a snapshot. Otherwise a transfer that takes longer than the
         interval between two snapshots would never complete.
         """
-        purge_index = newest.index if self._space.is_low or self._purges_all else self._purge_index
+        purge_index = (
+            newest.index
+            if self._space.is_low or self._purge_to_latest_snapshot
+            else self._purge_index
+        )
         awaited = self._raft.leadership.awaited if self._raft.is_leader else purge_index
         self._purges_delayed = self._purges_delayed + 1 if awaited < purge_index else 0
-        index = min(purge_index, awaited) if self._purges_delayed <= SNAPSHOT_WAITS else purge_index
+        index = (
+            min(purge_index, awaited)
+            if self._purges_delayed <= MAX_DEFERRED_PURGES
+            else purge_index
+        )
         self._raft.compacted(newest, self._store.purge(min(index, self._raft.log.durable_index)))
 
     def _remove_older(self) -> None:

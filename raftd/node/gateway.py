@@ -149,7 +149,7 @@ class Gateway:
             session, _ = self._deferred.popitem(last=False)
             session.resume()
 
-    def charge_reply(self, session: Session, steps: int) -> bool:
+    def try_consume_reply_budget(self, session: Session, steps: int) -> bool:
         """Charge a local reply for `session` to this iteration's budget.
 
         If the budget is exhausted, return False and defer the session to the next iteration.

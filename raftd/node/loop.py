@@ -15,7 +15,7 @@ from functools import partial, wraps
 from typing import TypeVar, cast
 
 from raftd.jobs.commands import ATTEMPTS_LEVEL, Forward, ForwardRefused
-from raftd.limits import APPLY_BYTES
+from raftd.limits import MAX_APPLY_BYTES
 from raftd.node.admin import Administration, OnResult
 from raftd.node.admission import Admission
 from raftd.node.backups import OnBackup
@@ -385,7 +385,7 @@ class Node(NodeState):
                 break
             applied_bytes += sum(entry.size_bytes for entry in ready.apply)
             # Four rounds of this size would cause a noticeable pause.
-            if applied_bytes >= APPLY_BYTES or self.budgets.entries.left <= 0:
+            if applied_bytes >= MAX_APPLY_BYTES or self.budgets.entries.left <= 0:
                 self.wake()
                 break
         else:

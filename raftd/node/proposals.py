@@ -22,7 +22,7 @@ from raftd.jobs.commands import (
 )
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.schedules import Schedule
-from raftd.limits import SCHEDULES, TICK_MS
+from raftd.limits import MAX_SCHEDULES, TICK_MS
 from raftd.node import occurrences
 from raftd.node.admission import Admission
 from raftd.node.config import NodeConfig
@@ -173,7 +173,7 @@ class LeaderProposals:
         if machine.level >= SCHEDULES_LEVEL:
             self._follow_clock(machine, budget)
         for table in (self._tick_entries, self._not_before_ms):
-            if len(table) > 2 * SCHEDULES:
+            if len(table) > 2 * MAX_SCHEDULES:
                 table.clear()
 
     def _follow_clock(self, machine: StateMachine, budget: int) -> None:

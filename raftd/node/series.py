@@ -18,13 +18,13 @@ from raftd.jobs.model import Tube
 from raftd.node.job_events import JobEventBuffer
 
 #: Interval between samples in seconds.
-SAMPLE_S = 5
+SAMPLE_INTERVAL_S = 5
 #: (seconds per point, number of points) for 15 minutes, 3 hours and 1 day.
-SPANS = ((SAMPLE_S, 180), (60, 180), (600, 144))
+SPANS = ((SAMPLE_INTERVAL_S, 180), (60, 180), (600, 144))
 #: Number of points per tube (5 minutes).
-TUBE_POINTS = 60
+SAMPLES_PER_TUBE = 60
 #: Maximum number of tubes tracked; the most recently used are kept. Each takes under 1 KiB.
-SAMPLED_TUBES = 20_000
+MAX_SAMPLED_TUBES = 20_000
 
 #: Fields: rates per second, current counts, and latencies in seconds.
 RATES = ("put", "taken", "gone", "timed_out")
@@ -64,13 +64,13 @@ class _Quantiles:
 
     def __init__(self, histogram: Histogram) -> None:
         self._histogram = histogram
-        self._before = [0] * len(histogram.counts)
+        self._previous = [0] * len(histogram.counts)
 
     def since(self, *fractions: float) -> list[float]:
         """Return each quantile, or NaN for all of them if the histogram has no new values."""
         now = list(self._histogram.counts)
-        new = [value - before for value, before in zip(now, self._before, strict=True)]
-        self._before = now
+        new = [value - before for value, before in zip(now, self._previous, strict=True)]
+        self._previous = now
         return [quantile(self._histogram.bounds, new, fraction) for fraction in fractions]
 
 
@@ -90,9 +90,9 @@ class Series:
         self._pending_samples: list[list[float]] = []
 
     def add(self, sample: list[float]) -> None:
-        """Add a sample. Call this every `SAMPLE_S`."""
+        """Add a sample. Call this every `SAMPLE_INTERVAL_S`."""
         self._pending_samples.append(sample)
-        if len(self._pending_samples) * SAMPLE_S < self.step_s:
+        if len(self._pending_samples) * SAMPLE_INTERVAL_S < self.step_s:
             return
         for name, values in zip(FIELDS, zip(*self._pending_samples, strict=True), strict=True):
             known = [value for value in values if not isnan(value)]
@@ -125,15 +125,15 @@ def _count_jobs(tube: Tube) -> tuple[int, int]:
 
 
 class TubeSeries:
-    """Number of jobs added to and removed from a tube in each of the last `TUBE_POINTS` samples."""
+    """Number of jobs added to and removed from a tube in each of the last `SAMPLES_PER_TUBE` samples."""
 
     __slots__ = ("_added", "_first", "_removed", "added_before", "removed_before", "used")
 
     def __init__(self, tube: Tube, sample: int) -> None:
         self.added_before, self.removed_before = _count_jobs(tube)
         self._added, self._removed = (
-            array("I", bytes(4 * TUBE_POINTS)),
-            array("I", bytes(4 * TUBE_POINTS)),
+            array("I", bytes(4 * SAMPLES_PER_TUBE)),
+            array("I", bytes(4 * SAMPLES_PER_TUBE)),
         )
         self._first = sample  # this tube's first sample
         self.used = sample  # the last sample with changes
@@ -152,9 +152,9 @@ class TubeSeries:
 
     def _add(self, sample: int, added: int, removed: int) -> None:
         """Set the counts for `sample`, and zero any skipped samples before it."""
-        for skipped in range(max(self.used + 1, sample - TUBE_POINTS + 1), sample):
-            self._added[skipped % TUBE_POINTS] = self._removed[skipped % TUBE_POINTS] = 0
-        self._added[sample % TUBE_POINTS], self._removed[sample % TUBE_POINTS] = (
+        for skipped in range(max(self.used + 1, sample - SAMPLES_PER_TUBE + 1), sample):
+            self._added[skipped % SAMPLES_PER_TUBE] = self._removed[skipped % SAMPLES_PER_TUBE] = 0
+        self._added[sample % SAMPLES_PER_TUBE], self._removed[sample % SAMPLES_PER_TUBE] = (
             min(added, _MAX_COUNT),
             min(removed, _MAX_COUNT),
         )
@@ -164,13 +164,13 @@ class TubeSeries:
         """Return the number of jobs added and removed in `sample`, which must be recent."""
         if sample > self.used:
             return 0, 0
-        return self._added[sample % TUBE_POINTS], self._removed[sample % TUBE_POINTS]
+        return self._added[sample % SAMPLES_PER_TUBE], self._removed[sample % SAMPLES_PER_TUBE]
 
     def points(self, sample: int) -> list[tuple[int, int]]:
         """Return the number of added and removed jobs in each sample, oldest first."""
         return [
             self.at(number)
-            for number in range(max(sample - TUBE_POINTS + 1, self._first), sample + 1)
+            for number in range(max(sample - SAMPLES_PER_TUBE + 1, self._first), sample + 1)
         ]
 
 
@@ -195,7 +195,7 @@ class History:
         self.newest: dict[str, float] = {}
         self._machine = machine
         self._commit, self._fsync = _Quantiles(commit_s), _Quantiles(fsync_s)
-        self._before = (machine(), _totals(machine()))
+        self._previous = (machine(), _totals(machine()))
         self._tubes: dict[str, TubeSeries] = {}
         self._events = events
         self._position = events.end  # next event to process
@@ -203,17 +203,19 @@ class History:
     def sample(self) -> Iterator[None]:
         """Take a sample incrementally.
 
-        Start this every `SAMPLE_S`, after the previous sample is complete. The results are
+        Start this every `SAMPLE_INTERVAL_S`, after the previous sample is complete. The results are
         available at the end.
         """
         machine, counts = self._machine(), self._machine().counts
         totals = _totals(machine)
-        before = self._before[1] if self._before[0] is machine else totals
-        if self._before[0] is not machine:
+        before = self._previous[1] if self._previous[0] is machine else totals
+        if self._previous[0] is not machine:
             # The changes between the two states are unknown.
             self._tubes.clear()
-        self._before = (machine, totals)
-        values = [(now - then) / SAMPLE_S for now, then in zip(totals, before, strict=True)]
+        self._previous = (machine, totals)
+        values = [
+            (now - then) / SAMPLE_INTERVAL_S for now, then in zip(totals, before, strict=True)
+        ]
         values += [
             counts.ready,
             counts.reserved,
@@ -258,7 +260,7 @@ class History:
         known = self._tubes
         for name in [name for name in known if name not in machine.tubes]:
             del known[name]
-        excess = len(known) - SAMPLED_TUBES
+        excess = len(known) - MAX_SAMPLED_TUBES
         if excess > 0:
             for name in nsmallest(excess, known, key=lambda name: known[name].used):
                 del known[name]
@@ -269,7 +271,7 @@ class History:
         if series is None or series.used < self.samples:
             return 0.0, 0.0
         added, removed = series.at(self.samples)
-        return added / SAMPLE_S, removed / SAMPLE_S
+        return added / SAMPLE_INTERVAL_S, removed / SAMPLE_INTERVAL_S
 
     def points(self, tube: str) -> list[tuple[int, int]]:
         """Return the jobs added to and removed from a tube in each recent sample.

@@ -27,7 +27,7 @@ from raftd.jobs.machine import StateMachine
 from raftd.jobs.queries import Query
 from raftd.jobs.replies import OutOfMemory, Reply, Watching
 from raftd.jobs.rights import Login
-from raftd.limits import WATCHED_TUBES
+from raftd.limits import MAX_WATCHED_TUBES
 
 #: Called with a reply or the result of a read, and the log index it belongs to.
 Done = Callable[[object, int], None]
@@ -90,7 +90,7 @@ class SessionOwner(Protocol):
 
     def rejects(self, command: Command) -> bool: ...
 
-    def charge_reply(self, session: Session, steps: int) -> bool: ...
+    def try_consume_reply_budget(self, session: Session, steps: int) -> bool: ...
 
     def enqueue(self, session: CommandQueue) -> None: ...
 
@@ -120,7 +120,7 @@ class State(Enum):
     CLOSED = auto()
 
 
-_NEXT = {
+_TRANSITIONS = {
     State.NEW: (State.USED, State.CLOSED),
     State.USED: (State.REPLICATED, State.CLOSED),
     State.REPLICATED: (State.CLOSED,),
@@ -161,7 +161,7 @@ class CommandQueue(ABC):
 
     @abstractmethod
     def resume(self) -> None:
-        """Resume in a new loop iteration after `charge_reply` returned False."""
+        """Resume in a new loop iteration after `try_consume_reply_budget` returned False."""
 
     @abstractmethod
     def has_lost_replies(self, unapplied: int, is_waiting: bool) -> bool:
@@ -199,7 +199,9 @@ class CommandQueue(ABC):
         self._count_bytes(-self._held_bytes)
 
     def _advance(self, state: State) -> None:
-        assert state in _NEXT[self.state], f"a session that is {self.state} cannot become {state}"
+        assert state in _TRANSITIONS[self.state], (
+            f"a session that is {self.state} cannot become {state}"
+        )
         self.state = state
 
     def _count_bytes(self, size: int) -> None:
@@ -327,7 +329,9 @@ class Session(CommandQueue):
             if self._awaiting_reply and start is not Session._start_command:
                 # Earlier replies must be sent first. Each one calls this method again.
                 return
-            if start is Session._start_local and not self._gateway.charge_reply(self, argument[1]):
+            if start is Session._start_local and not self._gateway.try_consume_reply_budget(
+                self, argument[1]
+            ):
                 return
             self._requests.popleft()
             start(self, argument, done)
@@ -345,7 +349,7 @@ class Session(CommandQueue):
         self._awaiting_reply.append((done, size_of(command)))
         self.queued.append(command)
         if type(command) is Watch:
-            self.watched = min(self.watched + 1, WATCHED_TUBES)
+            self.watched = min(self.watched + 1, MAX_WATCHED_TUBES)
         self._gateway.enqueue(self)
 
     def _start_read(

@@ -44,7 +44,12 @@ class NodeState:
         self.raft = Raft(
             config.raft,
             config.first_configuration if snapshots.meta is None else snapshots.meta.configuration,
-            Log(opened.entries, opened.base, opened.retained_runs, config.limits.log_memory_bytes),
+            Log(
+                opened.entries,
+                opened.base,
+                opened.retained_term_starts,
+                config.limits.log_memory_bytes,
+            ),
             HardState(identity.term, identity.voted_for, identity.uncertain),
             identity.incarnation,
             random,

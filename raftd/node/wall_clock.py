@@ -11,7 +11,7 @@ from math import inf
 from typing import NamedTuple
 
 from raftd.jobs.commands import POLICIES_LEVEL
-from raftd.limits import CLOCK_DIFFERENCE_MS, CLOCK_REPLY_TIMEOUT_MS
+from raftd.limits import CLOCK_REPLY_TIMEOUT_MS, MAX_CLOCK_SKEW_MS
 from raftd.note import Note
 from raftd.raft.core import Raft
 from raftd.storage.vote import ClockReadings
@@ -55,7 +55,7 @@ class MachineClocks:
     ) -> None:
         #: The wall clock in milliseconds since 1970.
         self.wall_ms = 0
-        #: How many times the wall clock has jumped by more than `CLOCK_DIFFERENCE_MS`.
+        #: How many times the wall clock has jumped by more than `MAX_CLOCK_SKEW_MS`.
         self.jumps = 0
         self._boot = boot
         self._stored = stored
@@ -83,7 +83,7 @@ class MachineClocks:
         base_ms = wall_ms - now_ms
         if self._wall_base_ms is None:
             self._wall_base_ms = base_ms
-        elif abs(jump_ms := base_ms - self._wall_base_ms) > CLOCK_DIFFERENCE_MS:
+        elif abs(jump_ms := base_ms - self._wall_base_ms) > MAX_CLOCK_SKEW_MS:
             self._wall_base_ms = base_ms
             self.jumps += 1
             direction = "forward" if jump_ms > 0 else "back"
@@ -106,7 +106,7 @@ class MachineClocks:
         if self._boot.id and self._boot.id == stored.boot_id:
             passed_ms = self._boot_ms - stored.boot_ms
             self._log_base_ms = stored.log_ms + passed_ms - self._now_ms
-            if abs(passed_ms - wall_s * 1000) > CLOCK_DIFFERENCE_MS:
+            if abs(passed_ms - wall_s * 1000) > MAX_CLOCK_SKEW_MS:
                 text = (
                     f"the clocks of this machine disagree: since the last reading, {wall_s:.1f} s "
                     f"have passed according to the system clock, and {passed_ms / 1000:.1f} s "
@@ -119,7 +119,7 @@ class MachineClocks:
             f"since the last reading, {wall_s:.1f} s have passed according to the system clock; "
             f"delays and other durations advance by {counted_s:.1f} s"
         )
-        self._on_note(Note(text, is_warning=abs(counted_s - wall_s) * 1000 > CLOCK_DIFFERENCE_MS))
+        self._on_note(Note(text, is_warning=abs(counted_s - wall_s) * 1000 > MAX_CLOCK_SKEW_MS))
 
     def follow(self, log_ms: int | None) -> None:
         """Store new readings if the stored ones are old, or log time has drifted from a clock.
@@ -130,7 +130,7 @@ class MachineClocks:
         if log_ms is not None and (
             stored is None
             or log_ms - stored.log_ms >= READINGS_INTERVAL_MS
-            or _drift_ms(stored, self._read(log_ms)) > CLOCK_DIFFERENCE_MS
+            or _drift_ms(stored, self._read(log_ms)) > MAX_CLOCK_SKEW_MS
         ):
             self.save(log_ms)
 
@@ -168,7 +168,7 @@ class WallClock:
 
     The node requests the leader's time regularly and assumes that it was read halfway between
     request and reply, so the error is at most half the round-trip time. A difference of more than
-    `CLOCK_DIFFERENCE_MS` is logged once.
+    `MAX_CLOCK_SKEW_MS` is logged once.
     """
 
     def __init__(
@@ -217,7 +217,7 @@ class WallClock:
 
     def _compare(self, ahead_ms: int) -> None:
         self.ahead_ms = ahead_ms
-        if not self._is_difference_logged and abs(ahead_ms) > CLOCK_DIFFERENCE_MS:
+        if not self._is_difference_logged and abs(ahead_ms) > MAX_CLOCK_SKEW_MS:
             self._is_difference_logged = True
             where = f"{abs(ahead_ms) / 1000:.1f} s {'ahead of' if ahead_ms > 0 else 'behind'}"
             text = (
@@ -226,7 +226,7 @@ class WallClock:
             )
             self._on_note(Note(text, is_warning=True))
         # Using half the limit avoids flapping when the difference is near the limit.
-        elif self._is_difference_logged and abs(ahead_ms) <= CLOCK_DIFFERENCE_MS // 2:
+        elif self._is_difference_logged and abs(ahead_ms) <= MAX_CLOCK_SKEW_MS // 2:
             self._is_difference_logged = False
             text = (
                 f"this node's wall clock agrees again with that of node {self._leader}, the leader"

@@ -24,7 +24,7 @@ from random import Random
 import msgspec
 
 from raftd.errors import NotLeader
-from raftd.limits import APPLY_BYTES
+from raftd.limits import MAX_APPLY_BYTES
 from raftd.raft.election import Election
 from raftd.raft.follower import Follower
 from raftd.raft.leader import Leader
@@ -332,7 +332,7 @@ class Raft(RaftState):
         ready.persist = self._collect_persist()
         ready.after = self.writes.last_in_flight
         if not self.is_installing:
-            ready.apply = self.log.next_to_apply(self.config.limits.apply_entries, APPLY_BYTES)
+            ready.apply = self.log.next_to_apply(self.config.limits.apply_entries, MAX_APPLY_BYTES)
         return ready
 
     def _collect_persist(self) -> Persist | None:

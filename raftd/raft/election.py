@@ -26,7 +26,7 @@ class Election:
         self._on_won = on_won
         self._tally = Tally(raft.membership.voter_sets)
         # Log time estimates and wall clock readings reported by the voters.
-        self._estimates: list[int | None] = []
+        self._log_time_estimates_ms: list[int | None] = []
         self._wall_clocks_ms: list[int] = []
         self._pre_votes_requested_tick = 0
         # Tick at which this candidate's own vote became durable and the other votes were requested.
@@ -120,7 +120,7 @@ class Election:
         self._randomize_timeout()
         raft.become(Role.CANDIDATE, 0, reason)
         self._tally = Tally(raft.membership.voter_sets)
-        self._estimates, self._wall_clocks_ms = [], []
+        self._log_time_estimates_ms, self._wall_clocks_ms = [], []
         raft.output.send_after_persist += [
             (peer, RequestVote(raft.term, log.last_index, log.last_term, transfer))
             for peer in sorted(raft.voters - {raft.node})
@@ -152,7 +152,7 @@ class Election:
     def vote_reply_received(self, sender: int, message: RequestVoteReply) -> None:
         if self._raft.role is Role.CANDIDATE and message.term == self._raft.term:
             self._tally.count(sender, message.granted, message.uncertain)
-            self._estimates.append(message.clock_ms)
+            self._log_time_estimates_ms.append(message.clock_ms)
             if message.granted:
                 self._wall_clocks_ms.append(message.wall_ms)
             self._conclude()
@@ -172,7 +172,7 @@ class Election:
         """
         raft = self._raft
         if self._tally.won:
-            estimates = [*self._estimates, raft.clock_ms()]
+            estimates = [*self._log_time_estimates_ms, raft.clock_ms()]
             if any(estimate is not None for estimate in estimates) or len(estimates) >= len(
                 raft.voters | {raft.node}
             ):
@@ -187,7 +187,7 @@ class Election:
         raft.clock.start_as_leader(
             raft.term,
             raft.log.last_time_ms,
-            [*self._estimates, raft.clock_ms()],
+            [*self._log_time_estimates_ms, raft.clock_ms()],
             [*self._wall_clocks_ms, raft.wall_ms],
             raft.now_ms,
         )

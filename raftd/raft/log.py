@@ -39,18 +39,18 @@ class Log:
         self,
         entries: Sequence[Entry] = (),
         base: Base = NO_BASE,
-        retained_runs: Sequence[tuple[int, int]] = (),
+        retained_term_starts: Sequence[tuple[int, int]] = (),
         memory_bytes: int = LIMITS.log_memory_bytes,
     ) -> None:
         """`base` is the last entry of the snapshot. `entries` follow it and are already durable.
 
-        `retained_runs` lists the runs of entries up to `base` that are still on disk, as (first
+        `retained_term_starts` lists the runs of entries up to `base` that are still on disk, as (first
         index, term). `memory_bytes` is described in `Limits`.
         """
         self._memory_bytes = memory_bytes
         # The term before the first entry is unknown, so the first entry counts as purged too.
         self.offset, self.offset_term = (
-            retained_runs[0] if retained_runs else (base.index, base.term)
+            retained_term_starts[0] if retained_term_starts else (base.index, base.term)
         )
         #: All entries up to this index have been evicted from memory.
         self.evicted_index = base.index
@@ -61,10 +61,10 @@ class Log:
                     f"found entry {entry.index} instead of {base.index + 1 + position}"
                 )
         self._runs: list[_Run] = []
-        for position, (first, term) in enumerate(retained_runs):
+        for position, (first, term) in enumerate(retained_term_starts):
             last = (
-                retained_runs[position + 1][0] - 1
-                if position + 1 < len(retained_runs)
+                retained_term_starts[position + 1][0] - 1
+                if position + 1 < len(retained_term_starts)
                 else base.index
             )
             if last > self.offset:

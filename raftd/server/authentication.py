@@ -22,22 +22,22 @@ from raftd.jobs.machine import StateMachine
 from raftd.jobs.rights import Login
 from raftd.limits import (
     LOGIN_FAILURE_RESET_S,
-    LOGIN_FAILURES,
     LOGIN_MAX_DELAY_S,
+    MAX_LOGIN_FAILURES,
     MAX_LOGIN_RECORDS,
+    MAX_PASSWORDS_PER_ADDRESS,
+    MAX_QUEUED_ADDRESSES,
+    MAX_TOKEN_LENGTH,
     PASSWORD_TIMEOUT_S,
-    PASSWORDS_PER_ADDRESS,
-    PASSWORDS_WAITING,
     SALT_BYTES,
-    TOKEN_CHARACTERS,
 )
 from raftd.node.loop import Node
-from raftd.passwords import PASSWORD_BYTES, hash_password, hash_token
+from raftd.passwords import MAX_PASSWORD_BYTES, hash_password, hash_token
 from raftd.server.access import Permissions
 from raftd.server.sockets import is_secure, source_key
 from raftd.wire.checks import is_user_name
 
-#: Delay in seconds after the first failure above LOGIN_FAILURES. It doubles with each further
+#: Delay in seconds after the first failure above MAX_LOGIN_FAILURES. It doubles with each further
 #: failure.
 _FIRST_WAIT_S = 0.1
 #: Maximum delay in seconds before rejecting a token. Python clients wait two seconds for a reply.
@@ -104,7 +104,7 @@ class Failures:
 
 
 def _delay_s(failures: int) -> float:
-    over = failures - LOGIN_FAILURES
+    over = failures - MAX_LOGIN_FAILURES
     return min(LOGIN_MAX_DELAY_S, _FIRST_WAIT_S * 2.0 ** min(over - 1, 16)) if over > 0 else 0.0
 
 
@@ -219,7 +219,7 @@ class Authentication:
     def by_token(self, user: str, token: str) -> Login | None:
         """Return the login for a token, or None if the token is malformed. The state machine checks
         the login. `user` can be empty."""
-        if len(token) > TOKEN_CHARACTERS or (user and not is_user_name(user)):
+        if len(token) > MAX_TOKEN_LENGTH or (user and not is_user_name(user)):
             return None
         return Login("token", user, hash_token(token))
 
@@ -240,7 +240,7 @@ class Authentication:
         ties going to the newest. Failures delay the next attempt. A user who logs in again with the
         same password does not wait (`_find_digest`).
         """
-        if len(password.encode()) > PASSWORD_BYTES or not is_user_name(user):
+        if len(password.encode()) > MAX_PASSWORD_BYTES or not is_user_name(user):
             done(Login("password", "", b""))
             return
         known = machine.access.users.get(user)
@@ -281,8 +281,8 @@ class Authentication:
     def _has_room(self, source: str) -> bool:
         """Return whether an attempt from `source` can be queued. If necessary, reject the attempts
         from the address with the most failures."""
-        if source in self._passwords or len(self._passwords) < PASSWORDS_WAITING:
-            return len(self._passwords.get(source, ())) < PASSWORDS_PER_ADDRESS
+        if source in self._passwords or len(self._passwords) < MAX_QUEUED_ADDRESSES:
+            return len(self._passwords.get(source, ())) < MAX_PASSWORDS_PER_ADDRESS
         worst = max(self._passwords, key=self._failures.count)
         if self._failures.count(worst) <= self._failures.count(source):
             return False

@@ -23,14 +23,14 @@ from raftd.jobs.budget import CALENDAR_STEPS, LONG_REPLY_STEPS
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.rights import Login
 from raftd.limits import (
-    DELIVERED_BYTES,
-    HELLO_FRAME_BYTES,
     HELLO_TIMEOUT_S,
+    MAX_DELIVERED_BYTES,
+    MAX_HELLO_FRAME_BYTES,
+    MAX_PUT_BYTES,
+    MAX_WAITING_RESERVES,
     PASSWORD_TIMEOUT_S,
-    PUT_BYTES,
     SESSION_TOKEN_BYTES,
     UNTRUSTED_TEXT_CHARACTERS,
-    WAITING_RESERVES,
 )
 from raftd.node.client_session import ClientSession
 from raftd.node.loop import Node
@@ -55,7 +55,7 @@ from raftd.server.access import (
 )
 from raftd.server.client_reads import READS, make_query
 from raftd.server.limiter import ConnectionLimiter
-from raftd.server.protocol import CONNECTION_IN_FLIGHT, ClientConnection, ConnectionFactory
+from raftd.server.protocol import MAX_PENDING_REQUESTS, ClientConnection, ConnectionFactory
 from raftd.server.sockets import is_secure
 from raftd.server.stats import Counters, overview
 from raftd.server.waiting import back_up, wait_for
@@ -67,7 +67,7 @@ from raftd.wire.frames import FrameDecoder
 _REQUEST_BYTES = 64
 #: Seconds without data after which a connection with a session is closed. The client's host may
 #: have failed, and pending reserves would still receive jobs.
-SILENCE_S = 15.0
+IDLE_TIMEOUT_S = 15.0
 
 
 #: The reply to unauthorized requests other than operations. All client versions support it.
@@ -310,7 +310,9 @@ class ClientProtocol(ClientConnection):
         self._stop_waiting_for_hello()
         # The largest requests are puts. Accept slightly larger frames, so that the client receives
         # an error message for a job that is too large.
-        self._decoder.greeted(2 * max(self.node.max_job_size, PUT_BYTES) + HELLO_FRAME_BYTES)
+        self._decoder.greeted(
+            2 * max(self.node.max_job_size, MAX_PUT_BYTES) + MAX_HELLO_FRAME_BYTES
+        )
 
     def _stop_waiting_for_hello(self) -> None:
         if self._hello_timeout is not None and self._hello_timeout.active():
@@ -442,7 +444,7 @@ class ClientProtocol(ClientConnection):
         self.node.wake()
 
     def _is_allowed(self, request: w.Request | EarlyRequest | w.Unknown) -> bool:
-        """Return whether the user has the permission that `NEEDS` specifies. The state machine
+        """Return whether the user has the permission that `REQUIRED_PERMISSIONS` specifies. The state machine
         checks the permissions for tubes, jobs and changes."""
         permissions = self.permissions()
         if (joining := permissions.joining) and (
@@ -450,7 +452,7 @@ class ClientProtocol(ClientConnection):
             or (isinstance(request, w.AddMemberRequest) and request.node == joining)
         ):
             return True
-        match NEEDS.get(type(request), Need.USER):
+        match REQUIRED_PERMISSIONS.get(type(request), Need.USER):
             case Need.OVERVIEW:
                 return permissions.can_read_all
             case Need.OPERATE:
@@ -528,7 +530,7 @@ class ClientProtocol(ClientConnection):
         self._stop_waiting_for_hello()
         self._name = hello.client[:UNTRUSTED_TEXT_CHARACTERS]
         self.set_paused(True)
-        self._silence_timer = self._clock.callLater(SILENCE_S, self._check_silence)
+        self._silence_timer = self._clock.callLater(IDLE_TIMEOUT_S, self._check_silence)
         login = self.session.login if self.node.supports_users else None
         if login is not None and login.how == "node":  # the state machine does not know the members
             is_valid = wait_for(self.session.read, is_login_valid(self.permissions))
@@ -545,7 +547,7 @@ class ClientProtocol(ClientConnection):
         config, machine = self.node.config, self.node.machine
         self._accept_hello()
         session = (attached.session, attached.epoch, attached.last_id)
-        timeouts = (machine.settings.session_timeout_ms, int(SILENCE_S * 1000))
+        timeouts = (machine.settings.session_timeout_ms, int(IDLE_TIMEOUT_S * 1000))
         self.send(
             w.encode_hello(
                 w.AttachedHello(
@@ -562,8 +564,8 @@ class ClientProtocol(ClientConnection):
             text = "this connection has no session; open one with the hello"
         elif id in self._request_sizes or id in self._waiting_reserves or not 0 < id < 1 << 63:
             text = "id: must be greater than all previous ids, and at least 1"
-        elif len(request.waiting) > WAITING_RESERVES:
-            text = f"waiting: must contain at most {WAITING_RESERVES} ids"
+        elif len(request.waiting) > MAX_WAITING_RESERVES:
+            text = f"waiting: must contain at most {MAX_WAITING_RESERVES} ids"
         elif level < c.FEATURE_LEVEL and level < c.required_level(operation):
             text = "not all nodes support this operation yet; upgrade all nodes"
         elif id <= self._applied_id:
@@ -581,9 +583,9 @@ class ClientProtocol(ClientConnection):
         elif (
             isinstance(operation, operations.Put)
             and len(operation.jobs) > 1
-            and sum(len(job.body) for job in operation.jobs) > PUT_BYTES
+            and sum(len(job.body) for job in operation.jobs) > MAX_PUT_BYTES
         ):
-            text = f"jobs: the total size must be at most {PUT_BYTES} bytes"
+            text = f"jobs: the total size must be at most {MAX_PUT_BYTES} bytes"
         elif isinstance(operation, operations.Put) and any(
             len(job.body) > self.node.max_job_size for job in operation.jobs
         ):
@@ -623,7 +625,7 @@ class ClientProtocol(ClientConnection):
             return
         if isinstance(operation, operations.Reserve) and operation.timeout_ms != 0:
             # A reserve can wait for a long time, so it is not counted as in flight.
-            if len(self._waiting_reserves) >= WAITING_RESERVES:
+            if len(self._waiting_reserves) >= MAX_WAITING_RESERVES:
                 self._reject_operation(id, r.TooMany())
                 return
             self._waiting_reserves.add(id)
@@ -644,7 +646,7 @@ class ClientProtocol(ClientConnection):
             operation = hide_unreadable_origin(self.permissions(), operation)
         if self.node.has_users:
             self._descriptions[id] = _describe(operation)
-            if len(self._descriptions) > CONNECTION_IN_FLIGHT + WAITING_RESERVES:
+            if len(self._descriptions) > MAX_PENDING_REQUESTS + MAX_WAITING_RESERVES:
                 del self._descriptions[next(iter(self._descriptions))]
         self._client.ask(id, request.answered, request.waiting, operation, id <= self._applied_id)
         self.node.wake()
@@ -687,12 +689,12 @@ class ClientProtocol(ClientConnection):
     def _check_silence(self) -> None:
         if self._has_received_data or self._is_queued or not self._is_reading:
             self._has_received_data = False
-            self._silence_timer = self._clock.callLater(SILENCE_S, self._check_silence)
+            self._silence_timer = self._clock.callLater(IDLE_TIMEOUT_S, self._check_silence)
         elif not self.is_closed:
             self._log.info(
                 "closed the connection from client {name!r}: no data for {seconds:g} s",
                 name=self._name,
-                seconds=SILENCE_S,
+                seconds=IDLE_TIMEOUT_S,
             )
             self.abort()
 
@@ -738,7 +740,7 @@ class Need(Enum):
 
 
 #: The required permission by request type.
-NEEDS: dict[type, Need] = {
+REQUIRED_PERMISSIONS: dict[type, Need] = {
     w.OperationRequest: Need.USER,
     w.PingRequest: Need.USER,
     w.Unknown: Need.USER,
@@ -832,7 +834,9 @@ def _max_bytes(operation: operations.Operation) -> int:
     """Return the maximum size of an operation and its reply."""
     if isinstance(operation, operations.Put):
         return sum(len(job.body) for job in operation.jobs)
-    return DELIVERED_BYTES if isinstance(operation, operations.Reserve | operations.Cancel) else 0
+    return (
+        MAX_DELIVERED_BYTES if isinstance(operation, operations.Reserve | operations.Cancel) else 0
+    )
 
 
 class ClientServerFactory(ConnectionFactory):

@@ -18,7 +18,7 @@ from raftd.jobs.queries import Query
 from raftd.jobs.replies import NotAuthorized
 from raftd.jobs.rights import ALL_TUBES, Grant, Quota, Right
 from raftd.jobs.schedules import without_body
-from raftd.limits import COUNTED_JOBS
+from raftd.limits import MAX_COUNTED_JOBS
 from raftd.node.job_events import JobEventBuffer
 from raftd.node.session import scan_nothing
 from raftd.server.access import (
@@ -31,12 +31,12 @@ from raftd.wire import client as w
 from raftd.wire.checks import find_problem
 
 #: The maximum number of tubes, schedules or events in a reply.
-TUBES_LISTED = 1_000
-SCHEDULES_LISTED = 100
-EVENTS_LISTED = 1_000
+MAX_TUBES_LISTED = 1_000
+MAX_SCHEDULES_LISTED = 100
+MAX_EVENTS_LISTED = 1_000
 #: The maximum number of users or audit records in a reply.
-USERS_LISTED = 100
-RECORDS_LISTED = 1_000
+MAX_USERS_LISTED = 100
+MAX_RECORDS_LISTED = 1_000
 
 
 class _View(NamedTuple):
@@ -136,7 +136,9 @@ def _find_tube(view: _View, read: w.TubeRequest) -> w.TubesFound:
 def _find_tubes(view: _View, read: w.TubesRequest) -> w.TubesFound:
     tubes, readable = view.machine.tubes, view.permissions.readable
     names, more = select_page(
-        (name for name in tubes if name in readable), read.after, _limit(read.limit, TUBES_LISTED)
+        (name for name in tubes if name in readable),
+        read.after,
+        _limit(read.limit, MAX_TUBES_LISTED),
     )
     return w.TubesFound([_tube(tubes[name], view.now_ms) for name in names], more)
 
@@ -166,7 +168,7 @@ def _count(view: _View, read: w.CountRequest) -> w.Counted:
     if is_hidden or find_problem(selection):
         return w.Counted(0, selection, read.after, is_done=True)
     selection = complete(view.machine, view.now_ms, selection, read.older_ms, read.newer_ms)
-    found = replay.count(view.machine, selection, read.after, COUNTED_JOBS)
+    found = replay.count(view.machine, selection, read.after, MAX_COUNTED_JOBS)
     return w.Counted(found.done, selection, found.after, found.is_done)
 
 
@@ -202,7 +204,7 @@ def _find_schedules(view: _View, read: w.SchedulesRequest) -> w.SchedulesFound:
     if read.name:
         found, more = [known[read.name]] if read.name in known else [], False
     else:
-        names, more = select_page(known, read.after, _limit(read.limit, SCHEDULES_LISTED))
+        names, more = select_page(known, read.after, _limit(read.limit, MAX_SCHEDULES_LISTED))
         found = [without_body(known[name]) for name in names]
     return w.SchedulesFound(
         [w.ScheduleInfo(*msgspec.structs.astuple(schedule)) for schedule in found], more
@@ -225,7 +227,7 @@ def _find_policies(view: _View, read: w.PoliciesRequest) -> w.PoliciesFound:
         names, more = select_page(
             (name for name in known if name in readable),
             read.after,
-            _limit(read.limit, TUBES_LISTED),
+            _limit(read.limit, MAX_TUBES_LISTED),
         )
     found = [
         (name, known[name].version, hide_unreadable_dead_letter(policy, readable))
@@ -241,7 +243,7 @@ def users(machine: StateMachine, now_ms: int, name: str, after: str, limit: int)
     if name:
         names, more = [name] if name in known else [], False
     else:
-        names, more = select_page(known, after, _limit(limit, USERS_LISTED))
+        names, more = select_page(known, after, _limit(limit, MAX_USERS_LISTED))
     return w.UsersFound([_user(known[user_name], now_ms) for user_name in names], more)
 
 
@@ -298,7 +300,7 @@ def _find_history(view: _View, read: w.HistoryRequest) -> w.History:
     readable = view.permissions.readable
     newest = [
         event
-        for event in islice(view.events.find_job_events(read.job), EVENTS_LISTED)
+        for event in islice(view.events.find_job_events(read.job), MAX_EVENTS_LISTED)
         if event.tube in readable
     ]
     entries = [
@@ -314,8 +316,10 @@ READS: dict[type, _Read] = {
     w.NextRequest: _Read(_find_next),
     w.TubeRequest: _Read(_find_tube),
     w.TubesRequest: _Read(_find_tubes, lambda machine: count_checked(machine, len(machine.tubes))),
-    w.HistoryRequest: _Read(_find_history, lambda machine: count_checked(machine, EVENTS_LISTED)),
-    w.CountRequest: _Read(_count, lambda machine: min(len(machine.jobs), COUNTED_JOBS)),
+    w.HistoryRequest: _Read(
+        _find_history, lambda machine: count_checked(machine, MAX_EVENTS_LISTED)
+    ),
+    w.CountRequest: _Read(_count, lambda machine: min(len(machine.jobs), MAX_COUNTED_JOBS)),
     w.SchedulesRequest: _Read(
         _find_schedules, lambda machine: count_checked(machine, len(machine.schedules.by_name))
     ),
@@ -330,7 +334,7 @@ READS: dict[type, _Read] = {
     w.WhoAmIRequest: _Read(_find_own_user),
     w.AuditRequest: _Read(
         lambda view, read: audit(
-            view.machine, view.now_ms, read.before, _limit(read.limit, RECORDS_LISTED)
+            view.machine, view.now_ms, read.before, _limit(read.limit, MAX_RECORDS_LISTED)
         ),
         records_kept,
     ),

@@ -22,9 +22,9 @@ from twisted.application import internet
 #: Seconds between collections.
 _INTERVAL_S = 60.0
 #: The number of queue items that a collection visits in less than 20 ms.
-_FEW = 50_000
+_SMALL_QUEUE_ITEMS = 50_000
 #: The threshold that disables automatic full collections.
-_NEVER = 1 << 30
+_DISABLED_THRESHOLD = 1 << 30
 
 
 class CycleCollector(internet.TimerService):
@@ -34,20 +34,20 @@ class CycleCollector(internet.TimerService):
         super().__init__(_INTERVAL_S, self.collect)
         self.clock = reactor
         self._items = items
-        self._before = 0  # the size at the previous call
+        self._previous_item_count = 0  # the size at the previous call
 
     def startService(self) -> None:
         first, second, _ = gc.get_threshold()
-        gc.set_threshold(first, second, _NEVER)
+        gc.set_threshold(first, second, _DISABLED_THRESHOLD)
         gc.collect()
         gc.freeze()
-        self._before = self._items()
+        self._previous_item_count = self._items()
         super().startService()
 
     def collect(self) -> None:
         items = self._items()
-        grown, self._before = items - self._before, items
-        if grown < _FEW:
+        grown, self._previous_item_count = items - self._previous_item_count, items
+        if grown < _SMALL_QUEUE_ITEMS:
             gc.collect()
-        if items >= _FEW:
+        if items >= _SMALL_QUEUE_ITEMS:
             gc.freeze()

@@ -18,9 +18,9 @@ from raftd.config import is_loopback
 from raftd.limits import (
     LOGIN_TIMEOUT_S,
     MAX_DESCRIPTORS,
-    REFUSAL_LINES,
-    REFUSAL_LINES_S,
-    REFUSAL_SOURCES,
+    MAX_REFUSAL_LINES,
+    MAX_REFUSAL_SOURCES,
+    REFUSAL_LOG_PERIOD_S,
 )
 from raftd.server.reactor import find_call_soon
 from raftd.server.sockets import source_key
@@ -33,7 +33,7 @@ RESERVED_DESCRIPTORS = 256
 #: One in RESERVED_SHARE connections is reserved for authenticated clients.
 RESERVED_SHARE = 4
 #: The maximum number of closing connections that are not counted. They still use descriptors.
-CLOSING_CONNECTIONS = 64
+MAX_CLOSING_CONNECTIONS = 64
 #: Seconds between checks for unauthenticated connections that have timed out.
 _LOGIN_CHECK_S = 1.0
 #: The minimum number of clients, even if too few descriptors remain.
@@ -58,24 +58,24 @@ class RefusalLog:
         """Count a log message about a client from `host`. Return whether it can be logged."""
         self.end_periods()
         source = source_key(host)
-        if source not in self._periods and len(self._periods) >= REFUSAL_SOURCES:
+        if source not in self._periods and len(self._periods) >= MAX_REFUSAL_SOURCES:
             source = "other addresses"
         begin_s, lines = self._periods.get(source, (float(self._clock.seconds()), 0))
         self._periods[source] = begin_s, lines + 1
-        return lines < REFUSAL_LINES
+        return lines < MAX_REFUSAL_LINES
 
     def end_periods(self) -> None:
         """Log the number of omitted messages for each period that has ended."""
-        over_s = self._clock.seconds() - REFUSAL_LINES_S
+        over_s = self._clock.seconds() - REFUSAL_LOG_PERIOD_S
         while self._periods:
             source, (begin_s, lines) = next(iter(self._periods.items()))
             if begin_s > over_s:
                 break
             del self._periods[source]
-            if lines > REFUSAL_LINES:
+            if lines > MAX_REFUSAL_LINES:
                 self._log.warn(
                     "omitted {omitted} log lines about refused clients from {source}",
-                    omitted=lines - REFUSAL_LINES,
+                    omitted=lines - MAX_REFUSAL_LINES,
                     source=source,
                 )
 
@@ -235,7 +235,7 @@ class ConnectionLimiter:
 
         Return False if no connection can be closed, or if too many are already closing.
         """
-        if self._count >= self.max_connections + CLOSING_CONNECTIONS:
+        if self._count >= self.max_connections + MAX_CLOSING_CONNECTIONS:
             return False
         while True:
             oldest = next(

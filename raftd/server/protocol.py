@@ -19,7 +19,7 @@ from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from raftd.jobs.rights import Login
-from raftd.limits import REPLY_BYTES
+from raftd.limits import MAX_REPLY_BYTES
 from raftd.node.loop import Node
 from raftd.node.session import Session
 from raftd.server.access import Permissions, is_login_valid
@@ -32,11 +32,11 @@ from raftd.server.stats import Counters
 #: `limiter.CLIENT_BUDGET_MS`, so that one client cannot delay the others for long.
 CLIENT_SHARE_MS = 1
 #: The number of requests between checks of the clock.
-_TIME_CHECK = 8
+_REQUESTS_PER_CLOCK_CHECK = 8
 #: The maximum number and total size of pending requests. Above these limits, the connection stops
 #: reading. A reserve counts as the largest possible job. A single request is always allowed.
-CONNECTION_IN_FLIGHT = 128
-CONNECTION_BYTES = 1 << 20
+MAX_PENDING_REQUESTS = 128
+MAX_PENDING_BYTES = 1 << 20
 
 
 class State(Enum):
@@ -57,7 +57,7 @@ class Event(Enum):
     CLOSE = auto()  # this node closes, or the connection is lost
 
 
-_NEXT = {
+_TRANSITIONS = {
     State.OPEN: {
         Event.CLIENT_CLOSED: State.HALF_CLOSED,
         Event.CLIENT_QUIT: State.QUIT,
@@ -138,7 +138,7 @@ class ClientConnection(Protocol, ABC):
         return self._state is State.CLOSED
 
     def _advance(self, event: Event) -> None:
-        self._state = _NEXT[self._state][event]
+        self._state = _TRANSITIONS[self._state][event]
 
     def request_started(self, size: int) -> None:
         """Count a request of `size` bytes as in flight."""
@@ -392,11 +392,11 @@ class ClientConnection(Protocol, ABC):
             return
         now_s = self._clock.seconds()
         until_s = now_s + CLIENT_SHARE_MS / 1000
-        for count in range(CONNECTION_IN_FLIGHT):
+        for count in range(MAX_PENDING_REQUESTS):
             if not self._can_handle_next:
                 self._set_reading(False)
                 return
-            if count % _TIME_CHECK == 0:
+            if count % _REQUESTS_PER_CLOCK_CHECK == 0:
                 if count:
                     now_s = self._clock.seconds()
                 if not self._limiter.has_time(now_s) or now_s > until_s:
@@ -420,10 +420,10 @@ class ClientConnection(Protocol, ABC):
             self._state not in _ACCEPTS_REQUESTS
             or self._output_full
             or self._is_paused
-            or self._in_flight >= CONNECTION_IN_FLIGHT
+            or self._in_flight >= MAX_PENDING_REQUESTS
         ):
             return False
-        return self._in_flight <= 1 or self._bytes_in_flight < CONNECTION_BYTES
+        return self._in_flight <= 1 or self._bytes_in_flight < MAX_PENDING_BYTES
 
     def resume(self) -> None:
         """See `LimitedConnection.resume`."""
@@ -466,7 +466,7 @@ class ClientConnection(Protocol, ABC):
         data = b"".join(self._out)
         self._out.clear()
         if (
-            unsent(self.transport) > REPLY_BYTES + self.node.max_job_size
+            unsent(self.transport) > MAX_REPLY_BYTES + self.node.max_job_size
         ):  # a single reply is always sent
             self._log.info("closed a connection: the client is not reading its replies")
             self.abort()

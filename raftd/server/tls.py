@@ -19,7 +19,7 @@ from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from raftd.config import TlsMode
-from raftd.limits import HANDSHAKES, HELLO_TIMEOUT_S, PEER_HANDSHAKES
+from raftd.limits import HELLO_TIMEOUT_S, MAX_HANDSHAKES, MAX_PEER_HANDSHAKES
 from raftd.server.certificates import name_in, uris_in
 from raftd.server.limiter import ConnectionLimiter
 from raftd.server.sockets import is_tls_handshake
@@ -221,14 +221,14 @@ class SecureListener(Factory):
         #: Connections that are still handshaking, with their timeouts, oldest first.
         self._unauthenticated: OrderedDict[Any, Any] = OrderedDict()
         self._is_for_peers = name == "peer"
-        self._max_handshakes = PEER_HANDSHAKES if self._is_for_peers else HANDSHAKES
+        self._max_handshakes = MAX_PEER_HANDSHAKES if self._is_for_peers else MAX_HANDSHAKES
         #: The same connections, and aborted connections that still have a descriptor.
         self._connections: dict[Any, _FirstByte] = {}
 
     def buildProtocol(self, addr: object) -> _FirstByte | None:
         """Return None if there are too many connections."""
         if self._is_for_peers:
-            has_room = len(self._connections) < 2 * PEER_HANDSHAKES
+            has_room = len(self._connections) < 2 * MAX_PEER_HANDSHAKES
         else:
             has_room = self._limiter.admit(getattr(addr, "host", None))
         if not has_room:

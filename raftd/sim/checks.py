@@ -133,7 +133,7 @@ class _ProcessRecord:
 
     def __init__(self) -> None:
         self.entries: list[Entry] = []
-        self.chains: list[int] = []
+        self.prefix_hashes: list[int] = []
         #: Term in which this process is leader, and the tick at which it was elected.
         self.leader_since: tuple[int, int] | None = None
         self.commit = 0
@@ -270,7 +270,7 @@ class Checks:
             expected_chain = node.durable[node.acknowledged_index - 1][1]
             # A snapshot at or after this index contains all committed entries. Uncommitted entries
             # may have been replaced.
-            kept = opened.base.index >= node.acknowledged_index or record.chains[
+            kept = opened.base.index >= node.acknowledged_index or record.prefix_hashes[
                 node.acknowledged_index - 1 : node.acknowledged_index
             ] == [expected_chain]
             if (
@@ -288,7 +288,8 @@ class Checks:
                 f"node {process.node_id} has lost acknowledged entry {node.acknowledged_index}",
             )
         node.durable = [
-            (entry.term, chain) for entry, chain in zip(record.entries, record.chains, strict=True)
+            (entry.term, chain)
+            for entry, chain in zip(record.entries, record.prefix_hashes, strict=True)
         ]
         node.acknowledged_index = min(node.acknowledged_index, len(node.durable))
         node.durable_term, node.durable_vote = (
@@ -308,7 +309,7 @@ class Checks:
             "I14",
             f"node {node} has a snapshot of uncommitted entry {index} from term {base.term}",
         )
-        record.entries, record.chains = self.committed[:index], self._chains[:index]
+        record.entries, record.prefix_hashes = self.committed[:index], self._chains[:index]
         record.configurations = [
             place for place in self._configurations if place.entry_index <= index
         ]
@@ -391,7 +392,7 @@ class Checks:
                 "I14",
                 f"node {process.node_id} removed committed entries after {kept}",
             )
-            del record.entries[kept:], record.chains[kept:]
+            del record.entries[kept:], record.prefix_hashes[kept:]
             while record.configurations[-1].entry_index > kept:
                 record.configurations.pop()
             node = self._nodes[process.node_id]
@@ -406,13 +407,13 @@ class Checks:
             "I9",
             f"log time decreases at entry {entry.index}",
         )
-        chain = _chain(record.chains[-1] if record.chains else 0, entry)
+        chain = _chain(record.prefix_hashes[-1] if record.prefix_hashes else 0, entry)
         known = self._prefixes.setdefault((entry.index, entry.term), chain)
         _require(
             known == chain, "I4", f"two logs differ before entry {entry.index} in term {entry.term}"
         )
         record.entries.append(entry)
-        record.chains.append(chain)
+        record.prefix_hashes.append(chain)
         if entry.kind is EntryKind.CONFIG:
             before, place = (
                 record.configurations[-1],
@@ -429,7 +430,7 @@ class Checks:
         commit = process.node.raft.log.commit_index
         known = len(self.committed)
         _require(
-            not known or record.chains[known - 1] == self._chains[known - 1],
+            not known or record.prefix_hashes[known - 1] == self._chains[known - 1],
             "I6",
             f"node {process.node_id} committed a different entry {known}",
         )
@@ -459,7 +460,7 @@ class Checks:
             self.committed.append(entry)
             if entry.kind is EntryKind.CONFIG:
                 self._configurations.append(_LoggedConfiguration(index, decode(entry.data)))
-            self._chains.append(record.chains[index - 1])
+            self._chains.append(record.prefix_hashes[index - 1])
             self._committed_in.append(process.node.raft.term)
             before = self.model.steps
             replies = self.model.apply_entry(
@@ -475,7 +476,7 @@ class Checks:
 
     @staticmethod
     def _entry_id(record: _ProcessRecord, index: int) -> tuple[int, int]:
-        return record.entries[index - 1].term, record.chains[index - 1]
+        return record.entries[index - 1].term, record.prefix_hashes[index - 1]
 
     def _check_leader(self, process: Process, record: _ProcessRecord) -> None:
         raft = process.node.raft
@@ -496,7 +497,8 @@ class Checks:
                 default=0,
             )
             _require(
-                not known or record.chains[known - 1 : known] == self._chains[known - 1 : known],
+                not known
+                or record.prefix_hashes[known - 1 : known] == self._chains[known - 1 : known],
                 "I5",
                 f"node {process.node_id} is leader without committed entry {known}",
             )
@@ -630,7 +632,7 @@ class Checks:
                         "I8",
                         f"node {process.node_id} acknowledges entry {message.index} too early",
                     )
-                elif len(record.chains) >= message.index:
+                elif len(record.prefix_hashes) >= message.index:
                     place = self._entry_id(record, message.index)
                     _require(
                         node.durable[message.index - 1 : message.index] == [place],
@@ -756,7 +758,7 @@ class Checks:
             )
             _require(
                 index <= len(self.committed)
-                and record.chains[index - 1] == self._chains[index - 1],
+                and record.prefix_hashes[index - 1] == self._chains[index - 1],
                 "I6",
                 f"node {process.node_id} applies an uncommitted version of entry {index}",
             )
@@ -837,7 +839,7 @@ class Checks:
                 "I12",
                 f"node {node} takes a snapshot of a different state",
             )
-            process.world.counted("(snapshot written)")
+            process.world.count_event("(snapshot written)")
             take(machine, is_due)
 
         def checked_installed(snapshot: Snapshot, base: Base, configuration: Configuration) -> None:
@@ -847,7 +849,7 @@ class Checks:
                 f"node {node} installs snapshot {base.index}, but has committed {record.commit}",
             )
             kept = (
-                record.chains[base.index - 1 : base.index]
+                record.prefix_hashes[base.index - 1 : base.index]
                 == self._chains[base.index - 1 : base.index]
             )
             _require(
@@ -859,10 +861,10 @@ class Checks:
             self._init_from_snapshot(record, node, base)
             self._nodes[node].durable = [
                 (entry.term, chain)
-                for entry, chain in zip(record.entries, record.chains, strict=True)
+                for entry, chain in zip(record.entries, record.prefix_hashes, strict=True)
             ]
             self._nodes[node].acknowledged_index = base.index
-            process.world.counted("(snapshot of the leader installed)")
+            process.world.count_event("(snapshot of the leader installed)")
 
         def checked_replace(machine: StateMachine) -> None:
             replace(machine)

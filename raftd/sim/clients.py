@@ -69,7 +69,7 @@ class ClientWorld(Protocol):
     def process_at(self, node: int) -> Process | None:
         """Return a node's process if it accepts connections, or None."""
 
-    def happened(self, event: str, *numbers: int, detail: str = "") -> None: ...
+    def record_event(self, event: str, *numbers: int, detail: str = "") -> None: ...
 
     def now_us(self) -> int: ...
 
@@ -418,7 +418,7 @@ class SimClient:
             self.pending.pop(0)
             call.replied_at, call.index, call.reply = self._world.now_us(), index, describe(reply)
             reply_hash = crc32(msgspec.msgpack.encode(call.reply))
-            self._world.happened(
+            self._world.record_event(
                 "answer to",
                 self._number,
                 index,

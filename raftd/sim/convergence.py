@@ -137,7 +137,7 @@ class ConvergenceCheck:
                 "was committed"
             )
         if not self._is_majority(self._alive):
-            sim.counted("(too few nodes remain)")
+            sim.count_event("(too few nodes remain)")
             return
         longest_ms = _MAX_LEADER_TIMEOUTS * sim.options.election_timeout_ms + _DIAL_MS
         if sim.uncertain():
@@ -429,4 +429,4 @@ class ConvergenceCheck:
         if verdict.problems:
             raise Violation(f"history: {verdict.problems[0]}")
         if not verdict.is_conclusive:
-            self._sim.counted("(run with few replies)")
+            self._sim.count_event("(run with few replies)")

@@ -32,14 +32,15 @@ class _FileContent:
         self.platter = bytearray()
         self.dirty: set[int] = set()  # sectors that the next sync writes
         #: Previous durable content, by offset.
-        self.older: dict[int, bytes] = {}
+        self.previous_content: dict[int, bytes] = {}
         #: Whether the directory entry is durable.
-        self.named = False
+        self.is_directory_entry_durable = False
 
     def copy(self) -> _FileContent:
         copy = _FileContent()
         copy.cached[:], copy.platter[:] = self.cached, self.platter
-        copy.dirty, copy.older, copy.named = set(self.dirty), dict(self.older), self.named
+        copy.dirty, copy.previous_content = set(self.dirty), dict(self.previous_content)
+        copy.is_directory_entry_durable = self.is_directory_entry_durable
         return copy
 
 
@@ -49,7 +50,7 @@ class MemoryFile:
         self._image = disk.files[path]
 
     def write(self, offset: int, data: bytes) -> None:
-        self._disk.touch("write")
+        self._disk.maybe_inject_fault("write")
         image = self._image.cached
         if len(image) < offset:
             image.extend(bytes(offset - len(image)))
@@ -64,16 +65,16 @@ class MemoryFile:
         """
         image = self._image
         dirty, image.dirty = image.dirty, set()
-        self._disk.touch("sync")
+        self._disk.maybe_inject_fault("sync")
         self._disk.syncs += 1
         image.platter.extend(bytes(max(0, len(image.cached) - len(image.platter))))
         size = self._disk.sector
         for start in (sector * size for sector in dirty):
-            image.older[start] = bytes(image.platter[start : start + size])
+            image.previous_content[start] = bytes(image.platter[start : start + size])
             image.platter[start : start + size] = image.cached[start : start + size]
 
     def truncate(self, size: int) -> None:
-        self._disk.touch("write")
+        self._disk.maybe_inject_fault("write")
         image = self._image
         del image.cached[size:], image.platter[size:]
         image.dirty = {number for number in image.dirty if number * self._disk.sector < size}
@@ -99,7 +100,7 @@ class MemoryFileSystem:
         #: Renames that are not yet durable, mapping each new name to the old name.
         self._renamed: dict[str, str] = {}
 
-    def touch(self, operation: str) -> None:
+    def maybe_inject_fault(self, operation: str) -> None:
         self.fault(operation)
 
     def crash(self, keep: Keep = keep_nothing) -> None:
@@ -109,9 +110,13 @@ class MemoryFileSystem:
         """
         self._locked.clear()
         for path, old in self._renamed.items():
-            if path in self.files and (not self._removed[old].named or keep(path, -1)):
+            if path in self.files and (
+                not self._removed[old].is_directory_entry_durable or keep(path, -1)
+            ):
                 # The file has either the old or the new name.
-                self.files[path].named = self._removed.pop(old).named
+                self.files[path].is_directory_entry_durable = self._removed.pop(
+                    old
+                ).is_directory_entry_durable
         self.files = {
             **{path: image for path, image in self._removed.items() if not keep(path, -1)},
             **self.files,
@@ -119,10 +124,10 @@ class MemoryFileSystem:
         self._removed, self._renamed = {}, {}
         for path in list(self.files):
             image = self.files[path]
-            if not image.named and not keep(path, -1):
+            if not image.is_directory_entry_durable and not keep(path, -1):
                 del self.files[path]
                 continue
-            image.named = True
+            image.is_directory_entry_durable = True
             size = len(image.platter)
             for start in range(0, len(image.cached), self.sector):
                 stop = start + self.sector
@@ -172,11 +177,11 @@ class MemoryFileSystem:
         return path in self.files or path in self.directories
 
     def read(self, path: str) -> bytes:
-        self.touch("read")
+        self.maybe_inject_fault("read")
         return bytes(self.files[path].cached)
 
     def read_at(self, path: str, offset: int, size: int) -> bytes:
-        self.touch("read")
+        self.maybe_inject_fault("read")
         return bytes(self.files[path].cached[offset : offset + size])
 
     def size(self, path: str) -> int:
@@ -197,17 +202,17 @@ class MemoryFileSystem:
         self._renamed.pop(path, None)
 
     def rename(self, path: str, to: str) -> None:
-        self.touch("write")
+        self.maybe_inject_fault("write")
         self._removed[path] = self.files.pop(path)
         image = self.files[to] = self._removed[path].copy()
-        image.named = False
+        image.is_directory_entry_durable = False
         self._renamed[to] = path
 
     def sync_directory(self, path: str) -> None:
-        self.touch("sync")
+        self.maybe_inject_fault("sync")
         for name, image in self.files.items():
             if name.startswith(f"{path}/"):
-                image.named = True
+                image.is_directory_entry_durable = True
         self._removed = {
             name: image for name, image in self._removed.items() if not name.startswith(f"{path}/")
         }
@@ -294,7 +299,7 @@ class Disk(MemoryFileSystem):
         surviving = MemoryFileSystem(self.sector)
         surviving.directories = set(self.directories)
         for path, image in {**self._removed, **self.files}.items():
-            if image.named:
+            if image.is_directory_entry_durable:
                 copy = surviving.files[path] = _FileContent()
                 copy.cached = copy.platter = image.platter  # shared, because the copy is read-only
         return surviving
@@ -351,7 +356,7 @@ class Disk(MemoryFileSystem):
             place = random.randrange(start, min(start + self.sector, len(image.platter)))
             image.platter[place] ^= 1 << random.randrange(8)
             return self._damaged(path, f"a bit of byte {place} flipped")
-        older = image.older.get(start, b"")
+        older = image.previous_content.get(start, b"")
         image.platter[start : start + self.sector] = older.ljust(
             min(self.sector, len(image.platter) - start), b"\0"
         )

@@ -26,7 +26,7 @@ from raftd.sim.process import Process
 from raftd.sim.simulation import Simulation
 from raftd.sim.swarm import SHAPES, Event
 
-Numbers = tuple[int, ...]
+FaultArguments = tuple[int, ...]
 
 _MS = 1_000
 #: Time allowed for clients to connect before the leader is cut off.
@@ -34,7 +34,7 @@ _CONNECT_MS = 60
 _FORK_MS = 3_000
 _FORK_POLL_US = 2_000
 _WRITERS = 6
-_LOW_MS = 2_000
+_MIN_LOW_DISK_DURATION_MS = 2_000
 _FREE_BYTES = (20_000, 200_000, 2_000_000)
 #: How long a node stays offline, so that log compaction forces it to fetch a snapshot.
 _OFFLINE_MS = 3_000
@@ -65,13 +65,18 @@ class Faults:
         if getattr(self, "_" + event.kind.replace(" ", "_"))(
             node, sim.running.get(node), event.numbers, ms
         ):
-            sim.counted(event.kind)
+            sim.count_event(event.kind)
             sim.note(f"fault: {event.kind}, node {node}, {length}")
 
     # -- processes and machines ---------------------------------------------------------------
 
     def _power_loss(
-        self, node: int, process: Process | None, numbers: Numbers, ms: int, power: bool = True
+        self,
+        node: int,
+        process: Process | None,
+        numbers: FaultArguments,
+        ms: int,
+        power: bool = True,
     ) -> bool:
         if process is None:
             return False
@@ -79,23 +84,23 @@ class Faults:
         self._sim.start_later(node, ms)
         return True
 
-    def _kill(self, node: int, process: Process | None, numbers: Numbers, ms: int) -> bool:
+    def _kill(self, node: int, process: Process | None, numbers: FaultArguments, ms: int) -> bool:
         return self._power_loss(node, process, numbers, ms, power=False)
 
     def _power_loss_in_a_write(
-        self, node: int, process: Process | None, numbers: Numbers, ms: int
+        self, node: int, process: Process | None, numbers: FaultArguments, ms: int
     ) -> bool:
         self._sim.disks[node].interrupt_in(1 + numbers[2] % 8, power=True)
         return process is not None
 
     def _kill_in_a_write(
-        self, node: int, process: Process | None, numbers: Numbers, ms: int
+        self, node: int, process: Process | None, numbers: FaultArguments, ms: int
     ) -> bool:
         self._sim.disks[node].interrupt_in(1 + numbers[2] % 8, power=False)
         return process is not None
 
     def _power_loss_after_a_reply(
-        self, node: int, process: Process | None, numbers: Numbers, ms: int
+        self, node: int, process: Process | None, numbers: FaultArguments, ms: int
     ) -> bool:
         """Power off the leader as soon as it has acknowledged a put.
 
@@ -115,7 +120,7 @@ class Faults:
         def put_acknowledged() -> None:
             if sim.healed or not leader_process.alive:
                 return
-            sim.counted("power loss after a reply: done")
+            sim.count_event("power loss after a reply: done")
             sim.end(leader_process, power=True)
             sim.start_later(leader, 3 * sim.options.election_timeout_ms + ms)
             if numbers[2] % 2:
@@ -160,7 +165,9 @@ class Faults:
             self._sim.end(process, power=True)
             self._sim.start_later(node, 10)
 
-    def _transfer(self, node: int, process: Process | None, numbers: Numbers, ms: int) -> bool:
+    def _transfer(
+        self, node: int, process: Process | None, numbers: FaultArguments, ms: int
+    ) -> bool:
         """Request a leadership transfer between random nodes, including failed ones."""
         contacted = self._sim.process_for(numbers[2])
         if contacted is None:
@@ -171,7 +178,7 @@ class Faults:
         )
         return True
 
-    def _add(self, node: int, process: Process | None, numbers: Numbers, ms: int) -> bool:
+    def _add(self, node: int, process: Process | None, numbers: FaultArguments, ms: int) -> bool:
         """Add a new node, which starts some time after it has become a member."""
         sim = self._sim
         contacted = sim.process_for(numbers[2])
@@ -180,7 +187,7 @@ class Faults:
         new = sim.spares.pop(0)
 
         def result_received(result: AdminResult) -> None:
-            sim.counted("add: done" if result.is_done else "add: refused or unknown")
+            sim.count_event("add: done" if result.is_done else "add: refused or unknown")
             sim.note(f"node {new} is added: {result}")
             if result.is_done:
                 sim.nodes.append(new)
@@ -191,7 +198,7 @@ class Faults:
         )
         return True
 
-    def _remove(self, node: int, process: Process | None, numbers: Numbers, ms: int) -> bool:
+    def _remove(self, node: int, process: Process | None, numbers: FaultArguments, ms: int) -> bool:
         """Remove a node if enough other nodes remain."""
         sim = self._sim
         contacted = sim.process_for(numbers[2])
@@ -205,14 +212,14 @@ class Faults:
             return False
 
         def result_received(result: AdminResult) -> None:
-            sim.counted("remove: done" if result.is_done else "remove: refused or unknown")
+            sim.count_event("remove: done" if result.is_done else "remove: refused or unknown")
             sim.note(f"node {node} is removed: {result}")
 
         contacted.call_soon(contacted.node.administer, RemoveMember(node), result_received)
         return True
 
     def _interrupted_removal(
-        self, node: int, process: Process | None, numbers: Numbers, ms: int
+        self, node: int, process: Process | None, numbers: FaultArguments, ms: int
     ) -> bool:
         """Stop the leader when only the removed node has the final configuration.
 
@@ -262,13 +269,13 @@ class Faults:
                 if numbers[3] % 3 == 0 and len(others) > 2 and sim.damage.node is None:
                     sim.damage.node = leader
                     sim.unusable.add(leader)
-                    sim.counted("interrupted removal: the leader's machine is lost")
+                    sim.count_event("interrupted removal: the leader's machine is lost")
                     return
                 if numbers[3] % 3 == 1:
                     sim.start_later(
                         leader_process.node_id, 3 * sim.options.election_timeout_ms + ms
                     )
-                sim.counted("interrupted removal: the leader loses power")
+                sim.count_event("interrupted removal: the leader loses power")
 
         leader_process.call_soon(
             leader_process.node.administer, RemoveMember(removed), results.append
@@ -276,7 +283,9 @@ class Faults:
         poll()
         return True
 
-    def _replace(self, node: int, process: Process | None, numbers: Numbers, ms: int) -> bool:
+    def _replace(
+        self, node: int, process: Process | None, numbers: FaultArguments, ms: int
+    ) -> bool:
         """Simulate the permanent loss of a machine, and replace its node.
 
         Does nothing if a disk is already damaged. Failed requests are retried a limited number of
@@ -318,7 +327,9 @@ class Faults:
             request = requests[0]
             sim.note(f"{request}: {result}")
             if result.outcome in (Outcome.DONE, Outcome.ALREADY_MEMBER, Outcome.NOT_MEMBER):
-                sim.counted(f"replace: {'added' if isinstance(request, AddMember) else 'removed'}")
+                sim.count_event(
+                    f"replace: {'added' if isinstance(request, AddMember) else 'removed'}"
+                )
                 if isinstance(request, AddMember) and new not in sim.nodes:
                     sim.nodes.append(new)
                     sim.start_later(new, ms)
@@ -328,7 +339,9 @@ class Faults:
         send_request()
         return True
 
-    def _upgrade(self, node: int, process: Process | None, numbers: Numbers, ms: int) -> bool:
+    def _upgrade(
+        self, node: int, process: Process | None, numbers: FaultArguments, ms: int
+    ) -> bool:
         if process is None or process.stopped:  # a suspended process cannot shut down gracefully
             return False
         sim = self._sim
@@ -340,11 +353,13 @@ class Faults:
         return True
 
     def _transferred(self, result: AdminResult) -> None:
-        self._sim.counted(
+        self._sim.count_event(
             "transfer: done" if result.is_done else "transfer: refused, given up or unknown"
         )
 
-    def _planned_stop(self, node: int, process: Process | None, numbers: Numbers, ms: int) -> bool:
+    def _planned_stop(
+        self, node: int, process: Process | None, numbers: FaultArguments, ms: int
+    ) -> bool:
         if process is None or process.stopped:
             return False
         sim = self._sim
@@ -353,7 +368,7 @@ class Faults:
         def ready_to_stop() -> None:
             if process.alive:
                 has_transferred = was_leader and not process.node.raft.is_leader
-                sim.counted(
+                sim.count_event(
                     "planned stop: leadership was transferred first"
                     if has_transferred
                     else "planned stop: without a transfer"
@@ -372,7 +387,7 @@ class Faults:
         return True
 
     def _power_loss_everywhere(
-        self, node: int, process: Process | None, numbers: Numbers, ms: int
+        self, node: int, process: Process | None, numbers: FaultArguments, ms: int
     ) -> bool:
         return self._power_off_all_except(0, ms, 1_000)
 
@@ -386,7 +401,7 @@ class Faults:
             sim.start_later(node, ms + sim.random.randrange(spread_ms))
         return bool(lost)
 
-    def _stop(self, node: int, process: Process | None, numbers: Numbers, ms: int) -> bool:
+    def _stop(self, node: int, process: Process | None, numbers: FaultArguments, ms: int) -> bool:
         if process is None or process.stopped:
             return False
         process.stop()
@@ -395,17 +410,19 @@ class Faults:
         )
         return True
 
-    def _wall_clock(self, node: int, process: Process | None, numbers: Numbers, ms: int) -> bool:
+    def _wall_clock(
+        self, node: int, process: Process | None, numbers: FaultArguments, ms: int
+    ) -> bool:
         self._sim.wall_offset_s[node] += (-3_600, -1, 1, 3_600)[numbers[2] % 4]
         return True
 
     def _clock_at_a_restart(
-        self, node: int, process: Process | None, numbers: Numbers, ms: int
+        self, node: int, process: Process | None, numbers: FaultArguments, ms: int
     ) -> bool:
         return clock_faults.restart_with_wrong_clocks(self._sim, numbers, ms)
 
     def _clock_of_the_leader(
-        self, node: int, process: Process | None, numbers: Numbers, ms: int
+        self, node: int, process: Process | None, numbers: FaultArguments, ms: int
     ) -> bool:
         return clock_faults.skew_leader_clock(self._sim, numbers, ms)
 
@@ -421,7 +438,9 @@ class Faults:
         if self._sim.network.cut is links and not self._sim.healed:
             self._sim.network.heal()
 
-    def _partition(self, node: int, process: Process | None, numbers: Numbers, ms: int) -> bool:
+    def _partition(
+        self, node: int, process: Process | None, numbers: FaultArguments, ms: int
+    ) -> bool:
         sim = self._sim
         first = numbers[2] % len(sim.nodes)
         nodes = sim.nodes[first:] + sim.nodes[:first]
@@ -455,10 +474,12 @@ class Faults:
         if leader is not None and shape in ("one node", "halves"):
             self._schedule_stale_reads(leader, _CONNECT_MS)
         sim.scheduler.after(_CONNECT_MS * _MS, lambda: sim.healed or self._cut(links, ms))
-        sim.counted(f"partition: {shape}")
+        sim.count_event(f"partition: {shape}")
         return True
 
-    def _deaf_leader(self, node: int, process: Process | None, numbers: Numbers, ms: int) -> bool:
+    def _deaf_leader(
+        self, node: int, process: Process | None, numbers: FaultArguments, ms: int
+    ) -> bool:
         """Delay the leader's incoming messages, then drop its outgoing messages.
 
         Alternatively, drop its incoming messages but keep delivering its outgoing messages.
@@ -513,7 +534,7 @@ class Faults:
             sim.scheduler.after(at_us, writer.do, "put", (0, 0, step, 3))
             sim.scheduler.after(at_us, read)
 
-    def _fork(self, node: int, process: Process | None, numbers: Numbers, ms: int) -> bool:
+    def _fork(self, node: int, process: Process | None, numbers: FaultArguments, ms: int) -> bool:
         """Create two logs with different tails, which compete in an election.
 
         Disconnect a leader whose clients continue to write. When another leader has been elected,
@@ -560,7 +581,7 @@ class Faults:
                 sim.end(new, power=True)
                 sim.start_later(new.node_id, 4 * sim.options.election_timeout_ms + ms)
                 sim.network.heal()
-                sim.counted("fork: both candidates met")
+                sim.count_event("fork: both candidates met")
 
         sim.scheduler.after(_CONNECT_MS * _MS, cut_off_leader)
         return True
@@ -608,7 +629,7 @@ class Faults:
                 )
                 if raft.has_committed_in_term or copied > len(sim.nodes) // 2:
                     assert process is not None
-                    sim.counted(
+                    sim.count_event(
                         f"fork: figure 8{' (too late)' if raft.has_committed_in_term else ''}"
                     )
                     sim.end(process, power=True)
@@ -622,25 +643,29 @@ class Faults:
         wait_for_disk()
 
     def _cut_in_one_direction(
-        self, node: int, process: Process | None, numbers: Numbers, ms: int
+        self, node: int, process: Process | None, numbers: FaultArguments, ms: int
     ) -> bool:
         other = self._sim.nodes[numbers[2] % len(self._sim.nodes)]
         return other != node and self._cut({(node, other)}, ms)
 
-    def _break(self, node: int, process: Process | None, numbers: Numbers, ms: int) -> bool:
+    def _break(self, node: int, process: Process | None, numbers: FaultArguments, ms: int) -> bool:
         other = self._sim.nodes[numbers[2] % len(self._sim.nodes)]
         return other != node and self._sim.network.break_connection(
             min(node, other), max(node, other)
         )
 
-    def _slow_link(self, node: int, process: Process | None, numbers: Numbers, ms: int) -> bool:
+    def _slow_link(
+        self, node: int, process: Process | None, numbers: FaultArguments, ms: int
+    ) -> bool:
         other = self._sim.nodes[numbers[2] % len(self._sim.nodes)]
         extra_delay_us = self._sim.network.extra_delay_us
         extra_delay_us[node, other] = 20_000 + numbers[3] % 800_000
         self._sim.scheduler.after(ms * _MS, extra_delay_us.pop, (node, other), None)
         return other != node
 
-    def _take_follower_offline(self, node: int, process: Process | None, numbers: Numbers) -> bool:
+    def _take_follower_offline(
+        self, node: int, process: Process | None, numbers: FaultArguments
+    ) -> bool:
         """Stop a follower long enough to need a snapshot. Return False if it cannot be stopped."""
         if process is None or process.node.raft.is_leader or len(self._sim.nodes) < 3:
             return False
@@ -649,7 +674,7 @@ class Faults:
         return True
 
     def _interrupted_transfer(
-        self, node: int, process: Process | None, numbers: Numbers, ms: int
+        self, node: int, process: Process | None, numbers: FaultArguments, ms: int
     ) -> bool:
         sim = self._sim
         if not self._take_follower_offline(node, process, numbers):
@@ -668,7 +693,7 @@ class Faults:
                 return False
             pair = min(node, leader.node_id), max(node, leader.node_id)
             choice = numbers[3] % 4
-            sim.counted("interrupted transfer: done")
+            sim.count_event("interrupted transfer: done")
             if choice == 0:
                 sim.network.break_connection(*pair)
             elif choice == 1:
@@ -697,7 +722,7 @@ class Faults:
         sim.scheduler.after(_OFFLINE_MS * _MS, poll)
 
     def _corrupted_transfer(
-        self, node: int, process: Process | None, numbers: Numbers, ms: int
+        self, node: int, process: Process | None, numbers: FaultArguments, ms: int
     ) -> bool:
         """Corrupt the snapshot that a node receives when it comes back online.
 
@@ -716,13 +741,13 @@ class Faults:
                 or not sim.disks[node].corrupt_received_snapshot(sim.random)
             ):
                 return False
-            sim.counted("corrupted transfer: done")
+            sim.count_event("corrupted transfer: done")
             return True
 
         self._retry_during_transfer(corrupt)
         return True
 
-    def _backup(self, node: int, process: Process | None, numbers: Numbers, ms: int) -> bool:
+    def _backup(self, node: int, process: Process | None, numbers: FaultArguments, ms: int) -> bool:
         """Take a backup, and check that it contains the state at its index."""
         sim = self._sim
         contacted = sim.process_for(numbers[2])
@@ -732,18 +757,18 @@ class Faults:
 
         def taken(snapshot: Snapshot | None, reason: str) -> None:
             if snapshot is None:
-                sim.counted("backup: no snapshot")
+                sim.count_event("backup: no snapshot")
                 return
 
             def copy(data: bytes) -> None:
                 copied.extend(data)
                 if len(copied) >= snapshot.size_bytes:
                     sim.checks.backed_up(snapshot.index, bytes(copied))
-                    sim.counted("backup: copied")
+                    sim.count_event("backup: copied")
                 elif not contacted.alive or not contacted.node.copy(
                     snapshot.index, len(copied), copy
                 ):
-                    sim.counted("backup: deleted before it was copied")
+                    sim.count_event("backup: deleted before it was copied")
 
             copy(b"")
 
@@ -751,7 +776,7 @@ class Faults:
         return True
 
     def _invalid_change(
-        self, node: int, process: Process | None, numbers: Numbers, ms: int
+        self, node: int, process: Process | None, numbers: FaultArguments, ms: int
     ) -> bool:
         sim = self._sim
         contacted = sim.process_for(numbers[2])
@@ -780,30 +805,38 @@ class Faults:
 
     # -- disks --------------------------------------------------------------------------------
 
-    def _slow_disk(self, node: int, process: Process | None, numbers: Numbers, ms: int) -> bool:
+    def _slow_disk(
+        self, node: int, process: Process | None, numbers: FaultArguments, ms: int
+    ) -> bool:
         self._sim.slow_until_us[node] = self._sim.scheduler.now_us + ms * _MS
         return True
 
-    def _stalled_disk(self, node: int, process: Process | None, numbers: Numbers, ms: int) -> bool:
+    def _stalled_disk(
+        self, node: int, process: Process | None, numbers: FaultArguments, ms: int
+    ) -> bool:
         if process is None or process.worker.stalled:
             return False
         process.worker.stall()
         self._sim.scheduler.after(ms * _MS, process.worker.resume)
         return True
 
-    def _failing_disk(self, node: int, process: Process | None, numbers: Numbers, ms: int) -> bool:
+    def _failing_disk(
+        self, node: int, process: Process | None, numbers: FaultArguments, ms: int
+    ) -> bool:
         self._sim.disks[node].fail_next(("write", "sync")[numbers[2] % 2])
         return process is not None
 
     def _unreadable_disk(
-        self, node: int, process: Process | None, numbers: Numbers, ms: int
+        self, node: int, process: Process | None, numbers: FaultArguments, ms: int
     ) -> bool:
         if not self._power_loss(node, process, numbers, ms):
             return False
         self._sim.disks[node].fail_next("read")
         return True
 
-    def _full_disk(self, node: int, process: Process | None, numbers: Numbers, ms: int) -> bool:
+    def _full_disk(
+        self, node: int, process: Process | None, numbers: FaultArguments, ms: int
+    ) -> bool:
         """Fill the disk for a while. It stays full across restarts."""
         disk = self._sim.disks[node]
         if disk.is_full:
@@ -812,14 +845,18 @@ class Faults:
         self._sim.scheduler.after(ms * _MS, disk.make_space)
         return True
 
-    def _low_disk(self, node: int, process: Process | None, numbers: Numbers, ms: int) -> bool:
+    def _low_disk(
+        self, node: int, process: Process | None, numbers: FaultArguments, ms: int
+    ) -> bool:
         sim = self._sim
         for disk in sim.disks.values() if numbers[2] % 2 else [sim.disks[node]]:
             disk.leave_space(_FREE_BYTES[numbers[3] % len(_FREE_BYTES)])
-            sim.scheduler.after((_LOW_MS + ms) * _MS, disk.remove_limit)
+            sim.scheduler.after((_MIN_LOW_DISK_DURATION_MS + ms) * _MS, disk.remove_limit)
         return True
 
-    def _damaged_disk(self, node: int, process: Process | None, numbers: Numbers, ms: int) -> bool:
+    def _damaged_disk(
+        self, node: int, process: Process | None, numbers: FaultArguments, ms: int
+    ) -> bool:
         """Damage a voter's disk. The same voter is chosen every time, so intact copies remain.
 
         The other nodes sometimes lose power too, so that this node's vote is needed while its log
@@ -855,5 +892,5 @@ class Faults:
             return False
         self._sim.damage.add(node, kind)
         self._sim.note(f"damage: {done}")
-        self._sim.counted(kind)
+        self._sim.count_event(kind)
         return True

@@ -56,9 +56,9 @@ class Observer(Protocol):
     def leaving(self, sender: int, to: int, message: PeerMessage) -> None:
         """Handle a message that a process sends, even if it will be lost."""
 
-    def happened(self, event: str, *numbers: int, detail: str = "") -> None: ...
+    def record_event(self, event: str, *numbers: int, detail: str = "") -> None: ...
 
-    def counted(self, fault: str) -> None: ...
+    def count_event(self, fault: str) -> None: ...
 
 
 class _End:
@@ -190,7 +190,7 @@ class Network:
         if connection is None:
             return False
         connection.is_broken = True
-        self._observer.happened("broken", one, other)
+        self._observer.record_event("broken", one, other)
         for end in connection.ends.values():
             if end.process.alive and end.is_open:
                 self._scheduler.after(self._random.randrange(_NOTICE_US), self._notice_change, end)
@@ -224,13 +224,13 @@ class Network:
         if self.interfere is not None:
             copies = self.interfere(sender, to, message)
         elif conditions.loss and random.random() < conditions.loss:
-            self._observer.counted("frame lost")
+            self._observer.count_event("frame lost")
             copies = 0
         elif conditions.double and random.random() < conditions.double:
-            self._observer.counted("frame doubled")
+            self._observer.count_event("frame doubled")
             copies = 2
         if copies and conditions.reorder and random.random() < conditions.reorder:
-            self._observer.counted("frame overtaken")
+            self._observer.count_event("frame overtaken")
             self._send_separately(connection, to, data)
             copies -= 1
         if copies:
@@ -254,7 +254,7 @@ class Network:
         decoder.feed(data)
         body = decoder.next_frame()
         assert body is not None
-        self._observer.happened("alone", end.peer, to, detail=f"{len(data)} bytes")
+        self._observer.record_event("alone", end.peer, to, detail=f"{len(data)} bytes")
         end.process.call_soon(end.process.node.receive, end.peer, decode(body))
 
     def _transmit(self, connection: SimConnection, sender: int, to: int, data: bytes) -> None:
@@ -266,7 +266,7 @@ class Network:
             and len(data) > 1
             and self._random.random() < self.conditions.split
         ):
-            self._observer.counted("frame split")
+            self._observer.count_event("frame split")
             at = self._random.randrange(1, len(data))
             pieces = [data[:at], data[at:]]
         for piece in pieces:
@@ -293,7 +293,7 @@ class Network:
 
     def _hold_timed_out(self, connection: SimConnection, since_us: int) -> None:
         if not connection.is_broken and connection.held_since_us == since_us:
-            self._observer.counted("connection timed out")
+            self._observer.count_event("connection timed out")
             one, other = sorted(connection.ends)
             self.break_connection(one, other)
 
@@ -314,7 +314,7 @@ class Network:
                 # Part of a frame may have been lost, so the stream cannot continue.
                 self.break_connection(*sorted((to, end.peer)))
             return
-        self._observer.happened("arrives", end.peer, to, detail=f"{len(data)} bytes")
+        self._observer.record_event("arrives", end.peer, to, detail=f"{len(data)} bytes")
         end.arrived[number] = data
         while (
             not connection.is_broken and (piece := end.arrived.pop(end.read + 1, None)) is not None

@@ -85,13 +85,13 @@ class World(ABC):
     def leaving(self, sender: int, to: int, message: PeerMessage) -> None:
         """Called when a message is sent."""
 
-    def happened(self, event: str, *numbers: int, detail: str = "") -> None:
+    def record_event(self, event: str, *numbers: int, detail: str = "") -> None:
         """Called for each network or client event."""
 
     def was_removed(self, process: Process) -> None:
         """Called when a node is removed, before it stops."""
 
-    def counted(self, fault: str) -> None:
+    def count_event(self, fault: str) -> None:
         """Count an event for the summary."""
 
 

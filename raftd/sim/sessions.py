@@ -62,7 +62,7 @@ class SessionWorld(Protocol):
 
     def process_for(self, number: int) -> Process | None: ...
 
-    def happened(self, event: str, *numbers: int, detail: str = "") -> None: ...
+    def record_event(self, event: str, *numbers: int, detail: str = "") -> None: ...
 
     def now_us(self) -> int: ...
 
@@ -310,7 +310,7 @@ class SimSession:
             return  # a reply to a read
         reply = [TO_ASK, answer.id, msgspec.msgpack.decode(msgspec.msgpack.encode(answer.reply))]
         now_us = self._world.now_us()
-        self._world.happened(
+        self._world.record_event(
             "session hears",
             self._number,
             answer.id,

@@ -181,13 +181,13 @@ class Simulation(World):
         rate = self.options.clock_rates[node - 1]
         return BootClock(f"boot {self._boots[node]}", lambda: self.scheduler.seconds() * rate)
 
-    def happened(self, event: str, *numbers: int, detail: str = "") -> None:
+    def record_event(self, event: str, *numbers: int, detail: str = "") -> None:
         """Add an event to the trace and its hash. `detail` is not part of the hash."""
         line = f"{event} {' '.join(map(str, numbers))}"
         self._hash.update(f"{self.scheduler.now_us} {line}\n".encode())
         self.note(f"{line} {detail}")
 
-    def counted(self, fault: str) -> None:
+    def count_event(self, fault: str) -> None:
         self.counts[fault] += 1
 
     def elected(self, process: Process) -> None:
@@ -241,7 +241,7 @@ class Simulation(World):
             if problem is not None:
                 raise Violation(f"I8: node {node} {problem}: {refusal}") from None
             self.unusable.add(node)
-            self.counted("(node refused to start with a damaged disk)")
+            self.count_event("(node refused to start with a damaged disk)")
             return
         except (OSError, Interrupted) as error:
             self.note(f"node {node} cannot start: {error!r}")
@@ -252,7 +252,7 @@ class Simulation(World):
             return
         self.note(f"node {node} starts: {'; '.join(note.text for note in process.opened.notes)}")
         if process.opened.identity.uncertain:
-            self.counted("(start with an uncertain log tail)")
+            self.count_event("(start with an uncertain log tail)")
         self.damage.repaired(node)
         self.running[node] = process
         self.checks.started(process)
@@ -267,7 +267,7 @@ class Simulation(World):
 
     def was_removed(self, process: Process) -> None:
         """Stop a removed process after a short time."""
-        self.counted("(node ended because it was removed)")
+        self.count_event("(node ended because it was removed)")
         self.removed.add(process.node_id)
         self.scheduler.after(100 * _MS, self._end_removed, process)
 

@@ -56,7 +56,7 @@ FAULTS: dict[str, float] = {
 }
 #: Each of these faults has its own random number generator, so that adding one does not change the
 #: other choices made for existing seeds.
-LATER_FAULTS: dict[str, float] = {
+SEPARATELY_SEEDED_FAULTS: dict[str, float] = {
     "interrupted removal": 0.2,  # a leader fails between the two configurations of a removal
     "clock at a restart": 0.1,  # all nodes restart with temporarily wrong clocks
     "clock of the leader": 0.2,  # the leader's wall clock is wrong for a while
@@ -194,7 +194,7 @@ def draw(seed: int) -> Options:
         for name, max_rate in FAULTS.items()
         if not is_calm and random.random() < 0.5
     }
-    for name, max_rate in LATER_FAULTS.items():
+    for name, max_rate in SEPARATELY_SEEDED_FAULTS.items():
         own_random = Random(f"{name} {seed}")
         if not is_calm and own_random.random() < 0.3:
             chosen[name] = round(max_rate * intensity * own_random.uniform(0.2, 1), 3)
@@ -276,7 +276,7 @@ def plan(options: Options) -> list[Event]:
     faults = [
         event
         for kind in options.faults
-        if kind not in LATER_FAULTS
+        if kind not in SEPARATELY_SEEDED_FAULTS
         for event in occurrences(kind, random)
     ]
     events = list(faults)
@@ -300,7 +300,7 @@ def plan(options: Options) -> list[Event]:
                 )
             events.append(Event(at_ms, f"session {random.choices(names, weights)[0]}", numbers()))
     for kind in options.faults:
-        if kind in LATER_FAULTS:
+        if kind in SEPARATELY_SEEDED_FAULTS:
             events += occurrences(kind, Random(f"{kind} {options.seed}"))
     return sorted(events, key=lambda event: event.at_ms)
 

@@ -60,7 +60,7 @@ class RecoveredLog:
         #: Entries after `base`.
         self.entries: list[Entry] = []
         #: (first index, term) of each run of entries up to `base` that still exist.
-        self.retained_runs: list[tuple[int, int]] = []
+        self.retained_term_starts: list[tuple[int, int]] = []
         self.last_index = 0
         self.segments = 0
         self.size_bytes = 0
@@ -72,9 +72,10 @@ class RecoveredLog:
 
         Otherwise the snapshot replaces the whole log (R29).
         """
-        if self.retained_runs:
+        if self.retained_term_starts:
             return (
-                self.last_index >= self.base.index and self.retained_runs[-1][1] == self.base.term
+                self.last_index >= self.base.index
+                and self.retained_term_starts[-1][1] == self.base.term
             )
         return not self.entries or self.entries[0].index == self.base.index + 1
 
@@ -92,10 +93,10 @@ class RecoveredLog:
             self.entries.append(entry)
         else:
             self.entries.clear()
-            while self.retained_runs and self.retained_runs[-1][0] >= index:
-                self.retained_runs.pop()
-            if not self.retained_runs or self.retained_runs[-1][1] != entry.term:
-                self.retained_runs.append((index, entry.term))
+            while self.retained_term_starts and self.retained_term_starts[-1][0] >= index:
+                self.retained_term_starts.pop()
+            if not self.retained_term_starts or self.retained_term_starts[-1][1] != entry.term:
+                self.retained_term_starts.append((index, entry.term))
 
 
 def parse_name(name: str) -> tuple[int, bytes] | None:
@@ -119,7 +120,7 @@ class _Segment:
         self.size_bytes = 0
 
 
-class _Mark(NamedTuple):
+class _SparseIndexEntry(NamedTuple):
     """An entry in the log's sparse index: the position of a batch where reading can start."""
 
     first: int
@@ -166,7 +167,7 @@ class SegmentedLog:
         #: Number of the newest segment, or 0.
         self.number = 0
         self._id = b""
-        self._chain = 0
+        self._previous_crc = 0
         self._end = 0
         self._last_name = ""
         # Offset of the last valid batch in the last recovered segment.
@@ -178,7 +179,7 @@ class SegmentedLog:
         self._file_bytes = 0
         self._segments: list[_Segment] = []
         # Sparse index, in ascending order, without replaced entries.
-        self._sparse_index: list[_Mark] = []
+        self._sparse_index: list[_SparseIndexEntry] = []
         # Index of the last written entry.
         self._last_index = 0
 
@@ -229,7 +230,7 @@ class SegmentedLog:
                 chain = scan.chain
             self.number, self._last_name, self._last_batch = number, name, scan.last_batch
             found.size_bytes += scan.end
-        self._chain = chain or 0
+        self._previous_crc = chain or 0
         self._last_index = found.last_index
         found.segments = len(segments)
         return found
@@ -295,7 +296,7 @@ class SegmentedLog:
         """Add an entry to the sparse index."""
         while self._sparse_index and self._sparse_index[-1].first >= index:
             self._sparse_index.pop()  # the entries there have been replaced
-        self._sparse_index.append(_Mark(index, number, offset))
+        self._sparse_index.append(_SparseIndexEntry(index, number, offset))
 
     def _needs_mark(self, index: int) -> bool:
         """Return whether a batch that starts with entry `index` needs an entry in the sparse index.
@@ -414,7 +415,7 @@ class SegmentedLog:
             self.number += 1
             self._id = self._new_id()
             self._end = SEGMENT_HEADER_BYTES
-            header = segment_header(self.number, self._id, self._chain)
+            header = segment_header(self.number, self._id, self._previous_crc)
             self._segments.append(_Segment(self.number, self._name))
         if entries:
             if self._needs_mark(entries[0].index):
@@ -422,7 +423,7 @@ class SegmentedLog:
             self._last_index = entries[-1].index
             self._segments[-1].last_index = max(self._segments[-1].last_index, entries[-1].index)
         offset = self._end
-        data, self._chain = encode_batch(self._id, offset, self._chain, entries)
+        data, self._previous_crc = encode_batch(self._id, offset, self._previous_crc, entries)
         self._end += len(data)
         self._segments[-1].size_bytes = self._end
 

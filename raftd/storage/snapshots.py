@@ -22,7 +22,7 @@ from zlib import crc32
 import msgspec
 
 from raftd.errors import ADVICE, UNDECODABLE, CorruptionError
-from raftd.limits import FRAME_BYTES, LIMITS, SNAPSHOT_CHUNKS_IN_FLIGHT
+from raftd.limits import LIMITS, MAX_FRAME_BYTES, SNAPSHOT_CHUNKS_IN_FLIGHT
 from raftd.raft.messages import Configuration, Snapshot
 from raftd.raft.ready import Base
 from raftd.storage.filesystem import FileSystem
@@ -97,7 +97,7 @@ class SnapshotReader:
                 f"{path}: unsupported snapshot format {version} (supported: {FORMAT}). "
                 f"Nothing was changed"
             )
-        rest = fs.read_at(path, len(head), min(length, FRAME_BYTES) + _CRC.size)
+        rest = fs.read_at(path, len(head), min(length, MAX_FRAME_BYTES) + _CRC.size)
         self._crc = crc32(rest[:length], crc32(head))
         if magic != _MAGIC or rest[length:] != _CRC.pack(self._crc):
             self._raise_damaged(0)
@@ -122,7 +122,7 @@ class SnapshotReader:
             length, crc = _PIECE.unpack(head)
             piece = (
                 self._fs.read_at(self._path, offset + _PIECE.size, length)
-                if 0 < length <= FRAME_BYTES
+                if 0 < length <= MAX_FRAME_BYTES
                 else b""
             )
             self._crc = crc32(piece, crc32(_CRC.pack(length), self._crc))

@@ -51,7 +51,7 @@ class Clock(Protocol):
 class Opened(NamedTuple):
     """An opened data directory.
 
-    `base` is the last entry of the snapshot, and `entries` follow it. `retained_runs` lists the
+    `base` is the last entry of the snapshot, and `entries` follow it. `retained_term_starts` lists the
     runs of entries up to `base` that are still on disk, as (first index, term). `notes` describe
     the recovery.
     """
@@ -60,7 +60,7 @@ class Opened(NamedTuple):
     base: Base
     entries: list[Entry]
     notes: list[Note]
-    retained_runs: list[tuple[int, int]]
+    retained_term_starts: list[tuple[int, int]]
 
 
 def recover_log(
@@ -179,7 +179,7 @@ class Store:
         self._on_idle: Done | None = None
         # Bytes written since the last measurement of free space.
         self._unmeasured_bytes = 0
-        self._is_sealed = True
+        self._is_last_batch_sealed = True
         self._last_batch_s = 0.0
         self._seal_call: Any = None
 
@@ -273,10 +273,10 @@ class Store:
                 notes.append(Note(text, is_warning=True))
         self._log.sync_recovered()
         first = identity.first_segment
-        entries, retained_runs = recovered.entries, recovered.retained_runs
+        entries, retained_term_starts = recovered.entries, recovered.retained_term_starts
         if not recovered.contains_base:
             first = self._log.end_segment()  # R29: the snapshot replaces the log
-            entries, retained_runs = [], []
+            entries, retained_term_starts = [], []
         self.identity = msgspec.structs.replace(
             identity,
             incarnation=identity.incarnation + 1,
@@ -285,7 +285,7 @@ class Store:
         )
         self._vote.write(self.identity)
         self._log.drop(first)()
-        return Opened(self.identity, base, entries, notes, retained_runs)
+        return Opened(self.identity, base, entries, notes, retained_term_starts)
 
     def _check_snapshot(self, meta: Meta, identity: Identity) -> None:
         cluster_id = meta.configuration.cluster_id
@@ -403,7 +403,7 @@ class Store:
             return install_files
 
         def installed() -> None:
-            self._is_sealed = True
+            self._is_last_batch_sealed = True
             self.snapshots.received_installed(snapshot, meta)
             done()
 
@@ -525,7 +525,7 @@ class Store:
     # -- sealing ------------------------------------------------------------------------------
 
     def _batch_written(self) -> None:
-        self._is_sealed = False
+        self._is_last_batch_sealed = False
         self._last_batch_s = self._clock.seconds()
         if self._seal_call is None and not self._is_closed:
             self._seal_call = self._clock.callLater(SEAL_IDLE_MS / 1000, self._seal_if_idle)
@@ -541,11 +541,11 @@ class Store:
             self._seal_call = self._clock.callLater(
                 max(remaining_s, SEAL_IDLE_MS / 1000), self._seal_if_idle
             )
-        elif not self._is_sealed:
+        elif not self._is_last_batch_sealed:
             self._seal()
 
     def _seal(self) -> None:
-        self._is_sealed = True
+        self._is_last_batch_sealed = True
         self._is_busy = True
 
         def done(error: BaseException | None) -> None:
@@ -569,7 +569,7 @@ class Store:
         self._start_next()
 
     def _finish(self) -> None:
-        if not self._is_sealed:
+        if not self._is_last_batch_sealed:
             self._seal()
             return
         closed, self._on_idle = self._on_idle, None

@@ -23,11 +23,11 @@ from raftd.jobs.model import Job, State, Tube
 from raftd.jobs.queue import DEFAULT_TUBE
 from raftd.jobs.rights import Right
 from raftd.limits import (
-    COUNTED_JOBS,
-    HTTP_BODY_BYTES,
     HTTP_REPLY_TIMEOUT_S,
-    KEY_CHARACTERS,
-    REPLY_BYTES,
+    MAX_COUNTED_JOBS,
+    MAX_HTTP_BODY_BYTES,
+    MAX_KEY_LENGTH,
+    MAX_REPLY_BYTES,
 )
 from raftd.node.loop import Node
 from raftd.server.access import count_checked
@@ -41,10 +41,10 @@ from raftd.web.routes import RAW, BadRequest, Needs, RoutedCall, convert, route
 from raftd.web.tables import TubePage, TubeTable, check_cursor
 
 #: The maximum number of events in the history of a job.
-HISTORY_EVENTS = 1_000
+MAX_HISTORY_EVENTS = 1_000
 
 Key = Annotated[
-    str, msgspec.Meta(min_length=1, max_length=KEY_CHARACTERS, pattern=r"^[!-~]+$(?!\n)")
+    str, msgspec.Meta(min_length=1, max_length=MAX_KEY_LENGTH, pattern=r"^[!-~]+$(?!\n)")
 ]
 _RESERVATION_PROBLEMS = ("no-such-job", "stale-token", "outcome-unknown")
 _PUT_PROBLEMS = (
@@ -57,9 +57,12 @@ _PUT_PROBLEMS = (
     "outcome-unknown",
 )
 _FINGERPRINT_BYTES = 16
-_FIRST = {"id": "$response.body#/ids/0"}
+_FIRST_JOB_ID = {"id": "$response.body#/ids/0"}
 _PUT_LINKS: dict[str, dict[str, Any]] = {
-    **{name: {"parameters": _FIRST} for name in ("show_job", "delete", "kick_job", "history")},
+    **{
+        name: {"parameters": _FIRST_JOB_ID}
+        for name in ("show_job", "delete", "kick_job", "history")
+    },
     "reserve": {"requestBody": {"tubes": ["$request.path.tube"]}},
 }
 _TUBE_LINKS: dict[str, dict[str, Any]] = {
@@ -129,13 +132,13 @@ def _page_of(machine: StateMachine, tube: Tube, page: _JobPage) -> tuple[list[in
     """
     limit, (first, id) = page.limit, page.position
     if page.state == "reserved":
-        ids = machine.jobs.ids_after(id, COUNTED_JOBS)
+        ids = machine.jobs.ids_after(id, MAX_COUNTED_JOBS)
         jobs = [machine.jobs[id] for id in ids]
         found = [job.id for job in jobs if job.tube is tube and job.state is State.RESERVED]
         if len(found) > limit:
             return found[:limit], f"0.{found[limit - 1]}"
         has_all = id == 0 and len(found) == tube.reserved
-        return found, f"0.{ids[-1]}" if len(ids) == COUNTED_JOBS and not has_all else ""
+        return found, f"0.{ids[-1]}" if len(ids) == MAX_COUNTED_JOBS and not has_all else ""
     items = list(islice(_queue(tube, page.state).from_item((first, id + 1)), limit + 1))
     after = "{}.{}".format(*items[limit - 1]) if len(items) > limit else ""
     return [id for _, id in items[:limit]], after
@@ -271,7 +274,7 @@ class Api(QueueApi):
             ]
             return s.JobList(views, after, bool(after))
 
-        scanned = COUNTED_JOBS if page.state == "reserved" else page.limit
+        scanned = MAX_COUNTED_JOBS if page.state == "reserved" else page.limit
         return await self._read(request, query, lambda machine: scanned)
 
     # -- put ----------------------------------------------------------------------------------
@@ -370,9 +373,9 @@ class Api(QueueApi):
                     f"Job {place} is {len(job.body)} bytes; the maximum is {largest}.",
                     "job-too-large",
                 )
-        if sum(len(job.body) for job in jobs) > max(HTTP_BODY_BYTES, largest):
+        if sum(len(job.body) for job in jobs) > max(MAX_HTTP_BODY_BYTES, largest):
             raise BadRequest(
-                f"The jobs exceed {max(HTTP_BODY_BYTES, largest)} bytes in total.",
+                f"The jobs exceed {max(MAX_HTTP_BODY_BYTES, largest)} bytes in total.",
                 "too-large",
             )
         return key, jobs, unique
@@ -409,7 +412,9 @@ class Api(QueueApi):
         """Reserve jobs, optionally waiting until one is available."""
         options: s.Reserve = request.body
         within_s = options.timeout_s + HTTP_REPLY_TIMEOUT_S
-        with Exchange(self._node, self._clock, request.call, within_s, is_undone=True) as exchange:
+        with Exchange(
+            self._node, self._clock, request.call, within_s, no_effect_on_timeout=True
+        ) as exchange:
             exchange.end_with_login()
             number = exchange.number
             commands: list[c.Command] = [c.Watch(number, tube) for tube in options.tubes]
@@ -417,11 +422,11 @@ class Api(QueueApi):
                 commands.append(c.Ignore(number, DEFAULT_TUBE))
             found: list[s.Reservation] = []
             size, timeout_ms, is_more = 0, s.ms(options.timeout_s), True
-            while is_more and len(found) < options.count and size < REPLY_BYTES:
+            while is_more and len(found) < options.count and size < MAX_REPLY_BYTES:
                 # Reserve one job with a timeout, or as many as fit even if all have the maximum
                 # size. The size of the reply is limited, because it may be buffered for a slow
                 # client.
-                fitting = max(1, (REPLY_BYTES - size) // self._node.max_job_size)
+                fitting = max(1, (MAX_REPLY_BYTES - size) // self._node.max_job_size)
                 count = 1 if timeout_ms else min(options.count - len(found), fitting)
                 commands += [c.Reserve(number, timeout_ms)] * count
                 for reply in (await exchange.submit_all(*commands))[-count:]:
@@ -539,11 +544,11 @@ class Api(QueueApi):
             readable = request.permissions.readable
             newest = [
                 event
-                for event in islice(recent.find_job_events(id), HISTORY_EVENTS + 1)
+                for event in islice(recent.find_job_events(id), MAX_HISTORY_EVENTS + 1)
                 if event.tube in readable
             ]
             known_from = (
-                newest.pop().entry + 1 if len(newest) > HISTORY_EVENTS else recent.known_from
+                newest.pop().entry + 1 if len(newest) > MAX_HISTORY_EVENTS else recent.known_from
             )
             if not newest and job is None:
                 raise Rejected(
@@ -560,7 +565,7 @@ class Api(QueueApi):
 
         # Scanning an event of another job costs a quarter of a step.
         return await self._read(
-            request, query, lambda machine: HISTORY_EVENTS + (recent.end - recent.begin) // 4
+            request, query, lambda machine: MAX_HISTORY_EVENTS + (recent.end - recent.begin) // 4
         )
 
     # -- statistics ---------------------------------------------------------------------------

@@ -17,7 +17,7 @@ from raftd.web.routes import RAW, Needs, RoutedCall, route
 from raftd.web.site import Stream
 
 #: The maximum time in seconds to write the snapshot.
-SNAPSHOT_S = 60.0
+SNAPSHOT_TIMEOUT_S = 60.0
 
 
 class BackupApi:
@@ -29,9 +29,11 @@ class BackupApi:
     async def _back_up(self, request: RoutedCall) -> None:
         """Download a backup for `raftd restore`."""
         call = request.call
-        if call.is_foreign:  # a link on another site could start a download of all data
+        if call.is_cross_site:  # a link on another site could start a download of all data
             raise Rejected("cross-site")
-        with Exchange(self._node, self._clock, call, SNAPSHOT_S, is_undone=True) as exchange:
+        with Exchange(
+            self._node, self._clock, call, SNAPSHOT_TIMEOUT_S, no_effect_on_timeout=True
+        ) as exchange:
             if not await exchange.read(check_operator(exchange.permissions)):
                 raise Rejected("not-authorized")
             snapshot, problem = await exchange.wait(back_up(self._node))

@@ -89,5 +89,5 @@ class QueueApi:
                 return r.NotAuthorized()
             return query(machine, now_ms)
 
-        with Exchange(self._node, self._clock, request.call, is_undone=True) as exchange:
+        with Exchange(self._node, self._clock, request.call, no_effect_on_timeout=True) as exchange:
             return await exchange.read(checked, scanned)

@@ -17,7 +17,7 @@ from raftd.server.waiting import wait_for
 from raftd.web.dashboard import is_page
 from raftd.web.exchange import Exchange
 from raftd.web.problems import Rejected
-from raftd.web.sessions import PAGE_HEADER, BrowserSession, BrowserSessions
+from raftd.web.sessions import CSRF_HEADER, BrowserSession, BrowserSessions
 from raftd.web.site import Call
 
 #: Paths that do not require a login.
@@ -72,7 +72,7 @@ class Callers:
     def _resume(self, call: Call, session: BrowserSession) -> None:
         """Authenticate a call with a session cookie. Raises Rejected."""
         if call.method not in ("GET", "HEAD") and not session.is_from_page(
-            call.header(PAGE_HEADER)
+            call.header(CSRF_HEADER)
         ):
             raise Rejected("cross-site")
         if not session.is_valid(self._node) or not self._has_certificate(call, session):
@@ -155,7 +155,7 @@ class Callers:
         """Return whether the login is valid. This is a linearizable read, because this node may be
         lagging."""
         permissions = Permissions(self._node, login)
-        with Exchange(self._node, self._clock, call, is_undone=True) as exchange:
+        with Exchange(self._node, self._clock, call, no_effect_on_timeout=True) as exchange:
             return bool(await exchange.read(is_login_valid(lambda: permissions)))
 
 
@@ -184,7 +184,7 @@ def _make_challenge(call: Call) -> dict[str, str]:
 
     The dashboard only receives `Bearer`, because browsers show their own login dialog for `Basic`.
     """
-    return {"WWW-Authenticate": "Bearer" if call.header(PAGE_HEADER) is not None else _CHALLENGES}
+    return {"WWW-Authenticate": "Bearer" if call.header(CSRF_HEADER) is not None else _CHALLENGES}
 
 
 def _decode_base64(value: str) -> str:

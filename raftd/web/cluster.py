@@ -116,7 +116,7 @@ class ClusterApi:
         raise Rejected("refused", result.text)
 
     def _exchange(self, request: RoutedCall) -> Exchange:
-        return Exchange(self._node, self._clock, request.call, is_undone=True)
+        return Exchange(self._node, self._clock, request.call, no_effect_on_timeout=True)
 
     @route("POST", "/v1/cluster/transfer", Needs.OPERATE, body=s.Transfer, problems=_PROBLEMS)
     async def _transfer(self, request: RoutedCall) -> s.Cluster:

@@ -31,7 +31,7 @@ class Exchange:
 
     If the coroutine has not finished after `within_s` seconds, or if its outcome can no longer be
     determined, the call receives an error and the coroutine is cancelled. It is also cancelled if
-    the client disconnects. If `is_undone`, commands that complete after the timeout are undone or
+    the client disconnects. If `no_effect_on_timeout`, commands that complete after the timeout are undone or
     harmless, so the error states that nothing was changed.
     """
 
@@ -41,11 +41,11 @@ class Exchange:
         clock: Any,
         call: Call,
         within_s: float = HTTP_REPLY_TIMEOUT_S,
-        is_undone: bool = False,
+        no_effect_on_timeout: bool = False,
     ) -> None:
         self._node = node
         self._call = call
-        self._is_undone = is_undone
+        self._is_undone = no_effect_on_timeout
         self._deadline: Any = clock.callLater(within_s, self._give_up)
         self._waiting: Deferred[Any] | None = None
         self.session: Session = node.open_session(self._lost)

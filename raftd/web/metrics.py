@@ -24,7 +24,7 @@ from raftd.server.stats import Counters
 
 #: The number of tubes with per-tube metrics. Only the largest are included, because each adds
 #: several lines to every scrape.
-METRIC_TUBES = 100
+MAX_METRIC_TUBES = 100
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 _ROLES = ("leader", "follower", "candidate")
@@ -220,10 +220,10 @@ class NodeCollector(Collector):
         )
         by_tube = GaugeMetricFamily(
             "raftd_tube_jobs",
-            f"Jobs by tube and state, for the {METRIC_TUBES} largest tubes.",
+            f"Jobs by tube and state, for the {MAX_METRIC_TUBES} largest tubes.",
             labels=["tube", "state"],
         )
-        for tube in nlargest(METRIC_TUBES, machine.tubes.values(), key=lambda tube: tube.jobs):
+        for tube in nlargest(MAX_METRIC_TUBES, machine.tubes.values(), key=lambda tube: tube.jobs):
             ready, delayed = len(tube.ready), len(tube.delayed)
             for state, count in (
                 ("ready", ready),

@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 
 import raftd
-from raftd.limits import KEYS_KEPT
+from raftd.limits import MAX_IDEMPOTENCY_KEYS
 from raftd.web import problems
 from raftd.web.routes import RAW, Needs, Route
 from raftd.web.shapes import MORE_SCHEMA
@@ -15,7 +15,7 @@ from raftd.web.site import JSON
 from raftd.web.stream import EVENT_STREAM
 
 #: Problem types common to all calls, calls with a body, writes, and authenticated calls.
-_ALWAYS = (
+_COMMON_PROBLEMS = (
     "bad-request",
     "unknown-name",
     "too-large",
@@ -25,9 +25,9 @@ _ALWAYS = (
     "internal",
     "overloaded",
 )
-_WITH_BODY = ("unsupported-media-type",)
-_CHANGING = ("cross-site", "read-only")
-_FOR_USERS = (
+_BODY_PROBLEMS = ("unsupported-media-type",)
+_WRITE_PROBLEMS = ("cross-site", "read-only")
+_AUTH_PROBLEMS = (
     "not-authenticated",
     "not-authorized",
     "too-many-passwords",
@@ -114,7 +114,7 @@ def _operation(route: Route, schema_of: dict[str, Any]) -> dict[str, Any]:
     if route.key is not None:
         description = (
             "A repeated request with the same key has no effect and returns the original reply. "
-            f"Keys are kept for an hour, up to {KEYS_KEPT:,} keys."
+            f"Keys are kept for an hour, up to {MAX_IDEMPOTENCY_KEYS:,} keys."
         )
         schema = schema_of[repr(route.key)]
         parameters.append(
@@ -159,11 +159,11 @@ def _operation(route: Route, schema_of: dict[str, Any]) -> dict[str, Any]:
         responses[str(route.status)]["links"] = {
             name: {"operationId": name, **link} for name, link in route.links.items()
         }
-    names = [*_ALWAYS, *route.problems]
+    names = [*_COMMON_PROBLEMS, *route.problems]
     if not route.failures:
-        names += _WITH_BODY if route.body is not None else ()
-        names += _CHANGING if route.method != "GET" else ()
-    names += _FOR_USERS if route.needs is not Needs.NOTHING else ()
+        names += _BODY_PROBLEMS if route.body is not None else ()
+        names += _WRITE_PROBLEMS if route.method != "GET" else ()
+    names += _AUTH_PROBLEMS if route.needs is not Needs.NOTHING else ()
     for name in sorted(set(names), key=list(problems.PROBLEMS).index):
         kind = problems.PROBLEMS[name]
         response = responses.setdefault(

@@ -14,7 +14,7 @@ from raftd.web.site import Call
 #: The maximum apply lag, in entries, at which a node still reports ready.
 READY_LAG_ENTRIES = 10_000
 #: How long metrics are cached, in seconds.
-METRICS_FRESH_S = 0.2
+METRICS_CACHE_S = 0.2
 
 
 class Operations:
@@ -24,7 +24,7 @@ class Operations:
         self._metrics = Metrics(node, counters)
         self._clock = clock
         self._measured = b""
-        self._measured_s = -METRICS_FRESH_S
+        self._measured_s = -METRICS_CACHE_S
 
     def handles(self, call: Call) -> bool:
         """Serve /healthz, /readyz and /metrics. Return whether the request was handled."""
@@ -70,6 +70,6 @@ class Operations:
             call.problem("not-authorized")
             return
         now_s = self._clock.seconds()
-        if now_s - self._measured_s >= METRICS_FRESH_S:
+        if now_s - self._measured_s >= METRICS_CACHE_S:
             self._measured, self._measured_s = self._metrics.text(), now_s
         call.reply(200, self._measured, CONTENT_TYPE)

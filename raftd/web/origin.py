@@ -17,7 +17,7 @@ import idna
 from raftd.addresses import parse_address
 
 #: Accepted values of Sec-Fetch-Site: same-origin requests, and URLs entered by the user.
-_OWN = ("same-origin", "none")
+_ALLOWED_FETCH_SITES = ("same-origin", "none")
 _HOST = re.compile(r"[a-z0-9_.:%-]+")
 
 
@@ -33,7 +33,7 @@ def host_name(text: str) -> str:
     return name if _HOST.fullmatch(name) else ""
 
 
-def is_foreign(method: str, header: Callable[[str], str | None], names: Container[str]) -> bool:
+def is_cross_site(method: str, header: Callable[[str], str | None], names: Container[str]) -> bool:
     """Return whether the request comes from another site, or from a browser that hides the origin.
 
     `names` are the cluster's host names as normalized by `host_name`. A different name may belong
@@ -48,7 +48,7 @@ def is_foreign(method: str, header: Callable[[str], str | None], names: Containe
     is_browser = _is_browser(method, header)
     if has_foreign_name(method, header, names):
         return True
-    if site is not None and site not in _OWN:
+    if site is not None and site not in _ALLOWED_FETCH_SITES:
         return True
     if origin is not None:
         return _host_of(origin) != host

@@ -12,7 +12,7 @@ from raftd.jobs import operations, replay
 from raftd.jobs import replies as r
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.policy import Policy, PolicyChange
-from raftd.limits import COUNTED_JOBS, POLICIES, SEARCH_CHARACTERS
+from raftd.limits import MAX_COUNTED_JOBS, MAX_POLICIES, MAX_SEARCH_LENGTH
 from raftd.server.access import count_checked, hide_unreadable_origin, keep_hidden_dead_letter
 from raftd.web import shapes as s
 from raftd.web.base import Page, QueueApi, Version
@@ -27,7 +27,7 @@ _Moment = Annotated[str, msgspec.Meta(extra_json_schema={"format": "date-time"})
 
 
 class _Dead(msgspec.Struct, forbid_unknown_fields=True):
-    error: Annotated[str, msgspec.Meta(max_length=SEARCH_CHARACTERS)] = ""
+    error: Annotated[str, msgspec.Meta(max_length=MAX_SEARCH_LENGTH)] = ""
     origin: TubeName | None = None
     from_: _Moment | None = msgspec.field(default=None, name="from")
     before: _Moment | None = None
@@ -117,7 +117,7 @@ class PolicyApi(QueueApi):
                     "bad-policy",
                     "dead_letter: the dead letter tubes form a cycle, or their chain is too long",
                 )
-        raise Rejected("bad-policy", f"maximum number of policies reached ({POLICIES:,})")
+        raise Rejected("bad-policy", f"maximum number of policies reached ({MAX_POLICIES:,})")
 
     @route("GET", "/v1/tubes/{tube}/dead", Needs.READ, query=_Dead)
     async def _count_dead(self, request: RoutedCall) -> s.DeadCount:
@@ -139,11 +139,11 @@ class PolicyApi(QueueApi):
             end = s.format_time(limited.before_ms), limited.up_to
             if selection.origin and not request.permissions.can_read(selection.origin):
                 return s.DeadCount(0, 0, *end, 0, False)
-            found = replay.count(machine, limited, filters.after, COUNTED_JOBS)
+            found = replay.count(machine, limited, filters.after, MAX_COUNTED_JOBS)
             return s.DeadCount(found.done, found.skipped, *end, found.after, not found.is_done)
 
         return await self._read(
-            request, query, lambda machine: min(len(machine.jobs), COUNTED_JOBS)
+            request, query, lambda machine: min(len(machine.jobs), MAX_COUNTED_JOBS)
         )
 
     @route(

@@ -22,7 +22,7 @@ from raftd.jobs.rights import Right
 from raftd.node.loop import Node
 from raftd.server.access import Permissions
 from raftd.web.problems import Rejected
-from raftd.web.sessions import PAGE_HEADER
+from raftd.web.sessions import CSRF_HEADER
 from raftd.web.shapes import PARTS
 from raftd.web.site import JSON, Call
 from raftd.wire.policy import TUBE_NAME
@@ -225,7 +225,7 @@ class Router:
                 "no-such-method",
                 headers={"Allow": ", ".join(sorted({route.method for route, _ in matching}))},
             )
-        elif method != "GET" and call.is_foreign:
+        elif method != "GET" and call.is_cross_site:
             call.problem("cross-site")
         elif method != "GET" and self._is_read_only(call) and not chosen[0].is_of_session:
             call.problem("read-only")
@@ -239,7 +239,7 @@ class Router:
         """Return whether the call belongs to a read-only dashboard session."""
         if call.session is not None and call.session.is_read_only:
             return True
-        return self._dashboard is Dashboard.READ_ONLY and call.header(PAGE_HEADER) is not None
+        return self._dashboard is Dashboard.READ_ONLY and call.header(CSRF_HEADER) is not None
 
     def _is_allowed(self, call: Call, needs: Needs) -> bool:
         """Return whether the caller has the permission, as far as this node knows."""

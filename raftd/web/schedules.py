@@ -10,7 +10,7 @@ from raftd.jobs import replies as r
 from raftd.jobs.budget import CALENDAR_STEPS
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.schedules import without_body
-from raftd.limits import SCHEDULES
+from raftd.limits import MAX_SCHEDULES
 from raftd.node.occurrences import find_time_problem
 from raftd.server.access import count_checked
 from raftd.web import shapes as s
@@ -142,6 +142,6 @@ class ScheduleApi(QueueApi):
                 raise Rejected("schedule-changed", has)
             case r.ScheduleRefused():
                 raise Rejected(
-                    "bad-schedule", f"maximum number of schedules reached ({SCHEDULES:,})"
+                    "bad-schedule", f"maximum number of schedules reached ({MAX_SCHEDULES:,})"
                 )
         return reply

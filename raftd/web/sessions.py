@@ -20,15 +20,15 @@ from raftd.node.loop import Node
 from raftd.server.access import Permissions
 
 #: The maximum duration of a session in seconds.
-SESSION_S = 12 * 3600
+SESSION_LIFETIME_S = 12 * 3600
 #: The maximum number of sessions per user and in total. The least recently used is evicted.
-SESSIONS_PER_USER = 20
-BROWSER_SESSIONS = 1_000
+MAX_SESSIONS_PER_USER = 20
+MAX_BROWSER_SESSIONS = 1_000
 #: The maximum number of characters of a Cookie header that are searched.
-COOKIE_CHARACTERS = 8 << 10
+MAX_COOKIE_LENGTH = 8 << 10
 
 #: The header that carries the page secret. It is empty before the user has signed in.
-PAGE_HEADER = "Raftd-Page"
+CSRF_HEADER = "Raftd-Page"
 
 
 _VALUE = re.compile(r"[A-Za-z0-9_-]{43}")
@@ -45,7 +45,7 @@ class BrowserSession:
         self.identity = identity
         self.is_read_only = is_read_only
         self._clock = clock
-        self._ends_s = clock.seconds() + SESSION_S
+        self._ends_s = clock.seconds() + SESSION_LIFETIME_S
 
     def end(self) -> None:
         self._ends_s = 0.0
@@ -64,7 +64,7 @@ class BrowserSession:
         )
 
     def is_from_page(self, header: str | None) -> bool:
-        """Return whether `header`, the value of PAGE_HEADER, is the page's secret."""
+        """Return whether `header`, the value of CSRF_HEADER, is the page's secret."""
         return header is not None and hmac.compare_digest(header.encode(), self.secret.encode())
 
 
@@ -88,11 +88,11 @@ class BrowserSessions:
         """Create a session. If there are too many, end the least recently used session."""
         own = [session for session in self._sessions.values() if session.identity == identity]
         for session in [
-            *own[: max(0, len(own) + 1 - SESSIONS_PER_USER)],
+            *own[: max(0, len(own) + 1 - MAX_SESSIONS_PER_USER)],
             *(session for session in self._sessions.values() if session.has_ended),
         ]:
             self.end(session)
-        if len(self._sessions) >= BROWSER_SESSIONS:
+        if len(self._sessions) >= MAX_BROWSER_SESSIONS:
             self.end(next(iter(self._sessions.values())))
         session = BrowserSession(self._clock, login, identity, is_read_only)
         self._sessions[session.id] = session
@@ -109,7 +109,7 @@ class BrowserSessions:
         servers on the host could set.
         """
         name = self._cookie_name(is_secure)
-        for part in (cookies or "")[:COOKIE_CHARACTERS].split(";"):
+        for part in (cookies or "")[:MAX_COOKIE_LENGTH].split(";"):
             key, _, value = part.strip().partition("=")
             session = self._sessions.get(value) if key == name and _VALUE.fullmatch(value) else None
             if session is not None and not session.has_ended:
@@ -119,7 +119,7 @@ class BrowserSessions:
 
     def cookie(self, session: BrowserSession, is_secure: bool) -> str:
         """Return the Set-Cookie header, which deletes the cookie if the session has ended."""
-        value, age_s = ("", 0) if session.has_ended else (session.id, SESSION_S)
+        value, age_s = ("", 0) if session.has_ended else (session.id, SESSION_LIFETIME_S)
         secure = "; Secure" if is_secure else ""
         return (
             f"{self._cookie_name(is_secure)}={value}; Path=/; HttpOnly; SameSite=Strict; "

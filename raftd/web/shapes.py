@@ -15,7 +15,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType, field
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import Job, JobEventKind, State, Tube
 from raftd.jobs.schedules import Schedule
-from raftd.limits import JOBS_PER_PUT, KICKED_JOBS, SEARCH_CHARACTERS, UNIQUE_CHARACTERS
+from raftd.limits import MAX_JOBS_PER_PUT, MAX_KICKED_JOBS, MAX_SEARCH_LENGTH, MAX_UNIQUE_KEY_LENGTH
 from raftd.node import job_events
 from raftd.server.access import hide_unreadable_dead_letter
 from raftd.wire.policy import TubeName, TubePolicy, to_document
@@ -24,9 +24,9 @@ from raftd.wire.schedule import to_document as schedule_to_document
 
 #: The maximum time in seconds that a call waits for jobs. Proxies and clients often give up after a
 #: minute.
-RESERVE_WAIT_S = 55
+MAX_RESERVE_WAIT_S = 55
 #: The maximum number of tubes in a reserve call. Each tube requires a command.
-RESERVE_TUBES = 100
+MAX_RESERVE_TUBES = 100
 
 _U32 = 0xFFFF_FFFF
 
@@ -88,7 +88,7 @@ class _Given(Struct, forbid_unknown_fields=True):
 class Unique(_Given):
     """A unique key: a tube accepts only one job with this key at a time."""
 
-    key: Annotated[str, Meta(min_length=1, max_length=UNIQUE_CHARACTERS)]
+    key: Annotated[str, Meta(min_length=1, max_length=MAX_UNIQUE_KEY_LENGTH)]
     until: Annotated[
         Literal["deleted", "reserved"],
         Meta(
@@ -130,7 +130,7 @@ class NewJob(_Given):
     unique: Unique | UnsetType = UNSET
 
 
-NewJobs = NewJob | Annotated[list[NewJob], Meta(min_length=1, max_length=JOBS_PER_PUT)]
+NewJobs = NewJob | Annotated[list[NewJob], Meta(min_length=1, max_length=MAX_JOBS_PER_PUT)]
 
 #: Additional JSON Schema for some types, by name.
 MORE_SCHEMA = {"NewJob": {"oneOf": [{"required": ["body"]}, {"required": ["base64"]}]}}
@@ -140,7 +140,7 @@ class Reserve(_Given):
     """The tubes to reserve jobs from, the maximum number of jobs, and how long to wait for the
     first. The job with the highest priority in any of the tubes comes first."""
 
-    tubes: Annotated[list[TubeName], Meta(min_length=1, max_length=RESERVE_TUBES)] = field(
+    tubes: Annotated[list[TubeName], Meta(min_length=1, max_length=MAX_RESERVE_TUBES)] = field(
         default_factory=lambda: ["default"]
     )
     count: Annotated[
@@ -158,7 +158,7 @@ class Reserve(_Given):
         float,
         Meta(
             ge=0,
-            le=RESERVE_WAIT_S,
+            le=MAX_RESERVE_WAIT_S,
             description="Maximum time in seconds to wait for the first job.",
         ),
     ] = 0
@@ -184,7 +184,7 @@ class Pause(_Given):
 
 
 class Kick(_Given):
-    count: Annotated[int, Meta(ge=1, le=KICKED_JOBS)] = 1
+    count: Annotated[int, Meta(ge=1, le=MAX_KICKED_JOBS)] = 1
 
 
 class Selected(_Given):
@@ -192,7 +192,7 @@ class Selected(_Given):
     error. `origin`: the source tube. `from`, `before`: when the job died or was buried. `up_to`:
     the maximum id."""
 
-    error: Annotated[str, Meta(max_length=SEARCH_CHARACTERS)] = ""
+    error: Annotated[str, Meta(max_length=MAX_SEARCH_LENGTH)] = ""
     origin: TubeName | None = None
     from_: Annotated[datetime, Meta(tz=True)] | None = field(default=None, name="from")
     before: Annotated[datetime, Meta(tz=True)] | None = None

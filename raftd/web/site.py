@@ -22,7 +22,7 @@ from twisted.python.failure import Failure
 from twisted.web import http
 
 from raftd.jobs.rights import Login
-from raftd.limits import HTTP_BODY_BYTES
+from raftd.limits import MAX_HTTP_BODY_BYTES
 from raftd.node.loop import Node
 from raftd.server.access import Permissions
 from raftd.server.authentication import Authentication
@@ -30,7 +30,7 @@ from raftd.server.limiter import ConnectionLimiter
 from raftd.server.sockets import unsent
 from raftd.server.stats import Counters
 from raftd.web import problems
-from raftd.web.origin import has_foreign_name, is_foreign
+from raftd.web.origin import has_foreign_name, is_cross_site
 from raftd.web.sessions import BrowserSession
 
 #: Seconds between checks for a fully sent reply.
@@ -39,10 +39,10 @@ SENT_CHECK_S = 0.1
 #: client might not receive the reply.
 HTTP_LINGER_S = 1.0
 #: The maximum time in seconds for receiving a request.
-HTTP_ARRIVAL_S = 10.0
+REQUEST_TIMEOUT_S = 10.0
 HTTP_IDLE_S = 60
 #: The maximum total size in bytes of incomplete request bodies.
-HTTP_ARRIVING_BYTES = 64 << 20
+MAX_BUFFERED_BODY_BYTES = 64 << 20
 #: Bytes allowed in a request body beyond twice the maximum job size. (JSON can double the size of a
 #: job.)
 HTTP_BODY_SLACK = 64 << 10
@@ -50,7 +50,7 @@ HTTP_BODY_SLACK = 64 << 10
 JSON = "application/json"
 #: Headers sent with every reply. They prevent browsers from running scripts, framing replies and
 #: exposing them to other sites.
-_SAFE = {
+_SECURITY_HEADERS = {
     "Cache-Control": "no-store",
     "Content-Security-Policy": (
         "default-src 'none'; frame-ancestors 'none'; base-uri 'none'; form-action 'none'"
@@ -101,9 +101,9 @@ class Call:
         return raw[0].decode("latin-1") if raw else None
 
     @property
-    def is_foreign(self) -> bool:
+    def is_cross_site(self) -> bool:
         """Whether this is a cross-site request."""
-        return is_foreign(self.method, self.header, self._channel.site.names)
+        return is_cross_site(self.method, self.header, self._channel.site.names)
 
     @property
     def has_foreign_name(self) -> bool:
@@ -257,7 +257,7 @@ def _begin(request: _Request, status: int, kind: str, headers: Mapping[str, str]
 def _headers(status: int, kind: str) -> dict[str, str]:
     """Return the headers common to all replies with this status and media type."""
     content = {} if status in http.NO_BODY_CODES else {"Content-Type": kind}
-    return {**content, "Date": http.datetimeToString().decode(), **_SAFE}
+    return {**content, "Date": http.datetimeToString().decode(), **_SECURITY_HEADERS}
 
 
 #: A function that replies to a call, immediately or later.
@@ -298,7 +298,7 @@ class _Request(http.Request):
         self.channel.site.arriving_bytes += len(data)
         if self._arrived > self._max_bytes:
             self._too_large()
-        elif self.channel.site.arriving_bytes > HTTP_ARRIVING_BYTES:
+        elif self.channel.site.arriving_bytes > MAX_BUFFERED_BODY_BYTES:
             self._refuse(
                 "overloaded",
                 "too many incomplete requests; try again",
@@ -366,7 +366,7 @@ class Channel(http.HTTPChannel):
     transport: Any
     site: Site
     host: str | None = None
-    _arrival: Any = None
+    _request_timeout_call: Any = None
 
     def __init__(self) -> None:
         super().__init__()
@@ -414,7 +414,7 @@ class Channel(http.HTTPChannel):
     _dropped = 0  # bytes that arrived before the reply to the current request
 
     def max_body_bytes(self) -> int:
-        return max(HTTP_BODY_BYTES, self.site.node.max_job_size * 2 + HTTP_BODY_SLACK)
+        return max(MAX_HTTP_BODY_BYTES, self.site.node.max_job_size * 2 + HTTP_BODY_SLACK)
 
     def when_sent(self, on_sent: Callable[[bool], None]) -> None:
         """See `Call.when_sent`. The first check is in the next iteration, because a disconnect may
@@ -437,8 +437,8 @@ class Channel(http.HTTPChannel):
     def dataReceived(self, data: bytes) -> None:
         if self._is_refused:
             return  # ignore the rest of the request until the connection is closed
-        if self._arrival is None and not self._handlingRequest and data.strip():
-            self._arrival = self.callLater(HTTP_ARRIVAL_S, self._too_slow)
+        if self._request_timeout_call is None and not self._handlingRequest and data.strip():
+            self._request_timeout_call = self.callLater(REQUEST_TIMEOUT_S, self._too_slow)
         super().dataReceived(data)
 
     def lineReceived(self, line: bytes) -> None:
@@ -458,7 +458,7 @@ class Channel(http.HTTPChannel):
             return
         self.persistent = False
         self._dropped += len(data)
-        if self._dropped > HTTP_BODY_BYTES:
+        if self._dropped > MAX_HTTP_BODY_BYTES:
             self.transport.abortConnection()
 
     def requestDone(self, request: Any) -> None:
@@ -482,13 +482,13 @@ class Channel(http.HTTPChannel):
         super().allContentReceived()
 
     def _cancel_request_timeout(self) -> None:
-        if self._arrival is not None and self._arrival.active():
-            self._arrival.cancel()
-        self._arrival = None
+        if self._request_timeout_call is not None and self._request_timeout_call.active():
+            self._request_timeout_call.cancel()
+        self._request_timeout_call = None
 
     def _too_slow(self) -> None:
-        self._arrival = None
-        self.refuse("too-slow", f"the request did not arrive within {HTTP_ARRIVAL_S:g} s")
+        self._request_timeout_call = None
+        self.refuse("too-slow", f"the request did not arrive within {REQUEST_TIMEOUT_S:g} s")
 
     def refuse(self, problem: str, detail: str) -> None:
         """Reject an incomplete request and close the connection."""

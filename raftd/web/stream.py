@@ -28,18 +28,18 @@ from raftd.web.site import Call, Stream
 from raftd.wire.policy import TubeName
 
 #: The maximum number of streams.
-EVENT_STREAMS = 256
+MAX_EVENT_STREAMS = 256
 #: The maximum number of events sent per loop iteration, across all streams.
 EVENTS_PER_ITERATION = 4_000
 #: Seconds between heartbeats. A client that has read nothing since the last heartbeat is
 #: disconnected.
-EVENT_BEAT_S = 10.0
+EVENT_HEARTBEAT_S = 10.0
 
 #: Events sent only to users who can read all tubes.
 _FOR_OVERVIEW = frozenset({"note", "gateway-closed", "gateway-silent"})
 
 EVENT_STREAM = "text/event-stream; charset=utf-8"
-_PLACE = re.compile(r"([0-9]{1,18})\.([0-9]{1,9})")
+_EVENT_ID = re.compile(r"([0-9]{1,18})\.([0-9]{1,9})")
 _Place = tuple[int, int]
 _Role = Literal["leader", "follower", "candidate", "pre-candidate"]
 
@@ -117,12 +117,12 @@ class Events:
         reporter.listeners.append(self._send_to_all)
         self._heartbeat = task.LoopingCall(self._poll)
         self._heartbeat.clock = clock
-        self._heartbeat.start(EVENT_BEAT_S, now=False)
+        self._heartbeat.start(EVENT_HEARTBEAT_S, now=False)
 
     def handles(self, call: Call) -> bool:
         if call.parts != ["events"]:
             return False
-        if can_begin(call, len(self._listeners) >= EVENT_STREAMS):
+        if can_begin(call, len(self._listeners) >= MAX_EVENT_STREAMS):
             self._stream_events(call)
         return True
 
@@ -385,7 +385,7 @@ def can_begin(call: Call, is_full: bool) -> bool:
     the maximum number of streams is open."""
     if call.method not in ("GET", "HEAD"):
         call.problem("no-such-method", headers={"Allow": "GET, HEAD"})
-    elif call.is_foreign and (call.header("Origin") or call.header("Sec-Fetch-Site")):
+    elif call.is_cross_site and (call.header("Origin") or call.header("Sec-Fetch-Site")):
         call.problem(
             "cross-site"
         )  # another site could not read the stream, but would use up a slot
@@ -406,7 +406,7 @@ def is_login_active(node: Node, login: Login | None, session: BrowserSession | N
 
 
 def _parse_event_id(text: str) -> _Place:
-    found = _PLACE.fullmatch(text)
+    found = _EVENT_ID.fullmatch(text)
     if found is None:
         raise BadRequest("Last-Event-ID: must be the id of an event, such as 12.3")
     return int(found[1]), int(found[2])

@@ -23,7 +23,7 @@ from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import NO_NODE, Tube, Wait
 from raftd.node.job_events import JobEventBuffer
 from raftd.node.loop import Node
-from raftd.node.series import SAMPLE_S
+from raftd.node.series import SAMPLE_INTERVAL_S
 from raftd.server.access import Permissions
 from raftd.server.reporter import EventReporter
 from raftd.web import shapes as s
@@ -36,28 +36,28 @@ from raftd.wire.peer import PeerStatusReply
 from raftd.wire.policy import TubeName
 
 #: The minimum time in seconds between summaries sent to a page.
-SUMMARY_S = 1.0
+SUMMARY_INTERVAL_S = 1.0
 #: The time in seconds between summaries if nothing has changed.
-QUIET_S = 2.0
+IDLE_INTERVAL_S = 2.0
 #: Seconds between checks for changes.
 _CHECK_S = 0.125
 #: The maximum number of streams.
-SUMMARY_STREAMS = 100
-STREAMS_PER_USER = 20
+MAX_SUMMARY_STREAMS = 100
+MAX_STREAMS_PER_USER = 20
 #: The maximum share of CPU time for one page.
 PAGE_SHARE = 0.02
 #: The number of stored role changes.
-ROLES_KEPT = 20
+MAX_ROLE_CHANGES = 20
 #: Seconds after which an unresponsive member is shown as disconnected.
-SILENT_S = 3.0
+MEMBER_TIMEOUT_S = 3.0
 #: Seconds to wait for a member's first reply before showing it as disconnected.
 FIRST_REPLY_S = 1.0
 #: Seconds after which a stalled stream is closed.
-STUCK_S = 30.0
+STALL_TIMEOUT_S = 30.0
 #: How long a client counts as a worker after its last reservation, in milliseconds.
-WORKER_MS = 60_000
+WORKER_ACTIVE_MS = 60_000
 #: The maximum number of events, and of reservations, that are scanned for workers (about 1 ms).
-WORKERS_SCANNED = 10_000
+MAX_WORKERS_SCANNED = 10_000
 
 
 class SummaryQuery(TubePage, forbid_unknown_fields=True):
@@ -145,20 +145,20 @@ def count_workers(machine: StateMachine, events: JobEventBuffer, tube: Tube) -> 
     to no session.
     """
     clients, gateways = machine.clients.sessions, machine.gateways
-    since_ms = machine.now_ms - WORKER_MS
+    since_ms = machine.now_ms - WORKER_ACTIVE_MS
     workers = {
         (node, number)
-        for node, number in events.find_workers(tube.name, since_ms, WORKERS_SCANNED)
+        for node, number in events.find_workers(tube.name, since_ms, MAX_WORKERS_SCANNED)
         if (number in clients if node == NO_NODE else machine.session(node, number) is not None)
     }
     for waiter in tube.waiters:
         workers.add(waiter.session.key if isinstance(waiter, Wait) else waiter.key)
     sessions = chain(clients.values(), *(row.sessions.values() for row in gateways.values()))
     reservations = ((session.key, id) for session in sessions for _, id in session.reserved)
-    scanned = list(islice(reservations, WORKERS_SCANNED)) if tube.reserved else []
+    scanned = list(islice(reservations, MAX_WORKERS_SCANNED)) if tube.reserved else []
     found = [key for key, id in scanned if machine.jobs[id].tube is tube]
     workers.update(found)
-    without_session = tube.reserved - len(found) if len(scanned) < WORKERS_SCANNED else 0
+    without_session = tube.reserved - len(found) if len(scanned) < MAX_WORKERS_SCANNED else 0
     return len(workers) + without_session
 
 
@@ -179,7 +179,7 @@ class Summary:
         self._table = table
         self._viewers: dict[Viewer, None] = {}
         self._due: deque[Viewer] = deque()
-        self._roles: deque[RoleView] = deque(maxlen=ROLES_KEPT)
+        self._roles: deque[RoleView] = deque(maxlen=MAX_ROLE_CHANGES)
         reporter.listeners.append(self._event_reported)
         self._check_loop = task.LoopingCall(self._check_for_changes)
         self._check_loop.clock = clock
@@ -192,8 +192,8 @@ class Summary:
             return False
         if can_begin(
             call,
-            len(self._viewers) >= SUMMARY_STREAMS
-            or self._count_user_streams(call) >= STREAMS_PER_USER,
+            len(self._viewers) >= MAX_SUMMARY_STREAMS
+            or self._count_user_streams(call) >= MAX_STREAMS_PER_USER,
         ):
             self._begin(call)
         return True
@@ -248,7 +248,7 @@ class Summary:
         state = (self._node.machine.applied_index, raft.leader)
         since_s = now_s - self._updated_s
         if self._reported_state is not None and since_s < (
-            SUMMARY_S if state != self._reported_state else QUIET_S
+            SUMMARY_INTERVAL_S if state != self._reported_state else IDLE_INTERVAL_S
         ):
             return
         self._updated_s, self._reported_state = now_s, state
@@ -321,7 +321,7 @@ class Summary:
             pages={row.node: row.http for row in nodes if row.http and not row.is_self},
             queue=self._totals() if can_read_all else None,
             rates=rates if can_read_all else {},
-            sample_s=SAMPLE_S,
+            sample_s=SAMPLE_INTERVAL_S,
             tubes=[row(tube) for tube in tubes],
             after=after,
             more=more,
@@ -342,7 +342,7 @@ class Summary:
         if node.statuses.own is not None:
             statuses[node.config.node] = node.statuses.own()
         for member, received in node.statuses.received.items():
-            if raft.now_ms - received.at_ms < SILENT_S * 1000:
+            if raft.now_ms - received.at_ms < MEMBER_TIMEOUT_S * 1000:
                 statuses[member] = received.status
         is_polled = self._clock.seconds() - self._polling_since_s >= FIRST_REPLY_S
         leader = statuses.get(raft.leader)
@@ -408,7 +408,7 @@ class Viewer:
         """Send a summary, unless the client is reading too slowly. If the login has ended, send
         `over` and close the stream."""
         if self._is_paused:
-            if clock_s - self._updated_s > STUCK_S:
+            if clock_s - self._updated_s > STALL_TIMEOUT_S:
                 self.stream.abort()
             return
         self._updated_s = clock_s

@@ -25,12 +25,12 @@ from raftd.web.routes import BadRequest
 
 #: The maximum age of a sorted list in seconds. Lists are kept longer if sorting would otherwise
 #: take more than 1 % of the time.
-ORDER_FRESH_S = 1.0
+SORT_CACHE_S = 1.0
 _ORDER_SHARE = 0.01
 #: The maximum number of priorities to search for the oldest ready job of a tube.
-PRIORITIES_SCANNED = 32
+MAX_PRIORITIES_SCANNED = 32
 #: The number of tubes that are sorted in one reactor iteration (about 2 ms).
-RUN_TUBES = 2_000
+TUBES_PER_SORT_RUN = 2_000
 
 Sort = Literal[
     "name",
@@ -102,7 +102,7 @@ class TubeTable:
             self._waiting[sort].append(then)
         else:
             self._waiting[sort] = [then]
-            self._sort_next(sort, self._runs(machine, sort), [], 0.0)
+            self._sort_next(sort, self._sorted_runs(machine, sort), [], 0.0)
 
     def _sort_next(
         self, sort: str, runs: Iterator[_SortedRun], order: _Order, spent_s: float
@@ -113,17 +113,18 @@ class TubeTable:
         spent_s += time.monotonic() - began_s
         if run is not None:
             order.append(run)
-        if run is not None and len(run) == RUN_TUBES:
+        if run is not None and len(run) == TUBES_PER_SORT_RUN:
             self._clock.callLater(0, self._sort_next, sort, runs, order, spent_s)
             return
-        self._orders[sort] = (time.monotonic() + max(ORDER_FRESH_S, spent_s / _ORDER_SHARE), order)
+        self._orders[sort] = (time.monotonic() + max(SORT_CACHE_S, spent_s / _ORDER_SHARE), order)
         for then in self._waiting.pop(sort):
             then()
 
-    def _runs(self, machine: StateMachine, sort: str) -> Iterator[_SortedRun]:
+    def _sorted_runs(self, machine: StateMachine, sort: str) -> Iterator[_SortedRun]:
         tubes = iter(list(machine.tubes.values()))
         while run := sorted(
-            (-self._value(machine, tube, sort), tube.name) for tube in islice(tubes, RUN_TUBES)
+            (-self._value(machine, tube, sort), tube.name)
+            for tube in islice(tubes, TUBES_PER_SORT_RUN)
         ):
             yield run
 
@@ -155,7 +156,7 @@ class TubeTable:
         """Like `page`, but always use the cached order, which may omit new tubes."""
         _, order = self._orders.get(page_query.sort) or (
             0.0,
-            list(self._runs(machine, page_query.sort)),
+            list(self._sorted_runs(machine, page_query.sort)),
         )
         position = _parse_cursor(page_query) if page_query.after else None
         remaining: list[Iterable[_Pair]] = [
@@ -202,7 +203,7 @@ def _oldest(machine: StateMachine, tube: Tube) -> Job | None:
     only the first job of each priority is examined."""
     oldest: Job | None = None
     first = tube.ready.min()
-    for _ in range(PRIORITIES_SCANNED):
+    for _ in range(MAX_PRIORITIES_SCANNED):
         if first is None:
             break
         job = machine.jobs[first[1]]

@@ -36,13 +36,13 @@ from raftd.web.site import Call
 from raftd.wire.policy import TubeName
 
 #: The maximum time in seconds until the reply. Clients wait for one second.
-TOPIC_ANSWER_S = 0.85
+TOPIC_TIMEOUT_S = 0.85
 _REASON_CHARACTERS = 200
 _TOO_LARGE = "the message exceeds max_job_size"
 
 _PRI = 65_536
 _TTR_MS = 60_000
-_NO = {"success": False}
+_FAILURE_BODY = {"success": False}
 _T = TypeVar("_T")
 
 
@@ -93,7 +93,7 @@ class NodeStatus(msgspec.Struct):
     node: int
 
 
-_YES = Success(True)
+_SUCCESS_BODY = Success(True)
 _topic_decoder = msgspec.json.Decoder(NewTopic)
 _message_decoder = msgspec.json.Decoder(_AnyMessage)
 
@@ -145,19 +145,21 @@ class Topics:
         is_status = call.parts == ["status"]
         method = "GET" if call.method == "HEAD" and is_status else call.method
         if method not in found:
-            call.reply_json(405, _NO, {"Allow": ", ".join(found)})
+            call.reply_json(405, _FAILURE_BODY, {"Allow": ", ".join(found)})
         elif (
             method == "PUT" or call.parts[0] == "message"
-        ) and call.is_foreign:  # reading a message removes it
-            call.reply_json(403, _NO)
+        ) and call.is_cross_site:  # reading a message removes it
+            call.reply_json(403, _FAILURE_BODY)
         elif self._leader_only and not is_status and not self._node.raft.is_leader:
             where = self._leader_address(self._node.raft.leader)
-            call.reply_json(400, _NO, {"X-Raft-Leader": where} if where is not None else None)
+            call.reply_json(
+                400, _FAILURE_BODY, {"X-Raft-Leader": where} if where is not None else None
+            )
         else:
             try:
                 call.reply_json(200, await found[method]())
             except _Failed as failed:
-                call.reply_json(failed.status, _NO, failed.headers)
+                call.reply_json(failed.status, _FAILURE_BODY, failed.headers)
         return True
 
     @route("GET", "/status", Needs.OVERVIEW)
@@ -177,7 +179,7 @@ class Topics:
             reply: r.Declared = await exchange.submit(c.Declare(exchange.number, name))
         if not reply.is_new:
             raise _Failed(400, "the topic already exists")
-        return _YES
+        return _SUCCESS_BODY
 
     @route("GET", "/topic", failures=(400, 503))
     async def _list_topics(self, call: Call) -> TopicList:
@@ -202,7 +204,7 @@ class Topics:
             )
         match reply:
             case r.InsertedMany():
-                return _YES
+                return _SUCCESS_BODY
             case r.NotFound():
                 raise _Failed(404)
             case r.JobTooBig():
@@ -241,7 +243,7 @@ class Topics:
             return _as_message(reply.body)
 
     def _begin(self, call: Call) -> _TopicExchange:
-        return _TopicExchange(self._node, self._clock, call, TOPIC_ANSWER_S)
+        return _TopicExchange(self._node, self._clock, call, TOPIC_TIMEOUT_S)
 
 
 def _all_topics(machine: StateMachine) -> int:
@@ -266,7 +268,7 @@ class _TopicExchange(Exchange):
         return self
 
     def reply_timeout(self, may_be_submitted: bool) -> None:
-        self._call.reply_json(503, _NO)
+        self._call.reply_json(503, _FAILURE_BODY)
 
     def cancel(self) -> None:
         if not self.is_deleting:

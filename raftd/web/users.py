@@ -11,7 +11,13 @@ import msgspec
 
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.rights import Grant
-from raftd.server.client_reads import RECORDS_LISTED, USERS_LISTED, audit, records_kept, users
+from raftd.server.client_reads import (
+    MAX_RECORDS_LISTED,
+    MAX_USERS_LISTED,
+    audit,
+    records_kept,
+    users,
+)
 from raftd.web import shapes as s
 from raftd.web.base import QueueApi
 from raftd.web.routes import Needs, RoutedCall, route
@@ -20,12 +26,12 @@ from raftd.wire import client as w
 
 class _Page(msgspec.Struct, forbid_unknown_fields=True):
     after: Annotated[str, msgspec.Meta(max_length=250)] = ""
-    limit: Annotated[int, msgspec.Meta(ge=1, le=USERS_LISTED)] = USERS_LISTED
+    limit: Annotated[int, msgspec.Meta(ge=1, le=MAX_USERS_LISTED)] = MAX_USERS_LISTED
 
 
 class _Before(msgspec.Struct, forbid_unknown_fields=True):
     before: Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)] = 0
-    limit: Annotated[int, msgspec.Meta(ge=1, le=RECORDS_LISTED)] = 100
+    limit: Annotated[int, msgspec.Meta(ge=1, le=MAX_RECORDS_LISTED)] = 100
 
 
 def grant_view(grant: Grant) -> s.GrantView:

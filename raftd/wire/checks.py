@@ -16,30 +16,30 @@ import msgspec
 from raftd.jobs import operations, rights
 from raftd.jobs.policy import PolicyChange
 from raftd.limits import (
-    CHANGES_PER_OPERATION,
-    CREDIT,
     DIGEST_BYTES,
-    ERROR_CHARACTERS,
-    JOBS_PER_OPERATION,
-    JOBS_PER_PUT,
-    JOBS_PER_RESERVE,
-    KEY_CHARACTERS,
-    KICKED_JOBS,
-    PATTERN_CHARACTERS,
-    POLICIES_PER_OPERATION,
-    RESULT_BYTES,
+    MAX_CHANGES_PER_OPERATION,
+    MAX_CREDIT,
+    MAX_ERROR_LENGTH,
+    MAX_JOBS_PER_OPERATION,
+    MAX_JOBS_PER_PUT,
+    MAX_JOBS_PER_RESERVE,
+    MAX_KEY_LENGTH,
+    MAX_KICKED_JOBS,
+    MAX_PATTERN_LENGTH,
+    MAX_POLICIES_PER_OPERATION,
+    MAX_RESULT_BYTES,
+    MAX_SCHEDULE_NAME_LENGTH,
+    MAX_SEARCH_LENGTH,
+    MAX_UNIQUE_KEY_LENGTH,
+    MAX_USER_NAME_LENGTH,
     SALT_BYTES,
-    SCHEDULE_CHARACTERS,
-    SEARCH_CHARACTERS,
-    UNIQUE_CHARACTERS,
-    USER_CHARACTERS,
 )
 from raftd.wire.line import is_tube_name
 from raftd.wire.policy import TUBE_NAME, find_policy_problem
 from raftd.wire.schedule import SCHEDULE_NAME, is_schedule_name
 
 #: Maximum number of tubes in a reserve or a subscription.
-TUBES_PER_REQUEST = 100
+MAX_TUBES_PER_REQUEST = 100
 _U32 = 0xFFFF_FFFF
 _MAX_MS = _U32 * 1000
 _MAX_ID = (1 << 63) - 1
@@ -47,10 +47,8 @@ _FINGERPRINT_BYTES = 64
 _MAX_CRON_CHARACTERS = 200
 _MIN_EVERY_MS = 100
 
-_USER = re.compile(rf"[A-Za-z0-9][A-Za-z0-9._-]{{0,{USER_CHARACTERS - 1}}}")
-_USER_NAME = (
-    f"1 to {USER_CHARACTERS} of the characters A-Z a-z 0-9 . _ - with a leading letter or digit"
-)
+_USER = re.compile(rf"[A-Za-z0-9][A-Za-z0-9._-]{{0,{MAX_USER_NAME_LENGTH - 1}}}")
+_USER_NAME = f"1 to {MAX_USER_NAME_LENGTH} of the characters A-Z a-z 0-9 . _ - with a leading letter or digit"
 INVALID_USER = f"user: must be {_USER_NAME}"
 INVALID_PATTERN = "tubes: must be a tube name, which can contain one * as a wildcard"
 INVALID_TUBE = f"tube: must be {TUBE_NAME}"
@@ -141,16 +139,16 @@ def _check_tube(name: str, tube: str) -> str:
 def _check_schedule_name(name: str, schedule: str) -> str:
     if is_schedule_name(schedule):
         return ""
-    return f"{name}: must be 1 to {SCHEDULE_CHARACTERS} of the characters {SCHEDULE_NAME}"
+    return f"{name}: must be 1 to {MAX_SCHEDULE_NAME_LENGTH} of the characters {SCHEDULE_NAME}"
 
 
 def _check_unique_key(name: str, key: str) -> str:
-    is_valid = 1 <= len(key) <= UNIQUE_CHARACTERS
-    return "" if is_valid else f"unique: must have 1 to {UNIQUE_CHARACTERS} characters"
+    is_valid = 1 <= len(key) <= MAX_UNIQUE_KEY_LENGTH
+    return "" if is_valid else f"unique: must have 1 to {MAX_UNIQUE_KEY_LENGTH} characters"
 
 
 def _check_policy_changes(name: str, changes: list[PolicyChange]) -> str:
-    problem = _list_of(_check_part, POLICIES_PER_OPERATION)(name, changes)
+    problem = _list_of(_check_part, MAX_POLICIES_PER_OPERATION)(name, changes)
     if not problem and len({change.tube for change in changes}) < len(changes):
         return f"{name}: must not contain the same tube twice"
     return problem
@@ -159,20 +157,20 @@ def _check_policy_changes(name: str, changes: list[PolicyChange]) -> str:
 #: Checks by field name. A new operation needs an entry only for fields with new names.
 _CHECKS: dict[str, _Check] = {
     "tube": _check_tube,
-    "tubes": _list_of(_check_tube, TUBES_PER_REQUEST),
-    "jobs": _list_of(_check_job_id, JOBS_PER_OPERATION),
+    "tubes": _list_of(_check_tube, MAX_TUBES_PER_REQUEST),
+    "jobs": _list_of(_check_job_id, MAX_JOBS_PER_OPERATION),
     "pri": _up_to(_U32),
-    "key": _max_length(KEY_CHARACTERS),
+    "key": _max_length(MAX_KEY_LENGTH),
     "fingerprint": _max_length(_FINGERPRINT_BYTES, "bytes"),
-    "error": _max_length(ERROR_CHARACTERS),
-    "result": _max_length(RESULT_BYTES, "bytes"),
+    "error": _max_length(MAX_ERROR_LENGTH),
+    "result": _max_length(MAX_RESULT_BYTES, "bytes"),
     "name": _check_schedule_name,
     "every_ms": _unless_empty(_up_to(_MAX_MS, _MIN_EVERY_MS)),
     "changes": _check_policy_changes,
     "policy": lambda name, policy: find_policy_problem(policy),
     **dict.fromkeys(("to", "origin"), _unless_empty(_check_tube)),
     **dict.fromkeys(("cron", "zone"), _max_length(_MAX_CRON_CHARACTERS)),
-    **dict.fromkeys(("credit", "concurrency"), _up_to(CREDIT)),
+    **dict.fromkeys(("credit", "concurrency"), _up_to(MAX_CREDIT)),
     **dict.fromkeys(("job", "unique", "which", "plan"), _check_part),
     **dict.fromkeys(("delay_ms", "ttr_ms", "timeout_ms", "pause_ms", "for_ms"), _up_to(_MAX_MS)),
     **dict.fromkeys(("at_ms", "from_ms", "before_ms", "version"), _up_to(_MAX_ID)),
@@ -180,17 +178,17 @@ _CHECKS: dict[str, _Check] = {
 }
 #: Checks for fields whose meaning depends on the struct.
 _SPECIAL_CHECKS: dict[tuple[type, str], _Check] = {
-    (operations.Put, "jobs"): _list_of(_check_new_job, JOBS_PER_PUT),
-    (operations.Reserve, "count"): partial(_check_count, maximum=JOBS_PER_RESERVE),
-    (operations.Kick, "count"): partial(_check_count, maximum=KICKED_JOBS),
-    (operations.Selection, "error"): _max_length(SEARCH_CHARACTERS),
+    (operations.Put, "jobs"): _list_of(_check_new_job, MAX_JOBS_PER_PUT),
+    (operations.Reserve, "count"): partial(_check_count, maximum=MAX_JOBS_PER_RESERVE),
+    (operations.Kick, "count"): partial(_check_count, maximum=MAX_KICKED_JOBS),
+    (operations.Selection, "error"): _max_length(MAX_SEARCH_LENGTH),
     (operations.Unique, "key"): _check_unique_key,
 }
 
 
 def find_access_problem(changes: list[rights.Change]) -> str:
     """Return the reason why nodes reject the changes, or "" if they are valid."""
-    return _check_count("changes", len(changes), CHANGES_PER_OPERATION) or next(
+    return _check_count("changes", len(changes), MAX_CHANGES_PER_OPERATION) or next(
         filter(None, map(_check_change, changes)), ""
     )
 
@@ -240,4 +238,4 @@ def is_user_name(name: str) -> bool:
 
 def is_pattern(pattern: str) -> bool:
     """Return whether `pattern` is a tube name, optionally with one `*` as a wildcard."""
-    return 0 < len(pattern) <= PATTERN_CHARACTERS and is_tube_name(pattern.replace("*", "x", 1))
+    return 0 < len(pattern) <= MAX_PATTERN_LENGTH and is_tube_name(pattern.replace("*", "x", 1))

@@ -10,7 +10,7 @@ from __future__ import annotations
 import struct
 
 from raftd.errors import FrameError
-from raftd.limits import FRAME_BYTES, HELLO_FRAME_BYTES
+from raftd.limits import MAX_FRAME_BYTES, MAX_HELLO_FRAME_BYTES
 from raftd.wire.buffer import Buffer
 
 _LENGTH = struct.Struct(">I")
@@ -21,8 +21,8 @@ _TLS = 0x1603
 
 def frame(body: bytes) -> bytes:
     """Return `body` as a frame. Raises FrameError if it exceeds the receiver's limit."""
-    if len(body) > FRAME_BYTES:
-        raise FrameError(f"frame of {len(body)} bytes exceeds the limit of {FRAME_BYTES} bytes")
+    if len(body) > MAX_FRAME_BYTES:
+        raise FrameError(f"frame of {len(body)} bytes exceeds the limit of {MAX_FRAME_BYTES} bytes")
     return _LENGTH.pack(len(body)) + body
 
 
@@ -34,11 +34,11 @@ class FrameDecoder:
     """
 
     def __init__(self) -> None:
-        self._limit = HELLO_FRAME_BYTES
+        self._limit = MAX_HELLO_FRAME_BYTES
         self._buffer = Buffer()
         self._body_size: int | None = None  # size of the current frame, if known
 
-    def greeted(self, limit: int = FRAME_BYTES) -> None:
+    def greeted(self, limit: int = MAX_FRAME_BYTES) -> None:
         """Raise the frame size limit to `limit` bytes once the hello has been received."""
         self._limit = limit
 
@@ -60,7 +60,7 @@ class FrameDecoder:
             if len(self._buffer) < _LENGTH.size:
                 return None
             (size,) = _LENGTH.unpack(self._buffer.take(_LENGTH.size))
-            if size >> 16 == _TLS and self._limit == HELLO_FRAME_BYTES:
+            if size >> 16 == _TLS and self._limit == MAX_HELLO_FRAME_BYTES:
                 raise FrameError(
                     "TLS is not enabled for this listener (`tls` in the configuration)"
                 )

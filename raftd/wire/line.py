@@ -15,9 +15,9 @@ from raftd.jobs import replies as r
 from raftd.wire.buffer import Buffer
 
 #: Maximum length of a line including its CRLF, in bytes (beanstalkd's LINE_BUF_SIZE).
-LINE_BYTES = 224
+MAX_LINE_BYTES = 224
 #: Maximum length of a tube name in bytes (beanstalkd's MAX_TUBE_NAME_LEN without the NUL).
-TUBE_NAME_BYTES = 200
+MAX_TUBE_NAME_BYTES = 200
 
 BAD_FORMAT = b"BAD_FORMAT\r\n"
 UNKNOWN_COMMAND = b"UNKNOWN_COMMAND\r\n"
@@ -32,7 +32,7 @@ AUTHORIZED = b"AUTHORIZED\r\n"
 _U32 = 0xFFFF_FFFF
 _U64 = 0xFFFF_FFFF_FFFF_FFFF
 _MAX_TIMEOUT_S = 0x7FFF_FFFF
-_TUBE = re.compile(rb"[A-Za-z0-9+/;.$_()][A-Za-z0-9\-+/;.$_()]{0,%d}" % (TUBE_NAME_BYTES - 1))
+_TUBE = re.compile(rb"[A-Za-z0-9+/;.$_()][A-Za-z0-9\-+/;.$_()]{0,%d}" % (MAX_TUBE_NAME_BYTES - 1))
 _NUMBER = re.compile(rb" *([0-9]+)")
 _LAX_NUMBER = re.compile(rb"[ \t\n\v\f\r]*([+-]?)([0-9]+)")
 _PAUSE = re.compile(rb" *([^ ]+) +([0-9]+)")
@@ -260,12 +260,12 @@ class LineParser:
         An overlong line is replaced by a NUL, which `_parse` rejects.
         """
         if not self._discarding:
-            end = self._buffer.find(b"\r\n", LINE_BYTES)
+            end = self._buffer.find(b"\r\n", MAX_LINE_BYTES)
             if end >= 0:
                 line = self._buffer.take(end)
                 self._buffer.skip(2)
                 return line
-            if len(self._buffer) < LINE_BYTES:
+            if len(self._buffer) < MAX_LINE_BYTES:
                 return None
             self._discarding = True
         end = self._buffer.find(b"\r\n")

@@ -10,7 +10,7 @@ import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType
 
 from raftd.jobs.operations import NewJob, Plan
-from raftd.limits import SCHEDULE_CHARACTERS
+from raftd.limits import MAX_SCHEDULE_NAME_LENGTH
 from raftd.wire.policy import TubeName, convert
 
 _U32 = 0xFFFF_FFFF
@@ -23,7 +23,7 @@ ScheduleName = Annotated[
     str,
     Meta(
         pattern=r"^[A-Za-z0-9_.][A-Za-z0-9_.\-]*$(?!\n)",
-        max_length=SCHEDULE_CHARACTERS,
+        max_length=MAX_SCHEDULE_NAME_LENGTH,
         description=SCHEDULE_NAME,
     ),
 ]
@@ -131,7 +131,7 @@ def to_document(plan: Plan) -> ScheduleDocument:
 
 def is_schedule_name(name: str) -> bool:
     return (
-        0 < len(name) <= SCHEDULE_CHARACTERS
+        0 < len(name) <= MAX_SCHEDULE_NAME_LENGTH
         and name[0] != "-"
         and _NAME_CHARACTERS.issuperset(name)
     )

@@ -10,7 +10,7 @@ from raftd.client.errors import OutcomeUnknown, Unreachable
 from raftd.client.retry import Retry
 from raftd.jobs import operations
 from raftd.jobs import replies as r
-from raftd.limits import WAITING_RESERVES
+from raftd.limits import MAX_WAITING_RESERVES
 from raftd.wire import client as w
 from raftd.wire.frames import FrameDecoder
 
@@ -245,13 +245,13 @@ def test_number_of_running_jobs_is_reported():
 def test_excess_reserves_wait_in_the_client():
     peer = Peer()
     peer.attach()
-    for _ in range(WAITING_RESERVES + 20):
+    for _ in range(MAX_WAITING_RESERVES + 20):
         peer.ask(operations.Reserve(["t"], 1, None), 1e9)
     peer.ask(PUT)
     sent = peer.sent()
-    assert len(sent) == WAITING_RESERVES + 1
+    assert len(sent) == MAX_WAITING_RESERVES + 1
     assert sent[-1].what == PUT
-    assert len(sent[-1].waiting) == WAITING_RESERVES
+    assert len(sent[-1].waiting) == MAX_WAITING_RESERVES
     peer.reply(sent[0].id, r.Jobs([]))
     assert [request.what for request in peer.sent()] == [operations.Reserve(["t"], 1, None)]
 

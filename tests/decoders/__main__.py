@@ -16,7 +16,7 @@ from collections import Counter
 from random import Random
 from types import FrameType
 
-from raftd.limits import FRAME_BYTES
+from raftd.limits import MAX_FRAME_BYTES
 from tests.decoders.mutate import load_corpus, mutate
 from tests.decoders.targets import TARGETS, use_corpus
 
@@ -67,7 +67,7 @@ def run(inputs: int, seed: int) -> Counter[str]:
             counts[name] += 1
     finally:
         signal.setitimer(signal.ITIMER_VIRTUAL, 0)
-    assert peak_bytes() - before <= FRAME_BYTES, (
+    assert peak_bytes() - before <= MAX_FRAME_BYTES, (
         f"{peak_bytes() - before:,} additional bytes of memory"
     )
     return counts

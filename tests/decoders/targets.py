@@ -8,7 +8,7 @@ from random import Random
 from raftd.errors import CorruptionError, FrameError, TooOld
 from raftd.jobs import commands
 from raftd.jobs.snapshot import Loader
-from raftd.limits import FRAME_BYTES, MAX_JOB_BYTES
+from raftd.limits import MAX_FRAME_BYTES, MAX_JOB_BYTES
 from raftd.sim.disk import MemoryFileSystem
 from raftd.storage.log import SegmentedLog
 from raftd.storage.records import ID_BYTES
@@ -32,7 +32,7 @@ def _pieces(data: bytes, random: Random) -> list[bytes]:
 def frames(data: bytes, random: Random) -> bool:
     """Check that the decoder returns complete frames and no more data than it has received."""
     decoder = FrameDecoder()
-    decoder.greeted(random.choice((16, 4_096, FRAME_BYTES)))
+    decoder.greeted(random.choice((16, 4_096, MAX_FRAME_BYTES)))
     given = 0
     try:
         for piece in _pieces(frame(data[: len(data) // 2]) + data, random):

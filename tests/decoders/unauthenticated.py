@@ -16,7 +16,7 @@ from typing import Any
 
 from twisted.internet.task import Clock
 
-from raftd.limits import FRAME_BYTES
+from raftd.limits import MAX_FRAME_BYTES
 from raftd.server.authentication import Authentication
 from raftd.web.callers import Callers
 from raftd.web.sessions import BrowserSessions
@@ -157,7 +157,9 @@ def run(inputs: int, seed: int) -> Counter[str]:
     target.cluster.run(60_000)
     assert target.state() == target.before
     assert not any(target.node.pending.values()), target.node.pending
-    assert peak_bytes() - peak <= FRAME_BYTES, f"{peak_bytes() - peak:,} additional bytes of memory"
+    assert peak_bytes() - peak <= MAX_FRAME_BYTES, (
+        f"{peak_bytes() - peak:,} additional bytes of memory"
+    )
     return counts
 
 

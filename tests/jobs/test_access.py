@@ -20,7 +20,7 @@ from raftd.jobs.policy import Policy, PolicyChange
 from raftd.jobs.rights import Grant, Login, Right, Tubes
 from raftd.jobs.snapshot import dump, load
 from raftd.jobs.transitions import TRANSITIONS, TRANSLATIONS
-from raftd.limits import AUDIT_RECORDS, GRANTS_PER_USER
+from raftd.limits import MAX_AUDIT_RECORDS, MAX_GRANTS_PER_USER
 from tests.jobs.test_machine import Queue, put
 
 SESSION = b"s" * 16
@@ -337,7 +337,7 @@ REFUSED = {
     "no-grant": [g.RemoveGrant("ann", Grant(Right.PUT, "*"))],
     "too-many": [
         g.AddGrant("ann", Grant(Right.PUT, f"tube{number}"))
-        for number in range(GRANTS_PER_USER + 1)
+        for number in range(MAX_GRANTS_PER_USER + 1)
     ],
 }
 
@@ -442,9 +442,9 @@ def test_changes_are_recorded_with_their_user():
 def test_the_audit_log_drops_the_oldest_records():
     queue = Secured()
     queue.as_user(1, OPERATOR)
-    for _ in range(AUDIT_RECORDS // 1_000 + 1):
+    for _ in range(MAX_AUDIT_RECORDS // 1_000 + 1):
         queue.do(*(c.Operate(1, "look", str(number)) for number in range(1_000)))
-    assert len(queue.machine.access.records) == AUDIT_RECORDS
+    assert len(queue.machine.access.records) == MAX_AUDIT_RECORDS
     assert queue.machine.access.records[-1].to == "999"
 
 
@@ -531,7 +531,7 @@ def test_removing_a_missing_object_is_not_recorded():
     assert only(queue.do(c.ChangeSchedule(1, operations.SetSchedule("none", None)))) == r.NotFound()
     queue.as_user(2, queue.user("bob", (Right.MANAGE, "*")))
     for _ in range(20):
-        queue.do(*(c.PauseTube(2, "default", 0) for _ in range(AUDIT_RECORDS // 20)))
+        queue.do(*(c.PauseTube(2, "default", 0) for _ in range(MAX_AUDIT_RECORDS // 20)))
     assert list(queue.machine.access.records)[: len(before)] == before
     assert not any(record.what == "remove-schedule" for record in queue.machine.access.tube_records)
 

@@ -17,12 +17,12 @@ from raftd.jobs import replies as r
 from raftd.jobs.budget import COSTS
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.snapshot import Loader, dump
-from raftd.limits import JOBS_PER_PUT, KICKED_JOBS, WATCHED_TUBES
+from raftd.limits import MAX_JOBS_PER_PUT, MAX_KICKED_JOBS, MAX_WATCHED_TUBES
 from tests.jobs.test_machine import Queue, put
 
 #: The longest operation that can start just below the limit: closing a waiting session with the
 #: longest watch list.
-LONGEST = 4 * WATCHED_TUBES * COSTS.tube
+LONGEST = 4 * MAX_WATCHED_TUBES * COSTS.tube
 
 
 class Measured(Queue):
@@ -93,11 +93,11 @@ def test_kicks_of_an_entry_share_its_steps_and_each_kicks_a_job():
 
 def test_a_kick_is_limited_by_the_steps_of_the_entry():
     queue = Measured()
-    queue.in_batches([put(delay=3_600_000) for _ in range(KICKED_JOBS + 10)])
+    queue.in_batches([put(delay=3_600_000) for _ in range(MAX_KICKED_JOBS + 10)])
     moved = []
     while (reply := queue.do(c.Kick(1, 1_000_000))[0][1]).count:
         moved.append(reply.count)
-    assert sum(moved) == KICKED_JOBS + 10
+    assert sum(moved) == MAX_KICKED_JOBS + 10
     assert len(moved) <= 7
 
 
@@ -255,9 +255,9 @@ def test_remaining_tubes_are_dispatched_in_order_after_a_restore():
 
 def test_many_jobs_for_sessions_with_long_watch_lists():
     queue = Measured()
-    watching(queue, sessions=120, tubes=WATCHED_TUBES - 1, waiting=True)
-    jobs = [c.NewJob(1, 0, 60_000, b"b")] * JOBS_PER_PUT
-    assert queue.do(c.PutMany(1, "t3", jobs))[-1] == (1, r.InsertedMany(1, JOBS_PER_PUT, False))
+    watching(queue, sessions=120, tubes=MAX_WATCHED_TUBES - 1, waiting=True)
+    jobs = [c.NewJob(1, 0, 60_000, b"b")] * MAX_JOBS_PER_PUT
+    assert queue.do(c.PutMany(1, "t3", jobs))[-1] == (1, r.InsertedMany(1, MAX_JOBS_PER_PUT, False))
     assert queue.machine.undispatched
     queue.settle()
     assert queue.machine.counts.reserved == 120
@@ -316,7 +316,7 @@ def test_removing_paused_tubes_costs_steps():
     queue.do(*[c.CloseSession(session) for session in range(2, 62)])
     assert queue.settle() > 20
     assert queue.machine.steps - before >= 60 * 500 * COSTS.paused
-    assert queue.longest <= COSTS.entry + WATCHED_TUBES * (COSTS.paused + 4 * COSTS.tube)
+    assert queue.longest <= COSTS.entry + MAX_WATCHED_TUBES * (COSTS.paused + 4 * COSTS.tube)
     assert len(queue.machine.timers) == 0
 
 

@@ -15,7 +15,7 @@ from raftd.jobs import replies as r
 from raftd.jobs.budget import COSTS, COSTS_BEFORE_LEVEL_2
 from raftd.jobs.keys import KEY_WINDOW_MS, MAX_EVICTIONS, Keys
 from raftd.jobs.machine import StateMachine
-from raftd.limits import WATCHED_TUBES
+from raftd.limits import MAX_WATCHED_TUBES
 
 NOW = 1_700_000_000_000
 
@@ -308,9 +308,9 @@ def test_removing_a_paused_tube_removes_its_timer():
 
 def test_the_length_of_a_watch_list_is_limited():
     queue = Queue()
-    queue.do(*[c.Watch(1, f"t{number}") for number in range(WATCHED_TUBES - 1)])
+    queue.do(*[c.Watch(1, f"t{number}") for number in range(MAX_WATCHED_TUBES - 1)])
     assert queue.do(c.Watch(1, "one-more")) == [(1, r.OutOfMemory())]
-    assert queue.do(c.Watch(1, "t0")) == [(1, r.Watching(WATCHED_TUBES))]
+    assert queue.do(c.Watch(1, "t0")) == [(1, r.Watching(MAX_WATCHED_TUBES))]
     assert "one-more" not in queue.machine.tubes
 
 

@@ -14,9 +14,9 @@ from raftd.jobs.budget import COSTS
 from raftd.jobs.finished import MAX_EVICTIONS, FinishedJob, FinishedJobs
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import JobEventKind, State
-from raftd.jobs.policy import DEAD_LETTER_TUBES, Policy, PolicyChange
+from raftd.jobs.policy import MAX_DEAD_LETTER_CHAIN, Policy, PolicyChange
 from raftd.jobs.snapshot import dump, load
-from raftd.limits import JOBS_PER_PUT, POLICIES, REPLAY_JOBS
+from raftd.limits import MAX_JOBS_PER_PUT, MAX_POLICIES, MAX_REPLAY_JOBS
 from raftd.sim.model import Model
 from tests.jobs.test_budget import Measured
 from tests.jobs.test_machine import put
@@ -201,7 +201,7 @@ def test_cycles_of_dead_letter_tubes_are_rejected():
 def test_long_chains_of_dead_letter_tubes_are_rejected():
     chain = {
         f"tube{number}": Policy(dead_letter=f"tube{number + 1}")
-        for number in range(DEAD_LETTER_TUBES)
+        for number in range(MAX_DEAD_LETTER_CHAIN)
     }
     queue = Policies(**chain)
     assert queue.machine.policies.last_version == 1
@@ -772,13 +772,13 @@ def cleared(queue: Policies, *selection: object) -> r.Replayed:
 
 def test_a_tube_is_cleared_in_one_state():
     queue = Policies()
-    ready = [queue.put() for _ in range(2 * REPLAY_JOBS)]
+    ready = [queue.put() for _ in range(2 * MAX_REPLAY_JOBS)]
     queue.do(c.Put(1, 1, 60_000, 60_000, b"", "mail"), c.Put(1, 1, 0, 60_000, b"", "other"))
     last = queue.machine.last_id
     late = queue.put()
     first = cleared(queue, "mail", "ready", last)
-    assert first == r.Replayed(REPLAY_JOBS, 0, ready[REPLAY_JOBS - 1], False)
-    assert cleared(queue, "mail", "ready", last, first.after).done == REPLAY_JOBS
+    assert first == r.Replayed(MAX_REPLAY_JOBS, 0, ready[MAX_REPLAY_JOBS - 1], False)
+    assert cleared(queue, "mail", "ready", last, first.after).done == MAX_REPLAY_JOBS
     assert cleared(queue, "mail", "ready", last, ready[-1]) == r.Replayed(0, 0, ready[-1], True)
     assert sorted(queue.machine.jobs) == [last - 1, last, late]
     assert cleared(queue, "mail", "delayed") == r.Replayed(1, 0, last - 1, True)
@@ -792,14 +792,14 @@ def test_a_tube_is_cleared_in_one_state():
 def test_clearing_a_large_tube_is_bounded():
     queue = Policies()
     for _ in range(5):
-        queue.do(c.PutMany(1, "mail", [c.NewJob(1, 0, 10_000, b"x")] * JOBS_PER_PUT))
+        queue.do(c.PutMany(1, "mail", [c.NewJob(1, 0, 10_000, b"x")] * MAX_JOBS_PER_PUT))
     what, steps, is_done = operations.Clear("mail", "ready"), 0, False
     while not is_done:
         reply = cleared(queue, "mail", "ready", 0, what.after)
         what, is_done = msgspec.structs.replace(what, after=reply.after), reply.is_done
         steps += 1
     assert not queue.machine.jobs
-    assert steps == 5 * JOBS_PER_PUT // REPLAY_JOBS
+    assert steps == 5 * MAX_JOBS_PER_PUT // MAX_REPLAY_JOBS
     assert queue.longest <= COSTS.entry + COSTS.operation_cost(what)
 
 
@@ -871,9 +871,9 @@ def test_a_replay_skips_jobs_without_room():
 def test_steps_of_a_replay_are_limited_and_can_be_repeated():
     queue = Policies(mail=Policy(ttl_ms=1_000, on_expire="dead_letter", dead_letter="dead"))
     count = 2_000
-    for _ in range(count // JOBS_PER_PUT):
-        queue.do(c.PutMany(1, "mail", [c.NewJob(1, 0, 10_000, b"x")] * JOBS_PER_PUT))
-        queue.do(c.PutMany(1, "other", [c.NewJob(1, 0, 10_000, b"x")] * JOBS_PER_PUT))
+    for _ in range(count // MAX_JOBS_PER_PUT):
+        queue.do(c.PutMany(1, "mail", [c.NewJob(1, 0, 10_000, b"x")] * MAX_JOBS_PER_PUT))
+        queue.do(c.PutMany(1, "other", [c.NewJob(1, 0, 10_000, b"x")] * MAX_JOBS_PER_PUT))
     queue.later(1_000)
     queue.settle()
     queue.longest, after, done, steps = 0, 0, 0, 0
@@ -925,7 +925,7 @@ def test_a_tube_exists_as_long_as_it_has_a_policy():
 
 def test_the_number_of_policies_is_limited():
     queue = Policies()
-    for first in range(0, POLICIES, 1_000):
+    for first in range(0, MAX_POLICIES, 1_000):
         queue.do(
             c.SetPolicies(
                 1,
@@ -967,8 +967,8 @@ def test_many_simultaneous_events_are_processed_by_several_entries(how):
         "expire and die": Policy(ttl_ms=10_000, on_expire="dead_letter", dead_letter="dead"),
     }.get(how, Policy(max_attempts=1, dead_letter="dead"))
     queue = Policies(mail=policy)
-    many = c.PutMany(1, "mail", [c.NewJob(1, 0, 10_000, b"x")] * JOBS_PER_PUT)
-    for _ in range(count // JOBS_PER_PUT):
+    many = c.PutMany(1, "mail", [c.NewJob(1, 0, 10_000, b"x")] * MAX_JOBS_PER_PUT)
+    for _ in range(count // MAX_JOBS_PER_PUT):
         queue.do(many)
     if how.startswith("die"):
         queue.do(c.Watch(5, "mail"))
@@ -1000,7 +1000,7 @@ def test_many_simultaneous_events_are_processed_by_several_entries(how):
 def test_rejected_puts_scan_few_jobs(policy):
     queue = Policies()
     queue.do(c.PutMany(1, "mail", [c.NewJob(1, 0, 10_000, b"x")] * 740))
-    queue.do(c.PutMany(1, "mail", [c.NewJob(1, 60_000, 10_000, b"xxxxx")] * JOBS_PER_PUT))
+    queue.do(c.PutMany(1, "mail", [c.NewJob(1, 60_000, 10_000, b"xxxxx")] * MAX_JOBS_PER_PUT))
     queue.set(mail=policy)
     looked: list[int] = []
     find = policies._least_urgent_jobs
@@ -1069,7 +1069,7 @@ def test_a_restore_into_a_new_cluster_releases_all_jobs():
 def test_a_large_put_drops_a_limited_number_of_small_jobs():
     queue = Policies(mail=Policy(max_bytes=2_000, overflow="drop_oldest"))
     for _ in range(2):
-        queue.do(c.PutMany(1, "mail", [c.NewJob(1, 0, 10_000, b"x")] * JOBS_PER_PUT))
+        queue.do(c.PutMany(1, "mail", [c.NewJob(1, 0, 10_000, b"x")] * MAX_JOBS_PER_PUT))
     assert queue.put(body=bytes(1_500)) == 0
     assert queue.machine.tubes["mail"].bytes == 2_000
     assert queue.put(body=bytes(700)) > 0

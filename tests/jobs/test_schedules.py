@@ -8,7 +8,7 @@ from raftd.jobs import commands as c
 from raftd.jobs import operations
 from raftd.jobs import replies as r
 from raftd.jobs.policy import Policy
-from raftd.limits import SCHEDULES
+from raftd.limits import MAX_SCHEDULES
 from tests.jobs.test_policies import Policies
 
 JOB = operations.NewJob(7, 0, 60_000, b"hello")
@@ -194,7 +194,7 @@ def test_versions_prevent_conflicting_changes(over):
 
 def test_the_number_of_schedules_is_limited():
     queue = Schedules()
-    for number in range(SCHEDULES):
+    for number in range(MAX_SCHEDULES):
         queue.plan(f"s{number}")
     assert queue.plan("more") == r.ScheduleRefused("too-many", 0)
-    assert queue.plan("s5") == r.ScheduleSet(SCHEDULES + 1)
+    assert queue.plan("s5") == r.ScheduleSet(MAX_SCHEDULES + 1)

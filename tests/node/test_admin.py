@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftd.limits import TICK_MS
-from raftd.node.admin import ADMIN_TICKS
+from raftd.node.admin import ADMIN_TIMEOUT_TICKS
 from raftd.raft.messages import (
     AddMember,
     MemberAddress,
@@ -44,7 +44,7 @@ def test_transfer_by_disconnected_leader_receives_reply():
     cluster.partition({leader}, others)
     raft = cluster[leader].raft
     raft.step(min(others), PreVoteReply(raft.term + 1, False))  # it is no longer the leader
-    cluster.run(ADMIN_TICKS * TICK_MS + 1_000)
+    cluster.run(ADMIN_TIMEOUT_TICKS * TICK_MS + 1_000)
     assert raft.leader == 0
     assert [result.outcome for result in results] == [Outcome.UNKNOWN]
 

@@ -8,7 +8,7 @@ from raftd.jobs import commands as c
 from raftd.jobs import operations as o
 from raftd.jobs import replies as r
 from raftd.jobs.policy import Policy, PolicyChange
-from raftd.limits import FRAME_BYTES, Limits
+from raftd.limits import MAX_FRAME_BYTES, Limits
 from raftd.node.session import size_of
 from tests.node.test_loop import Client, follower, started
 
@@ -41,7 +41,7 @@ def test_size_includes_the_data_of_the_command(command):
 
 
 def test_unique_jobs_that_exceed_a_frame_are_split_into_batches():
-    count = FRAME_BYTES // len(JOB.body) + 10
+    count = MAX_FRAME_BYTES // len(JOB.body) + 10
     assert put_unique_jobs(started(), count) == [r.InsertedMany] * count
 
 

@@ -7,7 +7,7 @@ import re
 import pytest
 
 from raftd.jobs import commands as c
-from raftd.limits import CLOCK_DIFFERENCE_MS
+from raftd.limits import MAX_CLOCK_SKEW_MS
 from raftd.node.wall_clock import READINGS_INTERVAL_MS, BootClock, MachineClocks
 from raftd.sim.cluster import SimCluster
 from raftd.storage.vote import ClockReadings
@@ -71,7 +71,7 @@ def test_clock_behind_at_boot_does_not_expire_jobs_after_next_restart(count, wit
     assert machines.run(5_000, lambda: bool(client.results))
     machines.set_clocks(0)
     machines.run(1_000)
-    assert abs(machines.restart(2_000, with_machine=with_machine)) <= CLOCK_DIFFERENCE_MS
+    assert abs(machines.restart(2_000, with_machine=with_machine)) <= MAX_CLOCK_SKEW_MS
     machines.run(1_000)
     assert not machines[machines.leader].machine.default.ready
 
@@ -81,7 +81,7 @@ def test_clock_change_while_process_is_down_is_ignored(ahead_ms):
     machines = Machines(1)
     machines.begin()
     machines.set_clocks(ahead_ms)
-    assert abs(machines.restart(10_000)) <= CLOCK_DIFFERENCE_MS
+    assert abs(machines.restart(10_000)) <= MAX_CLOCK_SKEW_MS
     [line] = [line for line in machines.lines if "disagree" in line]
     by_system, by_boot = map(float, re.findall(r"(-?[\d.]+) s ", line))
     assert abs(by_boot - 10) <= 1
@@ -91,7 +91,7 @@ def test_clock_change_while_process_is_down_is_ignored(ahead_ms):
 def test_log_time_follows_wall_clock_after_machine_restart():
     machines = Machines(1)
     machines.begin()
-    assert abs(machines.restart(HOUR_MS, with_machine=True)) <= CLOCK_DIFFERENCE_MS
+    assert abs(machines.restart(HOUR_MS, with_machine=True)) <= MAX_CLOCK_SKEW_MS
     assert any("durations advance by 3600." in line for line in machines.lines)
 
 
@@ -112,7 +112,7 @@ def test_one_wrong_clock_of_three_has_no_effect(wrong_ms):
     machines = Machines(3)
     machines.begin()
     machines.ahead_ms[2] = wrong_ms
-    assert abs(machines.restart(HOUR_MS, with_machine=True)) <= CLOCK_DIFFERENCE_MS
+    assert abs(machines.restart(HOUR_MS, with_machine=True)) <= MAX_CLOCK_SKEW_MS
 
 
 def test_log_time_does_not_decrease_after_orderly_stop():

@@ -18,7 +18,7 @@ from raftd.jobs.budget import ABANDON_SESSION_STEPS, COSTS, LONG_REPLY_STEPS, St
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.snapshot import dump, load
 from raftd.limits import HEARTBEAT_MS, LIMITS, SESSION_TIMEOUT_MS, Limits
-from raftd.node.compaction import SNAPSHOT_WAITS
+from raftd.node.compaction import MAX_DEFERRED_PURGES
 from raftd.node.gateway import Gateway
 from raftd.raft.messages import (
     AddMember,
@@ -669,7 +669,7 @@ def test_log_is_kept_during_snapshot_transfer():
         lambda: (t := cluster[leader].raft.progress[away].transfer) is not None and bool(t.have),
     )
     transfer = cluster[leader].raft.progress[away].transfer
-    for _ in range(SNAPSHOT_WAITS):
+    for _ in range(MAX_DEFERRED_PURGES):
         another_generation()
         cluster.run(100)
         assert cluster[leader].raft.progress[away].transfer is transfer

@@ -8,7 +8,14 @@ from raftd.histogram import LATENCIES, Histogram, quantile
 from raftd.jobs import commands as c
 from raftd.jobs.machine import StateMachine
 from raftd.node.job_events import JobEventBuffer
-from raftd.node.series import SAMPLE_S, SAMPLED_TUBES, SPANS, TUBE_POINTS, History, TubeSeries
+from raftd.node.series import (
+    MAX_SAMPLED_TUBES,
+    SAMPLE_INTERVAL_S,
+    SAMPLES_PER_TUBE,
+    SPANS,
+    History,
+    TubeSeries,
+)
 
 
 class Queue:
@@ -48,7 +55,7 @@ def test_rates_cover_interval_between_samples():
     queue.sample()
     newest = queue.history.newest
     assert (newest["put"], newest["taken"], newest["gone"], newest["ready"]) == (
-        50 / SAMPLE_S,
+        50 / SAMPLE_INTERVAL_S,
         0,
         0,
         50,
@@ -102,14 +109,14 @@ def test_replaced_state_does_not_count_as_traffic():
 
 def test_long_span_has_mean_rates_and_maximum_latency():
     queue = Queue()
-    steps = SPANS[1][0] // SAMPLE_S
+    steps = SPANS[1][0] // SAMPLE_INTERVAL_S
     for step in range(steps):
         queue.put("mail", 12)
         queue.commit_s.observe(0.001 if step else 0.5)
         queue.sample()
     finest, hours, day = queue.history.series
     assert len(finest.points("put")) == steps
-    assert hours.points("put") == [12 / SAMPLE_S]
+    assert hours.points("put") == [12 / SAMPLE_INTERVAL_S]
     # interpolated in the bucket from 0.2 to 0.5 s
     assert hours.points("commit_p99_s") == [0.497]
     assert day.points("put") == []
@@ -143,11 +150,11 @@ def test_old_points_of_unused_tube_do_not_reappear():
     queue.put("mail", 1)
     queue.sample()
     queue.put("mail", 3)
-    queue.sample(TUBE_POINTS + 10)
-    assert queue.history.points("mail") == [(0, 0)] * TUBE_POINTS
+    queue.sample(SAMPLES_PER_TUBE + 10)
+    assert queue.history.points("mail") == [(0, 0)] * SAMPLES_PER_TUBE
     queue.put("mail", 4)
     queue.sample()
-    assert queue.history.points("mail") == [(0, 0)] * (TUBE_POINTS - 1) + [(4, 0)]
+    assert queue.history.points("mail") == [(0, 0)] * (SAMPLES_PER_TUBE - 1) + [(4, 0)]
 
 
 def test_series_of_deleted_and_excess_tubes_are_removed(monkeypatch):
@@ -158,7 +165,7 @@ def test_series_of_deleted_and_excess_tubes_are_removed(monkeypatch):
     queue.put("c", 1)
     queue.sample()
     assert set(queue.history._tubes) == set("abc")
-    monkeypatch.setattr("raftd.node.series.SAMPLED_TUBES", 2)
+    monkeypatch.setattr("raftd.node.series.MAX_SAMPLED_TUBES", 2)
     queue.sample()
     assert set(queue.history._tubes) == {"b", "c"}
     del queue.machine.tubes["b"]
@@ -168,7 +175,7 @@ def test_series_of_deleted_and_excess_tubes_are_removed(monkeypatch):
 
 def test_busy_tube_has_series_among_many_idle_tubes(monkeypatch):
     """Idle tubes once displaced the busy ones."""
-    monkeypatch.setattr("raftd.node.series.SAMPLED_TUBES", 5)
+    monkeypatch.setattr("raftd.node.series.MAX_SAMPLED_TUBES", 5)
     queue = Queue()
     for number in range(50):
         queue.put(f"t{number}", 1)
@@ -181,9 +188,9 @@ def test_busy_tube_has_series_among_many_idle_tubes(monkeypatch):
 
 
 def test_memory_of_tube_series():
-    """The documented maximum is 1 KiB for each of SAMPLED_TUBES."""
+    """The documented maximum is 1 KiB for each of MAX_SAMPLED_TUBES."""
     queue = Queue()
     queue.put("mail", 1)
     series = TubeSeries(queue.machine.tubes["mail"], 0)
     size = series.__sizeof__() + series._added.__sizeof__() + series._removed.__sizeof__()
-    assert size * SAMPLED_TUBES < SAMPLED_TUBES << 10
+    assert size * MAX_SAMPLED_TUBES < MAX_SAMPLED_TUBES << 10

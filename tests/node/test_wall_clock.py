@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from raftd.jobs.commands import CLIENTS_LEVEL, POLICIES_LEVEL
-from raftd.limits import CLOCK_DIFFERENCE_MS, CLOCK_REPLY_TIMEOUT_MS
+from raftd.limits import CLOCK_REPLY_TIMEOUT_MS, MAX_CLOCK_SKEW_MS
 from raftd.sim.cluster import SimCluster
 from raftd.wire.peer import ClockReply, ClockRequest
 
@@ -59,9 +59,9 @@ def test_clock_difference_and_its_end_are_logged_once():
     )
     assert clocks.notes() == [f"wall clock is 2.5 s ahead of {advice}"]
     # Changes close to the limit are not logged.
-    clocks.ahead_ms[node] = CLOCK_DIFFERENCE_MS - 100
+    clocks.ahead_ms[node] = MAX_CLOCK_SKEW_MS - 100
     clocks.compare(node)
-    clocks.ahead_ms[node] = CLOCK_DIFFERENCE_MS + 100
+    clocks.ahead_ms[node] = MAX_CLOCK_SKEW_MS + 100
     clocks.compare(node)
     assert clocks.notes() == []
     clocks.ahead_ms[node] = 0

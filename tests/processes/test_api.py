@@ -13,8 +13,8 @@ from contextlib import suppress
 import pytest
 
 from raftd.bench.local import wait_for
-from raftd.limits import HTTP_BODY_BYTES
-from raftd.web.site import HTTP_ARRIVING_BYTES
+from raftd.limits import MAX_HTTP_BODY_BYTES
+from raftd.web.site import MAX_BUFFERED_BODY_BYTES
 from tests.processes.harness import ProcessCluster
 from tests.processes.test_http import get_metrics
 
@@ -210,7 +210,7 @@ def test_too_large_request_is_rejected_before_its_body_is_read(tmp_path):
         cluster.leader()
         connection = http.client.HTTPConnection(*cluster.address(1, "http"), timeout=5)
         connection.putrequest("POST", "/v1/tubes/t/jobs")
-        connection.putheader("Content-Length", str(HTTP_BODY_BYTES + 1))
+        connection.putheader("Content-Length", str(MAX_HTTP_BODY_BYTES + 1))
         connection.endheaders()
         response = connection.getresponse()
         assert (response.status, response.getheader("Content-Type")) == (
@@ -225,15 +225,15 @@ def test_total_size_of_incoming_request_bodies_is_limited(tmp_path):
         cluster.leader()
         head = (
             b"POST /v1/tubes/t/jobs HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n"
-            % HTTP_BODY_BYTES
+            % MAX_HTTP_BODY_BYTES
         )
         connections = [
             socket.create_connection(cluster.address(1, "http"), timeout=10)
-            for _ in range(HTTP_ARRIVING_BYTES // HTTP_BODY_BYTES + 4)
+            for _ in range(MAX_BUFFERED_BODY_BYTES // MAX_HTTP_BODY_BYTES + 4)
         ]
         for connection in connections:
             with suppress(OSError):  # the node refuses some of them
-                connection.sendall(head + b"x" * (HTTP_BODY_BYTES - 1))
+                connection.sendall(head + b"x" * (MAX_HTTP_BODY_BYTES - 1))
         refused = ("raftd_http_answers_total", (("status", "503"),))
         wait_for(
             lambda: get_metrics(cluster, 1).get(refused, 0) >= 4,

@@ -532,7 +532,7 @@ def _is_request_allowed(
 
 def test_permissions_of_node_requests(node):
     assert set(REQUESTS) | {w.OperationRequest} == set(w.Request.__args__)
-    assert set(client_listener.NEEDS) == set(w.Request.__args__) | {w.Unknown}
+    assert set(client_listener.REQUIRED_PERMISSIONS) == set(w.Request.__args__) | {w.Unknown}
     node.clear_tube()
     node.client.put(TUBE, "x", ttr=600)
     table = {kind.__name__: line for kind, line in REQUESTS.items()}

@@ -13,7 +13,7 @@ from raftd.node.loop import Node
 from raftd.node.series import History
 from raftd.server.stats import Counters
 from raftd.web import problems
-from raftd.web.origin import is_foreign
+from raftd.web.origin import is_cross_site
 from raftd.web.routes import Router
 from raftd.web.sessions import BrowserSessions
 from raftd.web.site import respond
@@ -103,8 +103,8 @@ class FakeCall:
         return self.headers.get(name)
 
     @property
-    def is_foreign(self) -> bool:
-        return is_foreign(self.method, self.header, ("queue.example",))
+    def is_cross_site(self) -> bool:
+        return is_cross_site(self.method, self.header, ("queue.example",))
 
     def reply_json(self, status: int, value: object, headers: dict[str, str] | None = None) -> None:
         if self.is_open:

@@ -9,11 +9,11 @@ from urllib.parse import quote
 import msgspec
 import pytest
 
-from raftd.limits import HTTP_BODY_BYTES, HTTP_REPLY_TIMEOUT_S, REPLY_BYTES
+from raftd.limits import HTTP_REPLY_TIMEOUT_S, MAX_HTTP_BODY_BYTES, MAX_REPLY_BYTES
 from raftd.raft.messages import AppendEntries
 from raftd.server.stats import Counters
 from raftd.sim.cluster import SimCluster
-from raftd.web.api import HISTORY_EVENTS
+from raftd.web.api import MAX_HISTORY_EVENTS
 from raftd.web.problems import ALIASES
 from raftd.web.v1 import OTHER_ROUTES
 from tests.node.test_loop import follower, started
@@ -450,7 +450,7 @@ def test_jobs_of_tube_are_listed_by_state_in_pages(limit):
 
 def test_list_of_reserved_jobs_ends_with_the_last_of_them(monkeypatch):
     """An empty list once had a next page, if the queue had many jobs."""
-    monkeypatch.setattr("raftd.web.api.COUNTED_JOBS", 3)
+    monkeypatch.setattr("raftd.web.api.MAX_COUNTED_JOBS", 3)
     _cluster, listener = create_listener()
     for _ in range(5):
         listener.request("POST", PUT, {"body": "x"})
@@ -683,7 +683,7 @@ def test_size_of_reserve_reply_is_limited():
     for _ in range(5):
         listener.request("POST", PUT, [{"body": "x" * 65_000} for _ in range(16)])
     first, rest = listener.reserve(count=100), listener.reserve(count=100, timeout_s=1)
-    assert len(first) == REPLY_BYTES // 65_000 + 1
+    assert len(first) == MAX_REPLY_BYTES // 65_000 + 1
     assert len(first) + len(rest) == 80
 
 
@@ -709,11 +709,11 @@ def test_long_history_has_newest_events():
     _, listener = create_listener()
     listener.request("POST", PUT, {"body": "x"})
     (job,) = listener.reserve()
-    for _ in range(HISTORY_EVENTS):
+    for _ in range(MAX_HISTORY_EVENTS):
         listener.request("POST", "/v1/jobs/1/touch", {"token": job["token"]})
     history = listener.request("GET", "/v1/jobs/1/history")[1]
     assert {event["what"] for event in history["events"]} == {"touched"}
-    assert len(history["events"]) == HISTORY_EVENTS
+    assert len(history["events"]) == MAX_HISTORY_EVENTS
     assert history["known_from"] <= history["events"][0]["entry"]
 
 
@@ -779,7 +779,7 @@ INVALID_PUTS = [
     (b"x", {"Content-Type": "application/octet-stream", "Raftd-Delay": "nan"}, "bad-request"),
     (json.dumps({"body": "x" * 65_536}).encode(), JSON, "job-too-large"),
     (
-        json.dumps([{"body": "x" * 60_000}] * (HTTP_BODY_BYTES // 60_000 + 1)).encode(),
+        json.dumps([{"body": "x" * 60_000}] * (MAX_HTTP_BODY_BYTES // 60_000 + 1)).encode(),
         JSON,
         "too-large",
     ),

@@ -12,11 +12,11 @@ from raftd.jobs.machine import StateMachine
 from raftd.jobs.rights import Login
 from raftd.limits import (
     LOGIN_FAILURE_RESET_S,
-    LOGIN_FAILURES,
     LOGIN_MAX_DELAY_S,
+    MAX_LOGIN_FAILURES,
+    MAX_PASSWORDS_PER_ADDRESS,
+    MAX_QUEUED_ADDRESSES,
     PASSWORD_TIMEOUT_S,
-    PASSWORDS_PER_ADDRESS,
-    PASSWORDS_WAITING,
 )
 from raftd.passwords import TOKEN_PREFIX, hash_password, hash_token, new_token
 from raftd.server.authentication import Authentication, Failures
@@ -24,8 +24,8 @@ from raftd.server.authentication import Authentication, Failures
 
 def test_delay_after_failed_logins_doubles():
     failures = Failures(Clock())
-    waits = [round(failures.failed("there"), 1) for _ in range(LOGIN_FAILURES + 9)]
-    assert waits == [0] * LOGIN_FAILURES + [
+    waits = [round(failures.failed("there"), 1) for _ in range(MAX_LOGIN_FAILURES + 9)]
+    assert waits == [0] * MAX_LOGIN_FAILURES + [
         0.1,
         0.2,
         0.4,
@@ -52,7 +52,7 @@ def test_successful_login_resets_delay():
     authentication = Authentication(Clock())
     waits = [
         authentication.record_result(False, "10.0.0.1", Login("token", "ann"))
-        for _ in range(LOGIN_FAILURES + 2)
+        for _ in range(MAX_LOGIN_FAILURES + 2)
     ]
     assert waits[-1] > 0
     assert authentication.record_result(True, "10.0.0.1", Login("token", "ann")) == 0
@@ -62,7 +62,7 @@ def test_successful_login_resets_delay():
 def test_successful_login_keeps_failures_of_other_users():
     """Otherwise a user could guess passwords of others and log in between guesses."""
     authentication = Authentication(Clock())
-    for number in range(LOGIN_FAILURES + 2):
+    for number in range(MAX_LOGIN_FAILURES + 2):
         authentication.record_result(False, "10.0.0.1", Login("password", f"user{number}"))
         authentication.record_result(False, "10.0.0.1", Login("password", "ann"))
         authentication.record_result(True, "10.0.0.1", Login("password", "ann"))
@@ -72,7 +72,7 @@ def test_successful_login_keeps_failures_of_other_users():
 def test_reply_to_rejected_token_arrives_before_client_times_out():
     """Otherwise a client with an expired token would retry without learning the reason."""
     authentication = Authentication(Clock())
-    for _ in range(LOGIN_FAILURES + 10):
+    for _ in range(MAX_LOGIN_FAILURES + 10):
         delay_s = authentication.record_result(False, "10.0.0.1", Login("token", "ann"))
     assert 0 < delay_s <= HELLO_S / 2
 
@@ -81,7 +81,7 @@ def test_ipv6_network_counts_as_one_address():
     authentication = Authentication(Clock())
     waits = [
         authentication.record_result(False, f"2001:db8::{number}", Login("token", ""))
-        for number in range(LOGIN_FAILURES + 2)
+        for number in range(MAX_LOGIN_FAILURES + 2)
     ]
     assert waits[-1] > 0
     assert authentication.record_result(False, "2001:db8:0:1::1", Login("token", "")) == 0
@@ -159,7 +159,9 @@ def test_passwords_of_different_addresses_are_hashed_in_turn():
     passwords = Passwords()
     for number in range(20):
         passwords.submit(f"flood{number}", "10.0.0.1")
-    assert [login for _, login in passwords.results] == [None] * (20 - 1 - PASSWORDS_PER_ADDRESS)
+    assert [login for _, login in passwords.results] == [None] * (
+        20 - 1 - MAX_PASSWORDS_PER_ADDRESS
+    )
     passwords.submit("ann", "10.0.0.2")
     order = [passwords.finish() for _ in range(3)]
     assert order.index("ann") <= 2
@@ -186,7 +188,7 @@ def test_users_who_log_in_again_do_not_wait_for_guesses():
     passwords = Passwords()
     passwords.submit("ann", "10.0.0.2")
     passwords.finish()
-    for number in range(PASSWORDS_WAITING + 1):
+    for number in range(MAX_QUEUED_ADDRESSES + 1):
         passwords.submit("guesser", f"10.1.{number >> 8}.{number & 255}")
     passwords.submit("ann", "10.0.0.2")
     assert passwords.results[-1] == ("ann", Login("password", "ann", b"digest"))
@@ -224,7 +226,7 @@ def test_guess_that_times_out_counts_as_failure():
 
 def test_failed_logins_delay_hash_of_next_password():
     passwords = Passwords()
-    for _ in range(LOGIN_FAILURES + 10):
+    for _ in range(MAX_LOGIN_FAILURES + 10):
         passwords.submit("ann", "10.0.0.1")
         passwords.clock.advance(LOGIN_MAX_DELAY_S)
         passwords.finish("10.0.0.1")
@@ -237,7 +239,7 @@ def test_failed_logins_delay_hash_of_next_password():
 
 def test_full_password_queue_drops_passwords_of_guessers_first():
     passwords = Passwords()
-    hosts = [f"10.0.{number >> 8}.{number & 255}" for number in range(PASSWORDS_WAITING + 1)]
+    hosts = [f"10.0.{number >> 8}.{number & 255}" for number in range(MAX_QUEUED_ADDRESSES + 1)]
     for host in hosts:
         passwords.record_result(False, host, Login("password", "guesser"))
         passwords.submit("guesser", host)
@@ -245,7 +247,7 @@ def test_full_password_queue_drops_passwords_of_guessers_first():
     passwords.submit("guesser", "10.9.9.9")
     passwords.submit("other", "10.9.9.8")
     assert len(passwords.results) == 2
-    assert len(passwords._passwords) == PASSWORDS_WAITING
+    assert len(passwords._passwords) == MAX_QUEUED_ADDRESSES
     passwords.finish()
     assert passwords.finish() in ("guesser", "other")
     passwords.clock.advance(PASSWORD_TIMEOUT_S + 1)
@@ -257,7 +259,7 @@ def test_full_password_queue_drops_passwords_of_guessers_first():
 def test_passwords_of_disconnected_clients_are_not_hashed():
     passwords = Passwords()
     passwords.submit("first", "10.0.0.1")
-    for _ in range(PASSWORDS_PER_ADDRESS):
+    for _ in range(MAX_PASSWORDS_PER_ADDRESS):
         passwords.submit("gone", "10.0.0.1", is_wanted=False)
     passwords.submit("ann", "10.0.0.2")
     assert [passwords.finish() for _ in range(2)] == ["first", "ann"]

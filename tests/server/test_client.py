@@ -25,8 +25,8 @@ from raftd.jobs.replies import (
     TakenOver,
     TooMany,
 )
-from raftd.limits import HELLO_FRAME_BYTES, HELLO_TIMEOUT_S, WAITING_RESERVES
-from raftd.server.client import SILENCE_S
+from raftd.limits import HELLO_TIMEOUT_S, MAX_HELLO_FRAME_BYTES, MAX_WAITING_RESERVES
+from raftd.server.client import IDLE_TIMEOUT_S
 from raftd.wire import client as w
 from raftd.wire.frames import FrameDecoder, frame
 from tests.server.harness import Listener, Listeners, decode_responses
@@ -454,7 +454,7 @@ class ClientListenerTests(SynchronousTestCase):
     def test_waiting_reserves_of_session_are_limited(self) -> None:
         client = self.client()
         responses = client.submit(
-            *[operations.Reserve(["mail"], 1, None)] * (WAITING_RESERVES + 2), ms=100
+            *[operations.Reserve(["mail"], 1, None)] * (MAX_WAITING_RESERVES + 2), ms=100
         )
         self.assertEqual([reply for _, reply in responses], [TooMany()] * 2)
         self.assertEqual(client.submit(put(b"a"), ms=60)[-1][1], InsertedMany(1, 1, False))
@@ -485,10 +485,10 @@ class ClientListenerTests(SynchronousTestCase):
     def test_silent_connection_of_session_is_closed(self) -> None:
         client = self.client()
         for _ in range(4):
-            client.listener.wait(SILENCE_S * 700)
+            client.listener.wait(IDLE_TIMEOUT_S * 700)
             client.send(w.PingRequest(1))
         self.assertFalse(client.listener.is_closed)
-        client.listener.wait(SILENCE_S * 2_000)
+        client.listener.wait(IDLE_TIMEOUT_S * 2_000)
         self.assertTrue(client.listener.is_closed)
 
     def test_invalid_hellos_are_refused(self) -> None:
@@ -496,7 +496,7 @@ class ClientListenerTests(SynchronousTestCase):
             b"put 0 0 0 0\r\n\r\n",
             frame(b"hello"),
             frame(b"raftd-client\x63"),
-            (HELLO_FRAME_BYTES + 1).to_bytes(4, "big"),
+            (MAX_HELLO_FRAME_BYTES + 1).to_bytes(4, "big"),
             w.encode_hello(w.ClientHello("another")),
             w.encode_hello(w.SessionHello("another", TOKEN)),
             w.encode_hello(w.SessionHello("sim", b"short")),

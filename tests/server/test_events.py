@@ -11,9 +11,9 @@ from raftd.server.reporter import EventReporter
 from raftd.server.stats import Counters
 from raftd.sim.cluster import SimCluster
 from raftd.web.stream import (
-    EVENT_BEAT_S,
-    EVENT_STREAMS,
+    EVENT_HEARTBEAT_S,
     EVENTS_PER_ITERATION,
+    MAX_EVENT_STREAMS,
     EventListener,
     Events,
 )
@@ -192,7 +192,7 @@ def test_slow_client_receives_gap_and_stalled_client_is_disconnected():
     assert [event for _, event, _ in stream.take_events()] == ["gap", *["job"] * 4]
     event_listener.pauseProducing()
     stream.unsent = 70_000
-    cluster.run(2 * EVENT_BEAT_S * 1_000 + 100)
+    cluster.run(2 * EVENT_HEARTBEAT_S * 1_000 + 100)
     assert stream.is_aborted
     event_listener.stopProducing()
     assert not listener.events._listeners
@@ -215,14 +215,14 @@ def test_idle_stream_has_heartbeats():
     cluster = started()
     stream = Listener(cluster, cluster.leader).listen()
     stream.written = b""
-    cluster.run(EVENT_BEAT_S * 1_000 + 100)
+    cluster.run(EVENT_HEARTBEAT_S * 1_000 + 100)
     assert stream.written == b":\n\n"
     put(cluster, b"x", tube="other")
     listener = Listener(cluster, cluster.leader)
     filtered = listener.listen("/events?tube=t")
     put(cluster, b"y", tube="other")
     assert jobs(filtered) == []
-    cluster.run(EVENT_BEAT_S * 1_000 + 100)
+    cluster.run(EVENT_HEARTBEAT_S * 1_000 + 100)
     # The id lets a client that reconnects skip the filtered events.
     assert filtered.written.startswith(b"id: ")
 
@@ -249,6 +249,6 @@ def test_event_streams_are_limited_and_require_get():
     listener = Listener(cluster, cluster.leader)
     assert listener.request(method="POST").response_headers == {"Allow": "GET, HEAD"}
     assert listener.request(method="HEAD").response == (200, None)
-    for _ in range(EVENT_STREAMS):
+    for _ in range(MAX_EVENT_STREAMS):
         listener.request()
     assert listener.request().problem_name == "too-many-streams"

@@ -10,10 +10,10 @@ from raftd.jobs.budget import COSTS, LINE_STEPS, READ_ITEM_STEPS, READ_STEPS
 from raftd.jobs.commands import SetPolicies, Settings
 from raftd.jobs.policy import Policy, PolicyChange
 from raftd.jobs.replies import PoliciesSet
-from raftd.limits import LIMITS, MAX_JOB_BYTES_CEILING, REPLY_BYTES
+from raftd.limits import LIMITS, MAX_JOB_BYTES_CEILING, MAX_REPLY_BYTES
 from raftd.node.gateway import Gateway
 from raftd.server import protocol
-from raftd.server.protocol import CONNECTION_IN_FLIGHT
+from raftd.server.protocol import MAX_PENDING_REQUESTS
 from tests.server.harness import Listener, Listeners
 
 
@@ -222,14 +222,14 @@ class LineListenerTests(SynchronousTestCase):
         self.assertEqual(self.flushLoggedErrors(), [])
 
     def test_reading_pauses_at_limit_of_commands_in_flight(self) -> None:
-        self.listener.protocol.dataReceived(b"put 0 0 9 1\r\na\r\n" * (3 * CONNECTION_IN_FLIGHT))
+        self.listener.protocol.dataReceived(b"put 0 0 9 1\r\na\r\n" * (3 * MAX_PENDING_REQUESTS))
         self.assertEqual(self.listener.transport.producerState, "paused")
         out = self.listener.wait(200)
-        self.assertEqual(out.count(b"INSERTED"), 3 * CONNECTION_IN_FLIGHT)
+        self.assertEqual(out.count(b"INSERTED"), 3 * MAX_PENDING_REQUESTS)
         self.assertEqual(self.listener.transport.producerState, "producing")
 
     def test_many_cheap_commands_take_several_loop_iterations(self) -> None:
-        count = 20 * CONNECTION_IN_FLIGHT
+        count = 20 * MAX_PENDING_REQUESTS
         self.listener.protocol.dataReceived(b"x\r\n" * count)
         self.assertEqual(self.listener.transport.producerState, "paused")
         self.assertEqual(self.listener.wait(100).count(b"UNKNOWN_COMMAND"), count)
@@ -244,7 +244,7 @@ class LineListenerTests(SynchronousTestCase):
         self.patch(
             protocol,
             "unsent",
-            lambda transport: REPLY_BYTES + self.listener.protocol.node.max_job_size + 1,
+            lambda transport: MAX_REPLY_BYTES + self.listener.protocol.node.max_job_size + 1,
         )
         self.listener.protocol.send(b"x")
         self.listener.wait(10)
@@ -432,9 +432,9 @@ class LineListenerTests(SynchronousTestCase):
         self.assertTrue(self.listener.is_closed)
 
     def test_half_closed_connection_receives_all_replies_of_long_pipeline(self) -> None:
-        self.listener.protocol.dataReceived(b"put 0 0 9 1\r\na\r\n" * (3 * CONNECTION_IN_FLIGHT))
+        self.listener.protocol.dataReceived(b"put 0 0 9 1\r\na\r\n" * (3 * MAX_PENDING_REQUESTS))
         self.listener.protocol.readConnectionLost()
-        self.assertEqual(self.listener.wait(300).count(b"INSERTED"), 3 * CONNECTION_IN_FLIGHT)
+        self.assertEqual(self.listener.wait(300).count(b"INSERTED"), 3 * MAX_PENDING_REQUESTS)
         self.assertTrue(self.listener.is_closed)
 
     def test_waiting_reserve_does_not_pause_reading(self) -> None:

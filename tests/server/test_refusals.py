@@ -17,9 +17,9 @@ from raftd.jobs.rights import Grant, Right
 from raftd.limits import (
     HELLO_TIMEOUT_S,
     LOGIN_TIMEOUT_S,
-    REFUSAL_LINES,
-    REFUSAL_LINES_S,
-    REFUSAL_SOURCES,
+    MAX_REFUSAL_LINES,
+    MAX_REFUSAL_SOURCES,
+    REFUSAL_LOG_PERIOD_S,
 )
 from raftd.passwords import hash_token
 from raftd.server.limiter import RefusalLog
@@ -34,12 +34,12 @@ def test_log_lines_are_limited_by_source_address():
     clock = Clock()
     log = RefusalLog(clock)
     with capturedLogs() as events:
-        allowed = [log.allows("10.0.0.1") for _ in range(REFUSAL_LINES + 7)]
-        assert allowed == [True] * REFUSAL_LINES + [False] * 7
+        allowed = [log.allows("10.0.0.1") for _ in range(MAX_REFUSAL_LINES + 7)]
+        assert allowed == [True] * MAX_REFUSAL_LINES + [False] * 7
         assert log.allows("10.0.0.2")
-        clock.advance(REFUSAL_LINES_S)
+        clock.advance(REFUSAL_LOG_PERIOD_S)
         assert log.allows("10.0.0.1")
-        clock.advance(REFUSAL_LINES_S)
+        clock.advance(REFUSAL_LOG_PERIOD_S)
         log.end_periods()
     assert [formatEvent(event) for event in events] == [
         "omitted 7 log lines about refused clients from 10.0.0.1"
@@ -49,10 +49,10 @@ def test_log_lines_are_limited_by_source_address():
 def test_number_of_log_lines_and_sources_is_bounded():
     log = RefusalLog(Clock())
     lines = sum(log.allows(f"10.{number >> 8}.{number & 255}.1") for number in range(5_000))
-    assert lines == REFUSAL_SOURCES + REFUSAL_LINES
+    assert lines == MAX_REFUSAL_SOURCES + MAX_REFUSAL_LINES
     log = RefusalLog(Clock())
     lines = sum(log.allows(f"2001:db8::{number}") for number in range(5_000))
-    assert lines == REFUSAL_LINES
+    assert lines == MAX_REFUSAL_LINES
 
 
 @pytest.fixture
@@ -66,11 +66,11 @@ def listeners() -> Listeners:
 
 def test_log_limit_of_address_does_not_hide_failed_logins_of_others(listeners):
     with capturedLogs() as events:
-        for _ in range(10 * REFUSAL_LINES):
+        for _ in range(10 * MAX_REFUSAL_LINES):
             listeners.line(host="10.0.0.1").send(b"put 0 0 60 1\r\nx\r\n", 0)
         listeners.line(host="10.0.0.2").send(b"auth root raftd-x\r\n")
     lines = [formatEvent(event) for event in events if event["log_level"] is LogLevel.info]
-    assert sum("10.0.0.1" in line for line in lines) == REFUSAL_LINES
+    assert sum("10.0.0.1" in line for line in lines) == MAX_REFUSAL_LINES
     assert [line for line in lines if "10.0.0.2" in line] == [
         "not authorized: an unknown user at 10.0.0.2: auth root"
     ]
@@ -137,11 +137,11 @@ def test_missing_hello_and_missing_credentials_are_counted(listeners):
 def test_peer_listener_limits_its_log_by_source_address():
     peers = PeerTransport(Clock(), Random(1))
     with capturedLogs() as events:
-        for number in range(10 * REFUSAL_LINES):
+        for number in range(10 * MAX_REFUSAL_LINES):
             peers.refused(0, IPv4Address("TCP", "10.0.0.1", 1), f"noise {number}")
         peers.refused(0, IPv4Address("TCP", "10.0.0.2", 1), "no hello")
-    assert len(events) == REFUSAL_LINES + 1
-    assert peers.refusals == {("peer", "refused"): 10 * REFUSAL_LINES + 1}
+    assert len(events) == MAX_REFUSAL_LINES + 1
+    assert peers.refusals == {("peer", "refused"): 10 * MAX_REFUSAL_LINES + 1}
 
 
 _RESERVATIONS = [(1, 1)]

@@ -19,20 +19,20 @@ from raftd.server.reporter import EventReporter
 from raftd.server.stats import Counters, own_status
 from raftd.sim.cluster import SimCluster
 from raftd.web.sessions import (
-    BROWSER_SESSIONS,
-    SESSION_S,
-    SESSIONS_PER_USER,
+    MAX_BROWSER_SESSIONS,
+    MAX_SESSIONS_PER_USER,
+    SESSION_LIFETIME_S,
     BrowserSessions,
 )
 from raftd.web.summary import (
-    STUCK_S,
-    SUMMARY_STREAMS,
-    WORKER_MS,
+    MAX_SUMMARY_STREAMS,
+    STALL_TIMEOUT_S,
+    WORKER_ACTIVE_MS,
     Summary,
     Viewer,
     count_workers,
 )
-from raftd.web.tables import ORDER_FRESH_S, TubePage, TubeTable
+from raftd.web.tables import SORT_CACHE_S, TubePage, TubeTable
 from tests.node.test_loop import Client, follower, started
 from tests.node.test_series import Queue
 from tests.server.calls import FakeCall, FakeStream
@@ -271,7 +271,7 @@ def test_clients_that_watch_tube_only_while_waiting_count_as_workers():
     assert (queue.machine.tubes["mail"].reserved, count()) == (0, 6)  # between two jobs
     queue.run(c.Watch(20, "mail"), c.Reserve(20, 0), c.Leave(20))  # over HTTP
     assert count() == 7
-    queue.machine.now_ms += WORKER_MS
+    queue.machine.now_ms += WORKER_ACTIVE_MS
     assert count() == 1
 
 
@@ -287,7 +287,7 @@ def test_paused_page_skips_summaries_and_stalled_page_is_disconnected():
     cluster.run(2_100)
     assert newest(stream)["node"]
     page.last.pauseProducing()
-    cluster.run((STUCK_S + 2) * 1_000)
+    cluster.run((STALL_TIMEOUT_S + 2) * 1_000)
     assert stream.is_aborted
 
 
@@ -302,7 +302,7 @@ def test_invalid_summary_request_is_rejected(path):
 
 def test_summary_streams_are_limited_and_require_get():
     _, page = open_page()
-    for _ in range(SUMMARY_STREAMS):
+    for _ in range(MAX_SUMMARY_STREAMS):
         page.open()
     assert page.request("/summary").problem_name == "too-many-streams"
     assert page.request("/summary", "POST").response[0] == 405
@@ -403,12 +403,12 @@ def test_order_of_tubes_is_cached(monkeypatch):
     assert names() == ["a", "default"]
     put(cluster, "default", 2)
     assert names() == ["a", "default"]  # from the cache
-    now[0] += ORDER_FRESH_S
+    now[0] += SORT_CACHE_S
     assert names() == ["default", "a"]
 
 
 def test_many_tubes_are_sorted_in_slices_and_paged(monkeypatch):
-    monkeypatch.setattr("raftd.web.tables.RUN_TUBES", 4)
+    monkeypatch.setattr("raftd.web.tables.TUBES_PER_SORT_RUN", 4)
     cluster, page = open_page()
     for number in range(11):
         put(cluster, f"t{number:02}", number % 5 + 1)
@@ -461,17 +461,17 @@ def test_browser_sessions_expire_and_are_limited():
     assert sessions.find(f"a=b; {cookie}", False) is first
     assert sessions.find(cookie, True) is None  # the cookie has another name over TLS
     assert BrowserSessions(clock, "another", 1).find(cookie, False) is None
-    for _ in range(2 * SESSIONS_PER_USER):
+    for _ in range(2 * MAX_SESSIONS_PER_USER):
         last = sessions.begin(Login("local", "bob"), "bob", False)
     assert not first.has_ended  # the limit applies to each user
     assert not last.has_ended
-    assert len(sessions._sessions) == 1 + SESSIONS_PER_USER
-    for number in range(BROWSER_SESSIONS):
+    assert len(sessions._sessions) == 1 + MAX_SESSIONS_PER_USER
+    for number in range(MAX_BROWSER_SESSIONS):
         sessions.begin(Login("local", "x"), str(number), False)
-    assert len(sessions._sessions) == BROWSER_SESSIONS
+    assert len(sessions._sessions) == MAX_BROWSER_SESSIONS
     assert last.has_ended
     newest = sessions.begin(Login("local", "ann"), "ann", False)
-    clock.advance(SESSION_S)
+    clock.advance(SESSION_LIFETIME_S)
     assert newest.has_ended
     assert sessions.find(sessions.cookie(newest, False).partition(";")[0], False) is None
 

@@ -31,7 +31,7 @@ from raftd.authority import (
     write,
 )
 from raftd.config import Tls, TlsMode
-from raftd.limits import HANDSHAKES, HELLO_TIMEOUT_S, PEER_HANDSHAKES
+from raftd.limits import HELLO_TIMEOUT_S, MAX_HANDSHAKES, MAX_PEER_HANDSHAKES
 from raftd.server.certificates import Certificates
 from raftd.server.limiter import ConnectionLimiter
 from raftd.server.tls import SecureListener, find_remote_uris
@@ -223,14 +223,14 @@ class TlsListenerTests(SynchronousTestCase):
             [listener.buildProtocol(here) is not None for _ in range(5)], [True] * 4 + [False]
         )
         self.assertTrue(transports[3].disconnecting)  # the oldest handshake made room
-        handshakes = [self.connect(peers) for _ in range(2 * PEER_HANDSHAKES)]
+        handshakes = [self.connect(peers) for _ in range(2 * MAX_PEER_HANDSHAKES)]
         self.assertIsNone(peers.buildProtocol(here))
         handshakes[0].lose()
         self.assertIsNotNone(peers.buildProtocol(here))
 
     def test_oldest_handshakes_are_closed_at_limit(self) -> None:
         listener = self.listener()
-        connections = [self.connect(listener) for _ in range(HANDSHAKES + 3)]
+        connections = [self.connect(listener) for _ in range(MAX_HANDSHAKES + 3)]
         self.assertEqual(
             [connection.disconnecting for connection in connections[:4]], [True, True, True, False]
         )

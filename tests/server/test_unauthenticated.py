@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from raftd.limits import HELLO_TIMEOUT_S, LOGIN_FAILURES
+from raftd.limits import HELLO_TIMEOUT_S, MAX_LOGIN_FAILURES
 from raftd.node.loop import Node
 from raftd.raft.outcomes import Outcome
 from raftd.wire import client as w
@@ -103,7 +103,7 @@ def test_replies_to_auth_keep_order_of_commands(listeners):
 
 
 def test_connection_with_delayed_login_failure_is_closed(listeners):
-    for _ in range(LOGIN_FAILURES + 2):
+    for _ in range(MAX_LOGIN_FAILURES + 2):
         listeners.client().send(hello("raftd-x"), 50)
     for session in (b"short", b"s" * 16, b""):
         listener = listeners.client()

@@ -112,7 +112,7 @@ class CrashPoint:
         """Return what a crash may lose: unsynced sectors, new names (-1), new file sizes (-2)."""
         found: list[Loss] = [(path, -1) for path in sorted(self.disk._removed)]
         for path, image in sorted(self.disk.files.items()):
-            if not image.named:
+            if not image.is_directory_entry_durable:
                 found.append((path, -1))
             if len(image.cached) > len(image.platter):
                 found.append((path, -2))

@@ -14,7 +14,7 @@ from raftd.errors import FrameError
 from raftd.jobs import operations
 from raftd.jobs.commands import Forward, ForwardRefused
 from raftd.jobs.replies import InsertedMany, Job, Jobs, Pushed
-from raftd.limits import FRAME_BYTES, HELLO_FRAME_BYTES
+from raftd.limits import MAX_FRAME_BYTES, MAX_HELLO_FRAME_BYTES
 from raftd.raft.messages import (
     AppendEntries,
     AppendEntriesReply,
@@ -67,7 +67,7 @@ def test_frames_received_in_random_chunks(bodies, cuts):
 
 def test_a_frame_that_exceeds_the_limit_is_refused_by_its_length():
     decoder = FrameDecoder()
-    decoder.feed((HELLO_FRAME_BYTES + 1).to_bytes(4, "big"))
+    decoder.feed((MAX_HELLO_FRAME_BYTES + 1).to_bytes(4, "big"))
     with pytest.raises(FrameError, match="exceeds the limit of 8192"):
         decoder.next_frame()
 
@@ -75,16 +75,16 @@ def test_a_frame_that_exceeds_the_limit_is_refused_by_its_length():
 def test_the_limit_is_higher_after_the_hello():
     decoder = FrameDecoder()
     decoder.greeted()
-    decoder.feed(frame(bytes(HELLO_FRAME_BYTES + 1)))
-    assert len(decoder.next_frame()) == HELLO_FRAME_BYTES + 1
-    decoder.feed((FRAME_BYTES + 1).to_bytes(4, "big"))
+    decoder.feed(frame(bytes(MAX_HELLO_FRAME_BYTES + 1)))
+    assert len(decoder.next_frame()) == MAX_HELLO_FRAME_BYTES + 1
+    decoder.feed((MAX_FRAME_BYTES + 1).to_bytes(4, "big"))
     with pytest.raises(FrameError):
         decoder.next_frame()
 
 
 def test_frames_that_exceed_the_limit_are_not_sent():
     with pytest.raises(FrameError):
-        frame(bytes(FRAME_BYTES + 1))
+        frame(bytes(MAX_FRAME_BYTES + 1))
 
 
 def test_the_decoder_reports_incomplete_frames():
