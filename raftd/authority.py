@@ -262,7 +262,7 @@ def read_key(path: Path) -> ec.EllipticCurvePrivateKey:
 
 
 def reusable_key(directory: Path, name: str) -> ec.EllipticCurvePrivateKey | None:
-    """Return the key in `name.key` if it can be used for a new certificate, or else None.
+    """Return the key in `name.key` if it can be reused, otherwise None.
 
     A key whose certificate has been revoked cannot be reused, because it may have been stolen.
     Raises RaftdError.

@@ -57,7 +57,7 @@ _DOMAIN = re.compile(r"[A-Za-z0-9_~-]{1,63}(\.[A-Za-z0-9_~-]{1,63})*")
 def _uri_prefixes(cluster: str) -> list[str]:
     """Return a cluster's URI prefixes: the current one, then the legacy one if it differs.
 
-    Go rejects certificates with a URI whose host is not a domain name, even if it is quoted. Other
+    Go rejects a certificate if a URI's host is not a domain name, even when percent-encoded. Other
     names therefore go in the path.
     """
     name = quote(cluster, safe="")

@@ -10,7 +10,7 @@ import msgspec
 #: and RecursionError for deeply nested data.
 UNDECODABLE = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
 
-#: Advice for an operator whose node does not start because its data directory is damaged.
+#: Advice shown when a damaged data directory prevents startup.
 ADVICE = "Do not restore an older copy of the directory; see docs/operations.md, Troubleshooting"
 
 

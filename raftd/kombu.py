@@ -53,7 +53,7 @@ _PRIORITY_STEP = 1_000
 _TEMPORARY_S = 600
 _PERMANENT_S = 100 * 365 * 86_400
 _TEMPORARY = ";temporary"
-#: Delivery mode of messages that can be lost.
+#: Delivery mode of transient messages.
 _TRANSIENT = 1
 #: Number of connections that share a client. Workers consume on two channels of a connection, and a
 #: client can have 16 subscriptions.
@@ -160,7 +160,7 @@ class Channel(virtual.Channel):
 
     def _put(self, queue: str, message: dict[str, Any], **options: Any) -> None:
         properties = message["properties"]
-        # kombu retries a publish with the same properties. The key prevents a second job.
+        # kombu retries a publish with the same properties. The key prevents a duplicate.
         key = properties.setdefault("raftd_key", str(uuid4()))
         if properties.get("expiration"):
             properties.setdefault("expires_at", time() + int(properties["expiration"]) / 1000)
@@ -339,7 +339,7 @@ class Channel(virtual.Channel):
             for job in jobs:
                 self._client._send(calls.deleted(job._reservation), lambda result: None)
             deleted += len(jobs)
-        # Delete delayed jobs, and ready ones that a policy does not allow to be reserved now.
+        # Delete delayed jobs and any ready jobs held back by the tube's policy.
         for state in ("ready", "delayed"):
             while (found := self._client.peek_next(tube, state)) is not None:
                 with suppress(NotFound):
@@ -378,7 +378,7 @@ class Transport(virtual.Transport):
         self._transports_sharing_client = _connections[url, number]
         self._transports_sharing_client.add(self)
         self.raftd = Client.shared(url, number)
-        # kombu tries alternate URLs only until the same timeout expires.
+        # Divide the timeout among the URLs, because kombu applies it to all attempts combined.
         self.raftd.connect((self.client.connect_timeout or 10) / max(1, len(self.client.alt)))
         self._session = self.raftd.session
         self._loop: Any = None

@@ -2,7 +2,7 @@
 
 Limits that only one module uses are defined in that module. Settings for operators are defined in
 `config.py`. The constants are the same in all processes. The fields of `Limits` are passed to
-constructors, so that tests and the simulator can use lower limits, which short runs can reach.
+constructors, so that tests and the simulator can reach the limits in short runs.
 """
 
 import msgspec
@@ -250,8 +250,8 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True):
     #: Distance in bytes between the indexed positions of a log segment. Reading entries for a
     #: follower starts at such a position.
     log_mark_bytes: int = 64 << 10
-    #: Size in bytes of the applied entries that are kept in memory. The actual size can be twice as
-    #: large. Followers that keep up with the leader do not cause disk reads.
+    #: Target size in bytes of the applied entry cache, which can grow to twice this size. Followers
+    #: that keep up with the leader do not cause disk reads.
     log_memory_bytes: int = 16 << 20
     #: Size of a snapshot piece in bytes, or of one job if that is larger. A piece is loaded in one
     #: loop iteration.
@@ -286,8 +286,8 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True):
     apply_entries: int = 512
 
     # the gateway
-    #: Maximum number of unapplied batches of a gateway. With one batch, the measured throughput is
-    #: a third lower. More than four batches do not increase it.
+    #: Maximum number of unapplied batches per gateway. A limit of 1 reduces throughput by a third;
+    #: values above 4 do not improve it.
     gateway_in_flight: int = 4
     #: Bytes of unapplied commands at which a gateway starts rejecting puts.
     gateway_bytes: int = 64 << 20
@@ -297,15 +297,15 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True):
 
     # a loop iteration of the node: about ten milliseconds in total, a fifth of the heartbeat
     # interval
-    #: Budgets for entries, reads and replies in a loop iteration, in steps (`jobs/budget.py`). An
-    #: entry, a read or a reply that starts within its budget is finished.
+    #: Budgets for entries, reads and replies in a loop iteration, in steps (`jobs/budget.py`). Work
+    #: that starts within its budget runs to completion.
     apply_steps: int = 50_000
     reads_steps: int = 25_000
     reply_steps: int = 25_000
 
     # clients
     #: Seconds without progress after which a client that does not read its replies is disconnected.
-    #: Its reservations end.
+    #: Its jobs are released.
     no_progress_s: float = 10.0
 
 

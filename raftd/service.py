@@ -572,7 +572,7 @@ class RaftdService(service.MultiService):
             keys = self._find_changes()
         except ConfigError as error:
             self._log.error(
-                "SIGHUP: invalid configuration file; the node continues as before: {error}",
+                "SIGHUP: invalid configuration file; keeping the current settings: {error}",
                 error=str(error),
             )
             return

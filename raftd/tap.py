@@ -217,7 +217,7 @@ class CannotStart(Exception):
 
 
 def makeService(options: Options) -> Any:
-    """Create the service of a node.
+    """Create the Twisted service for a node.
 
     Most modules are imported here, so that `twistd --help` is fast.
     """

@@ -117,7 +117,7 @@ def _construct_mapping(node: Any, known: dict[Any, object], line: int) -> dict[s
 
 
 def fit(value: object, kind: Any) -> object:
-    """Convert each `UnquotedScalar` in `value` to the type of its field in `kind`, a msgspec type."""
+    """Convert each `UnquotedScalar` in `value` to its field's type in `kind`, a msgspec type."""
     return _convert_to_type(value, inspect.type_info(kind))
 
 

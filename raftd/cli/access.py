@@ -482,7 +482,7 @@ def token_create(
 ) -> None:
     """Create a token for USER and print it. It cannot be shown again: the cluster stores a hash.
 
-    NAME is the name of the new token.  [default: first]
+    The token's NAME defaults to "first".
     """
     from raftd.jobs.rights import AddToken
     from raftd.passwords import hash_token, new_token
@@ -503,7 +503,7 @@ def token_create(
 def token_revoke(user: str, name: str, force: bool, url: str | None, timeout: float) -> None:
     """Revoke the token NAME of USER. Connections that use it are logged out.
 
-    NAME is the name of the token.  [default: first]
+    NAME defaults to "first".
     """
     from raftd.jobs.rights import RemoveToken
 

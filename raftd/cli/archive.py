@@ -220,7 +220,7 @@ def restore(
     _check_feature_level(machine)
     try:
         machine.close_all_sessions()
-    except (KeyError, IndexError):  # the checksums are valid, but the state is impossible
+    except (KeyError, IndexError):  # the checksums are valid, but the state is inconsistent
         raise CommandRefused(
             f"{path} is not a valid backup: its contents are inconsistent. Nothing was changed"
         ) from None

@@ -77,7 +77,7 @@ def read_secret(option: str, path: str) -> bytes:
 
 
 def read_secret_file(option: str, path: str) -> bytes:
-    """Return the start of a file, with at least its first line. Raises CommandRefused.
+    """Read at least the first line of a file. Raises CommandRefused.
 
     `path` is the value of the option `option`. It may be the secret itself instead of a file name,
     so the error message contains it only if the file exists.

@@ -72,10 +72,10 @@ class Demo:
         try:
             keep = not self._run(directory)
             if keep:
-                self._print(f"the files of the nodes are in {directory}")
+                self._print(f"the node data is in {directory}")
             return not keep
         except (TimeoutError, LocalError) as error:
-            raise LocalError(f"{error}\nThe files of the nodes are in {directory}") from None
+            raise LocalError(f"{error}\nThe node data is in {directory}") from None
         except (OSError, SystemExit):
             keep = False
             raise
@@ -99,7 +99,7 @@ class Demo:
             self._load.start()
             for _ in range(KILLS):
                 self._kill_leader()
-            self._print("producers have stopped; workers empty the queue")
+            self._print("producers have stopped; draining the queue")
             self._load.finish_putting()
             self._wait_for(self._is_empty, "an empty queue on every node")
             self._load.finish()
@@ -108,7 +108,7 @@ class Demo:
         return self._print_result()
 
     def _count_vanished(self) -> int:
-        """Return the number of jobs that disappeared although no worker deleted them.
+        """Return the number of jobs that disappeared without being deleted.
 
         The cluster counts deletes. A worker whose node was killed may not know whether its delete
         succeeded.

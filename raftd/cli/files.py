@@ -251,7 +251,7 @@ def _warn(text: str) -> None:
 
 
 def _twistd_options(config: str | None, node: int, data: str | None) -> str:
-    """Return the options of `twistd raftd` that start the node."""
+    """Return the `twistd raftd` options that start the node."""
     parts = [f"--config {config} --node {node}"] if config is not None else []
     return " ".join([*parts, *([f"--data {data}"] if data is not None else [])])
 

@@ -106,7 +106,7 @@ class LineClient:
         return self._addresses[0]
 
     def send(self, command: bytes, body: bytes | None = None) -> None:
-        """Send a command, and the body of a put.
+        """Send a command, followed by `body` if given.
 
         Raises NotConnected, or any exception raised by `on_reply`.
         """

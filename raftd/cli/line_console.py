@@ -95,7 +95,7 @@ def put_command(words: list[bytes], body: bytes) -> bytes:
 
 
 def _is_valid_put(words: list[bytes]) -> bool:
-    """Return whether a node accepts this put, with a size added if `words` has none.
+    """Return whether the put is valid, allowing the size to be omitted.
 
     If a node rejected the command, it would interpret the body as the next command.
     """

@@ -54,7 +54,7 @@ Print = Callable[[str], None]
 
 
 class Filter(NamedTuple):
-    """A selection of entries, and of the commands in them. None selects all."""
+    """A filter for entries and their commands. None matches everything."""
 
     first: int = 0
     last: int | None = None
@@ -81,7 +81,7 @@ class Filter(NamedTuple):
 
 
 def find_jobs(command: c.Command) -> list[int]:
-    """Return the ids of the jobs in the arguments of a command."""
+    """Return the job ids that a command refers to."""
     if not isinstance(command, _Wrapper):
         return [command.id] if hasattr(command, "id") else []
     if not isinstance(command.what, operations.JobsOperation):
@@ -90,7 +90,7 @@ def find_jobs(command: c.Command) -> list[int]:
 
 
 def _find_tubes(command: c.Command | operations.Operation) -> set[str]:
-    """Return the names of the tubes in the arguments of a command."""
+    """Return the tube names that a command refers to."""
     if isinstance(command, _Wrapper):
         return _find_tubes(command.what)
     match command:
@@ -253,7 +253,7 @@ def show(fs: FileSystem, directory: str, console: Console) -> bool:
 def _build_overview(fs: FileSystem, directory: str) -> tuple[bool, RenderableType]:
     identity, problems = find_identity(fs, directory)
     if identity is None:
-        text = f"{directory} is not a usable data directory of a node: {'; '.join(problems)}"
+        text = f"{directory} is not a valid data directory: {'; '.join(problems)}"
         return False, Text(text, style="red")
     header = Text(
         f"node {identity.node} of cluster {identity.cluster!r}, "

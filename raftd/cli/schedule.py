@@ -172,7 +172,7 @@ def show(name: str, as_json: bool, url: str | None, timeout: float) -> None:
 @click.argument("name")
 @cluster_options(15.0)
 def pause(name: str, url: str | None, timeout: float) -> None:
-    """Pause the schedule NAME: it puts no jobs until you resume it."""
+    """Pause the schedule NAME. No jobs are created until you resume it."""
     with handle_errors(), connect(url, timeout) as client:
         client.pause_schedule(name)
 
@@ -190,7 +190,7 @@ def resume(name: str, url: str | None, timeout: float) -> None:
 @click.argument("name")
 @cluster_options(15.0)
 def run(name: str, url: str | None, timeout: float) -> None:
-    """Put the job of the schedule NAME immediately, and print its id."""
+    """Run the schedule NAME immediately, and print the job id."""
     with handle_errors(), connect(url, timeout) as client:
         click.echo(client.run_schedule(name))
 

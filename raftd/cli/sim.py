@@ -66,7 +66,7 @@ def find_detecting_seed(mutant: str, max_seeds: int) -> tuple[int, Outcome | Non
 
 
 def run_seeds(start: int, count: int, jobs: int, console: Console) -> bool:
-    """Run seeds in `jobs` processes. Return whether no invariant was violated."""
+    """Run seeds in `jobs` processes. Return whether all invariants held."""
     start_s = time.monotonic()
     outcomes = []
     for outcome in _with_progress(
@@ -195,8 +195,8 @@ def replay(
     """Run a plan, and print its options and the hash of its trace.
 
     With `with_trace`, print each event. With `is_minimised`, find the smallest part of a failing
-    plan that still fails, print it, and write it to `save`. Return whether no invariant was
-    violated. Raises OSError.
+    plan that still fails, print it, and write it to `save`. Return whether all invariants held.
+    Raises OSError.
     """
     options, events = plan.options, plan.events
     run = SeedRun(options, events, keep_trace=with_trace)
@@ -241,7 +241,7 @@ def _minimise(
     return smallest
 
 
-#: Mutants that seeds must detect. Tests detect the others.
+#: Mutants that the simulator must detect. Tests cover the rest.
 SEED_MUTANTS = [name for name in mutants.MUTANTS if name not in mutants.BY_TESTS]
 #: Marks a violation caused by an outdated mutant, whose method signature no longer matches.
 _OUTDATED = "TypeError("

@@ -1,4 +1,4 @@
-"""`raftd status`: the status of each node, as the node reports it."""
+"""`raftd status`: the status reported by each node."""
 
 from __future__ import annotations
 
@@ -337,7 +337,7 @@ def as_fields(addresses: list[HostPort], results: list[StatusResult]) -> list[di
 
 
 def _fields(status: Status) -> dict[str, object]:
-    """Return the fields of a status, with aliases, and with names for the items of its arrays."""
+    """Return the status fields, including aliases and named array items."""
     return {
         **with_aliases(msgspec.structs.asdict(status), {"space_is_scarce": "room_is_scarce"}),
         "cluster_id": status.cluster_id.hex(),

@@ -314,7 +314,7 @@ def check(config: str, warn: int) -> None:
         if loaded.tls.crl is None:
             click.echo("`tls` has no `crl`: nodes accept revoked certificates")
         else:
-            with suppress(RaftdError):  # an invalid list has been reported for each node
+            with suppress(RaftdError):  # already reported for each node
                 revocations = Revocations(read_crls(loaded.tls.crl))
         own = {Path(loaded.tls.of(node).certificate) for node in nodes}
         for path, certificate in find_certificates(Path(loaded.tls.ca).parent):

@@ -147,7 +147,8 @@ def _run(options: Any, name: str | None, command: str | None) -> int:
         stream=sys.stderr,
         format="%(asctime)s %(name)s[%(process)d]: %(message)s",
     )
-    # The function can be an object with an asynchronous `__call__`. B004 is about `callable()`.
+    # The function can be an object with an asynchronous `__call__`. B004 does not apply: this is
+    # not a test for callability.
     if iscoroutinefunction(function) or iscoroutinefunction(getattr(function, "__call__", None)):  # noqa: B004
         with asyncio.Runner() as runner:
             status = runner.run(Tasks(options, function).run())

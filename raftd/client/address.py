@@ -28,7 +28,7 @@ def url_or_default(url: str | None) -> str:
 def parse_addresses(url: str | None) -> list[HostPort]:
     """Return the client listeners in `url`, or in the default URL if it is None.
 
-    A host without a port uses the next port in the list. Raises ValueError.
+    A host without a port uses the port of the next host that specifies one. Raises ValueError.
 
     >>> parse_addresses("raftd://a,b:1,c:2")
     [('a', 1), ('b', 1), ('c', 2)]

@@ -58,9 +58,7 @@ def tubes(names: Iterable[str | Iterable[str]]) -> list[str]:
     found: list[str] = []
     for name in names or ("default",):
         if isinstance(name, int | float):
-            raise Refused(
-                f"tubes: must be names, not {name!r}; for a timeout, use timeout={name!r}"
-            )
+            raise Refused(f"tubes: must be strings, not {name!r}; did you mean timeout={name!r}?")
         if isinstance(name, list | tuple | set | frozenset):
             found += [text("tubes", part) for part in name]
         else:

@@ -225,7 +225,7 @@ class AsyncDriver(Driver):
 
 
 def _reason(error: Exception) -> str:
-    """Return the reason why a connection failed, without the address that asyncio adds."""
+    """Describe a connection failure, without the address that asyncio adds."""
     is_plain = isinstance(error, OSError) and error.errno and type(error).__module__ != "ssl"
     return os.strerror(error.errno) if is_plain else why(error) or "timed out"  # type: ignore[attr-defined]
 

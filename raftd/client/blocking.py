@@ -71,7 +71,7 @@ class Job(JobView):
         return self._client._is_held(self._reservation)
 
     def on_lost(self, call: Callable[[], object]) -> None:
-        """Call `call` once if the reservation expires. The callback must not block."""
+        """Invoke the callback once if the reservation expires. The callback must not block."""
         self._client._set_on_lost(self._reservation, call)
 
     #: Former name.
@@ -151,7 +151,7 @@ class Jobs:
         return Job(self._client, reservation) if reservation is not None else None
 
     def on_arrival(self, call: Callable[[], object]) -> None:
-        """Call `call` now, whenever a job arrives, and when the subscription or the session ends.
+        """Invoke `call` now, whenever a job arrives, and when the subscription or the session ends.
 
         Use it to wake an event loop that calls `get_nowait`. `call` must not block."""
         self._client._set_on_arrival(self._subscription, call)
@@ -454,7 +454,7 @@ class Client(ThreadDriver):
         return self._call(calls.set_schedule(name, schedule, version))
 
     def pause_schedule(self, name: str) -> None:
-        """Pause a schedule, so that it puts no jobs. Raises NotFound."""
+        """Pause a schedule so that it stops creating jobs. Raises NotFound."""
         self._call(calls.pause_schedule(name, True))
 
     def resume_schedule(self, name: str) -> None:

@@ -101,7 +101,7 @@ class Connection:
         self._send(w.encode_request(request))
         answer = self._receive(w.decode_response, self._timeout_s)
         if answer.id not in (request.id, 0):
-            raise NoReply("received a reply to another request")
+            raise NoReply("received a reply with an unexpected id")
         return answer
 
     def _send(self, data: bytes) -> None:

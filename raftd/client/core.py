@@ -98,7 +98,7 @@ class Reservation:
 
     def __init__(self, job: r.Job, now_s: float, subscription: Subscription | None) -> None:
         self.job = job
-        #: Whether the reservation ended without this client requesting it.
+        #: Whether the reservation ended unexpectedly.
         self.lost = False
         #: Whether the program has received the job. Until then, it waits in `Subscription.ready`.
         self.is_delivered = False
@@ -239,7 +239,7 @@ class Core:
         self.reservations: dict[operations.Held, Reservation] = {}
         self.is_closed = False
         self._on_cancelled: Callable[[], object] = _do_nothing
-        #: Number of times that a new connection has resumed the session.
+        #: Number of session resumptions.
         self.resumed = 0
 
     # -- the connection -----------------------------------------------------------------------
@@ -769,7 +769,8 @@ class Core:
     def cancel_call(self, done: Done, now_s: float) -> None:
         """Cancel the operation with the callback `done`.
 
-        If it has not been sent, it is removed. A reserve ends, and its jobs are released.
+        If it has not been sent, it is removed. A pending reserve is cancelled, and any jobs it
+        returns are released.
         """
         for pending in [pending for pending in self._unsent if pending.done is done]:
             self._unsent.remove(pending)

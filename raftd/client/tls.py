@@ -186,7 +186,7 @@ class SecureSocket:
 
 
 def why(error: BaseException) -> str:
-    """Return the reason why a connection failed, without OpenSSL error codes.
+    """Describe a connection failure, without OpenSSL error codes.
 
     >>> why(OSError(1, "[SSL: VERIFY_FAILED] certificate has expired (_ssl.c:1000)"))
     'certificate has expired'

@@ -258,7 +258,7 @@ def secure(files: TlsFiles) -> Callable[[Any, str], Any]:
                 raise ValueError("the file has no certificate")
             trusted = ssl.trustRootFromCertificates(authorities)
         if files.certificate is not None:
-            # ssl.PrivateCertificate passes pyOpenSSL objects, a usage that is deprecated.
+            # Avoid ssl.PrivateCertificate, which uses a deprecated pyOpenSSL API.
             certificate = load_pem_x509_certificate(read(files.certificate))
             key = load_pem_private_key(read(files.key or files.certificate), None)
             if key.public_key() != certificate.public_key():
@@ -284,7 +284,7 @@ def secure(files: TlsFiles) -> Callable[[Any, str], Any]:
 
 
 def _describe_failure(reason: Failure) -> str:
-    """Return the reason why a connection was lost, without OpenSSL error codes."""
+    """Describe a lost connection, without OpenSSL error codes."""
     error: Any = reason.value
     parts = error.args[0] if type(error).__module__.startswith("OpenSSL") and error.args else None
     return (

@@ -22,7 +22,7 @@ def without_secrets(url: str) -> str:
 
 
 def describe_file(parameter: str, path: str) -> str:
-    """Return the name of a secret file for an error message.
+    """Return a credentials file name that is safe to show in an error message.
 
     The user may have specified the secret itself instead of a file name, so the name is shown only
     if the file exists.

@@ -139,7 +139,7 @@ class Leave(_Command, frozen=True, tag=18):
 
 
 class Undeclare(_Command, frozen=True, tag=19):
-    """Remove the declaration of a tube. Fails if the tube has jobs."""
+    """Undeclare a tube. Fails if the tube has jobs."""
 
     tube: str
 

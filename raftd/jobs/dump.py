@@ -101,7 +101,7 @@ def _dump_jobs(queue: Queue, piece_bytes: int) -> Iterator[p.Piece]:
     for id in sorted(queue.jobs):
         job = queue.jobs[id]
         _, tube, *row = msgspec.structs.astuple(job)
-        # The field has no meaning, or is a position that differs between nodes.
+        # The field is unused, or is a position that differs between nodes.
         if not job.has_deadline:
             row[_DEADLINE] = job.burial_number if job.state is State.BURIED else 0
         rows.append((id, numbers[tube.name], *row))

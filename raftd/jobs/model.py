@@ -386,7 +386,7 @@ class ClientSession(AnySession):
         self.last_id = 0  # last applied request
         #: Replies by request id. Jobs in a reply are stored as (id, token) only.
         self.answers: OrderedDict[int, OperationReply | list[tuple[int, int]]] = OrderedDict()
-        #: Replies to reserves that had to wait.
+        #: Replies to reserves that blocked.
         self.late_replies: dict[int, list[tuple[int, int]]] = {}
         self.waits: dict[int, Wait] = {}  # by request id
         #: Per subscription, the number of in-progress jobs that have timed out since the client's
@@ -412,7 +412,7 @@ class ClientSession(AnySession):
         while answers and next(iter(answers)) < answered:
             id, kept = answers.popitem(last=False)
             if id in waiting and isinstance(kept, list):
-                #: The reserve did not have to wait, but the client does not know that.
+                #: The client lists this reserve as waiting, although it never blocked.
                 self.late_replies[id] = kept
         if self.late_replies:
             for id in [id for id in self.late_replies if id < answered and id not in waiting]:

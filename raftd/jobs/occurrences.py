@@ -90,7 +90,7 @@ def run(queue: Queue, session: AnySession, operation: o.RunSchedule) -> r.Schedu
 
 
 def _put(queue: Queue, schedule: Schedule) -> bool:
-    """Put a schedule's job. Return False if the tube or the disks are full."""
+    """Put a schedule's job. Return False if the tube is full or disk space is low."""
     plan, tube = schedule.plan, queue.tube(schedule.plan.tube)
     if queue.space_is_scarce or not policies.make_room(queue, tube, 1, len(plan.job.body)):
         queue.drop_if_unused(tube)

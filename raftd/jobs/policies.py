@@ -65,7 +65,7 @@ def apply_changes(queue: Queue, changes: list[PolicyChange]) -> r.PoliciesSet | 
 
 
 def resume_tube(queue: Queue, tube: Tube) -> None:
-    """Resume a rate-limited tube: its bucket has a token."""
+    """Resume a rate-limited tube once a token is available."""
     reservations.clear_rate_limit(queue, tube)
     reservations.dispatch(queue, tube)
 
@@ -200,7 +200,7 @@ def _report_event(queue: Queue, job: Job, event: JobEventKind, session: SessionK
 def ttl_expired(queue: Queue, job: Job) -> None:
     """Expire `job` if it is ready or delayed.
 
-    A reserved job stays with its worker and expires when it is requeued. A buried job stays buried.
+    A reserved job expires only when it is requeued. A buried job stays buried.
     """
     record, policy = queue.policies.policy_records[job.id], job.tube.policy
     queue.timers.remove((record.expires_ms, Kind.EXPIRE, job.id))

@@ -222,7 +222,7 @@ class Loader:
                 self._load_watching(session, piece)
             case p.Reservations():
                 if self._session is None:
-                    raise KeyError("no session")
+                    raise KeyError("reservation record has no preceding session record")
                 self._load_reservations(self._session, piece.reserved)
             case p.Closing() | p.Ended():
                 session = self._add_closing_session(piece.key, 0)

@@ -103,7 +103,7 @@ def leave_queues(wait: Wait) -> None:
 
 
 def suspend(queue: Queue, session: ClientSession) -> None:
-    """Suspend the waits of a session that has lost its connection."""
+    """Suspend a disconnected session's pending reserves and subscriptions."""
     queue.steps += session.watching * queue.costs.tube
     for wait in session.waits.values():
         if not wait.is_suspended:

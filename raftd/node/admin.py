@@ -209,7 +209,7 @@ class Administration:
                 forwarded.on_result(AdminResult(Outcome.UNKNOWN, text))
 
     def _poll_transfer(self) -> None:
-        """Report the result of a transfer when a leader is known, or after `ADMIN_TIMEOUT_TICKS`."""
+        """Report a transfer's result when a leader is known, or after `ADMIN_TIMEOUT_TICKS`."""
         raft = self._raft
         if self._transfer is None or raft.is_transferring:
             return

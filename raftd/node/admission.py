@@ -117,8 +117,8 @@ class Admission:
         if hello.node in peers:
             accept()
         elif not self._is_member(hello.node):
-            # The peer may be a new member. Its messages have no effect until this node learns that
-            # it is.
+            # The peer may be a new member. Its messages have no effect until its membership is
+            # known.
             if len(self._unconfirmed) >= MAX_UNKNOWN_PEERS:
                 self._unconfirmed.clear()
             self._unconfirmed[hello.node] = hello.directory_id
@@ -129,7 +129,7 @@ class Admission:
             self._store.update_identity(accept, peers={**peers, hello.node: hello.directory_id})
 
     def members_changed(self, on_stored: Callable[[], None]) -> None:
-        """Store the directory ids of new members that connected before they were known (R28)."""
+        """Store the directory ids of peers that connected before being listed as members (R28)."""
         known = self._store.identity.peers
         members = self._raft.membership.members
         new = {

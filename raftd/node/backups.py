@@ -1,4 +1,4 @@
-"""Snapshots that operators copy as backups."""
+"""Snapshots retained for backups."""
 
 from __future__ import annotations
 

@@ -37,7 +37,8 @@ SNAPSHOT_RETRY_TICKS = 1_000
 #: Ticks between snapshots while disk space is low, if any entry was applied (10 s).
 LOW_DISK_SNAPSHOT_TICKS = 1_000
 
-#: Ticks between measurements of free disk space on an idle node (0.5 s). Writes measure it, too.
+#: Ticks between measurements of free disk space on an idle node (0.5 s). Writes also trigger a
+#: measurement.
 FREE_SPACE_TICKS = 50
 
 Guarded = Callable[..., None]
@@ -126,7 +127,7 @@ class Compaction:
             return
         if self._space.is_low and not was_low:
             self._purge(newest)
-        # The log needs the remaining space more than a backup does.
+        # The log takes priority over backups for disk space.
         if (
             self._backups.drop()
             if self._space.is_low
@@ -365,12 +366,7 @@ class Compaction:
                 )
             )
         elif self._raft.begin_installation(snapshot):
-            self._on_note(
-                Note(
-                    f"received the snapshot of the state at entry {snapshot.index} "
-                    f"from node {sender}; loading it"
-                )
-            )
+            self._on_note(Note(f"loading snapshot at index {snapshot.index} from node {sender}"))
             loader = Loader(StateMachine(self._config.costs), self._config.level)
             self._load(snapshot, meta, loader, self._snapshots.received_pieces())
 

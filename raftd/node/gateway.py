@@ -401,7 +401,7 @@ class Gateway:
         )
 
     def _abandon_sessions(self) -> None:
-        """Abandon all sessions: the cluster has closed this gateway."""
+        """Abandon all sessions after the cluster closes this gateway."""
         self._abandoned.extend(self.sessions.values())
         self.sessions = {}
         self.reads = {}

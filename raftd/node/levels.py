@@ -45,7 +45,7 @@ class FeatureLevels:
         return self._levels.get(node, 0)
 
     def wait(self, level: int, on_known: Callable[[], None]) -> None:
-        """Call `on_known` when it is known whether the cluster supports `level`.
+        """Call `on_known` once cluster support for `level` has been determined.
 
         A new cluster's level stays low until all members have connected. If a member does not
         connect, `on_known` is called after `LEVEL_WAIT_TICKS`.
@@ -55,7 +55,7 @@ class FeatureLevels:
         self.poll()
 
     def poll(self) -> None:
-        """Complete the waits whose result is known. Called in each loop iteration."""
+        """Run the callbacks that are ready. Called in each loop iteration."""
         if not self._waiting:
             return
         raft, used = self._node.raft, self._node.machine.level

@@ -107,7 +107,7 @@ class Node(NodeState):
         #: Messages held until a write is durable: (write number, messages).
         self._sends_after_persist: deque[tuple[int, list[tuple[int, Message]]]] = deque()
         self._iteration_callbacks: list[Callable[[], None]] = []
-        #: Node and term of the leader that receives the commands.
+        #: Leader and term to which commands are forwarded.
         self._known_leader: tuple[int, int] | None = None
         self._reads = Reads(self, self.wake)
         self._admission = Admission(config, self.raft, store)

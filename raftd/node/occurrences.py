@@ -31,7 +31,7 @@ def _zones() -> frozenset[str]:
 
 
 def find_time_problem(plan: Plan) -> str:
-    """Return the reason why the schedule is invalid, or "" if it is valid."""
+    """Return the schedule's validation error, or "" if it is valid."""
     if [bool(plan.cron), plan.every_ms > 0, plan.at_ms > 0].count(True) != 1:
         return "cron, every_s, at: exactly one is required"
     if not plan.cron:

@@ -38,7 +38,7 @@ from raftd.storage.store import Clock
 TIMER_ENTRY_GAP_MS = 10
 
 #: Delay in milliseconds after which an occurrence counts as missed, because the cluster or its
-#: leader was unavailable. It is also the most that a schedule is delayed when the clock is set
+#: leader was unavailable. It is also the maximum schedule delay when the clock is set
 #: back, so that a small correction does not put an occurrence twice.
 MISSED_AFTER_MS = 60_000
 
@@ -222,8 +222,8 @@ class LeaderProposals:
     def _propose_gateway_closes(self, machine: StateMachine) -> None:
         """Close the gateways of nodes that were inactive for the session timeout.
 
-        Inactivity is counted in ticks, like election timeouts, because a suspended process receives
-        nothing.
+        Inactivity is measured in ticks, so time during which this process is suspended does not
+        count.
         """
         tick = self._raft.tick_count
         if self._leader_since_tick is None:
@@ -247,7 +247,7 @@ class LeaderProposals:
 
         This requires an entry, because it affects the replies to commands.
         """
-        # The last change has been applied, so another one is possible.
+        # The last change has been applied, so another can be proposed.
         self._proposed.discard(DiskSpace(machine.space_is_scarce))
         has_space = self._raft.leadership.has_space
         if has_space is not None and has_space == machine.space_is_scarce:

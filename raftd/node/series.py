@@ -125,7 +125,7 @@ def _count_jobs(tube: Tube) -> tuple[int, int]:
 
 
 class TubeSeries:
-    """Number of jobs added to and removed from a tube in each of the last `SAMPLES_PER_TUBE` samples."""
+    """Jobs added to and removed from a tube in each of the last `SAMPLES_PER_TUBE` samples."""
 
     __slots__ = ("_added", "_first", "_removed", "added_before", "removed_before", "used")
 

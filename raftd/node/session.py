@@ -200,7 +200,7 @@ class CommandQueue(ABC):
 
     def _advance(self, state: State) -> None:
         assert state in _TRANSITIONS[self.state], (
-            f"a session that is {self.state} cannot become {state}"
+            f"invalid session state transition from {self.state} to {state}"
         )
         self.state = state
 

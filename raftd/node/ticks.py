@@ -46,7 +46,7 @@ class Ticks:
     def count(self, early_ms: int = 0) -> int:
         """Set the time and count the elapsed ticks, up to the number scheduled.
 
-        The cap keeps a suspended process, which receives nothing, from counting the pause.
+        The cap excludes time during which the process was suspended.
         `early_ms` is the tolerance for early ticks. Return the monotonic time.
         """
         now_ms = self.set_time()

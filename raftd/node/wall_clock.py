@@ -108,7 +108,7 @@ class MachineClocks:
             self._log_base_ms = stored.log_ms + passed_ms - self._now_ms
             if abs(passed_ms - wall_s * 1000) > MAX_CLOCK_SKEW_MS:
                 text = (
-                    f"the clocks of this machine disagree: since the last reading, {wall_s:.1f} s "
+                    f"this machine's clocks disagree: since the last reading, {wall_s:.1f} s "
                     f"have passed according to the system clock, and {passed_ms / 1000:.1f} s "
                     "according to the boot clock, which determines delays and other durations"
                 )
@@ -228,7 +228,5 @@ class WallClock:
         # Using half the limit avoids flapping when the difference is near the limit.
         elif self._is_difference_logged and abs(ahead_ms) <= MAX_CLOCK_SKEW_MS // 2:
             self._is_difference_logged = False
-            text = (
-                f"this node's wall clock agrees again with that of node {self._leader}, the leader"
-            )
+            text = f"this node's wall clock is back in sync with node {self._leader}, the leader"
             self._on_note(Note(text))

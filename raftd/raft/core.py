@@ -310,7 +310,7 @@ class Raft(RaftState):
 
     @property
     def has_work(self) -> bool:
-        """Whether `ready` would return or do anything."""
+        """Whether `ready` has pending work."""
         output, log = self.output, self.log
         return bool(
             output.send_now

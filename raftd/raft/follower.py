@@ -74,7 +74,7 @@ class Follower:
     def acknowledge(self, leader: int, read_round: int = 0) -> None:
         """Acknowledge the highest index that is both committed and durable here.
 
-        Do nothing until the current term is durable, too.
+        Do nothing if the current term is not durable yet.
         """
         raft, log = self._raft, self._raft.log
         if raft.writes.is_hard_state_durable:

@@ -188,7 +188,7 @@ class Leadership:
             nodes = ", ".join(map(str, inactive))
             raise Refused(
                 Outcome.NO_MAJORITY_LEFT,
-                f"the remaining voters could not commit: no contact with node {nodes}",
+                f"the remaining voters would not have a quorum; unreachable nodes: {nodes}",
             )
         return self._append(configuration)
 

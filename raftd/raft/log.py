@@ -44,8 +44,8 @@ class Log:
     ) -> None:
         """`base` is the last entry of the snapshot. `entries` follow it and are already durable.
 
-        `retained_term_starts` lists the runs of entries up to `base` that are still on disk, as (first
-        index, term). `memory_bytes` is described in `Limits`.
+        `retained_term_starts` lists the runs of entries up to `base` that are still on disk, as
+        (first index, term). `memory_bytes` is described in `Limits`.
         """
         self._memory_bytes = memory_bytes
         # The term before the first entry is unknown, so the first entry counts as purged too.

@@ -42,7 +42,7 @@ class Outcome(IntEnum):
     #: The node has not replied to the leader within an election timeout.
     NOT_ACTIVE = 19
     LAST_VOTER = 20
-    #: The remaining voters could not commit.
+    #: The remaining voters would not have a quorum.
     NO_MAJORITY_LEFT = 21
     NO_SNAPSHOT = 22
     #: The client is not authenticated or lacks the permission.

@@ -61,7 +61,7 @@ class RaftState:
         self.tick_count = 0
         #: Ticks since the last contact with the leader, or on a leader since the last CheckQuorum.
         self.elapsed_ticks = 0
-        #: The current T.
+        #: The current base election timeout, T.
         self.election_ticks = config.election_ticks
         #: The index of the first entry this node appended in its latest term as leader.
         self.first_index_in_term = 0

@@ -55,7 +55,7 @@ class Connection(Protocol):
     """A connection whose client has logged in."""
 
     def login_ended(self) -> None:
-        """Abort pending requests: the login has expired or was revoked."""
+        """Abort pending requests when the login expires or is revoked."""
 
 
 class Failures:
@@ -169,7 +169,7 @@ class Authentication:
         return True
 
     def log_out(self, connection: Connection) -> None:
-        """Stop counting the connection: it is closed, or the client logs in again."""
+        """Release the connection's quota slot on disconnect or reauthentication."""
         permissions, name = self._logins.pop(connection, (None, ""))
         if permissions is None:
             return
@@ -237,8 +237,8 @@ class Authentication:
         `done` receives None if too many attempts are waiting, or if this attempt has waited too
         long. Only one password is hashed at a time, in a thread, because each hash uses 128 MiB,
         even if the user does not exist. The address with the fewest failures is served first, with
-        ties going to the newest. Failures delay the next attempt. A user who logs in again with the
-        same password does not wait (`_find_digest`).
+        ties going to the newest. Failures delay the next attempt. Repeat logins with the same
+        password bypass the queue (`_find_digest`).
         """
         if len(password.encode()) > MAX_PASSWORD_BYTES or not is_user_name(user):
             done(Login("password", "", b""))

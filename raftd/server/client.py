@@ -154,8 +154,8 @@ class ClientProtocol(ClientConnection):
         return True
 
     def _awaits_level(self, message: _Message) -> bool:
-        """Delay a request until it is known whether all nodes support it. Return whether the
-        request was delayed.
+        """Defer a request until cluster support for it has been determined. Return whether the
+        request was deferred.
 
         The nodes of a new cluster do not yet know each other's versions.
         """
@@ -299,7 +299,7 @@ class ClientProtocol(ClientConnection):
         self._refuse(_LOGIN_FAILED, Outcome.NOT_AUTHORIZED)
 
     def login_ended(self) -> None:
-        """Close the connection: its login has expired or was revoked.
+        """Close the connection when its login expires or is revoked.
 
         The session can have pending reserves and subscriptions even if no request is in flight.
         """
@@ -444,8 +444,8 @@ class ClientProtocol(ClientConnection):
         self.node.wake()
 
     def _is_allowed(self, request: w.Request | EarlyRequest | w.Unknown) -> bool:
-        """Return whether the user has the permission that `REQUIRED_PERMISSIONS` specifies. The state machine
-        checks the permissions for tubes, jobs and changes."""
+        """Return whether the user has the permission that `REQUIRED_PERMISSIONS` specifies. The
+        state machine checks the permissions for tubes, jobs and changes."""
         permissions = self.permissions()
         if (joining := permissions.joining) and (
             isinstance(request, w.MembersRequest)
@@ -561,7 +561,7 @@ class ClientProtocol(ClientConnection):
         id, operation, level = request.id, request.what, self.node.machine.level
         text = find_problem(operation)
         if self._client is None:
-            text = "this connection has no session; open one with the hello"
+            text = "this connection has no session; request one in the hello message"
         elif id in self._request_sizes or id in self._waiting_reserves or not 0 < id < 1 << 63:
             text = "id: must be greater than all previous ids, and at least 1"
         elif len(request.waiting) > MAX_WAITING_RESERVES:

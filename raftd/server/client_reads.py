@@ -69,7 +69,7 @@ def make_query(read: w.Read, events: JobEventBuffer, get_permissions: Permission
 
 
 def _find_required_tube(read: w.Read) -> str:
-    """Return the tube on which the request needs the read right, or ""."""
+    """Return the tube for which the request needs read permission, or ""."""
     return read.which.tube if isinstance(read, w.CountRequest) else getattr(read, "tube", "")
 
 

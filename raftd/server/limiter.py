@@ -104,7 +104,7 @@ class UnauthenticatedConnection(Protocol):
 
     @property
     def is_login_required(self) -> bool:
-        """Whether the node has users. Otherwise every connection counts as authenticated."""
+        """Whether authentication is enabled on this node."""
 
     def check_login(self) -> bool:
         """Return whether the client is authenticated now.
@@ -218,14 +218,14 @@ class ConnectionLimiter:
             self._login_check_timer = self._clock.callLater(_LOGIN_CHECK_S, self._check_logins)
 
     def logged_in(self, connection: UnauthenticatedConnection) -> None:
-        """Cancel the login timeout: the client has logged in, or the connection is closed."""
+        """Cancel the login timeout after a login or disconnect."""
         self._unauthenticated.pop(connection, None)
         if not self._unauthenticated and self._login_check_timer is not None:
             self._login_check_timer.cancel()
             self._login_check_timer = None
 
     def renew(self, connection: UnauthenticatedConnection) -> None:
-        """Restart the login timeout: the client has sent a request that requires no login."""
+        """Restart the login timeout after a request that requires no login."""
         if connection in self._unauthenticated:
             self._unauthenticated[connection] = self._clock.seconds()
             self._unauthenticated.move_to_end(connection)

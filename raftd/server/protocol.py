@@ -174,7 +174,7 @@ class ClientConnection(Protocol, ABC):
             self.node.call_at_iteration_end(self._iteration_ended)
 
     def stop_reading(self) -> None:
-        """Stop reading: the client has quit."""
+        """Stop reading after the client quits."""
         self._advance(Event.CLIENT_QUIT)
 
     def finish(self) -> None:
@@ -210,7 +210,7 @@ class ClientConnection(Protocol, ABC):
         return login is not None and self.permissions().user is not None and self.log_in(login)
 
     def login_ended(self) -> None:
-        """Log the client out: its login has expired or was revoked. Close the connection if
+        """Log the client out when its login expires or is revoked. Close the connection if
         requests are pending."""
         self.log_out()
         if self._in_flight:
@@ -315,14 +315,14 @@ class ClientConnection(Protocol, ABC):
         """Do nothing: this side is never half-closed."""
 
     def pauseProducing(self) -> None:
-        """Pause: the transport's buffer is full."""
+        """Pause while the transport's buffer is full."""
         self._output_full = True
         self.session.pause(True)
         self._watch_progress()
         self._set_reading(False)
 
     def resumeProducing(self) -> None:
-        """Resume: all data was sent."""
+        """Resume once all data is sent."""
         self._output_full = False
         self.session.pause(False)
         self.node.wake()
@@ -404,7 +404,7 @@ class ClientConnection(Protocol, ABC):
             if not self._handle_next():
                 self._set_reading(self._can_handle_next)
                 return
-        # More requests may have been received, but other connections are waiting, too.
+        # Yield to other connections, even if more requests are buffered.
         self._set_reading(False)
         self._is_queued = True
         self._limiter.wait(self)

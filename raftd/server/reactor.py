@@ -34,11 +34,11 @@ class Pauses:
         self._began = clocks()
 
     def begin(self) -> None:
-        """Start measuring: a poll has returned."""
+        """Start measuring when a poll returns."""
         self._began = self._clocks()
 
     def end(self) -> None:
-        """Stop measuring: all due timers have run."""
+        """Stop measuring after all due timers have run."""
         now, began = self._clocks(), self._began
         self.longest_s = max(self.longest_s, now[0] - began[0])
         self.longest_work_s = max(self.longest_work_s, now[1] - began[1])
@@ -56,7 +56,7 @@ class IterationReactor(EPollReactor):
         self.pauses: Pauses | None = None
 
     def call_soon(self, call: Callable[..., object], *arguments: object) -> None:
-        """Call a function when no socket is readable, or after MAX_POLLS or MAX_POLLS_S.
+        """Call a function once no socket is readable, waiting at most MAX_POLLS or MAX_POLLS_S.
 
         After a reply, clients send their next commands in quick succession. Waiting for all of
         these commands costs little more than handling the first. Functions scheduled from a

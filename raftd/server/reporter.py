@@ -59,7 +59,7 @@ class EventReporter:
         elif change.leader:
             text = f"node {change.leader} is the leader in term {term}"
         else:
-            text = f"this node is a follower in term {term} and knows no leader: {reason}"
+            text = f"this node is a follower in term {term} with no known leader: {reason}"
         self._report(
             "role", text, role=change.role.value, term=term, leader=change.leader, reason=reason
         )

@@ -105,7 +105,7 @@ def remove_stale_socket(path: str) -> str | None:
 
 
 def tune(transport: Any) -> None:
-    """Send small packets immediately, and detect clients that have disappeared."""
+    """Send small packets immediately, and detect dead clients."""
     if hasattr(transport, "setTcpNoDelay"):
         transport.setTcpNoDelay(True)
     if hasattr(transport, "setTcpKeepAlive"):
@@ -113,7 +113,7 @@ def tune(transport: Any) -> None:
 
 
 def tune_peer(transport: Any) -> None:
-    """Configure the socket of a peer. Peers that disappear are also detected while data is in
+    """Configure a peer socket. Dead peers are detected even while data is in
     flight."""
     tune(transport)
     if hasattr(transport, "setTcpKeepAlive") and hasattr(socket, "TCP_USER_TIMEOUT"):

@@ -82,7 +82,7 @@ class _TlsFactory(TLSMemoryBIOFactory):
 
 @implementer(interfaces.IHandshakeListener)
 class _ServerHandshake(Protocol):
-    """The protocol of a connection until the TLS handshake is complete."""
+    """The protocol used during the TLS handshake."""
 
     transport: Any
 

@@ -517,12 +517,12 @@ class Checks:
                 record.matches[peer] = match
                 if before is not None and match[2] < before[2] and match[:2] == before[:2]:
                     raise Violation(
-                        f"R12: match index of node {peer} on node {node} decreases "
+                        f"R12: node {node}: match index for peer {peer} decreased "
                         f"from {before[2]} to {match[2]}"
                     )
             if match[2] >= progress.next_index:
                 raise Violation(
-                    f"R12: next index of node {peer} on node {node} is {progress.next_index}, "
+                    f"R12: node {node}: next index for peer {peer} is {progress.next_index}, "
                     f"not above match index {match[2]}"
                 )
         now = (raft.term, raft.tick_count, configurations[-1].entry_index)
@@ -680,7 +680,7 @@ class Checks:
         _require(
             node.voted.setdefault(term, candidate) == candidate,
             "I2",
-            f"node {voter} votes for two nodes in term {term}",
+            f"node {voter} voted for two nodes in term {term}",
         )
         self._check_vote_file(voter, term, candidate)
         # A later durable term also suffices, because it prevents another vote in this term.
@@ -688,7 +688,7 @@ class Checks:
         _require(
             durable,
             "I8",
-            f"node {voter} votes for node {candidate} in term {term} before the vote is durable",
+            f"node {voter} voted for node {candidate} in term {term} before the vote is durable",
         )
 
     def _check_vote_file(self, voter: int, term: int, candidate: int) -> None:
@@ -699,7 +699,8 @@ class Checks:
         _require(
             holds,
             "I8",
-            f"node {voter} votes for node {candidate} in term {term}, but {remaining} is on disk",
+            f"node {voter} voted for node {candidate} in term {term}, "
+            f"but its vote file contains {remaining}",
         )
 
     def _check_log_file(self, process: Process, index: int) -> None:

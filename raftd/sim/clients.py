@@ -410,7 +410,7 @@ class SimClient:
             if not connection.process.alive:
                 return
             if connection.is_closed:
-                raise Violation(f"a reply on a closed connection: {call}")
+                raise Violation(f"received a reply on a closed connection: {call}")
             if connection is not self._connection:
                 return  # the connection is closed
             if self.pending[:1] != [call]:

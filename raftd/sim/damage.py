@@ -1,4 +1,4 @@
-"""Track disk damage during a run and the failures that it can justify."""
+"""Track disk damage during a run and the failures that it explains."""
 
 from __future__ import annotations
 

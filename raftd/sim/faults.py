@@ -213,7 +213,7 @@ class Faults:
 
         def result_received(result: AdminResult) -> None:
             sim.count_event("remove: done" if result.is_done else "remove: refused or unknown")
-            sim.note(f"node {node} is removed: {result}")
+            sim.note(f"removal of node {node}: {result}")
 
         contacted.call_soon(contacted.node.administer, RemoveMember(node), result_received)
         return True

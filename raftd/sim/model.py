@@ -271,7 +271,7 @@ class Model:
             case "stats-tube":
                 return self._stats_tube(args[0], now_ms) if args[0] in self.tubes() else None
             case _:
-                raise ValueError(f"no model of {query_fields}")
+                raise ValueError(f"query not supported by the model: {query_fields}")
         return found["body"] if found is not None else None
 
     @staticmethod

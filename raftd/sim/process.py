@@ -364,7 +364,7 @@ class Process:
         )
 
     def was_removed(self) -> None:
-        self.log("it was removed from the cluster")
+        self.log("removed from the cluster")
         self.world.was_removed(self)
 
     def gateway_closed(self, incarnation: int) -> None:

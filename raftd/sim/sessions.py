@@ -250,7 +250,7 @@ class SimSession:
         """Reset the connection state."""
         if self._connection is not None:
             self._connection = None
-            self.core.lost(self._now_s, "the connection is lost")
+            self.core.lost(self._now_s, "connection lost")
             self.core.output()
 
     def connection_closed(self, connection: _Connection) -> None:

@@ -65,7 +65,8 @@ class FileSystem(Protocol):
         """Return the number of free bytes on the disk that contains `path`."""
 
     def open(self, path: str) -> File:
-        """Open or create a file for writing. Its name is durable after `sync_directory`."""
+        """Open or create a file for writing. Its directory entry is durable after
+        `sync_directory`."""
 
     def truncate(self, path: str, size: int) -> None:
         """Truncate a file to `size` bytes durably."""
@@ -80,7 +81,7 @@ class FileSystem(Protocol):
         """
 
     def sync_directory(self, path: str) -> None:
-        """Make the names in the directory `path` durable."""
+        """Flush the directory entries of `path` to disk."""
 
 
 class RealFile:

@@ -152,8 +152,8 @@ class Log(NamedTuple):
     """The log in a data directory.
 
     `entries` has no gaps and no replaced entries, `meta` describes the newest snapshot, and `tail`
-    is the unreadable end of the log, if any. The last entries may be uncommitted; one node's data
-    cannot reveal this.
+    is the unreadable end of the log, if any. The last entries may be uncommitted; commit status is
+    not stored.
     """
 
     identity: Identity

@@ -59,7 +59,7 @@ class RecoveredLog:
         self.base = base
         #: Entries after `base`.
         self.entries: list[Entry] = []
-        #: (first index, term) of each run of entries up to `base` that still exist.
+        #: (first index, term) for each run of retained entries at or before `base`.
         self.retained_term_starts: list[tuple[int, int]] = []
         self.last_index = 0
         self.segments = 0

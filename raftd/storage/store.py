@@ -51,9 +51,9 @@ class Clock(Protocol):
 class Opened(NamedTuple):
     """An opened data directory.
 
-    `base` is the last entry of the snapshot, and `entries` follow it. `retained_term_starts` lists the
-    runs of entries up to `base` that are still on disk, as (first index, term). `notes` describe
-    the recovery.
+    `base` is the last entry of the snapshot, and `entries` follow it. `retained_term_starts` lists
+    the runs of entries up to `base` that are still on disk, as (first index, term). `notes`
+    describe the recovery.
     """
 
     identity: Identity
@@ -80,7 +80,7 @@ def recover_log(
     recovered = log.recover(identity.first_segment, base)
     if log.number < identity.segment:
         raise CorruptionError(
-            f"{directory}/log: segment {identity.segment}, which the vote file mentions, is "
+            f"{directory}/log: segment {identity.segment}, referenced by the vote file, is "
             f"missing. The last segment is {log.number}. Nothing was changed. {ADVICE}"
         )
     last_term = recovered.entries[-1].term if recovered.entries else base.term
@@ -262,13 +262,14 @@ class Store:
                 notes.append(Note(text))
             elif is_only_voter:
                 text = (
-                    f"{removed}. Any acknowledged jobs in them are lost: no other node has a copy"
+                    f"{removed}. Any acknowledged jobs in the removed data are lost "
+                    "because no other node has a copy"
                 )
                 notes.append(Note(text, is_warning=True))
             else:
                 text = (
-                    f"{removed}. They may have been acknowledged. Until this node has caught up, "
-                    "candidates that depend on its vote need additional votes"
+                    f"{removed}. The removed entries may have been acknowledged. Until this node "
+                    "has caught up, candidates that depend on its vote need additional votes"
                 )
                 notes.append(Note(text, is_warning=True))
         self._log.sync_recovered()

@@ -34,7 +34,7 @@ class ClockReadings(msgspec.Struct, frozen=True):
 
 
 class Identity(msgspec.Struct, frozen=True):
-    """The owner of a data directory and its promises to the cluster.
+    """The identity and persistent state of a data directory.
 
     - `node`, `cluster` and `voters` come from the initial configuration. With a different one,
       majorities might not overlap with those that this node was part of.

@@ -123,11 +123,11 @@ def _queue(tube: Tube, state: str) -> Any:
 
 
 def _page_of(machine: StateMachine, tube: Tube, page: _JobPage) -> tuple[list[int], str]:
-    """Return the ids of the jobs on the page, and the start of the next page, or "" if this is the
-    last page.
+    """Return the ids of the jobs on the page, and the cursor for the next page, or "" if this is
+    the last page.
 
     Jobs are in the order in which they will leave their state. Reserved jobs are sorted by id. They
-    are not in a queue, so each call scans a limited number of all jobs, and a page can be empty
+    are not in a queue, so each call scans part of the job table, and a page can be empty
     even if more pages follow.
     """
     limit, (first, id) = page.limit, page.position
@@ -183,7 +183,7 @@ class Api(QueueApi):
         return self._view(self._node.machine, request.parts["tube"])
 
     def _view(self, machine: StateMachine, name: str, now_ms: int = 0) -> s.TubeView:
-        """Return the tube for the reply. Raises Rejected if it does not exist."""
+        """Serialize the tube. Raises Rejected if it does not exist."""
         return self._table.view(machine, _find_tube(machine, name), now_ms or machine.now_ms)
 
     @route("GET", "/v1/tubes/{tube}", Needs.READ, problems=("no-such-tube",))
@@ -423,9 +423,8 @@ class Api(QueueApi):
             found: list[s.Reservation] = []
             size, timeout_ms, is_more = 0, s.ms(options.timeout_s), True
             while is_more and len(found) < options.count and size < MAX_REPLY_BYTES:
-                # Reserve one job with a timeout, or as many as fit even if all have the maximum
-                # size. The size of the reply is limited, because it may be buffered for a slow
-                # client.
+                # Reserve one job with a timeout, or as many maximum-size jobs as fit in a reply.
+                # The size of the reply is limited, because it may be buffered for a slow client.
                 fitting = max(1, (MAX_REPLY_BYTES - size) // self._node.max_job_size)
                 count = 1 if timeout_ms else min(options.count - len(found), fitting)
                 commands += [c.Reserve(number, timeout_ms)] * count
@@ -563,7 +562,7 @@ class Api(QueueApi):
             )
             return s.History(id, known_from, events, now)
 
-        # Scanning an event of another job costs a quarter of a step.
+        # Skipping another job's event costs a quarter of a step.
         return await self._read(
             request, query, lambda machine: MAX_HISTORY_EVENTS + (recent.end - recent.begin) // 4
         )

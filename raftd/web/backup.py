@@ -98,5 +98,5 @@ class _Copy:
         self._clock.callLater(0, self._read)
 
     def stopProducing(self) -> None:
-        """Stop: the client has disconnected."""
+        """Stop after a client disconnect."""
         self._stream = None

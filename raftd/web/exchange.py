@@ -31,8 +31,8 @@ class Exchange:
 
     If the coroutine has not finished after `within_s` seconds, or if its outcome can no longer be
     determined, the call receives an error and the coroutine is cancelled. It is also cancelled if
-    the client disconnects. If `no_effect_on_timeout`, commands that complete after the timeout are undone or
-    harmless, so the error states that nothing was changed.
+    the client disconnects. If `no_effect_on_timeout`, commands that complete after the timeout are
+    undone or harmless, so the error states that nothing was changed.
     """
 
     def __init__(
@@ -169,7 +169,7 @@ class Exchange:
         self.cancel()
 
     def cancel_deadline(self) -> None:
-        """Cancel the deadline: the reply was sent."""
+        """Cancel the deadline after replying."""
         if self._deadline is not None and self._deadline.active():
             self._deadline.cancel()
         self._deadline = None
@@ -181,8 +181,8 @@ class Exchange:
         self._call.problem("outcome-unknown" if is_unknown else "not-committed", headers=_RETRY)
 
     def cancel(self) -> None:
-        """Cancel the coroutine: its reply is no longer needed. Commands that have not been sent to
-        the cluster are dropped."""
+        """Cancel the coroutine when its reply is no longer needed. Commands that have not been sent
+        to the cluster are dropped."""
         if self._waiting is not None:
             self._waiting.cancel()
 
@@ -191,7 +191,7 @@ class Exchange:
         self.cancel()
 
     def _lost(self) -> None:
-        """Reply that the outcome is unknown: the cluster has closed this node's gateway."""
+        """Reply that the outcome is unknown after the cluster closes this node's gateway."""
         self.reply_timeout(True)
         Exchange.cancel(self)
 

@@ -44,7 +44,7 @@ class Nothing(msgspec.Struct, forbid_unknown_fields=True):
 
 
 async def _no_handler(request: RoutedCall) -> None:
-    raise AssertionError("a route needs a method as its handler")
+    raise AssertionError("route has no handler")
 
 
 class Needs(Enum):

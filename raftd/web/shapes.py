@@ -641,7 +641,7 @@ def job_view(
     readable: Container[str],
     with_body: bool = True,
 ) -> JobView:
-    """Return a job for the reply. `readable` contains the tubes that the caller can read."""
+    """Serialize a job. `readable` contains the tubes that the caller can read."""
     record = machine.policies.policy_records.get(job.id)
     has_deadline = job.state in (State.RESERVED, State.DELAYED)
     return JobView(
@@ -677,7 +677,7 @@ def job_view(
 
 
 def reservation(job: Job) -> Reservation:
-    """Return a reserved job for the reply."""
+    """Serialize a reserved job."""
     rest = body_fields(job.body)
     return Reservation(
         job.id,
@@ -732,7 +732,7 @@ def schedule_view(schedule: Schedule, body_omitted: bool = False) -> ScheduleVie
 
 
 def policy_view(tube: Tube, readable: Container[str]) -> TubePolicy:
-    """Return the policy of `tube` for the reply. `readable` contains the tubes that the caller can
+    """Serialize the policy of `tube`. `readable` contains the tubes that the caller can
     read."""
     assert tube.policy is not None
     policy = to_document(hide_unreadable_dead_letter(tube.policy, readable))

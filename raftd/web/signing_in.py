@@ -25,7 +25,7 @@ class SessionApi:
         return self._view(request)
 
     def _view(self, request: RoutedCall, secret: str = "") -> s.SessionView:
-        """Return the login for the reply. `secret` is only sent in the reply to the sign-in.
+        """Serialize the login. `secret` is only sent in the reply to the sign-in.
         Otherwise other servers on this host, which receive the cookie, could request it."""
         node, call, session = self._node, request.call, request.call.session
         permissions = Permissions(node, call.login)

@@ -115,7 +115,7 @@ class Call:
             self.on_disconnect()
 
     def _take_request(self) -> _Request | None:
-        """Return the request that must be answered, or None if it was already returned."""
+        """Take the unanswered request, or return None if it was already taken."""
         request, self._request = self._request, None
         self._channel.site.open_calls.discard(self)
         return request
@@ -183,7 +183,7 @@ class Call:
     def fail(self) -> None:
         """Log the current exception and reply with 500."""
         if self._channel.site.limiter.can_log(self.host):
-            _log.failure("internal error: replied to a call with 500; the node continues")
+            _log.failure("internal error: returned HTTP 500; the node continues")
         self.problem("internal")
 
     def when_sent(self, on_sent: Callable[[bool], None]) -> None:
@@ -317,7 +317,7 @@ class _Request(http.Request):
             self.channel.refuse(problem, detail)
 
     def _release_body_bytes(self) -> None:
-        """Stop counting the body as incomplete."""
+        """Release the body's buffer quota."""
         self.channel.site.arriving_bytes -= self._arrived
         self._arrived = 0
 
@@ -341,7 +341,7 @@ class _Request(http.Request):
         self._serve()
 
     def hung_up(self, is_gone: bool) -> None:
-        """Do nothing: HTTP connections are always read, so they detect a disconnect themselves."""
+        """Do nothing: HTTP reads are never paused, so the transport detects disconnects."""
 
     def connectionLost(self, reason: Failure) -> None:
         if self.channel is not None:
@@ -402,7 +402,7 @@ class Channel(http.HTTPChannel):
         self.transport.abortConnection()
 
     def login_ended(self) -> None:
-        """Log the connection out: its login has expired or was revoked."""
+        """Log the connection out when its login expires or is revoked."""
         self.known_logins.clear()
         self.site.limiter.await_login(self)
         if self.call is not None:

@@ -338,7 +338,7 @@ class EventListener:
         return not self._node.has_users or Permissions(self._node, self._login).can_read(tube)
 
     def restart_if_ahead(self, node: Node) -> None:
-        """Restart at the current position if the last event of the client is not in this log."""
+        """Restart at the current position if the client's last event is not in this log."""
         if self._after[0] > node.machine.applied_index:
             self._after = (0, 0)
             self._position = node.job_events.end
@@ -367,7 +367,7 @@ class EventListener:
         self._unsent = unsent
 
     def pauseProducing(self) -> None:
-        """Pause: the client is reading too slowly."""
+        """Pause output until the client catches up."""
         self._is_paused = True
 
     def resumeProducing(self) -> None:
@@ -376,7 +376,7 @@ class EventListener:
         self._events.resume(self)
 
     def stopProducing(self) -> None:
-        """Stop: the client has disconnected."""
+        """Stop after a client disconnect."""
         self._events.forget(self)
 
 

@@ -422,12 +422,12 @@ class Viewer:
             self.not_before_s = clock_s + (time.perf_counter() - began_s) / PAGE_SHARE
 
     def pauseProducing(self) -> None:
-        """Pause: the client is reading too slowly."""
+        """Pause output until the client catches up."""
         self._is_paused = True
 
     def resumeProducing(self) -> None:
         self._is_paused = False
 
     def stopProducing(self) -> None:
-        """Stop: the client has disconnected."""
+        """Stop after a client disconnect."""
         self._summary.forget(self)

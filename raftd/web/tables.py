@@ -93,8 +93,8 @@ class TubeTable:
         self._waiting: dict[str, list[Callable[[], None]]] = {}  # callbacks for sorts in progress
 
     def refresh(self, machine: StateMachine, sort: str, then: Callable[[], None]) -> None:
-        """Call `then` when a recent list is available: immediately, or after it has been sorted in
-        several reactor iterations."""
+        """Call `then` once the sorted tube list is current. A stale list is rebuilt over several
+        reactor iterations."""
         valid_until_s, _ = self._orders.get(sort, (0.0, []))
         if time.monotonic() < valid_until_s:
             then()
@@ -192,7 +192,7 @@ class TubeTable:
         return _KEYS[sort](tube)
 
     def view(self, machine: StateMachine, tube: Tube, now_ms: int) -> s.TubeView:
-        """Return a tube for the reply."""
+        """Serialize a tube."""
         oldest = _oldest(machine, tube)
         age_s = max(0, now_ms - oldest.created_ms) / 1000 if oldest is not None else None
         return s.tube_view(tube, now_ms, age_s, *self.history.rates(tube.name))
@@ -229,7 +229,7 @@ def _has(tube: Tube, having: str, now_ms: int) -> bool:
 
 
 def check_cursor(page_query: TubePage) -> None:
-    """Validate the start of the page. Raises BadRequest."""
+    """Validate the page cursor. Raises BadRequest."""
     if page_query.after:
         _parse_cursor(page_query)
 
@@ -245,7 +245,7 @@ def _parse_cursor(page_query: TubePage) -> tuple[float, str]:
         position = math.nan
     if not math.isfinite(position):
         raise BadRequest(
-            f"after: {page_query.after!r} does not belong to a list sorted by {page_query.sort}",
+            f"after: invalid cursor {page_query.after!r} for sort order {page_query.sort}",
             "bad-place",
         )
     return position, name

@@ -48,7 +48,10 @@ _MAX_CRON_CHARACTERS = 200
 _MIN_EVERY_MS = 100
 
 _USER = re.compile(rf"[A-Za-z0-9][A-Za-z0-9._-]{{0,{MAX_USER_NAME_LENGTH - 1}}}")
-_USER_NAME = f"1 to {MAX_USER_NAME_LENGTH} of the characters A-Z a-z 0-9 . _ - with a leading letter or digit"
+_USER_NAME = (
+    f"1 to {MAX_USER_NAME_LENGTH} of the characters A-Z a-z 0-9 . _ - "
+    "with a leading letter or digit"
+)
 INVALID_USER = f"user: must be {_USER_NAME}"
 INVALID_PATTERN = "tubes: must be a tube name, which can contain one * as a wildcard"
 INVALID_TUBE = f"tube: must be {TUBE_NAME}"
@@ -62,7 +65,7 @@ _Check = Callable[[str, Any], str]
 
 
 def find_problem(value: operations.Operation | _Part) -> str:
-    """Return the reason why nodes reject an operation or a part of it, or "" if it is valid."""
+    """Return the validation error for an operation or nested struct, or "" if it is valid."""
     for name, check in _find_checks(type(value)):
         field = getattr(value, name)
         if field is not None and (problem := check(name, field)):
@@ -78,7 +81,8 @@ def _find_checks(kind: type[msgspec.Struct]) -> list[tuple[str, _Check]]:
     return [
         (field.name, _SPECIAL_CHECKS.get((kind, field.name)) or _CHECKS[field.name])
         for field in msgspec.structs.fields(kind)
-        # The decoder validates flags and literals, and the size limit of a body is a setting.
+        # Skip booleans and literals (validated by the decoder) and the body (its size limit is
+        # configurable).
         if field.type is not bool and get_origin(field.type) is not Literal and field.name != "body"
     ]
 
@@ -187,7 +191,7 @@ _SPECIAL_CHECKS: dict[tuple[type, str], _Check] = {
 
 
 def find_access_problem(changes: list[rights.Change]) -> str:
-    """Return the reason why nodes reject the changes, or "" if they are valid."""
+    """Return the validation error for the changes, or "" if they are valid."""
     return _check_count("changes", len(changes), MAX_CHANGES_PER_OPERATION) or next(
         filter(None, map(_check_change, changes)), ""
     )
@@ -205,7 +209,7 @@ def _check_change(change: rights.Change) -> str:
         case rights.AddToken(token=token, digest=digest, lifetime_ms=lifetime_ms):
             problem = problem or ("" if is_user_name(token) else f"token: must be {_USER_NAME}")
             problem = problem or (
-                "" if len(digest) == DIGEST_BYTES else f"digest: must have {DIGEST_BYTES} bytes"
+                "" if len(digest) == DIGEST_BYTES else f"digest: must be {DIGEST_BYTES} bytes long"
             )
             problem = problem or _check_range("lifetime_ms", lifetime_ms, _MAX_ID >> 1)
         case rights.RemoveToken(token=token):
@@ -215,7 +219,7 @@ def _check_change(change: rights.Change) -> str:
             problem = problem or (
                 ""
                 if is_valid
-                else f"password: requires {SALT_BYTES} bytes of salt and {DIGEST_BYTES} of digest"
+                else f"password: requires a {SALT_BYTES}-byte salt and a {DIGEST_BYTES}-byte digest"
             )
         case rights.SetQuota(quota=quota):
             problem = (

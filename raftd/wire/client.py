@@ -788,9 +788,7 @@ def _remove_magic(body: bytes) -> bytes:
         raise FrameError("invalid client handshake")
     version = body[len(_MAGIC)]
     if version != VERSION:
-        raise FrameError(
-            f"version {version} of the client protocol is not supported, only version {VERSION}"
-        )
+        raise FrameError(f"unsupported client protocol version {version} (expected {VERSION})")
     return body[len(_MAGIC) + 1 :]
 
 

@@ -140,7 +140,7 @@ def _auth(rest: bytes) -> Request:
 
 
 #: Argument parsers by line prefix. The first matching prefix is used. If the prefix ends with a
-#: space, the command without arguments is unknown, as in beanstalkd.
+#: space, the bare verb is an unknown command, as in beanstalkd.
 _VERBS: list[tuple[bytes, Callable[[bytes], Request]]] = [
     (b"peek ", _number("peek", _U64)),
     (b"peek-ready", _no_argument("peek-ready")),
@@ -347,7 +347,7 @@ def encode_reply(reply: r.Reply) -> bytes:
             return b"WATCHING %d\r\n" % count
         case r.Kicked(count=kicked):
             return b"KICKED\r\n" if kicked is None else b"KICKED %d\r\n" % kicked
-    raise AssertionError(f"the line protocol has no reply {reply!r}")
+    raise AssertionError(f"cannot encode {reply!r} in the line protocol")
 
 
 def encode_found(id: int, body: bytes) -> bytes:

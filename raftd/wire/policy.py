@@ -251,7 +251,7 @@ def _to_ms(seconds: float) -> int:
 
 
 def find_policy_problem(policy: Policy) -> str:
-    """Return the reason why nodes reject the policy, or "" if it is valid."""
+    """Return the validation error for the policy, or "" if it is valid."""
     limits = {
         **{
             name: (getattr(policy, field), maximum) for name, (field, _, maximum) in _LIMITS.items()

@@ -81,7 +81,7 @@ def check_result(result: object) -> TypeError | None:
         return None
     return TypeError(
         f"the function returned a {type(result).__name__}, which is never run; "
-        "a function must not contain `yield`, and a decorator must not hide an `async def`"
+        "generators and synchronously wrapped `async def` functions are not supported"
     )
 
 

@@ -13,7 +13,7 @@ STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 
 _registered: list[int] = []
 _fork_state = threading.local()
-#: Handles the stop requests of the parent process. None in a standalone worker.
+#: Handles stop requests from the parent process. None in a standalone worker.
 _on_stop_request: Callable[[int], object] | None = None
 
 

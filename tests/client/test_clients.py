@@ -243,7 +243,7 @@ def test_clear_arguments_of_other_types_are_accepted(queue, tube):
 
 def test_error_of_an_invalid_argument_names_it(queue, tube):
     for call, problem in (
-        (lambda: queue.reserve("mail", 5), "tubes: must be names, not 5; .* use timeout=5"),
+        (lambda: queue.reserve("mail", 5), "tubes: must be strings, not 5; did you mean timeout=5"),
         (lambda: next(iter(queue.jobs(None))), "tubes: must be text, not NoneType"),
         (lambda: queue.delete("seven"), "id: must be a whole number, not str 'seven'"),
         (lambda: queue.delete(7.5), "id: must be a whole number, not float"),

@@ -66,9 +66,7 @@ def test_clock_difference_and_its_end_are_logged_once():
     assert clocks.notes() == []
     clocks.ahead_ms[node] = 0
     clocks.compare(node)
-    assert clocks.notes() == [
-        f"wall clock agrees again with that of node {clocks.leader}, the leader"
-    ]
+    assert clocks.notes() == [f"wall clock is back in sync with node {clocks.leader}, the leader"]
     clocks.ahead_ms[node] = -60_000
     clocks.compare(node)
     assert clocks.notes() == [f"wall clock is 60.0 s behind {advice}"]

@@ -90,7 +90,7 @@ def test_node_without_the_needed_log_entries_receives_a_snapshot(tmp_path):
             lambda: int((cluster.stats(stopped) or {}).get("applied-index", 0)) >= applied,
             what="the node catching up",
         )
-        assert "received the snapshot" in read_log(cluster, stopped)
+        assert "loading snapshot" in read_log(cluster, stopped)
         client_of_stopped = cluster.client(stopped)
         stats = client_of_stopped.stats()
         assert (stats["current-jobs-ready"], stats["total-jobs"]) == (

@@ -85,6 +85,6 @@ def test_sighup_logs_changes_that_need_restart(tmp_path):
         cluster.config.write_text(f"{file}\nheartbeat_ms: 40\ndashboard: 'off'\n")
         hang_up("restart this node to apply heartbeat_ms, dashboard")
         cluster.config.write_text(f"{file}\nheartbeat: 40\n")
-        hang_up("invalid configuration file; the node continues as before")
+        hang_up("invalid configuration file; keeping the current settings")
         assert "unknown key `heartbeat`" in cluster.log(1)
         assert cluster.stats(1)

@@ -384,7 +384,7 @@ def test_missing_newest_segment_is_detected(starts):
     for _ in range(2):
         with pytest.raises(
             CorruptionError,
-            match=rf"segment {starts}, which the vote file mentions, is missing. The last segment "
+            match=rf"segment {starts}, referenced by the vote file, is missing. The last segment "
             rf"is {starts - 1}",
         ):
             machine.start()
