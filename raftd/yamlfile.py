@@ -63,17 +63,23 @@ def read_yaml(path: str) -> object:
 def parse_yaml(text: str) -> object:
     """Parse a YAML document. Unquoted values are `UnquotedScalar`. Raises ValueError."""
     try:
-        node = yaml.compose(text, _Loader)
+        node = _compose(text)
         return _construct(node, {}) if node is not None else UnquotedScalar()
     except yaml.YAMLError as error:
         problem = " ".join(str(error).replace(' in "<unicode string>",', " at").split())
         lines = [str(number) for number, line in enumerate(text.split("\n"), 1) if "\xa0" in line]
         spaces = f"; there are no-break spaces in line {', '.join(lines[:3])}" if lines else ""
         raise ValueError(f"{problem}{spaces}") from None
-    except OverflowError:
-        raise ValueError(f"an escape sequence is out of range: {_ESCAPE_ADVICE}") from None
     except RecursionError:
         raise ValueError("it is nested too deeply") from None
+
+
+def _compose(text: str) -> Any:
+    """Return the root node of a YAML document, or None if it is empty."""
+    try:
+        return yaml.compose(text, _Loader)
+    except (OverflowError, ValueError):  # PyYAML passes escape sequences to chr() unchecked
+        raise ValueError(f"an escape sequence is out of range: {_ESCAPE_ADVICE}") from None
 
 
 def _construct(node: Any, known: dict[Any, object]) -> object:

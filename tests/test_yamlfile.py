@@ -82,6 +82,7 @@ def test_configuration_accepts_what_people_write(line, value):
         ("cluster: d", "c.yaml: invalid YAML: duplicate key 'cluster', near line 5"),
         (r'local_user: "a\01"', r"invalid character '\x00', near line 5"),
         (r'"\ud83d": 1', r"invalid character '\ud83d', near line 5"),
+        (r'local_user: "\U00110000"', "an escape sequence is out of range"),
         (r'local_user: "\U99999999"', "an escape sequence is out of range"),
         ("x: &a [*a]", "invalid YAML: it is nested too deeply"),
         ("x: !!timestamp 2026-02-30", "invalid YAML: unknown tag"),
