@@ -101,8 +101,8 @@ def _parse_eta(headers: dict[str, Any]) -> datetime | None:
 def _find_url(connection: Any) -> str:
     """Return the current URL of a kombu connection. Raises ValueError.
 
-    When kombu switches to an alternate URL, it splits that URL into scheme, host and port. It would
-    fail at this point for URLs with several nodes or with parameters.
+    When kombu switches to an alternate URL, it splits that URL into scheme, host and port. URLs
+    with several nodes or with parameters cannot be split this way, so they are rejected here.
     """
     for url in connection.alt:
         if url.startswith("raftd") and not re.fullmatch(r"[^,?]+:\d+/?", url):

@@ -111,7 +111,7 @@ def has_body_line(words: list[bytes]) -> bool:
 
 
 def body_bytes(words: list[bytes]) -> int | None:
-    """Return the size in a put, or None if `words` is not a put with a size."""
+    """Return the body size that a put command declares, or None for any other input."""
     is_put = len(words) == 2 + _PUT_ARGS_BEFORE_SIZE and words[0] == b"put" and _is_valid_put(words)
     return int(words[-1]) if is_put else None
 

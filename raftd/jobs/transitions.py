@@ -158,7 +158,7 @@ TRANSITIONS: dict[type, tuple[Transition, Check | None]] = {
 def charge_operation(queue: Queue, operation: AnyOperation) -> None:
     """Charge an operation the same cost that the gateway budgeted.
 
-    Operations that were budgeted for the worst case charge their actual cost themselves.
+    Operations with a worst-case estimate are skipped; their handlers charge the actual cost.
     """
     if not isinstance(operation, o.Flow | o.Cancel | o.End | o.Replay | o.Clear):
         queue.charge_to_batch(queue.costs.operation_cost(operation))

@@ -93,7 +93,7 @@ class NodeState:
         return self.gateway.open_session(on_lost)
 
     def open_client_session(self, on_lost: Callable[[], None], on_reply: OnReply) -> ClientSession:
-        """Open a session for a connection that attaches to a replicated client session.
+        """Create the local handle through which a connection uses a replicated client session.
 
         `on_lost` is as in `open_session`. `on_reply` is called with each reply.
         """

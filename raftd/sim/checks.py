@@ -112,7 +112,7 @@ class _NodeRecord:
     """Recorded state of a node, preserved across restarts."""
 
     def __init__(self) -> None:
-        #: Term and chain of each entry that the storage has reported as durable.
+        #: Term and cumulative hash of each entry reported as durable.
         self.durable: list[tuple[int, int]] = []
         self.durable_term = 0
         #: The candidate that this node voted for, by term.
@@ -120,7 +120,7 @@ class _NodeRecord:
         self.durable_vote = (0, 0)
         #: Index up to which the log was durable and has not been replaced since.
         self.acknowledged_index = 0
-        #: Index and chain of an acknowledged entry that the node may have lost.
+        #: Index and cumulative hash of an acknowledged entry that the node may have lost.
         self.uncertain_entry: tuple[int, int] | None = None
         #: The highest incarnation seen in the node's messages.
         self.incarnation = 0

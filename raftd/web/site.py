@@ -152,7 +152,7 @@ class Call:
 
     @property
     def known_logins(self) -> dict[str | BrowserSession, Login]:
-        """The logins of this connection by credentials: an Authorization header or a session."""
+        """Cached logins for this connection, keyed by Authorization header or browser session."""
         return self._channel.known_logins
 
     def log_in(self, login: Login) -> bool:

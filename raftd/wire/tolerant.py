@@ -15,7 +15,7 @@ from msgspec import inspect
 def drop_unknown_fields(value: Any, kind: inspect.Type) -> Any:
     """Return `value` without the fields that the type `kind` does not have.
 
-    `value` consists of lists and dictionaries, as decoded without a type. New struct fields are
+    `value` is the result of untyped decoding: nested lists and dictionaries. New struct fields are
     always appended.
     """
     match kind, value:

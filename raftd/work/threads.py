@@ -41,7 +41,7 @@ class Threads:
     def run(self) -> int:
         """Run until a stop signal arrives. Return exit status 0 if no job was interrupted.
 
-        Raises RaftdError.
+        Raises RaftdError if a client operation fails.
         """
         handle_stop_signals(self._events.put)
         log.info(
