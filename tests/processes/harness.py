@@ -106,6 +106,18 @@ class ProcessCluster(LocalCluster):
         super().__enter__()
         return self
 
+    def wait_for_followers(self) -> int:
+        """Wait until every running node follows the leader, and return the leader.
+
+        `leader` returns as soon as a majority does, when other nodes may still be connecting.
+        """
+
+        def find_common_leader() -> int:
+            leaders = {int((self.stats(node) or {}).get("leader", 0)) for node in self.running}
+            return leaders.pop() if len(leaders) == 1 and leaders <= self.running.keys() else 0
+
+        return wait_for(find_common_leader, what="a leader that all nodes follow")
+
     def client(self, node: int) -> LineClient:
         """Wait until the node replies, and return a client for it.
 

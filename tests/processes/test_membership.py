@@ -115,6 +115,7 @@ def test_members_are_added_replaced_and_removed_under_load(tmp_path, capsys):
         cluster.add(6)
         assert set(cluster.members()) == {1, 2, 4, 5, 6}
         for target in (4 if cluster.leader() != 4 else 1, 5):
+            cluster.wait_for_followers()
             assert cluster.raftd("leader", "transfer", str(target)).returncode == 0
             wait_for(lambda target=target: cluster.find_leader() == target, what="the new leader")
         cluster.remove(5, at=1)  # the leader
@@ -214,6 +215,7 @@ def test_removed_node_learns_of_its_removal(tmp_path, leader):
     """Nodes connect to nodes with lower ids, so node 1 opens no connection itself."""
     with GrowingCluster(tmp_path, 3) as cluster:
         if cluster.leader() != leader:
+            cluster.wait_for_followers()
             assert cluster.raftd("leader", "transfer", str(leader)).returncode == 0
             wait_for(lambda: cluster.find_leader() == leader, what="the new leader")
         cluster.remove(1, at=2)

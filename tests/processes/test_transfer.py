@@ -27,7 +27,7 @@ def test_leadership_is_transferred_by_command_and_at_a_stop_under_load(tmp_path,
         cluster.leader()
         load.start()
         for _ in range(2):
-            leader = cluster.leader()
+            leader = cluster.wait_for_followers()
             target = next(node for node in cluster.nodes if node != leader)
             time.sleep(0.5)  # load
             started = time.monotonic()
@@ -38,7 +38,7 @@ def test_leadership_is_transferred_by_command_and_at_a_stop_under_load(tmp_path,
             wait_for(lambda target=target: cluster.find_leader() == target, what="the new leader")
             time.sleep(0.5)  # load
             gaps.append(load.longest_gap_s(started, time.monotonic()))
-        leader = cluster.leader()
+        leader = cluster.wait_for_followers()
         others = [node for node in cluster.nodes if node != leader]
         started = time.monotonic()
         stops.append(cluster.running.pop(leader).stop())
@@ -61,12 +61,8 @@ def test_leadership_is_transferred_by_command_and_at_a_stop_under_load(tmp_path,
 
 def test_error_of_a_failed_transfer_has_the_reason(tmp_path):
     with ProcessCluster(tmp_path, 3) as cluster:
-        leader = cluster.leader()
+        leader = cluster.wait_for_followers()
         stopped, follower = (node for node in cluster.nodes if node != leader)
-        wait_for(
-            lambda: (stats := cluster.stats(follower)) and stats["leader"] == str(leader),
-            what="the leader known to the node",
-        )
         endpoint = "127.0.0.1:{}".format(cluster.addresses[follower]["client"])
         for target, reason in (
             (leader, "is already the leader"),
