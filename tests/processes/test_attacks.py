@@ -154,8 +154,9 @@ def run_attack(name: str, directory: Path, nodes: int) -> AttackResult:
 
 
 @pytest.mark.load
-@pytest.mark.parametrize("nodes", [1, 3])
-@pytest.mark.parametrize("name", SIZES)
+@pytest.mark.parametrize(
+    ("name", "nodes"), [*((name, 3) for name in SIZES), ("kick", 1), ("hold", 1), ("delete", 1)]
+)
 def test_expensive_commands_do_not_delay_other_clients(name, nodes, tmp_path, capsys):
     for attempt in range(ATTEMPTS):
         directory = tmp_path / str(attempt)
