@@ -10,6 +10,7 @@ from io import BytesIO
 from typing import TYPE_CHECKING, Any, Literal, NoReturn, TypeVar, cast
 
 import click
+from click.core import ParameterSource
 
 from raftd.addresses import format_address, parse_address
 from raftd.client.address import HostPort
@@ -66,6 +67,11 @@ def handle_errors(exits_on_signals: bool = True) -> Iterator[None]:
         raise SystemExit(128 + 13) from None
     except (OSError, RaftdError) as error:
         fail(error)
+
+
+def is_specified(name: str) -> bool:
+    """Return whether the option was given on the command line."""
+    return click.get_current_context().get_parameter_source(name) is ParameterSource.COMMANDLINE
 
 
 def read_secret(option: str, path: str) -> bytes:

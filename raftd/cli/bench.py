@@ -1,0 +1,331 @@
+"""The `raftd bench` and `raftd chaos` commands."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, TypeVar
+
+import click
+
+from raftd.cli.common import handle_errors, is_specified
+
+_F = TypeVar("_F", bound=Callable[..., Any])
+
+_WORK = (
+    "Operations to measure. put: only puts; cycle: put, reserve and delete; handoff: like cycle, "
+    "with producers and workers on different nodes; both: put, then cycle."
+)
+_AGAINST = (
+    "Another server to measure in alternating rounds. Can be repeated. Servers that are not "
+    "installed are skipped."
+)
+_FILE = click.Path(dir_okay=False, writable=True, path_type=Path)
+
+
+def _option(*names: str, default: object, help: str, kind: Any) -> Callable[[_F], _F]:
+    return click.option(*names, type=kind, default=default, show_default=True, help=help)
+
+
+_DATA = click.option(
+    "--data",
+    type=click.Path(exists=True, file_okay=False, path_type=Path),
+    help="Parent directory for node data, on the disk to measure.  [default: a temporary "
+    "directory]",
+)
+
+
+@click.group(invoke_without_command=True, short_help="Measure throughput and latency.")
+@_option(
+    "--work", default="both", kind=click.Choice(["put", "cycle", "handoff", "both"]), help=_WORK
+)
+@_option(
+    "--connections",
+    "-c",
+    default=64,
+    kind=click.IntRange(1, 10_000),
+    help="Number of concurrent clients.",
+)
+@_option(
+    "--in-flight",
+    "-k",
+    default=1,
+    kind=click.IntRange(1, 1_000),
+    help="Number of concurrent requests on each connection.",
+)
+@_option("--size", default=200, kind=click.IntRange(0, 65_535), help="Size of a job body in bytes.")
+@click.option(
+    "--rate",
+    type=click.FloatRange(1),
+    help="Number of operations to start per second. Latencies include any delay in starting an "
+    "operation.  [default: no limit]",
+)
+@_option("--tubes", default=1, kind=click.IntRange(1, 1_000_000), help="Number of tubes.")
+@_option(
+    "--waiting",
+    default=0,
+    kind=click.IntRange(0, 10_000_000),
+    help="Number of ready jobs in the queue at the start.",
+)
+@_option(
+    "--idle",
+    default=0,
+    kind=click.IntRange(0, 50_000),
+    help="Number of additional idle connections.",
+)
+@_option(
+    "--to",
+    default="all",
+    kind=click.Choice(["all", "leader"]),
+    help="Nodes that clients connect to.",
+)
+@_option(
+    "--seconds",
+    default=4.0,
+    kind=click.FloatRange(0.1, 600),
+    help="Duration of a round in seconds, after a warm-up of one second.",
+)
+@_option(
+    "--rounds",
+    default=3,
+    kind=click.IntRange(1, 100),
+    help="Number of rounds per workload and server.",
+)
+@_option("--nodes", default=3, kind=click.IntRange(1, 13), help="Number of nodes.")
+@_option(
+    "--processes",
+    default=1,
+    kind=click.IntRange(1, 16),
+    help="Number of processes that generate the load.",
+)
+@click.option(
+    "--against",
+    type=click.Choice(["beanstalkd", "nats", "rabbitmq", "raftd-tls", "all"]),
+    multiple=True,
+    help=_AGAINST,
+)
+@click.option(
+    "--comparison",
+    is_flag=True,
+    help="Measure all rows of the table in docs/performance.md, instead of --work, --connections "
+    "and --in-flight.",
+)
+@click.option("--json", type=_FILE, help="JSON file to write all results to.")
+@click.option(
+    "--plot",
+    type=_FILE,
+    help="SVG file to plot the rates to; requires `pip install 'raftd[plot]'`.",
+)
+@_DATA
+@click.pass_context
+def bench(context: click.Context, /, **arguments: Any) -> None:
+    """Start a cluster on this machine, and measure its throughput and latency.
+
+    This takes about a minute.
+    """
+    from rich.console import Console
+
+    from raftd.bench import rates
+    from raftd.bench.servers import COMPARISON_SERVERS
+
+    if context.invoked_subcommand is not None:
+        if any(is_specified(name) for name in arguments):
+            raise click.UsageError(
+                f"specify options after `bench {context.invoked_subcommand}`, not before it"
+            )
+        return
+    if "all" in arguments["against"]:
+        arguments["against"] = tuple(name for name in COMPARISON_SERVERS if name != "raftd-tls")
+    options = rates.Options(**arguments)
+    if any(
+        row.connections < options.processes * (2 if row.work == "handoff" else 1)
+        for row in options.rows
+    ):
+        raise click.UsageError(
+            "--connections must be at least --processes, or twice that for `--work handoff`"
+        )
+    if options.comparison and any(
+        is_specified(name) for name in ("work", "connections", "in_flight", "rate")
+    ):
+        raise click.UsageError(
+            "--comparison cannot be combined with --work, --connections, --in-flight or --rate"
+        )
+    if not all(math.isfinite(number) for number in (options.seconds, options.rate or 0)):
+        raise click.UsageError("--seconds and --rate must be finite numbers")
+    for path in (options.json, options.plot):
+        if path is not None and not path.parent.is_dir():
+            raise click.UsageError(f"{path}: directory {path.parent} does not exist")
+    if {"nats", "rabbitmq"} & set(options.against) and (
+        options.tubes > 1 or options.waiting or options.idle
+    ):
+        raise click.UsageError(
+            "--tubes, --waiting and --idle cannot be combined with --against nats or rabbitmq"
+        )
+    with handle_errors():
+        rates.run(options, Console())
+
+
+@bench.command("entries", short_help="Measure the largest log entry of each command.")
+def bench_entries() -> None:
+    """Measure how long the state machine takes to apply the largest log entry of each command.
+
+    The queue holds a million jobs, arranged as the worst case for each command. This takes a minute
+    and 2 GB of memory.
+
+    Exit with status 1 if an entry takes more than 10 ms.
+    """
+    from rich.console import Console
+
+    from raftd.bench.entries import Size, measure, show
+
+    with handle_errors():
+        is_ok = show(measure(Size(), Console()), Console())
+    raise SystemExit(0 if is_ok else 1)
+
+
+@bench.command("capacity", short_help="Measure memory, disk usage and restart time at scale.")
+@_option("--jobs", default=1_000_000, kind=click.IntRange(1, 100_000_000), help="Number of jobs.")
+@_option("--size", default=200, kind=click.IntRange(0, 65_535), help="Size of a job body in bytes.")
+@click.option(
+    "--churn",
+    is_flag=True,
+    help="Put and delete the jobs in groups of ten thousand, instead of keeping them all.",
+)
+@_DATA
+def bench_capacity(jobs: int, size: int, churn: bool, data: Path | None) -> None:
+    """Fill three nodes on this machine with jobs, restart them, and add a fourth node.
+
+    Print the time, memory and disk space that each step takes. A million small jobs take a few
+    minutes, 3 GB of memory and 3 GB of disk space.
+    """
+    from rich.console import Console
+
+    from raftd.bench import capacity
+
+    with handle_errors():
+        capacity.run(jobs, size, churn, data, Console())
+
+
+@bench.command("evaluation", short_help="Compare cluster sizes and message sizes.")
+@click.option(
+    "--nodes",
+    type=click.IntRange(1, 13),
+    multiple=True,
+    help="Number of nodes. Can be repeated.  [default: 3, 5, 7, 13]",
+)
+@click.option(
+    "--messages",
+    type=click.IntRange(1),
+    multiple=True,
+    help="Number of messages. Can be repeated.  [default: 50, 100, 200, 500, 1000, 2000]",
+)
+@_DATA
+@click.option(
+    "--plot",
+    type=_FILE,
+    help="SVG file to plot the times to; requires `pip install 'raftd[plot]'`.",
+)
+def bench_evaluation(
+    nodes: tuple[int, ...], messages: tuple[int, ...], data: Path | None, plot: Path | None
+) -> None:
+    """Measure the time to put and consume messages of 4, 200 and 640 bytes, one at a time.
+
+    This takes a few minutes.
+    """
+    from rich.console import Console
+
+    from raftd.bench import evaluation
+
+    with handle_errors():
+        evaluation.run(
+            evaluation.Options(
+                nodes or evaluation.NODES, messages or evaluation.MESSAGES, data, plot
+            ),
+            Console(),
+        )
+
+
+@bench.command("layers", short_help="Measure the CPU time of each layer.")
+@click.option(
+    "--save", is_flag=True, help="Save the results as the new baseline in the raftd source tree."
+)
+def bench_layers(save: bool) -> None:
+    """Measure the CPU time of an operation in each layer, and compare it with the baseline.
+
+    This takes a few seconds.
+    """
+    from rich.console import Console
+
+    from raftd.bench.layers import run
+
+    with handle_errors():
+        run(save, Console())
+
+
+@bench.command("failover", short_help="Measure how long puts wait when the leader fails.")
+@_option(
+    "--times", default=20, kind=click.IntRange(1, 1_000), help="Number of failures of each kind."
+)
+@click.option("--against", type=click.Choice(["nats"]), multiple=True, help=_AGAINST)
+@_DATA
+def bench_failover(times: int, against: tuple[str, ...], data: Path | None) -> None:
+    """Kill, pause and isolate the leader of a loaded three-node cluster, and transfer leadership.
+
+    Print the longest gap between acknowledged puts.
+    """
+    from rich.console import Console
+
+    from raftd.bench.failover import Options, run
+
+    with handle_errors():
+        run(Options(times, against, data), Console())
+
+
+@bench.command("client", short_help="Compare the client protocol with the line protocol.")
+@_option(
+    "--seconds",
+    default=3.0,
+    kind=click.FloatRange(0.1, 600),
+    help="Duration of a round in seconds, after a warm-up of one second.",
+)
+@_option(
+    "--rounds",
+    default=3,
+    kind=click.IntRange(1, 100),
+    help="Number of rounds for each protocol, each with a new cluster.",
+)
+@_DATA
+def bench_client(seconds: float, rounds: int, data: Path | None) -> None:
+    """Compare batched puts and pushed jobs with individual line protocol commands."""
+    from rich.console import Console
+
+    from raftd.bench.protocols import Options, run
+
+    if not math.isfinite(seconds):
+        raise click.UsageError("--seconds must be a finite number")
+    with handle_errors():
+        run(Options(seconds, rounds, data), Console())
+
+
+@click.command(short_help="Test real nodes under random faults.")
+@_option(
+    "--minutes", "-m", default=1.0, kind=click.FloatRange(0.05, 1_440), help="Duration in minutes."
+)
+def chaos(minutes: float) -> None:
+    """Kill, pause, partition and slow down three nodes on this machine while clients use them.
+
+    Afterwards, check every reply against the committed log.
+
+    Exit with status 1 if a job was lost, duplicated or out of order, or if there were too few
+    replies to be conclusive.
+    """
+    from rich.console import Console
+
+    from raftd.bench.chaos import run
+
+    if math.isnan(minutes):
+        raise click.BadParameter("must be a number", param_hint="--minutes")
+    with handle_errors():
+        is_ok = run(minutes, Console())
+    raise SystemExit(0 if is_ok else 1)
