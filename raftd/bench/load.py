@@ -30,6 +30,7 @@ import msgspec
 from raftd.bench.loaders.amqp import AmqpConnection
 from raftd.bench.loaders.beanstalkd import BeanstalkdConnection
 from raftd.bench.loaders.connection import REPLY_TIMEOUT_S, Connection, LoadError
+from raftd.bench.loaders.http import HttpConnection
 from raftd.bench.loaders.nats import NatsConnection
 from raftd.bench.loaders.raftd import RaftdConnection
 from raftd.client.tls import TlsFiles
@@ -40,10 +41,11 @@ LATENCY_UNIT_S = 1e-5
 _UNIT_NS = 10_000
 
 Work = Literal["put", "cycle", "handoff", "work"]
-Protocol = Literal["beanstalkd", "raftd", "nats", "amqp"]
+Protocol = Literal["beanstalkd", "raftd", "http", "nats", "amqp"]
 CONNECTIONS: dict[Protocol, type[Connection]] = {
     "beanstalkd": BeanstalkdConnection,
     "raftd": RaftdConnection,
+    "http": HttpConnection,
     "nats": NatsConnection,
     "amqp": AmqpConnection,
 }

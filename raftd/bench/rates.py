@@ -48,7 +48,7 @@ class Options(msgspec.Struct, frozen=True):
     tubes: int
     waiting: int
     idle: int
-    to: Literal["all", "leader"]
+    to: Literal["all", "leader", "followers"]
     seconds: float
     rounds: int
     processes: int
@@ -96,7 +96,9 @@ def measure(server: Server, row: Row, options: Options) -> Round:
     tubes = tuple(f"bench-{run}-{number}" for number in range(min(options.tubes, row.connections)))
     for tube in tubes:
         server.prepare(tube)
-    addresses = server.addresses if options.to == "all" else server.addresses[:1]
+    leader, *followers = server.addresses
+    choices = {"all": server.addresses, "leader": [leader], "followers": followers or [leader]}
+    addresses = choices[options.to]
     loads = []
     for number in range(options.processes):
         connections = len(range(number, row.connections, options.processes))

@@ -205,6 +205,20 @@ def raftd_tls_server(directory: Path) -> AbstractContextManager[Server]:
     return raftd_server(directory, _TLS_NODES, SecureCluster(directory, _TLS_NODES))
 
 
+@contextmanager
+def raftd_http_server(directory: Path) -> Iterator[Server]:
+    """Run three raftd nodes for HTTP clients."""
+    cluster = LocalCluster(directory, _REPLICAS)
+    with raftd_server(directory, _REPLICAS, cluster) as server:
+        http = {cluster.line_address(node): cluster.address(node, "http") for node in cluster.nodes}
+        yield msgspec.structs.replace(
+            server,
+            name="raftd over HTTP, 3 nodes",
+            protocol="http",
+            addresses=[http[address] for address in server.addresses],
+        )
+
+
 class _Processes:
     """A server's processes, each with its own environment and log file.
 
@@ -545,6 +559,7 @@ def _find_erlang_process(pid: int) -> int:
 COMPARISON_SERVERS: dict[str, Callable[[Path], AbstractContextManager[Server]]] = {
     "beanstalkd": beanstalkd_server,
     "raftd-tls": raftd_tls_server,
+    "raftd-http": raftd_http_server,
     "nats": nats_server,
     "rabbitmq": rabbitmq_server,
 }

@@ -77,7 +77,7 @@ _DATA = click.option(
 @_option(
     "--to",
     default="all",
-    kind=click.Choice(["all", "leader"]),
+    kind=click.Choice(["all", "leader", "followers"]),
     help="Nodes that clients connect to.",
 )
 @_option(
@@ -101,7 +101,7 @@ _DATA = click.option(
 )
 @click.option(
     "--against",
-    type=click.Choice(["beanstalkd", "nats", "rabbitmq", "raftd-tls", "all"]),
+    type=click.Choice(["beanstalkd", "nats", "rabbitmq", "raftd-tls", "raftd-http", "all"]),
     multiple=True,
     help=_AGAINST,
 )
@@ -136,7 +136,7 @@ def bench(context: click.Context, /, **arguments: Any) -> None:
             )
         return
     if "all" in arguments["against"]:
-        arguments["against"] = tuple(name for name in COMPARISON_SERVERS if name != "raftd-tls")
+        arguments["against"] = tuple(name for name in COMPARISON_SERVERS if "raftd" not in name)
     options = rates.Options(**arguments)
     if any(
         row.connections < options.processes * (2 if row.work == "handoff" else 1)

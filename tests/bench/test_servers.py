@@ -39,7 +39,7 @@ def run_load(server, work, **changes):
 
 
 @pytest.mark.load
-@pytest.mark.parametrize("name", [name for name in COMPARISON_SERVERS if name != "raftd-tls"])
+@pytest.mark.parametrize("name", [name for name in COMPARISON_SERVERS if "raftd" not in name])
 def test_each_server_supports_every_work(name, tmp_path):
     try:
         with COMPARISON_SERVERS[name](tmp_path) as server:

@@ -1,0 +1,68 @@
+"""A client for raftd's HTTP API that sends JSON over a persistent connection."""
+
+from __future__ import annotations
+
+import re
+
+import msgspec
+
+from raftd.addresses import format_address
+from raftd.bench.loaders.connection import Connection, unexpected_reply
+
+_CONTENT_LENGTH = re.compile(rb"\r\ncontent-length: *(\d+)", re.IGNORECASE)
+_RESERVE_TIMEOUT_S = 30
+
+
+class HttpConnection(Connection):
+    """A connection that puts, reserves or deletes one job per request."""
+
+    def __init__(self, address: tuple[str, int], tube: str, body: bytes) -> None:
+        super().__init__(address, tube, body)
+        self._buffer = b""
+        self._host = format_address(*address).encode()
+        self._put = self._encode_post(
+            f"/v1/tubes/{tube}/jobs", {"body": body.decode(), "ttr_s": 3600}
+        )
+        self._reserve = self._encode_post(
+            "/v1/reserve", {"tubes": [tube], "timeout_s": _RESERVE_TIMEOUT_S}
+        )
+
+    def _encode_post(self, path: str, fields: object) -> bytes:
+        body = msgspec.json.encode(fields)
+        return (
+            b"POST %b HTTP/1.1\r\nHost: %b\r\nContent-Type: application/json\r\n"
+            b"Content-Length: %d\r\n\r\n%b" % (path.encode(), self._host, len(body), body)
+        )
+
+    def put(self, count: int) -> None:
+        self.socket.sendall(self._put * count)
+
+    def reserve(self, count: int) -> None:
+        self.socket.sendall(self._reserve * count)
+
+    def receive(self) -> None:
+        buffer = self._buffer + self._read()
+        start = 0
+        while (head_end := buffer.find(b"\r\n\r\n", start)) >= 0:
+            length = _CONTENT_LENGTH.search(buffer, start, head_end)
+            end = head_end + 4 + (int(length[1]) if length else 0)
+            if end > len(buffer):
+                break
+            self._response_received(buffer[start + 9 : start + 12], buffer[head_end + 4 : end])
+            start = end
+        self._buffer = buffer[start:]
+
+    def _response_received(self, status: bytes, body: bytes) -> None:
+        if status == b"201":
+            self.puts_done += 1
+        elif status == b"204":
+            self.deletes_done += 1
+        elif status != b"200":
+            raise unexpected_reply(status + b" " + body)
+        elif jobs := msgspec.json.decode(body)["jobs"]:
+            self.socket.sendall(
+                b"DELETE /v1/jobs/%d?token=%d HTTP/1.1\r\nHost: %b\r\n\r\n"
+                % (jobs[0]["id"], jobs[0]["token"], self._host)
+            )
+        else:  # the reserve timed out
+            self.reserve(1)
