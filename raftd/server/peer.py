@@ -234,6 +234,8 @@ class PeerTransport:
         self.refusal_log = RefusalLog(clock)
         #: See `ConnectionLimiter.refusals`.
         self.refusals: Counter[tuple[str, str]] = Counter()
+        #: The number of connections that other nodes have refused.
+        self.refusals_received = 0
         self._dirty: list[PeerProtocol] = []
         self._logged_reasons: dict[
             object, str
@@ -353,6 +355,7 @@ class PeerTransport:
             self._log.warn("refused {who}: {reason}", who=who, reason=reason)
 
     def was_refused(self, peer: int, refusal: Refusal) -> None:
+        self.refusals_received += 1
         if self._should_log(peer, f"it refuses the connection: {refusal.text}"):
             self._log.warn(
                 "node {peer} refuses this node: {reason}", peer=peer, reason=refusal.text

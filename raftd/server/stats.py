@@ -19,6 +19,8 @@ from raftd.wire.peer import PeerStatusReply
 
 if TYPE_CHECKING:
     from raftd.server.certificates import Certificates
+    from raftd.server.limiter import ConnectionLimiter
+    from raftd.server.peer import PeerTransport
 
 _COMMANDS = (
     "put",
@@ -73,6 +75,9 @@ class Counters:
         self.http_answers: Counter[int] = Counter()
         #: Replaced by `ConnectionLimiter.refusals` at startup.
         self.refusals: Counter[tuple[str, str]] = Counter()
+        #: The client and peer connections. The service sets both.
+        self.limiter: ConnectionLimiter | None = None
+        self.peers: PeerTransport | None = None
         self.id = os.urandom(8).hex()
         self.version = raftd.__version__
 
