@@ -90,6 +90,9 @@ class _RawJob(msgspec.Struct, kw_only=True):
     ttr_s: s.TimeToRun | msgspec.UnsetType = msgspec.field(default=msgspec.UNSET, name="Raftd-TTR")
 
 
+_RAW_HEADERS = [item.encode_name for item in msgspec.structs.fields(_RawJob)]
+
+
 class _WithToken(msgspec.Struct, forbid_unknown_fields=True):
     token: s.Token | msgspec.UnsetType = msgspec.UNSET
 
@@ -350,14 +353,11 @@ class Api(QueueApi):
         key = convert(raw_key, Key, "Idempotency-Key") if raw_key is not None else ""
         if isinstance(request.body, bytes):
             headers = {
-                item.encode_name: request.call.header(item.encode_name)
-                for item in msgspec.structs.fields(_RawJob)
+                name: value
+                for name in _RAW_HEADERS
+                if (value := request.call.header(name)) is not None
             }
-            raw = convert(
-                {name: value for name, value in headers.items() if value is not None},
-                _RawJob,
-                f"headers of {RAW}",
-            )
+            raw = convert(headers, _RawJob, f"headers of {RAW}")
             jobs = [self._new_job(tube, raw.priority, s.ms(raw.delay_s), raw.ttr_s, request.body)]
         else:
             given_jobs = request.body if isinstance(request.body, list) else [request.body]

@@ -7,10 +7,11 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from enum import Enum, auto
+from functools import cache
 from types import NoneType
-from typing import Any, TypeVar, get_type_hints
+from typing import Any, TypeVar, get_origin, get_type_hints
 from urllib.parse import parse_qsl
 
 import msgspec
@@ -51,9 +52,8 @@ class Needs(Enum):
     """The permission that a call needs in a cluster with users."""
 
     NOTHING = auto()  # no login
-    USER = (
-        auto()
-    )  # a login; commands are checked when they are applied, and replies omit unreadable tubes
+    #: A login. Commands are checked when they are applied, and replies omit unreadable tubes.
+    USER = auto()
     READ = auto()  # the right to read the tube in the path
     OVERVIEW = auto()  # the right to read all tubes, or to operate the cluster
     OPERATE = auto()
@@ -98,18 +98,34 @@ class Route(msgspec.Struct, frozen=True, kw_only=True):
             if part.startswith("{") and (name := part.strip("{}"))
         }
 
-    def match_path(self, parts: list[str]) -> dict[str, str] | None:
-        """Return the path parameters, or None if the path belongs to another route."""
-        own = self.path.split("/")[1:]
-        if len(own) != len(parts):
-            return None
-        found: dict[str, str] = {}
-        for mine, its in zip(own, parts, strict=True):
-            if mine.startswith("{"):
-                found[mine.strip("{}")] = its
-            elif mine != its:
-                return None
-        return found
+
+class RouteTree:
+    """Routes indexed by path segment. A literal segment takes precedence over a parameter."""
+
+    def __init__(self, routes: Iterable[Route] = (), parameter: str = "") -> None:
+        self._parameter = parameter
+        self._by_method: dict[str, Route] = {}
+        #: Subtrees by segment. The key None matches any segment.
+        self._children: dict[str | None, RouteTree] = {}
+        for route in routes:
+            tree = self
+            for part in route.path.split("/")[1:]:
+                name = part.strip("{}") if part.startswith("{") else ""
+                tree = tree._children.setdefault(None if name else part, RouteTree(parameter=name))
+            tree._by_method[route.method] = route
+
+    def find(self, parts: list[str]) -> tuple[dict[str, Route], dict[str, str]]:
+        """Return a path's routes by method, and its parameters by name."""
+        tree, parameters = self, {}
+        for part in parts:
+            if part in tree._children:
+                tree = tree._children[part]
+            elif None in tree._children:
+                tree = tree._children[None]
+                parameters[tree._parameter] = part
+            else:
+                return {}, {}
+        return tree._by_method, parameters
 
 
 def route(
@@ -199,6 +215,8 @@ class Router:
 
     def __init__(self, routes: list[Route], node: Node, dashboard: Dashboard) -> None:
         self.routes = routes
+        self._tree = RouteTree(routes)
+        self._prefix = routes[0].path.split("/")[1]
         self._dashboard = dashboard
         self._node = node
         self._decoders = {
@@ -209,30 +227,23 @@ class Router:
 
     async def handles(self, call: Call) -> bool:
         """Dispatch the request to its route. Return whether it was handled."""
-        if call.parts[0] != self.routes[0].path.split("/")[1]:
+        if call.parts[0] != self._prefix:
             return False
-        matching = [
-            (route, parts)
-            for route in self.routes
-            if (parts := route.match_path(call.parts)) is not None
-        ]
+        routes, parts = self._tree.find(call.parts)
         method = "GET" if call.method == "HEAD" else call.method
-        chosen = next((pair for pair in matching if pair[0].method == method), None)
-        if not matching:
+        route = routes.get(method)
+        if not routes:
             call.problem("no-such-path")
-        elif chosen is None:
-            call.problem(
-                "no-such-method",
-                headers={"Allow": ", ".join(sorted({route.method for route, _ in matching}))},
-            )
+        elif route is None:
+            call.problem("no-such-method", headers={"Allow": ", ".join(sorted(routes))})
         elif method != "GET" and call.is_cross_site:
             call.problem("cross-site")
-        elif method != "GET" and self._is_read_only(call) and not chosen[0].is_of_session:
+        elif method != "GET" and self._is_read_only(call) and not route.is_of_session:
             call.problem("read-only")
-        elif not self._is_allowed(call, chosen[0].needs):
+        elif not self._is_allowed(call, route.needs):
             call.problem("not-authorized")
         else:
-            await self._serve(call, *chosen)
+            await self._serve(call, route, parts)
         return True
 
     def _is_read_only(self, call: Call) -> bool:
@@ -253,7 +264,7 @@ class Router:
         return permissions.user is not None
 
     async def _serve(self, call: Call, route: Route, raw_parts: dict[str, str]) -> None:
-        parts = {name: convert(value, route.parts[name], name) for name, value in raw_parts.items()}
+        parts = {name: convert(value, PARTS[name], name) for name, value in raw_parts.items()}
         query = read_query(call.query, route.query)
         body = self._body(call, route)
         found = await route.handler(RoutedCall(self._node, call, parts, query, body, route.needs))
@@ -308,26 +319,28 @@ def _convert_whole_floats(value: Any) -> Any:
     return value
 
 
+@cache
+def _find_list_fields(kind: type) -> set[str]:
+    return {item.name for item in msgspec.structs.fields(kind) if get_origin(item.type) is list}
+
+
 def read_query(text: str, kind: type[msgspec.Struct]) -> Any:
     """Return the parameters of the query string. Raises BadRequest."""
+    if not text:
+        return convert({}, kind, "parameters")
     try:
         pairs = parse_qsl(
             text,
             keep_blank_values=True,
-            strict_parsing=bool(text),
+            strict_parsing=True,
             errors="strict",
             max_num_fields=_MAX_PARAMETERS,
         )
     except ValueError as error:
         raise BadRequest(f"parameters: {error}") from None
-    lists = {
-        item.name
-        for item in msgspec.structs.fields(kind)
-        if getattr(item.type, "__origin__", None) is list
-    }
     found: dict[str, Any] = {}
     for name, value in pairs:
-        if name in lists:
+        if name in _find_list_fields(kind):
             found.setdefault(name, []).append(value)
         elif name in found:
             raise BadRequest(f"duplicate parameter {name}")

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import base64
 from collections.abc import Callable
-from functools import partial
 from typing import Annotated, Any, Literal, TypeVar, cast
 
 import msgspec
@@ -31,7 +30,7 @@ from raftd.server.access import (
 from raftd.server.stats import Counters
 from raftd.web.exchange import Exchange
 from raftd.web.problems import Rejected
-from raftd.web.routes import Needs, collect_routes, describe_error, route, to_utf8
+from raftd.web.routes import Needs, RouteTree, collect_routes, describe_error, route, to_utf8
 from raftd.web.site import Call
 from raftd.wire.policy import TubeName
 
@@ -131,15 +130,11 @@ class Topics:
         self._clock = clock
         self._leader_only = leader_only
         self._leader_address = leader_address
-        self._routes = collect_routes(self)
+        self._routes = RouteTree(collect_routes(self))
 
     async def handles(self, call: Call) -> bool:
         """Serve a topic API request. Return whether the request was handled."""
-        found = {
-            route.method: partial(route.handler, call, *parts.values())
-            for route in self._routes
-            if (parts := route.match_path(call.parts)) is not None
-        }
+        found, parts = self._routes.find(call.parts)
         if not found:
             return False
         is_status = call.parts == ["status"]
@@ -157,7 +152,7 @@ class Topics:
             )
         else:
             try:
-                call.reply_json(200, await found[method]())
+                call.reply_json(200, await found[method].handler(call, *parts.values()))
             except _Failed as failed:
                 call.reply_json(failed.status, _FAILURE_BODY, failed.headers)
         return True
