@@ -14,6 +14,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType, field
 
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import Job, JobEventKind, State, Tube
+from raftd.jobs.policy import Death as DeathReason
 from raftd.jobs.schedules import Schedule
 from raftd.limits import MAX_JOBS_PER_PUT, MAX_KICKED_JOBS, MAX_SEARCH_LENGTH, MAX_UNIQUE_KEY_LENGTH
 from raftd.node import job_events
@@ -265,7 +266,7 @@ class Death(Struct):
     """The reason why a tube policy has declared a job dead, with the tube, the time and the number
     of failed attempts. `tube` is empty if the caller cannot read it."""
 
-    reason: Literal["attempts", "expired", "overflow"]
+    reason: DeathReason
     tube: str
     at: str
     attempts: int
