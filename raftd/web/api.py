@@ -436,8 +436,9 @@ class Api(QueueApi):
                         size += len(job.body)
                 commands, timeout_ms = [], 0
             exchange.cancel_deadline()
+            sent = wait_for(request.call.when_sent)
             request.call.reply_json(200, s.Reservations(found))
-            if await wait_for(request.call.when_sent):
+            if await sent:
                 exchange.session.leave()  # keep the reservations after the session ends
 
     # -- one job ------------------------------------------------------------------------------

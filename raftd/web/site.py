@@ -8,10 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
-from http import HTTPStatus
 from io import BytesIO
 from typing import Any, cast
-from urllib.parse import unquote_to_bytes
+from urllib.parse import unquote
 
 import msgspec
 from twisted.internet.defer import CancelledError, Deferred
@@ -27,9 +26,10 @@ from raftd.node.loop import Node
 from raftd.server.access import Permissions
 from raftd.server.authentication import Authentication
 from raftd.server.limiter import ConnectionLimiter
-from raftd.server.sockets import unsent
+from raftd.server.sockets import unsent, write_at_once
 from raftd.server.stats import Counters
 from raftd.web import problems
+from raftd.web.heads import encode_head
 from raftd.web.origin import has_foreign_name, is_cross_site
 from raftd.web.sessions import BrowserSession
 
@@ -48,17 +48,6 @@ MAX_BUFFERED_BODY_BYTES = 64 << 20
 HTTP_BODY_SLACK = 64 << 10
 
 JSON = "application/json"
-#: Headers sent with every reply. They prevent browsers from running scripts, framing replies and
-#: exposing them to other sites.
-_SECURITY_HEADERS = {
-    "Cache-Control": "no-store",
-    "Content-Security-Policy": (
-        "default-src 'none'; frame-ancestors 'none'; base-uri 'none'; form-action 'none'"
-    ),
-    "Cross-Origin-Resource-Policy": "same-origin",
-    "Referrer-Policy": "no-referrer",
-    "X-Content-Type-Options": "nosniff",
-}
 #: The placeholder for a request target without a path, such as `*` or `host:80`.
 NO_PATH = "*"
 
@@ -68,14 +57,15 @@ class Call:
 
     def __init__(self, request: _Request) -> None:
         self.method: str = request.method.decode("ascii", "replace")
-        self.parts = [
-            unquote_to_bytes(part).decode("utf-8", "replace")
-            for part in _path(request.path).split(b"/")[1:]
-        ] or [NO_PATH]
+        self.parts = _split_path(request.path)
         #: The raw query string.
         self.query: str = request.uri.partition(b"?")[2].decode("ascii", "replace")
         self.body: bytes = request.content.read() if request.content is not None else b""
-        self._headers = request.requestHeaders
+        self._headers = {
+            name.decode().lower(): values[0].decode("latin-1")
+            for name, values in request.requestHeaders.getAllRawHeaders()
+        }
+        self._is_delivery_checked = False
         self._channel: Channel = request.channel
         self._request: _Request | None = request
         #: The caller's login, if any (`callers.py`).
@@ -83,10 +73,9 @@ class Call:
         #: The browser session, if the login comes from its cookie.
         self.session: BrowserSession | None = None
         #: Called once if the client disconnects before the reply.
-        self.on_disconnect: Callable[[], None] = lambda: None
+        self.on_disconnect: Callable[[], None] = _nothing
         #: Called if the login ends while the call waits or its reply is streamed.
         self.on_login_ended: Callable[[], None] = _nothing
-        request.notifyFinish().addErrback(self._client_disconnected)
         self._channel.site.open_calls.add(self)
         self._channel.call = self
 
@@ -97,8 +86,7 @@ class Call:
 
     def header(self, name: str) -> str | None:
         """Return the first header with this name. It can contain any bytes."""
-        raw = self._headers.getRawHeaders(name.encode())
-        return raw[0].decode("latin-1") if raw else None
+        return self._headers.get(name.lower())
 
     @property
     def is_cross_site(self) -> bool:
@@ -110,7 +98,8 @@ class Call:
         """Whether a browser used an unrecognized host name."""
         return has_foreign_name(self.method, self.header, self._channel.site.names)
 
-    def _client_disconnected(self, failure: Failure) -> None:
+    def client_disconnected(self) -> None:
+        """Call `on_disconnect`, unless the reply has started."""
         if self._take_request() is not None:
             self.on_disconnect()
 
@@ -127,11 +116,14 @@ class Call:
         request = self._take_request()
         if request is None:
             return
-        _begin(request, status, kind, headers)
-        if status not in http.NO_BODY_CODES:
-            request.setHeader("Content-Length", str(len(body)))
-        if self.method != "HEAD":
-            request.write(body)
+        data = request.begin_reply(status, kind, len(body), headers)
+        if self.method != "HEAD" and status not in http.NO_BODY_CODES:
+            data += body
+        if self._is_delivery_checked:
+            # The reactor reads before it writes, so it detects an earlier disconnect first.
+            self._channel.transport.write(data)
+        else:
+            write_at_once(self._channel.transport, data)
         request.finish()
 
     def reply_json(
@@ -189,9 +181,10 @@ class Call:
     def when_sent(self, on_sent: Callable[[bool], None]) -> None:
         """Once the reply is sent, call `on_sent` with True if the client was still connected.
 
-        The call happens in a later reactor iteration. The connection is closed if the client reads
-        nothing for too long.
+        Call this immediately before `reply`. `on_sent` is called in a later reactor iteration. The
+        connection is closed if the client reads nothing for too long.
         """
+        self._is_delivery_checked = True
         self._channel.when_sent(on_sent)
 
     def stream(
@@ -205,7 +198,7 @@ class Call:
         request = self._take_request()
         if request is None:
             return None
-        _begin(request, 200, kind, headers)
+        self.transport.write(request.begin_reply(200, kind, None, headers))
         if self.method == "HEAD":
             request.finish()
             return None
@@ -217,12 +210,15 @@ def _nothing() -> None:
     pass
 
 
-def _path(target: bytes) -> bytes:
-    """Return the path of a request target in origin or absolute form, or "" for other forms."""
-    if target.startswith(b"/"):
-        return target
-    scheme, _, rest = target.partition(b"://")
-    return b"/" + rest.partition(b"/")[2] if scheme in (b"http", b"https") and rest else b""
+def _split_path(target: bytes) -> list[str]:
+    """Return the percent-decoded path segments of a request target in origin or absolute form."""
+    if not target.startswith(b"/"):
+        scheme, _, rest = target.partition(b"://")
+        if scheme not in (b"http", b"https") or not rest:
+            return [NO_PATH]
+        target = b"/" + rest.partition(b"/")[2]
+    path = target[1:].decode("utf-8", "replace")
+    return [unquote(part) for part in path.split("/")] if "%" in path else path.split("/")
 
 
 class Stream:
@@ -245,19 +241,6 @@ class Stream:
 
     def abort(self) -> None:
         self._request.channel.transport.abortConnection()
-
-
-def _begin(request: _Request, status: int, kind: str, headers: Mapping[str, str] | None) -> None:
-    request.channel.site.counters.http_answers[status] += 1
-    request.setResponseCode(status, HTTPStatus(status).phrase.encode())
-    for name, value in (_headers(status, kind) | dict(headers or {})).items():
-        request.setHeader(name, value)
-
-
-def _headers(status: int, kind: str) -> dict[str, str]:
-    """Return the headers common to all replies with this status and media type."""
-    content = {} if status in http.NO_BODY_CODES else {"Content-Type": kind}
-    return {**content, "Date": http.datetimeToString().decode(), **_SECURITY_HEADERS}
 
 
 #: A function that replies to a call, immediately or later.
@@ -336,6 +319,21 @@ class _Request(http.Request):
         else:
             limiter.wait(self)
 
+    def begin_reply(
+        self, status: int, kind: str, length: int | None, headers: Mapping[str, str] | None
+    ) -> bytes:
+        """Return the head of the reply, which the caller must send. See `encode_head`."""
+        self.channel.site.counters.http_answers[status] += 1
+        self.startedWriting = True  # prevents twisted.web from sending its own head
+        fields = dict(headers or ())
+        if not self.channel.persistent:
+            fields["Connection"] = "close"
+        has_length = length is not None or "Content-Length" in fields
+        if not has_length and self.clientproto == b"HTTP/1.1" and self.method != b"HEAD":
+            self.chunked = True
+            fields["Transfer-Encoding"] = "chunked"
+        return encode_head(self.clientproto, status, kind, length, fields)
+
     def resume(self) -> None:
         """See `LimitedConnection.resume`."""
         self._serve()
@@ -408,6 +406,7 @@ class Channel(http.HTTPChannel):
         if self.call is not None:
             self.call.on_login_ended()
 
+    _is_receiving = False  # whether a request is incomplete
     _is_lost = False
     _was_all_sent = False  # whether all replies had been sent when the connection was lost
     _is_refused = False
@@ -437,9 +436,12 @@ class Channel(http.HTTPChannel):
     def dataReceived(self, data: bytes) -> None:
         if self._is_refused:
             return  # ignore the rest of the request until the connection is closed
-        if self._request_timeout_call is None and not self._handlingRequest and data.strip():
-            self._request_timeout_call = self.callLater(REQUEST_TIMEOUT_S, self._too_slow)
+        if not self._handlingRequest and data.strip():
+            self._is_receiving = True
         super().dataReceived(data)
+        # Most requests arrive in one piece and need no timer.
+        if self._is_receiving and self._request_timeout_call is None:
+            self._request_timeout_call = self.callLater(REQUEST_TIMEOUT_S, self._too_slow)
 
     def lineReceived(self, line: bytes) -> None:
         if not self._is_refused:  # the rest of a packet can follow the rejected data
@@ -482,6 +484,7 @@ class Channel(http.HTTPChannel):
         super().allContentReceived()
 
     def _cancel_request_timeout(self) -> None:
+        self._is_receiving = False
         if self._request_timeout_call is not None and self._request_timeout_call.active():
             self._request_timeout_call.cancel()
         self._request_timeout_call = None
@@ -498,14 +501,11 @@ class Channel(http.HTTPChannel):
         self._cancel_request_timeout()
         status = problems.PROBLEMS[problem].status
         body = problems.encode(problem, detail)
-        headers = _headers(status, problems.CONTENT_TYPE) | {
-            "Content-Length": str(len(body)),
-            "Connection": "close",
-        }
-        lines = [f"{name}: {value}\r\n" for name, value in headers.items()]
-        head = f"HTTP/1.1 {status} {HTTPStatus(status).phrase}\r\n{''.join(lines)}\r\n"
+        head = encode_head(
+            b"HTTP/1.1", status, problems.CONTENT_TYPE, len(body), {"Connection": "close"}
+        )
         self.site.counters.http_answers[status] += 1
-        self.transport.write(head.encode() + body)
+        self.transport.write(head + body)
         self.callLater(HTTP_LINGER_S, self.transport.loseConnection)
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
@@ -514,8 +514,10 @@ class Channel(http.HTTPChannel):
         self._cancel_request_timeout()
         self.site.authentication.log_out(self)
         self.site.limiter.logged_in(self)
-        self.call = None
         super().connectionLost(reason)
+        call, self.call = self.call, None
+        if call is not None:
+            call.client_disconnected()
         self.site.limiter.release(self.host)
 
 

@@ -65,3 +65,34 @@ def test_bug_in_a_handler_gives_500_and_the_listener_continues(http, monkeypatch
         patch.setattr(http.site, "handler", handler)
         assert send(http, "GET /healthz HTTP/1.1", "Host: a")[0] == 500
     assert send(http, "GET /healthz HTTP/1.1", "Host: a")[0] == 200
+
+
+def test_line_break_in_a_header_value_does_not_start_another_header(http, monkeypatch):
+    async def handler(call):
+        call.reply_json(200, call.parts, {"X-Name": call.parts[0]})
+
+    monkeypatch.setattr(http.site, "handler", handler)
+    _, headers, body = send(http, "GET /a%0D%0AX-Other:%20b/c%2Fd HTTP/1.1", "hOST: a")
+    assert headers["X-Name"] == "a X-Other: b"
+    assert body.endswith(b'"c/d"]\n')
+
+
+@pytest.mark.parametrize(
+    ("line", "given", "framing", "body"),
+    [
+        ("GET / HTTP/1.1", {}, {"Transfer-Encoding": "chunked"}, b"2\r\nab\r\n0\r\n\r\n"),
+        ("GET / HTTP/1.1", {"Content-Length": "2"}, {"Content-Length": "2"}, b"ab"),
+        ("GET / HTTP/1.0", {}, {"Connection": "close"}, b"ab"),
+        ("HEAD / HTTP/1.1", {}, {}, b""),
+    ],
+)
+def test_end_of_a_stream_is_unambiguous(http, monkeypatch, line, given, framing, body):
+    async def handler(call):
+        if stream := call.stream("text/plain", object(), given):
+            stream.write(b"ab")
+            stream.finish()
+
+    monkeypatch.setattr(http.site, "handler", handler)
+    _, headers, found = send(http, line, "Host: a")
+    names = headers.keys() & {"Transfer-Encoding", "Content-Length", "Connection"}
+    assert ({name: headers[name] for name in names}, found) == (framing, body)
