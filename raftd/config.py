@@ -8,6 +8,7 @@ from __future__ import annotations
 import ipaddress
 import os
 import re
+import socket
 from collections.abc import Callable, Collection, Iterable, Iterator
 from enum import StrEnum
 from typing import Annotated, Any, TypeVar
@@ -26,6 +27,8 @@ _T = TypeVar("_T")
 _MAX_NODE_ID = (1 << 64) - 1
 
 Port = Annotated[int, msgspec.Meta(ge=1, le=65_535)]
+#: The keys of a node that are ports.
+LISTENERS = ("line", "client", "peer", "http", "health")
 
 
 class NodeAddress(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -33,7 +36,7 @@ class NodeAddress(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     Other nodes and clients connect to `host`. The listeners bind to `listen`, which defaults to
     `host`. All listeners except `peer` are optional. `line_socket` is the path of a Unix socket for
-    the line protocol.
+    the line protocol. `health` serves only /healthz and /readyz, and never uses TLS.
     """
 
     host: Annotated[str, msgspec.Meta(min_length=1)]
@@ -43,6 +46,7 @@ class NodeAddress(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     http: Port | None = None
     listen: Annotated[str, msgspec.Meta(min_length=1)] | None = None
     line_socket: Annotated[str, msgspec.Meta(min_length=1, max_length=100)] | None = None
+    health: Port | None = None
 
     @property
     def interface(self) -> str:
@@ -248,17 +252,38 @@ def resolve_paths(config: Config, base: str, data: str | None = None) -> Config:
 
 
 def choose_node(config: Config, node: str | None) -> int:
-    """Parse a node id, which is optional in a single-node configuration. Raises ConfigError."""
+    """Parse a node id, which defaults to the node of this machine. Raises ConfigError."""
     known = ", ".join(map(str, sorted(config.nodes)))
     if node is None:
-        if len(config.nodes) > 1:
+        local = [id for id, address in config.nodes.items() if _is_this_machine(address.host)]
+        candidates = local or list(config.nodes)
+        if len(candidates) > 1:
+            detail = "" if local else f", and none has the host {socket.gethostname()!r}"
             raise ConfigError(
-                f"the configuration has several nodes: specify --node with one of {known}"
+                f"the configuration has several nodes{detail}: specify --node with one of {known}"
             )
-        return min(config.nodes)
+        return candidates[0]
     if not node.isascii() or not node.isdigit() or int(node) not in config.nodes:
         raise ConfigError(f"--node {node}: the configuration has no such node; available: {known}")
     return int(node)
+
+
+def _is_this_machine(host: str) -> bool:
+    """Return whether `host` is an IP address of this machine, or its short or qualified name.
+
+    Names are not resolved, because the DNS record of a new machine can be missing or stale.
+    """
+    try:
+        family = socket.AF_INET6 if ipaddress.ip_address(host).version == 6 else socket.AF_INET
+    except ValueError:
+        name, own = f"{host.lower()}.", f"{socket.gethostname().lower()}."
+        return name.startswith(own) or own.startswith(name) or is_loopback(host)
+    try:
+        with socket.socket(family) as probe:
+            probe.bind((host, 0))
+    except OSError:
+        return False
+    return True
 
 
 def check_exposure(config: Config, node: int) -> None:
@@ -308,7 +333,7 @@ def check(raw: object) -> Config:
         if node > _MAX_NODE_ID:
             raise ConfigError(f"nodes.{node}: a node id must be at most {_MAX_NODE_ID}")
         nodes[node] = address = _convert(entry, NodeAddress, f"nodes.{node}")
-        for listener in ("peer", "line", "client", "http"):
+        for listener in LISTENERS:
             port = getattr(address, listener)
             if port is None:
                 continue

@@ -1,22 +1,24 @@
-"""Options and service construction for `twistd raftd`."""
+"""Options and service construction for `twistd raftd` and `raftd serve`."""
 
 from __future__ import annotations
 
 import os
+import shlex
 import sys
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from typing import Any, NoReturn
 
-from twisted.logger import Logger
+from twisted.logger import Logger, globalLogBeginner
 from twisted.python import usage
 
-from raftd.addresses import parse_address
+from raftd.addresses import format_address, parse_address
 from raftd.client.url import without_secrets
 from raftd.config import (
     DEFAULT,
     DEFAULT_NODE,
+    LISTENERS,
     Config,
     check,
     check_exposure,
@@ -26,6 +28,7 @@ from raftd.config import (
     resolve_paths,
 )
 from raftd.errors import ConfigError
+from raftd.options import DESCRIPTION, OPTIONS
 
 
 def _fail(reason: str) -> NoReturn:
@@ -34,56 +37,23 @@ def _fail(reason: str) -> NoReturn:
     A UsageError would also print all options.
     """
     from raftd.server.jsonlog import escape
+    from raftd.server.systemd import is_journal
 
     # twistd may have redirected sys.stderr to its log
-    print(f"raftd: {escape(reason)}", file=sys.__stderr__, flush=True)
+    stream = sys.__stderr__
+    priority = "<3>" if stream is not None and is_journal(stream) else ""
+    print(f"{priority}raftd: {escape(reason)}", file=stream, flush=True)
     raise SystemExit(1)
 
 
 class Options(usage.Options):
     """Options of `twistd raftd`."""
 
-    longdesc = (
-        "Start a raftd node. raftd is a replicated job queue that is compatible with beanstalkd. "
-        "Without --config, the node forms a single-node cluster and listens on 127.0.0.1:11300. "
-        "With --config, the file defines the listeners."
+    longdesc = DESCRIPTION
+    optParameters = tuple(
+        (name, letter, None, help) for name, metavar, help, letter in OPTIONS if metavar
     )
-    optParameters = [  # noqa: RUF012 - Twisted's interface
-        ["config", "c", None, "Cluster configuration file (YAML)."],
-        ["node", "n", None, "Id of the node to start."],
-        [
-            "data",
-            "d",
-            None,
-            "Parent of the nodes' data directories; overrides `data` in the configuration.",
-        ],
-        [
-            "join",
-            "j",
-            None,
-            "Join a cluster through the member at this client address (HOST:PORT).",
-        ],
-        [
-            "host",
-            None,
-            None,
-            "Address at which other nodes reach this node; requires --join.  [default: 127.0.0.1]",
-        ],
-        ["line", None, None, "Line protocol port; requires --join.  [default: 11300]"],
-        ["client", None, None, "Client port; requires --join.  [default: 11301]"],
-        ["peer", None, None, "Peer port; requires --join.  [default: 11302]"],
-        ["http", None, None, "HTTP port; requires --join.  [default: 11303]"],
-        [
-            "log-format",
-            None,
-            "text",
-            "Log format: text, or json for one object per line.",
-        ],
-    ]
-
-    optFlags = [  # noqa: RUF012
-        ["insecure", None, "Allow remote connections without TLS; requires --join."]
-    ]
+    optFlags = tuple((name, letter, help) for name, metavar, help, letter in OPTIONS if not metavar)
 
     def __init__(self) -> None:
         super().__init__()
@@ -92,7 +62,8 @@ class Options(usage.Options):
         #: Voters of the cluster that this node joins, or None to use the nodes in the
         #: configuration.
         self.voters: tuple[int, ...] | None = None
-        self.note = ""
+        #: Messages to log after the start.
+        self.notes: list[str] = []
         #: Function that compares the configuration file with the running configuration, or None if
         #: there is no file.
         self.find_changes: Callable[[], list[str]] | None = None
@@ -105,7 +76,7 @@ class Options(usage.Options):
             _fail(str(error))
 
     def _configure_log(self) -> None:
-        if self["log-format"] not in ("text", "json"):
+        if self["log-format"] not in (None, "text", "json"):
             raise ConfigError(f"invalid log format {self['log-format']!r}: must be text or json")
         twistd = getattr(self, "parent", None)
         if twistd is None:
@@ -140,16 +111,39 @@ class Options(usage.Options):
         else:
             self.config, self.node = _configure_node(self["node"], options, self["data"])
         check_exposure(self.config, self.node)
-        if self["join"] is not None:
+        seed = _parse_host_port(self["join"]) if self["join"] is not None else None
+        if self["check"]:
+            self._check()
+        if seed is not None:
             from raftd.server.join import join  # slow, and rarely needed
 
-            self.config, self.voters, self.note = join(
-                _parse_host_port(self["join"]), self.config, self.node, self["config"] is not None
-            )
+            has_file = self["config"] is not None
+            self.config, self.voters, note = join(seed, self.config, self.node, has_file)
+            self.notes.append(f"--join: {note}")
+        elif not os.path.exists(f"{self.config.data}/{self.node}"):
+            self._suggest_commands()
+
+    def _check(self) -> NoReturn:
+        """Exit after the checks that need no port, data or other node. Raises ConfigError."""
+        from raftd.server.network import load_certificates
+        from raftd.web.application import find_host_names
+
+        find_host_names(self.config)
+        load_certificates(self.config, self.node)
+        print(f"the configuration of node {self.node} of cluster {self.config.cluster!r} is valid")
+        raise SystemExit(0)
+
+    def _suggest_commands(self) -> None:
+        if self.config.address(self.node).client is None:
+            return
+        option = f" --config {shlex.quote(self['config'])}" if self["config"] else ""
+        self.notes += [
+            f"to put a job, run in another terminal: raftd put mail hello{option}",
+            f"to reserve it: raftd reserve mail{option}",
+        ]
 
 
-_LISTENERS = ("line", "client", "peer", "http")
-_NODE_OPTIONS = ("host", *_LISTENERS)
+_NODE_OPTIONS = ("host", "line", "client", "peer", "http")
 #: Example configuration in an error message: the default node with different ports.
 _EXAMPLE_WITH_OTHER_PORTS = (
     "{cluster: raftd, data: raftd-data, nodes: {1: {host: 127.0.0.1, line: 11310, client: 11311, "
@@ -195,7 +189,7 @@ def _parse_host_port(value: str) -> tuple[str, int]:
 def find_port_remedy(options: Options, port: int | str) -> str:
     """Return instructions for changing a port, or "" if the node does not use the port."""
     address = options.config.address(options.node)
-    listener = next((name for name in _LISTENERS if getattr(address, name) == port), None)
+    listener = next((name for name in LISTENERS if getattr(address, name) == port), None)
     if listener is None:
         return ""
     if options["config"] is not None:
@@ -226,16 +220,18 @@ def makeService(options: Options) -> Any:
     install()  # before another module imports the default reactor
     from twisted.internet.error import CannotListenError
 
-    from raftd.service import build
+    from raftd.process import ProcessService
 
-    parent = getattr(options, "parent", None) or {}
-    in_foreground = bool(parent.get("nodaemon"))
+    parent = getattr(options, "parent", None) or {"nodaemon": True}
 
-    def cannot_start(reason: str) -> None:
-        problem = sys.exception()
-        if isinstance(problem, CannotListenError):
-            reason += find_port_remedy(options, problem.port)
-        if not in_foreground:
+    def cannot_start(error: Exception) -> NoReturn:
+        reason = str(error)
+        if isinstance(error, CannotListenError):
+            host, port = error.interface, error.port
+            address = os.fsdecode(port) if host is None else format_address(host, port)
+            reason = f"cannot listen on {address}: {error.socketError}"
+            reason += find_port_remedy(options, port)
+        if not parent.get("nodaemon"):
             Logger("raftd").critical("{reason}", reason=reason)
             raise CannotStart(reason)
         pidfile = parent.get("pidfile")
@@ -243,6 +239,23 @@ def makeService(options: Options) -> Any:
             os.unlink(pidfile)  # twistd does not remove it after SystemExit
         _fail(reason)
 
-    if options.note:
-        Logger("raftd").info("--join: {note}", note=options.note)
-    return build(options.config, options.node, cannot_start, options.voters, options.find_changes)
+    return ProcessService(
+        options.config,
+        options.node,
+        options.voters,
+        cannot_start,
+        options.find_changes,
+        options.notes,
+    )
+
+
+def run(options: Options) -> None:
+    """Run a node without twistd, until it is stopped."""
+    from raftd.server.jsonlog import make_observer
+
+    process = makeService(options)
+    observer: Any = make_observer(sys.stderr, options["log-format"] == "json")
+    process.privilegedStartService()
+    # Discard Twisted's message for each port: the node logs all its listeners on one line.
+    globalLogBeginner.beginLoggingTo([observer], discardBuffer=True, redirectStandardIO=False)
+    process.run()

@@ -202,10 +202,10 @@ if __name__ == "__main__":
 
     import raftd.cli.status
     import raftd.client.blocking
+    import raftd.process
     import raftd.server.certificates
     import raftd.server.jsonlog
     import raftd.server.tls
-    import raftd.service
     import raftd.tables
     import raftd.tap  # noqa: F401
     from raftd import passwords, service
@@ -213,12 +213,13 @@ if __name__ == "__main__":
     from raftd.cli.main import main
     from raftd.limits import TICK_MS
     from raftd.node import compaction
+    from raftd.server import network
     from raftd.web import stream
 
     list(getPlugins(IServiceMaker))  # imports them
     assert "twisted.internet.reactor" not in sys.modules
     passwords._N = encryption._SCRYPT_N = CHEAP_SCRYPT_N
-    stream.EVENT_HEARTBEAT_S = service.CERTIFICATE_CHECK_S = service.CLOCK_CHECK_S = (
+    stream.EVENT_HEARTBEAT_S = network.CERTIFICATE_CHECK_S = service.CLOCK_CHECK_S = (
         SHORT_INTERVAL_S
     )
     ticks = int(SHORT_INTERVAL_S * 1000) // TICK_MS

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -115,8 +116,8 @@ def _output_token(token: str, path: str | None) -> None:
     if path is None:
         click.echo(token)
         click.echo(
-            "Save this token: it will not be shown again. To use it, set $RAFTD_TOKEN, or add "
-            "token=FILE to the URL.",
+            "Save this token: it will not be shown again. Commands and clients read it from "
+            "$RAFTD_TOKEN, or from token=FILE in the URL:\n    export RAFTD_TOKEN=TOKEN",
             err=True,
         )
         return
@@ -124,7 +125,9 @@ def _output_token(token: str, path: str | None) -> None:
     with open(descriptor, "w", encoding="utf-8") as file:
         file.write(f"{token}\n")
     click.echo(
-        f"The token was written to {path}. To use it, add token={path} to the URL.", err=True
+        f"The token was written to {path}. To use it, add token={path} to the URL, or set "
+        f"$RAFTD_TOKEN:\n    export RAFTD_TOKEN=$(cat {shlex.quote(path)})",
+        err=True,
     )
 
 

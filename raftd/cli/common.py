@@ -310,7 +310,7 @@ def send_request(connection: Connection, request: Request, reply_type: type[_T])
 
 
 def directory_options(command: _F) -> _F:
-    """Add the options that select a node's data directory, as in `twistd raftd`."""
+    """Add the options that select a node's data directory, as in `raftd serve`."""
     config = click.option("--config", "-c", type=click.Path(), help="Cluster configuration file.")
     node = click.option("--node", "-n", metavar="ID", help="Node id.")
     data = click.option(

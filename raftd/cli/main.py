@@ -20,6 +20,7 @@ from raftd.cli.jobs import COMMANDS as JOB_COMMANDS
 from raftd.cli.line_console import line_console
 from raftd.cli.operators import leader, member, status
 from raftd.cli.schedule import schedule
+from raftd.cli.serve import serve
 from raftd.cli.tls import tls
 from raftd.cli.tube import tube
 from raftd.cli.work import work
@@ -30,11 +31,12 @@ from raftd.cli.work import work
 def main() -> None:
     """Use and manage raftd, a replicated job queue.
 
-    To start a node, run `twistd -n raftd`.
+    To start a node, run `raftd serve`.
     """
 
 
 for command in (
+    serve,
     *JOB_COMMANDS,
     work,
     line_console,

@@ -17,6 +17,7 @@ from raftd.limits import CERTIFICATE_WARNING_DAYS
 
 if TYPE_CHECKING:
     from raftd.authority import Signed
+    from raftd.config import Config
 
 _DAYS = click.option(
     "--days",
@@ -72,8 +73,9 @@ def init(config: str, directory: Path | None, days: int) -> None:
             "ca": authority,
             "operator": new_client(authority, loaded.cluster, "operator", days),
         }
-        for node, address in loaded.nodes.items():
-            issued[f"node-{node}"] = new_node(authority, loaded.cluster, node, [address.host], days)
+        for node in loaded.nodes:
+            hosts = _find_hosts(loaded, node)
+            issued[f"node-{node}"] = new_node(authority, loaded.cluster, node, hosts, days)
         for name in issued:
             for file in (target / f"{name}.pem", target / f"{name}.key"):
                 if file.exists():
@@ -140,7 +142,7 @@ def renew(config: str, directory: Path | None, days: int, node: tuple[int, ...])
                 fail(f"--node {id}: the configuration has no such node. Nothing was changed")
         authority = _read_authority(directory)
         for id in node or loaded.nodes:
-            name, hosts = f"node-{id}", [loaded.address(id).host]
+            name, hosts = f"node-{id}", _find_hosts(loaded, id)
             key = reusable_key(directory, name)
             signed = new_node(authority, loaded.cluster, id, hosts, days, key)
             save(directory, name, signed)
@@ -153,6 +155,13 @@ def renew(config: str, directory: Path | None, days: int, node: tuple[int, ...])
                 signed = new_client(authority, loaded.cluster, user, days, key)
                 save(directory, path.stem, signed)
                 _print_expiry(directory, path.stem, signed)
+
+
+def _find_hosts(config: Config, node: int) -> list[str]:
+    """Return the names under which clients reach a node."""
+    from raftd.web.origin import host_name
+
+    return [config.address(node).host, *filter(None, map(host_name, config.http_names))]
 
 
 def _print_expiry(directory: Path, name: str, signed: Signed, note: str = "") -> None:

@@ -347,10 +347,11 @@ def read_crls(path: str) -> list[x509.CertificateRevocationList]:
 def _key(path: str) -> PrivateKeyTypes:
     try:
         with open(path, "rb") as file:
-            data, mode = file.read(), os.fstat(file.fileno()).st_mode
+            data, status = file.read(), os.fstat(file.fileno())
     except OSError as error:
         raise ConfigError(f"{path}: {error.strerror}") from None
-    if mode & 0o077:
+    # As in PostgreSQL, root can share a key with a group. Kubernetes mounts secrets this way.
+    if status.st_mode & (0o037 if status.st_uid == 0 else 0o077):
         raise ConfigError(f"{path}: other users can read or write this key: run chmod 600 {path}")
     try:
         return load_pem_private_key(data, None)

@@ -1,4 +1,4 @@
-"""Joining a running cluster (`twistd raftd --join`) without a configuration file.
+"""Joining a running cluster (`raftd serve --join`) without a configuration file.
 
 Before it starts, the new node requests the list of members from any member, and asks to be added.
 An id can only be used once, so everything that could prevent startup is checked first. When the
@@ -129,7 +129,7 @@ def _check_node(seed: HostPort, config: Config, node: int) -> None:
             )
     except ValueError:
         pass  # a host name
-    for port in (own.peer, own.line, own.client, own.http):
+    for port in (own.peer, own.line, own.client, own.http, own.health):
         if port is not None:
             _check_port(own.host, port)
     directory = f"{config.data}/{node}"

@@ -1,4 +1,4 @@
-"""Log observers for `twistd raftd`: text, or one JSON object per line with `--log-format json`.
+"""Log observers for a node: text, or one JSON object per line with `--log-format json`.
 
 Control characters are escaped and tokens are redacted, because messages can contain names and
 values from clients.
@@ -14,6 +14,7 @@ import json
 import sys
 from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
+from functools import partial
 from typing import Any, cast
 
 from twisted.logger import (
@@ -28,8 +29,11 @@ from twisted.python.logfile import LogFile
 from zope.interface import directlyProvides
 
 from raftd.passwords import redact_tokens
+from raftd.server.systemd import is_journal
 
 _RESERVED_FIELDS = ("time", "level", "system", "message")
+#: Syslog priorities by log level.
+_PRIORITIES = {"critical": 2, "error": 3, "warn": 4, "info": 6, "debug": 7}
 
 
 def escape(text: str) -> str:
@@ -87,6 +91,26 @@ def as_line(event: LogEvent) -> str:
     return redact_tokens(json.dumps(line, default=str)) + "\n"
 
 
+def _as_journal_lines(is_json: bool, event: LogEvent) -> str:
+    """Return the event with its priority before each line. The journal adds the time."""
+    lines = as_line(event).splitlines() if is_json else _message_lines(event)
+    priority = _PRIORITIES[event["log_level"].name]
+    return "".join(f"<{priority}>{line}\n" for line in lines)
+
+
+def _message_lines(event: LogEvent) -> list[str]:
+    """Return the lines of an event without its time and source."""
+    text = eventAsText(event, includeTimestamp=False, includeSystem=False)
+    return _split_lines(event, redact_tokens(text)) if text else []
+
+
+def make_observer(stream: Any, is_json: bool) -> FileLogObserver:
+    """Return an observer that writes to a standard stream or a log file."""
+    if not isinstance(stream, LogFile) and is_journal(stream):
+        return FileLogObserver(stream, partial(_as_journal_lines, is_json))
+    return FileLogObserver(stream, as_line if is_json else as_text)
+
+
 _options: Mapping[str, Any] = {}
 
 
@@ -101,13 +125,13 @@ def choose(options: Mapping[str, Any], is_json: bool) -> str:
 
 
 def make_json_observer() -> FileLogObserver:
-    return FileLogObserver(_open_log(), as_line)
+    return make_observer(_open_log(), is_json=True)
 
 
 def make_text_observer() -> FileLogObserver:
     if _options.get("logfile") == "-" and not _options.get("nodaemon"):
         sys.exit("a daemon cannot log to standard output; use --logfile FILE or --nodaemon")
-    return FileLogObserver(_open_log(), as_text)
+    return make_observer(_open_log(), is_json=False)
 
 
 def make_syslog_observer() -> Callable[[LogEvent], None]:
@@ -116,8 +140,7 @@ def make_syslog_observer() -> Callable[[LogEvent], None]:
     syslog = LegacyLogObserverWrapper(cast(Any, SyslogObserver(_options["prefix"]).emit))
 
     def emit(event: LogEvent) -> None:
-        if text := eventAsText(event, includeTimestamp=False, includeSystem=False):
-            lines = _split_lines(event, redact_tokens(text))
+        if lines := _message_lines(event):
             syslog({**event, "message": ("\n".join(lines),)})
 
     directlyProvides(emit, ILogObserver)

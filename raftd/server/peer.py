@@ -19,7 +19,6 @@ from twisted.internet.protocol import Factory, Protocol, connectionDone
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from raftd.config import is_node
 from raftd.errors import FrameError
 from raftd.limits import (
     CLOSE_TIMEOUT_S,
@@ -218,11 +217,14 @@ class PeerTransport:
 
     node: Node
 
-    def __init__(self, clock: Any, random: Random) -> None:
-        #: The cluster name required in node certificates, or None without TLS.
-        self.own_cluster: str | None = None
-        #: Whether nodes without TLS are accepted, during a switch to TLS.
-        self.accepts_plain = False
+    def __init__(
+        self,
+        clock: Any,
+        random: Random,
+        is_certified: Callable[[Any, int], bool] = lambda transport, peer: True,
+    ) -> None:
+        #: See `network.is_certified`.
+        self.is_certified = is_certified
         self._openings: dict[int, int] = {}  # connection count by node
         self.clock = clock
         self._log = Logger("raftd.peer")
@@ -308,16 +310,6 @@ class PeerTransport:
     def connection_count(self, peer: int) -> int:
         """Return how many connections have been established with the peer."""
         return self._openings.get(peer, 0)
-
-    def is_certified(self, transport: Any, peer: int) -> bool:
-        """Return whether the connection's certificate, if required, belongs to the peer."""
-        if self.own_cluster is None:
-            return True
-        if not is_secure(transport):
-            return self.accepts_plain
-        from raftd.server.tls import find_remote_uris
-
-        return is_node(self.own_cluster, peer, find_remote_uris(transport) or ())
 
     @property
     def reachable(self) -> set[int]:

@@ -227,7 +227,7 @@ INVALID = {
     ),
     "a duplicate port": (
         "cluster: t\ndata: d\nnodes: {1: {host: 127.0.0.1, peer: 9, line: 9}}",
-        "nodes.1.line: 127.0.0.1:9 is already used by nodes.1.peer",
+        "nodes.1.peer: 127.0.0.1:9 is already used by nodes.1.line",
     ),
     "an id that is a word": (
         "cluster: t\ndata: d\nnodes: {one: {host: 127.0.0.1, peer: 9}}",

@@ -130,10 +130,7 @@ class Version:
     async def served(self):
         """A node of the current code on the data, in this process."""
 
-        def cannot_start(reason):
-            raise AssertionError(reason)
-
-        service = RaftdService(config.load(str(self.config)), 1, reactor, cannot_start)
+        service = RaftdService(config.load(str(self.config)), 1, reactor)
         service.privilegedStartService()
         service.startService()
         try:

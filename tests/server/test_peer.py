@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from random import Random
 
 from twisted.internet.defer import Deferred
@@ -16,8 +17,10 @@ from twisted.logger import globalLogPublisher
 from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase
 
+from raftd.config import Config, Tls, TlsMode
 from raftd.limits import CLOSE_TIMEOUT_S, HELLO_TIMEOUT_S, MAX_UNKNOWN_PEERS
 from raftd.raft.messages import PreVote, PreVoteReply
+from raftd.server.network import is_certified
 from raftd.server.peer import PeerProtocol, PeerTransport, dial
 from raftd.wire.frames import FrameDecoder, frame
 from raftd.wire.peer import Hello, Refusal, RefusalCode, decode, decode_hello, encode, encode_hello
@@ -155,11 +158,16 @@ class PeerTransportTests(SynchronousTestCase):
         self,
     ) -> None:
         """Without TLS, a peer cannot prove its identity."""
-        self.listener.own_cluster = "demo"
+
+        def configure(mode):
+            config = Config("demo", "data", {}, tls=Tls("ca", "certificate", "key", mode=mode))
+            self.listener.is_certified = partial(is_certified, config)
+
+        configure(TlsMode.REQUIRED)
         refused = self.connect()
         refused.dataReceived(HELLO + encode(PreVote(3, 2, 1)))
         self.assertEqual((refused.transport.disconnecting, self.node.received), (True, []))
-        self.listener.accepts_plain = True
+        configure(TlsMode.ACCEPT)
         self.connect().dataReceived(HELLO + encode(PreVote(3, 2, 1)))
         self.assertEqual(self.node.received, [(2, PreVote(3, 2, 1))])
 

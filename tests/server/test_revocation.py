@@ -76,10 +76,7 @@ class Cluster:
         )
         for node in nodes:
             self.certify(node)
-        self.services = [
-            RaftdService(self.config, node, reactor, lambda reason: pytest.fail(reason))
-            for node in nodes
-        ]
+        self.services = [RaftdService(self.config, node, reactor) for node in nodes]
 
     def certify(self, node: int) -> None:
         save(self.directory, f"node-{node}", new_node(self.authority, "t", node, ["127.0.0.1"], 9))
@@ -120,7 +117,7 @@ class Cluster:
 
 @pytest.fixture(autouse=True)
 def check_certificates_often(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftd.service.CERTIFICATE_CHECK_S", 0.5)
+    monkeypatch.setattr("raftd.server.network.CERTIFICATE_CHECK_S", 0.5)
 
 
 async def until(condition: Any, seconds: float = 20) -> bool:

@@ -17,8 +17,10 @@ from twisted.logger import capturedLogs, formatEvent
 
 from raftd import config
 from raftd.bench.local import free_ports
+from raftd.errors import ConfigError
 from raftd.limits import LIMITS, Limits
-from raftd.service import STOP_TIMEOUT_S, RaftdService, majority_text
+from raftd.server.links import majority_text
+from raftd.service import STOP_TIMEOUT_S, RaftdService
 from raftd.web.metrics import Metrics
 from raftd.web.origin import has_foreign_name
 
@@ -58,10 +60,7 @@ def services(tmp_path, count: int, limits: Limits = LIMITS) -> list[RaftdService
     }
     loaded = config.check({"cluster": "t", "data": str(tmp_path), "nodes": nodes})
 
-    def cannot_start(reason: str) -> None:
-        raise AssertionError(reason)
-
-    return [RaftdService(loaded, node, reactor, cannot_start, limits=limits) for node in nodes]
+    return [RaftdService(loaded, node, reactor, limits=limits) for node in nodes]
 
 
 async def connect(service: RaftdService) -> LineClient:
@@ -157,7 +156,7 @@ async def test_log_has_reasons_for_missing_connections(tmp_path):
     try:
         assert await until(lambda: service._peers.find_problem(1))
         with capturedLogs() as events:
-            service._log_no_leader()
+            service._links._log_no_leader()
         (line,) = map(formatEvent, events)
         assert "cannot reach [1, 3] of the nodes [1, 2, 3]" in line
         assert "Node 1: Connection was refused by other side" in line
@@ -319,7 +318,7 @@ NAMED_NODES = {1: {"host": "127.0.0.1", "peer": 1}, 2: {"host": "Node.Example", 
 )
 def test_browsers_can_use_configured_host_names(tmp_path, name, host):
     values = {"cluster": "t", "data": str(tmp_path), "nodes": NAMED_NODES, "http_names": [name]}
-    names = RaftdService(config.check(values), 1, Clock(), pytest.fail)._http.names
+    names = RaftdService(config.check(values), 1, Clock())._web.site.names
     headers = {"Host": host, "Origin": f"https://{host}"}
     assert not has_foreign_name("GET", headers.get, names)
     assert has_foreign_name("GET", {**headers, "Host": "evil.example"}.get, names)
@@ -329,6 +328,6 @@ def test_browsers_can_use_configured_host_names(tmp_path, name, host):
 @pytest.mark.parametrize("name", ["*.example", "a b", "http://", "a:b"])
 def test_invalid_host_name_prevents_start(tmp_path, name):
     values = {"cluster": "t", "data": str(tmp_path), "nodes": NAMED_NODES, "http_names": [name]}
-    reasons = []
-    RaftdService(config.check(values), 1, Clock(), reasons.append)
-    assert reasons == [f"http_names: invalid host name {name!r}"]
+    with pytest.raises(ConfigError) as raised:
+        RaftdService(config.check(values), 1, Clock())
+    assert str(raised.value) == f"http_names: invalid host name {name!r}"

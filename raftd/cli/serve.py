@@ -1,0 +1,30 @@
+"""`raftd serve`: run a node in the foreground."""
+
+from __future__ import annotations
+
+import click
+
+from raftd.options import DESCRIPTION, OPTIONS
+
+
+@click.command(
+    short_help="Start a node.",
+    help=f"{DESCRIPTION}\n\nThe node logs to standard error. It exits with status 0 when it is "
+    "stopped or removed from the cluster, 1 if it cannot start, and 70 after a fatal error.",
+    params=[
+        click.Option(
+            [f"--{name}", f"-{letter}"] if letter else [f"--{name}"],
+            metavar=metavar,
+            is_flag=True if metavar is None else None,
+            help=help,
+        )
+        for name, metavar, help, letter in OPTIONS
+    ],
+)
+def serve(**arguments: object) -> None:
+    from raftd.tap import Options, run
+
+    options = Options()
+    options.update({name.replace("_", "-"): value for name, value in arguments.items()})
+    options.postOptions()
+    run(options)

@@ -1,0 +1,141 @@
+"""The process around a node: startup errors, signals, health checks and the supervisor."""
+
+# mypy: allow-untyped-calls
+from __future__ import annotations
+
+import signal
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import Any, NoReturn
+
+from twisted.application import service
+from twisted.internet.error import CannotListenError
+from twisted.logger import Logger
+
+from raftd.config import Config
+from raftd.errors import ConfigError, StorageError
+from raftd.server import systemd
+from raftd.server.health import HealthFactory
+from raftd.server.network import listen_tcp
+from raftd.server.timers import repeat
+from raftd.service import RaftdService
+
+
+def use_monotonic_time(reactor: Any) -> None:
+    """Make the reactor use monotonic time.
+
+    Twisted's reactors use the wall clock: if it is set back by a minute, no timer fires for a
+    minute; if it is set forward, all fire at once. Call this before anything is scheduled.
+    """
+    if reactor.getDelayedCalls():
+        raise AssertionError("calls are already scheduled by wall-clock time")
+    reactor.seconds = time.monotonic
+
+
+class ProcessService(service.MultiService):
+    """The top-level service of `raftd serve` and `twistd raftd`.
+
+    `node` and `voters` are as in `RaftdService`. `find_changes` returns the keys that have changed
+    in the configuration file, if there is a file. `notes` are logged after the start.
+    """
+
+    _log = Logger("raftd")
+
+    def __init__(
+        self,
+        config: Config,
+        node: int,
+        voters: tuple[int, ...] | None,
+        cannot_start: Callable[[Exception], NoReturn],
+        find_changes: Callable[[], list[str]] | None,
+        notes: list[str],
+    ) -> None:
+        from twisted.internet import reactor  # the caller installs it first
+
+        super().__init__()
+        use_monotonic_time(reactor)
+        self.config = config
+        self._reactor: Any = reactor
+        self._cannot_start = cannot_start
+        self._find_changes = find_changes
+        self._notes = notes
+        with self._exit_on_error():
+            self._current = RaftdService(config, node, reactor, voters)
+        self._current.setServiceParent(self)
+        address = config.address(node)
+        if address.health is not None:
+            health = HealthFactory(reactor, self._find_unready_reason)
+            listen_tcp(reactor, address.interface, address.health, health).setServiceParent(self)
+        if interval_s := systemd.find_watchdog_interval_s():
+            repeat(reactor, interval_s, systemd.notify, "WATCHDOG=1").setServiceParent(self)
+
+    @contextmanager
+    def _exit_on_error(self) -> Iterator[None]:
+        try:
+            yield
+        except (CannotListenError, ConfigError, StorageError) as error:
+            self._cannot_start(error)
+
+    def privilegedStartService(self) -> None:
+        with self._exit_on_error():
+            super().privilegedStartService()
+
+    def startService(self) -> None:
+        # By default these signals terminate the process. Reading the data directory can take
+        # minutes.
+        for number, call in ((signal.SIGHUP, self._reload), (signal.SIGUSR1, self._drain)):
+            signal.signal(number, partial(self._signal_received, call))
+        with self._exit_on_error():
+            super().startService()
+        for note in self._notes:
+            self._log.info("{note}", note=note)
+        # Waiting for a leader would block the start of the first node until the second has started.
+        self._reactor.callWhenRunning(systemd.notify, "READY=1")
+
+    def run(self) -> None:
+        """Start the service and run the reactor, as twistd does after opening the ports."""
+        self.startService()
+        self._reactor.addSystemEventTrigger("before", "shutdown", self.stopService)
+        self._reactor.run()
+
+    def stopService(self) -> Any:
+        systemd.notify("STOPPING=1")
+        return super().stopService()
+
+    def _find_unready_reason(self, needs_leader: bool) -> str:
+        return self._current.find_unready_reason(needs_leader)
+
+    def _signal_received(self, call: Callable[[], None], number: int, frame: object) -> None:
+        self._reactor.callFromThread(call)
+
+    def _drain(self) -> None:
+        self._current.toggle_drain()
+
+    def _reload(self) -> None:
+        """Reload the certificates, and log any configuration changes that require a restart."""
+        with systemd.reloading():
+            if (certificates := self._current.network.certificates) is not None:
+                certificates.reload(is_forced=True)
+            self._log_changes()
+
+    def _log_changes(self) -> None:
+        if self._find_changes is None:
+            self._log.info("SIGHUP: this node has no configuration file to reload")
+            return
+        try:
+            keys = self._find_changes()
+        except ConfigError as error:
+            self._log.error(
+                "SIGHUP: invalid configuration file; keeping the current settings: {error}",
+                error=str(error),
+            )
+            return
+        if keys:
+            self._log.warn(
+                "SIGHUP: the configuration file has changed; restart this node to apply {keys}",
+                keys=", ".join(keys),
+            )
+        else:
+            self._log.info("SIGHUP: the configuration file has no changes that need a restart")

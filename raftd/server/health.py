@@ -1,0 +1,105 @@
+"""Readiness, and the `health` listener for probes that cannot present a certificate.
+
+The listener uses neither TLS nor authentication, so it shares no handlers or connection slots with
+the HTTP listener.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from http import HTTPStatus
+from typing import Any
+
+from twisted.internet.protocol import Factory, Protocol, connectionDone
+from twisted.python.failure import Failure
+
+from raftd.limits import HELLO_TIMEOUT_S, MAX_HELLO_FRAME_BYTES
+from raftd.node.loop import Node
+
+#: Maximum number of committed entries that a ready node has not applied.
+READY_LAG_ENTRIES = 10_000
+#: Maximum number of waiting connections. The oldest is closed, so idle clients cannot block probes.
+MAX_PROBES = 8
+
+
+def find_unready_reason(node: Node, is_draining: bool, needs_leader: bool = True) -> str:
+    """Return why clients should not use the node, or "" if it is ready.
+
+    A learner is not ready, so that a rolling restart waits until it counts toward the quorum.
+    """
+    raft = node.raft
+    if is_draining:
+        return "it is draining"
+    if needs_leader and not raft.leader:
+        return "no leader is known"
+    lag = raft.log.commit_index - node.machine.applied_index
+    if raft.is_installing or lag > READY_LAG_ENTRIES or raft.node not in raft.voters:
+        return "it is catching up"
+    return ""
+
+
+class _Probe(Protocol):
+    """A connection that serves one request."""
+
+    transport: Any
+    factory: HealthFactory
+
+    def connectionMade(self) -> None:
+        self._head = b""
+        self._timeout = self.factory.clock.callLater(
+            HELLO_TIMEOUT_S, self.transport.abortConnection
+        )
+        probes = self.factory.probes
+        probes.append(self)
+        for probe in probes[:-MAX_PROBES]:
+            probe.transport.abortConnection()
+
+    def dataReceived(self, data: bytes) -> None:
+        self._head += data
+        if len(self._head) > MAX_HELLO_FRAME_BYTES:
+            self.transport.abortConnection()
+        elif b"\r\n\r\n" in self._head:
+            method, _, rest = self._head.partition(b" ")
+            status, fields = self.factory.check(method, rest.partition(b" ")[0])
+            body = json.dumps(fields)
+            head = (
+                f"HTTP/1.1 {status.value} {status.phrase}\r\nContent-Type: application/json\r\n"
+                f"Content-Length: {len(body)}\r\nAllow: GET, HEAD\r\nConnection: close\r\n\r\n"
+            )
+            self.transport.write((head if method == b"HEAD" else head + body).encode())
+            self.transport.loseConnection()
+
+    def connectionLost(self, reason: Failure = connectionDone) -> None:
+        self.factory.probes.remove(self)
+        if self._timeout.active():
+            self._timeout.cancel()
+
+
+class HealthFactory(Factory):
+    """Serves /healthz and /readyz. `find_reason` takes `needs_leader` of `find_unready_reason`."""
+
+    protocol: Any = _Probe
+    noisy = False
+
+    def __init__(self, clock: Any, find_reason: Callable[[bool], str]) -> None:
+        self.clock = clock
+        self.probes: list[_Probe] = []
+        self._find_reason = find_reason
+
+    def buildProtocol(self, addr: Any) -> Any:
+        # Aborted connections briefly keep their descriptors.
+        return super().buildProtocol(addr) if len(self.probes) < 2 * MAX_PROBES else None
+
+    def check(self, method: bytes, target: bytes) -> tuple[HTTPStatus, dict[str, object]]:
+        """Return the status and the JSON body for a request."""
+        path, _, query = target.partition(b"?")
+        if path not in (b"/healthz", b"/readyz"):
+            return HTTPStatus.NOT_FOUND, {"success": False}
+        if method not in (b"GET", b"HEAD"):
+            return HTTPStatus.METHOD_NOT_ALLOWED, {"success": False}
+        if path == b"/healthz":
+            return HTTPStatus.OK, {"alive": True}
+        reason = self._find_reason(b"exclude=leader" not in query.split(b"&"))
+        status = HTTPStatus.SERVICE_UNAVAILABLE if reason else HTTPStatus.OK
+        return status, {"ready": not reason, "reason": reason}

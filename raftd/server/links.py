@@ -1,0 +1,130 @@
+"""Keeps a node connected to the other members, and reports those that it cannot reach."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from functools import partial
+from typing import Any
+
+from twisted.application import service
+from twisted.internet import defer, task
+from twisted.logger import Logger
+
+from raftd.addresses import format_address
+from raftd.node.config import NodeConfig
+from raftd.raft.messages import Configuration, MemberAddress
+from raftd.server.network import Network
+from raftd.server.peer import PeerService, PeerTransport, dial
+
+#: Seconds between log messages while no leader is known.
+NO_LEADER_REMINDER_S = 10.0
+#: Seconds that a removed node keeps running, so that its peers learn that the removal is committed.
+REMOVAL_GRACE_S = 0.5
+
+
+def majority_text(voter_sets: Iterable[Collection[int]]) -> str:
+    """Describe the majority required in each voter set, for log messages."""
+    return " and ".join(f"{len(voters) // 2 + 1} of {sorted(voters)}" for voters in voter_sets)
+
+
+class Links(service.MultiService):
+    """The outgoing peer connections of a node. `peers.node` must be set before it starts."""
+
+    _log = Logger("raftd")
+
+    def __init__(
+        self, config: NodeConfig, peers: PeerTransport, network: Network, reactor: Any
+    ) -> None:
+        super().__init__()
+        self._node_id = config.node
+        self._addresses = config.addresses
+        self._peers = peers
+        self._network = network
+        self._reactor = reactor
+        self._diallers: dict[int, tuple[MemberAddress, PeerService]] = {}
+        self._reminder = task.LoopingCall(self._log_no_leader)
+        self._reminder.clock = reactor
+
+    def startService(self) -> None:
+        super().startService()
+        configuration = self._peers.node.raft.membership.latest
+        self.dial_members(configuration)
+        self._check_own_address(configuration)
+        self._reminder.start(NO_LEADER_REMINDER_S, now=False)
+
+    def stopService(self) -> Any:
+        if self._reminder.running:
+            self._reminder.stop()
+        return super().stopService()
+
+    def dial_members(self, configuration: Configuration) -> None:
+        """Connect to the members with lower ids; the others connect to this node. Addresses come
+        from the log, or from the configuration file during bootstrap."""
+        addresses = {**self._addresses, **configuration.addresses}
+        members = {*configuration.voters, *configuration.outgoing, *configuration.learners}
+        wanted = {
+            peer: addresses[peer] for peer in members if peer < self._node_id and peer in addresses
+        }
+        for peer, (address, dialler) in list(self._diallers.items()):
+            if wanted.get(peer) != address:
+                del self._diallers[peer]
+                # A removed node must first learn that its removal is committed.
+                delay_s = 0 if peer in members else REMOVAL_GRACE_S
+                self._reactor.callLater(delay_s, self._stop_dialling, dialler)
+        for peer, address in wanted.items():
+            if peer not in self._diallers:
+                opened = partial(self._peers.connection_count, peer)
+                endpoint = self._network.create_endpoint(address, opened)
+                dialler = dial(self._peers, peer, endpoint, self._reactor)
+                dialler.setServiceParent(self)
+                self._diallers[peer] = (address, dialler)
+
+    def _stop_dialling(self, dialler: PeerService) -> None:
+        if dialler.parent is not None:  # this node may have since stopped
+            defer.maybeDeferred(dialler.disownServiceParent)
+
+    def _check_own_address(self, configuration: Configuration) -> None:
+        known, own = configuration.addresses.get(self._node_id), self._addresses[self._node_id]
+        if known is not None and (known.host, known.peer) != (own.host, own.peer):
+            self._log.warn(
+                "other nodes may not reach this node: its registered address is {known}, but it "
+                "listens on {own}. Start it at the old address, or replace it "
+                "(docs/operations.md: Add, replace and remove nodes)",
+                known=format_address(known.host, known.peer),
+                own=format_address(own.host, own.peer),
+            )
+
+    def _log_no_leader(self) -> None:
+        """Log why this node cannot serve commands."""
+        if self._peers.node.raft.leader:
+            return
+        nodes = sorted(self._peers.node.raft.voters)
+        missing = [
+            node for node in nodes if node != self._node_id and node not in self._peers.reachable
+        ]
+        self._log.warn(
+            "no leader: commands wait. This node cannot reach {missing} of the nodes {nodes}; "
+            "{needed} are required{reasons}",
+            nodes=nodes,
+            missing=missing or "none",
+            needed=majority_text(self._peers.node.raft.membership.voter_sets),
+            reasons="".join(
+                f". Node {node}: {problem}" for node, problem in self.find_problems().items()
+            ),
+        )
+
+    def find_problems(self) -> dict[int, str]:
+        """Return the connection error for each unreachable voter.
+
+        The result is empty while a leader is known.
+        """
+        problems: dict[int, str] = {}
+        if self._peers.node.raft.leader:
+            return problems
+        for peer in sorted(self._peers.node.raft.voters):
+            problem = self._peers.find_problem(peer)
+            if not problem and peer > self._node_id and peer not in self._peers.reachable:
+                problem = "it has not connected to this node; see its log"
+            if problem:
+                problems[peer] = problem
+        return problems

@@ -1,0 +1,108 @@
+"""A node's listening ports and outgoing connections, with TLS if it is configured."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
+
+from twisted.application import internet, service
+from twisted.internet.endpoints import HostnameEndpoint
+
+from raftd.config import Config, TlsMode, is_loopback, is_node
+from raftd.errors import ConfigError
+from raftd.limits import CERTIFICATE_CHECK_S, HANGUP_CHECK_S
+from raftd.raft.messages import MemberAddress
+from raftd.server.limiter import ConnectionLimiter, max_client_connections
+from raftd.server.sockets import is_secure, remove_stale_socket
+from raftd.server.timers import repeat
+
+if TYPE_CHECKING:
+    from raftd.server.certificates import Certificates
+
+
+def listen_tcp(reactor: Any, interface: str, port: int, factory: Any) -> service.Service:
+    """Return a service that listens on a TCP port. Starting it can raise CannotListenError."""
+    return internet.TCPServer(port, factory, 1024, interface, reactor=reactor)
+
+
+def find_address(config: Config, node: int) -> MemberAddress:
+    """Return the configured address at which other nodes reach `node`."""
+    address = config.address(node)
+    return MemberAddress(address.host, address.peer, address.client or 0)
+
+
+def load_certificates(config: Config, node: int) -> Certificates | None:
+    """Return the node's certificates, or None without TLS. Raises ConfigError."""
+    if config.tls is None:
+        return None
+    from raftd.server.certificates import Certificates  # nodes without TLS need no OpenSSL
+
+    try:
+        return Certificates(config.tls.of(node), config.cluster, node)
+    except ConfigError as unusable:
+        raise ConfigError(f"tls: {unusable}") from None
+
+
+def is_certified(config: Config, transport: Any, peer: int) -> bool:
+    """Return whether the connection's certificate, if required, belongs to the peer."""
+    if not is_secure(transport):
+        return config.tls is None or config.tls.mode is TlsMode.ACCEPT
+    from raftd.server.tls import find_remote_uris
+
+    return is_node(config.cluster, peer, find_remote_uris(transport) or ())
+
+
+class Network(service.MultiService):
+    """The listeners and certificates of `node`. Creating or starting it can raise ConfigError."""
+
+    def __init__(self, config: Config, node: int, reactor: Any) -> None:
+        super().__init__()
+        self.limiter = ConnectionLimiter(reactor, max_client_connections())
+        self.certificates = load_certificates(config, node)
+        self._address = config.address(node)
+        self._mode = config.tls.mode if config.tls is not None else TlsMode.OFF
+        self._reactor = reactor
+        repeat(reactor, HANGUP_CHECK_S, self.limiter.check_hangups).setServiceParent(self)
+        if self.certificates is not None:
+            repeat(reactor, CERTIFICATE_CHECK_S, self.certificates.check).setServiceParent(self)
+
+    @property
+    def is_insecure(self) -> bool:
+        """Whether TLS is optional, or other machines can connect without it."""
+        if self._mode is TlsMode.OFF:
+            return not is_loopback(self._address.interface)
+        return self._mode is TlsMode.ACCEPT
+
+    def listen(self, name: str, factory: Any) -> None:
+        """Add the listener `name` if it is configured."""
+        reactor, address = self._reactor, self._address
+        if (port := getattr(address, name)) is not None:
+            secured = self._secure(name, factory)
+            listen_tcp(reactor, address.interface, port, secured).setServiceParent(self)
+        if name == "line" and address.line_socket is not None:
+            server = internet.UNIXServer(address.line_socket, factory, mode=0o660, reactor=reactor)
+            server.setServiceParent(self)
+
+    def _secure(self, name: str, factory: Any) -> Any:
+        certificates = self.certificates
+        if certificates is None:
+            return factory
+        from raftd.server.tls import SecureListener
+
+        context = certificates.peer_context if name == "peer" else certificates.client_context
+        return SecureListener(name, factory, context, self._mode, self._reactor, self.limiter)
+
+    def privilegedStartService(self) -> None:
+        path = self._address.line_socket
+        if path is not None and (reason := remove_stale_socket(path)) is not None:
+            raise ConfigError(reason)
+        super().privilegedStartService()
+
+    def create_endpoint(self, address: MemberAddress, successes: Callable[[], int]) -> Any:
+        """Return an endpoint for a peer listener. `successes` is as in `SecureEndpoint`."""
+        endpoint = HostnameEndpoint(self._reactor, address.host, address.peer)
+        if self.certificates is None:
+            return endpoint
+        from raftd.server.tls import SecureEndpoint
+
+        return SecureEndpoint(endpoint, self.certificates.peer_context, self._mode, successes)

@@ -1,0 +1,131 @@
+"""Assembly of the HTTP listener: its site and the handlers of all paths."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any
+
+from twisted.application import service
+
+from raftd.addresses import format_address
+from raftd.config import Config
+from raftd.errors import ConfigError
+from raftd.node.loop import Node
+from raftd.node.series import SAMPLE_INTERVAL_S, History
+from raftd.server.authentication import Authentication
+from raftd.server.limiter import ConnectionLimiter
+from raftd.server.reporter import EventReporter
+from raftd.server.stats import Counters, own_status
+from raftd.server.timers import repeat
+from raftd.web.callers import Callers
+from raftd.web.dashboard import DashboardFiles, others_of
+from raftd.web.operations import Operations
+from raftd.web.origin import host_name
+from raftd.web.problems import Rejected
+from raftd.web.sessions import BrowserSessions
+from raftd.web.site import NO_PATH, Call, Site
+from raftd.web.stream import Events
+from raftd.web.summary import Summary
+from raftd.web.tables import TubeTable
+from raftd.web.topics import Topics
+from raftd.web.v1 import v1
+
+
+def find_host_names(config: Config) -> frozenset[str]:
+    """Return the names that browsers can use for the nodes. Raises ConfigError."""
+    for name in config.http_names:
+        if not host_name(name):
+            raise ConfigError(f"http_names: invalid host name {name!r}")
+    hosts = [address.host for address in config.nodes.values()]
+    return frozenset(filter(None, map(host_name, [*hosts, *config.http_names])))
+
+
+class WebApplication(service.MultiService):
+    """The HTTP API and the dashboard of a node. Raises ConfigError."""
+
+    def __init__(
+        self,
+        config: Config,
+        clock: Any,
+        limiter: ConnectionLimiter,
+        counters: Counters,
+        authentication: Authentication,
+        reporter: EventReporter,
+    ) -> None:
+        super().__init__()
+        self.site = Site(
+            clock, limiter, counters, authentication, self._serve, find_host_names(config)
+        )
+        self._config = config
+        self._clock = clock
+        self._counters = counters
+        self._reporter = reporter
+        self._callers: Callers | None = None
+        self._apis: tuple[Callable[[Call], Awaitable[bool]], ...] = ()
+        self._handlers: tuple[Callable[[Call], bool], ...] = ()
+        self._is_sampling = False
+
+    def attach(self, node: Node) -> None:
+        """Create the handlers. Until then, requests are rejected."""
+        self.site.node = node
+        clock, counters, dashboard = self._clock, self._counters, self._config.dashboard
+        node.statuses.own = partial(
+            own_status, node, counters, self._http_address(node.config.node) or ""
+        )
+        history = History(
+            lambda: node.machine, node.job_events, node.gateway.commit_s, node.write_s
+        )
+        repeat(clock, SAMPLE_INTERVAL_S, self._sample, history).setServiceParent(self)
+        table, sessions = (
+            TubeTable(clock, history),
+            BrowserSessions(clock, self._config.cluster, node.config.node),
+        )
+        self._callers = Callers(node, clock, self.site.authentication, sessions)
+        self._apis = (
+            v1(node, clock, counters, table, sessions, dashboard).handles,
+            Topics(
+                node, clock, counters, self._config.topics_leader_only, self._http_address
+            ).handles,
+        )
+        self._handlers = (
+            DashboardFiles(dashboard, others_of(self._config)).handles,
+            Operations(node, clock, counters).handles,
+            Events(node, clock, self._reporter).handles,
+            Summary(node, clock, table, self._reporter, self._http_address).handles,
+        )
+
+    def _sample(self, history: History) -> None:
+        """Take a sample, one slice per reactor iteration, unless sampling is in progress."""
+        if self._is_sampling:
+            return
+        self._is_sampling = True
+        slices = history.sample()
+
+        def run_next_slice() -> None:
+            for _ in slices:
+                self._clock.callLater(0, run_next_slice)
+                return
+            self._is_sampling = False
+
+        run_next_slice()
+
+    async def _serve(self, call: Call) -> None:
+        if self._callers is None:
+            raise Rejected("not-ready")
+        if call.parts == [NO_PATH]:
+            raise Rejected("bad-request", "the request has no path")
+        await self._callers.authenticate(call)
+        for handles in self._apis:
+            if await handles(call):
+                return
+        if not any(handles(call) for handles in self._handlers):
+            call.reply_json(404, {"success": False})
+
+    def _http_address(self, node: int) -> str | None:
+        place = self._config.nodes.get(node)
+        return (
+            format_address(place.host, place.http)
+            if place is not None and place.http is not None
+            else None
+        )
