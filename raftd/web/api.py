@@ -305,9 +305,13 @@ class Api(QueueApi):
             reply = await self._command(
                 request, c.PutUnique, tube, jobs[0], unique, key, fingerprint
             )
-        else:
+        elif key or len(jobs) > 1:
             reply = await self._command(request, c.PutMany, tube, jobs, key, fingerprint)
+        else:  # the cheapest command to apply
+            reply = await self._command(request, c.Put, *msgspec.structs.astuple(jobs[0]), tube)
         match reply:
+            case r.Inserted():
+                return s.Stored([reply.id])
             case r.InsertedMany():
                 ids = list(range(reply.first, reply.first + reply.count))
                 if not reply.is_repeat:

@@ -9,7 +9,7 @@ import json
 import re
 from collections.abc import Callable, Iterable
 from enum import Enum, auto
-from functools import cache
+from functools import cache, lru_cache
 from types import NoneType
 from typing import Any, TypeVar, get_origin, get_type_hints
 from urllib.parse import parse_qsl
@@ -264,7 +264,7 @@ class Router:
         return permissions.user is not None
 
     async def _serve(self, call: Call, route: Route, raw_parts: dict[str, str]) -> None:
-        parts = {name: convert(value, PARTS[name], name) for name, value in raw_parts.items()}
+        parts = {name: _convert_part(name, value) for name, value in raw_parts.items()}
         query = read_query(call.query, route.query)
         body = self._body(call, route)
         found = await route.handler(RoutedCall(self._node, call, parts, query, body, route.needs))
@@ -299,6 +299,12 @@ class Router:
                 raise
             # JSON has only one type of number, and some languages write integers as 3.0.
             return msgspec.convert(_convert_whole_floats(msgspec.json.decode(body)), route.body)
+
+
+@lru_cache(maxsize=256)
+def _convert_part(name: str, value: str) -> Any:
+    """Convert a path parameter. Raises BadRequest."""
+    return convert(value, PARTS[name], name)
 
 
 def to_utf8(body: bytes) -> bytes:

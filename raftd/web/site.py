@@ -384,7 +384,16 @@ class Channel(http.HTTPChannel):
 
     def connectionMade(self) -> None:
         super().connectionMade()
+        self._peer_address, self._own_address = self.transport.getPeer(), self.transport.getHost()
         self.site.limiter.await_login(self)
+
+    def getPeer(self) -> Any:
+        """Return the cached address, because twisted.web reads it for each request."""
+        return self._peer_address
+
+    def getHost(self) -> Any:
+        """Return the cached address, which saves a system call for each request."""
+        return self._own_address
 
     @property
     def is_login_required(self) -> bool:
