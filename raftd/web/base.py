@@ -15,7 +15,7 @@ from raftd.node.session import scan_nothing
 from raftd.server.client_reads import select_page
 from raftd.server.stats import Counters
 from raftd.server.waiting import wait_for
-from raftd.web.exchange import Exchange
+from raftd.web.exchange import Exchange, SessionPool
 from raftd.web.problems import Rejected
 from raftd.web.routes import Needs, RoutedCall
 
@@ -48,6 +48,7 @@ class QueueApi:
         self._node = node
         self._clock = clock
         self._counters = counters
+        self._pool = SessionPool(node, clock)
 
     async def _require(self, level: int) -> None:
         """Raise Rejected if a node does not support this feature level.
@@ -64,10 +65,13 @@ class QueueApi:
     async def _command(
         self, request: RoutedCall, command: Callable[..., c.Command], *args: Any
     ) -> Any:
-        """Create a command with the session number and `args`, and run it. Return the reply."""
+        """Create a command with the session number and `args`, and run it. Return the reply.
+
+        The command must not reserve jobs or select tubes, because the session is reused.
+        """
         if self._node.machine.level < c.FEATURE_LEVEL:
             await self._require(c.required_level(command(0, *args)))
-        with Exchange(self._node, self._clock, request.call) as exchange:
+        with Exchange(self._node, self._clock, request.call, pool=self._pool) as exchange:
             return await exchange.submit(command(exchange.number, *args))
 
     async def _read(

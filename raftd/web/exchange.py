@@ -11,12 +11,16 @@ from raftd.jobs import commands as c
 from raftd.jobs import queries
 from raftd.jobs import replies as r
 from raftd.jobs.machine import StateMachine
+from raftd.jobs.rights import Login
 from raftd.limits import HTTP_REPLY_TIMEOUT_S
 from raftd.node.loop import Node
 from raftd.node.session import Session, State, scan_nothing
 from raftd.server.access import Permissions, submit_login
 from raftd.web.problems import Rejected
 from raftd.web.site import Call
+
+#: The maximum time in seconds that an idle session stays open.
+IDLE_SESSION_S = 0.05
 
 _T = TypeVar("_T")
 _RETRY = {"Retry-After": "1"}
@@ -26,13 +30,50 @@ def _nothing() -> None:
     pass
 
 
+class SessionPool:
+    """Idle sessions for reuse by later calls with the same login.
+
+    Closing a session costs a command, and often a log entry that delays the client's next call.
+    """
+
+    def __init__(self, node: Node, clock: Any) -> None:
+        self._node = node
+        self._clock = clock
+        self._idle: dict[Login | None, list[Session]] = {}
+
+    def take(self, login: Login | None, on_lost: Callable[[], None]) -> Session:
+        """Return an idle session, or open a new one."""
+        idle = self._idle.get(login)
+        while idle:
+            session = idle.pop()
+            if session.number in self._node.gateway.sessions:  # otherwise it was abandoned
+                session.on_lost = on_lost
+                return session
+        return self._node.open_session(on_lost)
+
+    def keep(self, session: Session) -> None:
+        """Keep a session that has no pending requests, reservations or tubes of its own."""
+        if not self._idle:
+            self._clock.callLater(IDLE_SESSION_S, self._close_idle)
+        session.on_lost = _nothing
+        self._idle.setdefault(session.login, []).append(session)
+
+    def _close_idle(self) -> None:
+        for sessions in self._idle.values():
+            for session in sessions:
+                session.close()
+        self._idle.clear()
+        self._node.wake()
+
+
 class Exchange:
     """A call's session. It ends with the `with` block.
 
     If the coroutine has not finished after `within_s` seconds, or if its outcome can no longer be
     determined, the call receives an error and the coroutine is cancelled. It is also cancelled if
     the client disconnects. If `no_effect_on_timeout`, commands that complete after the timeout are
-    undone or harmless, so the error states that nothing was changed.
+    undone or harmless, so the error states that nothing was changed. Pass a `pool` only if the
+    commands leave no state in the session.
     """
 
     def __init__(
@@ -42,13 +83,15 @@ class Exchange:
         call: Call,
         within_s: float = HTTP_REPLY_TIMEOUT_S,
         no_effect_on_timeout: bool = False,
+        pool: SessionPool | None = None,
     ) -> None:
+        self._pool = pool
         self._node = node
         self._call = call
         self._is_undone = no_effect_on_timeout
         self._deadline: Any = clock.callLater(within_s, self._give_up)
         self._waiting: Deferred[Any] | None = None
-        self.session: Session = node.open_session(self._lost)
+        self.session = pool.take(call.login, self._lost) if pool else node.open_session(self._lost)
         self.session.login = call.login
         self._is_login_submitted = call.login is None
         call.on_disconnect = self.cancel
@@ -56,15 +99,18 @@ class Exchange:
     def __enter__(self) -> Exchange:
         return self
 
-    def __exit__(self, *error: object) -> None:
-        """End the session and release its reservations."""
+    def __exit__(self, error: type[BaseException] | None, *details: object) -> None:
+        """End the session and release its reservations, or return it to the pool."""
         self.cancel_deadline()
-        self.session.close()
+        if self._pool is not None and error is None:
+            self._pool.keep(self.session)
+        else:
+            self.session.close()
+            self._node.wake()
         # Break the reference cycle of exchange, call and connection, because it may never be
         # collected (`collector.py`).
         self._waiting = None
         self._call.on_disconnect = self._call.on_login_ended = _nothing
-        self._node.wake()
 
     @property
     def number(self) -> int:
@@ -187,7 +233,11 @@ class Exchange:
             self._waiting.cancel()
 
     def _give_up(self) -> None:
-        self.reply_timeout(self.session.state is State.REPLICATED)
+        was_sent = self.session.state is State.REPLICATED and (
+            # A reused session was replicated by an earlier call.
+            self._pool is None or self.session.unanswered > len(self.session.queued)
+        )
+        self.reply_timeout(was_sent)
         self.cancel()
 
     def _lost(self) -> None:

@@ -28,7 +28,7 @@ from raftd.server.access import (
     require_tube_right,
 )
 from raftd.server.stats import Counters
-from raftd.web.exchange import Exchange
+from raftd.web.exchange import Exchange, SessionPool
 from raftd.web.problems import Rejected
 from raftd.web.routes import Needs, RouteTree, collect_routes, describe_error, route, to_utf8
 from raftd.web.site import Call
@@ -127,6 +127,7 @@ class Topics:
     ) -> None:
         self._node = node
         self._counters = counters
+        self._pool = SessionPool(node, clock)
         self._clock = clock
         self._leader_only = leader_only
         self._leader_address = leader_address
@@ -193,7 +194,7 @@ class Topics:
         if self._counters.draining:
             raise _Failed(503)
         jobs = [c.NewJob(_PRI, 0, _TTR_MS, body)]
-        with self._begin(call) as exchange:
+        with self._begin(call, self._pool) as exchange:
             reply = await exchange.submit(
                 c.PutMany(exchange.number, new_message.topic, jobs, only_topic=True)
             )
@@ -237,8 +238,8 @@ class Topics:
                 await exchange.submit(back)
             return _as_message(reply.body)
 
-    def _begin(self, call: Call) -> _TopicExchange:
-        return _TopicExchange(self._node, self._clock, call, TOPIC_TIMEOUT_S)
+    def _begin(self, call: Call, pool: SessionPool | None = None) -> _TopicExchange:
+        return _TopicExchange(self._node, self._clock, call, TOPIC_TIMEOUT_S, pool=pool)
 
 
 def _all_topics(machine: StateMachine) -> int:

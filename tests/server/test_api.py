@@ -638,6 +638,43 @@ def test_requests_without_leader_fail_in_time():
     assert "t" not in cluster[cluster.leader].machine.tubes
 
 
+def test_consecutive_puts_share_a_session_and_need_one_entry_each():
+    cluster, listener = create_listener()
+    machine = listener.node.machine
+    listener.request("POST", PUT, {"body": "x"})
+    before = machine.applied_index
+    listener.request("POST", PUT, {"body": "x"})
+    assert machine.applied_index == before + 1
+    assert (
+        len({event.who for id in (1, 2) for event in listener.node.job_events.find_job_events(id)})
+        == 1
+    )
+    cluster.run(200)
+    assert not listener.node.gateway.sessions
+    assert machine.default.using == 0
+
+
+def test_abandoned_session_is_not_reused():
+    _, listener = create_listener()
+    listener.request("POST", PUT, {"body": "x"})
+    (session,) = listener.node.gateway.sessions.values()
+    listener.node.gateway.forget(session, session.close_command)
+    assert listener.request("POST", PUT, {"body": "x"}) == (201, {"ids": [2]})
+
+
+@pytest.mark.parametrize("problem", ["outcome-unknown", "not-committed"])
+def test_timeout_in_a_reused_session_reports_whether_the_put_was_sent(problem, monkeypatch):
+    monkeypatch.setattr("raftd.web.exchange.IDLE_SESSION_S", 60)
+    cluster, listener = create_listener()
+    listener.request("POST", PUT, {"body": "x"})
+    node = listener.node.config.node
+    cluster.partition({node}, set(cluster.config.voters) - {node})
+    if problem == "not-committed":
+        assert cluster.run(2_000, lambda: not listener.node.raft.leader)
+    assert listener.problem("POST", PUT, {"body": "x"}) == (503, problem)
+    assert not listener.node.gateway.sessions
+
+
 def test_job_reserved_after_timeout_of_request_is_released():
     cluster, listener = create_listener()
     listener.request("POST", PUT, {"body": "x"})
