@@ -18,8 +18,6 @@ import msgspec
 
 from raftd.config import Dashboard
 from raftd.errors import UNDECODABLE
-from raftd.jobs.machine import StateMachine
-from raftd.jobs.rights import Right
 from raftd.node.loop import Node
 from raftd.server.access import Permissions
 from raftd.web.problems import Rejected
@@ -184,23 +182,6 @@ class RoutedCall:
     def permissions(self) -> Permissions:
         """The caller's current permissions."""
         return Permissions(self._node, self.call.login)
-
-    def find_problem(self, machine: StateMachine, otherwise: str, *rights: Right) -> str:
-        """Return the problem type for a call that has not changed the job in the path.
-
-        This is `otherwise` if the caller has one of the `rights` on the job. If not, the type only
-        reveals that the job exists if the caller can read it.
-        """
-        job = machine.jobs.get(self.parts["id"])
-        if job is not None and any(
-            self.permissions.allows(right, job.tube.name) for right in rights
-        ):
-            return otherwise
-        return (
-            "not-authorized"
-            if job is not None and self.permissions.can_read(job.tube.name)
-            else "no-such-job"
-        )
 
 
 class BadRequest(Rejected):

@@ -165,21 +165,6 @@ class Reserve(_Given):
     ] = 0
 
 
-class Held(_Given):
-    token: Token
-
-
-class Release(_Given):
-    token: Token
-    priority: Priority | None = None
-    delay_s: Delay = 0
-
-
-class Bury(_Given):
-    token: Token
-    priority: Priority | None = None
-
-
 class Pause(_Given):
     seconds: Annotated[float, Meta(ge=0, le=_U32, description="0 resumes the tube.")]
 

@@ -10,11 +10,12 @@ from raftd.config import Dashboard
 from raftd.node.loop import Node
 from raftd.server.stats import Counters
 from raftd.web import problems
-from raftd.web.api import Api
 from raftd.web.backup import BackupApi
 from raftd.web.cluster import ClusterApi
+from raftd.web.jobs import JobApi
 from raftd.web.openapi import specification
 from raftd.web.policies import PolicyApi
+from raftd.web.puts import PutApi
 from raftd.web.routes import Needs, Route, RoutedCall, Router, collect_routes, route
 from raftd.web.schedules import ScheduleApi
 from raftd.web.sessions import BrowserSessions
@@ -24,6 +25,7 @@ from raftd.web.stream import Events
 from raftd.web.summary import SummaryQuery, SummaryView
 from raftd.web.tables import TubeTable
 from raftd.web.topics import Topics
+from raftd.web.tubes import TubeApi
 from raftd.web.users import UsersApi
 
 
@@ -94,7 +96,9 @@ def v1(
     """Return the router for all `/v1` endpoints."""
     about = _About()
     parts = [
-        Api(node, clock, counters, table),
+        TubeApi(node, clock, counters, table),
+        PutApi(node, clock, counters),
+        JobApi(node, clock, counters),
         PolicyApi(node, clock, counters),
         ScheduleApi(node, clock, counters),
         ClusterApi(node, clock, table.history),

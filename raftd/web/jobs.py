@@ -1,0 +1,235 @@
+"""Reserving jobs (`/v1/reserve`), and calls for one job (`/v1/jobs`).
+
+Reserved jobs belong to the session of the call until the reply has been sent, and are released if
+the client disconnects first. After that, the client only needs their tokens and can use other
+connections.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from itertools import islice
+from typing import Any
+
+import msgspec
+
+from raftd.jobs import commands as c
+from raftd.jobs import replies as r
+from raftd.jobs.machine import StateMachine
+from raftd.jobs.model import Job, State
+from raftd.jobs.queue import DEFAULT_TUBE
+from raftd.jobs.rights import Right
+from raftd.limits import (
+    HTTP_REPLY_TIMEOUT_S,
+    MAX_REPLY_BYTES,
+)
+from raftd.server.waiting import wait_for
+from raftd.web import shapes as s
+from raftd.web.base import QueueApi
+from raftd.web.exchange import Exchange
+from raftd.web.problems import Rejected
+from raftd.web.routes import RoutedCall, route
+
+#: The maximum number of events in the history of a job.
+MAX_HISTORY_EVENTS = 1_000
+
+_RESERVATION_PROBLEMS = ("no-such-job", "stale-token", "outcome-unknown")
+_RESERVED_ID = {"id": "$response.body#/jobs/0/id"}
+_TOKEN = "$response.body#/jobs/0/token"
+_RESERVE_LINKS: dict[str, dict[str, Any]] = {
+    "delete": {"parameters": {**_RESERVED_ID, "token": _TOKEN}},
+    **{
+        name: {"parameters": _RESERVED_ID, "requestBody": {"token": _TOKEN}}
+        for name in ("release", "bury", "touch")
+    },
+}
+
+
+class _WithToken(msgspec.Struct, forbid_unknown_fields=True):
+    token: s.Token | msgspec.UnsetType = msgspec.UNSET
+
+
+class Held(msgspec.Struct, forbid_unknown_fields=True):
+    token: s.Token
+
+
+class Release(Held):
+    priority: s.Priority | None = None
+    delay_s: s.Delay = 0
+
+
+class Bury(Held):
+    priority: s.Priority | None = None
+
+
+class JobApi(QueueApi):
+    """Job endpoints."""
+
+    @route("POST", "/v1/reserve", answer=s.Reservations, body=s.Reserve, links=_RESERVE_LINKS)
+    async def _reserve(self, request: RoutedCall) -> None:
+        """Reserve jobs, optionally waiting until one is available."""
+        options: s.Reserve = request.body
+        within_s = options.timeout_s + HTTP_REPLY_TIMEOUT_S
+        with Exchange(
+            self._node, self._clock, request.call, within_s, no_effect_on_timeout=True
+        ) as exchange:
+            exchange.end_with_login()
+            number = exchange.number
+            commands: list[c.Command] = [c.Watch(number, tube) for tube in options.tubes]
+            if DEFAULT_TUBE not in options.tubes:
+                commands.append(c.Ignore(number, DEFAULT_TUBE))
+            found: list[s.Reservation] = []
+            size, timeout_ms, is_more = 0, s.ms(options.timeout_s), True
+            while is_more and len(found) < options.count and size < MAX_REPLY_BYTES:
+                # Reserve one job with a timeout, or as many maximum-size jobs as fit in a reply.
+                # The size of the reply is limited, because it may be buffered for a slow client.
+                fitting = max(1, (MAX_REPLY_BYTES - size) // self._node.max_job_size)
+                count = 1 if timeout_ms else min(options.count - len(found), fitting)
+                commands += [c.Reserve(number, timeout_ms)] * count
+                for reply in (await exchange.submit_all(*commands))[-count:]:
+                    is_more = is_more and isinstance(reply, r.Reserved)
+                    job = self._node.machine.jobs.get(getattr(reply, "id", 0))
+                    if job is not None and job.token == reply.token:
+                        found.append(s.reservation(job))
+                        size += len(job.body)
+                commands, timeout_ms = [], 0
+            exchange.cancel_deadline()
+            sent = wait_for(request.call.when_sent)
+            request.call.reply_json(200, s.Reservations(found))
+            if await sent:
+                exchange.session.leave()  # keep the reservations after the session ends
+
+    @route("GET", "/v1/jobs/{id}", problems=("no-such-job",))
+    async def _show_job(self, request: RoutedCall) -> s.JobView:
+        """Show a job."""
+
+        def query(machine: StateMachine, now_ms: int) -> s.JobView:
+            job = machine.jobs.get(request.parts["id"])
+            if job is None or not request.permissions.can_read(job.tube.name):
+                raise Rejected("no-such-job")
+            return s.job_view(machine, job, now_ms, request.permissions.readable)
+
+        return await self._read(request, query)
+
+    @route("GET", "/v1/jobs/{id}/result", problems=("no-result",))
+    async def _result(self, request: RoutedCall) -> s.Result:
+        """Show the result of a finished job, if the tube policy retains results."""
+        id = request.parts["id"]
+
+        def query(machine: StateMachine, now_ms: int) -> s.Result:
+            found = machine.policies.finished.find(id, now_ms)
+            if found is None or not request.permissions.can_read(found.tube):
+                raise Rejected("no-result")
+            return s.Result(
+                id, *found[:2], s.format_time(found.finished_ms), **s.body_fields(found.result)
+            )
+
+        return await self._read(request, query)
+
+    async def _change_job(
+        self,
+        request: RoutedCall,
+        command: Callable[..., c.Command],
+        *args: Any,
+        otherwise: str = "stale-token",
+        rights: tuple[Right, ...] = (Right.WORK,),
+    ) -> None:
+        """Run a command for the job in the path. Raises Rejected if the job is not changed."""
+        reply = await self._command(request, command, request.parts["id"], *args)
+        if isinstance(reply, r.NotFound):
+            raise self._explain(request, otherwise, *rights)
+
+    def _explain(self, request: RoutedCall, otherwise: str, *rights: Right) -> Rejected:
+        """Return the error for a call that has not changed the job in the path.
+
+        The problem is `otherwise` if the caller has one of the `rights` on the job. If not, it only
+        reveals that the job exists if the caller can read it.
+        """
+        job, permissions = self._node.machine.jobs.get(request.parts["id"]), request.permissions
+        if job is None:
+            return Rejected("no-such-job")
+        if any(permissions.allows(right, job.tube.name) for right in rights):
+            return Rejected(otherwise)
+        return Rejected("not-authorized" if permissions.can_read(job.tube.name) else "no-such-job")
+
+    @route(
+        "DELETE",
+        "/v1/jobs/{id}",
+        query=_WithToken,
+        problems=("no-such-job", "stale-token", "reserved", "outcome-unknown"),
+    )
+    async def _delete(self, request: RoutedCall) -> None:
+        """Delete a job. This requires its token if the job is reserved."""
+        token = request.query.token or 0  # UNSET is false
+        reply = await self._command(request, c.Delete, request.parts["id"], token)
+        if isinstance(reply, r.NotFound):
+            job = self._node.machine.jobs.get(request.parts["id"])
+            is_reserved = job is not None and job.state == State.RESERVED
+            rights = [Right.WORK] if token or is_reserved else []
+            rights += [Right.MANAGE] if not token else []
+            raise self._explain(request, "stale-token" if token else "reserved", *rights)
+
+    @route("POST", "/v1/jobs/{id}/release", body=Release, problems=_RESERVATION_PROBLEMS)
+    async def _release(self, request: RoutedCall) -> None:
+        """Release a job: it becomes ready immediately or after a delay."""
+        options: Release = request.body
+        await self._change_job(
+            request, c.Release, options.priority, s.ms(options.delay_s), options.token
+        )
+
+    @route("POST", "/v1/jobs/{id}/bury", body=Bury, problems=_RESERVATION_PROBLEMS)
+    async def _bury(self, request: RoutedCall) -> None:
+        """Bury a job until it is kicked."""
+        await self._change_job(request, c.Bury, request.body.priority, request.body.token)
+
+    @route("POST", "/v1/jobs/{id}/touch", body=Held, problems=_RESERVATION_PROBLEMS)
+    async def _touch(self, request: RoutedCall) -> s.Touched:
+        """Touch a job to restart its time to run."""
+        await self._change_job(request, c.Touch, request.body.token)
+        job = self._node.machine.jobs.get(request.parts["id"])
+        if job is None:  # deleted concurrently
+            raise Rejected("no-such-job")
+        return s.Touched(s.format_time(job.deadline_ms))
+
+    @route(
+        "POST", "/v1/jobs/{id}/kick", problems=("no-such-job", "not-kickable", "outcome-unknown")
+    )
+    async def _kick_job(self, request: RoutedCall) -> None:
+        """Kick a buried or delayed job."""
+        await self._change_job(request, c.KickJob, otherwise="not-kickable", rights=(Right.MANAGE,))
+
+    @route("GET", "/v1/jobs/{id}/history", problems=("no-such-job",))
+    async def _history(self, request: RoutedCall) -> s.History:
+        """Show the history of a job."""
+        id, recent = request.parts["id"], self._node.job_events
+
+        def query(machine: StateMachine, now_ms: int) -> s.History:
+            job: Job | None = machine.jobs.get(id)
+            if job is not None and not request.permissions.can_read(job.tube.name):
+                job = None
+            readable = request.permissions.readable
+            newest = [
+                event
+                for event in islice(recent.find_job_events(id), MAX_HISTORY_EVENTS + 1)
+                if event.tube in readable
+            ]
+            known_from = (
+                newest.pop().entry + 1 if len(newest) > MAX_HISTORY_EVENTS else recent.known_from
+            )
+            if not newest and job is None:
+                raise Rejected(
+                    "no-such-job",
+                    f"This node has no events for the job since log entry {known_from}.",
+                )
+            events = [s.job_event(event) for event in reversed(newest)]
+            now = (
+                s.job_view(machine, job, now_ms, readable, with_body=False)
+                if job is not None
+                else None
+            )
+            return s.History(id, known_from, events, now)
+
+        # Skipping another job's event costs a quarter of a step.
+        return await self._read(
+            request, query, lambda machine: MAX_HISTORY_EVENTS + (recent.end - recent.begin) // 4
+        )

@@ -1,0 +1,228 @@
+"""Tubes (`/v1/tubes`) and statistics for all tubes (`/v1/stats`)."""
+
+from __future__ import annotations
+
+from itertools import islice
+from typing import Annotated, Any, Literal
+
+import msgspec
+
+from raftd.jobs import commands as c
+from raftd.jobs import replies as r
+from raftd.jobs.machine import StateMachine
+from raftd.jobs.model import State, Tube
+from raftd.jobs.rights import Right
+from raftd.limits import (
+    MAX_COUNTED_JOBS,
+)
+from raftd.node.loop import Node
+from raftd.server.access import count_checked
+from raftd.server.stats import Counters
+from raftd.server.waiting import wait_for
+from raftd.web import shapes as s
+from raftd.web.base import QueueApi
+from raftd.web.exchange import Exchange
+from raftd.web.problems import Rejected
+from raftd.web.routes import Needs, RoutedCall, route
+from raftd.web.tables import TubePage, TubeTable, check_cursor
+
+_TUBE_LINKS: dict[str, dict[str, Any]] = {
+    name: {"parameters": {"tube": "$request.path.tube"}}
+    for name in ("show_tube", "undeclare", "pause", "peek", "kick")
+}
+
+
+class _Which(msgspec.Struct, forbid_unknown_fields=True):
+    state: Literal["ready", "delayed", "buried"] = "ready"
+
+
+class _JobPage(msgspec.Struct, forbid_unknown_fields=True):
+    state: Literal["ready", "reserved", "delayed", "buried"] = "ready"
+    after: Annotated[str, msgspec.Meta(pattern=r"^([0-9]{1,20}\.[0-9]{1,20})?$(?!\n)")] = ""
+    limit: Annotated[int, msgspec.Meta(ge=1, le=1_000)] = 100
+
+    @property
+    def position(self) -> tuple[int, int]:
+        """The last item of the previous page: a position in a queue, or a job id."""
+        first, _, id = self.after.partition(".")
+        return int(first or 0), int(id or 0)
+
+
+def _find_tube(machine: StateMachine, name: str) -> Tube:
+    """Return the tube. Raises Rejected."""
+    tube = machine.tubes.get(name)
+    if tube is None:
+        raise Rejected("no-such-tube")
+    return tube
+
+
+def _queue(tube: Tube, state: str) -> Any:
+    return {"ready": tube.ready, "delayed": tube.delayed, "buried": tube.buried}[state]
+
+
+def _page_of(machine: StateMachine, tube: Tube, page: _JobPage) -> tuple[list[int], str]:
+    """Return the ids of the jobs on the page, and the cursor for the next page, or "" if this is
+    the last page.
+
+    Jobs are in the order in which they will leave their state. Reserved jobs are sorted by id. They
+    are not in a queue, so each call scans part of the job table, and a page can be empty
+    even if more pages follow.
+    """
+    limit, (first, id) = page.limit, page.position
+    if page.state == "reserved":
+        ids = machine.jobs.ids_after(id, MAX_COUNTED_JOBS)
+        jobs = [machine.jobs[id] for id in ids]
+        found = [job.id for job in jobs if job.tube is tube and job.state is State.RESERVED]
+        if len(found) > limit:
+            return found[:limit], f"0.{found[limit - 1]}"
+        has_all = id == 0 and len(found) == tube.reserved
+        return found, f"0.{ids[-1]}" if len(ids) == MAX_COUNTED_JOBS and not has_all else ""
+    items = list(islice(_queue(tube, page.state).from_item((first, id + 1)), limit + 1))
+    after = "{}.{}".format(*items[limit - 1]) if len(items) > limit else ""
+    return [id for _, id in items[:limit]], after
+
+
+class TubeApi(QueueApi):
+    """Tube endpoints."""
+
+    def __init__(self, node: Node, clock: Any, counters: Counters, table: TubeTable) -> None:
+        super().__init__(node, clock, counters)
+        self._table = table
+
+    @route("GET", "/v1/tubes", query=TubePage, problems=("bad-place",))
+    async def _list_tubes(self, request: RoutedCall) -> s.TubeList:
+        """List tubes, sorted by name or by a value such as the number of jobs."""
+        page: TubePage = request.query
+        check_cursor(page)
+        if page.sort != "name":
+            await wait_for(self._table.refresh, self._node.machine, page.sort)
+
+        def query(machine: StateMachine, now_ms: int) -> s.TubeList:
+            rows = self._table.page(
+                machine, page, request.permissions.readable if machine.access.is_enabled else None
+            )
+            views = [self._table.view(machine, tube, now_ms) for tube in rows.tubes]
+            return s.TubeList(views, rows.more, rows.after)
+
+        return await self._read(
+            request,
+            query,
+            lambda machine: count_checked(machine, len(machine.tubes)) + page.limit,
+        )
+
+    @route(
+        "PUT", "/v1/tubes/{tube}", problems=("no-such-tube", "outcome-unknown"), links=_TUBE_LINKS
+    )
+    async def _declare(self, request: RoutedCall) -> s.TubeView:
+        """Declare a tube, so that it persists even when empty."""
+        await self._command(request, c.Declare, request.parts["tube"])
+        return self._view(self._node.machine, request.parts["tube"])
+
+    def _view(self, machine: StateMachine, name: str, now_ms: int = 0) -> s.TubeView:
+        """Serialize the tube. Raises Rejected if it does not exist."""
+        return self._table.view(machine, _find_tube(machine, name), now_ms or machine.now_ms)
+
+    @route("GET", "/v1/tubes/{tube}", Needs.READ, problems=("no-such-tube",))
+    async def _show_tube(self, request: RoutedCall) -> s.TubeView:
+        """Show a tube."""
+        return await self._read(
+            request, lambda machine, now_ms: self._view(machine, request.parts["tube"], now_ms)
+        )
+
+    @route(
+        "DELETE",
+        "/v1/tubes/{tube}",
+        problems=("no-such-tube", "not-declared", "tube-not-empty", "outcome-unknown"),
+    )
+    async def _undeclare(self, request: RoutedCall) -> None:
+        """Delete an empty declared tube."""
+        reply = await self._command(request, c.Undeclare, request.parts["tube"])
+        if isinstance(reply, r.NotEmpty):
+            raise Rejected("tube-not-empty", f"The tube has {reply.count} jobs. Delete them first.")
+        if not isinstance(reply, r.Deleted):
+            is_known = request.parts["tube"] in self._node.machine.tubes
+            raise Rejected("not-declared" if is_known else "no-such-tube")
+
+    @route(
+        "POST", "/v1/tubes/{tube}/pause", body=s.Pause, problems=("no-such-tube", "outcome-unknown")
+    )
+    async def _pause(self, request: RoutedCall) -> s.TubeView:
+        """Pause a tube: its jobs cannot be reserved."""
+        name = request.parts["tube"]
+        reply = await self._command(request, c.PauseTube, name, s.ms(request.body.seconds))
+        if not isinstance(reply, r.Paused):
+            raise Rejected("no-such-tube")
+        return self._view(self._node.machine, name)
+
+    @route(
+        "POST",
+        "/v1/tubes/{tube}/kick",
+        body=s.Kick,
+        body_is_optional=True,
+        problems=("no-such-tube", "outcome-unknown"),
+    )
+    async def _kick(self, request: RoutedCall) -> s.Kicked:
+        """Kick buried jobs, or delayed jobs if none are buried."""
+        name = request.parts["tube"]
+
+        def find(machine: StateMachine, now_ms: int, node: int, session: int) -> object:
+            if not request.permissions.allows(Right.MANAGE, name):
+                return r.NotAuthorized()
+            return name in machine.tubes
+
+        with Exchange(self._node, self._clock, request.call) as exchange:
+            if not await exchange.read(find):
+                raise Rejected("no-such-tube")
+            number = exchange.number
+            reply = await exchange.submit(c.Use(number, name), c.Kick(number, request.body.count))
+        return s.Kicked(reply.count or 0)
+
+    @route(
+        "GET",
+        "/v1/tubes/{tube}/next",
+        Needs.READ,
+        query=_Which,
+        problems=("no-such-tube", "no-such-job"),
+    )
+    async def _peek(self, request: RoutedCall) -> s.JobView:
+        """Show the next job in a given state, without reserving it."""
+        name, state = request.parts["tube"], request.query.state
+
+        def query(machine: StateMachine, now_ms: int) -> s.JobView:
+            first = _queue(_find_tube(machine, name), state).min()
+            if first is None:
+                raise Rejected("no-such-job", f"The tube {name!r} has no {state} job.")
+            return s.job_view(machine, machine.jobs[first[1]], now_ms, request.permissions.readable)
+
+        return await self._read(request, query)
+
+    @route("GET", "/v1/tubes/{tube}/jobs", Needs.READ, query=_JobPage, problems=("no-such-tube",))
+    async def _list_jobs(self, request: RoutedCall) -> s.JobList:
+        """List a tube's jobs in a given state, without bodies."""
+        page: _JobPage = request.query
+
+        def query(machine: StateMachine, now_ms: int) -> s.JobList:
+            ids, after = _page_of(machine, _find_tube(machine, request.parts["tube"]), page)
+            readable = request.permissions.readable
+            views = [
+                s.job_view(machine, machine.jobs[id], now_ms, readable, with_body=False)
+                for id in ids
+            ]
+            return s.JobList(views, after, bool(after))
+
+        scanned = MAX_COUNTED_JOBS if page.state == "reserved" else page.limit
+        return await self._read(request, query, lambda machine: scanned)
+
+    @route("GET", "/v1/stats", Needs.OVERVIEW)
+    async def _stats(self, request: RoutedCall) -> s.QueueStats:
+        """Show queue and node statistics."""
+        node, machine, counters = self._node, self._node.machine, self._counters
+        counts = machine.counts
+        status = node.status()
+        return s.QueueStats(
+            *(counts.urgent, counts.ready, counts.reserved, counts.delayed, counts.buried),
+            *(machine.total_jobs, machine.job_timeouts, len(machine.tubes), node.max_job_size),
+            *(len(machine.keys.used), node.config.node, str(status["role"]), node.raft.term),
+            *(node.raft.leader, node.raft.log.commit_index, machine.applied_index),
+            *(counters.uptime_s, counters.version, counters.draining),
+        )
