@@ -170,7 +170,10 @@ class Pause(_Given):
 
 
 class Kick(_Given):
+    """Up to `count` jobs are kicked. With `state`, jobs in the other state are never kicked."""
+
     count: Annotated[int, Meta(ge=1, le=MAX_KICKED_JOBS)] = 1
+    state: Literal["buried", "delayed"] | None = None
 
 
 class Selected(_Given):

@@ -8,12 +8,14 @@ from typing import Annotated, Any, Literal
 import msgspec
 
 from raftd.jobs import commands as c
+from raftd.jobs import operations
 from raftd.jobs import replies as r
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import State, Tube
 from raftd.jobs.rights import Right
 from raftd.limits import (
     MAX_COUNTED_JOBS,
+    MAX_JOBS_PER_OPERATION,
 )
 from raftd.node.loop import Node
 from raftd.server.access import count_checked
@@ -159,21 +161,27 @@ class TubeApi(QueueApi):
         "/v1/tubes/{tube}/kick",
         body=s.Kick,
         body_is_optional=True,
-        problems=("no-such-tube", "outcome-unknown"),
+        problems=("no-such-tube", "older-node", "outcome-unknown"),
     )
     async def _kick(self, request: RoutedCall) -> s.Kicked:
         """Kick buried jobs, or delayed jobs if none are buried."""
-        name = request.parts["tube"]
+        name, state = request.parts["tube"], request.body.state
+        limit = min(request.body.count, MAX_JOBS_PER_OPERATION)
 
         def find(machine: StateMachine, now_ms: int, node: int, session: int) -> object:
             if not request.permissions.allows(Right.MANAGE, name):
                 return r.NotAuthorized()
-            return name in machine.tubes
+            tube = _find_tube(machine, name)
+            return [id for _, id in islice(_queue(tube, state), limit)] if state else []
 
+        if state:
+            await self._require(c.required_level(c.Perform(0, operations.KickJobs([]))))
         with Exchange(self._node, self._clock, request.call) as exchange:
-            if not await exchange.read(find):
-                raise Rejected("no-such-tube")
+            ids = await exchange.read(find)
             number = exchange.number
+            if state:
+                missed = await exchange.submit(c.Perform(number, operations.KickJobs(ids)))
+                return s.Kicked(len(ids) - len(missed.jobs))
             reply = await exchange.submit(c.Use(number, name), c.Kick(number, request.body.count))
         return s.Kicked(reply.count or 0)
 

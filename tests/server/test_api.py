@@ -742,6 +742,15 @@ def test_reads_append_no_log_entries():
     assert listener.node.machine.applied_index == before
 
 
+def test_kick_with_a_state_leaves_other_jobs_unchanged():
+    _, listener = create_listener()
+    listener.request("POST", PUT, [{"body": "x"}, *[{"body": "x", "delay_s": 60}] * 3])
+    listener.request("POST", "/v1/jobs/1/bury", {"token": listener.reserve()[0]["token"]})
+    for state, kicked in [("delayed", 2), ("buried", 1), ("buried", 0), ("delayed", 1)]:
+        reply = listener.request("POST", "/v1/tubes/t/kick", {"count": 2, "state": state})
+        assert reply == (200, {"kicked": kicked})
+
+
 def test_long_history_has_newest_events():
     _, listener = create_listener()
     listener.request("POST", PUT, {"body": "x"})
