@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
@@ -202,7 +203,13 @@ def job(id: int, directory: str, form: JsonFormat | None) -> None:
 
 
 @click.command(short_help="Write a backup of the queue.")
-@click.argument("file", type=click.Path())
+@click.argument("path", type=click.Path())
+@click.option(
+    "--keep",
+    type=click.IntRange(1),
+    metavar="N",
+    help="Number of backups to keep in the directory PATH.",
+)
 @node_options(600.0)
 @click.option(
     "--directory",
@@ -212,36 +219,43 @@ def job(id: int, directory: str, form: JsonFormat | None) -> None:
 )
 @_PASSPHRASE
 def backup(
-    file: str,
+    path: str,
+    keep: int | None,
     url: str | None,
     timeout: float,
     offline: str | None,
     passphrase_file: str | None,
 ) -> None:
-    """Write a consistent backup of the whole queue to FILE while the cluster is running.
+    """Write a consistent backup of the whole queue to the new file PATH.
 
-    The backup contains everything that the cluster acknowledged before the command started.
+    The backup contains everything that the running cluster acknowledged before the command started.
+
+    With --keep, PATH is a directory, and the file is named after the time (UTC) and the cluster id.
+    Once the file is verified, the oldest backups that --keep wrote for this cluster are removed.
 
     With --directory, back up a stopped node's data directory instead. Use this if the cluster has
     lost its majority.
     """
     from raftd.cli import archive
+    from raftd.cli.retention import add_backup
 
     if offline is not None and url is not None:
         raise click.UsageError("--directory cannot be combined with --url or --config")
-    with handle_errors():
+    if keep is None and os.path.isdir(path):
+        fail(f"{path} is a directory: specify a file name, or use --keep")
+
+    def write(file: str) -> Meta:
         passphrase = _read_passphrase(passphrase_file)
         if offline is not None:
-            meta = archive.back_up_directory(offline.rstrip("/"), file, _warn, passphrase)
-        else:
-            archive.check_new(file)
-            with (
-                connect_node(url, timeout) as connection,
-                _progress_bar("copying") as progress,
-            ):
-                meta = archive.back_up(connection, file, progress, passphrase)
+            return archive.back_up_directory(offline.rstrip("/"), file, _warn, passphrase)
+        archive.check_new(file)
+        with connect_node(url, timeout) as connection, _progress_bar("copying") as progress:
+            return archive.back_up(connection, file, progress, passphrase)
+
+    with handle_errors():
+        path, meta = (path, write(path)) if keep is None else add_backup(path, keep, write)
     click.echo(
-        f"{file} contains the state of cluster {meta.cluster!r} at entry {meta.index}. "
+        f"{path} contains the state of cluster {meta.cluster!r} at entry {meta.index}. "
         "To create a new cluster from it, run `raftd restore`"
     )
 

@@ -327,6 +327,19 @@ def test_backup_of_a_directory_can_be_restored(stopped_node, tmp_path):
     assert "ready in 'emails'" in list_events("job", "3", "--data", str(tmp_path / "new"))[0]
 
 
+def test_backup_with_keep_leaves_the_newest_backup_after_a_failure(tmp_path):
+    backups = tmp_path / "backups"
+    with ProcessCluster(tmp_path, 1) as cluster:
+        cluster.leader()
+        command = ("backup", str(backups), *config_option(tmp_path))
+        outputs = [run(*command, "--keep", "1").stdout for _ in range(2)]
+    assert "no node is reachable" in run(*command, "--keep", "1").stderr
+    assert "use --keep" in run(*command).stderr
+    (kept,) = backups.iterdir()
+    assert [str(kept) in output for output in outputs] == [False, True]
+    assert run("restore", str(kept), *new_node_option(tmp_path)).returncode == 0
+
+
 def test_encrypted_backup_requires_its_passphrase(stopped_node, tmp_path):
     for name in ("right", "wrong"):
         (tmp_path / name).write_text(f"{name}\n")

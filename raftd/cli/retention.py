@@ -1,0 +1,60 @@
+"""`raftd backup --keep`: a directory with the newest backups of a cluster.
+
+File names contain the cluster id. A cluster therefore never removes the backups of another one,
+even if it has the same name because it was recreated with empty disks.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import re
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from datetime import UTC, datetime
+from pathlib import Path
+
+from raftd.errors import CommandRefused
+from raftd.storage.filesystem import RealFileSystem
+from raftd.storage.snapshots import Meta
+
+#: Name of a backup until it is complete, and the prefix of its temporary file.
+_INCOMPLETE = ".raftd-incomplete"
+
+
+def add_backup(directory: str, keep: int, write: Callable[[str], Meta]) -> tuple[str, Meta]:
+    """Add a backup to `directory`, and remove all but the newest `keep` backups of its cluster.
+
+    `write` writes and verifies a backup at the given path. Return the final path and the metadata.
+    Raises RaftdError or OSError. No backup is removed before the new one is durable.
+    """
+    fs, parent = RealFileSystem(), Path(directory)
+    fs.make_directory(str(parent))
+    with _lock(directory):
+        for leftover in parent.glob(f"{_INCOMPLETE}*"):
+            leftover.unlink()
+        meta = write(str(parent / _INCOMPLETE))
+        suffix = f"Z-{meta.configuration.cluster_id[:4].hex()}.raftd"
+        pattern = re.compile(r"\d{8}T\d{6}\.\d{6}" + re.escape(suffix))
+        # List the older backups first: if the clock was set back, the new one does not sort last.
+        older = [path for path in parent.iterdir() if pattern.fullmatch(path.name)]
+        new = parent / f"{datetime.now(UTC):%Y%m%dT%H%M%S.%f}{suffix}"
+        (parent / _INCOMPLETE).rename(new)
+        fs.sync_directory(directory)
+        for path in sorted(older, reverse=True)[keep - 1 :]:
+            path.unlink()
+    return str(new), meta
+
+
+@contextmanager
+def _lock(directory: str) -> Iterator[None]:
+    """Context manager that excludes other backups from the directory. Raises CommandRefused."""
+    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise CommandRefused(f"{directory}: another backup is in progress") from None
+        yield
+    finally:
+        os.close(descriptor)
