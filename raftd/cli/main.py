@@ -13,9 +13,10 @@ import click
 
 import raftd
 from raftd.cli.access import audit, grant, init, revoke, token, user
+from raftd.cli.backup import backup, recover, restore
 from raftd.cli.bench import bench, chaos
 from raftd.cli.common import handle_errors, is_specified
-from raftd.cli.files import backup, job, log, recover, restore
+from raftd.cli.files import job, log
 from raftd.cli.jobs import COMMANDS as JOB_COMMANDS
 from raftd.cli.line_console import line_console
 from raftd.cli.operators import leader, member, status

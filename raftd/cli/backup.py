@@ -1,0 +1,305 @@
+"""The commands `raftd backup`, `raftd restore` and `raftd recover`."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING
+
+import click
+
+from raftd.addresses import format_address
+from raftd.cli.common import (
+    connect_node,
+    directory_options,
+    fail,
+    find_directory,
+    find_secret,
+    handle_errors,
+    node_options,
+    read_secret_file,
+)
+
+if TYPE_CHECKING:
+    from raftd.cli.archive import Progress
+    from raftd.raft.messages import MemberAddress
+    from raftd.storage.snapshots import Meta
+
+
+_PASSPHRASE = click.option(
+    "--passphrase-file",
+    type=click.Path(),
+    metavar="FILE",
+    help="File whose first line is the backup's encryption passphrase.",
+)
+
+
+def _read_passphrase(path: str | None, backup: str | None = None) -> bytes | None:
+    """Return the passphrase in the file `path`, for an existing backup or for a new one.
+
+    Earlier versions used the bytes of the first line, including a byte-order mark. For existing
+    backups, such passphrases remain valid. Files with random bytes are also accepted.
+    """
+    from raftd.cli.encryption import is_passphrase
+    from raftd.textfile import TextFileError
+
+    if path is None:
+        return None
+    option = "--passphrase-file"
+    content = read_secret_file(option, path)
+    line = content.partition(b"\n")[0].rstrip(b"\r")
+    try:
+        passphrase = find_secret(option, path, content)
+    except TextFileError as error:
+        if backup is None:
+            _warn(f"{error}. The bytes of the first line are used as the passphrase")
+        return line
+    if backup is None and passphrase != passphrase.strip():
+        _warn(f"{path}: the leading or trailing whitespace is part of the passphrase")
+    is_earlier = backup is not None and line != passphrase and is_passphrase(backup, line)
+    return line if is_earlier else passphrase
+
+
+@contextmanager
+def _progress_bar(label: str) -> Iterator[Progress]:
+    """Context manager that shows a progress bar if standard error is a terminal.
+
+    It provides a function to call with the number of processed bytes and the total.
+    """
+    from rich.console import Console
+    from rich.progress import BarColumn, DownloadColumn, TextColumn, TimeRemainingColumn
+    from rich.progress import Progress as Bar
+
+    columns = (
+        TextColumn("{task.description}"),
+        BarColumn(),
+        DownloadColumn(),
+        TimeRemainingColumn(),
+    )
+    console = Console(stderr=True)
+    with Bar(*columns, console=console, transient=True, disable=not console.is_terminal) as bar:
+        task = bar.add_task(label, total=None)
+        yield lambda done, total: bar.update(task, completed=done, total=total)
+
+
+@click.command(short_help="Write a backup of the queue.")
+@click.argument("path", type=click.Path())
+@click.option(
+    "--keep",
+    type=click.IntRange(1),
+    metavar="N",
+    help="Number of backups to keep in the directory PATH.",
+)
+@node_options(600.0)
+@click.option(
+    "--directory",
+    "offline",
+    type=click.Path(),
+    help="Data directory of a stopped node to back up, instead of a running cluster.",
+)
+@_PASSPHRASE
+def backup(
+    path: str,
+    keep: int | None,
+    url: str | None,
+    timeout: float,
+    offline: str | None,
+    passphrase_file: str | None,
+) -> None:
+    """Write a consistent backup of the whole queue to the new file PATH.
+
+    The backup contains everything that the running cluster acknowledged before the command started.
+
+    With --keep, PATH is a directory, and the file is named after the time (UTC) and the cluster id.
+    Once the file is verified, the oldest backups that --keep wrote for this cluster are removed.
+
+    With --directory, back up a stopped node's data directory instead. Use this if the cluster has
+    lost its majority.
+    """
+    from raftd.cli import archive
+    from raftd.cli.retention import add_backup
+
+    if offline is not None and url is not None:
+        raise click.UsageError("--directory cannot be combined with --url or --config")
+    if keep is None and os.path.isdir(path):
+        fail(f"{path} is a directory: specify a file name, or use --keep")
+
+    def write(file: str) -> Meta:
+        passphrase = _read_passphrase(passphrase_file)
+        if offline is not None:
+            return archive.back_up_directory(offline.rstrip("/"), file, _warn, passphrase)
+        archive.check_new(file)
+        with connect_node(url, timeout) as connection, _progress_bar("copying") as progress:
+            return archive.back_up(connection, file, progress, passphrase)
+
+    with handle_errors():
+        path, meta = (path, write(path)) if keep is None else add_backup(path, keep, write)
+    click.echo(
+        f"{path} contains the state of cluster {meta.cluster!r} at entry {meta.index}. "
+        "To create a new cluster from it, run `raftd restore`"
+    )
+
+
+def _warn(text: str) -> None:
+    click.echo(f"raftd: WARNING: {text}", err=True)
+
+
+def _twistd_options(config: str | None, node: int, data: str | None) -> str:
+    """Return the `twistd raftd` options that start the node."""
+    parts = [f"--config {config} --node {node}"] if config is not None else []
+    return " ".join([*parts, *([f"--data {data}"] if data is not None else [])])
+
+
+@click.command(short_help="Create a new cluster from a backup.")
+@click.argument("file", type=click.Path())
+@directory_options
+@_PASSPHRASE
+@click.option(
+    "--drop-tokens",
+    type=click.Path(dir_okay=False),
+    metavar="FILE",
+    help="Discard the tokens in the backup, and write a new operator token to this new file.",
+)
+def restore(
+    file: str,
+    config: str | None,
+    node: str | None,
+    data: str | None,
+    passphrase_file: str | None,
+    drop_tokens: str | None,
+) -> None:
+    """Create a new cluster from the backup FILE, with this node as its only member.
+
+    The node's data directory must be empty. Start the node afterwards, then start other nodes with
+    --join.
+
+    Reserved jobs become ready, and new jobs get higher ids than all existing jobs. Users are also
+    restored, with all tokens that were valid at the time of the backup, even if they have been
+    revoked since. The command lists these tokens.
+    """
+    from raftd.cli import archive
+    from raftd.config import choose_node, load
+    from raftd.raft.messages import MemberAddress
+
+    with handle_errors():
+        loaded = load(config, data)
+        id = choose_node(loaded, node)
+        node_address = loaded.address(id)
+        address = MemberAddress(node_address.host, node_address.peer, node_address.client or 0)
+        target = f"{loaded.data}/{id}"
+        passphrase = _read_passphrase(passphrase_file, file)
+        warnings: list[str] = []
+        with _progress_bar("reading") as progress:
+            meta = archive.restore(
+                file,
+                target,
+                id,
+                loaded.cluster,
+                address,
+                progress,
+                passphrase,
+                drop_tokens,
+                warnings.append,
+            )
+    for line in warnings:
+        _warn(line)
+    _print_next_steps(target, id, meta, config, data, address)
+
+
+@click.command(short_help="Diagnose and repair a node's data directory.")
+@directory_options
+@click.option(
+    "--accept-tail",
+    is_flag=True,
+    help="Remove a damaged log tail, and lift the node's voting restriction.",
+)
+@click.option(
+    "--new-cluster",
+    is_flag=True,
+    help="Create a new cluster from this node alone, if a majority of the nodes are lost.",
+)
+def recover(
+    config: str | None, node: str | None, data: str | None, accept_tail: bool, new_cluster: bool
+) -> None:
+    """Check a stopped node's data directory, and report any problems and how to fix them.
+
+    --accept-tail is for a node that may have lost entries that it had acknowledged. Use it only if
+    no other node has these entries.
+
+    --new-cluster makes the node the only member of a new cluster, with all jobs in its data
+    directory, and keeps the old directory next to the new one. Use it if too few nodes remain to
+    form a majority. Jobs that existed only on the lost nodes are lost.
+    """
+    from raftd.cli import recover as recovery
+
+    if accept_tail and new_cluster:
+        raise click.UsageError("--new-cluster and --accept-tail cannot be combined")
+    if new_cluster:
+        _create_new_cluster(config, node, data)
+        return
+    with handle_errors():
+        for line in recovery.recover(find_directory(config, node, data), accept_tail):
+            click.echo(line)
+
+
+def _create_new_cluster(config: str | None, node: str | None, data: str | None) -> None:
+    from raftd.cli import recover as recovery
+    from raftd.cli.archive import check_directory
+    from raftd.config import load
+    from raftd.raft.messages import MemberAddress
+    from raftd.storage.filesystem import RealFileSystem
+
+    with handle_errors():
+        loaded = load(config, data)
+        target = f"{loaded.data}/{node}" if node is not None else find_directory(config, node, data)
+        check_directory(target)
+        identity, configuration = recovery.read_identity(RealFileSystem(), target)
+        id = identity.node
+        if id in loaded.nodes:
+            node_address = loaded.address(id)
+            address = MemberAddress(node_address.host, node_address.peer, node_address.client or 0)
+        elif configuration is not None and id in configuration.addresses:
+            address = configuration.addresses[id]  # the node was added with --join
+        else:
+            fail(
+                f"the address of node {id} is unknown: use --config to specify a configuration "
+                "file that contains this node"
+            )
+        kept, meta = recovery.create_new_cluster(target, id, address, _warn)
+    if id in loaded.nodes:
+        _print_next_steps(target, id, meta, config, data, address)
+    else:
+        click.echo(
+            f"{_describe_new_cluster(target, id, meta)}. Start it with its previous options. Then "
+            "start other nodes with empty data directories and "
+            f"--join {_client_listener(address)}"
+        )
+    click.echo(f"The previous directory is now {kept}. Remove it when you no longer need it.")
+
+
+def _describe_new_cluster(directory: str, node: int, meta: Meta) -> str:
+    return (
+        f"{directory}: node {node} is the only member of the new cluster {meta.cluster!r} with the "
+        f"state at entry {meta.index}"
+    )
+
+
+def _client_listener(address: MemberAddress) -> str:
+    return format_address(address.host, address.client or "…")
+
+
+def _print_next_steps(
+    directory: str,
+    node: int,
+    meta: Meta,
+    config: str | None,
+    data: str | None,
+    address: MemberAddress,
+) -> None:
+    click.echo(
+        f"{_describe_new_cluster(directory, node, meta)}. Start it:\n"
+        f"    twistd -n --pidfile= raftd {_twistd_options(config, node, data)}\n"
+        "Then start other nodes with empty data directories and "
+        f"--join {_client_listener(address)}"
+    )
