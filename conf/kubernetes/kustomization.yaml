@@ -1,0 +1,13 @@
+# Three nodes with TLS. Create the secret raftd-tls first (docs/deployment.md: Kubernetes).
+apiVersion: kustomize.config.k8s.io/v1beta1
+kind: Kustomization
+resources:
+  - statefulset.yaml
+  - services.yaml
+  - disruption-budget.yaml
+configMapGenerator:
+  - name: raftd
+    files: [raftd.yaml]
+images:
+  - name: raftd
+    newName: localhost/raftd  # replace with the image that you have pushed

@@ -1,0 +1,85 @@
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: raftd
+  labels: {app.kubernetes.io/name: raftd}
+spec:
+  serviceName: raftd
+  replicas: 3
+  # The first pod cannot become ready without the others. Updates still restart one pod at a time.
+  podManagementPolicy: Parallel
+  minReadySeconds: 10
+  selector:
+    matchLabels: {app.kubernetes.io/name: raftd}
+  template:
+    metadata:
+      labels: {app.kubernetes.io/name: raftd}
+    spec:
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        runAsGroup: 10001
+        fsGroup: 10001
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile: {type: RuntimeDefault}
+      affinity:
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels: {app.kubernetes.io/name: raftd}
+      topologySpreadConstraints:
+        - topologyKey: topology.kubernetes.io/zone
+          maxSkew: 1
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels: {app.kubernetes.io/name: raftd}
+      containers:
+        - name: raftd
+          image: raftd
+          command: [raftd]
+          args: [serve, --config, /etc/raftd/raftd.yaml, --node, auto]
+          ports:
+            - {name: line, containerPort: 11300}
+            - {name: client, containerPort: 11301}
+            - {name: peer, containerPort: 11302}
+            - {name: http, containerPort: 11303}
+            - {name: health, containerPort: 11304}
+          # A node does not reply until it has loaded its jobs. Allow ten minutes.
+          startupProbe:
+            httpGet: {path: /healthz, port: health}
+            periodSeconds: 2
+            failureThreshold: 300
+          livenessProbe:
+            httpGet: {path: /healthz, port: health}
+            timeoutSeconds: 5
+            failureThreshold: 6
+          readinessProbe:
+            httpGet: {path: /readyz, port: health}
+            periodSeconds: 2
+            timeoutSeconds: 2
+          # A snapshot can double the memory usage. A CPU limit would delay heartbeats.
+          resources:
+            requests: {cpu: 500m, memory: 2Gi}
+            limits: {memory: 2Gi}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          volumeMounts:
+            - {name: data, mountPath: /data}
+            - {name: config, mountPath: /etc/raftd, readOnly: true}
+            - {name: tls, mountPath: /tls, readOnly: true}
+      volumes:
+        - name: config
+          configMap: {name: raftd}
+        - name: tls
+          secret: {secretName: raftd-tls, defaultMode: 0440}
+  volumeClaimTemplates:
+    - metadata: {name: data}
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources:
+          requests: {storage: 20Gi}
