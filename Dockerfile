@@ -1,7 +1,15 @@
 # Runs a single node that stores data in /data. For three nodes, see conf/compose.yaml.
-ARG BASE=python:3.12-slim-bookworm
+ARG BASE=debian:trixie-slim
 
-FROM ${BASE} AS build
+# Debian's Python is built with profile-guided optimization. Its standard library is precompiled,
+# which shortens startup on a read-only file system.
+FROM ${BASE} AS runtime
+RUN command -v python3 \
+ || { apt-get update \
+   && apt-get install --yes --no-install-recommends python3-venv ca-certificates \
+   && rm -r /var/lib/apt/lists/*; }
+
+FROM runtime AS build
 WORKDIR /src
 COPY setup.py pyproject.toml README.md LICENSE ./
 COPY raftd raftd
@@ -12,7 +20,7 @@ RUN python3 -m venv /opt/raftd \
  && /opt/raftd/bin/twistd --help > /dev/null \
  && /opt/raftd/bin/pip uninstall --yes --quiet setuptools pip
 
-FROM ${BASE}
+FROM runtime
 RUN groupadd --gid 10001 raftd \
  && useradd --uid 10001 --gid raftd --home-dir /data --no-create-home \
     --shell /usr/sbin/nologin raftd \
@@ -24,12 +32,15 @@ ENV PATH=/opt/raftd/bin:$PATH
 USER 10001:10001
 WORKDIR /data
 VOLUME /data
-# Line, client, peer and HTTP ports. Without TLS, keep the peer port on the container network.
-EXPOSE 11300 11301 11302 11303
-# The node is healthy if its client listener responds, even without a quorum.
+# Line, client, peer, HTTP and health ports. Never publish the peer port without TLS.
+EXPOSE 11300 11301 11302 11303 11304
+# The node is healthy if it responds, even without a quorum. The second command supports
+# configurations without a health listener.
 HEALTHCHECK --interval=10s --timeout=5s --start-period=10s \
-    CMD raftd status "$(hostname):11301" > /dev/null || exit 1
+    CMD python3 -c "import http.client; node = http.client.HTTPConnection('$(hostname):11304'); \
+        node.request('GET', '/healthz'); exit(node.getresponse().status != 200)" 2> /dev/null \
+     || raftd status "$(hostname):11301" > /dev/null || exit 1
 STOPSIGNAL SIGTERM
-# Disable the PID file, since a stale file would prevent a killed container from restarting.
+# The same as `raftd serve`, except that it logs to standard output.
 ENTRYPOINT ["twistd", "--nodaemon", "--pidfile=", "raftd"]
 CMD ["--config", "/etc/raftd/raftd.yaml"]

@@ -9,6 +9,7 @@ x-node: &node
   image: raftd
   pull_policy: never
   restart: unless-stopped
+  read_only: true
   configs: [{source: cluster, target: /etc/raftd/raftd.yaml}]
   environment:
     RAFTD_URL: raftds://raftd1,raftd2,raftd3:11301?ca=/tls/ca.pem&certificate=/tls/operator.pem&key=/tls/operator.key

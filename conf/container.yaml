@@ -4,4 +4,4 @@ data: /data
 # For testing only; publish the ports only on localhost. For TLS, see conf/compose.yaml.
 insecure: true
 nodes:
-  1: {host: 0.0.0.0, line: 11300, client: 11301, peer: 11302, http: 11303}
+  1: {host: 0.0.0.0, line: 11300, client: 11301, peer: 11302, http: 11303, health: 11304}

@@ -1,5 +1,4 @@
-"""The files for containers are consistent. No test builds the image, as that needs a base image and
-root."""
+"""The files for containers are consistent. .ci/image builds and runs the image."""
 
 from __future__ import annotations
 
@@ -38,7 +37,8 @@ def test_image_runs_one_node_with_its_data_in_the_volume():
     exposed = re.search(r"^EXPOSE (.*)$", DOCKERFILE, re.MULTILINE)[1].split()
     address = config.address(1)
     assert [
-        str(port) for port in (address.line, address.client, address.peer, address.http)
+        str(port)
+        for port in (address.line, address.client, address.peer, address.http, address.health)
     ] == exposed
     assert f'raftd status "$(hostname):{address.client}"' in DOCKERFILE
 
