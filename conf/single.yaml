@@ -1,4 +1,4 @@
-# One node: twistd -n raftd --config conf/single.yaml
+# One node: raftd serve --config conf/single.yaml
 cluster: raftd
 data: single-data            # relative to this file; the node uses single-data/1
 nodes:

@@ -145,12 +145,6 @@ def _warn(text: str) -> None:
     click.echo(f"raftd: WARNING: {text}", err=True)
 
 
-def _twistd_options(config: str | None, node: int, data: str | None) -> str:
-    """Return the `twistd raftd` options that start the node."""
-    parts = [f"--config {config} --node {node}"] if config is not None else []
-    return " ".join([*parts, *([f"--data {data}"] if data is not None else [])])
-
-
 @click.command(short_help="Create a new cluster from a backup.")
 @click.argument("file", type=click.Path())
 @directory_options
@@ -297,9 +291,14 @@ def _print_next_steps(
     data: str | None,
     address: MemberAddress,
 ) -> None:
+    command = "raftd serve"
+    if config is not None:
+        command += f" --config {config} --node {node}"
+    if data is not None:
+        command += f" --data {data}"
     click.echo(
         f"{_describe_new_cluster(directory, node, meta)}. Start it:\n"
-        f"    twistd -n --pidfile= raftd {_twistd_options(config, node, data)}\n"
+        f"    {command}\n"
         "Then start other nodes with empty data directories and "
         f"--join {_client_listener(address)}"
     )
