@@ -2,7 +2,8 @@
 
 | module | contents |
 |---|---|
-| `rates.py` | throughput of the servers in `servers.py` |
+| `rates.py` | throughput of the servers in `servers/` |
+| `processes.py` | server processes and their resource usage |
 | `load.py`, `loaders/` | load generators |
 | `background.py` | background load during a measurement |
 | `rounds.py`, `report.py` | results |

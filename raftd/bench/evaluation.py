@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import time
 from pathlib import Path
-from tempfile import TemporaryDirectory
 
 import msgspec
 from rich import box
@@ -20,7 +19,8 @@ from raftd.bench.loaders.beanstalkd import BeanstalkdConnection
 from raftd.bench.local import LocalError, wait_for
 from raftd.bench.node_stats import fetch_stats
 from raftd.bench.report import pyplot
-from raftd.bench.servers import Server, raftd_server
+from raftd.bench.servers.base import Server
+from raftd.bench.servers.raftd import RaftdServer
 from raftd.client.connection import NoReply
 
 NODES = (3, 5, 7, 13)
@@ -94,10 +94,7 @@ def run(options: Options, console: Console) -> None:
     draw = pyplot() if options.plot is not None else None
     points = []
     for nodes in options.nodes:
-        with (
-            TemporaryDirectory(prefix="raftd-evaluation-", dir=options.data) as directory,
-            raftd_server(Path(directory), nodes) as server,
-        ):
+        with RaftdServer(options.data, nodes) as server:
             for size in SIZES:
                 for messages in options.messages:
                     with console.status(f"{nodes} nodes, {messages} messages of {size} bytes"):

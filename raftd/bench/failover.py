@@ -15,9 +15,9 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from random import Random
-from tempfile import TemporaryDirectory
 from typing import Any, Literal, cast
 
 import msgspec
@@ -30,16 +30,19 @@ from twisted.internet.threads import blockingCallFromThread
 from raftd.bench.chaos import ProxiedCluster
 from raftd.bench.load import CONNECTIONS
 from raftd.bench.loaders.connection import Connection, LoadError
-from raftd.bench.local import wait_for
-from raftd.bench.servers import COMPARISON_SERVERS, NotInstalled, Server, raftd_server
+from raftd.bench.local import LocalError, wait_for
+from raftd.bench.servers import COMPARISON_SERVERS
+from raftd.bench.servers.base import NotInstalled, Server
+from raftd.bench.servers.raftd import RaftdServer
+from raftd.client.connection import Connection as AdminConnection
 from raftd.tables import ensure_width
+from raftd.wire.client import Failed, TransferRequest
 
 reactor = cast(Any, _reactor)
 
 Fault = Literal["kill", "pause", "leadership transfer", "isolation"]
 #: Faults that do not require a proxy between the nodes. Other servers support only "kill".
 FAULTS: tuple[Fault, ...] = ("kill", "pause", "leadership transfer")
-_NODES = 3
 _TUBE = "failover"
 _BODY = b"x" * 200
 _STEADY_S = 0.5
@@ -133,24 +136,42 @@ def _inject_fault(server: Server, fault: Fault) -> Callable[[], None]:
             server.restart()
 
         return restart
-    if fault == "isolation":
-        return server.isolate()
     if fault == "pause":
         os.kill(leader, signal.SIGSTOP)
         return lambda: os.kill(leader, signal.SIGCONT)
-    server.transfer_leadership()
+    assert isinstance(server, RaftdServer)
+    if fault == "isolation":
+        assert isinstance(server.cluster, _Cluster)
+        return server.cluster.isolate_leader()
+    _transfer_leadership(server)
     return lambda: None
 
 
+def _transfer_leadership(server: RaftdServer) -> None:
+    leader, successor, *_ = server.nodes_by_role()
+    with AdminConnection(server.cluster.address(leader, "client"), _TIMEOUT_S) as connection:
+        reply = connection.send_request(TransferRequest(1, successor)).reply
+    if isinstance(reply, Failed):
+        raise LocalError(f"could not transfer leadership: {reply.text}")
+
+
 class _Cluster(ProxiedCluster):
-    """A cluster that can be closed from outside the reactor thread."""
+    """A cluster that can be controlled from outside the reactor thread."""
 
     def close_proxy(self) -> None:
         blockingCallFromThread(reactor, super().close_proxy)
 
+    def isolate_leader(self) -> Callable[[], None]:
+        """Disconnect the leader and return a function that reconnects it."""
+        leader = self.leader()
+        others = [node for node in self.nodes if node != leader]
+        pairs = {pair for node in others for pair in ((leader, node), (node, leader))}
+        blockingCallFromThread(reactor, self.proxy.cut, pairs, _TIMEOUT_S, True)
+        return lambda: blockingCallFromThread(reactor, self.proxy.heal)
+
 
 @contextmanager
-def _start_proxied_server(directory: Path) -> Iterator[Server]:
+def _start_proxied_server(data: Path | None) -> Iterator[Server]:
     """Start raftd nodes that are connected through a proxy.
 
     Call this only once per process: the proxy runs the reactor, which cannot be restarted.
@@ -159,18 +180,13 @@ def _start_proxied_server(directory: Path) -> Iterator[Server]:
         target=reactor.run, kwargs={"installSignalHandlers": False}, daemon=True
     )
     thread.start()
-    cluster = blockingCallFromThread(reactor, _Cluster, directory, _NODES, Random())
 
-    def isolate() -> Callable[[], None]:
-        leader = cluster.leader()
-        others = [node for node in cluster.nodes if node != leader]
-        pairs = {pair for node in others for pair in ((leader, node), (node, leader))}
-        blockingCallFromThread(reactor, cluster.proxy.cut, pairs, _TIMEOUT_S, True)
-        return lambda: blockingCallFromThread(reactor, cluster.proxy.heal)
+    def create_cluster(directory: Path, nodes: int) -> _Cluster:
+        return blockingCallFromThread(reactor, _Cluster, directory, nodes, Random())
 
     try:
-        with raftd_server(directory, _NODES, cluster) as server:
-            yield msgspec.structs.replace(server, isolate=isolate)
+        with RaftdServer(data, create_cluster=create_cluster) as server:
+            yield server
     finally:
         reactor.callFromThread(reactor.stop)
         thread.join(_TIMEOUT_S)
@@ -212,45 +228,33 @@ def run(options: Options, console: Console) -> None:
 
     Servers other than raftd are tested only by killing the leader.
     """
-
-    def started(name: str, top: Path, faults: tuple[Fault, ...]) -> AbstractContextManager[Server]:
-        if name != "raftd":
-            return COMPARISON_SERVERS[name](top)
-        return _start_proxied_server(top) if faults == ("isolation",) else raftd_server(top, _NODES)
-
     table = Table(caption="Longest time without a reply to any client, in ms.", box=box.SIMPLE)
     for heading in ("server", "leader fault"):
         table.add_column(heading, no_wrap=True)
     for heading in ("min", "median", "max", "ratio"):
         table.add_column(heading, no_wrap=True, justify="right")
     raftd_median_s = 0.0
-    with TemporaryDirectory(prefix="raftd-failover-", dir=options.data) as directory:
-        top = Path(directory).resolve()
-        runs: list[tuple[str, tuple[Fault, ...]]] = [("raftd", FAULTS), ("raftd", ("isolation",))]
-        for number, (name, faults) in enumerate(
-            [*runs, *((name, FAULTS[:1]) for name in options.against)]
-        ):
-            server_directory = top / str(number)
-            server_directory.mkdir()
-            try:
-                with started(name, server_directory, faults) as server:
-                    server.prepare(_TUBE)
-                    for fault in faults:
-                        gaps = measure(
-                            server,
-                            fault,
-                            options.times,
-                            lambda line: console.print(line, highlight=False),
-                        )
-                        median = statistics.median(gaps)
-                        raftd_median_s = raftd_median_s or median
-                        ratio = f"{raftd_median_s / median:.2f}" if name != "raftd" else "–"
-                        table.add_row(
-                            server.name,
-                            fault,
-                            *(f"{gap * 1e3:,.0f}" for gap in (min(gaps), median, max(gaps))),
-                            ratio,
-                        )
-            except NotInstalled as error:
-                console.print(f"skipped: {error}", highlight=False, soft_wrap=True)
+    runs: list[tuple[AbstractContextManager[Server], tuple[Fault, ...]]] = [
+        (RaftdServer(options.data), FAULTS),
+        (_start_proxied_server(options.data), ("isolation",)),
+        *((COMPARISON_SERVERS[name](options.data), FAULTS[:1]) for name in options.against),
+    ]
+    report = partial(console.print, highlight=False, soft_wrap=True)
+    for context, faults in runs:
+        try:
+            with context as server:
+                server.prepare(_TUBE)
+                for fault in faults:
+                    gaps = measure(server, fault, options.times, report)
+                    median = statistics.median(gaps)
+                    raftd_median_s = raftd_median_s or median
+                    is_raftd = isinstance(server, RaftdServer)
+                    table.add_row(
+                        server.name,
+                        fault,
+                        *(f"{gap * 1e3:,.0f}" for gap in (min(gaps), median, max(gaps))),
+                        "–" if is_raftd else f"{raftd_median_s / median:.2f}",
+                    )
+        except NotInstalled as error:
+            report(f"skipped: {error}")
     ensure_width(console).print(table)

@@ -73,6 +73,13 @@ def wait_for(
     raise LocalError(f"timed out after {timeout_s:g} s: {what}")
 
 
+def check_running(name: str, process: subprocess.Popen[bytes], log: Path) -> None:
+    """Raise LocalError with the last lines of `log` if the process has exited."""
+    if process.poll() is not None:
+        output = "\n".join(log.read_text(errors="replace").splitlines()[-_LOG_TAIL_LINES:])
+        raise LocalError(f"{name} exited with status {process.returncode}. Last output:\n{output}")
+
+
 class LocalNode:
     """A node process that writes its output to the file `log`.
 
@@ -120,12 +127,7 @@ class LocalNode:
 
     def check(self) -> None:
         """Raise LocalError if the process has exited."""
-        if self.process.poll() is not None:
-            output = "\n".join(self.log.read_text(errors="replace").splitlines()[-_LOG_TAIL_LINES:])
-            raise LocalError(
-                f"node {self.node} exited with status {self.process.returncode}. "
-                f"Last output:\n{output}"
-            )
+        check_running(f"node {self.node}", self.process, self.log)
 
 
 class LocalCluster:

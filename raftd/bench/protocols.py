@@ -7,28 +7,21 @@ Each measurement uses a fresh cluster, because leftover jobs would make snapshot
 
 from __future__ import annotations
 
-import statistics
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
-from tempfile import TemporaryDirectory
 
 import msgspec
 from rich import box
 from rich.console import Console
 from rich.table import Table
 
-from raftd.addresses import format_address
 from raftd.bench import rates
 from raftd.bench.load import Protocol
 from raftd.bench.loaders.raftd import BATCH
-from raftd.bench.local import LocalCluster
-from raftd.bench.rounds import Row
-from raftd.bench.servers import Server, raftd_server
+from raftd.bench.rounds import Measured, Row
+from raftd.bench.servers.raftd import RaftdServer
 from raftd.client.blocking import Client
 from raftd.tables import ensure_width
 
-_NODES = 3
 _SIZE = 200
 #: Measurements to compare: operation, connections, and operations in flight on each connection.
 _PUTS: dict[Protocol, Row] = {
@@ -57,59 +50,26 @@ class Options(msgspec.Struct, frozen=True):
     rounds: int
     data: Path | None
 
-    @property
-    def rates(self) -> rates.Options:
-        """Options for a single measurement."""
-        return rates.Options(
-            "put",
-            _NODES,
-            1,
-            1,
-            _SIZE,
-            None,
-            1,
-            0,
-            0,
-            "all",
-            self.seconds,
-            1,
-            1,
-            (),
-            False,
-            self.data,
-            None,
-            None,
-        )
 
+class _PreloadedServer(RaftdServer):
+    """A cluster that fills each tube with `jobs` jobs before it is measured."""
 
-@contextmanager
-def _server(directory: Path, protocol: Protocol, row: Row, seconds: float) -> Iterator[Server]:
-    """Start three nodes for clients of `protocol`, with enough jobs for the measurement."""
-    directory.mkdir()
-    cluster = LocalCluster(directory, _NODES)
-    with raftd_server(directory, _NODES, cluster) as server:
-        addresses = [cluster.address(node, "client") for node in cluster.nodes]
-        with Client(
-            "raftd://" + ",".join(format_address(*address) for address in addresses)
-        ) as client:
+    def __init__(self, data: Path | None, protocol: Protocol, jobs: int) -> None:
+        super().__init__(data, protocol=protocol)
+        self._jobs = jobs
 
-            def prepare(tube: str) -> None:
-                count = (
-                    int((seconds + rates.WARM_UP_S) * _JOBS_PER_SECOND) if row.work == "work" else 0
-                )
-                for _ in range(0, count, _JOBS_PER_PUT):
-                    client.put_many(tube, [b"x" * row.size] * _JOBS_PER_PUT, ttr=3600)
-                client.stats(tube)  # wait until the node accepts the next connection
-
-            if protocol == "raftd":
-                server = msgspec.structs.replace(server, protocol=protocol, addresses=addresses)
-            yield msgspec.structs.replace(server, prepare=prepare)
+    def prepare(self, tube: str) -> None:
+        with Client(self.url) as client:
+            for _ in range(0, self._jobs, _JOBS_PER_PUT):
+                client.put_many(tube, [b"x" * _SIZE] * _JOBS_PER_PUT, ttr=3600)
+            client.stats(tube)  # wait until the node accepts the next connection
+        super().prepare(tube)
 
 
 def run(options: Options, console: Console) -> None:
     """Measure the protocols alternately, and print the medians. Raises LocalError."""
     table = Table(
-        caption="200-byte jobs, three nodes, medians. µs: processor time of all nodes per job.",
+        caption="200-byte jobs, three nodes, medians. µs: CPU time of all nodes per job.",
         box=box.SIMPLE,
     )
     for heading in (
@@ -124,34 +84,22 @@ def run(options: Options, console: Console) -> None:
         table.add_column(
             heading, no_wrap=True, justify="left" if heading.endswith("protocol") else "right"
         )
-    with TemporaryDirectory(prefix="raftd-bench-", dir=options.data) as directory:
-        top = Path(directory).resolve()
-        for number, pair in enumerate(PAIRS):
-            results: dict[Protocol, list[tuple[float, float]]] = {protocol: [] for protocol in pair}
-            for round_number in range(1, options.rounds + 1):
-                for protocol, row in pair.items():
-                    with _server(
-                        top / f"{number}-{round_number}-{protocol}", protocol, row, options.seconds
-                    ) as server:
-                        measured = rates.measure(server, row, options.rates)
-                    results[protocol].append(
-                        (
-                            measured.operations / measured.seconds,
-                            sum(measured.cpu_s) * 1e6 / max(1, measured.operations),
-                        )
-                    )
-                    rate = f"{results[protocol][-1][0]:10,.0f} /s"
-                    line = f"{row.title:26} round {round_number}  {_NAMES[protocol]:16} {rate}"
-                    console.print(line, highlight=False, soft_wrap=True)
-            medians = {
-                protocol: [statistics.median(values) for values in zip(*rounds, strict=True)]
-                for protocol, rounds in results.items()
-            }
-            cells = [
-                (pair[protocol].title, f"{rate:,.0f}", f"{cpu_us:.1f}")
-                for protocol, (rate, cpu_us) in medians.items()
-            ]
-            table.add_row(
-                *cells[0], *cells[1], f"{medians['raftd'][0] / medians['beanstalkd'][0]:.2f}"
-            )
+    load = rates.LoadOptions(seconds=options.seconds)
+    jobs = int((load.warm_up + load.seconds) * _JOBS_PER_SECOND)
+    for pair in PAIRS:
+        results = {protocol: Measured() for protocol in pair}
+        for round_number in range(1, options.rounds + 1):
+            for protocol, row in pair.items():
+                preloaded = jobs if row.work == "work" else 0
+                with _PreloadedServer(options.data, protocol, preloaded) as server:
+                    results[protocol].add(rates.measure(server, row, load))
+                rate = f"{results[protocol].rates[-1]:10,.0f} /s"
+                line = f"{row.title:26} round {round_number}  {_NAMES[protocol]:16} {rate}"
+                console.print(line, highlight=False, soft_wrap=True)
+        cells = [
+            (pair[protocol].title, f"{result.rate:,.0f}", f"{result.all_us or 0:.1f}")
+            for protocol, result in results.items()
+        ]
+        ratio = results["raftd"].rate / results["beanstalkd"].rate
+        table.add_row(*cells[0], *cells[1], f"{ratio:.2f}")
     ensure_width(console).print(table)

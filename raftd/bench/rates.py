@@ -15,7 +15,7 @@ import uuid
 from collections import Counter
 from contextlib import ExitStack, suppress
 from pathlib import Path
-from tempfile import TemporaryDirectory
+from tempfile import TemporaryFile, gettempdir
 from typing import Literal
 
 import msgspec
@@ -27,16 +27,28 @@ from raftd.bench import report
 from raftd.bench.background import BackgroundLoad
 from raftd.bench.load import Result, Spec, Work
 from raftd.bench.local import LocalError
+from raftd.bench.processes import cpu_time_s
 from raftd.bench.rounds import Measured, Round, Row
-from raftd.bench.servers import COMPARISON_SERVERS, NotInstalled, Server, raftd_server
+from raftd.bench.servers import COMPARISON_SERVERS
+from raftd.bench.servers.base import NotInstalled, Server
+from raftd.bench.servers.raftd import RaftdServer
 
-WARM_UP_S = 1.0
 _LOAD_MARGIN_S = 30.0
 _SYNCS = 50
 _SYNC_BYTES = 4096
 
 
-class Options(msgspec.Struct, frozen=True):
+class LoadOptions(msgspec.Struct, frozen=True, kw_only=True):
+    """Options for one round, named as on the command line."""
+
+    seconds: float
+    warm_up: float = 1.0
+    to: Literal["all", "leader", "followers"] = "all"
+    tubes: int = 1
+    processes: int = 1
+
+
+class Options(LoadOptions, frozen=True):
     """Options for `raftd bench`, named as on the command line."""
 
     work: Work | Literal["both"]
@@ -45,13 +57,9 @@ class Options(msgspec.Struct, frozen=True):
     in_flight: int
     size: int
     rate: float | None
-    tubes: int
     waiting: int
     idle: int
-    to: Literal["all", "leader", "followers"]
-    seconds: float
     rounds: int
-    processes: int
     against: tuple[str, ...]
     comparison: bool
     data: Path | None
@@ -71,26 +79,17 @@ class Options(msgspec.Struct, frozen=True):
 
 def sync_time_s(directory: Path) -> float:
     """Return the median duration of a small write plus fdatasync, in seconds."""
-    path = directory / "sync"
     times = []
-    with path.open("wb", buffering=0) as file:
+    with TemporaryFile(buffering=0, dir=directory) as file:
         for _ in range(_SYNCS):
             began = time.perf_counter()
             file.write(b"x" * _SYNC_BYTES)
             os.fdatasync(file.fileno())
             times.append(time.perf_counter() - began)
-    path.unlink()
     return statistics.median(times)
 
 
-def cpu_time_s(pid: int) -> float:
-    """Return the CPU time of a process and its threads. Raises OSError if it has exited."""
-    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    ticks = int(fields[11]) + int(fields[12])  # utime and stime, see proc(5)
-    return ticks / os.sysconf("SC_CLK_TCK")
-
-
-def measure(server: Server, row: Row, options: Options) -> Round:
+def measure(server: Server, row: Row, options: LoadOptions) -> Round:
     """Run one round and return its measurements. Raises LocalError."""
     run = uuid.uuid4().hex
     tubes = tuple(f"bench-{run}-{number}" for number in range(min(options.tubes, row.connections)))
@@ -108,7 +107,7 @@ def measure(server: Server, row: Row, options: Options) -> Round:
             row.in_flight,
             row.size,
             row.work,
-            WARM_UP_S,
+            options.warm_up,
             options.seconds,
             tubes,
             row.rate / options.processes if row.rate is not None else None,
@@ -125,7 +124,7 @@ def measure(server: Server, row: Row, options: Options) -> Round:
     try:
         processes = server.processes()
         _start_together(loads)
-        time.sleep(WARM_UP_S)  # the load generators do not report the end of the warm-up
+        time.sleep(options.warm_up)  # the load generators do not report the end of the warm-up
         counts, before = server.counts(), [cpu_time_s(pid) for pid in processes]
         results = [_read_result(load, options) for load in loads]
         after, done = [cpu_time_s(pid) for pid in processes], server.counts().since(counts)
@@ -169,9 +168,11 @@ def _start_together(loads: list[subprocess.Popen[bytes]]) -> None:
             load.stdin.flush()
 
 
-def _read_result(load: subprocess.Popen[bytes], options: Options) -> Result:
+def _read_result(load: subprocess.Popen[bytes], options: LoadOptions) -> Result:
     try:
-        output, errors = load.communicate(timeout=WARM_UP_S + options.seconds + _LOAD_MARGIN_S)
+        output, errors = load.communicate(
+            timeout=options.warm_up + options.seconds + _LOAD_MARGIN_S
+        )
     except subprocess.TimeoutExpired:
         raise LocalError(
             "the load generator timed out: the server is too slow for a measurement"
@@ -188,9 +189,7 @@ def run(options: Options, console: Console) -> None:
     measured: dict[tuple[Row, str], Measured] = {}
     missing: set[str] = set()
     with ExitStack() as stack:
-        top = Path(
-            stack.enter_context(TemporaryDirectory(prefix="raftd-bench-", dir=options.data))
-        ).resolve()
+        top = Path(options.data or gettempdir()).resolve()
         sync_s = sync_time_s(top)
         console.print(
             f"data in {top}: {_SYNC_BYTES} bytes with fdatasync take {sync_s * 1e3:.2f} ms",
@@ -207,9 +206,9 @@ def run(options: Options, console: Console) -> None:
             )
         )
         task = progress.add_task("starting", total=len(options.rows) * options.rounds)
-        for number, row in enumerate(options.rows):
+        for row in options.rows:
             with ExitStack() as row_stack:
-                servers = _start(options, top / str(number), row_stack, missing, console)
+                servers = _start(options, row_stack, missing, console)
                 for round_number in range(1, options.rounds + 1):
                     for server in servers:
                         position = f"round {round_number} of {options.rounds}"
@@ -232,22 +231,17 @@ def run(options: Options, console: Console) -> None:
         report.plot(measured, options.plot)
 
 
-def _start(
-    options: Options, directory: Path, stack: ExitStack, missing: set[str], console: Console
-) -> list[Server]:
+def _start(options: Options, stack: ExitStack, missing: set[str], console: Console) -> list[Server]:
     """Start the servers for one row of the results, raftd first.
 
     Servers that are not installed are skipped and reported once.
     """
-    directory.mkdir()
-    (directory / "raftd").mkdir()
-    servers = [stack.enter_context(raftd_server(directory / "raftd", options.nodes))]
+    servers: list[Server] = [stack.enter_context(RaftdServer(options.data, options.nodes))]
     for name in options.against:
         if name in missing:
             continue
-        (directory / name).mkdir()
         try:
-            servers.append(stack.enter_context(COMPARISON_SERVERS[name](directory / name)))
+            servers.append(stack.enter_context(COMPARISON_SERVERS[name](options.data)))
         except NotInstalled as error:
             missing.add(name)
             console.print(f"skipped: {error}", highlight=False, soft_wrap=True)

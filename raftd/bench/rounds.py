@@ -8,7 +8,39 @@ from collections import Counter
 import msgspec
 
 from raftd.bench.load import LATENCY_UNIT_S, Work
-from raftd.bench.servers import Counts
+
+
+class Counts(msgspec.Struct, frozen=True):
+    """Counters summed over a server's processes.
+
+    `written_bytes` counts bytes written to disk. `fsyncs` and `loop_iterations` (`turns` in JSON)
+    are None for servers other than raftd.
+    """
+
+    written_bytes: int
+    fsyncs: int | None = None
+    loop_iterations: int | None = msgspec.field(default=None, name="turns")
+
+    def since(self, earlier: Counts) -> Counts:
+        return Counts(
+            self.written_bytes - earlier.written_bytes,
+            self.fsyncs - earlier.fsyncs
+            if self.fsyncs is not None and earlier.fsyncs is not None
+            else None,
+            self.loop_iterations - earlier.loop_iterations
+            if self.loop_iterations is not None and earlier.loop_iterations is not None
+            else None,
+        )
+
+    def plus(self, more: Counts) -> Counts:
+        """Return the sums. Values that are None in `more` remain unknown."""
+        return Counts(
+            self.written_bytes + more.written_bytes,
+            (self.fsyncs or 0) + more.fsyncs if more.fsyncs is not None else None,
+            (self.loop_iterations or 0) + more.loop_iterations
+            if more.loop_iterations is not None
+            else None,
+        )
 
 
 class Row(msgspec.Struct, frozen=True):

@@ -9,14 +9,14 @@ import sys
 import pytest
 
 from raftd.bench.failover import FAULTS, measure
-from raftd.bench.servers import raftd_server
+from raftd.bench.servers.raftd import RaftdServer
 from tests.cli.test_commands import run
 
 
 @pytest.mark.load
 def test_puts_resume_after_every_fault(tmp_path):
     lines: list[str] = []
-    with raftd_server(tmp_path, 3) as server:
+    with RaftdServer(tmp_path, 3) as server:
         for fault in FAULTS:
             first = server.processes()[0]
             (measure_outage_s,) = measure(server, fault, 1, lines.append)

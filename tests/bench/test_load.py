@@ -17,7 +17,7 @@ from rich.console import Console
 from raftd.bench.load import Result, Spec, run
 from raftd.bench.loaders.connection import LoadError
 from raftd.bench.node_stats import fetch_stats
-from raftd.bench.rates import cpu_time_s
+from raftd.bench.processes import cpu_time_s
 from raftd.bench.rounds import Measured, Round
 from raftd.bench.workload import Workload
 from raftd.cli.demo import Demo

@@ -10,8 +10,8 @@ from rich.console import Console
 
 from raftd.bench import evaluation, report
 from raftd.bench.local import LocalError
-from raftd.bench.rounds import Measured, Round, Row
-from raftd.bench.servers import Counts, raftd_server
+from raftd.bench.rounds import Counts, Measured, Round, Row
+from raftd.bench.servers.raftd import RaftdServer
 
 
 def measured() -> dict[tuple[Row, str], Measured]:
@@ -67,7 +67,7 @@ def test_plot(tmp_path):
 
 
 def test_evaluation_waits_for_every_node(tmp_path):
-    with raftd_server(tmp_path, 1) as server:
+    with RaftdServer(tmp_path, 1) as server:
         point = evaluation.measure(server, 1, 4, 30)
     assert (point.nodes, point.size, point.messages) == (1, 4, 30)
     assert point.put_s > 0

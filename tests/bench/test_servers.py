@@ -11,7 +11,9 @@ import pytest
 from raftd.bench import load
 from raftd.bench.loaders.amqp import AmqpConnection
 from raftd.bench.local import LocalError, wait_for
-from raftd.bench.servers import COMPARISON_SERVERS, NotInstalled, raftd_server
+from raftd.bench.servers import COMPARISON_SERVERS
+from raftd.bench.servers.base import NotInstalled
+from raftd.bench.servers.raftd import RaftdServer
 
 
 def run_load(server, work, **changes):
@@ -56,7 +58,7 @@ def test_each_server_supports_every_work(name, tmp_path):
 
 
 def test_raftd_supports_every_work(tmp_path):
-    with raftd_server(tmp_path, 1) as server:
+    with RaftdServer(tmp_path, 1) as server:
         before = server.counts()
         for work in ("put", "cycle", "handoff"):
             assert sum(run_load(server, work).latencies.values()) > 0, work
@@ -75,13 +77,13 @@ def test_raftd_with_tls(tmp_path):
 
 
 def test_open_loop_keeps_its_rate(tmp_path):
-    with raftd_server(tmp_path, 1) as server:
+    with RaftdServer(tmp_path, 1) as server:
         result = run_load(server, "put", rate=200.0, in_flight=1, warm_up_s=0.0, seconds=1.0)
     assert 100 <= sum(result.latencies.values()) <= 201
 
 
 def test_exited_server_is_reported(tmp_path):
-    with raftd_server(tmp_path, 1) as server:
+    with RaftdServer(tmp_path, 1) as server:
         os.kill(server.processes()[0], signal.SIGKILL)
         with pytest.raises(LocalError, match="node 1 exited with status -9"):
             wait_for(server.check)

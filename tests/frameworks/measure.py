@@ -19,8 +19,10 @@ from celery import Celery
 from kombu import Exchange, Queue
 
 import raftd.kombu  # noqa: F401
-from raftd.bench import servers
-from raftd.bench.local import LocalCluster, free_ports, wait_for
+from raftd.bench.local import free_ports, wait_for
+from raftd.bench.processes import ProcessGroup
+from raftd.bench.servers.rabbitmq import RabbitmqServer
+from raftd.bench.servers.raftd import RaftdServer
 
 TASKS, ROUNDS, DELAYED, DELAY_S, WAIT_S = 1_000, 3, 100, 2, 240
 
@@ -43,23 +45,22 @@ def create_app(url):
 @contextmanager
 def run_raftd(directory):
     """Yield the URL, the process ids, and a function that restarts killed processes."""
-    cluster = LocalCluster(directory, 3)
-    with servers.raftd_server(directory, 3, cluster) as server:
-        hosts = [f"127.0.0.1:{cluster.address(node, 'client')[1]}" for node in cluster.nodes]
-        yield "raftd://" + ",".join(hosts), server.processes(), server.restart
+    with RaftdServer(directory) as server:
+        yield server.url, server.processes(), server.restart
 
 
 @contextmanager
 def run_redis(directory, options=""):
     (port,) = free_ports(1)
     command = f"redis-server --bind 127.0.0.1 --port {port} {options}".split()
-    with servers._Processes("Redis", directory, [command]) as server:
+    with ProcessGroup("Redis", directory) as server:
+        server.start(*command)
         yield f"redis://127.0.0.1:{port}", [server.running[0].pid], server.restart
 
 
 @contextmanager
 def run_rabbitmq(directory):
-    with servers.rabbitmq_server(directory) as server:
+    with RabbitmqServer(directory) as server:
         yield f"amqp://127.0.0.1:{server.addresses[0][1]}", server.processes(), server.restart
 
 
@@ -84,7 +85,8 @@ def run_worker(url):
             wait_for(lambda: worker.check() or done.read_text().count("\n") >= count, WAIT_S)
             return [float(line) for line in done.read_text().split()]
 
-        with servers._Processes("worker", done.parent, [command], [environment]) as worker:
+        with ProcessGroup("worker", done.parent) as worker:
+            worker.start(*command, env=os.environ | environment)
             yield wait
             worker.running[0].terminate()
             worker.running[0].wait(WAIT_S)

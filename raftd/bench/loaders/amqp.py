@@ -23,7 +23,7 @@ _OPEN, _OPEN_OK, _CLOSE, _CHANNEL_OPEN, _CHANNEL_OPEN_OK, _CHANNEL_CLOSE = (
     (20, 11),
     (20, 40),
 )
-_DECLARE, _DECLARE_OK, _DELETE, _DELETE_OK = (50, 10), (50, 11), (50, 40), (50, 41)
+_DECLARE, _DECLARE_OK = (50, 10), (50, 11)
 _QOS, _QOS_OK, _CONSUME, _CONSUME_OK = (60, 10), (60, 11), (60, 20), (60, 21)
 _PUBLISH, _DELIVER, _ACK, _SELECT, _SELECT_OK = (60, 40), (60, 60), (60, 80), (85, 10), (85, 11)
 _PERSISTENT = 2
@@ -86,11 +86,6 @@ class AmqpConnection(Connection):
         kind = _short("x-queue-type") + b"S" + _long(b"quorum")
         self._send(_DECLARE, b"\0\0" + _short(self._tube) + b"\x02" + _long(kind))  # durable
         self._wait_for(_DECLARE_OK)
-
-    def delete(self) -> None:
-        """Delete the queue and its messages."""
-        self._send(_DELETE, b"\0\0" + _short(self._tube) + b"\0")
-        self._wait_for(_DELETE_OK)
 
     def _send(self, method: tuple[int, int], arguments: bytes, channel: int = _CHANNEL) -> None:
         self.socket.sendall(_method(method, arguments, channel))

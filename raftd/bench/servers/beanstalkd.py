@@ -1,0 +1,32 @@
+"""A beanstalkd server."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+from pathlib import Path
+
+from raftd.bench.local import free_ports
+from raftd.bench.processes import ProcessGroup
+from raftd.bench.servers.base import (
+    HOST,
+    ExternalServer,
+    find_program,
+    find_version,
+    is_listening,
+)
+
+
+class BeanstalkdServer(ExternalServer):
+    """A single node that calls fsync after every write."""
+
+    protocol = "beanstalkd"
+    durability = "synced to disk on its only node"
+
+    def _start(self, directory: Path, stack: ExitStack) -> None:
+        program = find_program("beanstalkd", "beanstalkd")
+        self.name = f"beanstalkd {find_version(program, '-v')} -f0"
+        (port,) = free_ports(1)
+        self.addresses = [(HOST, port)]
+        self._group = stack.enter_context(ProcessGroup(self.name, directory))
+        self._group.start(program, "-l", HOST, "-p", str(port), "-b", directory, "-f0")
+        self._wait_until(lambda: is_listening((HOST, port)), "the listener")

@@ -1,0 +1,117 @@
+"""A NATS JetStream cluster."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack, closing
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from raftd.bench.loaders.nats import CONSUMER, NatsConnection
+from raftd.bench.local import free_ports
+from raftd.bench.processes import ProcessGroup
+from raftd.bench.servers.base import (
+    HOST,
+    ExternalServer,
+    NotInstalled,
+    find_program,
+    find_version,
+    is_listening,
+    parse_version,
+)
+
+_NODES = 3
+#: Request timeout in seconds. JetStream does not reply while it has no leader.
+_RETRY_S = 0.5
+_STREAM = {"retention": "workqueue", "storage": "file", "num_replicas": _NODES}
+_CONSUMER = {
+    "durable_name": CONSUMER,
+    "ack_policy": "explicit",
+    "ack_wait": 3600 * 10**9,  # longer than any measurement, so that nothing is redelivered
+    "max_ack_pending": -1,
+    "max_waiting": 100_000,
+}
+
+
+class NatsServer(ExternalServer):
+    """Three nodes. A tube is a replicated work-queue stream with a pull consumer.
+
+    With `fsync`, the nodes sync every write. By default, they only sync periodically.
+    """
+
+    protocol = "nats"
+
+    def __init__(self, data: Path | None, fsync: bool = False) -> None:
+        super().__init__(data)
+        self._fsync = fsync
+        self._tube: str | None = None  # the tube being measured
+        self.durability = (
+            "synced to disk on 2 of 3 nodes" if fsync else "received by 2 of 3 nodes, not synced"
+        )
+
+    def _start(self, directory: Path, stack: ExitStack) -> None:
+        program = find_program("nats-server", "nats-server")
+        version = find_version(program)
+        if self._fsync and parse_version(version) < [2, 10]:
+            raise NotInstalled(
+                f"nats-server {version} does not support `sync_interval: always`; "
+                "put version 2.10 or newer on PATH"
+            )
+        self.name = f"NATS JetStream {version}, {'fsync' if self._fsync else 'no fsync'}"
+        self._ports, route_ports = free_ports(_NODES), free_ports(_NODES)
+        self.addresses = [(HOST, port) for port in self._ports]
+        routes = ", ".join(f"nats://{HOST}:{port}" for port in route_ports)
+        sync = ", sync_interval: always" if self._fsync else ""
+        self._group = stack.enter_context(ProcessGroup(self.name, directory))
+        for node in range(_NODES):
+            config = directory / f"{node}.conf"
+            config.write_text(
+                f"server_name: n{node}\nlisten: {HOST}:{self._ports[node]}\n"
+                f'jetstream {{ store_dir: "{node}", max_mem: 1G, max_file: 50G{sync} }}\n'
+                f"cluster {{ name: bench, listen: {HOST}:{route_ports[node]}, "
+                f"routes: [{routes}] }}\n"
+            )
+            self._group.start(program, "-c", config)
+        self._wait_until(lambda: all(map(is_listening, self.addresses)), "the listeners")
+
+    def prepare(self, tube: str) -> None:
+        self._request(f"STREAM.CREATE.{tube}", name=tube, subjects=[tube], **_STREAM)
+        self._request(
+            f"CONSUMER.DURABLE.CREATE.{tube}.{CONSUMER}", stream_name=tube, config=_CONSUMER
+        )
+        for address in self.addresses:
+            self._wait_until(partial(_is_ready, address, tube), "a reply from every node")
+        self._tube = tube
+        self.addresses = [(HOST, self._ports[node]) for node in self._nodes_by_role()]
+
+    def processes(self) -> list[int]:
+        return [self._group.running[node].pid for node in self._nodes_by_role()]
+
+    def _nodes_by_role(self) -> list[int]:
+        leader = self._tube and self._wait_until(
+            lambda: self._request(f"STREAM.INFO.{self._tube}")["cluster"].get("leader"),
+            "the leader",
+        )
+        return sorted(range(_NODES), key=lambda node: f"n{node}" != leader)
+
+    def _request(self, subject: str, **fields: object) -> dict[str, Any]:
+        """Send a JetStream API request until it succeeds, and return the reply."""
+
+        def attempt() -> dict[str, Any] | None:
+            with _connect(self.addresses[0]) as connection:
+                reply = connection.request(subject, fields)
+            return None if "error" in reply else reply
+
+        return self._wait_until(attempt, subject)
+
+
+def _connect(address: tuple[str, int]) -> closing[NatsConnection]:
+    connection = NatsConnection(address, "request", b"")
+    connection.socket.settimeout(_RETRY_S)
+    return closing(connection)
+
+
+def _is_ready(address: tuple[str, int], tube: str) -> bool:
+    with _connect(address) as connection:
+        connection.check_ready(tube)
+    return True
