@@ -3,6 +3,8 @@
 | module | contents |
 |---|---|
 | `rates.py` | throughput of the servers in `servers/` |
+| `measurement.py` | one round against one server |
+| `machine.py` | the Python build and the disk |
 | `processes.py` | server processes and their resource usage |
 | `load.py`, `loaders/` | load generators |
 | `background.py` | background load during a measurement |

@@ -8,6 +8,7 @@ from typing import Self
 
 from raftd.bench.loaders.beanstalkd import BeanstalkdConnection
 from raftd.bench.local import LocalError
+from raftd.bench.servers.base import Server
 
 #: Maximum number of puts in flight. Any more could fill the socket buffers and block the
 #: connection.
@@ -25,10 +26,9 @@ class BackgroundLoad:
     LoadError or LocalError.
     """
 
-    def __init__(
-        self, addresses: list[tuple[str, int]], tubes: int, waiting: int, idle: int, size: int
-    ) -> None:
-        self._addresses = addresses
+    def __init__(self, server: Server, tubes: int, waiting: int, idle: int, size: int) -> None:
+        self._addresses = server.addresses
+        self._tls = server.tls
         self._tubes = tubes
         self._backlog_size = waiting
         self._idle = idle
@@ -37,7 +37,9 @@ class BackgroundLoad:
 
     def __enter__(self) -> Self:
         if self._backlog_size or self._tubes > 1:
-            connection = BeanstalkdConnection(self._addresses[0], _TUBE, b"x" * self._size)
+            connection = BeanstalkdConnection(
+                self._addresses[0], _TUBE, b"x" * self._size, self._tls
+            )
             try:
                 self._put_jobs(connection)
             finally:

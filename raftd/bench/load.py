@@ -32,7 +32,9 @@ from raftd.bench.loaders.beanstalkd import BeanstalkdConnection
 from raftd.bench.loaders.connection import REPLY_TIMEOUT_S, Connection, LoadError
 from raftd.bench.loaders.http import HttpConnection
 from raftd.bench.loaders.nats import NatsConnection
+from raftd.bench.loaders.postgresql import PostgresqlConnection
 from raftd.bench.loaders.raftd import RaftdConnection
+from raftd.bench.loaders.redis import RedisConnection, RedisWaitConnection
 from raftd.client.tls import TlsFiles
 
 _NS = 1_000_000_000
@@ -41,13 +43,18 @@ LATENCY_UNIT_S = 1e-5
 _UNIT_NS = 10_000
 
 Work = Literal["put", "cycle", "handoff", "work"]
-Protocol = Literal["beanstalkd", "raftd", "http", "nats", "amqp"]
+Protocol = Literal[
+    "beanstalkd", "raftd", "http", "nats", "amqp", "postgresql", "redis", "redis-wait"
+]
 CONNECTIONS: dict[Protocol, type[Connection]] = {
     "beanstalkd": BeanstalkdConnection,
     "raftd": RaftdConnection,
     "http": HttpConnection,
     "nats": NatsConnection,
     "amqp": AmqpConnection,
+    "postgresql": PostgresqlConnection,
+    "redis": RedisConnection,
+    "redis-wait": RedisWaitConnection,
 }
 
 
@@ -76,13 +83,15 @@ class Result(msgspec.Struct, frozen=True):
     """Measurements from one load generator.
 
     `latencies` is a histogram with 10 µs buckets. `cpu_s` is the load generator's CPU time, and
-    `unanswered` is the number of operations still in flight at the end.
+    `unanswered` is the number of operations still in flight at the end. `completed` is the number
+    of completed operations, including the warm-up.
     """
 
     seconds: float
     latencies: dict[int, int]
     cpu_s: float
     unanswered: int
+    completed: int
 
 
 class _Client:
@@ -186,12 +195,15 @@ class _Load:
 def run(
     spec: Spec,
     on_connected: Callable[[], None] = lambda: None,
+    on_warm: Callable[[], None] = lambda: None,
+    on_finished: Callable[[Result], None] = lambda result: None,
     now_ns: Callable[[], int] = time.perf_counter_ns,
 ) -> Result:
     """Generate load and return the measurements. Raises LoadError or OSError.
 
     `on_connected` is called once all connections are open. It may block to synchronize the start
-    with other processes. `now_ns` returns the time in nanoseconds.
+    with other processes. `on_warm` is called after the warm-up, and `on_finished` before the
+    connections are closed. `now_ns` returns the time in nanoseconds.
     """
     load = _Load(spec, now_ns)
     poll = select.epoll()
@@ -203,7 +215,7 @@ def run(
     counting_from = began + int(spec.warm_up_s * _NS)
     end = counting_from + int(spec.seconds * _NS)
     period_ns = _NS / spec.rate if spec.rate is not None else 0.0
-    started = 0
+    started = warm_up_operations = 0
     is_warm = False
     cpu_s = time.process_time()
     while now < end:
@@ -224,6 +236,8 @@ def run(
         now = now_ns()
         if not is_warm and now >= counting_from:
             is_warm = True
+            on_warm()
+            warm_up_operations = load.latencies.total()
             load.latencies.clear()
             counting_from, cpu_s = now, time.process_time()
     if not is_warm or now <= counting_from:
@@ -233,30 +247,32 @@ def run(
         dict(load.latencies),
         time.process_time() - cpu_s,
         load.unanswered,
+        warm_up_operations + load.latencies.total(),
     )
+    on_finished(result)
     for client in load.clients.values():
         client.connection.close()
     return result
 
 
-def _wait_for_start() -> None:
-    print(flush=True)
+def _report_and_wait(result: Result | None = None) -> None:
+    print(msgspec.json.encode(result).decode() if result else "", flush=True)
     sys.stdin.readline()
 
 
 def main() -> None:
     """Run the load generator with the JSON options in the first argument.
 
-    Print a line once connected, wait for a line on stdin, then run and print the result as JSON.
+    Print an empty line once connected, another after the warm-up, and finally the result as JSON.
+    After the first and the last line, wait for a line on stdin.
     """
     spec = msgspec.json.decode(sys.argv[1], type=Spec)
     _, max_files = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (max_files, max_files))
     try:
-        result = run(spec, _wait_for_start)
+        run(spec, _report_and_wait, lambda: print(flush=True), _report_and_wait)
     except (LoadError, OSError) as error:
         sys.exit(f"{error}")
-    sys.stdout.buffer.write(msgspec.json.encode(result))
 
 
 if __name__ == "__main__":

@@ -14,9 +14,10 @@ from rich import box
 from rich.console import Console
 from rich.table import Table
 
-from raftd.bench import rates
 from raftd.bench.load import Protocol
 from raftd.bench.loaders.raftd import BATCH
+from raftd.bench.machine import show_python
+from raftd.bench.measurement import LoadOptions, measure
 from raftd.bench.rounds import Measured, Row
 from raftd.bench.servers.raftd import RaftdServer
 from raftd.client.blocking import Client
@@ -68,6 +69,7 @@ class _PreloadedServer(RaftdServer):
 
 def run(options: Options, console: Console) -> None:
     """Measure the protocols alternately, and print the medians. Raises LocalError."""
+    show_python(console)
     table = Table(
         caption="200-byte jobs, three nodes, medians. µs: CPU time of all nodes per job.",
         box=box.SIMPLE,
@@ -84,7 +86,7 @@ def run(options: Options, console: Console) -> None:
         table.add_column(
             heading, no_wrap=True, justify="left" if heading.endswith("protocol") else "right"
         )
-    load = rates.LoadOptions(seconds=options.seconds)
+    load = LoadOptions(seconds=options.seconds)
     jobs = int((load.warm_up + load.seconds) * _JOBS_PER_SECOND)
     for pair in PAIRS:
         results = {protocol: Measured() for protocol in pair}
@@ -92,7 +94,7 @@ def run(options: Options, console: Console) -> None:
             for protocol, row in pair.items():
                 preloaded = jobs if row.work == "work" else 0
                 with _PreloadedServer(options.data, protocol, preloaded) as server:
-                    results[protocol].add(rates.measure(server, row, load))
+                    results[protocol].add(measure(server, row, load))
                 rate = f"{results[protocol].rates[-1]:10,.0f} /s"
                 line = f"{row.title:26} round {round_number}  {_NAMES[protocol]:16} {rate}"
                 console.print(line, highlight=False, soft_wrap=True)

@@ -6,46 +6,23 @@ the same disk. Each result row uses fresh servers with no leftover data.
 
 from __future__ import annotations
 
-import os
-import statistics
-import subprocess
-import sys
-import time
-import uuid
-from collections import Counter
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from pathlib import Path
-from tempfile import TemporaryFile, gettempdir
+from tempfile import gettempdir
 from typing import Literal
 
 import msgspec
 from rich.console import Console
 from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn
 
-from raftd import signals
-from raftd.bench import report
+from raftd.bench import machine, report
 from raftd.bench.background import BackgroundLoad
-from raftd.bench.load import Result, Spec, Work
-from raftd.bench.local import LocalError
-from raftd.bench.processes import cpu_time_s
-from raftd.bench.rounds import Measured, Round, Row
+from raftd.bench.load import Work
+from raftd.bench.measurement import LoadOptions, measure
+from raftd.bench.rounds import Measured, Row
 from raftd.bench.servers import COMPARISON_SERVERS
 from raftd.bench.servers.base import NotInstalled, Server
 from raftd.bench.servers.raftd import RaftdServer
-
-_LOAD_MARGIN_S = 30.0
-_SYNCS = 50
-_SYNC_BYTES = 4096
-
-
-class LoadOptions(msgspec.Struct, frozen=True, kw_only=True):
-    """Options for one round, named as on the command line."""
-
-    seconds: float
-    warm_up: float = 1.0
-    to: Literal["all", "leader", "followers"] = "all"
-    tubes: int = 1
-    processes: int = 1
 
 
 class Options(LoadOptions, frozen=True):
@@ -77,111 +54,6 @@ class Options(LoadOptions, frozen=True):
         return [Row(work, self.connections, self.in_flight, self.size, self.rate) for work in works]
 
 
-def sync_time_s(directory: Path) -> float:
-    """Return the median duration of a small write plus fdatasync, in seconds."""
-    times = []
-    with TemporaryFile(buffering=0, dir=directory) as file:
-        for _ in range(_SYNCS):
-            began = time.perf_counter()
-            file.write(b"x" * _SYNC_BYTES)
-            os.fdatasync(file.fileno())
-            times.append(time.perf_counter() - began)
-    return statistics.median(times)
-
-
-def measure(server: Server, row: Row, options: LoadOptions) -> Round:
-    """Run one round and return its measurements. Raises LocalError."""
-    run = uuid.uuid4().hex
-    tubes = tuple(f"bench-{run}-{number}" for number in range(min(options.tubes, row.connections)))
-    for tube in tubes:
-        server.prepare(tube)
-    leader, *followers = server.addresses
-    choices = {"all": server.addresses, "leader": [leader], "followers": followers or [leader]}
-    addresses = choices[options.to]
-    loads = []
-    for number in range(options.processes):
-        connections = len(range(number, row.connections, options.processes))
-        spec = Spec(
-            addresses[number % len(addresses) :] + addresses[: number % len(addresses)],
-            connections,
-            row.in_flight,
-            row.size,
-            row.work,
-            options.warm_up,
-            options.seconds,
-            tubes,
-            row.rate / options.processes if row.rate is not None else None,
-            server.protocol,
-            server.tls,
-        )
-        arguments = [sys.executable, "-m", "raftd.bench.load", msgspec.json.encode(spec).decode()]
-        with signals.held():
-            loads.append(
-                subprocess.Popen(
-                    arguments, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE
-                )
-            )
-    try:
-        processes = server.processes()
-        _start_together(loads)
-        time.sleep(options.warm_up)  # the load generators do not report the end of the warm-up
-        counts, before = server.counts(), [cpu_time_s(pid) for pid in processes]
-        results = [_read_result(load, options) for load in loads]
-        after, done = [cpu_time_s(pid) for pid in processes], server.counts().since(counts)
-    except (LocalError, OSError) as error:
-        server.check()  # if a server has exited, report that instead
-        raise LocalError(str(error)) from None
-    else:
-        server.check()
-    finally:
-        for load in loads:
-            load.kill()
-            load.wait()
-    latencies: Counter[int] = Counter()
-    for result in results:
-        latencies.update(result.latencies)
-    return Round(
-        latencies,
-        max(result.seconds for result in results),
-        max(result.cpu_s / result.seconds for result in results),
-        [end - begin for begin, end in zip(before, after, strict=True)]
-        if server.processes() == processes
-        else [],
-        done,
-        sum(result.unanswered for result in results),
-    )
-
-
-def _start_together(loads: list[subprocess.Popen[bytes]]) -> None:
-    """Start all load generators at the same time.
-
-    Each one prints a line once connected, then waits for a line on stdin. Failures are reported
-    later by `_read_result`.
-    """
-    for load in loads:
-        assert load.stdout is not None
-        load.stdout.readline()
-    for load in loads:
-        assert load.stdin is not None
-        with suppress(BrokenPipeError):
-            load.stdin.write(b"\n")
-            load.stdin.flush()
-
-
-def _read_result(load: subprocess.Popen[bytes], options: LoadOptions) -> Result:
-    try:
-        output, errors = load.communicate(
-            timeout=options.warm_up + options.seconds + _LOAD_MARGIN_S
-        )
-    except subprocess.TimeoutExpired:
-        raise LocalError(
-            "the load generator timed out: the server is too slow for a measurement"
-        ) from None
-    if load.returncode:
-        raise LocalError(f"the load generator failed: {errors.decode(errors='replace').strip()}")
-    return msgspec.json.decode(output, type=Result)
-
-
 def run(options: Options, console: Console) -> None:
     """Start the servers, measure them alternately and print the results. Raises LocalError."""
     if options.plot is not None:
@@ -190,9 +62,10 @@ def run(options: Options, console: Console) -> None:
     missing: set[str] = set()
     with ExitStack() as stack:
         top = Path(options.data or gettempdir()).resolve()
-        sync_s = sync_time_s(top)
+        machine.show_python(console)
+        sync_s = machine.sync_time_s(top)
         console.print(
-            f"data in {top}: {_SYNC_BYTES} bytes with fdatasync take {sync_s * 1e3:.2f} ms",
+            f"data in {top}: {machine.SYNC_BYTES} bytes with fdatasync take {sync_s * 1e3:.2f} ms",
             highlight=False,
             soft_wrap=True,
         )
@@ -213,7 +86,9 @@ def run(options: Options, console: Console) -> None:
                     for server in servers:
                         position = f"round {round_number} of {options.rounds}"
                         progress.update(task, description=f"{row.title}, {position}: {server.name}")
-                        result = measured.setdefault((row, server.name), Measured())
+                        result = measured.setdefault(
+                            (row, server.name), Measured(server.durability)
+                        )
                         result.add(measure(server, row, options))
                         console.print(
                             f"{row.title:28} round {round_number}  {server.name:31} "
@@ -223,6 +98,8 @@ def run(options: Options, console: Console) -> None:
                         )
                     progress.advance(task)
     report.show(measured, console)
+    if options.against or options.comparison:
+        report.show_summary(measured, console)
     if options.json is not None:
         report.write_json(
             measured, msgspec.to_builtins(options, enc_hook=str), sync_s, options.json
@@ -247,8 +124,6 @@ def _start(options: Options, stack: ExitStack, missing: set[str], console: Conso
             console.print(f"skipped: {error}", highlight=False, soft_wrap=True)
     for server in servers:
         stack.enter_context(
-            BackgroundLoad(
-                server.addresses, options.tubes, options.waiting, options.idle, options.size
-            )
+            BackgroundLoad(server, options.tubes, options.waiting, options.idle, options.size)
         )
     return servers

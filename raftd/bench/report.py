@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -12,8 +14,8 @@ from rich.table import Table
 
 from raftd.bench.load import Work
 from raftd.bench.local import LocalError
+from raftd.bench.machine import describe_python
 from raftd.bench.rounds import Measured, Row
-from raftd.tables import ensure_width
 
 QUANTILES = (0.5, 0.99, 0.999, 1.0)
 
@@ -32,6 +34,7 @@ _RATES_CAPTION = (
     "server. A cycle is a put, a reserve and a delete. A handoff is a put at one node, then a "
     "reserve and a delete at another."
 )
+_SUMMARY_CAPTION = "Median operations per second. In parentheses: raftd relative to the server."
 _COSTS_CAPTION = (
     "CPU time per operation in µs for the leader, each follower and all processes. "
     "Load: CPU usage of the busiest load generator. KB written, fsyncs and loop iterations: "
@@ -53,7 +56,9 @@ def show(measured: dict[tuple[Row, str], Measured], console: Console) -> None:
     raftd_results: dict[Row, Measured] = {}  # raftd is the first server of each row
     for (row, name), result in measured.items():
         raftd_result = raftd_results.setdefault(row, result)
-        ratio = raftd_result.rate / result.rate if result is not raftd_result else None
+        ratio = (
+            raftd_result.rate / result.rate if result is not raftd_result and result.rate else None
+        )
         latencies = (f"{result.quantile_s(fraction) * 1e3:.2f}" for fraction in QUANTILES)
         rates.add_row(row.title, name, f"{result.rate:,.0f}", _number(ratio, ".2f"), *latencies)
         per_operation = (
@@ -66,8 +71,8 @@ def show(measured: dict[tuple[Row, str], Measured], console: Console) -> None:
             _number(result.each(result.counts.loop_iterations), ".3f"),
         )
         costs.add_row(row.title, name, *per_operation)
-    ensure_width(console).print(rates)
-    console.print(costs)
+    _print_table(rates, console)
+    _print_table(costs, console)
     for (row, name), result in measured.items():
         if row.rate is not None and result.rate < 0.99 * row.rate:
             console.print(
@@ -75,6 +80,35 @@ def show(measured: dict[tuple[Row, str], Measured], console: Console) -> None:
                 f"{result.unanswered:,} operations were in flight at the end",
                 highlight=False,
             )
+
+
+def show_summary(measured: dict[tuple[Row, str], Measured], console: Console) -> None:
+    """Print each server's durability, and its throughput with one column per workload."""
+    rows = list(dict.fromkeys(row for row, _ in measured))
+    durabilities = {name: result.durability for (_, name), result in measured.items()}
+    raftd = next(iter(durabilities))
+    guarantees = Table("server", "an acknowledged job is", box=box.MARKDOWN)
+    rates = Table("server", caption=_SUMMARY_CAPTION, box=box.MARKDOWN)
+    for row in rows:
+        rates.add_column(row.title, justify="right")
+
+    def format_rate(row: Row, name: str) -> str:
+        rate = measured[row, name].rate
+        ratio = f" (×{measured[row, raftd].rate / rate:.2f})" if rate and name != raftd else ""
+        return f"{rate:,.0f}{ratio}"
+
+    for name, durability in durabilities.items():
+        guarantees.add_row(name, durability)
+        rates.add_row(name, *(format_rate(row, name) for row in rows))
+    _print_table(guarantees, console)
+    _print_table(rates, console)
+
+
+def _print_table(table: Table, console: Console) -> None:
+    """Print a table without truncating its cells, even if it is wider than the terminal."""
+    unlimited = console.options.update_width(sys.maxsize)
+    table.width = console.measure(table, options=unlimited).maximum
+    console.print(table, crop=False)
 
 
 def _table(caption: str, *headings: str) -> Table:
@@ -97,6 +131,7 @@ def write_json(
         {
             "row": row,
             "server": name,
+            "durability": result.durability,
             "rates": result.rates,
             "latencies_ms": {
                 f"{100 * fraction:g}": result.quantile_s(fraction) * 1e3 for fraction in QUANTILES
@@ -109,13 +144,14 @@ def write_json(
         }
         for (row, name), result in measured.items()
     ]
+    document = {
+        "options": options,
+        "python": describe_python(),
+        "sync_ms": sync_s * 1e3,
+        "rows": rows,
+    }
     try:
-        path.write_bytes(
-            msgspec.json.format(
-                msgspec.json.encode({"options": options, "sync_ms": sync_s * 1e3, "rows": rows})
-            )
-            + b"\n"
-        )
+        path.write_bytes(msgspec.json.format(msgspec.json.encode(document)) + b"\n")
     except OSError as error:
         raise LocalError(f"{path}: {error.strerror}") from None
 
@@ -151,11 +187,11 @@ def plot(measured: dict[tuple[Row, str], Measured], path: Path) -> None:
     figure.legend(
         *panes[0][0].get_legend_handles_labels(),
         loc="lower center",
-        ncols=len(names),
+        ncols=min(len(names), len(rows)),
         fontsize=8,
         frameon=False,
     )
-    figure.tight_layout(rect=(0, 0.08, 1, 1))
+    figure.tight_layout(rect=(0, 0.06 * math.ceil(len(names) / len(rows)), 1, 1))
     try:
         figure.savefig(path, format="svg")
     except OSError as error:

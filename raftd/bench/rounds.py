@@ -88,9 +88,11 @@ class Measured(msgspec.Struct):
     """Results for one server in one row.
 
     For each round, `rates` holds the throughput and `cpu_us` holds each process's CPU time per
-    operation. The other fields are totals or maxima across all rounds.
+    operation. The other numbers are totals or maxima across all rounds. `durability` is copied from
+    the server.
     """
 
+    durability: str = ""
     rates: list[float] = []
     latencies: Counter[int] = msgspec.field(default_factory=Counter)
     busiest: float = 0.0

@@ -21,6 +21,10 @@ _AGAINST = (
     "Another server to measure in alternating rounds. Can be repeated. Servers that are not "
     "installed are skipped."
 )
+_OTHER_SYSTEMS = (
+    *("nats-fsync", "rabbitmq", "postgresql-standby", "redis-wait"),
+    *("nats", "postgresql", "redis", "beanstalkd"),
+)
 _FILE = click.Path(dir_okay=False, writable=True, path_type=Path)
 
 
@@ -78,13 +82,19 @@ _DATA = click.option(
     "--to",
     default="all",
     kind=click.Choice(["all", "leader", "followers"]),
-    help="Nodes that clients connect to.",
+    help="Nodes that clients connect to. PostgreSQL and Redis clients always use the primary.",
 )
 @_option(
     "--seconds",
     default=4.0,
     kind=click.FloatRange(0.1, 600),
-    help="Duration of a round in seconds, after a warm-up of one second.",
+    help="Duration of a round in seconds, after the warm-up.",
+)
+@_option(
+    "--warm-up",
+    default=1.0,
+    kind=click.FloatRange(0, 600),
+    help="Duration of the warm-up before each round in seconds.",
 )
 @_option(
     "--rounds",
@@ -101,14 +111,14 @@ _DATA = click.option(
 )
 @click.option(
     "--against",
-    type=click.Choice(["beanstalkd", "nats", "rabbitmq", "raftd-tls", "raftd-http", "all"]),
+    type=click.Choice([*_OTHER_SYSTEMS, "raftd-tls", "raftd-http", "all"]),
     multiple=True,
     help=_AGAINST,
 )
 @click.option(
     "--comparison",
     is_flag=True,
-    help="Measure all rows of the table in docs/performance.md, instead of --work, --connections "
+    help="Measure all workloads compared in docs/performance.md, instead of --work, --connections "
     "and --in-flight.",
 )
 @click.option("--json", type=_FILE, help="JSON file to write all results to.")
@@ -127,7 +137,6 @@ def bench(context: click.Context, /, **arguments: Any) -> None:
     from rich.console import Console
 
     from raftd.bench import rates
-    from raftd.bench.servers import COMPARISON_SERVERS
 
     if context.invoked_subcommand is not None:
         if any(is_specified(name) for name in arguments):
@@ -135,8 +144,8 @@ def bench(context: click.Context, /, **arguments: Any) -> None:
                 f"specify options after `bench {context.invoked_subcommand}`, not before it"
             )
         return
-    if "all" in arguments["against"]:
-        arguments["against"] = tuple(name for name in COMPARISON_SERVERS if "raftd" not in name)
+    groups = (_OTHER_SYSTEMS if name == "all" else [name] for name in arguments["against"])
+    arguments["against"] = tuple(dict.fromkeys(name for group in groups for name in group))
     options = rates.Options(**arguments)
     if any(
         row.connections < options.processes * (2 if row.work == "handoff" else 1)
@@ -151,16 +160,19 @@ def bench(context: click.Context, /, **arguments: Any) -> None:
         raise click.UsageError(
             "--comparison cannot be combined with --work, --connections, --in-flight or --rate"
         )
-    if not all(math.isfinite(number) for number in (options.seconds, options.rate or 0)):
-        raise click.UsageError("--seconds and --rate must be finite numbers")
+    if not all(
+        math.isfinite(number) for number in (options.seconds, options.warm_up, options.rate or 0)
+    ):
+        raise click.UsageError("--seconds, --warm-up and --rate must be finite numbers")
     for path in (options.json, options.plot):
         if path is not None and not path.parent.is_dir():
             raise click.UsageError(f"{path}: directory {path.parent} does not exist")
-    if {"nats", "rabbitmq"} & set(options.against) and (
-        options.tubes > 1 or options.waiting or options.idle
-    ):
+    if options.to == "followers" and options.nodes == 1:
+        raise click.UsageError("`--to followers` requires at least two nodes")
+    unsupported = set(options.against) - {"beanstalkd", "raftd-tls"}
+    if unsupported and (options.tubes > 1 or options.waiting or options.idle):
         raise click.UsageError(
-            "--tubes, --waiting and --idle cannot be combined with --against nats or rabbitmq"
+            f"--tubes, --waiting and --idle cannot be combined with --against {min(unsupported)}"
         )
     with handle_errors():
         rates.run(options, Console())

@@ -6,6 +6,8 @@ import io
 import itertools
 import os
 import socket
+import subprocess
+import sys
 import threading
 import time
 from collections import Counter
@@ -135,6 +137,19 @@ def test_unexpected_reply_stops_the_measurement(work, answers, error):
         load(spec(server.address, work=work))
 
 
+def test_put_that_nats_rejects_is_not_counted():
+    def serve(file):
+        error = b'{"error":{"code":503},"stream":"t","seq":0}'
+        while line := file.readline():
+            if line.startswith(b"PING"):
+                file.write(b"PONG\r\n")
+            elif line.startswith(b"PUB"):
+                file.write(b"MSG inbox 1 %d\r\n%b\r\n" % (len(error), error))
+
+    with ScriptedServer(serve) as server, pytest.raises(LoadError, match="503"):
+        load(spec(server.address, protocol="nats"))
+
+
 def test_closed_connection_stops_the_measurement():
     def serve(file: io.BufferedRWPair) -> None:
         for answer in GREETING_REPLIES:
@@ -166,9 +181,20 @@ def test_rates_and_quantiles():
 
 def test_processor_time_of_a_process():
     before = cpu_time_s(os.getpid())
-    receive_until = time.process_time() + 0.1
-    while time.process_time() < receive_until:
+    deadline = time.process_time() + 0.1
+    while time.process_time() < deadline:
         pass
+    assert cpu_time_s(os.getpid()) - before >= 0.08
+
+
+def test_processor_time_includes_running_and_exited_children():
+    script = "import time\nwhile time.process_time() < 0.1: pass\nprint(flush=True)\ninput()"
+    before = cpu_time_s(os.getpid())
+    pipe = subprocess.PIPE
+    with subprocess.Popen([sys.executable, "-c", script], stdin=pipe, stdout=pipe) as child:
+        child.stdout.readline()
+        assert cpu_time_s(os.getpid()) - before >= 0.08
+        child.communicate(b"\n")
     assert cpu_time_s(os.getpid()) - before >= 0.08
 
 

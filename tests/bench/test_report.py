@@ -8,7 +8,7 @@ import msgspec
 import pytest
 from rich.console import Console
 
-from raftd.bench import evaluation, report
+from raftd.bench import evaluation, machine, report
 from raftd.bench.local import LocalError
 from raftd.bench.rounds import Counts, Measured, Round, Row
 from raftd.bench.servers.raftd import RaftdServer
@@ -21,7 +21,7 @@ def measured() -> dict[tuple[Row, str], Measured]:
         ("raftd, 3 nodes", 200, Counts(4096, 20, 10)),
         ("other", 100, Counts(2048)),
     ):
-        found[row, name] = Measured()
+        found[row, name] = Measured("synced")
         found[row, name].add(Round(Counter({100: count}), 1.0, 0.1, [0.2, 0.1], counts))
     return found
 
@@ -35,6 +35,27 @@ def test_tables_show_ratios_and_costs():
     assert "put, 64 conns other 100 2.00 1.00 1.00 1.00 1.00" in lines
     assert "put, 64 conns raftd, 3 nodes 1000.0 500.0 1500.0 10% 0.02 0.100 0.050" in lines
     assert "put, 64 conns other 2000.0 1000.0 3000.0 10% 0.02 – –" in lines
+
+
+def test_summary_is_not_truncated_on_a_narrow_terminal():
+    console = Console(width=20)
+    with console.capture() as captured:
+        report.show_summary(measured(), console)
+    assert {" ".join(line.split()) for line in captured.get().splitlines()} >= {
+        "| other | synced |",
+        "| server | put, 64 conns |",
+        "| raftd, 3 nodes | 200 |",
+        "| other | 100 (×2.00) |",
+    }
+
+
+@pytest.mark.parametrize(("options", "warns"), [("'--enable-optimizations'", False), ("", True)])
+def test_unoptimized_python_causes_a_warning(options, warns, monkeypatch, capsys):
+    monkeypatch.setattr("sys.base_prefix", "/opt/python")
+    monkeypatch.setattr("sysconfig.get_config_var", {"CONFIG_ARGS": options}.get)
+    machine.show_python(Console())
+    output = capsys.readouterr().out
+    assert ("warning:" in output, "without PGO" in output) == (warns, warns)
 
 
 def test_missed_rate_of_an_open_loop_is_reported():

@@ -5,19 +5,35 @@ from __future__ import annotations
 import itertools
 import os
 import signal
+from contextlib import ExitStack, closing
+from types import SimpleNamespace
 
 import pytest
 
-from raftd.bench import load
+from raftd.bench import load, measurement
 from raftd.bench.loaders.amqp import AmqpConnection
 from raftd.bench.local import LocalError, wait_for
+from raftd.bench.rounds import Row
 from raftd.bench.servers import COMPARISON_SERVERS
 from raftd.bench.servers.base import NotInstalled
 from raftd.bench.servers.raftd import RaftdServer
+from raftd.cli.bench import bench
+from tests.bench.test_protocols import receive_until
+
+
+@pytest.fixture
+def server(request):
+    with ExitStack() as stack:
+        try:
+            # As root, PostgreSQL runs under an account that cannot enter `tmp_path`.
+            started = stack.enter_context(COMPARISON_SERVERS[request.param](None))
+        except NotInstalled as missing:
+            pytest.skip(str(missing))
+        yield started
 
 
 def run_load(server, work, **changes):
-    """Run a short load of this kind in its own tube and return the result."""
+    """Run a short load of this kind in its own tube, check the job count, and return the result."""
     server.prepare(f"tube-{work}")
     values = {
         "connections": 4,
@@ -37,24 +53,85 @@ def run_load(server, work, **changes):
     )
     moments = itertools.count(step=1_000_000)
     # Except for open loops, the clock advances by one millisecond at each call.
-    return load.run(spec) if spec.rate is not None else load.run(spec, now_ns=lambda: next(moments))
+    clock = {} if spec.rate else {"now_ns": lambda: next(moments)}
+    return load.run(
+        spec,
+        on_finished=lambda result: measurement.check_job_count(server, spec, [result]),
+        **clock,
+    )
 
 
 @pytest.mark.load
-@pytest.mark.parametrize("name", [name for name in COMPARISON_SERVERS if "raftd" not in name])
-def test_each_server_supports_every_work(name, tmp_path):
-    try:
-        with COMPARISON_SERVERS[name](tmp_path) as server:
-            before = server.counts()
-            for work in ("put", "cycle", "handoff"):
-                result = run_load(server, work)
-                assert sum(result.latencies.values()) > 0, work
-                assert result.unanswered >= 0
-            assert len(server.processes()) == (1 if name == "beanstalkd" else 3)
-            assert server.counts().since(before).fsyncs is None
-            server.check()
-    except NotInstalled as missing:
-        pytest.skip(str(missing))
+@pytest.mark.parametrize(
+    "server", [name for name in COMPARISON_SERVERS if name != "raftd-tls"], indirect=True
+)
+def test_each_server_supports_every_work(server):
+    for work in ("put", "cycle", "handoff"):
+        assert sum(run_load(server, work).latencies.values()) > 0, work
+    assert len(server.processes()) >= len(server.addresses)
+    assert (server.counts().fsyncs is not None) == isinstance(server, RaftdServer)
+    server.check()
+
+
+@pytest.mark.load
+@pytest.mark.parametrize(
+    ("server", "stop_signal"),
+    [("postgresql-standby", signal.SIGQUIT), ("redis-wait", signal.SIGKILL)],
+    indirect=["server"],
+)
+def test_put_is_not_counted_without_the_replica(server, stop_signal):
+    server.prepare("t")
+    with closing(load.CONNECTIONS[server.protocol](server.addresses[0], "t", b"x")) as connection:
+        os.kill(server.processes()[1], stop_signal)
+        with pytest.raises(LocalError, match="exited"):
+            wait_for(server.check)
+        connection.socket.settimeout(0.2)
+        connection.put(1)
+        with pytest.raises(TimeoutError):
+            receive_until(connection, "puts_done", 1)
+
+
+def test_nats_without_sync_support_is_reported(tmp_path, monkeypatch):
+    program = tmp_path / "nats-server"
+    program.write_text("#!/bin/sh\necho nats-server: v2.9.10\n")
+    program.chmod(0o700)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    with pytest.raises(NotInstalled, match=r"2\.9\.10 does not support"):
+        COMPARISON_SERVERS["nats-fsync"](tmp_path).__enter__()
+    assert list(tmp_path.iterdir()) == [program]
+
+
+def test_command_offers_every_server():
+    (against,) = (option for option in bench.params if option.name == "against")
+    assert set(against.type.choices) == {*COMPARISON_SERVERS, "all"}
+
+
+@pytest.mark.parametrize(("work", "count"), [("put", 99), ("put", 105), ("cycle", 5)])
+def test_wrong_job_count_fails_the_round(work, count, monkeypatch):
+    monkeypatch.setattr(measurement, "_COUNT_TIMEOUT_S", 0)
+    server = SimpleNamespace(count_jobs=lambda tube: count)
+    spec = load.Spec([], 4, 1, 20, work, 0, 1)
+    result = load.Result(1, {}, 0, unanswered=4, completed=100)
+    with pytest.raises(LocalError, match=f"found {count} jobs"):
+        measurement.check_job_count(server, spec, [result])
+
+
+@pytest.mark.parametrize(
+    ("to", "nodes", "expected"),
+    [
+        ("all", "abc", "abc"),
+        ("leader", "abc", "a"),
+        ("followers", "abc", "bc"),
+        ("followers", "a", "a"),
+    ],
+)
+def test_clients_connect_to_the_selected_nodes(to, nodes, expected):
+    server = SimpleNamespace(
+        addresses=list(nodes), prepare=lambda tube: None, protocol="http", tls=None
+    )
+    options = measurement.LoadOptions(seconds=1, to=to)
+    (spec,) = measurement._prepare(server, Row("put", 4, 1, 20), options)
+    assert spec.addresses == list(expected)
 
 
 def test_raftd_supports_every_work(tmp_path):
@@ -62,9 +139,8 @@ def test_raftd_supports_every_work(tmp_path):
         before = server.counts()
         for work in ("put", "cycle", "handoff"):
             assert sum(run_load(server, work).latencies.values()) > 0, work
-        done = server.counts().since(before)
-        assert done.fsyncs
-        assert done.loop_iterations
+        wait_for(lambda: server.counts().since(before).fsyncs)  # nodes cache their metrics
+        assert server.counts().since(before).loop_iterations
         assert server.name == "raftd, 1 node"
 
 

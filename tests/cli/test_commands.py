@@ -132,6 +132,8 @@ def test_bench_alternates_between_two_servers(tmp_path):
         "beanstalkd",
         "--rounds",
         "2",
+        "--warm-up",
+        "0.3",
         "--seconds",
         "0.2",
         "-c",
@@ -199,6 +201,7 @@ def test_bench_rejects_invalid_options():
     assert run("bench", "--rounds", "0").returncode == 2
     for invalid_options in (
         ("--rate", "nan"),
+        ("--to", "followers", "--nodes", "1"),
         ("--comparison", "--rate", "5"),
         ("--json", "missing/f.json"),
         ("--work", "handoff", "-c", "1"),

@@ -81,21 +81,22 @@ class AmqpConnection(Connection):
         self._send(_SELECT, b"\0")
         self._wait_for(_SELECT_OK)
 
-    def declare(self) -> None:
-        """Create a quorum queue with the connected node as leader. Raises LoadError."""
+    def declare(self) -> int:
+        """Create the quorum queue if necessary, and return the number of ready messages."""
         kind = _short("x-queue-type") + b"S" + _long(b"quorum")
         self._send(_DECLARE, b"\0\0" + _short(self._tube) + b"\x02" + _long(kind))  # durable
-        self._wait_for(_DECLARE_OK)
+        return int.from_bytes(self._wait_for(_DECLARE_OK)[-8:-4])
 
     def _send(self, method: tuple[int, int], arguments: bytes, channel: int = _CHANNEL) -> None:
         self.socket.sendall(_method(method, arguments, channel))
 
-    def _wait_for(self, method: tuple[int, int]) -> None:
+    def _wait_for(self, method: tuple[int, int]) -> bytes:
         while not self._methods:
             self.receive()
         received, arguments = self._methods.pop(0)
         if received != method:
             raise unexpected_reply(b"%d.%d: " % received + arguments)
+        return arguments
 
     def put(self, count: int) -> None:
         self.socket.sendall(self._put * count)

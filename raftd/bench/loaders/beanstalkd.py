@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 from raftd.bench.loaders.connection import Connection, unexpected_reply
 from raftd.client.tls import TlsFiles
 
@@ -14,6 +16,7 @@ class BeanstalkdConnection(Connection):
     ) -> None:
         super().__init__(address, tube, body, tls)
         self._put = b"put 0 0 3600 %d\r\n%b\r\n" % (len(body), body)
+        self._tube = tube
         self._body = body
         self._rest = b""
         self._request(f"use {tube}", f"USING {tube}")
@@ -27,6 +30,14 @@ class BeanstalkdConnection(Connection):
             reply += self._read()
         if reply != expected.encode() + b"\r\n":
             raise unexpected_reply(reply)
+
+    def count_jobs(self) -> int:
+        """Return the number of ready and reserved jobs in the tube."""
+        self.socket.sendall(b"stats-tube %b\r\n" % self._tube.encode())
+        reply = b""
+        while not reply.endswith(b"\n\r\n"):
+            reply += self._read()
+        return sum(map(int, re.findall(rb"current-jobs-(?:ready|reserved): (\d+)", reply)))
 
     def put(self, count: int) -> None:
         self.socket.sendall(self._put * count)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections import deque
 
 import msgspec
 
@@ -14,11 +15,15 @@ _RESERVE_TIMEOUT_S = 30
 
 
 class HttpConnection(Connection):
-    """A connection that puts, reserves or deletes one job per request."""
+    """A connection that puts, reserves or deletes one job per request.
+
+    The API does not support pipelining, so requests wait here for the previous response.
+    """
 
     def __init__(self, address: tuple[str, int], tube: str, body: bytes) -> None:
         super().__init__(address, tube, body)
         self._buffer = b""
+        self._requests: deque[bytes] = deque()  # only the first has been sent
         self._host = format_address(*address).encode()
         self._put = self._encode_post(
             f"/v1/tubes/{tube}/jobs", {"body": body.decode(), "ttr_s": 3600}
@@ -35,22 +40,27 @@ class HttpConnection(Connection):
         )
 
     def put(self, count: int) -> None:
-        self.socket.sendall(self._put * count)
+        self._send(self._put, count)
 
     def reserve(self, count: int) -> None:
-        self.socket.sendall(self._reserve * count)
+        self._send(self._reserve, count)
+
+    def _send(self, request: bytes, count: int = 1) -> None:
+        if not self._requests:
+            self.socket.sendall(request)
+        self._requests.extend([request] * count)
 
     def receive(self) -> None:
-        buffer = self._buffer + self._read()
-        start = 0
-        while (head_end := buffer.find(b"\r\n\r\n", start)) >= 0:
-            length = _CONTENT_LENGTH.search(buffer, start, head_end)
-            end = head_end + 4 + (int(length[1]) if length else 0)
-            if end > len(buffer):
-                break
-            self._response_received(buffer[start + 9 : start + 12], buffer[head_end + 4 : end])
-            start = end
-        self._buffer = buffer[start:]
+        self._buffer += self._read()
+        head, separator, body = self._buffer.partition(b"\r\n\r\n")
+        length = _CONTENT_LENGTH.search(head)
+        if not separator or (length and len(body) < int(length[1])):
+            return
+        self._buffer = b""
+        self._response_received(head.split(b" ", 2)[1], body)
+        self._requests.popleft()
+        if self._requests:
+            self.socket.sendall(self._requests[0])
 
     def _response_received(self, status: bytes, body: bytes) -> None:
         if status == b"201":
@@ -60,7 +70,7 @@ class HttpConnection(Connection):
         elif status != b"200":
             raise unexpected_reply(status + b" " + body)
         elif jobs := msgspec.json.decode(body)["jobs"]:
-            self.socket.sendall(
+            self._send(
                 b"DELETE /v1/jobs/%d?token=%d HTTP/1.1\r\nHost: %b\r\n\r\n"
                 % (jobs[0]["id"], jobs[0]["token"], self._host)
             )

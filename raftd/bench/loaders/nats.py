@@ -111,7 +111,7 @@ class NatsConnection(Connection):
 
     def _message_received(self, fields: list[bytes], payload: bytes, out: list[bytes]) -> None:
         if fields[1] == _PUT:
-            if b'"seq"' not in payload:
+            if b'"error"' in payload or b'"seq"' not in payload:
                 raise unexpected_reply(payload)
             self.puts_done += 1
         elif fields[1] == _MESSAGE:

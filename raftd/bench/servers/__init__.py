@@ -10,14 +10,21 @@ from raftd.bench.secure import SecureCluster
 from raftd.bench.servers.base import Server
 from raftd.bench.servers.beanstalkd import BeanstalkdServer
 from raftd.bench.servers.nats import NatsServer
+from raftd.bench.servers.postgresql import PostgresqlServer
 from raftd.bench.servers.rabbitmq import RabbitmqServer
 from raftd.bench.servers.raftd import RaftdServer
+from raftd.bench.servers.redis import RedisServer
 
 #: Servers to compare with raftd, keyed by command-line name.
 COMPARISON_SERVERS: dict[str, Callable[[Path | None], Server]] = {
     "raftd-tls": partial(RaftdServer, create_cluster=SecureCluster),
     "raftd-http": partial(RaftdServer, protocol="http"),
-    "nats": NatsServer,
+    "nats-fsync": partial(NatsServer, fsync=True),
     "rabbitmq": RabbitmqServer,
+    "postgresql-standby": partial(PostgresqlServer, standby=True),
+    "redis-wait": partial(RedisServer, replica=True),
+    "nats": NatsServer,
+    "postgresql": PostgresqlServer,
+    "redis": RedisServer,
     "beanstalkd": BeanstalkdServer,
 }

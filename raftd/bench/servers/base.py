@@ -67,6 +67,10 @@ class Server(ABC):
         """Prepare to measure `tube`. Create it, unless the server does so on first use."""
 
     @abstractmethod
+    def count_jobs(self, tube: str) -> int:
+        """Return the number of ready and reserved jobs in a tube."""
+
+    @abstractmethod
     def processes(self) -> list[int]:
         """Return the process ID of each node, leader first."""
 

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from pathlib import Path
 
+from raftd.bench.loaders.beanstalkd import BeanstalkdConnection
 from raftd.bench.local import free_ports
 from raftd.bench.processes import ProcessGroup
 from raftd.bench.servers.base import (
@@ -30,3 +31,7 @@ class BeanstalkdServer(ExternalServer):
         self._group = stack.enter_context(ProcessGroup(self.name, directory))
         self._group.start(program, "-l", HOST, "-p", str(port), "-b", directory, "-f0")
         self._wait_until(lambda: is_listening((HOST, port)), "the listener")
+
+    def count_jobs(self, tube: str) -> int:
+        with closing(BeanstalkdConnection(self.addresses[0], tube, b"")) as connection:
+            return connection.count_jobs()

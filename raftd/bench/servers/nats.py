@@ -84,6 +84,9 @@ class NatsServer(ExternalServer):
         self._tube = tube
         self.addresses = [(HOST, self._ports[node]) for node in self._nodes_by_role()]
 
+    def count_jobs(self, tube: str) -> int:
+        return int(self._request(f"STREAM.INFO.{tube}")["state"]["messages"])
+
     def processes(self) -> list[int]:
         return [self._group.running[node].pid for node in self._nodes_by_role()]
 

@@ -52,8 +52,12 @@ class RabbitmqServer(ExternalServer):
             self._wait_until(partial(AmqpConnection, address, "", b""), "the listeners").close()
 
     def prepare(self, tube: str) -> None:
+        self.count_jobs(tube)  # declares the queue
+
+    def count_jobs(self, tube: str) -> int:
+        """Return the number of ready jobs. AMQP does not report unacknowledged deliveries."""
         with closing(AmqpConnection(self.addresses[0], tube, b"")) as connection:
-            connection.declare()
+            return connection.declare()
 
     def processes(self) -> list[int]:
         return super().processes()[1:]  # without epmd

@@ -6,11 +6,12 @@ import re
 import urllib.request
 from collections import Counter
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from pathlib import Path
 
 from raftd.addresses import format_address
 from raftd.bench.load import Protocol
+from raftd.bench.loaders.beanstalkd import BeanstalkdConnection
 from raftd.bench.local import LocalCluster
 from raftd.bench.rounds import Counts
 from raftd.bench.servers.base import Server
@@ -60,6 +61,11 @@ class RaftdServer(Server):
         """The URL for Python clients."""
         addresses = self._find_addresses("client")
         return "raftd://" + ",".join(format_address(*address) for address in addresses)
+
+    def count_jobs(self, tube: str) -> int:
+        address = self._find_addresses("line")[0]
+        with closing(BeanstalkdConnection(address, tube, b"", self.tls)) as connection:
+            return connection.count_jobs()
 
     def processes(self) -> list[int]:
         return [self.cluster.running[node].process.pid for node in self.nodes_by_role()]
