@@ -9,9 +9,9 @@ from typing import Any, Self, TypeVar
 
 from raftd.addresses import format_address
 from raftd.client.calls import Call
-from raftd.client.core import Reservation, Subscription
 from raftd.client.driver import CLOSE_TIMEOUT_S, Driver
 from raftd.client.errors import Unreachable
+from raftd.client.reservations import Reservation, Subscription
 from raftd.client.retry import Retry
 from raftd.client.tls import why
 

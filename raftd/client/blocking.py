@@ -40,8 +40,8 @@ from raftd.client.calls import (
     UniquePutResult,
     Until,
 )
-from raftd.client.core import Reservation, lost_reservation
 from raftd.client.errors import OutcomeUnknown, Unreachable
+from raftd.client.reservations import Reservation, lost_reservation
 from raftd.client.thread_driver import ThreadDriver, ThreadSubscription
 from raftd.errors import RaftdError
 from raftd.jobs import replies as r

@@ -14,7 +14,6 @@ import msgspec
 from raftd.client import arguments
 from raftd.client.arguments import Body as Body
 from raftd.client.arguments import milliseconds, text, whole_number, whole_number_or_none
-from raftd.client.core import Reservation
 from raftd.client.errors import (
     Conflict,
     KeyReused,
@@ -24,6 +23,7 @@ from raftd.client.errors import (
     TooLarge,
     TubeFull,
 )
+from raftd.client.reservations import Reservation
 from raftd.errors import RaftdError
 from raftd.jobs import operations
 from raftd.jobs import replies as r

@@ -121,7 +121,7 @@ class Driver(ABC):
         max_wait_s = float("inf") if call.wait_s is None else call.wait_s
         deadline_s = now_s + self._timeout_s + max_wait_s
         if callable(operation):
-            self.core.read(operation, deadline_s, done, now_s)
+            self.core.read(operation, now_s, deadline_s, done)
         elif reservation is None:
             self.core.ask(operation, now_s, deadline_s, done)
         elif isinstance(operation, operations.Touch):

@@ -17,9 +17,9 @@ from msgspec import structs
 
 from raftd.addresses import format_address
 from raftd.client.calls import Call
-from raftd.client.core import Reservation, Subscription
 from raftd.client.driver import CLOSE_TIMEOUT_S, Driver
 from raftd.client.errors import Unreachable
+from raftd.client.reservations import Reservation, Subscription
 from raftd.client.retry import Retry
 from raftd.client.tls import SecureSocket, why
 

@@ -12,9 +12,9 @@ from twisted.internet.protocol import ClientFactory, Protocol, connectionDone
 from twisted.python.failure import Failure
 
 from raftd.client.calls import Call
-from raftd.client.core import Reservation, Subscription
 from raftd.client.driver import CLOSE_TIMEOUT_S, Driver
 from raftd.client.errors import Refused
+from raftd.client.reservations import Reservation, Subscription
 from raftd.client.retry import Retry
 from raftd.client.tls import TlsFiles
 

@@ -171,7 +171,7 @@ def test_callback_of_a_timeout_can_close_the_client():
     for _ in range(3):
         peer.ask(PUT, 1.0, end)
     peer.core.read(
-        lambda id: w.TubeRequest(id, "t"), 1.0, lambda error: peer.results.append(type(error))
+        lambda id: w.TubeRequest(id, "t"), 0.0, 1.0, lambda error: peer.results.append(type(error))
     )
     peer.later(2.0)
     assert peer.results == [Unreachable] * 4

@@ -8,14 +8,14 @@ from contextlib import closing
 
 import pytest
 
-from raftd.client import Unreachable, core
+from raftd.client import Unreachable, link
 from tests.client.faces import FACES
 
 
 @pytest.mark.parametrize("make", FACES.values(), ids=FACES)
 def test_refused_client_reconnects_immediately(make, monkeypatch):
     """The client waited for the timeout of the hello, although the connection had ended."""
-    monkeypatch.setattr(core, "_HELLO_TIMEOUT_S", 30.0)
+    monkeypatch.setattr(link, "_HELLO_TIMEOUT_S", 30.0)
     with socket.create_server(("127.0.0.1", 0)) as server:
         server.settimeout(5)
         with closing(make(f"raftd://127.0.0.1:{server.getsockname()[1]}", timeout=0.3)) as queue:
@@ -29,7 +29,7 @@ def test_refused_client_reconnects_immediately(make, monkeypatch):
 
 @pytest.mark.parametrize("make", FACES.values(), ids=FACES)
 def test_calls_time_out_while_the_hello_has_no_reply(make, monkeypatch):
-    monkeypatch.setattr(core, "_HELLO_TIMEOUT_S", 30.0)
+    monkeypatch.setattr(link, "_HELLO_TIMEOUT_S", 30.0)
     with socket.create_server(("127.0.0.1", 0)) as server:
         server.settimeout(5)
         with closing(make(f"raftd://127.0.0.1:{server.getsockname()[1]}", timeout=0.3)) as queue:

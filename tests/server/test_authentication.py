@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from twisted.internet.task import Clock
 
-from raftd.client.core import _HELLO_TIMEOUT_S as HELLO_S
+from raftd.client.link import _HELLO_TIMEOUT_S as HELLO_S
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.rights import Login
 from raftd.limits import (

@@ -1,0 +1,96 @@
+"""The records that a client keeps for its reserved jobs and its subscriptions."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+
+from raftd.client.errors import (
+    LostReservation,
+)
+from raftd.client.session import ignore
+from raftd.errors import RaftdError
+from raftd.jobs import operations
+from raftd.jobs import replies as r
+
+#: Fraction of the time to run after which a reserved job is touched.
+_TOUCH_FRACTION = 1 / 3
+
+
+def lost_reservation(id: int) -> LostReservation:
+    """Return the exception for a job whose reservation has ended."""
+    return LostReservation(
+        f"the reservation of job {id} has expired; another worker may have reserved it"
+    )
+
+
+class Reservation:
+    """A job that this client has reserved."""
+
+    __slots__ = (
+        "is_delivered",
+        "is_outcome_unknown",
+        "job",
+        "key",
+        "lost",
+        "on_lost",
+        "subscription",
+        "subscription_id",
+        "touch_s",
+    )
+
+    def __init__(self, job: r.Job, now_s: float, subscription: Subscription | None) -> None:
+        self.job = job
+        self.key: operations.Held = job.id, job.token
+        #: Whether the reservation ended unexpectedly.
+        self.lost = False
+        #: Whether the program has received the job. Until then, it waits in `Subscription.ready`.
+        self.is_delivered = False
+        #: Whether an attempt to finish the job had an unknown outcome. The program can retry it.
+        self.is_outcome_unknown = False
+        #: Called when the reservation is lost, unless a call for this job raises the error.
+        self.on_lost: Callable[[], object] = ignore
+        self.subscription = subscription
+        #: Id of the subscription whose credit the job has used.
+        self.subscription_id = subscription.id if subscription is not None else 0
+        self.schedule_touch(now_s)
+
+    def schedule_touch(self, now_s: float) -> None:
+        self.touch_s = now_s + self.job.ttr_ms / 1000 * _TOUCH_FRACTION
+
+
+class Subscription:
+    """A stream of jobs from `tubes`, with up to `prefetch` reserved jobs at a time.
+
+    `on_arrival` is called whenever a job is added to `ready`, when the subscription ends, and
+    when the client subscribes again because the cluster has ended the session. `concurrency` is the
+    number of jobs that the program is expected to process at the same time.
+    """
+
+    def __init__(
+        self, tubes: list[str], prefetch: int, on_arrival: Callable[[], None], concurrency: int = 1
+    ) -> None:
+        self.tubes = tubes
+        self.prefetch = prefetch
+        self.on_arrival = on_arrival
+        #: The expected number of concurrent jobs, or the observed peak if that is larger.
+        self.concurrency = concurrency
+        #: Number of jobs that the program has received and not finished, as known to the cluster.
+        self.delivered = 0
+        #: Jobs that have arrived, but have not been passed to the program yet.
+        self.ready: deque[Reservation] = deque()
+        #: Reason why the subscription has ended.
+        self.error: RaftdError | None = None
+        self.is_closed = False
+        self.id = 0  # subscribe request id, or 0 before it is sent
+        self.received = 0  # number of the last pushed job
+        self.unconfirmed_bytes = 0  # size of pushed bodies since the last confirmation
+        #: Number of finished jobs since credit was last sent. If `prefetch` is reduced, it becomes
+        #: negative, until enough jobs are finished.
+        self.unsent_credit = 0
+
+    def fail(self, error: RaftdError) -> None:
+        """End the subscription with an error, and wake its consumers."""
+        self.id = 0
+        self.error = error
+        self.on_arrival()

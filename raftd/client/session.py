@@ -1,0 +1,453 @@
+"""The requests of a client session, without I/O: ids, timeouts, and retries after a failover.
+
+Each request has a callback, which is called once with the reply or with an error. The exception
+type indicates whether the request took effect.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections import OrderedDict, deque
+from collections.abc import Callable, Iterator
+from functools import partial
+from math import inf
+from random import Random
+from typing import Any
+
+from raftd.client.address import HostPort
+from raftd.client.credentials import NO_CREDENTIALS, Credentials
+from raftd.client.errors import (
+    NotAuthorized,
+    OutcomeUnknown,
+    OverQuota,
+    Refused,
+    TimedOut,
+    TooLarge,
+    Unreachable,
+)
+from raftd.client.link import Link
+from raftd.client.retry import Retry
+from raftd.errors import FrameError, RaftdError, UnknownUser
+from raftd.jobs import operations
+from raftd.jobs import replies as r
+from raftd.limits import (
+    MAX_JOB_BYTES_CEILING,
+    MAX_WAITING_RESERVES,
+    SESSION_TOKEN_BYTES,
+)
+from raftd.wire import client as w
+
+#: A function that receives the reply, or an error.
+Done = Callable[[Any], None]
+
+#: Maximum number of requests in flight. Further requests wait in the client. Nodes read up to 128.
+_MAX_IN_FLIGHT = 96
+#: Seconds between checks for timeouts and due touches.
+_TICK_S = 0.05
+#: Seconds between refreshes of the member list.
+_MEMBERS_INTERVAL_S = 30.0
+#: Seconds for which an operation is still resent after it has timed out.
+_ABANDONED_S = 30.0
+
+
+def ignore(result: object = None) -> None:
+    """Do nothing. This is the default callback."""
+
+
+class _PendingOperation:
+    """An operation that has not received a reply yet."""
+
+    __slots__ = ("deadline_s", "done", "id", "is_abandoned", "operation", "was_sent")
+
+    def __init__(self, operation: operations.Operation, deadline_s: float, done: Done) -> None:
+        self.operation = operation
+        self.deadline_s = deadline_s
+        self.done = done
+        self.id = 0  # assigned when the operation is sent
+        self.was_sent = False
+        #: Whether the caller has stopped waiting for the reply.
+        self.is_abandoned = False
+
+    @property
+    def can_wait(self) -> bool:
+        """Whether the operation can wait for a job, which delays its reply."""
+        return isinstance(self.operation, operations.Reserve) and self.operation.timeout_ms != 0
+
+    @property
+    def can_repeat(self) -> bool:
+        """Whether it is safe to apply the operation again in a new session."""
+        if isinstance(self.operation, operations.Put):
+            return bool(self.operation.key)
+        return isinstance(self.operation, operations.Reserve)
+
+
+class _PendingRead:
+    """A read request that has not received a reply yet."""
+
+    __slots__ = ("deadline_s", "done", "request")
+
+    def __init__(self, request: w.Request, deadline_s: float, done: Done) -> None:
+        self.request = request
+        self.deadline_s = deadline_s
+        self.done = done
+
+
+def _convert_refusal(reply: object) -> object:
+    """Convert a generic rejection to an exception. Return other replies unchanged."""
+    match reply:
+        case w.Failed(text=text) if w.is_authorization_failure(reply):
+            return NotAuthorized(text)
+        case w.Failed(text=text):
+            return Refused(text)
+        case r.NotAuthorized():
+            return NotAuthorized(
+                "not authorized: the user lacks the permission or no longer exists; "
+                "see `raftd user whoami`"
+            )
+        case r.OverQuota():
+            return OverQuota("this user's quota is exhausted; nothing was changed")
+    return reply
+
+
+class Session(ABC):
+    """A session and its pending requests. The caller passes the current time in seconds."""
+
+    def __init__(
+        self, addresses: list[HostPort], name: str, random: Random, retry: Retry, cluster: str = ""
+    ) -> None:
+        self._link = Link(addresses, random, retry)
+        self._name = name
+        self._random = random
+        self._cluster = cluster
+        #: Random token that identifies the session.
+        self.token = random.randbytes(SESSION_TOKEN_BYTES)
+        self._session = 0
+        self._applied_id = 0  # id of the last applied operation, from the node's hello
+        self._max_job_bytes = MAX_JOB_BYTES_CEILING  # from the node's hello
+        self._last_tick_s = self._members_s = 0.0
+        self._last_id = 0
+        self._unsent: deque[_PendingOperation] = deque()
+        #: Operations in flight by id, except blocking reserves, which are in `_waiting`.
+        self._in_flight: OrderedDict[int, _PendingOperation] = OrderedDict()
+        self._waiting: dict[int, _PendingOperation] = {}
+        self._reads: dict[int, _PendingRead] = {}
+        self.is_closed = False
+        #: Number of session resumptions.
+        self.resumed = 0
+
+    @abstractmethod
+    def _jobs_reserved(self, jobs: list[r.Job], now_s: float) -> None:
+        """Handle the jobs of a reserve before its caller receives them."""
+
+    @abstractmethod
+    def _unclaimed_reply_received(self, id: int, reply: object, now_s: float) -> None:
+        """Handle a reply for which no caller is waiting, such as a pushed job."""
+
+    # -- the connection -----------------------------------------------------------------------
+
+    @property
+    def address(self) -> HostPort:
+        """The address of the current connection, or of the next attempt."""
+        return self._link.address
+
+    @property
+    def is_attached(self) -> bool:
+        """Whether a node has accepted the hello."""
+        return self._link.is_attached
+
+    @property
+    def last_error(self) -> str:
+        """Reason why the client is not connected, or ""."""
+        return "" if self.is_attached else self._link.problem
+
+    @property
+    def session(self) -> int:
+        """The cluster-assigned session number, or 0 before the first connection."""
+        return self._session
+
+    def wants_connection(self, now_s: float) -> bool:
+        return not self.is_closed and self._link.wants_connection(now_s)
+
+    def connected(self, now_s: float, credentials: Credentials = NO_CREDENTIALS) -> None:
+        """Report a new connection. The hello contains `credentials`."""
+        hello = w.SessionHello(self._cluster, self.token, self._name, *credentials)
+        self._link.connected(now_s, hello)
+
+    def lost(self, now_s: float, reason: str) -> None:
+        """Report that the connection has ended or failed.
+
+        `reason` is "" if a method of this class has detected the problem.
+        """
+        if self.is_closed:
+            self._link.is_attached = False  # the loss is expected, so it is not logged
+        self._link.lost(now_s, reason)
+
+    def output(self) -> bytes:
+        """Drain the output buffer and return its contents."""
+        return self._link.output()
+
+    def received(self, data: bytes, now_s: float) -> bool:
+        """Process received bytes. Return False if the driver must close the connection."""
+        if not self._link.is_open or self.is_closed:
+            return False
+        try:
+            for message in self._link.received(data, now_s):
+                if isinstance(message, w.AttachedHello):
+                    self._attached(message, now_s)
+                elif not self._reply_received(message.id, message.reply, now_s):
+                    return False
+        except (UnknownUser, FrameError) as error:
+            self._link.problem = str(error)
+            if isinstance(error, UnknownUser):
+                self._fail_unsent_requests(NotAuthorized(str(error)))
+            return False
+        self._send(now_s)
+        return True
+
+    def _reply_received(self, id: int, reply: object, now_s: float) -> bool:
+        if isinstance(reply, r.Pushed):
+            self._unclaimed_reply_received(id, reply, now_s)
+            return True
+        pending = self._in_flight.pop(id, None) or self._waiting.pop(id, None)
+        if pending is not None and not pending.is_abandoned:
+            if isinstance(reply, r.Jobs) and isinstance(pending.operation, operations.Reserve):
+                self._jobs_reserved(reply.jobs, now_s)
+            pending.done(_convert_refusal(reply))
+        elif (read := self._reads.pop(id, None)) is not None:
+            read.done(_convert_refusal(reply))
+        elif isinstance(reply, r.TakenOver):
+            self._link.problem = "another client has taken over the session"
+            self.token = self._random.randbytes(SESSION_TOKEN_BYTES)
+            return False
+        elif id == 0 and isinstance(reply, w.Failed):
+            self._link.problem = reply.text
+            return False
+        else:
+            self._unclaimed_reply_received(id, _convert_refusal(reply), now_s)
+        return True
+
+    def _fail_unsent_requests(self, error: RaftdError) -> None:
+        """Fail all reads, and all operations that cannot have taken effect."""
+        unsent = self._remove_unsent(lambda pending: not pending.was_sent)
+        reads, self._reads = self._reads, {}
+        for done in [pending.done for pending in unsent] + [read.done for read in reads.values()]:
+            done(error)
+
+    def _attached(self, hello: w.AttachedHello, now_s: float) -> None:
+        calls: list[Callable[[], object]] = []
+        if self._session == hello.session:
+            self.resumed += 1
+        elif self._session:
+            calls = self._session_ended()
+        self._session = hello.session
+        self._applied_id = hello.last_id
+        self._max_job_bytes = hello.max_job_size
+        self._resend(now_s)
+        if now_s >= self._members_s:
+            self._members_s = now_s + _MEMBERS_INTERVAL_S
+            self.read(w.MembersRequest, now_s, self._members_s, self._link.add_members)
+        for call in calls:  # after all other changes, because callbacks can start new requests
+            call()
+
+    def _resend(self, now_s: float) -> None:
+        """Send the pending requests over a new connection."""
+        for pending in sorted(self._sent, key=lambda pending: pending.id):
+            self._link.write(self._request(pending), now_s)
+        for read in self._reads.values():
+            self._link.write(read.request, now_s)
+
+    def _session_ended(self) -> list[Callable[[], object]]:
+        """Repeat or fail the operations of the ended session. Return callbacks to invoke."""
+        sent = self._remove_sent()
+        self._unsent.extendleft(pending for pending in reversed(sent) if pending.can_repeat)
+        text = "the session ended before a reply arrived; the operation may have taken effect"
+        return [
+            partial(pending.done, OutcomeUnknown(text))
+            for pending in sent
+            if not pending.can_repeat
+        ]
+
+    # -- time ---------------------------------------------------------------------------------
+
+    @property
+    def _has_timers(self) -> bool:
+        return bool(self._reads or self._in_flight or self._waiting or self._unsent)
+
+    def next_tick(self) -> float:
+        """Return the time of the next `tick`."""
+        if self._has_timers or not self._link.is_open:
+            return self._last_tick_s + _TICK_S
+        return self._link.next_tick()
+
+    def tick(self, now_s: float) -> bool:
+        """Process timers. Return False if the driver must close the connection."""
+        self._last_tick_s = now_s
+        # Collect all results first, because callbacks can start requests or close the client.
+        for done, result in list(self._expire(now_s)):
+            done(result)
+        self._send(now_s)
+        return self._link.tick(now_s)
+
+    def _expire(self, now_s: float) -> Iterator[tuple[Done, object]]:
+        """Time out requests whose deadline has passed. Yield their callbacks and results."""
+        for pending in self._remove_unsent(lambda pending: pending.deadline_s <= now_s):
+            yield pending.done, self._timeout_error(pending)
+        for pending in [pending for pending in self._sent if pending.deadline_s <= now_s]:
+            if pending.is_abandoned:
+                del (self._waiting if pending.can_wait else self._in_flight)[pending.id]
+                continue
+            pending.deadline_s = now_s + _ABANDONED_S
+            self._abandon(pending)
+            if pending.can_wait:
+                yield pending.done, r.Jobs([]) if self.is_attached else self._unreachable()
+            elif pending.id <= self._applied_id:
+                yield pending.done, TimedOut("the operation took effect, but its reply is late")
+            else:
+                yield pending.done, self._timeout_error(pending)
+        for id in [id for id, read in self._reads.items() if read.deadline_s <= now_s]:
+            yield self._reads.pop(id).done, self._unreachable()
+
+    def _timeout_error(self, pending: _PendingOperation) -> RaftdError:
+        if not pending.was_sent:
+            return self._unreachable()
+        return OutcomeUnknown(
+            "no reply in time; the operation may have taken effect or may do so later"
+        )
+
+    def _unreachable(self) -> Unreachable:
+        return Unreachable(f"no node was reachable in time: {self._link.problem}")
+
+    # -- requests -----------------------------------------------------------------------------
+
+    def ask(
+        self, operation: operations.Operation, now_s: float, deadline_s: float, done: Done
+    ) -> None:
+        """Send an operation, which is applied only once even if the client resends it.
+
+        `done` receives the reply or error.
+        """
+        if self.is_closed:
+            done(Unreachable("the client is closed"))
+            return
+        self._enqueue(operation, done, deadline_s)
+        self._send(now_s)
+
+    def read(
+        self,
+        create_request: Callable[[int], w.Request],
+        now_s: float,
+        deadline_s: float,
+        done: Done,
+    ) -> None:
+        """Send a read request. `create_request` builds it from a request id."""
+        if self.is_closed:
+            done(Unreachable("the client is closed"))
+            return
+        id = self._new_id()
+        read = _PendingRead(create_request(id), deadline_s, done)
+        w.encode_request(read.request)  # raise in the caller if the request is invalid
+        self._reads[id] = read
+        if self.is_attached:
+            self._link.write(read.request, now_s)
+
+    def cancel_call(self, done: Done, now_s: float) -> None:
+        """Cancel the operation with the callback `done`.
+
+        If it has not been sent, it is removed. A pending reserve is cancelled, and any jobs it
+        returns are released.
+        """
+        self._remove_unsent(lambda pending: pending.done is done)
+        for pending in self._sent:
+            if pending.done is done:
+                self._abandon(pending)
+        self._send(now_s)
+
+    def abandon(self) -> None:
+        """Fail all pending requests because the driver has stopped."""
+        self.is_closed = True
+        self._fail_unsent_requests(Unreachable("the client is closed"))
+        for pending in self._remove_unsent(lambda pending: True) + self._remove_sent():
+            pending.done(OutcomeUnknown("the client was closed"))
+
+    def _abandon(self, pending: _PendingOperation) -> None:
+        pending.is_abandoned = True
+        if pending.can_wait:
+            self._cancel(pending.id)
+
+    @abstractmethod
+    def _cancel(self, id: int) -> None:
+        """Cancel a waiting reserve or a subscription."""
+
+    @property
+    def _sent(self) -> list[_PendingOperation]:
+        return [*self._in_flight.values(), *self._waiting.values()]
+
+    def _remove_sent(self) -> list[_PendingOperation]:
+        """Remove all sent operations. Return the operations that still have a caller."""
+        sent = [pending for pending in self._sent if not pending.is_abandoned]
+        self._in_flight.clear()
+        self._waiting.clear()
+        return sent
+
+    def _remove_unsent(
+        self, matches: Callable[[_PendingOperation], bool]
+    ) -> list[_PendingOperation]:
+        removed = list(filter(matches, self._unsent))
+        for pending in removed:
+            self._unsent.remove(pending)
+        return removed
+
+    def _new_id(self) -> int:
+        self._last_id += 1
+        return self._last_id
+
+    def _enqueue(
+        self, operation: operations.Operation, done: Done = ignore, deadline_s: float = inf
+    ) -> None:
+        """Queue an operation for the next `_send`."""
+        self._unsent.append(_PendingOperation(operation, deadline_s, done))
+
+    def _send(self, now_s: float) -> None:
+        """Send queued operations, up to the limits of the node."""
+        postponed: list[_PendingOperation] = []
+        rejected: list[tuple[Done, Refused]] = []
+        while self._unsent and self._link.is_attached and len(self._in_flight) < _MAX_IN_FLIGHT:
+            pending = self._unsent.popleft()
+            if pending.can_wait and len(self._waiting) >= MAX_WAITING_RESERVES:
+                postponed.append(pending)
+                continue
+            try:
+                self._write(pending, now_s)
+            except Refused as error:
+                rejected.append((pending.done, error))
+        self._unsent.extendleft(reversed(postponed))
+        for done, refusal in rejected:
+            done(refusal)
+
+    def _send_now(self, operation: operations.Operation, now_s: float, done: Done) -> int:
+        """Send an operation ahead of the queued operations, and return its id."""
+        self._write(_PendingOperation(operation, inf, done), now_s)
+        return self._last_id
+
+    def _write(self, pending: _PendingOperation, now_s: float) -> None:
+        """Assign an id to an operation and send it. Raises Refused."""
+        if isinstance(pending.operation, operations.Put) and any(
+            len(job.body) > self._max_job_bytes for job in pending.operation.jobs
+        ):
+            raise TooLarge(f"a job exceeds the cluster's limit of {self._max_job_bytes:,} bytes")
+        pending.id = self._new_id()
+        try:
+            self._link.write(self._request(pending), now_s)
+        except (ValueError, TypeError, OverflowError, FrameError) as error:
+            raise Refused(f"invalid request: {error}") from None
+        pending.was_sent = True
+        (self._waiting if pending.can_wait else self._in_flight)[pending.id] = pending
+
+    def _request(self, pending: _PendingOperation) -> w.OperationRequest:
+        first_id = next(iter(self._in_flight), pending.id)
+        return w.OperationRequest(
+            pending.id,
+            min(first_id, pending.id),
+            [id for id in self._waiting if id < first_id],
+            pending.operation,
+        )
