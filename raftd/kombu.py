@@ -37,6 +37,7 @@ from raftd.client import (
     TimedOut,
     Unreachable,
     calls,
+    job_calls,
 )
 from raftd.client.url import without_secrets
 
@@ -121,15 +122,15 @@ class QoS(virtual.QoS):
     """The unacknowledged messages of a channel."""
 
     def ack(self, delivery_tag: str) -> None:
-        self.channel.finish(delivery_tag, calls.deleted)
+        self.channel.finish(delivery_tag, job_calls.delete)
         super().ack(delivery_tag)
 
     def reject(self, delivery_tag: str, requeue: bool = False) -> None:
         """Bury the message's job, or requeue it and record a failed attempt."""
         if requeue:
-            self.channel.finish(delivery_tag, calls.failed, "requeued by the worker", 0, False)
+            self.channel.finish(delivery_tag, job_calls.fail, "requeued by the worker", 0, False)
         else:
-            self.channel.finish(delivery_tag, calls.buried, None, "rejected by the worker")
+            self.channel.finish(delivery_tag, job_calls.bury, None, "rejected by the worker")
         super().ack(delivery_tag)
 
 
@@ -241,9 +242,9 @@ class Channel(virtual.Channel):
                 return message
         except (KeyError, TypeError, ValueError) as error:
             log.error("buried job %d in tube %s: not a kombu message", job.id, job.tube)
-            self.finish(tag, calls.buried, None, error)
+            self.finish(tag, job_calls.bury, None, error)
         else:
-            self.finish(tag, calls.deleted)
+            self.finish(tag, job_calls.delete)
         return None
 
     def _get(self, queue: str) -> dict[str, Any]:
@@ -272,7 +273,7 @@ class Channel(virtual.Channel):
 
     def _restore(self, message: Any) -> None:
         """Release a message's job when the channel is closed."""
-        self.finish(message.delivery_tag, calls.released, 0, None)
+        self.finish(message.delivery_tag, job_calls.release, 0, None)
 
     # -- queues and bindings ------------------------------------------------------------------
 
@@ -337,7 +338,7 @@ class Channel(virtual.Channel):
             return deleted
         while jobs := self._client.reserve_many(tube, count=1_000, timeout=0):
             for job in jobs:
-                self._client._send(calls.deleted(job._reservation), lambda result: None)
+                self._client._send(job_calls.delete(job._reservation), lambda result: None)
             deleted += len(jobs)
         # Delete delayed jobs and any ready jobs held back by the tube's policy.
         for state in ("ready", "delayed"):

@@ -15,7 +15,7 @@ from uuid import uuid4
 from msgspec import structs
 from taskiq import AckableMessage, AsyncBroker, BrokerMessage
 
-from raftd.client import AsyncClient, AsyncJob, calls
+from raftd.client import AsyncClient, AsyncJob, job_calls
 
 
 class RaftdBroker(AsyncBroker):
@@ -57,4 +57,4 @@ class RaftdBroker(AsyncBroker):
 
     async def _acknowledge(self, job: AsyncJob) -> None:
         """Delete a job. Wait without a timeout, because Taskiq does not retry the call."""
-        await self._client._call(structs.replace(calls.deleted(job._reservation), wait_s=None))
+        await self._client._call(structs.replace(job_calls.delete(job._reservation), wait_s=None))

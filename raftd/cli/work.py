@@ -93,8 +93,8 @@ def work(
     Exit with status 0 if no job was interrupted, 1 if jobs were interrupted after --grace, or 128
     plus the signal number after a second signal.
     """
-    from raftd.client.calls import check_subscription
     from raftd.client.errors import Refused
+    from raftd.client.job_calls import check_subscription
     from raftd.work.options import Options
 
     if function is None and command is None:

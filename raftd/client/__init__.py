@@ -6,29 +6,13 @@ loads only the client that it needs.
 
 from __future__ import annotations
 
+from importlib import import_module
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from raftd.client.arguments import Body
     from raftd.client.asynchronous import AsyncClient, AsyncJob, AsyncJobs
     from raftd.client.blocking import Client, Job, Jobs
-    from raftd.client.calls import (
-        Action,
-        Backoff,
-        Body,
-        Finished,
-        JobInfo,
-        JobResult,
-        OnlyOne,
-        PolicyDocument,
-        ScheduleDocument,
-        ScheduleInfo,
-        Selection,
-        Stats,
-        Step,
-        TubePolicy,
-        UniquePutResult,
-        Until,
-    )
     from raftd.client.deferred import TwistedClient, TwistedJob, TwistedJobs
     from raftd.client.errors import (
         Conflict,
@@ -46,52 +30,24 @@ if TYPE_CHECKING:
         TubeFull,
         Unreachable,
     )
+    from raftd.client.job_calls import Until
+    from raftd.client.results import (
+        Finished,
+        JobInfo,
+        JobResult,
+        OnlyOne,
+        ScheduleInfo,
+        Stats,
+        Step,
+        UniquePutResult,
+    )
     from raftd.client.retry import Retry
+    from raftd.jobs.operations import Action, Selection
+    from raftd.wire.policy import Backoff, PolicyDocument, TubePolicy
+    from raftd.wire.schedule import ScheduleDocument
 
-_MODULES = {
-    "Client": "blocking",
-    "Job": "blocking",
-    "Jobs": "blocking",
-    "AsyncClient": "asynchronous",
-    "AsyncJob": "asynchronous",
-    "AsyncJobs": "asynchronous",
-    "TwistedClient": "deferred",
-    "TwistedJob": "deferred",
-    "TwistedJobs": "deferred",
-    "Retry": "retry",
-    "Action": "calls",
-    "Backoff": "calls",
-    "Body": "calls",
-    "Finished": "calls",  # former name of JobResult
-    "JobInfo": "calls",
-    "JobResult": "calls",
-    "OnlyOne": "calls",  # former name of UniquePutResult
-    "PolicyDocument": "calls",
-    "ScheduleDocument": "calls",
-    "ScheduleInfo": "calls",
-    "Selection": "calls",
-    "Stats": "calls",
-    "Step": "calls",
-    "TubePolicy": "calls",
-    "UniquePutResult": "calls",
-    "Until": "calls",
-}
-_ERRORS = {
-    "Conflict",
-    "KeyReused",
-    "LostReservation",
-    "NotAuthorized",
-    "NotFound",
-    "OutcomeUnknown",
-    "OverQuota",
-    "RaftdError",
-    "Refused",
-    "StaleToken",
-    "TimedOut",
-    "TooLarge",
-    "TubeFull",
-    "Unreachable",
-}
+#: The modules that provide the public names, except the asyncio and Twisted clients.
+_SOURCES = ("client.errors", "client.retry", "client.results", "client.blocking", "wire.policy")
 __all__ = [
     "Action",
     "AsyncClient",
@@ -140,9 +96,12 @@ if not TYPE_CHECKING:
 
     def __getattr__(name: str) -> object:
         """Import `name` from its module. Only `TwistedClient` imports Twisted."""
-        module = "errors" if name in _ERRORS else _MODULES.get(name)
-        if module is None:
+        if name not in __all__:
             raise AttributeError(f"module 'raftd.client' has no attribute {name!r}")
-        from importlib import import_module
-
-        return getattr(import_module(f"raftd.client.{module}"), name)
+        sources = _SOURCES
+        if name.startswith("Async"):
+            sources = ("client.asynchronous",)
+        elif name.startswith("Twisted"):
+            sources = ("client.deferred",)
+        modules = (import_module(f"raftd.{source}") for source in sources)
+        return next(getattr(module, name) for module in modules if hasattr(module, name))

@@ -6,15 +6,42 @@ Refused, with the name of the argument in the message.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
+from functools import wraps
 from operator import index
-from typing import Any, NoReturn, cast
+from typing import Any, NoReturn, TypeVar, cast
 
 from raftd.client.errors import Refused
+from raftd.jobs import operations
+from raftd.wire.checks import INVALID_TUBE
+from raftd.wire.line import is_tube_name
 
 Body = bytes | str
 _SHOWN_CHARACTERS = 60
 _MAX_DIGITS = 20
+Method = TypeVar("Method", bound=Callable[..., object])
+
+
+def accepts_job(method: Method) -> Method:
+    """Accept `job` as a legacy alias for a method's `id` parameter."""
+
+    @wraps(method)
+    def call(*arguments: object, job: int | None = None, **named: object) -> object:
+        return method(*arguments, **named if job is None else {**named, "id": job})
+
+    return cast(Method, call)
+
+
+def accepts_which(method: Method) -> Method:
+    """Accept `which` as a legacy alias for a method's `selection` parameter."""
+
+    @wraps(method)
+    def call(
+        *arguments: object, which: operations.Selection | None = None, **named: object
+    ) -> object:
+        return method(*arguments, **named if which is None else {**named, "selection": which})
+
+    return cast(Method, call)
 
 
 def text(name: str, value: str) -> str:
@@ -48,6 +75,21 @@ def milliseconds(name: str, seconds: float) -> int:
             f"{name}: invalid time {_shorten(seconds)}: must be a number of seconds, 0 or greater"
         )
     return round(seconds * 1000)
+
+
+def check_choice(name: str, value: str, *choices: str) -> None:
+    if value not in choices:
+        raise Refused(
+            f"invalid {name} {value!r}: must be {', '.join(choices[:-1])} or {choices[-1]}"
+        )
+
+
+def tube(name: str) -> str:
+    """Return a valid tube name as a str."""
+    name = text("tube", name)
+    if not is_tube_name(name):
+        raise Refused(INVALID_TUBE)
+    return name
 
 
 def tubes(names: Iterable[str | Iterable[str]]) -> list[str]:

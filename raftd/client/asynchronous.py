@@ -20,29 +20,28 @@ from datetime import datetime
 from types import TracebackType
 from typing import Self
 
-from raftd.client import arguments, calls
+from raftd.client import arguments, job_calls, schedule_calls, tube_calls
+from raftd.client.arguments import Body
 from raftd.client.asyncio_driver import AsyncDriver, AsyncSubscription
-from raftd.client.calls import (
-    Body,
-    Call,
+from raftd.client.calls import Call
+from raftd.client.errors import OutcomeUnknown, Unreachable
+from raftd.client.job_calls import Until
+from raftd.client.reservations import Reservation, lost_reservation
+from raftd.client.results import (
     JobInfo,
     JobResult,
     JobView,
-    Policies,
-    PolicyDocument,
-    ScheduleDocument,
     ScheduleInfo,
     Stats,
     Step,
-    TubePolicy,
     UniquePutResult,
-    Until,
 )
-from raftd.client.errors import OutcomeUnknown, Unreachable
-from raftd.client.reservations import Reservation, lost_reservation
+from raftd.client.tube_calls import Policies
 from raftd.errors import RaftdError
 from raftd.jobs import replies as r
 from raftd.jobs.operations import Action, QueuedState, Selection
+from raftd.wire.policy import PolicyDocument, TubePolicy
+from raftd.wire.schedule import ScheduleDocument
 
 
 class AsyncJob(JobView):
@@ -78,11 +77,11 @@ class AsyncJob(JobView):
         """Delete the job to mark it as finished.
 
         `result` is stored temporarily if the tube's policy retains finished jobs."""
-        await self._client._call(calls.deleted(self._reservation, result))
+        await self._client._call(job_calls.delete(self._reservation, result))
 
     async def release(self, delay: float = 0, priority: int | None = None) -> None:
         """Return the job to the queue after `delay` seconds. This is not a failed attempt."""
-        await self._client._call(calls.released(self._reservation, delay, priority))
+        await self._client._call(job_calls.release(self._reservation, delay, priority))
 
     async def snooze(self, delay: float) -> None:
         """Return the job to the queue after `delay` seconds. This is not a failed attempt."""
@@ -95,15 +94,15 @@ class AsyncJob(JobView):
 
         With a delay of 0, the tube's backoff policy applies. With `unless_backoff`, `delay`
         applies only if the policy has no backoff. `error` is stored with the job."""
-        await self._client._call(calls.failed(self._reservation, error, delay, unless_backoff))
+        await self._client._call(job_calls.fail(self._reservation, error, delay, unless_backoff))
 
     async def bury(self, error: BaseException | str = "", priority: int | None = None) -> None:
         """Bury the job until it is kicked. `error` is stored with the job."""
-        await self._client._call(calls.buried(self._reservation, priority, error))
+        await self._client._call(job_calls.bury(self._reservation, priority, error))
 
     async def touch(self) -> None:
         """Restart the time to run. The client also does this automatically."""
-        await self._client._call(calls.touched(self._reservation))
+        await self._client._call(job_calls.touch(self._reservation))
 
     async def __aenter__(self) -> Self:
         return self
@@ -155,7 +154,7 @@ class AsyncJobs:
 
     def set_prefetch(self, prefetch: int) -> None:
         """Change the number of jobs that are reserved at a time."""
-        calls.check_subscription(["default"], prefetch)
+        job_calls.check_subscription(["default"], prefetch)
         self._client._set_prefetch(self._subscription, prefetch)
 
     def __aiter__(self) -> Self:
@@ -203,7 +202,7 @@ class AsyncClient(AsyncDriver):
         The job becomes ready after `delay` seconds or at the time `run_at`. `ttr` and `priority`
         default to the values in the tube's policy, or 60 seconds and 65,536. If the same put was
         made with the same `key` within the last hour, return the id of that job instead."""
-        return await self._call(calls.put_one(tube, body, delay, ttr, priority, key, run_at))
+        return await self._call(job_calls.put_one(tube, body, delay, ttr, priority, key, run_at))
 
     async def put_unique(
         self,
@@ -225,8 +224,8 @@ class AsyncClient(AsyncDriver):
         deleted or dead (or first reserved, with `until="reserved"`), but for no longer than
         `unique_for` seconds. See `put` for the other arguments."""
         return await self._call(
-            calls.put_unique(
-                tube, body, delay, ttr, priority, key, unique, until, unique_for, run_at
+            job_calls.put_unique(
+                tube, body, unique, until, unique_for, delay, ttr, priority, key, run_at
             )
         )
 
@@ -241,7 +240,7 @@ class AsyncClient(AsyncDriver):
         key: str | None = None,
     ) -> list[int]:
         """Put up to 1,000 jobs atomically and return their ids."""
-        return await self._call(calls.put(tube, bodies, delay, ttr, priority, key))
+        return await self._call(job_calls.put(tube, bodies, delay, ttr, priority, key))
 
     async def reserve(self, *tubes: str, timeout: float | None = None) -> AsyncJob | None:
         """Reserve the ready job with the highest priority.
@@ -260,12 +259,12 @@ class AsyncClient(AsyncDriver):
         their bodies exceed 1 MiB in total."""
         wanted, max_jobs = arguments.tubes(tubes), arguments.whole_number("count", count)
         jobs: list[r.Job] = []
-        step: Call[list[r.Job]] | None = calls.reserve(wanted, max_jobs, timeout)
+        step: Call[list[r.Job]] | None = job_calls.reserve(wanted, max_jobs, timeout)
         try:
             while step is not None:
                 given = await self._call(step)
                 jobs += given
-                step = calls.reserve_more(wanted, max_jobs, jobs)
+                step = job_calls.reserve_more(wanted, max_jobs, jobs)
         except BaseException as error:
             if not jobs or not isinstance(error, RaftdError):
                 self._return_jobs(jobs)  # the caller was interrupted
@@ -283,66 +282,66 @@ class AsyncClient(AsyncDriver):
         wanted = arguments.tubes(tubes)
         prefetch = arguments.whole_number("prefetch", prefetch)
         concurrency = arguments.whole_number("concurrency", concurrency)
-        calls.check_subscription(wanted, prefetch, concurrency)
+        job_calls.check_subscription(wanted, prefetch, concurrency)
         return AsyncJobs(self, self._subscribe(wanted, prefetch, concurrency))
 
-    @calls.accepts_job
+    @arguments.accepts_job
     async def delete(self, id: int, token: int = 0) -> None:
         """Delete a job that is not reserved, or the job that was reserved with `token`.
 
         Raises NotFound, or LostReservation if a token is given."""
-        await self._call(calls.delete(id, token))
+        await self._call(job_calls.delete((id, token)))
 
-    @calls.accepts_job
+    @arguments.accepts_job
     async def release(
         self, id: int, token: int, delay: float = 0, priority: int | None = None
     ) -> None:
         """Release the job that was reserved with this token. Raises LostReservation."""
-        await self._call(calls.release(id, token, delay, priority))
+        await self._call(job_calls.release((id, token), delay, priority))
 
-    @calls.accepts_job
+    @arguments.accepts_job
     async def bury(self, id: int, token: int, error: str = "", priority: int | None = None) -> None:
         """Bury the job that was reserved with this token. Raises LostReservation."""
-        await self._call(calls.bury(id, token, priority, error))
+        await self._call(job_calls.bury((id, token), priority, error))
 
     async def kick(self, tube: str, count: int = 1) -> int:
         """Make up to `count` buried jobs ready, or delayed jobs if no job is buried.
 
         Return the number of kicked jobs."""
-        return await self._call(calls.kick(tube, count))
+        return await self._call(tube_calls.kick(tube, count))
 
-    @calls.accepts_job
+    @arguments.accepts_job
     async def kick_job(self, id: int) -> None:
         """Make a buried or delayed job ready. Raises NotFound."""
-        await self._call(calls.kick_job(id))
+        await self._call(job_calls.kick(id))
 
-    @calls.accepts_job
+    @arguments.accepts_job
     async def peek(self, id: int) -> JobInfo | None:
         """Return a job and its state, or None if it does not exist."""
-        return await self._call(calls.peek(id))
+        return await self._call(job_calls.peek(id))
 
-    @calls.accepts_job
+    @arguments.accepts_job
     async def result(self, id: int) -> JobResult | None:
         """Return the result of a finished job, or None if the tube has not retained it."""
-        return await self._call(calls.result(id))
+        return await self._call(job_calls.result(id))
 
     async def peek_next(self, tube: str, state: str = "ready") -> JobInfo | None:
         """Return the next job in the state `ready`, `delayed` or `buried`, or None."""
-        return await self._call(calls.peek_next(tube, state))
+        return await self._call(job_calls.peek_next(tube, state))
 
     async def pause(self, tube: str, seconds: float) -> None:
         """Pause reservations from a tube for `seconds` seconds; 0 resumes them. Raises NotFound."""
-        await self._call(calls.pause(tube, seconds))
+        await self._call(tube_calls.pause(tube, seconds))
 
     async def stats(self, tube: str) -> Stats | None:
         """Return the statistics of a tube, or None if it does not exist."""
-        return await self._call(calls.stats(tube))
+        return await self._call(tube_calls.stats(tube))
 
     async def tubes(self, after: str = "") -> AsyncIterator[Stats]:
         """Return statistics for all tubes in name order, starting after the name `after`."""
         last, has_more = after, True
         while has_more:
-            found, has_more = await self._call(calls.tubes(last))
+            found, has_more = await self._call(tube_calls.tubes(last))
             for tube in found:
                 yield tube
             last = found[-1].tube if found else last
@@ -365,17 +364,17 @@ class AsyncClient(AsyncDriver):
         self, policies: Policies, versions: Mapping[str, int] | None = None
     ) -> int:
         """Set the policies of several tubes atomically. See `set_policy`."""
-        return await self._call(calls.set_policies(policies, versions or {}))
+        return await self._call(tube_calls.set_policies(policies, versions or {}))
 
     async def policy(self, tube: str) -> TubePolicy | None:
         """Return the policy of a tube, or None if the tube has no policy."""
-        return await self._call(calls.policy(tube))
+        return await self._call(tube_calls.policy(tube))
 
     async def policies(self) -> AsyncIterator[TubePolicy]:
         """Return all policies, sorted by tube name."""
         after, has_more = "", True
         while has_more:
-            found, has_more = await self._call(calls.policies(after))
+            found, has_more = await self._call(tube_calls.policies(after))
             for policy in found:
                 yield policy
             after = found[-1].tube if found else after
@@ -401,14 +400,14 @@ class AsyncClient(AsyncDriver):
             arguments.text("error", error),
             arguments.text("source_tube", source_tube or origin),
         )
-        part = await self._call(calls.count_dead(selection, older, newer, 0))
+        part = await self._call(tube_calls.count_dead(selection, older, newer, 0))
         count = part.found
         while part.after is not None:
-            part = await self._call(calls.count_dead(part.selection, 0, None, part.after))
+            part = await self._call(tube_calls.count_dead(part.selection, 0, None, part.after))
             count += part.found
         return count, part.selection
 
-    @calls.accepts_which
+    @arguments.accepts_which
     async def replay(
         self, selection: Selection, action: Action = "move", to: str = ""
     ) -> tuple[int, int]:
@@ -424,12 +423,12 @@ class AsyncClient(AsyncDriver):
             done, skipped, after = done + step.done, skipped + step.skipped, step.after
         return done, skipped
 
-    @calls.accepts_which
+    @arguments.accepts_which
     async def replay_step(
         self, selection: Selection, action: Action = "move", to: str = "", after: int = 0
     ) -> Step:
         """Run one step of `replay`, for jobs with ids greater than `after`."""
-        return await self._call(calls.replay(selection, action, to, after))
+        return await self._call(tube_calls.replay(selection, action, to, after))
 
     async def clear(self, tube: str, state: QueuedState) -> int:
         """Delete all `ready`, `delayed` or `buried` jobs in a tube. Return the number deleted.
@@ -444,7 +443,7 @@ class AsyncClient(AsyncDriver):
 
     async def clear_step(self, tube: str, state: QueuedState, after: int = 0) -> Step:
         """Run one step of `clear`, for jobs with ids greater than `after`."""
-        return await self._call(calls.clear(tube, state, after))
+        return await self._call(tube_calls.clear(tube, state, after))
 
     async def set_schedule(
         self,
@@ -456,30 +455,30 @@ class AsyncClient(AsyncDriver):
 
         `version` is the expected version of the current schedule, or 0 if it must not exist.
         Raises Conflict, and Refused for an invalid schedule."""
-        return await self._call(calls.set_schedule(name, schedule, version))
+        return await self._call(schedule_calls.set_schedule(name, schedule, version))
 
     async def pause_schedule(self, name: str) -> None:
         """Pause a schedule so that it stops creating jobs. Raises NotFound."""
-        await self._call(calls.pause_schedule(name, True))
+        await self._call(schedule_calls.pause(name, True))
 
     async def resume_schedule(self, name: str) -> None:
         """Resume a schedule from its next occurrence. Raises NotFound."""
-        await self._call(calls.pause_schedule(name, False))
+        await self._call(schedule_calls.pause(name, False))
 
     async def run_schedule(self, name: str) -> int:
         """Put a schedule's job immediately, and return its id. Raises NotFound."""
-        return await self._call(calls.run_schedule(name))
+        return await self._call(schedule_calls.run(name))
 
     async def schedule(self, name: str) -> ScheduleInfo | None:
         """Return a schedule and its state, or None if it does not exist."""
-        found, _ = await self._call(calls.schedules(name, ""))
+        found, _ = await self._call(schedule_calls.schedules(name, ""))
         return found[0] if found else None
 
     async def schedules(self) -> AsyncIterator[ScheduleInfo]:
         """Return all schedules in name order. Bodies are omitted, and `body_omitted` is True."""
         after, has_more = "", True
         while has_more:
-            found, has_more = await self._call(calls.schedules("", after))
+            found, has_more = await self._call(schedule_calls.schedules("", after))
             for schedule in found:
                 yield schedule
             after = found[-1].name if found else after
@@ -490,7 +489,9 @@ class AsyncClient(AsyncDriver):
         Any client can finish the jobs with their tokens. Raises OutcomeUnknown if no node confirms
         the request; in this case, the jobs may have been released."""
         if not isinstance(await self._end(keeps_jobs=True), r.Ended):
-            raise OutcomeUnknown(calls.DETACH_UNCONFIRMED)
+            raise OutcomeUnknown(
+                "no node has confirmed the detach; the jobs may have been released"
+            )
 
     #: Former name.
     leave = detach

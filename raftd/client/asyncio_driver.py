@@ -117,8 +117,6 @@ class AsyncDriver(Driver):
             self.core.cancel_call(done, self._now_s)
             self._flush()
             raise
-        if isinstance(reply, Exception):
-            raise reply
         return call.parse(reply)
 
     def _subscribe(self, tubes: list[str], prefetch: int, concurrency: int) -> AsyncSubscription:

@@ -26,29 +26,28 @@ from typing import Self
 
 from twisted.internet.defer import Deferred
 
-from raftd.client import arguments, calls
-from raftd.client.calls import (
-    Body,
-    Call,
+from raftd.client import arguments, job_calls, schedule_calls, tube_calls
+from raftd.client.arguments import Body
+from raftd.client.calls import Call
+from raftd.client.errors import OutcomeUnknown, Unreachable
+from raftd.client.job_calls import Until
+from raftd.client.reservations import Reservation, lost_reservation
+from raftd.client.results import (
     JobInfo,
     JobResult,
     JobView,
-    Policies,
-    PolicyDocument,
-    ScheduleDocument,
     ScheduleInfo,
     Stats,
     Step,
-    TubePolicy,
     UniquePutResult,
-    Until,
 )
-from raftd.client.errors import OutcomeUnknown, Unreachable
-from raftd.client.reservations import Reservation, lost_reservation
+from raftd.client.tube_calls import Policies
 from raftd.client.twisted_driver import TwistedDriver, TwistedSubscription, collect, start
 from raftd.errors import RaftdError
 from raftd.jobs import replies as r
 from raftd.jobs.operations import Action, QueuedState, Selection
+from raftd.wire.policy import PolicyDocument, TubePolicy
+from raftd.wire.schedule import ScheduleDocument
 
 
 class TwistedJob(JobView):
@@ -84,11 +83,11 @@ class TwistedJob(JobView):
         """Delete the job to mark it as finished.
 
         `result` is stored temporarily if the tube's policy retains finished jobs."""
-        return self._client._call(calls.deleted(self._reservation, result))
+        return self._client._call(job_calls.delete(self._reservation, result))
 
     def release(self, delay: float = 0, priority: int | None = None) -> Deferred[None]:
         """Return the job to the queue after `delay` seconds. This is not a failed attempt."""
-        return self._client._call(calls.released(self._reservation, delay, priority))
+        return self._client._call(job_calls.release(self._reservation, delay, priority))
 
     def snooze(self, delay: float) -> Deferred[None]:
         """Return the job to the queue after `delay` seconds. This is not a failed attempt."""
@@ -101,15 +100,15 @@ class TwistedJob(JobView):
 
         With a delay of 0, the tube's backoff policy applies. With `unless_backoff`, `delay`
         applies only if the policy has no backoff. `error` is stored with the job."""
-        return self._client._call(calls.failed(self._reservation, error, delay, unless_backoff))
+        return self._client._call(job_calls.fail(self._reservation, error, delay, unless_backoff))
 
     def bury(self, error: BaseException | str = "", priority: int | None = None) -> Deferred[None]:
         """Bury the job until it is kicked. `error` is stored with the job."""
-        return self._client._call(calls.buried(self._reservation, priority, error))
+        return self._client._call(job_calls.bury(self._reservation, priority, error))
 
     def touch(self) -> Deferred[None]:
         """Restart the time to run. The client also does this automatically."""
-        return self._client._call(calls.touched(self._reservation))
+        return self._client._call(job_calls.touch(self._reservation))
 
     def __aenter__(self) -> Deferred[Self]:
 
@@ -173,7 +172,7 @@ class TwistedJobs:
 
     def set_prefetch(self, prefetch: int) -> None:
         """Change the number of jobs that are reserved at a time."""
-        calls.check_subscription(["default"], prefetch)
+        job_calls.check_subscription(["default"], prefetch)
         self._client._set_prefetch(self._subscription, prefetch)
 
     def __aiter__(self) -> Self:
@@ -225,7 +224,7 @@ class TwistedClient(TwistedDriver):
         The job becomes ready after `delay` seconds or at the time `run_at`. `ttr` and `priority`
         default to the values in the tube's policy, or 60 seconds and 65,536. If the same put was
         made with the same `key` within the last hour, return the id of that job instead."""
-        return self._call(calls.put_one(tube, body, delay, ttr, priority, key, run_at))
+        return self._call(job_calls.put_one(tube, body, delay, ttr, priority, key, run_at))
 
     def put_unique(
         self,
@@ -247,8 +246,8 @@ class TwistedClient(TwistedDriver):
         deleted or dead (or first reserved, with `until="reserved"`), but for no longer than
         `unique_for` seconds. See `put` for the other arguments."""
         return self._call(
-            calls.put_unique(
-                tube, body, delay, ttr, priority, key, unique, until, unique_for, run_at
+            job_calls.put_unique(
+                tube, body, unique, until, unique_for, delay, ttr, priority, key, run_at
             )
         )
 
@@ -263,7 +262,7 @@ class TwistedClient(TwistedDriver):
         key: str | None = None,
     ) -> Deferred[list[int]]:
         """Put up to 1,000 jobs atomically and return their ids."""
-        return self._call(calls.put(tube, bodies, delay, ttr, priority, key))
+        return self._call(job_calls.put(tube, bodies, delay, ttr, priority, key))
 
     def reserve(self, *tubes: str, timeout: float | None = None) -> Deferred[TwistedJob | None]:
         """Reserve the ready job with the highest priority.
@@ -288,12 +287,12 @@ class TwistedClient(TwistedDriver):
         async def run() -> list[TwistedJob]:
             wanted, max_jobs = arguments.tubes(tubes), arguments.whole_number("count", count)
             jobs: list[r.Job] = []
-            step: Call[list[r.Job]] | None = calls.reserve(wanted, max_jobs, timeout)
+            step: Call[list[r.Job]] | None = job_calls.reserve(wanted, max_jobs, timeout)
             try:
                 while step is not None:
                     given = await self._call(step)
                     jobs += given
-                    step = calls.reserve_more(wanted, max_jobs, jobs)
+                    step = job_calls.reserve_more(wanted, max_jobs, jobs)
             except BaseException as error:
                 if not jobs or not isinstance(error, RaftdError):
                     self._return_jobs(jobs)  # the caller was interrupted
@@ -313,62 +312,62 @@ class TwistedClient(TwistedDriver):
         wanted = arguments.tubes(tubes)
         prefetch = arguments.whole_number("prefetch", prefetch)
         concurrency = arguments.whole_number("concurrency", concurrency)
-        calls.check_subscription(wanted, prefetch, concurrency)
+        job_calls.check_subscription(wanted, prefetch, concurrency)
         return TwistedJobs(self, self._subscribe(wanted, prefetch, concurrency))
 
-    @calls.accepts_job
+    @arguments.accepts_job
     def delete(self, id: int, token: int = 0) -> Deferred[None]:
         """Delete a job that is not reserved, or the job that was reserved with `token`.
 
         Raises NotFound, or LostReservation if a token is given."""
-        return self._call(calls.delete(id, token))
+        return self._call(job_calls.delete((id, token)))
 
-    @calls.accepts_job
+    @arguments.accepts_job
     def release(
         self, id: int, token: int, delay: float = 0, priority: int | None = None
     ) -> Deferred[None]:
         """Release the job that was reserved with this token. Raises LostReservation."""
-        return self._call(calls.release(id, token, delay, priority))
+        return self._call(job_calls.release((id, token), delay, priority))
 
-    @calls.accepts_job
+    @arguments.accepts_job
     def bury(
         self, id: int, token: int, error: str = "", priority: int | None = None
     ) -> Deferred[None]:
         """Bury the job that was reserved with this token. Raises LostReservation."""
-        return self._call(calls.bury(id, token, priority, error))
+        return self._call(job_calls.bury((id, token), priority, error))
 
     def kick(self, tube: str, count: int = 1) -> Deferred[int]:
         """Make up to `count` buried jobs ready, or delayed jobs if no job is buried.
 
         Return the number of kicked jobs."""
-        return self._call(calls.kick(tube, count))
+        return self._call(tube_calls.kick(tube, count))
 
-    @calls.accepts_job
+    @arguments.accepts_job
     def kick_job(self, id: int) -> Deferred[None]:
         """Make a buried or delayed job ready. Raises NotFound."""
-        return self._call(calls.kick_job(id))
+        return self._call(job_calls.kick(id))
 
-    @calls.accepts_job
+    @arguments.accepts_job
     def peek(self, id: int) -> Deferred[JobInfo | None]:
         """Return a job and its state, or None if it does not exist."""
-        return self._call(calls.peek(id))
+        return self._call(job_calls.peek(id))
 
-    @calls.accepts_job
+    @arguments.accepts_job
     def result(self, id: int) -> Deferred[JobResult | None]:
         """Return the result of a finished job, or None if the tube has not retained it."""
-        return self._call(calls.result(id))
+        return self._call(job_calls.result(id))
 
     def peek_next(self, tube: str, state: str = "ready") -> Deferred[JobInfo | None]:
         """Return the next job in the state `ready`, `delayed` or `buried`, or None."""
-        return self._call(calls.peek_next(tube, state))
+        return self._call(job_calls.peek_next(tube, state))
 
     def pause(self, tube: str, seconds: float) -> Deferred[None]:
         """Pause reservations from a tube for `seconds` seconds; 0 resumes them. Raises NotFound."""
-        return self._call(calls.pause(tube, seconds))
+        return self._call(tube_calls.pause(tube, seconds))
 
     def stats(self, tube: str) -> Deferred[Stats | None]:
         """Return the statistics of a tube, or None if it does not exist."""
-        return self._call(calls.stats(tube))
+        return self._call(tube_calls.stats(tube))
 
     def tubes(self, after: str = "") -> Deferred[list[Stats]]:
         """Return statistics for all tubes in name order, starting after the name `after`."""
@@ -376,7 +375,7 @@ class TwistedClient(TwistedDriver):
         async def run() -> AsyncIterator[Stats]:
             last, has_more = after, True
             while has_more:
-                found, has_more = await self._call(calls.tubes(last))
+                found, has_more = await self._call(tube_calls.tubes(last))
                 for tube in found:
                     yield tube
                 last = found[-1].tube if found else last
@@ -401,11 +400,11 @@ class TwistedClient(TwistedDriver):
         self, policies: Policies, versions: Mapping[str, int] | None = None
     ) -> Deferred[int]:
         """Set the policies of several tubes atomically. See `set_policy`."""
-        return self._call(calls.set_policies(policies, versions or {}))
+        return self._call(tube_calls.set_policies(policies, versions or {}))
 
     def policy(self, tube: str) -> Deferred[TubePolicy | None]:
         """Return the policy of a tube, or None if the tube has no policy."""
-        return self._call(calls.policy(tube))
+        return self._call(tube_calls.policy(tube))
 
     def policies(self) -> Deferred[list[TubePolicy]]:
         """Return all policies, sorted by tube name."""
@@ -413,7 +412,7 @@ class TwistedClient(TwistedDriver):
         async def run() -> AsyncIterator[TubePolicy]:
             after, has_more = "", True
             while has_more:
-                found, has_more = await self._call(calls.policies(after))
+                found, has_more = await self._call(tube_calls.policies(after))
                 for policy in found:
                     yield policy
                 after = found[-1].tube if found else after
@@ -443,16 +442,16 @@ class TwistedClient(TwistedDriver):
                 arguments.text("error", error),
                 arguments.text("source_tube", source_tube or origin),
             )
-            part = await self._call(calls.count_dead(selection, older, newer, 0))
+            part = await self._call(tube_calls.count_dead(selection, older, newer, 0))
             count = part.found
             while part.after is not None:
-                part = await self._call(calls.count_dead(part.selection, 0, None, part.after))
+                part = await self._call(tube_calls.count_dead(part.selection, 0, None, part.after))
                 count += part.found
             return count, part.selection
 
         return start(run())
 
-    @calls.accepts_which
+    @arguments.accepts_which
     def replay(
         self, selection: Selection, action: Action = "move", to: str = ""
     ) -> Deferred[tuple[int, int]]:
@@ -472,12 +471,12 @@ class TwistedClient(TwistedDriver):
 
         return start(run())
 
-    @calls.accepts_which
+    @arguments.accepts_which
     def replay_step(
         self, selection: Selection, action: Action = "move", to: str = "", after: int = 0
     ) -> Deferred[Step]:
         """Run one step of `replay`, for jobs with ids greater than `after`."""
-        return self._call(calls.replay(selection, action, to, after))
+        return self._call(tube_calls.replay(selection, action, to, after))
 
     def clear(self, tube: str, state: QueuedState) -> Deferred[int]:
         """Delete all `ready`, `delayed` or `buried` jobs in a tube. Return the number deleted.
@@ -496,7 +495,7 @@ class TwistedClient(TwistedDriver):
 
     def clear_step(self, tube: str, state: QueuedState, after: int = 0) -> Deferred[Step]:
         """Run one step of `clear`, for jobs with ids greater than `after`."""
-        return self._call(calls.clear(tube, state, after))
+        return self._call(tube_calls.clear(tube, state, after))
 
     def set_schedule(
         self,
@@ -508,25 +507,25 @@ class TwistedClient(TwistedDriver):
 
         `version` is the expected version of the current schedule, or 0 if it must not exist.
         Raises Conflict, and Refused for an invalid schedule."""
-        return self._call(calls.set_schedule(name, schedule, version))
+        return self._call(schedule_calls.set_schedule(name, schedule, version))
 
     def pause_schedule(self, name: str) -> Deferred[None]:
         """Pause a schedule so that it stops creating jobs. Raises NotFound."""
-        return self._call(calls.pause_schedule(name, True))
+        return self._call(schedule_calls.pause(name, True))
 
     def resume_schedule(self, name: str) -> Deferred[None]:
         """Resume a schedule from its next occurrence. Raises NotFound."""
-        return self._call(calls.pause_schedule(name, False))
+        return self._call(schedule_calls.pause(name, False))
 
     def run_schedule(self, name: str) -> Deferred[int]:
         """Put a schedule's job immediately, and return its id. Raises NotFound."""
-        return self._call(calls.run_schedule(name))
+        return self._call(schedule_calls.run(name))
 
     def schedule(self, name: str) -> Deferred[ScheduleInfo | None]:
         """Return a schedule and its state, or None if it does not exist."""
 
         async def run() -> ScheduleInfo | None:
-            found, _ = await self._call(calls.schedules(name, ""))
+            found, _ = await self._call(schedule_calls.schedules(name, ""))
             return found[0] if found else None
 
         return start(run())
@@ -537,7 +536,7 @@ class TwistedClient(TwistedDriver):
         async def run() -> AsyncIterator[ScheduleInfo]:
             after, has_more = "", True
             while has_more:
-                found, has_more = await self._call(calls.schedules("", after))
+                found, has_more = await self._call(schedule_calls.schedules("", after))
                 for schedule in found:
                     yield schedule
                 after = found[-1].name if found else after
@@ -552,7 +551,9 @@ class TwistedClient(TwistedDriver):
 
         async def run() -> None:
             if not isinstance(await self._end(keeps_jobs=True), r.Ended):
-                raise OutcomeUnknown(calls.DETACH_UNCONFIRMED)
+                raise OutcomeUnknown(
+                    "no node has confirmed the detach; the jobs may have been released"
+                )
 
         return start(run())
 

@@ -19,10 +19,11 @@ from raftd.client.calls import Call
 from raftd.client.core import Core, Reservation, Subscription
 from raftd.client.credentials import parse_credentials
 from raftd.client.retry import Retry
+from raftd.client.session import ignore
 from raftd.client.tls import parse_tls_files
 from raftd.jobs import operations
 from raftd.jobs import replies as r
-from raftd.wire.client import MembersRequest
+from raftd.wire.client import Members, MembersRequest
 
 #: Seconds to wait until a node confirms the end of the session.
 CLOSE_TIMEOUT_S = 3.0
@@ -113,7 +114,7 @@ class Driver(ABC):
 
     def _connect_call(self, timeout: float) -> Call[None]:
         """Return a call that succeeds as soon as the client is connected."""
-        return Call(MembersRequest, lambda reply: None, timeout - self._timeout_s)
+        return Call(MembersRequest, Members, ignore, wait_s=timeout - self._timeout_s)
 
     def _start_call(self, call: Call[Any], done: Callable[[Any], None]) -> None:
         """Start a call. `done` receives the reply, or the error."""

@@ -61,3 +61,22 @@ class StaleToken(LostReservation, NotFound):
 
     This is also a `NotFound`, which earlier versions raised.
     """
+
+
+def version_conflict(name: str, version: int) -> Conflict:
+    """Return the exception for a policy or schedule that now has `version` (0: removed)."""
+    state = f"it now has version {version}" if version else "it no longer exists"
+    return Conflict(f"{name} was changed by another client: {state}; check it and try again")
+
+
+def describe_error(error: BaseException | str) -> str:
+    """Return an error's message, escaping characters that cannot be encoded."""
+    try:
+        text = (
+            error
+            if isinstance(error, str)
+            else f"{type(error).__name__}: {error}".removesuffix(": ")
+        )
+    except Exception:  # the exception's __str__ can fail
+        text = type(error).__name__
+    return text.encode(errors="backslashreplace").decode()

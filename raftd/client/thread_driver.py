@@ -154,10 +154,7 @@ class ThreadDriver(Driver):
                     self.core.cancel_call(done, self._now_s)
                 self._flush()
             raise
-        reply = result[0]
-        if isinstance(reply, Exception):
-            raise reply
-        return call.parse(reply)
+        return call.parse(result[0])
 
     def _send(self, call: Call[Any], done: Callable[[Any], None]) -> None:
         """Send a request without waiting for its result, and retry it until a reply arrives.

@@ -139,8 +139,6 @@ class TwistedDriver(Driver, Service):
         def done(reply: Any) -> None:
             if deferred.called:
                 self.core.discard_result(reply)
-            elif isinstance(reply, Exception):
-                deferred.errback(reply)
             else:
                 deferred.callback(reply)
 

@@ -9,10 +9,9 @@ from typing import Any, Literal
 
 import msgspec
 
-from raftd.client.calls import JobView
-from raftd.client.calls import text_of as describe_error
 from raftd.client.connection import printable
-from raftd.client.errors import LostReservation
+from raftd.client.errors import LostReservation, describe_error
+from raftd.client.results import JobView
 from raftd.errors import RaftdError
 from raftd.work import Dead, Retry, Snooze
 from raftd.work.options import log

@@ -29,9 +29,8 @@ from raftd.client import (
     TooLarge,
     TubeFull,
     Unreachable,
-    calls,
+    job_calls,
 )
-from raftd.jobs import operations
 from tests.client.faces import FACES
 
 
@@ -171,7 +170,7 @@ def test_put_with_a_time_and_a_key_can_be_repeated(queue, tube, monkeypatch):
     run_at = datetime.now(UTC) + timedelta(hours=1)
     first = queue.put(tube, "a", run_at=run_at, key=tube)
     unique = queue.put_unique(tube, "b", "b", run_at=run_at, key=f"{tube} b")
-    monkeypatch.setattr(calls, "time", lambda: time.time() + 10)
+    monkeypatch.setattr(job_calls, "time", lambda: time.time() + 10)
     assert queue.put(tube, "a", run_at=run_at, key=tube) == first
     assert queue.put_unique(tube, "b", "b", run_at=run_at, key=f"{tube} b").id == unique.id
     with pytest.raises(KeyReused):
@@ -610,7 +609,7 @@ def test_lost_reservation(make, cluster, queue, tube):
     id = queue.put(tube, "a")
     job = queue.reserve(tube, timeout=5)
     with closing(make(url(cluster))) as other:
-        other._call(calls.change_reserved(operations.Delete([(job.id, job.token)])))
+        other.delete(job.id, job.token)
     with pytest.raises(LostReservation):
         job.delete()
     assert job.lost

@@ -143,12 +143,12 @@ def test_prefetch_can_change(cluster):
             job.delete()
 
 
-def test_connect_waits_for_a_node(cluster):
+def test_connect_waits_for_a_node(cluster, unreachable_url):
     with Client(url(cluster)) as queue:
         queue.connect(timeout=5)
         assert queue.last_error == ""
         assert queue.session > 0
-    with Client("raftd://127.0.0.1:1") as queue, pytest.raises(Unreachable):
+    with Client(unreachable_url) as queue, pytest.raises(Unreachable):
         queue.connect(timeout=0.2)
 
 

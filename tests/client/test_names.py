@@ -2,21 +2,23 @@
 
 from __future__ import annotations
 
+import inspect
+
 import raftd.client
+import raftd.client.errors
 import raftd.work
 
 
-def test_all_lists_all_names():
-    names = {*raftd.client._MODULES, *raftd.client._ERRORS}
-    assert sorted(raftd.client.__all__) == sorted(names)
-    for name in names:
+def test_all_names_can_be_imported():
+    for name in raftd.client.__all__:
         assert hasattr(raftd.client, name), name
     assert raftd.work.__all__ == ["Dead", "Retry", "Snooze"]
 
 
 def test_errors_have_a_common_base_class():
-    errors = [getattr(raftd.client, name) for name in raftd.client._ERRORS]
-    assert all(issubclass(error, raftd.client.RaftdError) for error in errors)
+    for name, error in inspect.getmembers(raftd.client.errors, inspect.isclass):
+        assert issubclass(error, raftd.client.RaftdError)
+        assert getattr(raftd.client, name) is error
 
 
 def test_former_names_are_aliases():

@@ -1,0 +1,264 @@
+"""Calls that put, reserve, finish and read jobs. Times are in seconds."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from datetime import datetime
+from hashlib import blake2b
+from time import time
+from typing import Any, Literal
+
+import msgspec
+
+from raftd.client import arguments
+from raftd.client.arguments import Body, milliseconds, text, whole_number, whole_number_or_none
+from raftd.client.calls import Call, check
+from raftd.client.errors import (
+    KeyReused,
+    NotFound,
+    Refused,
+    StaleToken,
+    TubeFull,
+    describe_error,
+)
+from raftd.client.reservations import Reservation
+from raftd.client.results import (
+    JobInfo,
+    JobResult,
+    UniquePutResult,
+)
+from raftd.client.session import ignore
+from raftd.jobs import operations
+from raftd.jobs import replies as r
+from raftd.limits import (
+    MAX_CREDIT,
+    MAX_DELIVERED_BYTES,
+    MAX_ERROR_LENGTH,
+    MAX_JOBS_PER_RESERVE,
+)
+from raftd.wire import client as w
+
+PRIORITY = 65_536
+TTR_S = 60.0
+#: Maximum number of jobs per `reserve_many` call. It sends several requests, because a single large
+#: command would delay other clients.
+RESERVED_JOBS = 1_000
+_FINGERPRINT_BYTES = 16
+
+Until = Literal["deleted", "reserved"]
+#: A job of this client, or the id and token of any job.
+Target = Reservation | operations.Held
+
+# -- put ----------------------------------------------------------------------------------------
+
+
+def put(
+    tube: str,
+    bodies: Iterable[Body],
+    delay: float,
+    ttr: float | None,
+    priority: int | None,
+    key: str | None,
+    run_at: datetime | None = None,
+    unique: operations.Unique | None = None,
+) -> Call[list[int]]:
+    """Put jobs and return their ids."""
+    tube, key = text("tube", tube), None if key is None else text("key", key)
+    pri = PRIORITY if priority is None else whole_number("priority", priority)
+    ttr_ms = milliseconds("ttr", TTR_S if ttr is None else ttr)
+    delay_ms = milliseconds("delay", _delay_until(run_at, delay))
+    jobs = [operations.NewJob(pri, delay_ms, ttr_ms, body) for body in arguments.bodies(bodies)]
+    fingerprint = _fingerprint(tube, jobs, run_at) if key else b""
+
+    def reject(reply: object) -> None:
+        match reply:
+            case r.OutOfMemory():
+                raise TubeFull("the cluster rejects new jobs: it is low on memory or disk space")
+            case r.TubeFull():
+                raise TubeFull(f"tube {tube!r} is full according to its policy; no job was put")
+            case r.KeyReused():
+                raise KeyReused(f"key {key!r} was already used for other jobs")
+
+    return Call(
+        operations.Put(tube, jobs, key or "", fingerprint, unique, priority is None, ttr is None),
+        r.InsertedMany,
+        lambda reply: list(range(reply.first, reply.first + reply.count)),
+        reject,
+    )
+
+
+def put_one(tube: str, body: Body, *options: Any) -> Call[int]:
+    """Put one job with the `options` of `put`, and return its id."""
+    call: Call[Any] = put(tube, [arguments.body("body", body)], *options)
+    return msgspec.structs.replace(call, convert=lambda reply: reply.first)
+
+
+def put_unique(
+    tube: str, body: Body, key: str, until: Until, for_s: float | None, *options: Any
+) -> Call[UniquePutResult]:
+    """Put a job with the `options` of `put`, unless the tube has a job with the unique `key`."""
+    arguments.check_choice("until", until, "deleted", "reserved")
+    if for_s == 0:
+        raise Refused("unique_for must be greater than 0")
+    for_ms = milliseconds("unique_for", for_s or 0)
+    unique = operations.Unique(text("unique", key), until == "reserved", for_ms)
+    call: Call[Any] = put_one(tube, body, *options, unique)
+    return msgspec.structs.replace(
+        call, convert=lambda reply: UniquePutResult(reply.first, not reply.is_repeat)
+    )
+
+
+def _delay_until(run_at: datetime | None, delay: float) -> float:
+    """Return the delay in seconds until `run_at`, or `delay` if it is None.
+
+    Raises Refused if both are given, or if `run_at` has no time zone.
+    """
+    if run_at is None:
+        return delay
+    if not isinstance(run_at, datetime) or run_at.tzinfo is None:
+        raise Refused("run_at must be a datetime with a time zone")
+    if delay:
+        raise Refused("delay and run_at cannot be combined")
+    return max(0.0, run_at.timestamp() - time())
+
+
+def _fingerprint(tube: str, jobs: list[operations.NewJob], run_at: datetime | None) -> bytes:
+    """Return a digest that is the same for each retry of a put."""
+    if run_at is not None:  # the delay shrinks between retries
+        jobs = [msgspec.structs.replace(job, delay_ms=run_at.timestamp()) for job in jobs]
+    return blake2b(msgspec.msgpack.encode([tube, jobs]), digest_size=_FINGERPRINT_BYTES).digest()
+
+
+# -- reserve ------------------------------------------------------------------------------------
+
+
+def reserve(tubes: Sequence[str], count: int, timeout: float | None) -> Call[list[r.Job]]:
+    """Return the first step of a reserve. Its result is empty if the timeout expires."""
+    if not 1 <= count <= RESERVED_JOBS:
+        raise Refused(f"count {count}: must be from 1 to {RESERVED_JOBS:,}")
+    timeout_ms = None if timeout is None else milliseconds("timeout", timeout)
+    operation = operations.Reserve(list(tubes), min(count, MAX_JOBS_PER_RESERVE), timeout_ms)
+    return Call(operation, r.Jobs, lambda reply: reply.jobs, wait_s=timeout)
+
+
+def reserve_more(
+    tubes: Sequence[str], count: int, jobs: Sequence[r.Job]
+) -> Call[list[r.Job]] | None:
+    """Return the next step in reserving `count` jobs, or None when done.
+
+    `jobs` holds the jobs reserved so far. If a step returned fewer jobs than requested, it was
+    the last one: no other job is ready, or the bodies have reached the size limit.
+    """
+    is_last = len(jobs) == count or len(jobs) % MAX_JOBS_PER_RESERVE > 0 or not jobs
+    if is_last or sum(len(job.body) for job in jobs) >= MAX_DELIVERED_BYTES:
+        return None
+    return reserve(tubes, count - len(jobs), 0)
+
+
+def check_subscription(tubes: list[str], prefetch: int, concurrency: int = 1) -> None:
+    """Raise Refused if the subscription arguments are invalid."""
+    for name, number in (("prefetch", prefetch), ("concurrency", concurrency)):
+        if number < 1:
+            raise Refused(f"{name} {number}: must be from 1 to {MAX_CREDIT}")
+    check(operations.Subscribe(tubes, prefetch, concurrency))
+
+
+# -- change -------------------------------------------------------------------------------------
+
+
+def delete(job: Target, result: Body = b"") -> Call[None]:
+    return _change(job, operations.Delete, arguments.body("result", result))
+
+
+def release(job: Target, delay: float, priority: int | None) -> Call[None]:
+    priority = whole_number_or_none("priority", priority)
+    return _change(job, operations.Release, milliseconds("delay", delay), priority)
+
+
+def fail(job: Target, error: BaseException | str, delay: float, unless_backoff: bool) -> Call[None]:
+    delay_ms = milliseconds("delay", delay)
+    return _change(job, operations.Fail, delay_ms, _error(error), unless_backoff)
+
+
+def bury(job: Target, priority: int | None, error: BaseException | str) -> Call[None]:
+    return _change(job, operations.Bury, whole_number_or_none("priority", priority), _error(error))
+
+
+def touch(job: Target) -> Call[None]:
+    return _change(job, operations.Touch)
+
+
+def kick(id: int) -> Call[None]:
+    id = whole_number("id", id)
+    error = NotFound(f"job {id} is not buried or delayed, or does not exist")
+    return _raise_if_missed(operations.KickJobs([id]), error)
+
+
+def _change(job: Target, kind: Callable[..., operations.Operation], *fields: object) -> Call[None]:
+    """Apply an operation to one job. `fields` are the operation's fields after `jobs`."""
+    if isinstance(job, Reservation):  # the core reports an expired reservation
+        return Call(kind([job.key], *fields), r.Missed, ignore, reservation=job)
+    id, token = whole_number("id", job[0]), whole_number("token", job[1])
+    error: NotFound = StaleToken(
+        f"job {id} is not reserved with token {token}; another worker may have reserved it"
+    )
+    if kind is operations.Delete and not token:
+        error = NotFound(f"job {id} does not exist or is reserved by another client")
+    return _raise_if_missed(kind([(id, token)], *fields), error)
+
+
+def _raise_if_missed(operation: operations.Operation, error: NotFound) -> Call[None]:
+    def convert(reply: r.Missed) -> None:
+        if reply.jobs:
+            raise error
+
+    return Call(operation, r.Missed, convert)
+
+
+def _error(error: BaseException | str) -> str:
+    return describe_error(error)[:MAX_ERROR_LENGTH]
+
+
+# -- read ---------------------------------------------------------------------------------------
+
+
+def peek(job: int) -> Call[JobInfo | None]:
+    job = _job_id(job)
+    return Call(lambda id: w.JobRequest(id, job), w.JobFound, _to_info)
+
+
+def peek_next(tube: str, state: str) -> Call[JobInfo | None]:
+    arguments.check_choice("state", state, "ready", "delayed", "buried")
+    tube = arguments.tube(tube)
+    return Call(lambda id: w.NextRequest(id, tube, state), w.JobFound, _to_info)
+
+
+def result(job: int) -> Call[JobResult | None]:
+    job = _job_id(job)
+    return Call(lambda id: w.ResultRequest(id, job), w.ResultFound, _to_result)
+
+
+def _job_id(id: int) -> int:
+    id = whole_number("id", id)
+    check(operations.KickJobs([id]))
+    return id
+
+
+def _to_info(reply: w.JobFound) -> JobInfo | None:
+    job = reply.job
+    if job is None:
+        return None
+    fields = msgspec.structs.asdict(job).items()
+    return JobInfo(
+        *(
+            value / 1000 if name.endswith("_ms") and value is not None else value
+            for name, value in fields
+        )
+    )
+
+
+def _to_result(reply: w.ResultFound) -> JobResult | None:
+    job = reply.job
+    if job is None:
+        return None
+    return JobResult(job.id, job.tube, job.attempts, job.finished_ms / 1000, job.result)

@@ -1,0 +1,201 @@
+"""The values that client methods return. Times are in seconds."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from typing import Any, NamedTuple
+
+import msgspec
+
+from raftd.jobs import operations
+from raftd.jobs import replies as r
+from raftd.wire.schedule import ScheduleDocument
+
+
+class Stats(msgspec.Struct, frozen=True):
+    """Statistics of a tube.
+
+    `bytes` is the total size of the job bodies, `pause_left` the remaining pause time in
+    seconds, and `policy_version` the version of the policy, or 0 if the tube has no policy.
+    """
+
+    tube: str
+    ready: int
+    reserved: int
+    delayed: int
+    buried: int
+    waiting: int
+    watching: int
+    total_jobs: int
+    deletes: int
+    pause_left: float
+    bytes: int
+    policy_version: int
+
+
+class _Body:
+    """Base class of objects with a `body`."""
+
+    __slots__ = ()
+    body: bytes
+
+    @property
+    def text(self) -> str:
+        """The body decoded as UTF-8. Raises UnicodeDecodeError."""
+        return self.body.decode()
+
+    @property
+    def json(self) -> Any:
+        """The decoded JSON value of the body. Raises msgspec.DecodeError."""
+        return msgspec.json.decode(self.body)
+
+
+class JobResult(_Body, msgspec.Struct, frozen=True):
+    """The result of a finished job, in `body`.
+
+    The job was finished `age` seconds ago, after `attempts` failed attempts.
+    """
+
+    id: int
+    tube: str
+    attempts: int
+    age: float
+    body: bytes
+
+
+#: Former name.
+Finished = JobResult
+
+
+class JobInfo(_Body, msgspec.Struct, frozen=True):
+    """A job and its state. Times are in seconds.
+
+    `left` is the remaining delay or time to run, `attempts` the number of failed attempts, and
+    `error` the most recent error.
+
+    If a policy has declared the job dead, `death` is the reason: `attempts`, `expired` or
+    `overflow`. `origin` is the tube in which it died, `death_attempts` the number of failed
+    attempts at that time, and `dead_for` the time since then. For other jobs `death` is "".
+
+    `buried_for` is the time since the job was buried. It is None for other jobs, and for jobs that
+    were buried before feature level 6.
+    """
+
+    id: int
+    tube: str
+    state: str
+    priority: int
+    age: float
+    delay: float
+    ttr: float
+    left: float
+    token: int
+    reserves: int
+    timeouts: int
+    releases: int
+    buries: int
+    kicks: int
+    attempts: int
+    error: str
+    body: bytes
+    death: str
+    origin: str
+    death_attempts: int
+    dead_for: float
+    buried_for: float | None
+
+    @property
+    def remaining(self) -> float:
+        """The remaining delay or time to run (`left`)."""
+        return self.left
+
+    @property
+    def dead_reason(self) -> str:
+        """The reason the job was declared dead (`death`)."""
+        return self.death
+
+    @property
+    def source_tube(self) -> str:
+        """The tube in which the job died (`origin`)."""
+        return self.origin
+
+    @property
+    def attempts_at_death(self) -> int:
+        """The number of failed attempts when the job died (`death_attempts`)."""
+        return self.death_attempts
+
+
+class JobView(_Body):
+    """A reserved job. Times are in seconds.
+
+    `token` is greater than the token of any earlier reservation, so that other systems can use it
+    as a fencing token. `attempts` is the number of earlier failed attempts.
+    """
+
+    def __init__(self, job: r.Job) -> None:
+        self.id = job.id
+        self.token = job.token
+        self.tube = job.tube
+        self.body = job.body
+        self.priority = job.pri
+        self.ttr = job.ttr_ms / 1000
+        self.attempts = job.failures
+
+    def __repr__(self) -> str:
+        return f"<job {self.id} of {self.tube!r}, {len(self.body)} bytes>"
+
+
+class UniquePutResult(NamedTuple):
+    """The id of the job with the unique key, and whether this put created it."""
+
+    id: int
+    is_new: bool
+
+
+#: Former name.
+OnlyOne = UniquePutResult
+
+
+class ScheduleInfo(msgspec.Struct, frozen=True):
+    """A schedule and its state.
+
+    `next` and `last` are the times of the next and previous occurrences, or None. `last_job` is the
+    id of the job that the previous occurrence created. `put` and `skipped` count occurrences. An
+    occurrence is skipped, for example, if it was missed, if the previous job was unfinished, or if
+    the tube was full. `body_omitted` indicates that `schedule.body` is empty because listings omit
+    bodies.
+    """
+
+    name: str
+    version: int
+    schedule: ScheduleDocument
+    is_paused: bool
+    next: datetime | None
+    last: datetime | None
+    last_job: int
+    put: int
+    skipped: int
+    body_omitted: bool = False
+
+
+class Step(NamedTuple):
+    """Result of one replay step: the number of jobs processed and skipped.
+
+    `after` is the position of the next step, or None after the last step.
+    """
+
+    done: int
+    skipped: int
+    after: int | None
+
+
+class CountStep(NamedTuple):
+    """Result of one counting step: the number of dead letters and buried jobs found.
+
+    `selection` is the selection to pass to the next step and to `replay`. `after` is the position
+    of the next step, or None after the last step.
+    """
+
+    found: int
+    selection: operations.Selection
+    after: int | None

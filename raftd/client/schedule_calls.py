@@ -1,0 +1,99 @@
+"""Calls that change and read schedules."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from datetime import UTC, datetime
+from functools import partial
+
+from raftd.client.arguments import text, whole_number_or_none
+from raftd.client.calls import Call, Page, check
+from raftd.client.errors import (
+    NotFound,
+    Refused,
+    TubeFull,
+    version_conflict,
+)
+from raftd.client.results import (
+    ScheduleInfo,
+)
+from raftd.client.session import ignore
+from raftd.jobs import operations
+from raftd.jobs import replies as r
+from raftd.limits import (
+    MAX_SCHEDULES,
+)
+from raftd.wire import client as w
+from raftd.wire.schedule import ScheduleDocument, to_plan
+from raftd.wire.schedule import parse_document as parse_schedule
+from raftd.wire.schedule import to_document as plan_to_document
+
+
+def set_schedule(
+    name: str, schedule: ScheduleDocument | Mapping[str, object] | None, version: int | None
+) -> Call[int]:
+    """Create, replace or remove a schedule, and return the new version. Raises Conflict."""
+    name, version = text("name", name), whole_number_or_none("version", version)
+    try:
+        document = (
+            schedule
+            if schedule is None or isinstance(schedule, ScheduleDocument)
+            else parse_schedule(schedule)
+        )
+        plan = to_plan(document) if document is not None else None
+    except ValueError as error:
+        raise Refused(f"invalid schedule {name!r}: {error}") from None
+    operation = operations.SetSchedule(name, plan, version)
+    return Call(operation, r.ScheduleSet, lambda reply: reply.version, partial(_reject, name))
+
+
+def pause(name: str, is_paused: bool) -> Call[None]:
+    operation = operations.PauseSchedule(text("name", name), is_paused)
+    return Call(operation, r.Paused, ignore, partial(_reject, name))
+
+
+def run(name: str) -> Call[int]:
+    operation = operations.RunSchedule(text("name", name))
+    return Call(operation, r.InsertedMany, lambda reply: reply.first, partial(_reject, name))
+
+
+def _reject(name: str, reply: object) -> None:
+    match reply:
+        case r.NotFound():
+            raise NotFound(f"schedule {name!r} does not exist")
+        case r.ScheduleRefused(why="conflict", version=version):
+            raise version_conflict(f"schedule {name!r}", version)
+        case r.ScheduleRefused():
+            raise Refused(f"the number of schedules must be at most {MAX_SCHEDULES:,}")
+        case r.TubeFull():
+            raise TubeFull(
+                f"no job was put: the tube of schedule {name!r} is full, or the cluster is low on "
+                "disk space"
+            )
+
+
+def schedules(name: str, after: str) -> Call[Page[ScheduleInfo]]:
+    """Return the schedule `name` or, if `name` is empty, the schedules after the name `after`."""
+    name = text("name", name)
+    if name:
+        check(operations.RunSchedule(name))
+    return Call(
+        lambda id: w.SchedulesRequest(id, name, after),
+        w.SchedulesFound,
+        lambda reply: ([_to_info(found, not name) for found in reply.schedules], reply.has_more),
+    )
+
+
+def _to_info(found: w.ScheduleInfo, body_omitted: bool) -> ScheduleInfo:
+    return ScheduleInfo(
+        found.name,
+        found.version,
+        plan_to_document(found.plan),
+        found.is_paused,
+        datetime.fromtimestamp(found.next_ms / 1000, UTC) if found.next_ms else None,
+        datetime.fromtimestamp(found.last_ms / 1000, UTC) if found.last_ms else None,
+        found.last_job,
+        found.put,
+        found.skipped,
+        body_omitted,
+    )

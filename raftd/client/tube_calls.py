@@ -1,0 +1,186 @@
+"""Calls for tubes, their policies and their dead letters. Times are in seconds."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from raftd.client import arguments
+from raftd.client.arguments import milliseconds, text, whole_number, whole_number_or_none
+from raftd.client.calls import Call, Page, check
+from raftd.client.errors import (
+    NotFound,
+    Refused,
+    version_conflict,
+)
+from raftd.client.results import (
+    CountStep,
+    Stats,
+    Step,
+)
+from raftd.client.session import ignore
+from raftd.jobs import operations
+from raftd.jobs import replies as r
+from raftd.jobs.policy import MAX_DEAD_LETTER_CHAIN, PolicyChange
+from raftd.limits import (
+    MAX_POLICIES,
+)
+from raftd.wire import client as w
+from raftd.wire.policy import (
+    PolicyDocument,
+    TubePolicy,
+    parse_document,
+    to_document,
+    to_policy,
+)
+
+Policies = Mapping[str, PolicyDocument | Mapping[str, object] | None]
+
+
+def kick(tube: str, count: int) -> Call[int]:
+    operation = operations.Kick(text("tube", tube), whole_number("count", count))
+    return Call(operation, r.Kicked, lambda reply: reply.count or 0)
+
+
+def pause(tube: str, seconds: float) -> Call[None]:
+    def reject(reply: object) -> None:
+        if isinstance(reply, r.NotFound):
+            raise NotFound(f"tube {tube!r} does not exist")
+
+    operation = operations.Pause(text("tube", tube), milliseconds("seconds", seconds))
+    return Call(operation, r.Paused, ignore, reject)
+
+
+def stats(tube: str) -> Call[Stats | None]:
+    tube = arguments.tube(tube)
+    return Call(
+        lambda id: w.TubeRequest(id, tube),
+        w.TubesFound,
+        lambda reply: next(map(_to_stats, reply.tubes), None),
+    )
+
+
+def tubes(after: str) -> Call[Page[Stats]]:
+    return Call(
+        lambda id: w.TubesRequest(id, after),
+        w.TubesFound,
+        lambda reply: (list(map(_to_stats, reply.tubes)), reply.has_more),
+    )
+
+
+def _to_stats(tube: w.TubeInfo) -> Stats:
+    counts = (
+        tube.ready,
+        tube.reserved,
+        tube.delayed,
+        tube.buried,
+        tube.waiting,
+        tube.watching,
+        tube.total_jobs,
+        tube.deletes,
+    )
+    return Stats(tube.name, *counts, tube.pause_left_ms / 1000, tube.bytes, tube.policy_version)
+
+
+# -- policies -----------------------------------------------------------------------------------
+
+
+def set_policies(policies: Policies, versions: Mapping[str, int]) -> Call[int]:
+    """Set the policies of several tubes atomically and return the new version.
+
+    None removes a policy. `versions` contains the expected versions of current policies, or 0 for
+    tubes that must not have a policy. Raises Conflict.
+    """
+    changes = []
+    versions = arguments.mapping("versions", versions)
+    for name, policy in arguments.mapping("policies", policies).items():
+        tube = text("tube", name)
+        try:
+            document = (
+                policy
+                if policy is None or isinstance(policy, PolicyDocument)
+                else parse_document(policy)
+            )
+            new = to_policy(document) if document is not None else None
+        except ValueError as error:
+            raise Refused(f"invalid policy for tube {tube!r}: {error}") from None
+        changes.append(PolicyChange(tube, new, whole_number_or_none("version", versions.get(tube))))
+
+    def reject(reply: object) -> None:
+        match reply:
+            case r.PolicyRefused(why="conflict", tube=tube, version=version):
+                raise version_conflict(f"the policy of tube {tube!r}", version)
+            case r.PolicyRefused(why="circle", tube=tube):
+                raise Refused(
+                    f"dead_letter of tube {tube!r}: dead letters would form a cycle or pass "
+                    f"through more than {MAX_DEAD_LETTER_CHAIN} tubes"
+                )
+            case r.PolicyRefused():
+                raise Refused(f"the number of policies must be at most {MAX_POLICIES:,}")
+
+    return Call(operations.SetPolicies(changes), r.PoliciesSet, lambda reply: reply.version, reject)
+
+
+def policy(tube: str) -> Call[TubePolicy | None]:
+    tube = arguments.tube(tube)
+    return Call(
+        lambda id: w.PoliciesRequest(id, tube),
+        w.PoliciesFound,
+        lambda reply: next(iter(_to_policies(reply)), None),
+    )
+
+
+def policies(after: str) -> Call[Page[TubePolicy]]:
+    return Call(
+        lambda id: w.PoliciesRequest(id, after=after),
+        w.PoliciesFound,
+        lambda reply: (_to_policies(reply), reply.has_more),
+    )
+
+
+def _to_policies(reply: w.PoliciesFound) -> list[TubePolicy]:
+    return [
+        TubePolicy(tube, version, to_document(policy)) for tube, version, policy in reply.policies
+    ]
+
+
+# -- operations in steps ------------------------------------------------------------------------
+
+
+def count_dead(
+    selection: operations.Selection, older: float, newer: float | None, after: int
+) -> Call[CountStep]:
+    """Count jobs that have been dead or buried for `older` to `newer` seconds.
+
+    The selection in the result excludes jobs that die or are buried later.
+    """
+    check(operations.Replay(selection, "move"))
+    older_ms, newer_ms = milliseconds("older", older), milliseconds("newer", newer or 0)
+    if newer is not None and not newer_ms:
+        raise Refused("newer must be greater than 0")
+    return Call(
+        lambda id: w.CountRequest(id, selection, older_ms, newer_ms, after),
+        w.Counted,
+        lambda reply: CountStep(reply.count, reply.which, None if reply.is_done else reply.after),
+    )
+
+
+def replay(
+    selection: operations.Selection, action: operations.Action, to: str, after: int
+) -> Call[Step]:
+    if not isinstance(selection, operations.Selection):
+        raise Refused(
+            "selection: must be the selection that count_dead returned, not "
+            f"{type(selection).__name__}"
+        )
+    arguments.check_choice("action", action, "move", "kick", "delete")
+    return Call(operations.Replay(selection, action, text("to", to), after), r.Replayed, _to_step)
+
+
+def clear(tube: str, state: operations.QueuedState, after: int) -> Call[Step]:
+    """Delete one batch of a tube's jobs in the given state."""
+    arguments.check_choice("state", state, "ready", "delayed", "buried")
+    return Call(operations.Clear(text("tube", tube), state, after=after), r.Replayed, _to_step)
+
+
+def _to_step(reply: r.Replayed) -> Step:
+    return Step(reply.done, reply.skipped, None if reply.is_done else reply.after)
