@@ -10,7 +10,7 @@ from __future__ import annotations
 import time
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from itertools import count
 from threading import Event, Lock
 from uuid import uuid4
@@ -19,15 +19,8 @@ from weakref import WeakSet
 from dramatiq import Broker, Consumer, Message, MessageProxy, Middleware
 from dramatiq.errors import ConnectionClosed, DecodeError, QueueJoinTimeout, QueueNotFound
 
-from raftd.client import (
-    Client,
-    Job,
-    LostReservation,
-    NotFound,
-    OutcomeUnknown,
-    TimedOut,
-    Unreachable,
-)
+from raftd.client import Client, Job
+from raftd.client.errors import CONNECTION_ERRORS
 
 #: Job priority for `broker_priority` 0 (the default), and the amount subtracted per level.
 _PRIORITY = 65_536
@@ -48,7 +41,7 @@ def _convert_errors() -> Iterator[None]:
     """Convert connection errors to ConnectionClosed, so that Dramatiq retries."""
     try:
         yield
-    except (Unreachable, OutcomeUnknown, TimedOut) as error:
+    except CONNECTION_ERRORS as error:
         raise ConnectionClosed(str(error)) from error
 
 
@@ -104,10 +97,8 @@ class RaftdBroker(Broker):
         """Delete the ready and delayed messages in a queue."""
         self._check(queue_name)
         with _convert_errors():
-            for state in ("ready", "delayed"):
-                while (job := self.client.peek_next(queue_name, state)) is not None:
-                    with suppress(NotFound):  # a worker has reserved the job
-                        self.client.delete(job.id)
+            self.client.clear(queue_name, "delayed")
+            self.client.clear(queue_name, "ready")
 
     def flush_all(self) -> None:
         for queue_name in self.queues:
@@ -155,8 +146,8 @@ class _Consumer(Consumer):
             number = next(n for n in count() if len(_consumers[url, n]) < _CONSUMERS_PER_CLIENT)
             self._consumers_sharing_client = _consumers[url, number]
             self._consumers_sharing_client.add(self)
-            client = Client.shared(url, number)
-        self._jobs = client.jobs(queue, prefetch=min(prefetch, _MAX_PREFETCH))
+            self._client = Client.shared(url, number)
+        self._jobs = self._client.jobs(queue, prefetch=min(prefetch, _MAX_PREFETCH))
         self._jobs.on_arrival(self._arrived.set)
 
     def __next__(self) -> _Message | None:
@@ -175,29 +166,19 @@ class _Consumer(Consumer):
                 job.bury(error)
                 return None
 
-    @contextmanager
-    def _handle_errors(self) -> Iterator[None]:
-        """Convert connection errors. Log an expired reservation."""
-        with _convert_errors():
-            try:
-                yield
-            except LostReservation as error:
-                self._logger.warning("a message may be redelivered: %s", error)
-
     def ack(self, message: _Message) -> None:
-        with self._handle_errors():
-            message.job.delete()
+        message.job.delete(wait=False)
 
     def nack(self, message: _Message) -> None:
         """Bury a message that has failed permanently."""
-        with self._handle_errors():
-            message.job.bury(message.error)
+        message.job.bury(message.error, wait=False)
 
     def requeue(self, messages: Iterable[_Message]) -> None:
         for message in messages:
-            with self._handle_errors():
-                message.job.release()
+            message.job.release(wait=False)
 
     def close(self) -> None:
         self._jobs.stop()
         self._consumers_sharing_client.discard(self)
+        with _convert_errors():
+            self._client.flush()  # a worker process exits without closing its clients

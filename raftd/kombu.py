@@ -31,14 +31,10 @@ from raftd.client import (
     Job,
     Jobs,
     KeyReused,
-    NotFound,
-    OutcomeUnknown,
     Refused,
-    TimedOut,
     Unreachable,
-    calls,
-    job_calls,
 )
+from raftd.client.errors import CONNECTION_ERRORS
 from raftd.client.url import without_secrets
 
 log = logging.getLogger("raftd.kombu")
@@ -122,15 +118,15 @@ class QoS(virtual.QoS):
     """The unacknowledged messages of a channel."""
 
     def ack(self, delivery_tag: str) -> None:
-        self.channel.finish(delivery_tag, job_calls.delete)
+        self.channel.finish(delivery_tag, Job.delete)
         super().ack(delivery_tag)
 
     def reject(self, delivery_tag: str, requeue: bool = False) -> None:
         """Bury the message's job, or requeue it and record a failed attempt."""
         if requeue:
-            self.channel.finish(delivery_tag, job_calls.fail, "requeued by the worker", 0, False)
+            self.channel.finish(delivery_tag, Job.fail, "requeued by the worker")
         else:
-            self.channel.finish(delivery_tag, job_calls.bury, None, "rejected by the worker")
+            self.channel.finish(delivery_tag, Job.bury, "rejected by the worker")
         super().ack(delivery_tag)
 
 
@@ -242,9 +238,9 @@ class Channel(virtual.Channel):
                 return message
         except (KeyError, TypeError, ValueError) as error:
             log.error("buried job %d in tube %s: not a kombu message", job.id, job.tube)
-            self.finish(tag, job_calls.bury, None, error)
+            self.finish(tag, Job.bury, error)
         else:
-            self.finish(tag, job_calls.delete)
+            self.finish(tag, Job.delete)
         return None
 
     def _get(self, queue: str) -> dict[str, Any]:
@@ -259,21 +255,14 @@ class Channel(virtual.Channel):
             self.qos.ack(message.delivery_tag)
         return message
 
-    def finish(self, tag: str, call: Callable[..., calls.Call[None]], *arguments: Any) -> None:
-        """Finish a message's job without waiting for the result."""
-        job = self._unfinished.pop(tag, None)
-        if job is None:
-            return
-
-        def finished(result: object) -> None:
-            if isinstance(result, Exception):
-                log.warning("a message was not acknowledged and may be redelivered: %s", result)
-
-        self._client._send(call(job._reservation, *arguments), finished)
+    def finish(self, tag: str, method: Callable[..., None], *arguments: Any) -> None:
+        """Finish a message's job with a method of `Job`, without waiting for the result."""
+        if (job := self._unfinished.pop(tag, None)) is not None:
+            method(job, *arguments, wait=False)
 
     def _restore(self, message: Any) -> None:
         """Release a message's job when the channel is closed."""
-        self.finish(message.delivery_tag, job_calls.release, 0, None)
+        self.finish(message.delivery_tag, Job.release)
 
     # -- queues and bindings ------------------------------------------------------------------
 
@@ -333,20 +322,9 @@ class Channel(virtual.Channel):
 
     def _empty(self, tube: str) -> int:
         """Delete the ready and delayed jobs of a tube. Return the number deleted."""
-        deleted = 0
         if self._client.stats(tube) is None:
-            return deleted
-        while jobs := self._client.reserve_many(tube, count=1_000, timeout=0):
-            for job in jobs:
-                self._client._send(job_calls.delete(job._reservation), lambda result: None)
-            deleted += len(jobs)
-        # Delete delayed jobs and any ready jobs held back by the tube's policy.
-        for state in ("ready", "delayed"):
-            while (found := self._client.peek_next(tube, state)) is not None:
-                with suppress(NotFound):
-                    self._client.delete(found.id)
-                    deleted += 1
-        return deleted
+            return 0
+        return self._client.clear(tube, "delayed") + self._client.clear(tube, "ready")
 
     def close(self) -> None:
         if not self.closed and not self._client.last_error:
@@ -364,10 +342,7 @@ class Transport(virtual.Transport):
     implements = virtual.Transport.implements.extend(
         asynchronous=True, exchange_type=frozenset(["direct", "topic", "fanout"])
     )
-    connection_errors = (
-        *virtual.Transport.connection_errors,
-        *(Unreachable, OutcomeUnknown, TimedOut),
-    )
+    connection_errors = (*virtual.Transport.connection_errors, *CONNECTION_ERRORS)
     channel_errors = (*virtual.Transport.channel_errors, Refused)
     #: Errors after which kombu reconnects and retries.
     recoverable_connection_errors = connection_errors

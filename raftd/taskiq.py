@@ -12,10 +12,9 @@ from collections.abc import AsyncGenerator
 from functools import partial
 from uuid import uuid4
 
-from msgspec import structs
 from taskiq import AckableMessage, AsyncBroker, BrokerMessage
 
-from raftd.client import AsyncClient, AsyncJob, job_calls
+from raftd.client import AsyncClient
 
 
 class RaftdBroker(AsyncBroker):
@@ -53,8 +52,4 @@ class RaftdBroker(AsyncBroker):
 
     async def listen(self) -> AsyncGenerator[AckableMessage, None]:
         async for job in self._client.jobs(self._tube, prefetch=self._prefetch):
-            yield AckableMessage(data=job.body, ack=partial(self._acknowledge, job))
-
-    async def _acknowledge(self, job: AsyncJob) -> None:
-        """Delete a job. Wait without a timeout, because Taskiq does not retry the call."""
-        await self._client._call(structs.replace(job_calls.delete(job._reservation), wait_s=None))
+            yield AckableMessage(data=job.body, ack=partial(job.delete, wait=False))

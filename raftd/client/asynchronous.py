@@ -49,7 +49,10 @@ class AsyncJob(JobView):
 
     When used as a context manager, the job is deleted on success, failed if an exception is raised,
     and released if the task is cancelled. The client touches the job until then. All methods raise
-    LostReservation if the reservation has expired."""
+    LostReservation if the reservation has expired.
+
+    With `wait=False`, a method that finishes the job returns without waiting for the commit. The
+    client retries until a node replies, and reports the result to `on_finished`."""
 
     def __init__(self, client: AsyncClient, reservation: Reservation) -> None:
         super().__init__(reservation.job)
@@ -73,32 +76,49 @@ class AsyncJob(JobView):
     #: Former name.
     when_lost = on_lost
 
-    async def delete(self, result: Body = b"") -> None:
+    def on_finished(self, call: Callable[[RaftdError | None], object]) -> None:
+        """Invoke the callback with the result of a call with `wait=False`: None, or the error.
+
+        The callback must not block. Without a callback, errors are logged."""
+        self._client._set_on_finished(self._reservation, call)
+
+    async def delete(self, result: Body = b"", *, wait: bool = True) -> None:
         """Delete the job to mark it as finished.
 
         `result` is stored temporarily if the tube's policy retains finished jobs."""
-        await self._client._call(job_calls.delete(self._reservation, result))
+        await self._client._call(job_calls.delete(self._reservation, result, wait))
 
-    async def release(self, delay: float = 0, priority: int | None = None) -> None:
+    async def release(
+        self, delay: float = 0, priority: int | None = None, *, wait: bool = True
+    ) -> None:
         """Return the job to the queue after `delay` seconds. This is not a failed attempt."""
-        await self._client._call(job_calls.release(self._reservation, delay, priority))
+        await self._client._call(job_calls.release(self._reservation, delay, priority, wait))
 
-    async def snooze(self, delay: float) -> None:
+    async def snooze(self, delay: float, *, wait: bool = True) -> None:
         """Return the job to the queue after `delay` seconds. This is not a failed attempt."""
-        await self.release(delay)
+        await self.release(delay, wait=wait)
 
     async def fail(
-        self, error: BaseException | str = "", delay: float = 0, *, unless_backoff: bool = False
+        self,
+        error: BaseException | str = "",
+        delay: float = 0,
+        *,
+        unless_backoff: bool = False,
+        wait: bool = True,
     ) -> None:
         """Report a failed attempt, and return the job to the queue after `delay` seconds.
 
         With a delay of 0, the tube's backoff policy applies. With `unless_backoff`, `delay`
         applies only if the policy has no backoff. `error` is stored with the job."""
-        await self._client._call(job_calls.fail(self._reservation, error, delay, unless_backoff))
+        await self._client._call(
+            job_calls.fail(self._reservation, error, delay, unless_backoff, wait)
+        )
 
-    async def bury(self, error: BaseException | str = "", priority: int | None = None) -> None:
+    async def bury(
+        self, error: BaseException | str = "", priority: int | None = None, *, wait: bool = True
+    ) -> None:
         """Bury the job until it is kicked. `error` is stored with the job."""
-        await self._client._call(job_calls.bury(self._reservation, priority, error))
+        await self._client._call(job_calls.bury(self._reservation, priority, error, wait))
 
     async def touch(self) -> None:
         """Restart the time to run. The client also does this automatically."""
@@ -482,6 +502,11 @@ class AsyncClient(AsyncDriver):
             for schedule in found:
                 yield schedule
             after = found[-1].name if found else after
+
+    async def flush(self) -> None:
+        """Wait for the results of all earlier calls with `wait=False`."""
+        if self._background_calls:
+            await self._call(job_calls.flush())
 
     async def detach(self) -> None:
         """End the session, but keep its jobs reserved until their time to run expires.

@@ -9,7 +9,7 @@ from typing import Any, Self, TypeVar
 
 from raftd.addresses import format_address
 from raftd.client.calls import Call
-from raftd.client.driver import CLOSE_TIMEOUT_S, Driver
+from raftd.client.driver import Driver
 from raftd.client.errors import Unreachable
 from raftd.client.reservations import Reservation, Subscription
 from raftd.client.retry import Retry
@@ -50,7 +50,7 @@ class AsyncDriver(Driver):
         self._stopped = False
 
     async def close(self) -> None:
-        """End the session. Jobs that are still reserved are released."""
+        """Wait for jobs finished with `wait=False`, release other jobs, and end the session."""
         await self._end(keeps_jobs=False)
 
     async def __aenter__(self) -> Self:
@@ -70,20 +70,8 @@ class AsyncDriver(Driver):
         if self._stopped or self._loop is None:
             self._stopped = True
             return None
-        ended = asyncio.Event()
-        results: list[object] = []
-
-        def done(result: object) -> None:
-            results.append(result)
-            ended.set()
-
-        self.core.close(self._now_s, done, keeps_jobs)
-        self._flush()
-        try:
-            async with asyncio.timeout(CLOSE_TIMEOUT_S):
-                await ended.wait()
-        except TimeoutError:
-            pass
+        ended: asyncio.Future[object] = self._loop.create_future()
+        await asyncio.wait([ended], timeout=self._start_close(keeps_jobs, ended.set_result))
         self._stopped = True
         self.core.abandon()
         if self._timer is not None:
@@ -92,7 +80,7 @@ class AsyncDriver(Driver):
             self._connecting.cancel()
         if self._transport is not None:
             self._transport.abort()
-        return results[0] if results else None
+        return ended.result() if ended.done() else None
 
     # -- calls --------------------------------------------------------------------------------
 
@@ -129,12 +117,8 @@ class AsyncDriver(Driver):
     async def _next(self, subscription: AsyncSubscription) -> Reservation | None:
         """Wait for the next job. Return None if the subscription has ended."""
         while not subscription.is_closed:
-            reservation = self.core.take(subscription, self._now_s)
-            self._flush()
-            if reservation is not None:
+            if (reservation := self._take(subscription)) is not None:
                 return reservation
-            if subscription.error is not None:
-                raise subscription.error
             subscription.changed.clear()
             await subscription.changed.wait()
         return None

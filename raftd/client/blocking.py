@@ -52,7 +52,10 @@ class Job(JobView):
 
     When used as a context manager, the job is deleted on success, failed if an exception is raised,
     and released if the task is cancelled. The client touches the job until then. All methods raise
-    LostReservation if the reservation has expired."""
+    LostReservation if the reservation has expired.
+
+    With `wait=False`, a method that finishes the job returns without waiting for the commit. The
+    client retries until a node replies, and reports the result to `on_finished`."""
 
     def __init__(self, client: Client, reservation: Reservation) -> None:
         super().__init__(reservation.job)
@@ -76,32 +79,45 @@ class Job(JobView):
     #: Former name.
     when_lost = on_lost
 
-    def delete(self, result: Body = b"") -> None:
+    def on_finished(self, call: Callable[[RaftdError | None], object]) -> None:
+        """Invoke the callback with the result of a call with `wait=False`: None, or the error.
+
+        The callback must not block. Without a callback, errors are logged."""
+        self._client._set_on_finished(self._reservation, call)
+
+    def delete(self, result: Body = b"", *, wait: bool = True) -> None:
         """Delete the job to mark it as finished.
 
         `result` is stored temporarily if the tube's policy retains finished jobs."""
-        self._client._call(job_calls.delete(self._reservation, result))
+        self._client._call(job_calls.delete(self._reservation, result, wait))
 
-    def release(self, delay: float = 0, priority: int | None = None) -> None:
+    def release(self, delay: float = 0, priority: int | None = None, *, wait: bool = True) -> None:
         """Return the job to the queue after `delay` seconds. This is not a failed attempt."""
-        self._client._call(job_calls.release(self._reservation, delay, priority))
+        self._client._call(job_calls.release(self._reservation, delay, priority, wait))
 
-    def snooze(self, delay: float) -> None:
+    def snooze(self, delay: float, *, wait: bool = True) -> None:
         """Return the job to the queue after `delay` seconds. This is not a failed attempt."""
-        self.release(delay)
+        self.release(delay, wait=wait)
 
     def fail(
-        self, error: BaseException | str = "", delay: float = 0, *, unless_backoff: bool = False
+        self,
+        error: BaseException | str = "",
+        delay: float = 0,
+        *,
+        unless_backoff: bool = False,
+        wait: bool = True,
     ) -> None:
         """Report a failed attempt, and return the job to the queue after `delay` seconds.
 
         With a delay of 0, the tube's backoff policy applies. With `unless_backoff`, `delay`
         applies only if the policy has no backoff. `error` is stored with the job."""
-        self._client._call(job_calls.fail(self._reservation, error, delay, unless_backoff))
+        self._client._call(job_calls.fail(self._reservation, error, delay, unless_backoff, wait))
 
-    def bury(self, error: BaseException | str = "", priority: int | None = None) -> None:
+    def bury(
+        self, error: BaseException | str = "", priority: int | None = None, *, wait: bool = True
+    ) -> None:
         """Bury the job until it is kicked. `error` is stored with the job."""
-        self._client._call(job_calls.bury(self._reservation, priority, error))
+        self._client._call(job_calls.bury(self._reservation, priority, error, wait))
 
     def touch(self) -> None:
         """Restart the time to run. The client also does this automatically."""
@@ -476,6 +492,11 @@ class Client(ThreadDriver):
             found, has_more = self._call(schedule_calls.schedules("", after))
             yield from found
             after = found[-1].name if found else after
+
+    def flush(self) -> None:
+        """Wait for the results of all earlier calls with `wait=False`."""
+        if self._background_calls:
+            self._call(job_calls.flush())
 
     def detach(self) -> None:
         """End the session, but keep its jobs reserved until their time to run expires.

@@ -14,16 +14,17 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from functools import partial
+from math import inf
 from random import Random
 
 from raftd.client.address import HostPort
+from raftd.client.deletes import DeleteBatch
 from raftd.client.errors import (
+    CONNECTION_ERRORS,
     OutcomeUnknown,
     Refused,
-    TimedOut,
     Unreachable,
 )
-from raftd.client.link import log
 from raftd.client.reservations import Reservation as Reservation
 from raftd.client.reservations import Subscription as Subscription
 from raftd.client.reservations import lost_reservation
@@ -58,6 +59,7 @@ class Core(Session):
         self._subscriptions: dict[int, Subscription] = {}  # by id
         self._unsent_subscriptions: list[Subscription] = []  # to be sent after the next hello
         self.reservations: dict[operations.Held, Reservation] = {}
+        self._deletes = DeleteBatch()
         self._cancelling = 0  # number of pending cancel operations
         self._on_cancelled: Callable[[], object] = ignore
 
@@ -91,6 +93,7 @@ class Core(Session):
         subscriptions, self._unsent_subscriptions = self._unsent_subscriptions, []
         for subscription in subscriptions:
             subscription.fail(error)
+        self._enqueue_deletes()
         super()._fail_unsent_requests(error)
 
     def _jobs_reserved(self, jobs: list[r.Job], now_s: float) -> None:
@@ -119,6 +122,21 @@ class Core(Session):
                     self._send_credit(subscription)
         return super().tick(now_s)
 
+    def _enqueue(
+        self, operation: operations.Operation, done: Done = ignore, deadline_s: float = inf
+    ) -> None:
+        self._enqueue_deletes()  # preserve the order of the calls
+        super()._enqueue(operation, done, deadline_s)
+
+    def _send(self, now_s: float) -> None:
+        if self._deletes.is_due(len(self._in_flight)):
+            self._enqueue_deletes()
+        super()._send(now_s)
+
+    def _enqueue_deletes(self) -> None:
+        if self._deletes.callbacks:
+            super()._enqueue(*self._deletes.take())
+
     # -- jobs ---------------------------------------------------------------------------------
 
     def _add_reservation(
@@ -139,7 +157,7 @@ class Core(Session):
         deadline_s: float,
         done: Done,
     ) -> None:
-        """Delete, release, fail or bury a reserved job."""
+        """Delete, release, fail or bury a reserved job. Deletes without a deadline are batched."""
         if reservation.lost:
             done(lost_reservation(reservation.job.id))
             return
@@ -150,17 +168,20 @@ class Core(Session):
         reservation.is_outcome_unknown = False
 
         def reply_received(result: object) -> None:
-            if is_first:
-                self._job_finished(reservation)
-            reservation.is_outcome_unknown = isinstance(
-                result, Unreachable | OutcomeUnknown | TimedOut
-            )
+            reservation.is_outcome_unknown = isinstance(result, CONNECTION_ERRORS)
             if isinstance(result, r.Missed) and result.jobs:
                 reservation.lost = True
                 result = lost_reservation(reservation.job.id)
             done(result)
 
-        self.ask(operation, now_s, deadline_s, reply_received)
+        is_delete = isinstance(operation, operations.Delete) and not operation.result
+        if is_delete and deadline_s == inf and not self.is_closed:
+            self._deletes.add(reservation.key, reply_received)
+        else:
+            self.ask(operation, now_s, deadline_s, reply_received)
+        if is_first:  # operations are applied in order, so the credit need not wait for the reply
+            self._job_finished(reservation)
+        self._send(now_s)
 
     def update(
         self,
@@ -199,12 +220,8 @@ class Core(Session):
 
     def _reservation_lost(self, reservation: Reservation) -> None:
         self.reservations.pop(reservation.key, None)
-        reservation.lost = True
         self._job_finished(reservation)
-        try:
-            reservation.on_lost()
-        except Exception:  # a callback must not stop the client
-            log.exception("the on_lost callback of job %d failed", reservation.job.id)
+        reservation.report_loss()
 
     def discard_result(self, result: object) -> None:
         """Release the jobs in a result that the caller is no longer waiting for."""
@@ -339,8 +356,10 @@ class Core(Session):
 
     # -- close --------------------------------------------------------------------------------
 
-    def close(self, now_s: float, done: Done, keeps_jobs: bool = False) -> None:
-        """End the session. `done` is called with the reply or an error.
+    def close(
+        self, now_s: float, done: Done, keeps_jobs: bool = False, timeout_s: float = END_TIMEOUT_S
+    ) -> None:
+        """End the session after all pending operations. `done` receives the reply or an error.
 
         Reserved jobs are released. With `keeps_jobs`, they stay reserved, and any client can finish
         them with their tokens.
@@ -354,7 +373,7 @@ class Core(Session):
             subscription.ready.clear()
             subscription.on_arrival()
         self._unsent_subscriptions.clear()
-        end = partial(self.ask, operations.End(keeps_jobs), now_s, now_s + END_TIMEOUT_S, done)
+        end = partial(self.ask, operations.End(keeps_jobs), now_s, now_s + timeout_s, done)
         if not self._session:
             self.is_closed = True  # so that a late hello does not start a session
             done(Unreachable("the client has no session"))

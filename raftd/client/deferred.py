@@ -55,7 +55,10 @@ class TwistedJob(JobView):
 
     When used as a context manager, the job is deleted on success, failed if an exception is raised,
     and released if the task is cancelled. The client touches the job until then. All methods raise
-    LostReservation if the reservation has expired."""
+    LostReservation if the reservation has expired.
+
+    With `wait=False`, a method that finishes the job returns without waiting for the commit. The
+    client retries until a node replies, and reports the result to `on_finished`."""
 
     def __init__(self, client: TwistedClient, reservation: Reservation) -> None:
         super().__init__(reservation.job)
@@ -79,32 +82,49 @@ class TwistedJob(JobView):
     #: Former name.
     when_lost = on_lost
 
-    def delete(self, result: Body = b"") -> Deferred[None]:
+    def on_finished(self, call: Callable[[RaftdError | None], object]) -> None:
+        """Invoke the callback with the result of a call with `wait=False`: None, or the error.
+
+        The callback must not block. Without a callback, errors are logged."""
+        self._client._set_on_finished(self._reservation, call)
+
+    def delete(self, result: Body = b"", *, wait: bool = True) -> Deferred[None]:
         """Delete the job to mark it as finished.
 
         `result` is stored temporarily if the tube's policy retains finished jobs."""
-        return self._client._call(job_calls.delete(self._reservation, result))
+        return self._client._call(job_calls.delete(self._reservation, result, wait))
 
-    def release(self, delay: float = 0, priority: int | None = None) -> Deferred[None]:
+    def release(
+        self, delay: float = 0, priority: int | None = None, *, wait: bool = True
+    ) -> Deferred[None]:
         """Return the job to the queue after `delay` seconds. This is not a failed attempt."""
-        return self._client._call(job_calls.release(self._reservation, delay, priority))
+        return self._client._call(job_calls.release(self._reservation, delay, priority, wait))
 
-    def snooze(self, delay: float) -> Deferred[None]:
+    def snooze(self, delay: float, *, wait: bool = True) -> Deferred[None]:
         """Return the job to the queue after `delay` seconds. This is not a failed attempt."""
-        return self.release(delay)
+        return self.release(delay, wait=wait)
 
     def fail(
-        self, error: BaseException | str = "", delay: float = 0, *, unless_backoff: bool = False
+        self,
+        error: BaseException | str = "",
+        delay: float = 0,
+        *,
+        unless_backoff: bool = False,
+        wait: bool = True,
     ) -> Deferred[None]:
         """Report a failed attempt, and return the job to the queue after `delay` seconds.
 
         With a delay of 0, the tube's backoff policy applies. With `unless_backoff`, `delay`
         applies only if the policy has no backoff. `error` is stored with the job."""
-        return self._client._call(job_calls.fail(self._reservation, error, delay, unless_backoff))
+        return self._client._call(
+            job_calls.fail(self._reservation, error, delay, unless_backoff, wait)
+        )
 
-    def bury(self, error: BaseException | str = "", priority: int | None = None) -> Deferred[None]:
+    def bury(
+        self, error: BaseException | str = "", priority: int | None = None, *, wait: bool = True
+    ) -> Deferred[None]:
         """Bury the job until it is kicked. `error` is stored with the job."""
-        return self._client._call(job_calls.bury(self._reservation, priority, error))
+        return self._client._call(job_calls.bury(self._reservation, priority, error, wait))
 
     def touch(self) -> Deferred[None]:
         """Restart the time to run. The client also does this automatically."""
@@ -542,6 +562,15 @@ class TwistedClient(TwistedDriver):
                 after = found[-1].name if found else after
 
         return collect(run())
+
+    def flush(self) -> Deferred[None]:
+        """Wait for the results of all earlier calls with `wait=False`."""
+
+        async def run() -> None:
+            if self._background_calls:
+                await self._call(job_calls.flush())
+
+        return start(run())
 
     def detach(self) -> Deferred[None]:
         """End the session, but keep its jobs reserved until their time to run expires.

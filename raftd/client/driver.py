@@ -10,23 +10,23 @@ import os
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext
+from functools import partial
+from math import inf
 from random import SystemRandom
 from typing import Any
 from weakref import WeakSet
 
 from raftd.client.address import parse_addresses, url_or_default
 from raftd.client.calls import Call
-from raftd.client.core import Core, Reservation, Subscription
+from raftd.client.core import END_TIMEOUT_S, Core, Reservation, Subscription
 from raftd.client.credentials import parse_credentials
 from raftd.client.retry import Retry
 from raftd.client.session import ignore
 from raftd.client.tls import parse_tls_files
+from raftd.errors import RaftdError
 from raftd.jobs import operations
 from raftd.jobs import replies as r
 from raftd.wire.client import Members, MembersRequest
-
-#: Seconds to wait until a node confirms the end of the session.
-CLOSE_TIMEOUT_S = 3.0
 
 _drivers: WeakSet[Driver] = WeakSet()
 
@@ -73,6 +73,7 @@ class Driver(ABC):
         self._tls = parse_tls_files(url_or_default(url))
         self._credentials = parse_credentials(url_or_default(url))
         self._timeout_s = timeout
+        self._background_calls = 0  # number of such calls without a reply
         self._pid = os.getpid()
         _drivers.add(self)
 
@@ -119,7 +120,7 @@ class Driver(ABC):
     def _start_call(self, call: Call[Any], done: Callable[[Any], None]) -> None:
         """Start a call. `done` receives the reply, or the error."""
         now_s, operation, reservation = self._now_s, call.operation, call.reservation
-        max_wait_s = float("inf") if call.wait_s is None else call.wait_s
+        max_wait_s = inf if call.wait_s is None else call.wait_s
         deadline_s = now_s + self._timeout_s + max_wait_s
         if callable(operation):
             self.core.read(operation, now_s, deadline_s, done)
@@ -127,9 +128,32 @@ class Driver(ABC):
             self.core.ask(operation, now_s, deadline_s, done)
         elif isinstance(operation, operations.Touch):
             self.core.update(reservation, operation, now_s, deadline_s, done)
+        elif call.is_background:
+            self._background_calls += 1
+            finished = partial(self._background_call_ended, call, reservation)
+            self.core.finish(reservation, operation, now_s, inf, finished)
+            done(r.Missed([]))
         else:
             self.core.finish(reservation, operation, now_s, deadline_s, done)
         self._flush()
+
+    def _background_call_ended(
+        self, call: Call[Any], reservation: Reservation, reply: object
+    ) -> None:
+        self._background_calls -= 1
+        try:
+            call.parse(reply)
+        except RaftdError as error:
+            reservation.report_result(error)
+        else:
+            reservation.report_result(None)
+
+    def _start_close(self, keeps_jobs: bool, done: Callable[[Any], None]) -> float:
+        """Begin to end the session. Return the number of seconds to wait for `done`."""
+        timeout_s = max(END_TIMEOUT_S, self._timeout_s if self._background_calls else 0)
+        self.core.close(self._now_s, done, keeps_jobs, timeout_s)
+        self._flush()
+        return timeout_s
 
     def _is_failure(self, error: BaseException) -> bool:
         """Return whether `error` is a job failure rather than an interruption."""
@@ -145,6 +169,15 @@ class Driver(ABC):
             is_lost = reservation.lost
         if is_lost:
             call()
+
+    def _set_on_finished(
+        self, reservation: Reservation, call: Callable[[RaftdError | None], object]
+    ) -> None:
+        with self._lock:
+            reservation.on_finished = call
+            has_result = reservation.has_result
+        if has_result:
+            call(reservation.error)
 
     def _find_reservations(self, jobs: Iterable[r.Job]) -> list[Reservation]:
         """Return the reservations of `jobs` that have not expired."""

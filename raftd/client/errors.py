@@ -17,6 +17,10 @@ class OutcomeUnknown(RaftdError):
     """The request was sent, but no reply arrived. It may have taken effect, or may do so later."""
 
 
+#: The errors of a request that has received no reply.
+CONNECTION_ERRORS = (Unreachable, OutcomeUnknown, TimedOut)
+
+
 class Refused(RaftdError):
     """The cluster rejected the request, which did not take effect. The message gives the reason."""
 

@@ -166,26 +166,37 @@ def check_subscription(tubes: list[str], prefetch: int, concurrency: int = 1) ->
 # -- change -------------------------------------------------------------------------------------
 
 
-def delete(job: Target, result: Body = b"") -> Call[None]:
-    return _change(job, operations.Delete, arguments.body("result", result))
+def delete(job: Target, result: Body = b"", wait: bool = True) -> Call[None]:
+    return _change(job, wait, operations.Delete, arguments.body("result", result))
 
 
-def release(job: Target, delay: float, priority: int | None) -> Call[None]:
+def release(job: Target, delay: float, priority: int | None, wait: bool = True) -> Call[None]:
     priority = whole_number_or_none("priority", priority)
-    return _change(job, operations.Release, milliseconds("delay", delay), priority)
+    return _change(job, wait, operations.Release, milliseconds("delay", delay), priority)
 
 
-def fail(job: Target, error: BaseException | str, delay: float, unless_backoff: bool) -> Call[None]:
+def fail(
+    job: Target, error: BaseException | str, delay: float, unless_backoff: bool, wait: bool
+) -> Call[None]:
     delay_ms = milliseconds("delay", delay)
-    return _change(job, operations.Fail, delay_ms, _error(error), unless_backoff)
+    return _change(job, wait, operations.Fail, delay_ms, _error(error), unless_backoff)
 
 
-def bury(job: Target, priority: int | None, error: BaseException | str) -> Call[None]:
-    return _change(job, operations.Bury, whole_number_or_none("priority", priority), _error(error))
+def bury(
+    job: Target, priority: int | None, error: BaseException | str, wait: bool = True
+) -> Call[None]:
+    return _change(
+        job, wait, operations.Bury, whole_number_or_none("priority", priority), _error(error)
+    )
 
 
 def touch(job: Target) -> Call[None]:
-    return _change(job, operations.Touch)
+    return _change(job, True, operations.Touch)
+
+
+def flush() -> Call[None]:
+    """Return a call without any effect, whose reply follows those of all earlier operations."""
+    return Call(operations.Touch([(0, 0)]), r.Missed, ignore)
 
 
 def kick(id: int) -> Call[None]:
@@ -194,10 +205,14 @@ def kick(id: int) -> Call[None]:
     return _raise_if_missed(operations.KickJobs([id]), error)
 
 
-def _change(job: Target, kind: Callable[..., operations.Operation], *fields: object) -> Call[None]:
+def _change(
+    job: Target, wait: bool, kind: Callable[..., operations.Operation], *fields: object
+) -> Call[None]:
     """Apply an operation to one job. `fields` are the operation's fields after `jobs`."""
     if isinstance(job, Reservation):  # the core reports an expired reservation
-        return Call(kind([job.key], *fields), r.Missed, ignore, reservation=job)
+        return Call(
+            kind([job.key], *fields), r.Missed, ignore, reservation=job, is_background=not wait
+        )
     id, token = whole_number("id", job[0]), whole_number("token", job[1])
     error: NotFound = StaleToken(
         f"job {id} is not reserved with token {token}; another worker may have reserved it"

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from raftd.client.errors import (
     LostReservation,
 )
+from raftd.client.link import log
 from raftd.client.session import ignore
 from raftd.errors import RaftdError
 from raftd.jobs import operations
@@ -28,11 +29,14 @@ class Reservation:
     """A job that this client has reserved."""
 
     __slots__ = (
+        "error",
+        "has_result",
         "is_delivered",
         "is_outcome_unknown",
         "job",
         "key",
         "lost",
+        "on_finished",
         "on_lost",
         "subscription",
         "subscription_id",
@@ -50,6 +54,10 @@ class Reservation:
         self.is_outcome_unknown = False
         #: Called when the reservation is lost, unless a call for this job raises the error.
         self.on_lost: Callable[[], object] = ignore
+        #: Whether a background call that finishes the job has ended, its error, and its callback.
+        self.has_result = False
+        self.error: RaftdError | None = None
+        self.on_finished: Callable[[RaftdError | None], object] | None = None
         self.subscription = subscription
         #: Id of the subscription whose credit the job has used.
         self.subscription_id = subscription.id if subscription is not None else 0
@@ -57,6 +65,24 @@ class Reservation:
 
     def schedule_touch(self, now_s: float) -> None:
         self.touch_s = now_s + self.job.ttr_ms / 1000 * _TOUCH_FRACTION
+
+    def report_loss(self) -> None:
+        self.lost = True
+        self._notify(self.on_lost)
+
+    def report_result(self, error: RaftdError | None) -> None:
+        """Pass the result of a background call to the program, or log the error."""
+        self.has_result, self.error = True, error
+        if self.on_finished is not None:
+            self._notify(self.on_finished, error)
+        elif error is not None:
+            log.warning("could not finish job %d, so it may run again: %s", self.job.id, error)
+
+    def _notify(self, callback: Callable[..., object], *arguments: object) -> None:
+        try:
+            callback(*arguments)
+        except Exception:  # a callback must not stop the client
+            log.exception("a callback of job %d failed", self.job.id)
 
 
 class Subscription:
@@ -75,7 +101,7 @@ class Subscription:
         self.on_arrival = on_arrival
         #: The expected number of concurrent jobs, or the observed peak if that is larger.
         self.concurrency = concurrency
-        #: Number of jobs that the program has received and not finished, as known to the cluster.
+        #: Number of jobs that the program has received and not finished.
         self.delivered = 0
         #: Jobs that have arrived, but have not been passed to the program yet.
         self.ready: deque[Reservation] = deque()

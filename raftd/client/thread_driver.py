@@ -8,17 +8,15 @@ import select
 import socket
 import threading
 import time
-from collections.abc import Callable
 from contextlib import suppress
+from queue import Empty, SimpleQueue
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
-from msgspec import structs
-
 from raftd.addresses import format_address
 from raftd.client.calls import Call
-from raftd.client.driver import CLOSE_TIMEOUT_S, Driver
-from raftd.client.errors import Unreachable
+from raftd.client.core import END_TIMEOUT_S
+from raftd.client.driver import Driver
 from raftd.client.reservations import Reservation, Subscription
 from raftd.client.retry import Retry
 from raftd.client.tls import SecureSocket, why
@@ -57,6 +55,7 @@ class ThreadDriver(Driver):
         self._wake_in, self._wake_out = socket.socketpair()
         self._wake_in.setblocking(False)
         self._wake_out.setblocking(False)
+        self._wake_at_s = 0.0  # time until which the I/O thread sleeps
         self._is_connecting = False  # includes the TLS handshake
         self._unsent = b""
         self._stopped = False
@@ -78,7 +77,7 @@ class ThreadDriver(Driver):
         return client
 
     def close(self) -> None:
-        """End the session. Jobs that are still reserved are released."""
+        """Wait for jobs finished with `wait=False`, release other jobs, and end the session."""
         self._end(keeps_jobs=False)
 
     def __enter__(self) -> Self:
@@ -96,27 +95,26 @@ class ThreadDriver(Driver):
         """End the session. Return the reply, or None if no reply arrived."""
         if os.getpid() != self._pid:
             return None
-        ended = threading.Event()
-        results: list[object] = []
-
-        def done(result: object) -> None:
-            results.append(result)
-            ended.set()
-
+        replies: SimpleQueue[object] = SimpleQueue()
         with self._lock:
             if self._stopped:
                 return None
-            self.core.close(self._now_s, done, keeps_jobs)
-            self._flush()
-        ended.wait(CLOSE_TIMEOUT_S)
+            timeout_s = self._start_close(keeps_jobs, replies.put)
+        try:
+            return replies.get(timeout=min(timeout_s, threading.TIMEOUT_MAX))
+        except Empty:
+            return None
+        finally:
+            self._stop()
+            if threading.current_thread() is not self._thread:
+                self._thread.join(END_TIMEOUT_S)
+
+    def _stop(self) -> None:
         with self._lock:
             self._stopped = True
             self.core.abandon()
             self._changed.notify_all()
         self._wake()
-        if threading.current_thread() is not self._thread:
-            self._thread.join(CLOSE_TIMEOUT_S)
-        return results[0] if results else None
 
     # -- calls --------------------------------------------------------------------------------
 
@@ -133,37 +131,26 @@ class ThreadDriver(Driver):
         if threading.current_thread() is self._thread:
             raise RuntimeError("a client callback must not call the client")
         self._check_process()
-        completed = threading.Event()
+        completed: SimpleQueue[None] = SimpleQueue()  # much faster than an Event
         result: list[Any] = []
 
         def done(reply: Any) -> None:
             result.append(reply)
-            completed.set()
+            completed.put(None)
 
         with self._lock:
-            if self._stopped:
-                raise Unreachable("the client is closed")
             self._start_call(call, done)
         try:
-            completed.wait()
+            completed.get()
         except BaseException:  # the caller was interrupted
             with self._lock:
-                if completed.is_set():
+                if result:
                     self.core.discard_result(result[0])
                 else:
                     self.core.cancel_call(done, self._now_s)
                 self._flush()
             raise
         return call.parse(result[0])
-
-    def _send(self, call: Call[Any], done: Callable[[Any], None]) -> None:
-        """Send a request without waiting for its result, and retry it until a reply arrives.
-
-        `done` receives the reply or error. It must not block, because it runs in the I/O thread.
-        """
-        self._check_process()
-        with self._lock:
-            self._start_call(structs.replace(call, wait_s=None), done)
 
     def _subscribe(self, tubes: list[str], prefetch: int, concurrency: int) -> Subscription:
         self._check_process()
@@ -178,14 +165,8 @@ class ThreadDriver(Driver):
         self._check_process()
         with self._lock:
             while not self._stopped and not subscription.is_closed:
-                known = subscription.concurrency
-                reservation = self.core.take(subscription, self._now_s)
-                if subscription.concurrency != known:
-                    self._flush()  # report the new peak before the program can crash
-                if reservation is not None:
+                if (reservation := self._take(subscription)) is not None:
                     return reservation
-                if subscription.error is not None:
-                    raise subscription.error
                 self._changed.wait()
         return None
 
@@ -203,29 +184,23 @@ class ThreadDriver(Driver):
 
         If possible, send in the calling thread, which is faster than waking the I/O thread.
         """
+        with suppress(OSError):  # the I/O thread tries again and handles the error
+            self._write()
+        if self._unsent or self.core.next_tick() < self._wake_at_s:
+            self._wake()
+
+    def _write(self) -> None:
+        """Send as much output as the socket accepts. Raises OSError."""
         self._unsent += self.core.output()
-        if self._socket is None or self._is_connecting or not self._unsent:
-            self._wake()
-            return
-        try:
-            sent = self._socket.send(self._unsent)
-        except BlockingIOError:
-            sent = 0
-        except OSError:
-            self._wake()
-            return
-        self._unsent = self._unsent[sent:]
-        if self._unsent:
-            self._wake()
+        if self._unsent and self._socket is not None and not self._is_connecting:
+            with suppress(BlockingIOError):
+                self._unsent = self._unsent[self._socket.send(self._unsent) :]
 
     def _run(self) -> None:
         try:
             self._serve()
         finally:  # even after an unexpected exception, so that no call waits forever
-            with self._lock:
-                self._stopped = True
-                self.core.abandon()
-                self._changed.notify_all()
+            self._stop()
 
     def _serve(self) -> None:
         poll = select.poll()
@@ -238,7 +213,8 @@ class ThreadDriver(Driver):
                 now_s = self._now_s
                 if self.core.wants_connection(now_s):
                     self._connect(now_s)
-                wait_s = max(0.0, self.core.next_tick() - now_s)
+                self._wake_at_s = self.core.next_tick()
+                wait_s = max(0.0, self._wake_at_s - now_s)
                 current, events = self._socket, 0
                 if current is not None:
                     events = self._events(current)
@@ -255,7 +231,10 @@ class ThreadDriver(Driver):
                 now_s = self._now_s
                 if now_s >= self.core.next_tick() and not self.core.tick(now_s):
                     self._drop("")
-                self._flush_or_drop()
+                try:
+                    self._write()
+                except OSError as error:
+                    self._drop(why(error))
         self._wake_in.close()
         self._wake_out.close()
 
@@ -326,19 +305,6 @@ class ThreadDriver(Driver):
             elif isinstance(self._socket, SecureSocket) and self._socket.is_at_end:
                 self._drop("the node closed the connection")
 
-    def _flush_or_drop(self) -> None:
-        self._unsent += self.core.output()
-        if self._socket is None or self._is_connecting or not self._unsent:
-            return
-        try:
-            sent = self._socket.send(self._unsent)
-        except BlockingIOError:
-            return
-        except OSError as error:
-            self._drop(why(error))
-            return
-        self._unsent = self._unsent[sent:]
-
     def _drop(self, reason: str) -> None:
         """Close the connection. `reason` is "" if the core has detected the problem."""
         if self._socket is not None:
@@ -346,4 +312,3 @@ class ThreadDriver(Driver):
             self._socket = None
         self._unsent = b""
         self.core.lost(self._now_s, reason)
-        self.core.output()

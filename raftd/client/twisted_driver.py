@@ -12,7 +12,7 @@ from twisted.internet.protocol import ClientFactory, Protocol, connectionDone
 from twisted.python.failure import Failure
 
 from raftd.client.calls import Call
-from raftd.client.driver import CLOSE_TIMEOUT_S, Driver
+from raftd.client.driver import Driver
 from raftd.client.errors import Refused
 from raftd.client.reservations import Reservation, Subscription
 from raftd.client.retry import Retry
@@ -96,17 +96,16 @@ class TwistedDriver(Driver, Service):
         self._tick()
 
     def stopService(self) -> Deferred[None]:
-        """End the session. Jobs that are still reserved are released."""
+        """Wait for jobs finished with `wait=False`, release other jobs, and end the session."""
         return self._end(keeps_jobs=False).addCallback(lambda result: None)
 
     def _end(self, keeps_jobs: bool) -> Deferred[Any]:
         """End the session. The result is the reply, or None if no reply arrived."""
         ended: Deferred[Any] = Deferred()
-        self.core.close(
-            self._now_s, lambda result: None if ended.called else ended.callback(result), keeps_jobs
+        timeout_s = self._start_close(
+            keeps_jobs, lambda result: None if ended.called else ended.callback(result)
         )
-        self._flush()
-        ended.addTimeout(CLOSE_TIMEOUT_S, self._reactor)
+        ended.addTimeout(timeout_s, self._reactor)
 
         def stop(result: object) -> object:
             # Twisted does not annotate this method.

@@ -31,7 +31,7 @@ class Outcome(msgspec.Struct, frozen=True):
     delay_s: float = 0.0
     unless_backoff: bool = False
 
-    def report(self, job: Any) -> Any:
+    def report(self, job: Any, wait: bool) -> Any:
         """Report the outcome to the cluster, unless the function has already finished the job.
 
         For an AsyncJob, return the awaitable request, or None if there is nothing to report. Raises
@@ -45,12 +45,12 @@ class Outcome(msgspec.Struct, frozen=True):
             return None
         match self.result:
             case "done":
-                return job.delete()
+                return job.delete(wait=wait)
             case "snoozed":
-                return job.snooze(self.delay_s)
+                return job.snooze(self.delay_s, wait=wait)
             case "buried":
-                return job.bury(self.error)
-        return job.fail(self.error, self.delay_s, unless_backoff=self.unless_backoff)
+                return job.bury(self.error, wait=wait)
+        return job.fail(self.error, self.delay_s, unless_backoff=self.unless_backoff, wait=wait)
 
     def log_result(
         self, job: JobView, started_s: float, raised: BaseException | None, log_tracebacks: bool
@@ -58,7 +58,8 @@ class Outcome(msgspec.Struct, frozen=True):
         """Log the outcome, with the traceback of a failed job if `log_tracebacks` is set."""
         level = logging.WARNING if self.result in ("failed", "buried") else logging.INFO
         traceback = raised if log_tracebacks and self.result == "failed" else None
-        log.log(level, format_line(job, started_s, self.result, self.error), exc_info=traceback)
+        if log.isEnabledFor(level):
+            log.log(level, format_line(job, started_s, self.result, self.error), exc_info=traceback)
 
     def log_unreported(self, job: JobView, started_s: float, reason: RaftdError) -> None:
         """Log why the outcome could not be reported to the cluster."""

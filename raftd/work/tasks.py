@@ -118,29 +118,33 @@ class Tasks:
             while True:
                 await slots.acquire()
                 job = await anext(jobs)
-                task = asyncio.create_task(self._run_job(job))
-                job.on_lost(task.cancel)
+                task = asyncio.create_task(self._run_job(job, slots))
                 self._tasks.add(task)
                 task.add_done_callback(self._tasks.discard)
-                task.add_done_callback(lambda task: slots.release())
         finally:
             jobs.stop()
 
-    async def _run_job(self, job: AsyncJob) -> None:
+    async def _run_job(self, job: AsyncJob, slots: asyncio.Semaphore) -> None:
+        task = asyncio.current_task()
+        assert task is not None
+        job.on_lost(task.cancel)
         started_s = time.monotonic()
         error: BaseException | None = None
         try:
-            await self._function(job)
+            if not job.lost:
+                await self._function(job)
         except BaseException as exception:
             # sys.exit() in the function must fail the job, not stop the worker.
             error = exception
             # The function may have replaced the CancelledError with another exception.
-            if asyncio.current_task().cancelling():  # type: ignore[union-attr]
+            if task.cancelling():
                 await self._job_cancelled(job, started_s)
                 return
+        finally:
+            slots.release()  # the next job does not wait for the commit of this outcome
         outcome = determine_outcome(error, self._options.retry_delay_s)
         try:
-            request = outcome.report(job)
+            request = outcome.report(job, wait=True)
             if request is not None:
                 await request
             outcome.log_result(job, started_s, error, self._options.log_tracebacks)

@@ -31,11 +31,10 @@ class Threads:
         self._options = options
         self._function = function
         self._client = Client(options.url, name="raftd work", timeout=REPORT_TIMEOUT_S)
-        self._running: dict[Job, float] = {}  # monotonic start times
-        #: Signal numbers, and a (thread, exception or None) pair for each thread that exits.
-        self._events: SimpleQueue[int | tuple[threading.Thread, BaseException | None]] = (
-            SimpleQueue()
-        )
+        #: Monotonic start times of the jobs whose outcome is not committed yet.
+        self._running: dict[Job, float] = {}
+        #: Signal numbers, exceptions of threads, and None if the worker may have become idle.
+        self._events: SimpleQueue[int | BaseException | None] = SimpleQueue()
         self._threads: set[threading.Thread] = set()
 
     def run(self) -> int:
@@ -76,12 +75,12 @@ class Threads:
             closing.join(_FORCED_EXIT_TIMEOUT_S if self._running else None)
 
     def _wait(self, until_s: float) -> int:
-        """Wait until a signal arrives, all threads exit, or the deadline `until_s` passes.
+        """Wait until a signal arrives, all work is done, or the deadline `until_s` passes.
 
         Return the signal number, or 0. If a thread failed, re-raise its exception.
         """
         connection_log = ConnectionLog()
-        while self._threads and (remaining_s := until_s - time.monotonic()) > 0:
+        while (self._threads or self._running) and (remaining_s := until_s - time.monotonic()) > 0:
             try:
                 event = self._events.get(timeout=min(remaining_s, _CHECK_INTERVAL_S))
             except Empty:
@@ -89,10 +88,8 @@ class Threads:
                 continue
             if isinstance(event, int):
                 return event
-            thread, error = event
-            self._threads.discard(thread)
-            if error is not None:
-                raise error
+            if event is not None:
+                raise event
         return 0
 
     def _exit_status(self, signal_number: int) -> int:
@@ -104,14 +101,14 @@ class Threads:
         return 1 if self._running else 0
 
     def _run_jobs(self, jobs: Jobs) -> None:
-        error: BaseException | None = None
         try:
             for job in jobs:
                 self._run_job(job)
-        except BaseException as problem:  # re-raised by `run`: losing a thread is fatal
-            error = problem
-        finally:
-            self._events.put((threading.current_thread(), error))
+        except BaseException as error:  # re-raised by `run`: losing a thread is fatal
+            self._events.put(error)
+        else:
+            self._threads.discard(threading.current_thread())
+            self._events.put(None)
 
     def _run_job(self, job: Job) -> None:
         started_s = self._running[job] = time.monotonic()
@@ -122,10 +119,20 @@ class Threads:
             # sys.exit() in the function must fail the job, not stop the worker.
             error = exception
         outcome = determine_outcome(error, self._options.retry_delay_s)
+
+        def reported(problem: RaftdError | None) -> None:
+            if problem is not None:
+                outcome.log_unreported(job, started_s, problem)
+            self._running.pop(job, None)
+            if not self._threads:
+                self._events.put(None)
+
+        if job.is_held:
+            job.on_finished(reported)
+        else:  # the function has finished the job, or the reservation has expired
+            reported(None)
         try:
-            outcome.report(job)
+            outcome.report(job, wait=False)
             outcome.log_result(job, started_s, error, self._options.log_tracebacks)
         except RaftdError as problem:
-            outcome.log_unreported(job, started_s, problem)
-        finally:
-            del self._running[job]
+            reported(problem)

@@ -794,3 +794,38 @@ def test_on_lost_after_the_reservation_has_expired(make, cluster, queue, tube):
     getattr(job, "inner", job).when_lost(called.set)  # the former name
     assert called.wait(5)
     assert queue.put(tube, "b") > job.id
+
+
+def test_jobs_can_be_finished_without_waiting(queue, tube, caplog):
+    queue.put_many(tube, list("abcd"))
+    jobs = deleted, buried, stolen, unwatched = queue.reserve_many(tube, count=4)
+    for job in (stolen, unwatched):
+        queue.delete(job.id, job.token)
+    results = []
+    getattr(stolen, "inner", stolen).on_finished(results.append)
+    for job in jobs:
+        (job.bury if job is buried else job.delete)(wait=False)
+        assert not job.is_held
+    queue.flush()
+    getattr(deleted, "inner", deleted).on_finished(results.append)
+    assert (type(results[0]), results[1:]) == (LostReservation, [None])
+    assert [job.lost for job in jobs] == [False, False, True, True]
+    assert caplog.text.count("could not finish job") == 1
+    assert (queue.peek(deleted.id), queue.peek(buried.id).state) == (None, "buried")
+
+
+def test_close_waits_for_jobs_that_were_finished_during_an_outage(tmp_path, monkeypatch):
+    monkeypatch.setattr("raftd.client.driver.END_TIMEOUT_S", 0.01)
+    with LocalCluster(tmp_path, 1, session_timeout_ms=60_000) as cluster:
+        queues = [make(url(cluster)) for make in FACES.values()]
+        queues[0].put_many("t", list("abc"))
+        jobs = [queue.reserve("t") for queue in queues]
+        cluster.kill(1)
+        for job in jobs:
+            job.delete(wait=False)
+        with ThreadPoolExecutor() as pool:
+            closed = pool.map(lambda queue: queue.close(), queues)
+            cluster.start(1)
+            list(closed)
+        with Client(url(cluster)) as queue:
+            assert queue.stats("t") is None

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from math import inf
 from random import Random
 from typing import Any
 
+import pytest
+
+from raftd.client import deletes
 from raftd.client.core import Core, Reservation, Subscription
-from raftd.client.errors import OutcomeUnknown, Unreachable
+from raftd.client.errors import LostReservation, OutcomeUnknown, Unreachable
 from raftd.client.retry import Retry
 from raftd.jobs import operations
 from raftd.jobs import replies as r
@@ -201,9 +205,7 @@ def test_credit_is_sent_for_several_jobs_together():
     for _ in range(2):
         held = subscription.ready.popleft()
         peer.core.finish(held, operations.Delete([held.key]), peer.now_s, 9.0, peer.results.append)
-        (delete,) = peer.sent()
-        peer.reply(delete.id, r.Missed([]))
-    (flow,) = peer.sent()
+    _, _, flow = peer.sent()
     assert flow.what == operations.Flow(subscribe.id, 4, 2, 1)
 
 
@@ -304,3 +306,47 @@ def test_silent_node_is_disconnected():
     assert peer.later(1.6)
     assert peer.later(1.0)
     assert not peer.later(2.0)
+
+
+def delete_without_waiting(peer, count):
+    peer.attach()
+    peer.ask(operations.Reserve(["t"], 100), done=lambda jobs: None)
+    peer.reply(peer.sent()[0].id, r.Jobs([job(id) for id in range(count)]))
+    for held in list(peer.core.reservations.values()):
+        peer.core.finish(held, operations.Delete([held.key]), 0, inf, peer.results.append)
+
+
+@pytest.fixture
+def batching(monkeypatch):
+    """A peer whose client batches deletes from the start."""
+    monkeypatch.setattr(deletes, "_SEPARATE_DELETES", 0)
+    return Peer()
+
+
+def test_first_deletes_are_sent_immediately():
+    peer = Peer()
+    delete_without_waiting(peer, 50)
+    assert len(peer.sent()) == 50
+
+
+def test_batched_deletes_have_separate_results(batching):
+    delete_without_waiting(batching, 7)
+    batching.reply(batching.sent()[0].id, r.Missed([]))
+    (batch,) = batching.sent()
+    assert batch.what == operations.Delete([(4, 4), (5, 5), (6, 6)])
+    batching.reply(batch.id, r.Missed([5]))
+    assert list(map(type, batching.results[1:])) == [r.Missed, LostReservation, r.Missed]
+
+
+def test_batched_deletes_precede_the_end_of_the_session(batching):
+    delete_without_waiting(batching, 500)
+    batching.core.close(0, batching.results.append)
+    *sent, end = batching.sent()
+    assert [len(request.what.jobs) for request in sent] == [1, 1, 1, 1, 400, 96]
+    assert end.what == operations.End()
+
+
+def test_batched_deletes_fail_when_the_driver_stops(batching):
+    delete_without_waiting(batching, 6)
+    batching.core.abandon()
+    assert list(map(type, batching.results)) == [Unreachable] * 2 + [OutcomeUnknown] * 4

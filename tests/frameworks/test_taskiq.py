@@ -53,10 +53,10 @@ def test_acknowledgement_waits_longer_than_the_timeout_of_the_client(tmp_path):
             cluster.kill(1)
             with pytest.MonkeyPatch.context() as patch:
                 patch.setattr(broker._client, "_timeout_s", 0.01)
-                ack = asyncio.create_task(message.ack())
+                await message.ack()
                 await asyncio.sleep(0.2)
             cluster.start(1)
-            await asyncio.wait_for(ack, 30)
+            await broker._client.flush()
             assert await broker._client.peek(id) is None
 
     with LocalCluster(tmp_path, 1, session_timeout_ms=60_000) as cluster:

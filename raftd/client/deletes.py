@@ -1,0 +1,49 @@
+"""Batching of deletes for which the program does not wait.
+
+A batch costs the nodes much less than separate operations. However, if a job crashes the process,
+the unsent deletes are lost, and the cluster records the failed attempt for the wrong job. A client
+therefore sends its first deletes separately: after a restart, it identifies the job correctly.
+"""
+
+from __future__ import annotations
+
+from raftd.client.session import Done
+from raftd.jobs import operations
+from raftd.jobs import replies as r
+from raftd.limits import MAX_CREDIT, MAX_JOBS_PER_OPERATION
+
+#: Number of deletes before batching begins. It covers all jobs that a crashed client prefetched.
+_SEPARATE_DELETES = MAX_CREDIT
+#: Number of operations in flight at which deletes start to wait for a batch.
+_BUSY_OPERATIONS = 4
+
+
+class DeleteBatch:
+    """Deletes that wait to be sent as one operation."""
+
+    def __init__(self) -> None:
+        self.callbacks: dict[operations.Held, Done] = {}
+        self._total = 0
+
+    def add(self, key: operations.Held, done: Done) -> None:
+        self.callbacks[key] = done
+        self._total += 1
+
+    def is_due(self, in_flight: int) -> bool:
+        """Return whether to send the batch, given the number of operations in flight."""
+        return (
+            in_flight < _BUSY_OPERATIONS
+            or self._total <= _SEPARATE_DELETES
+            or len(self.callbacks) >= MAX_JOBS_PER_OPERATION
+        )
+
+    def take(self) -> tuple[operations.Delete, Done]:
+        """Empty the batch. Return its operation, and a callback that splits the reply by job."""
+        callbacks, self.callbacks = self.callbacks, {}
+
+        def reply_received(reply: object) -> None:
+            missed = set(reply.jobs) if isinstance(reply, r.Missed) else None
+            for (id, _), done in callbacks.items():
+                done(r.Missed([id] if id in missed else []) if missed else reply)
+
+        return operations.Delete(list(callbacks)), reply_received
