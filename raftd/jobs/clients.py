@@ -48,6 +48,7 @@ def attach(
         queue.timers.remove((session.until_ms, Kind.DETACHED, session.number))
         session.until_ms = 0
     session.epoch += 1
+    session.name = command.name
     session.login, session.owner = login, owner or session.owner
     session.attached_to = (gateway.node, number)
     gateway.attached[number] = session

@@ -6,10 +6,14 @@ by a per-gateway number. A session is opened by its first command.
 
 from __future__ import annotations
 
+from typing import Annotated
+
 import msgspec
 
 from raftd.errors import UNDECODABLE
 from raftd.jobs import operations
+from raftd.jobs.levels import Since
+from raftd.jobs.levels import required_level as required_level
 from raftd.jobs.operations import NewJob as NewJob
 from raftd.jobs.policy import PolicyChange
 from raftd.jobs.rights import Change, Login
@@ -145,28 +149,35 @@ class Undeclare(_Command, frozen=True, tag=19):
 
 
 class Attach(_Command, frozen=True, tag=20):
-    """Attach the connection to the client session with this `token`. Since feature level 3.
+    """Attach the connection to the client session with this `token`.
 
     The token is 16 random bytes chosen by the client. The session is created if it does not exist.
-    Any previous connection is detached.
+    Any previous connection is detached. `name` describes the client to operators.
     """
 
+    since = 3
+
     token: bytes
+    name: Annotated[str, Since(7)] = ""
 
 
 class Detach(_Command, frozen=True, tag=21):
-    """Detach a closed connection. Since feature level 3.
+    """Detach a closed connection.
 
     Its client session is kept for the session timeout.
     """
 
+    since = 3
+
 
 class SessionRequest(_Command, frozen=True, tag=22):
-    """A request in the connection's client session. Since feature level 3.
+    """A request in the connection's client session.
 
     The client has received the replies to all requests before `answered`, except those in
     `waiting`.
     """
+
+    since = 3
 
     id: int
     answered: int
@@ -175,19 +186,23 @@ class SessionRequest(_Command, frozen=True, tag=22):
 
 
 class SetPolicies(_Command, frozen=True, tag=23):
-    """Apply policy changes atomically. Since feature level 4.
+    """Apply policy changes atomically.
 
     Each change must be for a different tube.
     """
+
+    since = 4
 
     changes: list[PolicyChange]
 
 
 class PutUnique(_Command, frozen=True, tag=24):
-    """Put a job, unless one with the same unique key exists. Since feature level 4.
+    """Put a job, unless one with the same unique key exists.
 
     For a duplicate, the reply contains the existing job's id. Otherwise, this acts like `PutMany`.
     """
+
+    since = 4
 
     tube: str
     job: NewJob
@@ -197,56 +212,73 @@ class PutUnique(_Command, frozen=True, tag=24):
 
 
 class Replay(_Command, frozen=True, tag=25):
-    """Perform one step of a replay. Since feature level 4."""
+    """Perform one step of a replay."""
+
+    since = 4
 
     what: operations.Replay
 
 
 class ChangeSchedule(_Command, frozen=True, tag=26):
-    """Change or run a schedule. Since feature level 4."""
+    """Change or run a schedule."""
+
+    since = 4
 
     what: operations.ScheduleOperation
 
 
 class AttachAs(_Command, frozen=True, tag=27):
-    """Attach an authenticated client to one of its user's sessions. Since feature level 5."""
+    """Attach an authenticated client to one of its user's sessions."""
+
+    since = 5
 
     token: bytes
     login: Login
+    name: Annotated[str, Since(7)] = ""
 
 
 class LogIn(_Command, frozen=True, tag=28):
-    """Authenticate the session. Since feature level 5."""
+    """Authenticate the session."""
+
+    since = 5
 
     login: Login
 
 
 class Operate(_Command, frozen=True, tag=29):
-    """Authorize and audit a cluster operation. Since feature level 5.
+    """Authorize and audit a cluster operation.
 
     The audit log stores the action `what` and its target `to`. The action itself is not a command:
     membership changes have their own entries.
     """
+
+    since = 5
 
     what: str
     to: str
 
 
 class ChangeAccess(_Command, frozen=True, tag=30):
-    """Apply user and permission changes atomically. Since feature level 5."""
+    """Apply user and permission changes atomically."""
+
+    since = 5
 
     changes: list[Change]
 
 
 class ReleaseSessions(_Command, frozen=True, tag=31):
-    """End all connection sessions on a node that is shutting down. Since feature level 7.
+    """End all connection sessions on a node that is shutting down.
 
     Their jobs are released without recording a failed attempt. `session` is ignored.
     """
 
+    since = 7
+
 
 class Perform(_Command, frozen=True, tag=32):
-    """Perform an operation that has no command of its own. Since feature level 7."""
+    """Perform an operation that has no command of its own."""
+
+    since = 7
 
     what: operations.ConnectionOperation
 
@@ -396,24 +428,6 @@ SCHEDULES_LEVEL = 7
 #: From this level on, a dead job keeps its unique key for a replay, and the audit log omits a
 #: replay that could not process any selected job.
 UNIQUE_LEVEL = 7
-
-#: Minimum feature level for deleting all jobs in a tube.
-CLEAR_LEVEL = 7
-
-
-def required_level(request: Command | operations.Operation) -> int:
-    """Return the feature level that listeners must require before they submit a request."""
-    match request:
-        case Perform(what=operation) | Replay(what=operation) | ChangeSchedule(what=operation):
-            return required_level(operation)
-        case operations.Clear():
-            return CLEAR_LEVEL
-        case operations.Put(unique=option) | operations.Delete(result=option):
-            return POLICIES_LEVEL if option else 0
-        case PutUnique() | SetPolicies() | operations.SetPolicies() | operations.Replay():
-            return POLICIES_LEVEL
-    return POLICIES_LEVEL if isinstance(request, operations.ScheduleOperation) else 0
-
 
 #: The data of an entry. An entry without data only advances log time.
 Payload = Batch | OpenGateway | CloseGateway | Settings | DiskSpace | Features | Directory | Tick

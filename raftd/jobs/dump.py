@@ -1,7 +1,7 @@
 """Write a snapshot.
 
-Each new kind of state gets its own piece type, which is written only when needed. Older versions
-can therefore load any snapshot that does not use the new state.
+Every node that supports the cluster's feature level can load it: newer fields are omitted, and
+newer piece types are written only if their state exists.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from raftd.jobs import pieces as p
+from raftd.jobs.levels import downgrade
 from raftd.jobs.model import AnySession, Job, Session, State, Tube, Wait
 from raftd.jobs.queue import Clients, Policies, Queue
 from raftd.jobs.timers import Kind
@@ -30,7 +31,7 @@ def dump(queue: Queue, piece_bytes: int = LIMITS.snapshot_piece_bytes) -> Iterat
 
     A piece holds at most `piece_bytes` bytes, unless it is a single item.
     """
-    return map(p.encode, _dump(queue, piece_bytes))
+    return (p.encode(downgrade(piece, queue.level)) for piece in _dump(queue, piece_bytes))
 
 
 def _dump(queue: Queue, piece_bytes: int) -> Iterator[p.Piece]:
@@ -147,7 +148,7 @@ def _dump_clients(clients: Clients, max_items: int, piece_bytes: int) -> Iterato
     yield p.Clients(clients.last_number, list(clients.detaching))
     for session in clients.sessions.values():
         fields = (session.epoch, session.attached_to, session.until_ms, session.last_id)
-        yield p.Client(session.number, session.token, *fields)
+        yield p.Client(session.number, session.token, *fields, session.name)
         for wait in session.waits.values():
             yield p.Wait(
                 wait.ask,

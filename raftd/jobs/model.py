@@ -367,6 +367,7 @@ class ClientSession(AnySession):
         "epoch",
         "last_id",
         "late_replies",
+        "name",
         "overdue",
         "owner",
         "token",
@@ -378,6 +379,7 @@ class ClientSession(AnySession):
     def __init__(self, number: int, token: bytes) -> None:
         super().__init__((NO_NODE, number))
         self.token = token
+        self.name = ""  # name of the client, if known
         self.owner = ""  # user that created it (`Access.identity`)
         self.epoch = 0  # incremented on every attach
         #: The attached connection: its node, and its number within the gateway.

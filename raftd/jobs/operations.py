@@ -7,10 +7,11 @@ connections (docs/protocol.md: Sessions). Times are durations in milliseconds of
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import Annotated, Literal
 
 import msgspec
 
+from raftd.jobs.levels import Since
 from raftd.jobs.policy import PolicyChange
 
 Action = Literal["move", "kick", "delete"]
@@ -54,7 +55,7 @@ class Put(_Operation, frozen=True, tag=1):
     If the idempotency `key` was used recently, no jobs are created and the original reply is
     returned, provided that `fingerprint`, a digest of the request, matches.
 
-    Since feature level 4, if a job with the same `unique` key exists, its id is returned instead.
+    If a job with the same `unique` key exists, its id is returned instead.
     `takes_default_pri` and `takes_default_ttr` select the tube policy's default priority and time
     to run, if any.
     """
@@ -63,7 +64,7 @@ class Put(_Operation, frozen=True, tag=1):
     jobs: list[NewJob]
     key: str = ""
     fingerprint: bytes = b""
-    unique: Unique | None = None
+    unique: Annotated[Unique | None, Since(4)] = None
     takes_default_pri: bool = False
     takes_default_ttr: bool = False
 
@@ -116,13 +117,10 @@ class Cancel(_Operation, frozen=True, tag=5):
 
 
 class Delete(_Operation, frozen=True, tag=6):
-    """Delete jobs.
-
-    `result` (since feature level 4) is stored if the tube's policy retains finished jobs.
-    """
+    """Delete jobs. `result` is stored if the tube's policy retains finished jobs."""
 
     jobs: list[Held]
-    result: bytes = b""
+    result: Annotated[bytes, Since(4)] = b""
 
 
 class Release(_Operation, frozen=True, tag=7):
@@ -184,10 +182,12 @@ class Undeclare(_Operation, frozen=True, tag=15):
 
 
 class SetPolicies(_Operation, frozen=True, tag=17):
-    """Apply policy changes atomically. Since feature level 4.
+    """Apply policy changes atomically.
 
     Each change must be for a different tube.
     """
+
+    since = 4
 
     changes: list[PolicyChange]
 
@@ -209,11 +209,13 @@ class Selection(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_u
 
 
 class Replay(_Operation, frozen=True, tag=18):
-    """Perform one step of a replay. Since feature level 4.
+    """Perform one step of a replay.
 
     The step processes the next selected jobs with ids greater than `after`. It moves them to the
     tube `to` (by default, their source tubes), kicks buried jobs, or deletes them.
     """
+
+    since = 4
 
     which: Selection
     action: Action
@@ -222,11 +224,13 @@ class Replay(_Operation, frozen=True, tag=18):
 
 
 class Clear(_Operation, frozen=True, tag=22):
-    """Perform one step of deleting a tube's jobs in a given state. Since feature level 7.
+    """Perform one step of deleting a tube's jobs in a given state.
 
     The step deletes the next jobs with ids greater than `after` and at most `up_to` (0: no limit).
     The reply is the same as for a replay.
     """
+
+    since = 7
 
     tube: str
     state: QueuedState
@@ -254,10 +258,12 @@ class Plan(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknow
 
 
 class SetSchedule(_Operation, frozen=True, tag=19):
-    """Create or replace a schedule, or remove it if `plan` is None. Since feature level 4.
+    """Create or replace a schedule, or remove it if `plan` is None.
 
     Fails unless the current version is `version` (0: must not exist; None: any).
     """
+
+    since = 4
 
     name: str
     plan: Plan | None
@@ -265,14 +271,18 @@ class SetSchedule(_Operation, frozen=True, tag=19):
 
 
 class PauseSchedule(_Operation, frozen=True, tag=20):
-    """Pause or resume a schedule. Since feature level 4."""
+    """Pause or resume a schedule."""
+
+    since = 4
 
     name: str
     is_paused: bool
 
 
 class RunSchedule(_Operation, frozen=True, tag=21):
-    """Put a schedule's job now. Since feature level 4."""
+    """Put a schedule's job now."""
+
+    since = 4
 
     name: str
 

@@ -5,7 +5,7 @@ Counts (jobs by state, users of a tube) and timers are not stored, but derived f
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import Annotated, Literal
 
 import msgspec
 
@@ -13,6 +13,7 @@ from raftd.jobs.access import Token
 from raftd.jobs.commands import Settings
 from raftd.jobs.finished import FinishedJob
 from raftd.jobs.keys import KeyUse
+from raftd.jobs.levels import Since
 from raftd.jobs.model import State
 from raftd.jobs.operations import Plan
 from raftd.jobs.policy import Death, Policy
@@ -153,6 +154,7 @@ class Client(Piece, frozen=True, tag=18):
     attached_to: tuple[int, int] | None
     until_ms: int
     last_id: int
+    name: Annotated[str, Since(7)] = ""
 
 
 class Wait(Piece, frozen=True, tag=19):

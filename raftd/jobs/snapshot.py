@@ -289,6 +289,7 @@ class Loader:
         self._session = session = ClientSession(piece.number, piece.token)
         session.epoch, session.attached_to = piece.epoch, piece.attached_to
         session.until_ms, session.last_id = piece.until_ms, piece.last_id
+        session.name = piece.name
         machine.clients.add(session)
         if session.attached_to is not None:
             node, number = session.attached_to

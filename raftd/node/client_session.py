@@ -34,12 +34,12 @@ class ClientSession(CommandQueue):
         #: Sizes of pending requests, by id.
         self._sizes: dict[int, int] = {}
 
-    def attach(self, token: bytes) -> None:
+    def attach(self, token: bytes, name: str) -> None:
         """Attach to the session with this token, authenticating with `login`."""
         self._queue(
-            Attach(self.number, token)
+            Attach(self.number, token, name)
             if self.login is None
-            else AttachAs(self.number, token, self.login)
+            else AttachAs(self.number, token, self.login, name)
         )
 
     def ask(

@@ -19,6 +19,7 @@ from raftd.histogram import COUNTS, LATENCIES, Histogram
 from raftd.jobs import operations
 from raftd.jobs.budget import ABANDON_SESSION_STEPS, PLAIN, Costs, StepBudget
 from raftd.jobs.commands import (
+    FEATURE_LEVEL,
     Batch,
     Command,
     Forward,
@@ -28,10 +29,10 @@ from raftd.jobs.commands import (
     PutMany,
     PutUnique,
     ReleaseSessions,
-    SessionRequest,
     decode_payload,
     encode_payload,
 )
+from raftd.jobs.levels import downgrade
 from raftd.jobs.machine import StateMachine
 from raftd.limits import Limits
 from raftd.node.client_session import ClientSession, OnReply
@@ -63,15 +64,17 @@ class Gateway:
         reply_budget: StepBudget,
         costs: Costs,
         limits: Limits,
+        get_level: Callable[[], int] = lambda: FEATURE_LEVEL,
     ) -> None:
         """`timeout_ms` is the initial time to wait for progress before resending batches.
 
         `reply_budget` limits the work for local replies in one loop iteration. `costs` are the
-        costs of commands in a log entry.
+        costs of commands in a log entry. `get_level` returns the cluster's feature level.
         """
         self.node = node
         self._costs = costs
         self._limits = limits
+        self._get_level = get_level
         self._batch_steps = costs.commands
         self.incarnation = incarnation
         #: Reads waiting for a read index. Each session has at most one.
@@ -166,7 +169,7 @@ class Gateway:
         A put with an idempotency key is not rejected for lack of disk space: it may be a retry of a
         put that already succeeded. Only the state machine can determine that.
         """
-        put = command.what if type(command) is SessionRequest else command
+        put = getattr(command, "what", command)
         if not isinstance(put, Put | PutMany | PutUnique | operations.Put):
             return False
         has_key = not isinstance(put, Put) and bool(put.key)
@@ -314,6 +317,8 @@ class Gateway:
                 self._with_commands.move_to_end(session)
         self._last_seq += 1
         self.batch_commands.observe(len(commands))
+        if (level := self._get_level()) < FEATURE_LEVEL:
+            commands = downgrade(commands, level)
         payload = encode_payload(Batch(self.node, self.incarnation, self._last_seq, commands))
         self._unapplied.append(_UnappliedBatch(self._last_seq, payload, now_ms))
 

@@ -63,6 +63,7 @@ class NodeState:
             self.budgets.answers,
             config.costs,
             config.limits,
+            lambda: self.machine.level,
         )
         self.gateway.space_is_scarce = self.machine.space_is_scarce
 

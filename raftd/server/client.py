@@ -20,6 +20,7 @@ from raftd.jobs import commands as c
 from raftd.jobs import operations
 from raftd.jobs import replies as r
 from raftd.jobs.budget import CALENDAR_STEPS, LONG_REPLY_STEPS
+from raftd.jobs.levels import downgrade, required_level
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.rights import Login
 from raftd.limits import (
@@ -112,14 +113,13 @@ class ClientProtocol(ClientConnection):
         self._hello_timeout: Any = None
         self._client: ClientSession | None = None
         self._name = ""  # the name that the client has sent, for log messages
-        self._applied_id = (
-            0  # requests up to this id are already applied; a retry only fetches the reply
-        )
+        self._level = 0  # the feature level that the client supports
+        #: Requests up to this id are already applied; a retry only fetches the reply.
+        self._applied_id = 0
         self._request_sizes: dict[int, int] = {}  # sizes of pending requests by id
         self._waiting_reserves: set[int] = set()  # ids of pending reserves with a timeout
-        self._descriptions: dict[
-            int, str
-        ] = {}  # descriptions of the newest requests for the log, in a cluster with users
+        #: Descriptions of the newest requests for the log, in a cluster with users.
+        self._descriptions: dict[int, str] = {}
         self._silence_timer: Any = None
         self._has_received_data = False
 
@@ -185,6 +185,7 @@ class ClientProtocol(ClientConnection):
         """Log the client in and reply to its hello. No request is read before the reply."""
         try:
             self._check_hello(hello)
+            self._level = getattr(hello, "level", 0)
             if isinstance(hello, w.SessionHello) and (hello.token or hello.password):
                 self.session.login = await self._log_in(hello)
             elif self.session.login is not None and self.node.has_users:
@@ -539,7 +540,7 @@ class ClientProtocol(ClientConnection):
                 raise Refused(Outcome.NOT_AUTHORIZED, _LOGIN_FAILED)
         self._client = self.node.open_client_session(self.abort, self._session_replied)
         self._client.login = login
-        self._client.attach(hello.session)
+        self._client.attach(hello.session, self._name or self.host or "")
         self.node.wake()
 
     def _attached(self, attached: r.Attached) -> None:
@@ -551,7 +552,12 @@ class ClientProtocol(ClientConnection):
         self.send(
             w.encode_hello(
                 w.AttachedHello(
-                    config.cluster, config.node, self.node.max_job_size, *session, *timeouts
+                    config.cluster,
+                    config.node,
+                    self.node.max_job_size,
+                    *session,
+                    *timeouts,
+                    config.level,
                 )
             )
         )
@@ -566,7 +572,7 @@ class ClientProtocol(ClientConnection):
             text = "id: must be greater than all previous ids, and at least 1"
         elif len(request.waiting) > MAX_WAITING_RESERVES:
             text = f"waiting: must contain at most {MAX_WAITING_RESERVES} ids"
-        elif level < c.FEATURE_LEVEL and level < c.required_level(operation):
+        elif level < c.FEATURE_LEVEL and level < required_level(operation):
             text = "not all nodes support this operation yet; upgrade all nodes"
         elif id <= self._applied_id:
             pass
@@ -722,7 +728,7 @@ class ClientProtocol(ClientConnection):
     ) -> None:
         if isinstance(reply, r.NotAuthorized):
             self.refused(type(request).__name__)
-        self._reply_to(request.id, size, reply, index)
+        self._reply_to(request.id, size, downgrade(reply, self._level), index)
 
     def _reply_to(self, id: int, size: int, reply: object, index: int) -> None:
         if isinstance(reply, r.NotAuthorized):
@@ -802,7 +808,7 @@ def _needed_level(message: _Message) -> int:
         case w.SessionHello(session=session) if session:
             return c.CLIENTS_LEVEL
         case w.OperationRequest(what=operation):
-            return c.required_level(operation)
+            return required_level(operation)
         case w.ChangeAccessRequest():
             return c.ACCESS_LEVEL
     return 0

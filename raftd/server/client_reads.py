@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 from heapq import merge, nsmallest
 from itertools import islice
 from typing import Any, NamedTuple
@@ -12,7 +12,7 @@ import msgspec
 from raftd.jobs import replay
 from raftd.jobs.access import User
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.model import NO_POLICY_RECORD, Job, State, Tube
+from raftd.jobs.model import Job, State, Tube
 from raftd.jobs.operations import Selection
 from raftd.jobs.queries import Query
 from raftd.jobs.replies import NotAuthorized
@@ -84,9 +84,7 @@ def _limit(limit: int, max_records: int) -> int:
 
 
 def _find_job(view: _View, read: w.JobRequest) -> w.JobFound:
-    job = view.machine.jobs.get(read.job)
-    is_visible = job is not None and view.permissions.can_read(job.tube.name)
-    return w.JobFound(_job(view, job) if job is not None and is_visible else None)
+    return _to_job_reply(view, view.machine.jobs.get(read.job))
 
 
 def _find_next(view: _View, read: w.NextRequest) -> w.JobFound:
@@ -95,13 +93,20 @@ def _find_next(view: _View, read: w.NextRequest) -> w.JobFound:
         return w.JobFound(None)
     queue = {"ready": tube.ready, "delayed": tube.delayed, "buried": tube.buried}.get(read.state)
     first = queue.min() if queue is not None else None
-    return w.JobFound(_job(view, view.machine.jobs[first[1]]) if first is not None else None)
+    return _to_job_reply(view, view.machine.jobs[first[1]] if first is not None else None)
 
 
-def _job(view: _View, job: Job) -> w.JobInfo:
-    machine, now_ms = view.machine, view.now_ms
-    record = machine.policies.policy_records.get(job.id, NO_POLICY_RECORD)
-    can_read_origin = record.origin != "" and view.permissions.can_read(record.origin)
+def _to_job_reply(view: _View, job: Job | None) -> w.JobFound:
+    if job is None or not view.permissions.can_read(job.tube.name):
+        return w.JobFound(None)
+    return w.JobFound(describe_job(view.machine, job, view.now_ms, view.permissions.readable))
+
+
+def describe_job(
+    machine: StateMachine, job: Job, now_ms: int, readable: Container[str]
+) -> w.JobInfo:
+    """Return the state of a job. Its source tube is hidden unless it is in `readable`."""
+    record = machine.policy_record(job)
     return w.JobInfo(
         job.id,
         job.tube.name,
@@ -121,7 +126,7 @@ def _job(view: _View, job: Job) -> w.JobInfo:
         machine.clients.errors.get(job.id, ""),
         job.body,
         record.death,
-        record.origin if can_read_origin else "",
+        record.origin if record.origin in readable else "",
         record.attempts,
         max(0, now_ms - record.died_ms) if record.death else 0,
         max(0, now_ms - job.buried_ms) if job.state is State.BURIED and job.buried_ms else None,

@@ -4,7 +4,7 @@ A session is a dict:
 
 | key | value |
 |---|---|
-| `number`, `token` | identity |
+| `number`, `token`, `name` | identity |
 | `epoch` | number of times a connection has attached |
 | `connection` | node and session number of the attached connection, or None |
 | `until` | expiry time while disconnected |
@@ -63,7 +63,7 @@ Session = dict[str, Any]
 Wait = dict[str, Any]
 
 
-def attach(model: Model, node: int, number: int, token: bytes) -> None:
+def attach(model: Model, node: int, number: int, token: bytes, name: str = "") -> None:
     """Attach a connection to a session."""
     previous = attached(model, node, number)
     if previous is not None:
@@ -90,6 +90,7 @@ def attach(model: Model, node: int, number: int, token: bytes) -> None:
     elif session["number"] in model.detaching:
         model.detaching.remove(session["number"])
         _suspend(model, session)
+    session["name"] = name
     session |= {"connection": (node, number), "until": None, "epoch": session["epoch"] + 1}
     _send(
         model, session, [ATTACHED, session["number"], session["epoch"], session["last"]], ["attach"]

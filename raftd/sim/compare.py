@@ -99,7 +99,7 @@ def describe_machine(machine: StateMachine) -> list[Description]:
     }
     clients = {
         session.number: {
-            "token, epoch": [session.token, session.epoch],
+            "token, epoch, name": [session.token, session.epoch, session.name],
             "at, until, last": [session.attached_to, session.until_ms or None, session.last_id],
             "answers": sorted(session.answers),
             "unconfirmed_reserves": {ask: list(jobs) for ask, jobs in session.late_replies.items()},
@@ -264,7 +264,7 @@ def describe_model(model: Model) -> list[Description]:
     }
     clients = {
         number: {
-            "token, epoch": [client["token"], client["epoch"]],
+            "token, epoch, name": [client["token"], client["epoch"], client["name"]],
             "at, until, last": [client["connection"], client["until"], client["last"]],
             "answers": sorted(client["answers"]),
             "unconfirmed_reserves": client["unconfirmed_reserves"],

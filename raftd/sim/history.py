@@ -153,7 +153,7 @@ def _check_requests(model: Model, calls: list[Call], problems: list[str]) -> Non
         if (token, id) in done:
             problems.append(f"duplicate: request {id} of session {token.hex()} was applied twice")
         done.add((token, id))
-        if requests.get((token, id)) != operation:
+        if _without_unused_fields(requests.get((token, id))) != _without_unused_fields(operation):
             problems.append(
                 f"phantom: request {id} of session {token.hex()} was applied as {operation}, "
                 f"not {requests.get((token, id))}"
@@ -437,3 +437,13 @@ def _match_commands(
                 f"phantom: entry {command.entry} contains {command.command}, "
                 "which no client requested"
             )
+
+
+def _without_unused_fields(value: Any) -> Any:
+    """Remove empty fields from the end of each struct. Gateways omit them for older nodes."""
+    if not isinstance(value, list):
+        return value
+    fields = [_without_unused_fields(field) for field in value]
+    while fields and not fields[-1]:
+        fields.pop()
+    return fields

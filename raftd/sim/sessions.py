@@ -395,7 +395,7 @@ class _Connection:
         for request in requests:
             if isinstance(request, w.SessionHello):
                 self._session = node.open_client_session(self._lost, self._on_reply)
-                self._session.attach(request.session)
+                self._session.attach(request.session, request.client)
             elif isinstance(request, w.OperationRequest) and self._session is not None:
                 self._session.ask(request.id, request.answered, request.waiting, request.what)
             elif isinstance(request, w.PingRequest):
@@ -414,6 +414,7 @@ class _Connection:
                     reply.last_id,
                     0,
                     0,
+                    self.process.node.config.level,
                 )
             )
         else:

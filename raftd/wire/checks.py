@@ -9,7 +9,7 @@ import re
 from collections.abc import Callable
 from functools import cache, partial
 from itertools import repeat
-from typing import Any, Literal, get_origin
+from typing import Any, Literal, get_origin, get_type_hints
 
 import msgspec
 
@@ -79,11 +79,11 @@ def find_problem(value: operations.Operation | _Part) -> str:
 def _find_checks(kind: type[msgspec.Struct]) -> list[tuple[str, _Check]]:
     """Return the checks for the fields of a struct. Raises KeyError if a field has none."""
     return [
-        (field.name, _SPECIAL_CHECKS.get((kind, field.name)) or _CHECKS[field.name])
-        for field in msgspec.structs.fields(kind)
+        (name, _SPECIAL_CHECKS.get((kind, name)) or _CHECKS[name])
+        for name, hint in get_type_hints(kind).items()
         # Skip booleans and literals (validated by the decoder) and the body (its size limit is
         # configurable).
-        if field.type is not bool and get_origin(field.type) is not Literal and field.name != "body"
+        if hint is not bool and get_origin(hint) is not Literal and name != "body"
     ]
 
 

@@ -24,6 +24,8 @@ from raftd.wire.tolerant import drop_unknown_fields
 
 _MAGIC = b"raftd-client"
 VERSION = 1
+#: The last feature level at which hellos did not state a level.
+_UNSTATED_LEVEL = 6
 _T = TypeVar("_T")
 
 
@@ -41,7 +43,7 @@ class SessionHello(msgspec.Struct, frozen=True, array_like=True):
 
     `session` is the session token, 16 random bytes. The session is resumed, or created if it does
     not exist. If the token is empty, the connection has no session. `client` is a descriptive name
-    for the client.
+    for the client, and `level` is the newest feature level that it supports.
 
     The credentials are an API `token`, or `user` and `password` (only with TLS). If they are empty,
     the client certificate identifies the user.
@@ -53,6 +55,7 @@ class SessionHello(msgspec.Struct, frozen=True, array_like=True):
     token: str = ""
     user: str = ""
     password: str = ""
+    level: int = _UNSTATED_LEVEL
 
 
 class AttachedHello(msgspec.Struct, frozen=True, array_like=True):
@@ -60,7 +63,8 @@ class AttachedHello(msgspec.Struct, frozen=True, array_like=True):
 
     `session` is the session number, which changes if the session ended and was recreated. `epoch`
     counts the session's connections. Requests up to `last_id` have been applied. The node closes a
-    connection that sends no data for `silence_ms`. Sizes are in bytes, times in milliseconds.
+    connection that sends no data for `silence_ms`. `level` is the newest feature level that the
+    node supports. Sizes are in bytes, times in milliseconds.
     """
 
     cluster: str
@@ -71,6 +75,7 @@ class AttachedHello(msgspec.Struct, frozen=True, array_like=True):
     last_id: int
     session_timeout_ms: int
     silence_ms: int
+    level: int = _UNSTATED_LEVEL
 
 
 class NodeHello(msgspec.Struct, frozen=True, array_like=True):

@@ -97,8 +97,9 @@ def test_messages_that_level_6_reads_strictly_have_no_new_fields():
         f"{module}.{name}"
         for module, lengths in STRICT.items()
         for name, length in lengths.items()
-        if len(structs[f"{module}.{name}"].__struct_fields__) > length
+        if any(
+            "Since(" not in str(field.type)
+            for field in msgspec.structs.fields(structs[f"{module}.{name}"])[length:]
+        )
     ]
-    assert not longer, (
-        "send new fields from feature level 7 on only, then edit strict_messages.json"
-    )
+    assert not longer, "annotate new fields with `Since` (raftd/jobs/levels.py)"

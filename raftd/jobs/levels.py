@@ -1,0 +1,92 @@
+"""Feature levels of structs and their fields (docs/operations.md: Upgrade).
+
+A struct declares the level that introduced it, and so does each field that was appended later:
+
+    class Example(Struct, array_like=True, forbid_unknown_fields=True):
+        since = 4
+
+        tube: str
+        ttl_ms: Annotated[int, Since(7)] = 0
+
+Listeners reject a request if its `required_level` exceeds the cluster's level. Log entries,
+snapshots and messages pass through `downgrade` if their reader may be an older version.
+"""
+
+from __future__ import annotations
+
+from functools import cache
+from typing import Any, NamedTuple, TypeVar, cast, get_args
+
+from msgspec import Struct, structs
+
+_T = TypeVar("_T")
+
+
+class Since(NamedTuple):
+    """The feature level that introduced a field. The field's default must disable the feature."""
+
+    level: int
+
+
+class _Field(NamedTuple):
+    name: str
+    default: object
+    since: int
+    #: Highest level of the field and of all structs that it can contain.
+    max_level: int
+
+
+def required_level(value: object) -> int:
+    """Return the lowest feature level that supports all structs and fields that `value` uses."""
+    if isinstance(value, list | tuple):
+        return max(map(required_level, value), default=0)
+    if not isinstance(value, Struct):
+        return 0
+    level: int = getattr(value, "since", 0)
+    for field in _find_fields(type(value)):
+        if field.max_level > level and (item := getattr(value, field.name)) != field.default:
+            level = max(level, field.since, required_level(item))
+    return level
+
+
+def downgrade(value: _T, level: int) -> _T:
+    """Return `value` without the fields that a reader at feature level `level` would reject.
+
+    Use the result only for encoding: shortened structs are replaced by lists.
+    """
+    if isinstance(value, list | tuple):
+        return cast(_T, [downgrade(item, level) for item in value])
+    if not isinstance(value, Struct) or _find_max_level(type(value)) <= level:
+        return value
+    config = value.__struct_config__
+    items = [] if config.tag is None else [config.tag]
+    for field in _find_fields(type(value)):
+        if field.since > level and config.forbid_unknown_fields:
+            break
+        item = getattr(value, field.name)
+        items.append(downgrade(item, level) if field.max_level > level else item)
+    return cast(_T, items)
+
+
+@cache
+def _find_fields(kind: type[Struct]) -> list[_Field]:
+    return [
+        _Field(
+            field.name,
+            field.default,
+            next((note.level for note in get_args(field.type) if isinstance(note, Since)), 0),
+            _find_max_level(field.type),
+        )
+        for field in structs.fields(kind)
+    ]
+
+
+@cache
+def _find_max_level(annotation: Any) -> int:
+    """Return the highest feature level that occurs anywhere in a type annotation."""
+    if isinstance(annotation, Since):
+        return annotation.level
+    if isinstance(annotation, type) and issubclass(annotation, Struct):
+        levels = [field.max_level for field in _find_fields(annotation)]
+        return max([getattr(annotation, "since", 0), *levels])
+    return max(map(_find_max_level, get_args(annotation)), default=0)
