@@ -429,6 +429,9 @@ SCHEDULES_LEVEL = 7
 #: replay that could not process any selected job.
 UNIQUE_LEVEL = 7
 
+#: Minimum feature level for the default delay after a failed attempt.
+BACKOFF_LEVEL = 7
+
 #: The data of an entry. An entry without data only advances log time.
 Payload = Batch | OpenGateway | CloseGateway | Settings | DiskSpace | Features | Directory | Tick
 

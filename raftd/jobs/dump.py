@@ -123,7 +123,7 @@ def _dump_policies(policies: Policies, max_items: int) -> Iterator[p.Piece]:
     )
     for batch in _batches(rows, max_items):
         yield p.Policies(*counts, batch)
-    if policies.last_version and not policies.tubes:
+    if any(counts) and not policies.tubes:
         yield p.Policies(*counts, [])
     records: Iterator[Any] = (
         (id, *msgspec.structs.astuple(record))

@@ -1,4 +1,4 @@
-"""Operations on jobs: put, delete, release, fail, bury, touch and kick.
+"""Operations on jobs: put, delete, release, fail, dead-letter, bury, touch and kick.
 
 Functions that change one job take its `id`, its reservation `token`, and then the operation's
 fields after `jobs`, in order.
@@ -13,6 +13,7 @@ from raftd.jobs import replies as r
 from raftd.jobs.keys import KeyUse
 from raftd.jobs.model import AnySession, Job, JobEventKind, Session, State
 from raftd.jobs.permissions import Refusal
+from raftd.jobs.policy import DEFAULT_BACKOFF
 from raftd.jobs.queue import Queue
 from raftd.jobs.rights import Right
 from raftd.jobs.timers import Kind
@@ -125,6 +126,7 @@ def delete(
             policy_records.job_finished(queue, job, result)
     elif permissions.has_right(queue, session, Right.MANAGE, tube):
         reservations.dequeue(queue, job)
+        job.state = State.READY  # the job listener counts a reserved job as completed
     else:
         has_expired = job.holder == session.key and permissions.has_right(
             queue, session, Right.WORK, tube
@@ -161,18 +163,33 @@ def fail(
     delay_ms: int,
     error: str,
     unless_backoff: bool,
+    default_backoff: bool,
 ) -> r.Released | Refusal:
     job = find_reserved_job(queue, session, id, token)
     if not isinstance(job, Job):
         return job
     reservations.end_reservation(queue, job)
     policy = job.tube.policy
-    if unless_backoff and policy is not None and policy.backoff_ms:
-        delay_ms = 0
+    if policy is not None and policy.backoff_ms:
+        delay_ms = 0 if unless_backoff else delay_ms
+    elif default_backoff and not delay_ms and queue.level >= c.BACKOFF_LEVEL:
+        delay_ms = DEFAULT_BACKOFF.delay_ms(id, policy_records.failed_attempts(queue, job))
     job.delay_ms = delay_ms
     _store_error(queue, id, error)
     policies.job_failed(queue, job, delay_ms, JobEventKind.FAILED, session.key)
     return r.Released()
+
+
+def dead_letter(
+    queue: Queue, session: AnySession, id: int, token: int, error: str
+) -> r.Buried | Refusal:
+    job = find_reserved_job(queue, session, id, token)
+    if not isinstance(job, Job):
+        return job
+    reservations.end_reservation(queue, job)
+    _store_error(queue, id, error)
+    policies.last_attempt_failed(queue, job, "rejected", JobEventKind.FAILED, session.key)
+    return r.Buried()
 
 
 def bury(

@@ -155,7 +155,7 @@ class JobEventKind(StrEnum):
     DELAY_EXPIRED = "delay-over"
     REQUEUED = "given-back"  # the worker's session ended
     FAILED = "failed"  # reported by the worker
-    DEAD = "dead"  # dead-lettered or buried by the tube's policy
+    DEAD = "dead"  # dead-lettered, or buried as a dead job
     EXPIRED = "expired"  # removed when its time to live expired
     MOVED = "moved"  # a dead letter or buried job was moved to another tube
     DROPPED = "dropped"  # removed from a full tube

@@ -135,12 +135,24 @@ class Fail(_Operation, frozen=True, tag=8):
     """Release jobs after a failed attempt, and store `error` with them.
 
     With `unless_backoff` (since feature level 4), the policy's backoff overrides `delay_ms`.
+    With `default_backoff` (ignored before feature level 7), `policy.DEFAULT_BACKOFF` applies if
+    neither `delay_ms` nor the policy specifies a delay.
     """
 
     jobs: list[Held]
     delay_ms: int = 0
     error: str = ""
     unless_backoff: bool = False
+    default_backoff: bool = False
+
+
+class DeadLetter(_Operation, frozen=True, tag=23):
+    """Record a failed attempt, and declare the jobs dead regardless of their remaining attempts."""
+
+    since = 7
+
+    jobs: list[Held]
+    error: str = ""
 
 
 class Bury(_Operation, frozen=True, tag=9):
@@ -298,7 +310,7 @@ class End(_Operation, frozen=True, tag=16):
 
 
 #: Operations on several jobs.
-JobsOperation = Delete | Release | Fail | Bury | Touch | KickJobs
+JobsOperation = Delete | Release | Fail | DeadLetter | Bury | Touch | KickJobs
 
 #: Operations on schedules.
 ScheduleOperation = SetSchedule | PauseSchedule | RunSchedule

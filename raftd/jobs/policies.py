@@ -16,7 +16,7 @@ from operator import gt
 from raftd.jobs import policy_records, queues, reservations
 from raftd.jobs import replies as r
 from raftd.jobs.model import Job, JobEventKind, SessionKey, State, Tube
-from raftd.jobs.policy import Death, Policy, PolicyChange, forms_cycle
+from raftd.jobs.policy import NO_POLICY, Death, Policy, PolicyChange, forms_cycle
 from raftd.jobs.queue import Queue
 from raftd.jobs.timers import Kind
 from raftd.limits import MAX_POLICIES
@@ -164,12 +164,19 @@ def job_failed(
     if policy is not None:
         attempts = policy_records.failed_attempts(queue, job)
         if policy.max_attempts and attempts >= policy.max_attempts:
-            _report_event(queue, job, event, session)
-            queue.steps += queue.costs.died
-            dead_letter_job(queue, job, "attempts")
+            last_attempt_failed(queue, job, "attempts", event, session)
             return
         job.delay_ms = delay_ms = delay_ms or policy.delay_ms(job.id, attempts)
     requeue(queue, job, delay_ms, event, session)
+
+
+def last_attempt_failed(
+    queue: Queue, job: Job, reason: Death, event: JobEventKind, session: SessionKey | None
+) -> None:
+    """Report a failed attempt, and dead-letter `job`."""
+    _report_event(queue, job, event, session)
+    queue.steps += queue.costs.died
+    dead_letter_job(queue, job, reason)
 
 
 def requeue(
@@ -232,11 +239,11 @@ def _expire(queue: Queue, job: Job) -> None:
 def dead_letter_job(queue: Queue, job: Job, reason: Death) -> None:
     """Move `job` to the dead letter tube, or bury it if there is no such tube or it is full."""
     tube = job.tube
-    assert tube.policy is not None
+    target = (tube.policy or NO_POLICY).dead_letter
     policy_records.job_died(queue, job, reason)
-    if not tube.policy.dead_letter or not _make_dead_letter_room(queue, tube, [job]):
+    if not target or not _make_dead_letter_room(queue, tube, [job]):
         queues.make_buried(queue, job, JobEventKind.DEAD, None)
         return
-    policy_records.move_job(queue, job, queue.tube(tube.policy.dead_letter))
+    policy_records.move_job(queue, job, queue.tube(target))
     queues.make_ready(queue, job, JobEventKind.DEAD, None)
     reservations.dispatch(queue, tube)  # the concurrency limit may permit another reservation

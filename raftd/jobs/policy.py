@@ -63,6 +63,12 @@ class Policy(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkn
         return delay + delay * jitter // THOUSANDTHS
 
 
+#: The rules of a tube without a policy.
+NO_POLICY = Policy()
+#: Retry delays that keep a worker from spinning on a failing job.
+DEFAULT_BACKOFF = Policy(backoff_ms=(100,), backoff_factor=2 * THOUSANDTHS, backoff_max_ms=10_000)
+
+
 class PolicyChange(
     msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True
 ):
@@ -76,9 +82,9 @@ class PolicyChange(
     version: int | None = None
 
 
-#: Why a policy dead-lettered or buried a job: it ran out of attempts, it expired, or its tube was
-#: full.
-Death = Literal["attempts", "expired", "overflow"]
+#: Why a job is dead: it ran out of attempts, it expired, its tube was full, or a worker rejected
+#: it.
+Death = Literal["attempts", "expired", "overflow", "rejected"]
 
 
 def forms_cycle(tube: str, find_policy: Callable[[str], Policy | None]) -> bool:

@@ -118,6 +118,7 @@ TRANSITIONS: dict[type, tuple[Transition, Check | None]] = {
     o.Delete: (_for_each_job(jobs.delete), require_user),
     o.Release: (_for_each_job(jobs.release), require_user),
     o.Fail: (_for_each_job(jobs.fail), require_user),
+    o.DeadLetter: (_for_each_job(jobs.dead_letter), require_user),
     o.Bury: (_for_each_job(jobs.bury), require_user),
     o.Touch: (_for_each_job(jobs.touch, reports_refusal=False), require_user),
     o.Kick: (jobs.kick, require(Right.MANAGE)),

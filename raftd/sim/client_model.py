@@ -34,7 +34,7 @@ PUT, RESERVE, SUBSCRIBE, FLOW, CANCEL, DELETE, RELEASE, FAIL, BURY, TOUCH = (
     9,
     10,
 )
-CLEAR = 22
+CLEAR, DEAD_LETTER = 22, 23
 KICK, KICK_JOBS, PAUSE, DECLARE, UNDECLARE, END, SET_POLICIES, REPLAY = (
     11,
     12,
@@ -56,11 +56,13 @@ _MAX_CREDIT = 1_000
 _MAX_TUBES = 256
 _MAX_BYTES = 1 << 20
 _MAX_ERROR = 1_024
-_ATTEMPTS_LEVEL = 7
+_ATTEMPTS_LEVEL = _BACKOFF_LEVEL = 7
+_DEFAULT_BACKOFF = {"backoff": [100], "factor": 2_000, "longest": 10_000}
 
 Model = Any  # avoids a circular import
 Session = dict[str, Any]
 Wait = dict[str, Any]
+Job = dict[str, Any]
 
 
 def attach(model: Model, node: int, number: int, token: bytes, name: str = "") -> None:
@@ -228,7 +230,7 @@ def _steps(model: Model, operation: list[Any]) -> int:
         return len(args[0]) * int(cost["kicked"])
     if tag == KICK:
         return int(cost["kicked"])
-    return len(args[0]) * int(cost["command"]) if tag in (DELETE, RELEASE, FAIL, BURY, TOUCH) else 0
+    return len(args[0]) * int(cost["command"]) if tag in _JOB_OPERATIONS else 0
 
 
 def _repeat_reply(model: Model, session: Session, id: int) -> None:
@@ -508,76 +510,55 @@ def _put(
     return model.run_line_command(17, session["key"], tube, jobs, key, fingerprint, False, unique)
 
 
-def _delete(
-    model: Model, session: Session, id: int, jobs: list[tuple[int, int]], result: bytes
-) -> list[Any]:
-    return [
-        MISSED,
-        [
-            job
-            for job, token in jobs
-            if model.run_line_command(7, session["key"], job, token, result) == [NOT_FOUND]
-        ],
-    ]
+def _for_each_job(change: Any) -> Any:
+    """Return an operation that calls `change` for each job, and lists the jobs not found."""
+
+    def apply(model: Model, session: Session, id: int, jobs: list[Any], *args: Any) -> list[Any]:
+        key = session["key"]
+        return [
+            MISSED,
+            [job for job, token in jobs if change(model, key, job, token, *args) == [NOT_FOUND]],
+        ]
+
+    return apply
 
 
-def _for_each_job(tag: int, *, with_delay: bool = False) -> Any:
-    """Return a function that runs the line command `tag` for each job."""
+def _if_reserved(change: Any) -> Any:
+    """Return a function that calls `change` with a job if its reservation is valid."""
 
-    def apply(
-        model: Model, session: Session, id: int, jobs: list[tuple[int, int]], *args: Any
-    ) -> list[Any]:
-        missed = []
-        for job, token in jobs:
-            if with_delay:
-                delay_ms, pri = args
-                reply = model.run_line_command(tag, session["key"], job, pri, delay_ms, token)
-            else:
-                reply = model.run_line_command(tag, session["key"], job, token)
-            if reply == [NOT_FOUND]:
-                missed.append(job)
-        return [MISSED, missed]
+    def apply(model: Model, key: tuple[int, int], id: int, token: int, *args: Any) -> Any:
+        job = model.find_reserved(key, id, token)
+        return [NOT_FOUND] if job is None else change(model, job, *args)
 
     return apply
 
 
 def _fail(
     model: Model,
-    session: Session,
-    id: int,
-    jobs: list[tuple[int, int]],
+    job: Job,
     delay_ms: int,
     error: str,
     unless_backoff: bool = False,
-) -> list[Any]:
-    missed = []
-    for number, token in jobs:
-        job = model.find_reserved(session["key"], number, token)
-        if job is None:
-            missed.append(number)
-            continue
-        has_backoff = job["tube"] in model.policies and model.policies[job["tube"]]["backoff"]
-        job["delay"] = 0 if unless_backoff and has_backoff else delay_ms
-        _keep_error(model, number, error)
-        policies.job_failed(model, job, job["delay"])
-    return [MISSED, missed]
+    default_backoff: bool = False,
+) -> None:
+    has_backoff = policies.find_rule(model, job, "backoff")
+    job["delay"] = 0 if unless_backoff and has_backoff else delay_ms
+    if default_backoff and not has_backoff and not delay_ms and model.level >= _BACKOFF_LEVEL:
+        job["delay"] = policies.delay(_DEFAULT_BACKOFF, job["id"], policies.attempts(job) + 1)
+    _keep_error(model, job["id"], error)
+    policies.job_failed(model, job, job["delay"])
 
 
-def _bury(
-    model: Model,
-    session: Session,
-    id: int,
-    jobs: list[tuple[int, int]],
-    pri: int | None,
-    error: str,
-) -> list[Any]:
-    missed = []
-    for number, token in jobs:
-        if model.run_line_command(9, session["key"], number, pri, token) == [NOT_FOUND]:
-            missed.append(number)
-        else:
-            _keep_error(model, number, error)
-    return [MISSED, missed]
+def _dead_letter(model: Model, job: Job, error: str) -> None:
+    job["state"] = "in no queue"
+    _keep_error(model, job["id"], error)
+    model.spend(model.cost["died"])
+    policies.dead_letter(model, job, "rejected")
+
+
+def _bury(model: Model, job: Job, pri: int | None, error: str) -> None:
+    model.run_line_command(9, job["holder"], job["id"], pri, job["token"])
+    _keep_error(model, job["id"], error)
 
 
 def _keep_error(model: Model, job: int, error: str) -> None:
@@ -598,17 +579,24 @@ def _make_schedule_operation(tag: int) -> Any:
     )
 
 
+#: Changes to one job. They take the model, the session key, the job id, the token and the options.
+_JOB_OPERATIONS: dict[int, Any] = {
+    DELETE: lambda model, *args: model.run_line_command(7, *args),
+    RELEASE: lambda model, key, id, token, delay_ms, pri: model.run_line_command(
+        8, key, id, pri, delay_ms, token
+    ),
+    FAIL: _if_reserved(_fail),
+    DEAD_LETTER: _if_reserved(_dead_letter),
+    BURY: _if_reserved(_bury),
+    TOUCH: lambda model, *args: model.run_line_command(10, *args),
+}
 _OPERATIONS: dict[int, Any] = {
     PUT: _put,
     RESERVE: _reserve,
     SUBSCRIBE: _subscribe,
     FLOW: _flow,
     CANCEL: _cancel,
-    DELETE: _delete,
-    RELEASE: _for_each_job(8, with_delay=True),
-    FAIL: _fail,
-    BURY: _bury,
-    TOUCH: _for_each_job(10),
+    **{tag: _for_each_job(change) for tag, change in _JOB_OPERATIONS.items()},
     KICK: lambda model, session, id, tube, count: model.kick(tube, count),
     KICK_JOBS: _kick_jobs,
     PAUSE: lambda model, session, id, tube, pause_ms: model.run_line_command(

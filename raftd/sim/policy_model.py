@@ -59,6 +59,11 @@ def policy_record(job: Job) -> list[Any]:
     return [job[name] for name in _NEW_POLICY_RECORD]
 
 
+def find_rule(model: Model, job: Job, field: str) -> Any:
+    """Return a field of the policy of the job's tube, or None if there is no policy."""
+    return model.policies.get(job["tube"], {}).get(field)
+
+
 # -- changes ------------------------------------------------------------------------------------
 
 
@@ -154,7 +159,7 @@ def make_room(model: Model, tube: str, jobs: int, size: int) -> bool:
     for job in to_remove:
         job["state"] = "in no queue"
         if policy["overflow"] == "dead_letter_oldest":
-            _dead_letter(model, job, "overflow")
+            dead_letter(model, job, "overflow")
         else:
             model.ended["dropped"] += 1
             model.remove(job)
@@ -279,7 +284,7 @@ def job_failed(model: Model, job: Job, delay_ms: int) -> None:
         model.enqueue(job, delay_ms)
     elif policy["max_attempts"] and attempts(job) >= policy["max_attempts"]:
         model.spend(model.cost["died"])
-        _dead_letter(model, job, "attempts")
+        dead_letter(model, job, "attempts")
     else:
         job["delay"] = delay_ms or delay(policy, job["id"], attempts(job))
         requeue(model, job, job["delay"])
@@ -307,20 +312,20 @@ def _expire(model: Model, job: Job) -> None:
     model.ended["expired"] += 1
     model.spend(model.cost["died"])
     if model.policies[job["tube"]]["on_expire"] == "dead_letter":
-        _dead_letter(model, job, "expired")
+        dead_letter(model, job, "expired")
     else:
         model.remove(job)
         model.dispatch(job["tube"])
 
 
-def _dead_letter(model: Model, job: Job, why: str) -> None:
+def dead_letter(model: Model, job: Job, why: str) -> None:
     tube = job["tube"]
     model.ended["died"] += 1
     job |= {"expires": 0, "expired": False}
     job |= {"dead_reason": why, "died": model.now_ms, "attempts": attempts(job), "origin": tube}
     if model.level < _UNIQUE_LEVEL:
         _free_unique_key(job)
-    target = model.policies[tube]["dead_letter"]
+    target = find_rule(model, job, "dead_letter")
     if not target or not _dead_letter_has_room(model, tube, [job]):
         model.bury(job)
         return

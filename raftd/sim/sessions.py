@@ -18,6 +18,7 @@ from raftd.client.core import Core, Reservation, Subscription
 from raftd.client.retry import Retry
 from raftd.jobs import operations
 from raftd.jobs import replies as r
+from raftd.jobs.levels import required_level
 from raftd.jobs.policy import Policy, PolicyChange
 from raftd.node.client_session import ClientSession
 from raftd.sim.checks import Checks
@@ -91,9 +92,10 @@ class SimSession:
     def process(self) -> Process | None:
         return self._connection.process if self._connection is not None else None
 
-    @property
-    def _supports_policies(self) -> bool:
-        return self.process is not None and self.process.node.supports_policies
+    def _is_supported(self, operation: operations.Operation) -> bool:
+        """Return whether a listener would accept the operation at the current feature level."""
+        level = self.process.node.machine.level if self.process is not None else 0
+        return required_level(operation) <= level
 
     @property
     def pending(self) -> list[Call]:
@@ -122,7 +124,7 @@ class SimSession:
                 ] * (1 + three % 3)
                 unique = (
                     operations.Unique(f"kind {two % 3}", three % 2 == 0, _DELAYS_MS[two % 4])
-                    if one % 5 == 0 and self._supports_policies
+                    if one % 5 == 0
                     else None
                 )
                 self._request(
@@ -155,7 +157,7 @@ class SimSession:
                 self._request(operations.Kick(tube, 1 + two % 4))
             case "pause":
                 self._request(operations.Pause(tube, (0, 500)[two % 2]))
-            case "policy" if self._supports_policies:
+            case "policy":
                 policy = POLICIES[two % len(POLICIES)]
                 version = (one % 9) * 2 if three % 3 == 0 else None
                 self._request(
@@ -171,7 +173,7 @@ class SimSession:
                         ]
                     )
                 )
-            case "replay" if self._supports_policies:
+            case "replay":
                 selection = operations.Selection(
                     (tube, "dead")[two % 2],
                     "failed" if two % 3 == 0 else "",
@@ -181,7 +183,7 @@ class SimSession:
                 self._request(
                     operations.Replay(selection, actions[three % 4], tube if one % 2 else "")
                 )
-            case "schedule" if self._supports_policies:
+            case "schedule":
                 self._request(_choose_schedule_operation(one, two, three, tube))
             case "break":
                 self.break_connection()
@@ -191,12 +193,15 @@ class SimSession:
         if self._subscription is not None and held in self._subscription.ready:
             self._subscription.ready.remove(held)
         choices: tuple[operations.Operation, ...] = (
-            operations.Delete([held.key], b"done" if self._supports_policies else b""),
+            operations.Delete([held.key], b"done"),
             operations.Delete([held.key]),
             operations.Release([held.key], _DELAYS_MS[three % 4]),
-            operations.Fail([held.key], _DELAYS_MS[three % 4], "it failed", three % 5 == 0),
-            operations.Bury([held.key]),
+            operations.Fail(
+                [held.key], _DELAYS_MS[three % 4], "it failed", three % 5 == 0, three % 3 == 0
+            ),
+            operations.Bury([held.key]) if three % 2 else operations.DeadLetter([held.key], "bad"),
         )
+        choices = tuple(filter(self._is_supported, choices))
         self.core.finish(
             held, choices[two % len(choices)], self._now_s, self._now_s + _TIMEOUT_S, _ignore_result
         )
@@ -222,7 +227,8 @@ class SimSession:
         )
 
     def _request(self, operation: operations.Operation) -> None:
-        self.core.ask(operation, self._now_s, self._now_s + _TIMEOUT_S, self._job_inserted)
+        if self._is_supported(operation):
+            self.core.ask(operation, self._now_s, self._now_s + _TIMEOUT_S, self._job_inserted)
 
     def _job_inserted(self, result: object) -> None:
         if isinstance(result, r.InsertedMany):

@@ -441,7 +441,7 @@ class JobInfo(msgspec.Struct, frozen=True, array_like=True):
     `left_ms` is the remaining delay or time to run. `failures` is the number of failed attempts,
     and `error` is the most recent error, or "".
 
-    For a dead job, `death` is the reason (`attempts`, `expired`, `overflow`; "" for other jobs),
+    For a dead job, `death` is the reason (`raftd.jobs.policy.Death`; "" for other jobs),
     `origin` the tube in which it died, `attempts` the number of failed attempts at that time, and
     `dead_ms` the time since then. `buried_ms` is the time since it was buried, or None if it is not
     buried or was buried before feature level 6.

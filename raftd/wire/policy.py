@@ -31,6 +31,7 @@ TubeName = Annotated[
     Meta(pattern=r"^[A-Za-z0-9+/;.$_()][A-Za-z0-9+/;.$_()\-]{0,199}$(?!\n)", description=TUBE_NAME),
 ]
 _Seconds = Annotated[float, Meta(ge=0.001, le=_U32)]
+_Delay = Annotated[float, Meta(ge=0, le=_U32)]
 
 
 class Backoff(Struct, forbid_unknown_fields=True):
@@ -60,7 +61,7 @@ class PolicyDocument(Struct, kw_only=True, forbid_unknown_fields=True, omit_defa
         | None
     ) = None
     backoff: (
-        Backoff | Annotated[list[_Seconds], Meta(min_length=1, max_length=_MAX_DELAYS)] | None
+        Backoff | Annotated[list[_Delay], Meta(min_length=1, max_length=_MAX_DELAYS)] | None
     ) = None
     dead_letter: (
         Annotated[
@@ -282,8 +283,8 @@ def find_policy_problem(policy: Policy) -> str:
 
 def _find_backoff_problem(policy: Policy) -> str:
     delays = policy.backoff_ms
-    if len(delays) > _MAX_DELAYS or not all(1 <= delay <= _MAX_MS for delay in delays):
-        return f"backoff: must have at most {_MAX_DELAYS} delays of 0.001 to {_U32:,} s"
+    if len(delays) > _MAX_DELAYS or not all(0 <= delay <= _MAX_MS for delay in delays):
+        return f"backoff: must have at most {_MAX_DELAYS} delays of 0 to {_U32:,} s"
     if not policy.backoff_factor:
         return "backoff.max_s: requires a factor" if policy.backoff_max_ms else ""
     if (

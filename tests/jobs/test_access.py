@@ -664,6 +664,7 @@ ASKS_ABOUT_A_JOB = (
     operations.Delete([(1, 7)]),
     operations.Release([(1, 7)]),
     operations.Fail([(1, 7)]),
+    operations.DeadLetter([(1, 7)]),
     operations.Bury([(1, 7)]),
     operations.KickJobs([1]),
 )

@@ -405,6 +405,7 @@ OPERATIONS: dict[type, tuple[Need, Callable[[NodeWithUsers], operations.Operatio
     operations.Delete: (WORK, _with_reserved_job(operations.Delete)),
     operations.Release: (WORK, _with_reserved_job(operations.Release)),
     operations.Fail: (WORK, _with_reserved_job(operations.Fail)),
+    operations.DeadLetter: (WORK, _with_reserved_job(operations.DeadLetter)),
     operations.Bury: (WORK, _with_reserved_job(operations.Bury)),
     operations.Touch: (WORK, _with_reserved_job(operations.Touch)),
     operations.KickJobs: (MANAGE, lambda node: operations.KickJobs([_put_delayed_job(node)])),

@@ -63,7 +63,7 @@ def test_a_policy_without_limits():
         Policy(ttl_ms=1 << 62),
         Policy(burst=0, rate=1),
         Policy(dead_letter="-"),
-        Policy(backoff_ms=(0,)),
+        Policy(backoff_ms=(-1,)),
         Policy(backoff_ms=(1,) * 101),
         Policy(backoff_ms=(1,), backoff_factor=2_000, backoff_max_ms=10),  # would not increase
         Policy(backoff_ms=(10,), backoff_factor=1_099, backoff_max_ms=10),

@@ -7,7 +7,14 @@ from typing import Any
 import msgspec
 
 from raftd.jobs import commands as c
-from raftd.jobs import occurrences, policies, policy_records, reservations, transitions
+from raftd.jobs import (
+    job_operations,
+    occurrences,
+    policies,
+    policy_records,
+    reservations,
+    transitions,
+)
 from raftd.jobs.finished import FinishedJobs
 from raftd.jobs.model import JobEventKind, Tube
 from raftd.jobs.operations import Replay
@@ -48,6 +55,22 @@ def _attempts_not_reset_by_a_kick(original: Any) -> Any:
 @mutant("backoff of the next attempt used", Policy, "delay_ms", seed=8)
 def _backoff_of_the_next_attempt_used(original: Any) -> Any:
     return lambda self, job, attempts: original(self, job, attempts + 1)
+
+
+@mutant("default backoff does not grow", job_operations, "DEFAULT_BACKOFF")
+def _default_backoff_does_not_grow(original: Any) -> Any:
+    return Policy(backoff_ms=original.backoff_ms)
+
+
+@mutant("rejected job retried", policies, "last_attempt_failed")
+def _rejected_job_retried(original: Any) -> Any:
+    def last_attempt_failed(machine: Any, job: Any, reason: str, *rest: Any) -> None:
+        if reason == "rejected":
+            policies.job_failed(machine, job, 0, *rest)
+        else:
+            original(machine, job, reason, *rest)
+
+    return last_attempt_failed
 
 
 @mutant("dead-lettered job counted in two tubes", policy_records, "_update_counts")
