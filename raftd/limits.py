@@ -149,6 +149,10 @@ MAX_DELIVERED_BYTES = 1 << 20
 #: a frame and in a batch.
 MAX_PUT_BYTES = 1 << 20
 
+#: Maximum size in bytes of the copies that one put creates in further tubes. The log stores each
+#: body once, but snapshots and deliveries contain every copy.
+MAX_COPIED_BYTES = 16 << 20
+
 #: Maximum length in characters of the error that is stored with a job.
 MAX_ERROR_LENGTH = 1_024
 

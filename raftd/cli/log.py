@@ -94,8 +94,8 @@ def _find_tubes(command: c.Command | operations.Operation) -> set[str]:
     if isinstance(command, _Wrapper):
         return _find_tubes(command.what)
     match command:
-        case operations.Reserve(tubes=tubes) | operations.Subscribe(tubes=tubes):
-            return set(tubes)
+        case operations.Put() | operations.Reserve() | operations.Subscribe():
+            return set(command.tubes)
         case operations.Replay(which=selection, to=to):
             return {selection.tube, selection.origin, to} - {""}
         case operations.SetSchedule(plan=plan) if plan is not None:

@@ -68,10 +68,12 @@ class Costs(msgspec.Struct, frozen=True):
                 steps = self.operation_cost(command)
         return self.command + steps
 
-    def operation_cost(self, operation: o.Operation | o.ConnectionOperation | c.Command) -> int:
+    def operation_cost(self, operation: o.Operation | c.Command) -> int:
         """Return the cost of an operation, excluding the enclosing command."""
         match operation:
-            case o.Put(jobs=items) | c.PutMany(jobs=items):
+            case o.Put(jobs=items, copy_to=copy_to):
+                return len(items) * (1 + len(copy_to)) * self.job + len(copy_to) * self.command
+            case c.PutMany(jobs=items):
                 return len(items) * self.job
             case o.SetPolicies(changes=changes) | c.SetPolicies(changes=changes):
                 return len(changes) * self.job

@@ -37,6 +37,7 @@ def clear_in_steps(queue: Queue) -> Iterator[None]:
         closing,
         policies.policy_records,
         policies.unique,
+        policies.ttls,
         policies.finished.jobs,
         queue.keys.used,
     ]

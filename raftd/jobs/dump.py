@@ -130,6 +130,7 @@ def _dump_policies(policies: Policies, max_items: int) -> Iterator[p.Piece]:
         for id, record in sorted(policies.policy_records.items())
     )
     yield from map(p.PolicyRecords, _batches(records, max_items))
+    yield from map(p.TimesToLive, _batches(sorted(policies.ttls.items()), max_items))
     # A result can be up to 4 KiB.
     yield from map(p.Finished, _batches(policies.finished.jobs.items(), max(1, max_items // 64)))
 

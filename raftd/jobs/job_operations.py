@@ -11,7 +11,7 @@ from raftd.jobs import operations as o
 from raftd.jobs import permissions, policies, policy_records, queues, reservations
 from raftd.jobs import replies as r
 from raftd.jobs.keys import KeyUse
-from raftd.jobs.model import AnySession, Job, JobEventKind, Session, State
+from raftd.jobs.model import AnySession, Job, JobEventKind, Session, State, Tube
 from raftd.jobs.permissions import Refusal
 from raftd.jobs.policy import DEFAULT_BACKOFF
 from raftd.jobs.queue import Queue
@@ -43,39 +43,48 @@ def put_jobs(queue: Queue, session: AnySession, put: o.Put | c.PutMany) -> r.Ope
         reply = queue.keys.reply(key, put.fingerprint, now_ms)
         if reply is not None:
             return reply
-    if isinstance(put, c.PutMany) and put.only_topic and put.tube not in queue.topics:
+    if isinstance(put, c.PutMany):
+        if put.only_topic and put.tube not in queue.topics:
+            return r.NotFound()
+        put = o.Put(put.tube, put.jobs, put.key, put.fingerprint)
+    names = put.tubes
+    if put.only_existing and not (names := tuple(name for name in names if name in queue.tubes)):
         return r.NotFound()
     sizes = [len(job.body) for job in put.jobs]
     if max(sizes, default=0) > queue.settings.max_job_size:
         return r.JobTooBig()
     if queue.space_is_scarce:
         return r.OutOfMemory()
-    count, size_bytes = len(put.jobs), sum(sizes)
+    count, size_bytes = len(put.jobs) * len(names), sum(sizes)
     queue.charge_to_batch(count * queue.costs.job)
-    if not permissions.charge_quota(queue, session, count, size_bytes):
+    if not permissions.charge_quota(queue, session, count, size_bytes * len(names)):
         return r.OverQuota()
     first_id = queue.last_id + 1
-    unique = put.unique if isinstance(put, o.Put) else None
-    if unique is not None:
-        existing = policy_records.find_unique_job(queue, put.tube, unique.key)
+    if put.unique is not None:
+        existing = policy_records.find_unique_job(queue, put.tube, put.unique.key)
         if existing is not None:
             if key:
                 queue.keys.remember(key, KeyUse(now_ms, put.fingerprint, existing.id, 1))
             return r.InsertedMany(existing.id, 1, True)
-    tube = queue.tube(put.tube)
-    if not policies.make_room(queue, tube, count, size_bytes):
+    if queue.policies.tubes and not policies.make_room_in_all(
+        queue, names, len(put.jobs), size_bytes
+    ):
         return r.TubeFull()
-    if unique is not None:
-        queues.insert(queue, tube, put.jobs[0], session.key, unique)
-    elif tube.waiters or tube.policy is not None or any(job.delay_ms > 0 for job in put.jobs):
-        for job in put.jobs:
-            queues.insert(queue, tube, job, session.key)
-    else:
-        queues.insert_ready(queue, tube, put.jobs, session.key)
-    queue.drop_if_unused(tube)  # if `put.jobs` is empty
+    for name in names:
+        _insert_jobs(queue, session, queue.tube(name), put)
     if key:
         queue.keys.remember(key, KeyUse(now_ms, put.fingerprint, first_id, count))
     return r.InsertedMany(first_id, count, False)
+
+
+def _insert_jobs(queue: Queue, session: AnySession, tube: Tube, put: o.Put) -> None:
+    has_rules = tube.policy is not None or put.unique is not None or put.ttl_ms
+    if has_rules or tube.waiters or any(job.delay_ms > 0 for job in put.jobs):
+        for job in put.jobs:
+            queues.insert(queue, tube, job, session.key, put.unique, put.ttl_ms)
+    else:
+        queues.insert_ready(queue, tube, put.jobs, session.key)
+    queue.drop_if_unused(tube)  # if `put.jobs` is empty
 
 
 def put_back(queue: Queue, session: AnySession, put: c.PutBack) -> r.Reply:

@@ -58,6 +58,10 @@ class Put(_Operation, frozen=True, tag=1):
     If a job with the same `unique` key exists, its id is returned instead.
     `takes_default_pri` and `takes_default_ttr` select the tube policy's default priority and time
     to run, if any.
+
+    The jobs expire after `ttl_ms`, or earlier if the tube's policy requires it. Each tube in
+    `copy_to` receives its own copy of the jobs. With `only_existing`, tubes that do not exist are
+    skipped.
     """
 
     tube: str
@@ -67,6 +71,14 @@ class Put(_Operation, frozen=True, tag=1):
     unique: Annotated[Unique | None, Since(4)] = None
     takes_default_pri: bool = False
     takes_default_ttr: bool = False
+    ttl_ms: Annotated[int, Since(7)] = 0
+    copy_to: Annotated[tuple[str, ...], Since(7)] = ()
+    only_existing: Annotated[bool, Since(7)] = False
+
+    @property
+    def tubes(self) -> tuple[str, ...]:
+        """All tubes, in the order in which their jobs are numbered."""
+        return (self.tube, *self.copy_to)
 
 
 class Reserve(_Operation, frozen=True, tag=2):
@@ -319,17 +331,7 @@ ScheduleOperation = SetSchedule | PauseSchedule | RunSchedule
 TubeOperation = Kick | Pause | Declare | Undeclare | SetPolicies | Replay | Clear
 
 #: Operations for which a connection can use `commands.Perform`.
-ConnectionOperation = JobsOperation | TubeOperation | ScheduleOperation
+ConnectionOperation = Put | JobsOperation | TubeOperation | ScheduleOperation
 
 #: Client protocol operations.
-Operation = (
-    Put
-    | Reserve
-    | Subscribe
-    | Flow
-    | Cancel
-    | JobsOperation
-    | TubeOperation
-    | End
-    | ScheduleOperation
-)
+Operation = ConnectionOperation | Reserve | Subscribe | Flow | Cancel | End

@@ -26,7 +26,7 @@ class Piece(
 ):
     """Base class of pieces.
 
-    Tags up to 35 are used; the next is 36. `dump` yields a piece after the pieces it refers to, and
+    Tags up to 36 are used; the next is 37. `dump` yields a piece after the pieces it refers to, and
     `End` last.
     """
 
@@ -238,6 +238,12 @@ class PolicyRecords(Piece, frozen=True, tag=25):
     rows: list[PolicyRecordRow]
 
 
+class TimesToLive(Piece, frozen=True, tag=36):
+    """Jobs with their own time to live: (job, ttl_ms). Since feature level 7."""
+
+    rows: list[tuple[int, int]]
+
+
 class Finished(Piece, frozen=True, tag=26):
     """Finished jobs, in order of completion. Since feature level 4."""
 
@@ -351,6 +357,7 @@ AnyPiece = (
     | Unmatched
     | Policies
     | PolicyRecords
+    | TimesToLive
     | Finished
     | Schedules
     | User

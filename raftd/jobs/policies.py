@@ -8,7 +8,7 @@ Functions that move, requeue or dead-letter a job expect the caller to have dequ
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from functools import partial
 from itertools import takewhile
 from operator import gt
@@ -80,42 +80,65 @@ def make_room(queue: Queue, tube: Tube, jobs: int, size_bytes: int) -> bool:
     new job, and more while the entry's step budget lasts. If that does not make enough room, no job
     is removed.
     """
-    policy = tube.policy
-    if policy is None:
-        return True
+    evicted = _select_evicted(queue, tube, jobs, size_bytes)
+    return evicted is not None and _evict(queue, tube, evicted)
+
+
+def make_room_in_all(queue: Queue, names: Sequence[str], jobs: int, size_bytes: int) -> bool:
+    """Make room in each of the tubes. No job is dropped from them unless all have room."""
+    tubes = [tube for name in names if (tube := queue.policies.tubes.get(name))]
+    # Dead letters are moved first, because they can fill another of the tubes.
+    if not all(make_room(queue, tube, jobs, size_bytes) for tube in tubes if _moves_overflow(tube)):
+        return False
+    selected = []
+    for tube in tubes:
+        evicted = _select_evicted(queue, tube, jobs, size_bytes)
+        if evicted is None or (evicted and _moves_overflow(tube)):
+            return False
+        selected.append((tube, evicted))
+    return all(_evict(queue, tube, evicted) for tube, evicted in selected)
+
+
+def _moves_overflow(tube: Tube) -> bool:
+    return tube.policy is not None and tube.policy.overflow == "dead_letter_oldest"
+
+
+def _select_evicted(queue: Queue, tube: Tube, jobs: int, size_bytes: int) -> list[Job] | None:
+    """Return the jobs to evict so that the new jobs fit, or None if they cannot fit."""
+    policy = tube.policy or NO_POLICY
     excess_jobs = tube.jobs + jobs - policy.max_jobs if policy.max_jobs else 0
     excess_bytes = tube.bytes + size_bytes - policy.max_bytes if policy.max_bytes else 0
     if excess_jobs <= 0 and excess_bytes <= 0:
-        return True
-    if policy.overflow == "reject":
-        return False
-    if excess_jobs > len(tube.ready):
-        return False  # avoid a scan of the queue for each rejected put
-    to_remove: list[Job] = []
+        return []
+    if policy.overflow == "reject" or excess_jobs > len(tube.ready):
+        return None
+    evicted: list[Job] = []
     cost = queue.costs.died
     max_jobs = jobs + max(0, queue.limit - queue.steps) // cost
     for job in _least_urgent_jobs(queue, tube):
-        if (excess_jobs <= 0 and excess_bytes <= 0) or len(to_remove) == max_jobs:
+        if (excess_jobs <= 0 and excess_bytes <= 0) or len(evicted) == max_jobs:
             break
-        to_remove.append(job)
+        evicted.append(job)
         excess_jobs -= 1
         excess_bytes -= len(job.body)
+    queue.steps += max(0, len(evicted) - jobs) * cost
     if excess_jobs > 0 or excess_bytes > 0:
-        queue.steps += max(0, len(to_remove) - jobs) * cost
+        return None
+    queue.charge_to_batch(min(len(evicted), jobs) * cost)
+    return evicted
+
+
+def _evict(queue: Queue, tube: Tube, jobs: list[Job]) -> bool:
+    """Drop or dead-letter ready jobs. Return False if the dead letter tube is full."""
+    if jobs and _moves_overflow(tube) and not _make_dead_letter_room(queue, tube, jobs):
         return False
-    queue.charge_to_batch(min(len(to_remove), jobs) * cost)
-    queue.steps += max(0, len(to_remove) - jobs) * cost
-    to_dead_letter = policy.overflow == "dead_letter_oldest"
-    if to_dead_letter and not _make_dead_letter_room(queue, tube, to_remove):
-        return False
-    for job in to_remove:
+    for job in jobs:
         reservations.dequeue(queue, job)
-        if to_dead_letter:
+        if _moves_overflow(tube):
             dead_letter_job(queue, job, "overflow")
         else:
             queue.policies.dropped += 1
-            queues.remove(queue, job)
-            _report_event(queue, job, JobEventKind.DROPPED, None)
+            discard(queue, job, JobEventKind.DROPPED)
     return True
 
 
@@ -187,12 +210,17 @@ def requeue(
     session: SessionKey | None,
 ) -> None:
     """Return `job` to its tube, or expire it if its time to live elapsed while it was reserved."""
-    policy = job.tube.policy
-    if policy is not None and policy.ttl_ms and queue.policy_record(job).is_over:
+    if queue.policy_record(job).is_over and policy_records.find_ttl_ms(queue, job):
         _report_event(queue, job, event, session)
         _expire(queue, job)
     else:
         queues.enqueue(queue, job, delay_ms, event, session)
+
+
+def discard(queue: Queue, job: Job, event: JobEventKind) -> None:
+    """Remove a dequeued job that no client has deleted."""
+    queues.remove(queue, job)
+    _report_event(queue, job, event, None)
 
 
 def _report_event(queue: Queue, job: Job, event: JobEventKind, session: SessionKey | None) -> None:
@@ -209,9 +237,9 @@ def ttl_expired(queue: Queue, job: Job) -> None:
 
     A reserved job expires only when it is requeued. A buried job stays buried.
     """
-    record, policy = queue.policies.policy_records[job.id], job.tube.policy
+    record = queue.policies.policy_records[job.id]
     queue.timers.remove((record.expires_ms, Kind.EXPIRE, job.id))
-    if policy is None or not policy.ttl_ms:  # the limit was removed after the job was put
+    if not policy_records.find_ttl_ms(queue, job):  # the limit was removed after the job was put
         record.expires_ms = 0
         return
     record.is_over = True
@@ -222,15 +250,14 @@ def ttl_expired(queue: Queue, job: Job) -> None:
 
 def _expire(queue: Queue, job: Job) -> None:
     tube = job.tube
-    assert tube.policy is not None
     queue.policies.expired += 1
     queue.steps += queue.costs.died
-    if tube.policy.on_expire == "dead_letter":
+    if (tube.policy or NO_POLICY).on_expire == "dead_letter":
         dead_letter_job(queue, job, "expired")
         return
-    queues.remove(queue, job)
-    _report_event(queue, job, JobEventKind.EXPIRED, None)
-    reservations.dispatch(queue, tube)  # the concurrency limit may permit another reservation
+    discard(queue, job, JobEventKind.EXPIRED)
+    reservations.reservation_ended(queue, tube)
+    queue.drop_if_unused(tube)
 
 
 # -- dead letters -------------------------------------------------------------------------------

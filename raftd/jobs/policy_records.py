@@ -6,7 +6,7 @@ from raftd.jobs.commands import UNIQUE_LEVEL
 from raftd.jobs.finished import FinishedJob
 from raftd.jobs.model import Job, PolicyRecord, Tube
 from raftd.jobs.operations import Unique
-from raftd.jobs.policy import Death
+from raftd.jobs.policy import NO_POLICY, Death
 from raftd.jobs.queue import Queue
 from raftd.jobs.timers import Kind
 
@@ -71,12 +71,17 @@ def is_key_taken(queue: Queue, job: Job, tube: str) -> bool:
 # -- time to live -------------------------------------------------------------------------------
 
 
+def find_ttl_ms(queue: Queue, job: Job) -> int:
+    """Return the shorter of the job's and its tube's time to live, or 0 if neither is set."""
+    own_ms, tube_ms = queue.policies.ttls.get(job.id, 0), (job.tube.policy or NO_POLICY).ttl_ms
+    return min(own_ms, tube_ms) or own_ms or tube_ms
+
+
 def start_ttl(queue: Queue, job: Job) -> None:
     """Start the time to live of a job that was put, moved or kicked."""
-    policy = job.tube.policy
-    if policy is not None and policy.ttl_ms:
+    if ttl_ms := find_ttl_ms(queue, job):
         record = _get_or_create(queue, job)
-        record.expires_ms = queue.now_ms + policy.ttl_ms
+        record.expires_ms = queue.now_ms + ttl_ms
         queue.timers.add((record.expires_ms, Kind.EXPIRE, job.id))
 
 
@@ -98,9 +103,10 @@ def job_reserved(queue: Queue, job: Job) -> None:
 
 
 def job_kicked(queue: Queue, job: Job) -> None:
-    """Reset the attempts and the time to live of a kicked job that is dead or has a policy."""
+    """Reset the attempts and the time to live of a kicked job that is dead or has limits."""
     record = queue.policies.policy_records.get(job.id)
-    if job.tube.policy is None and (record is None or not record.death):
+    has_limits = job.tube.policy is not None or job.id in queue.policies.ttls
+    if not has_limits and (record is None or not record.death):
         return
     cancel_expiry(queue, job)
     if job.attempts or record is not None:
@@ -125,6 +131,7 @@ def job_removed(queue: Queue, job: Job) -> None:
     """Discard the policy record of a job that no longer exists."""
     cancel_expiry(queue, job)
     free_unique_key(queue, job)
+    queue.policies.ttls.pop(job.id, None)
     record = queue.policies.policy_records.pop(job.id)
     add_to_dead_count(queue, job.tube, -(record.death != ""))
 
@@ -132,6 +139,7 @@ def job_removed(queue: Queue, job: Job) -> None:
 def job_died(queue: Queue, job: Job, reason: Death) -> None:
     """Record that `job` is dead."""
     queue.policies.died += 1
+    queue.policies.ttls.pop(job.id, None)  # it must not expire again as a dead letter
     cancel_expiry(queue, job)
     record = _get_or_create(queue, job)
     free_unique_key(queue, job, keep_key=True)

@@ -91,6 +91,7 @@ def insert(
     put: c.Put | NewJob,
     session: SessionKey | None,
     unique: Unique | None = None,
+    ttl_ms: int = 0,
 ) -> int:
     """Create a job and put it into its queue. Return its id."""
     id = queue.last_id = queue.last_id + 1
@@ -101,7 +102,9 @@ def insert(
     tube.total_jobs += 1
     tube.jobs += 1
     tube.bytes += len(put.body)
-    if tube.policy is not None:
+    if ttl_ms:
+        queue.policies.ttls[id] = ttl_ms
+    if ttl_ms or tube.policy is not None:
         policy_records.start_ttl(queue, job)
     if unique is not None:
         policy_records.set_unique_key(queue, job, unique)

@@ -115,6 +115,8 @@ class Loader:
             case p.PolicyRecords():
                 for record in piece.rows:
                     self._load_policy_record(machine.jobs[record[0]], PolicyRecord(*record[1:]))
+            case p.TimesToLive():
+                policies.ttls.update(piece.rows)
             case p.Finished():
                 for id, finished in piece.rows:
                     policies.finished.add(id, finished)

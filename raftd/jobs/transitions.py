@@ -33,7 +33,6 @@ from raftd.jobs.permissions import (
 from raftd.jobs.queue import Queue
 from raftd.jobs.rights import Right
 
-AnyOperation = o.Operation | o.ConnectionOperation
 #: Applies a command or operation. The reply is None if the session waits for a job.
 Transition = Callable[[Queue, Any, Any], r.Reply | None]
 
@@ -88,12 +87,12 @@ def _for_each_job(change: Callable[..., r.Reply], *, reports_refusal: bool = Tru
 
 def _get_operation(
     session: Session, command: c.Perform | c.Replay | c.ChangeSchedule
-) -> AnyOperation:
+) -> o.Operation:
     return command.what
 
 
 #: Translations from connection commands to operations.
-TRANSLATIONS: dict[type, Callable[[Session, Any], AnyOperation]] = {
+TRANSLATIONS: dict[type, Callable[[Session, Any], o.Operation]] = {
     c.Kick: lambda session, kick: o.Kick(session.used.name, kick.count),
     c.PauseTube: lambda session, pause: o.Pause(pause.tube, pause.pause_ms),
     c.Declare: lambda session, declare: o.Declare(declare.tube),
@@ -156,7 +155,7 @@ TRANSITIONS: dict[type, tuple[Transition, Check | None]] = {
 }
 
 
-def charge_operation(queue: Queue, operation: AnyOperation) -> None:
+def charge_operation(queue: Queue, operation: o.Operation) -> None:
     """Charge an operation the same cost that the gateway budgeted.
 
     Operations with a worst-case estimate are skipped; their handlers charge the actual cost.
@@ -177,7 +176,7 @@ def check_permission(queue: Queue, session: AnySession, command: object) -> Refu
 
 def apply_command(queue: Queue, session: Session, command: c.Command) -> r.Reply | None:
     """Apply a connection command. The reply is None if the session waits for a job."""
-    operation: c.Command | AnyOperation = command
+    operation: c.Command | o.Operation = command
     row = TRANSITIONS.get(type(command))
     if row is None:
         operation = TRANSLATIONS[type(command)](session, command)

@@ -817,7 +817,7 @@ class Checks:
         )
         puts = sum(isinstance(command, Put | PutUnique) for command in payload.commands)
         puts += sum(
-            len(command.jobs)
+            len(command.jobs) * (1 + len(getattr(command, "copy_to", ())))
             for command in [*payload.commands, *requested]
             if isinstance(command, PutMany | operations.Put)
         )

@@ -216,7 +216,8 @@ def _steps(model: Model, operation: list[Any]) -> int:
     tag, *args = operation
     cost = model.cost
     if tag == PUT:
-        return len(args[1]) * int(cost["job"])
+        copies = len(args[8]) if len(args) > 8 else 0
+        return int(len(args[1]) * (1 + copies) * cost["job"] + copies * cost["command"])
     if tag == RESERVE:
         tubes, count, _ = args
         return int(
@@ -505,9 +506,12 @@ def _put(
     key: str,
     fingerprint: bytes,
     unique: Any,
-    *_: Any,
+    *options: Any,
 ) -> Any:
-    return model.run_line_command(17, session["key"], tube, jobs, key, fingerprint, False, unique)
+    # The listener has already applied the first two options, which select defaults.
+    return model.run_line_command(
+        17, session["key"], tube, jobs, key, fingerprint, False, unique, *options[2:]
+    )
 
 
 def _for_each_job(change: Any) -> Any:

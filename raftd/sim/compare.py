@@ -148,6 +148,7 @@ def describe_machine(machine: StateMachine) -> list[Description]:
             else [session.key, "default", [], list(session.reserved)]
             for session in machine.closing
         ],
+        "times to live": machine.policies.ttls,
         "errors": machine.clients.errors,
         "prefetched": machine.clients.prefetched,
         "detaching": list(machine.clients.detaching),
@@ -240,6 +241,7 @@ def describe_model(model: Model) -> list[Description]:
             ]
             for session in model.closing
         ],
+        "times to live": {id: job["ttl"] for id, job in model.jobs.items() if job["ttl"]},
         "errors": model.errors,
         "prefetched": model.prefetched & {job["token"] for job in model.in_state("reserved")},
         "detaching": model.detaching,

@@ -10,6 +10,7 @@ The model also counts steps, because all nodes must exhaust an entry's budget at
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 import msgspec
@@ -713,12 +714,13 @@ class Model:
         ttr_ms: int,
         body: bytes,
         unique: list[Any] | None = None,
+        ttl_ms: int = 0,
     ) -> int:
         self.last_id += 1
         self.total += 1
         job = self._new_job(self.last_id, tube, pri, ttr_ms, body)
         self.puts[tube] = self.puts.get(tube, 0) + 1
-        job["delay"] = delay_ms
+        job |= {"delay": delay_ms, "ttl": ttl_ms}
         policies.start_ttl(self, job)
         if unique is not None:
             policies.set_unique_key(self, job, *unique)
@@ -735,6 +737,9 @@ class Model:
         fingerprint: bytes,
         only_topic: bool,
         unique: list[Any] | None = None,
+        ttl_ms: int = 0,
+        copy_to: Sequence[str] = (),
+        only_existing: bool = False,
     ) -> list[Any]:
         earlier = [used for used in self.known_keys() if name and used[0] == name]
         if earlier:
@@ -744,22 +749,26 @@ class Model:
                 if known_fingerprint == fingerprint
                 else [KEY_REUSED]
             )
-        if only_topic and tube not in self.topics:
+        tubes = [each for each in (tube, *copy_to) if not only_existing or each in self.tubes()]
+        if not tubes or (only_topic and tube not in self.topics):
             return [NOT_FOUND]
         if any(len(body) > self.max_job_bytes for *_, body in jobs):
             return [JOB_TOO_BIG]
         if self.is_disk_space_low:
             return [OUT_OF_MEMORY]
-        self.steps += len(jobs) * self.cost["job"]
+        self.steps += len(jobs) * len(tubes) * self.cost["job"]
         other = policies.find_unique_job(self, tube, unique[0]) if unique is not None else None
         if other is not None:
             if name:
                 self.keys.append((name, self.now_ms, fingerprint, [other["id"]]))
             return [INSERTED_MANY, other["id"], 1, True]
-        if not policies.make_room(self, tube, len(jobs), sum(len(body) for *_, body in jobs)):
+        if not policies.make_room_in_all(
+            self, tubes, len(jobs), sum(len(body) for *_, body in jobs)
+        ):
             return [policies.TUBE_FULL]
         ids = [
-            self.insert(tube, pri, delay_ms, ttr_ms, body, unique)
+            self.insert(target, pri, delay_ms, ttr_ms, body, unique, ttl_ms)
+            for target in tubes
             for pri, delay_ms, ttr_ms, body in jobs
         ]
         if name:
@@ -791,7 +800,7 @@ class Model:
             "ttr": max(_MIN_TTR_MS, ttr_ms),
             "body": body,
         }
-        job |= {"created": self.now_ms, "delay": 0}
+        job |= {"created": self.now_ms, "delay": 0, "ttl": 0}
         job |= {
             "state": "new",
             "deadline": 0,

@@ -131,15 +131,37 @@ def take_token(model: Model, tube: str) -> None:
 
 
 def make_room(model: Model, tube: str, jobs: int, size: int) -> bool:
+    to_remove = _select_evicted(model, tube, jobs, size)
+    return to_remove is not None and _evict(model, tube, to_remove)
+
+
+def make_room_in_all(model: Model, tubes: list[str], jobs: int, size: int) -> bool:
+    moving = [
+        tube
+        for tube in tubes
+        if model.policies.get(tube, {}).get("overflow") == "dead_letter_oldest"
+    ]
+    if not all(make_room(model, tube, jobs, size) for tube in moving):
+        return False
+    selected = {}
+    for tube in tubes:
+        to_remove = _select_evicted(model, tube, jobs, size)
+        if to_remove is None or (to_remove and tube in moving):
+            return False
+        selected[tube] = to_remove
+    return all(_evict(model, tube, selected[tube]) for tube in tubes)
+
+
+def _select_evicted(model: Model, tube: str, jobs: int, size: int) -> list[Job] | None:
     policy = model.policies.get(tube)
     if policy is None or _fits(model, tube, [], jobs, size):
-        return True
+        return []
     if policy["overflow"] == "reject":
-        return False
+        return None
     ready = sorted(model.in_state("ready", tube), key=lambda job: (-job["pri"], job["id"]))
     existing = sum(job["tube"] == tube for job in model.jobs.values())
     if policy["max_jobs"] and existing + jobs - policy["max_jobs"] > len(ready):
-        return False
+        return None
     cost = model.cost["died"]
     max_removed = jobs + max(0, model.remaining_steps) // cost
     to_remove: list[Job] = []
@@ -149,9 +171,16 @@ def make_room(model: Model, tube: str, jobs: int, size: int) -> bool:
         to_remove.append(ready[len(to_remove)])
     if not _fits(model, tube, to_remove, jobs, size):
         model.spend(max(0, len(to_remove) - jobs) * cost)
-        return False
+        return None
     model.steps += min(len(to_remove), jobs) * cost
     model.spend(max(0, len(to_remove) - jobs) * cost)
+    return to_remove
+
+
+def _evict(model: Model, tube: str, to_remove: list[Job]) -> bool:
+    if not to_remove:
+        return True
+    policy = model.policies[tube]
     if policy["overflow"] == "dead_letter_oldest" and not _dead_letter_has_room(
         model, tube, to_remove
     ):
@@ -186,14 +215,17 @@ def _dead_letter_has_room(model: Model, tube: str, jobs: list[Job]) -> bool:
     return _fits(model, target, [], len(jobs), size)
 
 
+def _find_ttl(model: Model, job: Job) -> int:
+    return min(filter(None, (job["ttl"], find_rule(model, job, "ttl"))), default=0)
+
+
 def start_ttl(model: Model, job: Job) -> None:
-    policy = model.policies.get(job["tube"])
-    if policy is not None and policy["ttl"]:
-        job["expires"] = model.now_ms + policy["ttl"]
+    if ttl := _find_ttl(model, job):
+        job["expires"] = model.now_ms + ttl
 
 
 def job_kicked(model: Model, job: Job) -> None:
-    if job["tube"] not in model.policies and not job["dead_reason"]:
+    if job["tube"] not in model.policies and not job["dead_reason"] and not job["ttl"]:
         return
     job |= {
         "expires": 0,
@@ -281,7 +313,7 @@ def job_failed(model: Model, job: Job, delay_ms: int) -> None:
     job["state"] = "in no queue"
     policy = model.policies.get(job["tube"])
     if policy is None:
-        model.enqueue(job, delay_ms)
+        requeue(model, job, delay_ms)
     elif policy["max_attempts"] and attempts(job) >= policy["max_attempts"]:
         model.spend(model.cost["died"])
         dead_letter(model, job, "attempts")
@@ -292,14 +324,14 @@ def job_failed(model: Model, job: Job, delay_ms: int) -> None:
 
 def requeue(model: Model, job: Job, delay_ms: int) -> None:
     job["state"] = "in no queue"
-    if job["expired"] and model.policies.get(job["tube"], {"ttl": 0})["ttl"]:
+    if job["expired"] and _find_ttl(model, job):
         _expire(model, job)
     else:
         model.enqueue(job, delay_ms)
 
 
 def timed_out(model: Model, job: Job) -> None:
-    if not model.policies.get(job["tube"], {"ttl": 0})["ttl"]:
+    if not _find_ttl(model, job):
         job["expires"] = 0
         return
     job["expired"] = True
@@ -311,17 +343,19 @@ def timed_out(model: Model, job: Job) -> None:
 def _expire(model: Model, job: Job) -> None:
     model.ended["expired"] += 1
     model.spend(model.cost["died"])
-    if model.policies[job["tube"]]["on_expire"] == "dead_letter":
+    if find_rule(model, job, "on_expire") == "dead_letter":
         dead_letter(model, job, "expired")
     else:
         model.remove(job)
-        model.dispatch(job["tube"])
+        if job["tube"] in model.policies:
+            model.dispatch(job["tube"])
+        model.forget_tubes()
 
 
 def dead_letter(model: Model, job: Job, why: str) -> None:
     tube = job["tube"]
     model.ended["died"] += 1
-    job |= {"expires": 0, "expired": False}
+    job |= {"expires": 0, "expired": False, "ttl": 0}
     job |= {"dead_reason": why, "died": model.now_ms, "attempts": attempts(job), "origin": tube}
     if model.level < _UNIQUE_LEVEL:
         _free_unique_key(job)

@@ -133,6 +133,9 @@ class SimSession:
                         new[:1] if unique else new,
                         f"key {one % 30}" if one % 4 == 0 else "",
                         unique=unique,
+                        ttl_ms=_TTRS_MS[one % 4] if two % 7 == 0 else 0,
+                        copy_to=("dead",) if three % 11 == 0 and not unique else (),
+                        only_existing=one % 13 == 0,
                     )
                 )
             case "reserve":

@@ -18,6 +18,7 @@ from raftd.jobs.policy import PolicyChange
 from raftd.limits import (
     DIGEST_BYTES,
     MAX_CHANGES_PER_OPERATION,
+    MAX_COPIED_BYTES,
     MAX_CREDIT,
     MAX_ERROR_LENGTH,
     MAX_JOBS_PER_OPERATION,
@@ -38,7 +39,7 @@ from raftd.wire.line import is_tube_name
 from raftd.wire.policy import TUBE_NAME, find_policy_problem
 from raftd.wire.schedule import SCHEDULE_NAME, is_schedule_name
 
-#: Maximum number of tubes in a reserve or a subscription.
+#: Maximum number of tubes in a reserve or a subscription, and of further tubes in a put.
 MAX_TUBES_PER_REQUEST = 100
 _U32 = 0xFFFF_FFFF
 _MAX_MS = _U32 * 1000
@@ -66,20 +67,34 @@ _Check = Callable[[str, Any], str]
 
 def find_problem(value: operations.Operation | _Part) -> str:
     """Return the validation error for an operation or nested struct, or "" if it is valid."""
-    for name, check in _find_checks(type(value)):
+    for name, default, check in _find_checks(type(value)):
         field = getattr(value, name)
-        if field is not None and (problem := check(name, field)):
+        if field is not default and field is not None and (problem := check(name, field)):
             return problem
-    if type(value) is operations.Put and value.unique is not None and len(value.jobs) != 1:
+    return _check_put(value) if type(value) is operations.Put else ""
+
+
+def _check_put(put: operations.Put) -> str:
+    """Check the rules that involve several fields."""
+    if put.unique is not None and len(put.jobs) != 1:
         return "unique: requires a single job"
-    return ""
+    if not put.copy_to:
+        return ""
+    if put.unique is not None:
+        return "unique: requires a single tube"
+    if len(set(put.tubes)) < len(put.tubes):
+        return "copy_to: must not contain the same tube twice"
+    if len(put.copy_to) * sum(len(job.body) for job in put.jobs) > MAX_COPIED_BYTES:
+        return f"copy_to: the total size of the copies must be at most {MAX_COPIED_BYTES:,} bytes"
+    return _check_count("jobs", len(put.jobs) * len(put.tubes), MAX_JOBS_PER_PUT)
 
 
 @cache
-def _find_checks(kind: type[msgspec.Struct]) -> list[tuple[str, _Check]]:
-    """Return the checks for the fields of a struct. Raises KeyError if a field has none."""
+def _find_checks(kind: type[msgspec.Struct]) -> list[tuple[str, object, _Check]]:
+    """Return the name, default and check of each field. Raises KeyError if a check is missing."""
+    defaults = {field.name: field.default for field in msgspec.structs.fields(kind)}
     return [
-        (name, _SPECIAL_CHECKS.get((kind, name)) or _CHECKS[name])
+        (name, defaults[name], _SPECIAL_CHECKS.get((kind, name)) or _CHECKS[name])
         for name, hint in get_type_hints(kind).items()
         # Skip booleans and literals (validated by the decoder) and the body (its size limit is
         # configurable).
@@ -163,6 +178,7 @@ _CHECKS: dict[str, _Check] = {
     "tube": _check_tube,
     "tubes": _list_of(_check_tube, MAX_TUBES_PER_REQUEST),
     "jobs": _list_of(_check_job_id, MAX_JOBS_PER_OPERATION),
+    "copy_to": _unless_empty(_list_of(_check_tube, MAX_TUBES_PER_REQUEST)),
     "pri": _up_to(_U32),
     "key": _max_length(MAX_KEY_LENGTH),
     "fingerprint": _max_length(_FINGERPRINT_BYTES, "bytes"),
@@ -176,7 +192,9 @@ _CHECKS: dict[str, _Check] = {
     **dict.fromkeys(("cron", "zone"), _max_length(_MAX_CRON_CHARACTERS)),
     **dict.fromkeys(("credit", "concurrency"), _up_to(MAX_CREDIT)),
     **dict.fromkeys(("job", "unique", "which", "plan"), _check_part),
-    **dict.fromkeys(("delay_ms", "ttr_ms", "timeout_ms", "pause_ms", "for_ms"), _up_to(_MAX_MS)),
+    **dict.fromkeys(
+        ("delay_ms", "ttr_ms", "ttl_ms", "timeout_ms", "pause_ms", "for_ms"), _up_to(_MAX_MS)
+    ),
     **dict.fromkeys(("at_ms", "from_ms", "before_ms", "version"), _up_to(_MAX_ID)),
     **dict.fromkeys(("ask", "subscription", "received", "after", "up_to"), _up_to(_MAX_ID)),
 }

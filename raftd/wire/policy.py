@@ -269,8 +269,6 @@ def find_policy_problem(policy: Policy) -> str:
         return f"burst: must be between 1 and {_MAX_BURST:,}"
     if policy.burst > 1 and not policy.rate:
         return "burst: requires rate"
-    if policy.on_expire != "discard" and not policy.ttl_ms:
-        return "on_expire: requires ttl_s"
     if policy.overflow != "reject" and not (policy.max_jobs or policy.max_bytes):
         return "overflow: requires max_jobs or max_bytes"
     if not policy.dead_letter and (

@@ -119,7 +119,17 @@ def _time_to_live_restarted_by_a_release(original: Any) -> Any:
     return requeue
 
 
-@mutant("full tube accepts one more job", policies, "make_room", seed=15)
+@mutant("time to live of a job ignored", policy_records, "find_ttl_ms")
+def _time_to_live_of_a_job_ignored(original: Any) -> Any:
+    return lambda machine, job: job.tube.policy.ttl_ms if job.tube.policy else 0
+
+
+@mutant("size limit ignored for copies", policies, "make_room_in_all")
+def _size_limit_ignored_for_copies(original: Any) -> Any:
+    return lambda machine, names, *rest: original(machine, names[:1], *rest)
+
+
+@mutant("full tube accepts one more job", policies, "_select_evicted", seed=15)
 def _full_tube_accepts_one_more_job(original: Any) -> Any:
     return lambda machine, tube, jobs, size_bytes: original(machine, tube, jobs - 1, size_bytes)
 
