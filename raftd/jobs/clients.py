@@ -13,8 +13,8 @@ receives no jobs but keeps its reservations. It expires after the session timeou
 
 from __future__ import annotations
 
+from raftd.jobs import leases, waits
 from raftd.jobs import replies as r
-from raftd.jobs import waits
 from raftd.jobs.commands import Attach, AttachAs
 from raftd.jobs.model import ClientSession, Gateway
 from raftd.jobs.queue import Queue
@@ -77,9 +77,13 @@ def suspend_detached(queue: Queue) -> None:
 def end_session(queue: Queue, session: ClientSession) -> None:
     """End a client session. Its jobs are requeued later, like those of closed connections."""
     clients = queue.clients
-    queue.steps += session.watching * queue.costs.tube
+    queue.steps += (session.watching + len(session.declared)) * queue.costs.tube
     for wait in list(session.waits.values()):
         waits.close_wait(queue, wait)
+    for tube in session.declared.values():
+        tube.declaring -= 1
+        queue.drop_if_unused(tube)
+    leases.renew(queue, session.declared.values())
     if session.attached_to is not None:
         node, number = session.attached_to
         del queue.gateways[node].attached[number]

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from raftd.jobs import clients, permissions, policies, reservations
+from raftd.jobs import clients, leases, permissions, policies, reservations
 from raftd.jobs import commands as c
 from raftd.jobs import replies as r
 from raftd.jobs.budget import COSTS_BEFORE_LEVEL_2
@@ -72,6 +72,7 @@ def ignore(queue: Queue, session: Session, ignore: c.Ignore) -> r.Watching | r.N
         session.permitted_tubes = None
         tube.watching -= 1
         queue.watches -= 1
+        leases.renew(queue, [tube])
         queue.drop_if_unused(tube)
     return r.Watching(len(session.watched))
 

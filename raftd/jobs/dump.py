@@ -81,6 +81,8 @@ def _dump(queue: Queue, piece_bytes: int) -> Iterator[p.Piece]:
     yield from map(p.Topics, _batches(queue.topics, max_named_items))
     owners = ((name, owner) for name, owner in queue.topics.items() if owner)
     yield from map(p.Owners, _batches(owners, max_named_items))
+    leases = ((tube.name, tube.lease) for tube in tubes if tube.lease is not None)
+    yield from map(p.Leases, _batches(leases, max_named_items))
     yield from map(p.Keys, _batches(queue.keys.used.items(), max_named_items))
     yield p.End()
 
@@ -149,7 +151,9 @@ def _dump_clients(clients: Clients, max_items: int, piece_bytes: int) -> Iterato
     yield p.Clients(clients.last_number, list(clients.detaching))
     for session in clients.sessions.values():
         fields = (session.epoch, session.attached_to, session.until_ms, session.last_id)
-        yield p.Client(session.number, session.token, *fields, session.name)
+        yield p.Client(
+            session.number, session.token, *fields, session.name, tuple(session.declared)
+        )
         for wait in session.waits.values():
             yield p.Wait(
                 wait.ask,

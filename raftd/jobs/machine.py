@@ -24,6 +24,7 @@ from raftd.jobs import (
     reservations,
     subscriptions,
     transitions,
+    tube_operations,
     waits,
 )
 from raftd.jobs import commands as c
@@ -262,6 +263,8 @@ def fire(queue: Queue, timer: Timer) -> None:
         clients.end_session(queue, queue.clients.sessions[cast(int, id)])
     elif kind is Kind.RATE:
         policies.resume_tube(queue, queue.tubes[cast(str, id)])
+    elif kind is Kind.UNUSED:
+        tube_operations.lease_timed_out(queue, queue.tubes[cast(str, id)])
     elif kind is Kind.EXPIRE:
         policies.ttl_expired(queue, queue.jobs[cast(int, id)])
     else:

@@ -156,7 +156,7 @@ class JobEventKind(StrEnum):
     REQUEUED = "given-back"  # the worker's session ended
     FAILED = "failed"  # reported by the worker
     DEAD = "dead"  # dead-lettered, or buried as a dead job
-    EXPIRED = "expired"  # removed when its time to live expired
+    EXPIRED = "expired"  # removed when its time to live or its tube expired
     MOVED = "moved"  # a dead letter or buried job was moved to another tube
     DROPPED = "dropped"  # removed from a full tube
     RESTORED = "put-back"  # restored: the reply to the delete could not be sent
@@ -176,6 +176,19 @@ class Counts:
         self.urgent = self.ready = self.reserved = self.delayed = self.buried = 0
 
 
+class Lease(msgspec.Struct, array_like=True, gc=False, forbid_unknown_fields=True):
+    """State of a tube that is removed when it has been unused for `duration_ms`.
+
+    `used_ms` is the log time at which the last use ended. `timer_ms` is the time of the tube's
+    timer, or 0 if there is none; only a tube that is in use can be without a timer.
+    """
+
+    duration_ms: int
+    is_temporary: bool
+    used_ms: int = 0
+    timer_ms: int = 0
+
+
 class Tube:
     """A named queue. It exists as long as something refers to it."""
 
@@ -185,9 +198,11 @@ class Tube:
         "cmd_delete",
         "cmd_pause_tube",
         "dead",
+        "declaring",
         "delayed",
         "is_declared",
         "jobs",
+        "lease",
         "limited_until_ms",
         "name",
         "next_us",
@@ -212,6 +227,8 @@ class Tube:
         self.buried: SortedPages[tuple[int, int]] = SortedPages()
         self.waiters: OrderedDict[Session | Wait, None] = OrderedDict()  # in order of arrival
         self.is_declared = False
+        self.lease: Lease | None = None
+        self.declaring = 0  # number of client sessions that declared it as temporary
         self.urgent = 0
         self.reserved = 0
         self.jobs = 0
@@ -240,10 +257,24 @@ class Tube:
         )
 
     @property
+    def is_temporary(self) -> bool:
+        return self.lease is not None and self.lease.is_temporary
+
+    @property
+    def is_in_use(self) -> bool:
+        """Whether a worker or a declaring session keeps the tube from expiring."""
+        return bool(self.watching or self.reserved or self.declaring)
+
+    @property
     def is_referenced(self) -> bool:
         """Whether the tube must be kept. A declaration or policy keeps even an empty tube."""
         return bool(
-            self.using or self.watching or self.jobs or self.is_declared or self.policy is not None
+            self.using
+            or self.watching
+            or self.jobs
+            or self.is_declared
+            or self.declaring
+            or self.policy is not None
         )
 
 
@@ -364,6 +395,7 @@ class ClientSession(AnySession):
     __slots__ = (
         "answers",
         "attached_to",
+        "declared",
         "epoch",
         "last_id",
         "late_replies",
@@ -396,6 +428,7 @@ class ClientSession(AnySession):
         #: replacements.
         self.overdue: dict[int, int] = {}
         self.watching = 0  # number of tubes in all waits
+        self.declared: dict[str, Tube] = {}  # temporary tubes
 
     @property
     def number(self) -> int:
@@ -407,6 +440,11 @@ class ClientSession(AnySession):
             for wait in self.waits.values():
                 if wait.unfinished and wait.unfinished.pop(job.token, None) is not None:
                     return
+
+    def add_declared(self, tube: Tube) -> None:
+        """Keep a temporary tube in use until this session ends."""
+        tube.declaring += tube.name not in self.declared
+        self.declared[tube.name] = tube
 
     def confirm(self, answered: int, waiting: list[int]) -> None:
         """Delete the replies before request `answered`, except those to requests in `waiting`."""

@@ -198,7 +198,14 @@ class Pause(_Operation, frozen=True, tag=13):
 
 
 class Declare(_Operation, frozen=True, tag=14):
+    """Keep a tube even when it is empty.
+
+    A `temporary` tube is removed with its jobs once it is unused and all client sessions that
+    declared it have ended. The first declaration determines whether a tube is temporary.
+    """
+
     tube: str
+    temporary: Annotated[bool, Since(7)] = False
 
 
 class Undeclare(_Operation, frozen=True, tag=15):

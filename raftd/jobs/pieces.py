@@ -14,7 +14,7 @@ from raftd.jobs.commands import Settings
 from raftd.jobs.finished import FinishedJob
 from raftd.jobs.keys import KeyUse
 from raftd.jobs.levels import Since
-from raftd.jobs.model import State
+from raftd.jobs.model import Lease, State
 from raftd.jobs.operations import Plan
 from raftd.jobs.policy import Death, Policy
 from raftd.jobs.replies import OperationReply
@@ -26,7 +26,7 @@ class Piece(
 ):
     """Base class of pieces.
 
-    Tags up to 36 are used; the next is 37. `dump` yields a piece after the pieces it refers to, and
+    Tags up to 37 are used; the next is 38. `dump` yields a piece after the pieces it refers to, and
     `End` last.
     """
 
@@ -155,6 +155,7 @@ class Client(Piece, frozen=True, tag=18):
     until_ms: int
     last_id: int
     name: Annotated[str, Since(7)] = ""
+    declared: Annotated[tuple[str, ...], Since(7)] = ()
 
 
 class Wait(Piece, frozen=True, tag=19):
@@ -305,6 +306,12 @@ class Topics(Piece, frozen=True, tag=11):
     names: list[str]
 
 
+class Leases(Piece, frozen=True, tag=37):
+    """Tubes that expire when they are unused: (tube, lease). Since feature level 7."""
+
+    rows: list[tuple[str, Lease]]
+
+
 class Owners(Piece, frozen=True, tag=31):
     """Tubes declared by users: (tube, user). Since feature level 5."""
 
@@ -363,6 +370,7 @@ AnyPiece = (
     | User
     | Holders
     | Records
+    | Leases
     | Owners
     | Directories
     | Topics

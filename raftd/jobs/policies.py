@@ -13,7 +13,7 @@ from functools import partial
 from itertools import takewhile
 from operator import gt
 
-from raftd.jobs import policy_records, queues, reservations
+from raftd.jobs import leases, policy_records, queues, reservations
 from raftd.jobs import replies as r
 from raftd.jobs.model import Job, JobEventKind, SessionKey, State, Tube
 from raftd.jobs.policy import NO_POLICY, Death, Policy, PolicyChange, forms_cycle
@@ -55,6 +55,7 @@ def apply_changes(queue: Queue, changes: list[PolicyChange]) -> r.PoliciesSet | 
         else:
             continue
         old, tube.policy = tube.policy, policy
+        leases.reset(queue, tube, tube.is_temporary)
         # Refill the bucket only if the rate has changed. Otherwise changes would bypass the limit.
         if old is None or policy is None or (old.rate, old.burst) != (policy.rate, policy.burst):
             tube.next_us = 0

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Literal
+from typing import Annotated, Literal
 from zlib import crc32
 
 import msgspec
+
+from raftd.jobs.levels import Since
 
 #: Maximum length of a chain of dead letter tubes. A cycle would move jobs forever.
 MAX_DEAD_LETTER_CHAIN = 8
@@ -26,7 +28,7 @@ class Policy(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkn
     `backoff_ms` lists the delays after the first failed attempt, the second, and so on; the last
     value applies to all further attempts. With a `backoff_factor` (in thousandths) it has a single
     value, which is multiplied by the factor after each attempt, up to `backoff_max_ms`. `rate` is
-    in thousandths of a job per second.
+    in thousandths of a job per second. The tube is removed if it is unused for `expires_ms`.
     """
 
     max_attempts: int = 0
@@ -45,6 +47,7 @@ class Policy(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkn
     retain_ms: int = 0
     default_ttr_ms: int = 0
     default_pri: int | None = None
+    expires_ms: Annotated[int, Since(7)] = 0
 
     def delay_ms(self, job: int, attempts: int) -> int:
         """Return the deterministic retry delay for `job` after `attempts` failures."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from raftd.jobs import permissions, policy_records, waits
+from raftd.jobs import leases, permissions, policy_records, waits
 from raftd.jobs import replies as r
 from raftd.jobs.model import URGENT_PRI, AnySession, Job, JobEventKind, Session, State, Tube, Wait
 from raftd.jobs.queue import Queue
@@ -128,6 +128,7 @@ def detach(queue: Queue, session: Session) -> None:
     for tube in session.watched.values():
         tube.watching -= 1
         queue.drop_if_unused(tube)
+    leases.renew(queue, session.watched.values())
     session.watched = {}
     session.used = queue.default
     queue.closed.pop(session.id, None)
@@ -180,6 +181,8 @@ def reserve(queue: Queue, session: AnySession, job: Job) -> None:
 def end_reservation(queue: Queue, job: Job) -> None:
     """End the reservation of `job`. The caller sets the next state."""
     job.tube.reserved -= 1
+    if job.tube.lease is not None:
+        leases.renew(queue, [job.tube])
     queue.counts.reserved -= 1
     queue.timers.remove((job.deadline_ms, Kind.TTR, job.id))
     queue.clients.prefetched.discard(job.token)

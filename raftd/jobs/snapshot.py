@@ -139,6 +139,11 @@ class Loader:
             case p.Owners():
                 for name, owner in piece.rows:
                     machine.add_topic(name, owner)
+            case p.Leases():
+                for name, lease in piece.rows:
+                    machine.tubes[name].lease = lease
+                    if lease.timer_ms:
+                        machine.timers.add((lease.timer_ms, Kind.UNUSED, name))
             case p.Keys():
                 machine.keys.used.update(piece.rows)
             case p.End():
@@ -292,6 +297,8 @@ class Loader:
         session.epoch, session.attached_to = piece.epoch, piece.attached_to
         session.until_ms, session.last_id = piece.until_ms, piece.last_id
         session.name = piece.name
+        for name in piece.declared:
+            session.add_declared(machine.tubes[name])
         machine.clients.add(session)
         if session.attached_to is not None:
             node, number = session.attached_to

@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from collections import deque
 
+from raftd.jobs import leases, reservations, waits
 from raftd.jobs import operations as o
 from raftd.jobs import replies as r
-from raftd.jobs import reservations, waits
 from raftd.jobs.commands import ATTEMPTS_LEVEL
 from raftd.jobs.model import ClientSession, Wait
 from raftd.jobs.queue import Queue
@@ -18,10 +18,11 @@ from raftd.limits import MAX_CREDIT, MAX_DELIVERED_BYTES, MAX_SUBSCRIPTIONS, MAX
 
 
 def reserve(queue: Queue, session: ClientSession, reserve: o.Reserve) -> r.Jobs | r.TooMany | None:
+    tubes = [queue.tubes[name] for name in reserve.tubes if name in queue.tubes]
+    leases.renew(queue, tubes)
     reserved: list[r.Job] = []
     size_bytes = 0
     while len(reserved) < reserve.count and size_bytes < MAX_DELIVERED_BYTES:
-        tubes = (queue.tubes[name] for name in reserve.tubes if name in queue.tubes)
         job = reservations.find_next_job(queue, tubes)
         if job is None:
             break

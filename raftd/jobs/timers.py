@@ -22,6 +22,7 @@ class Kind(IntEnum):
     DETACHED = 6  # a detached client session expires; id: session number
     RATE = 7  # a rate-limited tube resumes; id: tube name
     EXPIRE = 8  # a job's time to live expires; id: job
+    UNUSED = 9  # a tube expires, unless it was used in the meantime; id: tube name
 
 
 TimerId = int | str | tuple[int, int, int]

@@ -1,13 +1,15 @@
-"""Operations on tubes: pause, declarations and policies."""
+"""Operations on tubes: pause, declarations, policies and expiration."""
 
 from __future__ import annotations
 
-from raftd.jobs import audit, permissions, policies, reservations
+from raftd.jobs import audit, leases, permissions, policies, reservations
 from raftd.jobs import operations as o
 from raftd.jobs import replies as r
-from raftd.jobs.model import AnySession
+from raftd.jobs.model import AnySession, ClientSession, JobEventKind, Tube
+from raftd.jobs.policy import PolicyChange
 from raftd.jobs.queue import Queue
 from raftd.jobs.timers import Kind
+from raftd.limits import MAX_SESSION_TUBES
 
 
 def pause(queue: Queue, session: AnySession, pause: o.Pause) -> r.Paused | r.NotFound:
@@ -27,34 +29,54 @@ def pause(queue: Queue, session: AnySession, pause: o.Pause) -> r.Paused | r.Not
     return r.Paused()
 
 
-def declare(queue: Queue, session: AnySession, declare: o.Declare) -> r.Declared | r.OverQuota:
+def declare(
+    queue: Queue, session: AnySession, declare: o.Declare
+) -> r.Declared | r.OverQuota | r.TooMany:
     name, access = declare.tube, queue.access
     is_new = name not in queue.topics
+    is_temporary = declare.temporary if is_new else queue.tubes[name].is_temporary
+    client = session if isinstance(session, ClientSession) and is_temporary else None
+    if client and name not in client.declared and len(client.declared) >= MAX_SESSION_TUBES:
+        return r.TooMany()
     if is_new:
         owner = permissions.identity(queue, session) if access.is_enabled else ""
         if owner and not access.can_declare_tube(session.login, queue.now_ms):
             return r.OverQuota()
         queue.add_topic(name, owner)
         audit.record(queue, session, "declare", name)
-    queue.tube(name).is_declared = True
+    tube = queue.tube(name)
+    tube.is_declared = True
+    if client:
+        client.add_declared(tube)
+    leases.reset(queue, tube, is_temporary)
     return r.Declared(is_new)
 
 
 def undeclare(
     queue: Queue, session: AnySession, undeclare: o.Undeclare
 ) -> r.Deleted | r.NotFound | r.NotEmpty:
-    if undeclare.tube not in queue.topics:
+    tube = queue.tubes.get(undeclare.tube)
+    # The session gives up a temporary tube even if the declaration cannot be removed.
+    if tube and isinstance(session, ClientSession) and session.declared.pop(tube.name, None):
+        tube.declaring -= 1
+        leases.renew(queue, [tube])
+        queue.drop_if_unused(tube)
+    if tube is None or not tube.is_declared:
         return r.NotFound()
-    tube = queue.tubes[undeclare.tube]
     if tube.jobs:
         return r.NotEmpty(tube.jobs)
     audit.record(queue, session, "undeclare", tube.name)
-    owner = queue.topics.pop(tube.name)
+    _remove_declaration(queue, tube)
+    return r.Deleted()
+
+
+def _remove_declaration(queue: Queue, tube: Tube) -> None:
+    owner = queue.topics.pop(tube.name, "")
     if owner:
         queue.access.declared_counts[owner] -= 1
     tube.is_declared = False
+    leases.reset(queue, tube, is_temporary=False)
     queue.drop_if_unused(tube)
-    return r.Deleted()
 
 
 def set_policies(
@@ -66,3 +88,27 @@ def set_policies(
             action = "set-policy" if change.policy is not None else "remove-policy"
             audit.record(queue, session, action, change.tube)
     return reply
+
+
+def lease_timed_out(queue: Queue, tube: Tube) -> None:
+    """Perform one step of removing a tube, unless it was used since the timer was set.
+
+    Each step removes one job and leaves the timer due, so that the entry's budget applies. The last
+    step removes the declaration and the policy.
+    """
+    assert tube.lease is not None
+    due_ms = tube.lease.used_ms + tube.lease.duration_ms
+    if tube.is_in_use or due_ms > queue.now_ms:
+        leases.set_timer(queue, tube, 0 if tube.is_in_use else due_ms)
+        return
+    queue.steps += queue.costs.died
+    if first := tube.ready.min() or tube.delayed.min() or tube.buried.min():
+        leases.set_timer(queue, tube, queue.now_ms)  # other due timers fire first
+        job = queue.jobs[first[1]]
+        reservations.dequeue(queue, job)
+        queue.policies.expired += 1
+        policies.discard(queue, job, JobEventKind.EXPIRED)
+        return
+    _remove_declaration(queue, tube)
+    if tube.policy is not None:
+        policies.apply_changes(queue, [PolicyChange(tube.name, None)])

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from itertools import islice
 
-from raftd.jobs import permissions
+from raftd.jobs import leases, permissions
 from raftd.jobs import replies as r
 from raftd.jobs.model import NO_NODE, ClientSession, Job, State, Wait
 from raftd.jobs.queue import Queue
@@ -80,6 +80,7 @@ def close_wait(queue: Queue, wait: Wait) -> None:
     for tube in wait.tubes:
         tube.watching -= 1
         queue.drop_if_unused(tube)
+    leases.renew(queue, wait.tubes)
 
 
 def end_reserve(queue: Queue, wait: Wait, reply: r.Jobs | r.NotAuthorized) -> None:

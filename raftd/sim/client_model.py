@@ -12,6 +12,7 @@ A session is a dict:
 | `answers` | unconfirmed replies by request id |
 | `unconfirmed_reserves` | unconfirmed replies to reserves that had to wait |
 | `waits` | waiting reserves, and subscriptions |
+| `declared` | temporary tubes |
 """
 
 from __future__ import annotations
@@ -84,6 +85,7 @@ def attach(model: Model, node: int, number: int, token: bytes, name: str = "") -
             "answers": {},
             "unconfirmed_reserves": {},
             "waits": [],
+            "declared": set(),
         }
         model.clients[model.last_client] = session
     elif session["connection"] is not None:
@@ -130,7 +132,7 @@ def watching(session: Session) -> int:
 
 
 def end(model: Model, session: Session, releases: bool = False) -> None:
-    model.spend(watching(session) * model.cost["tube"])
+    model.spend((watching(session) + len(session["declared"])) * model.cost["tube"])
     for wait in session["waits"]:
         _keep_prefetched(model, wait)
     number = session["number"]
@@ -285,6 +287,8 @@ def _find_still_reserved(model: Model, held: list[tuple[int, int]]) -> list[list
 def _reserve(
     model: Model, session: Session, id: int, tubes: list[str], count: int, timeout_ms: int | None
 ) -> list[Any] | None:
+    for tube in model.leases.keys() & tubes:
+        model.leases[tube]["used"] = model.now_ms
     reserved: list[list[Any]] = []
     while len(reserved) < count and sum(len(job[3]) for job in reserved) < _MAX_BYTES:
         ready = [
@@ -577,6 +581,21 @@ def _kick_jobs(model: Model, session: Session, id: int, jobs: list[int]) -> list
     ]
 
 
+def _declare(model: Model, session: Session, id: int, tube: str, temporary: bool = False) -> Any:
+    if tube in model.temporary or (temporary and tube not in model.topics):
+        declared = session.get("declared", set())
+        if len(declared | {tube}) > _MAX_TUBES:
+            return [TOO_MANY]
+        declared.add(tube)
+        model.temporary.add(tube)
+    return model.run_line_command(15, session["key"], tube)
+
+
+def _undeclare(model: Model, session: Session, id: int, tube: str) -> Any:
+    session.get("declared", set()).discard(tube)
+    return model.run_line_command(19, session["key"], tube)
+
+
 def _make_schedule_operation(tag: int) -> Any:
     return lambda model, session, id, *operation: schedules.apply_operation(
         model, [tag, *operation]
@@ -606,7 +625,7 @@ _OPERATIONS: dict[int, Any] = {
     PAUSE: lambda model, session, id, tube, pause_ms: model.run_line_command(
         13, session["key"], tube, pause_ms
     ),
-    DECLARE: lambda model, session, id, tube: model.run_line_command(15, session["key"], tube),
+    DECLARE: _declare,
     **{
         tag: _make_schedule_operation(tag)
         for tag in (schedules.SET, schedules.PAUSE, schedules.RUN)
@@ -618,5 +637,5 @@ _OPERATIONS: dict[int, Any] = {
     SET_POLICIES: lambda model, session, id, changes: model.run_line_command(
         23, session["key"], changes
     ),
-    UNDECLARE: lambda model, session, id, tube: model.run_line_command(19, session["key"], tube),
+    UNDECLARE: _undeclare,
 }

@@ -101,6 +101,7 @@ def describe_machine(machine: StateMachine) -> list[Description]:
         session.number: {
             "token, epoch, name": [session.token, session.epoch, session.name],
             "at, until, last": [session.attached_to, session.until_ms or None, session.last_id],
+            "declared": set(session.declared),
             "answers": sorted(session.answers),
             "unconfirmed_reserves": {ask: list(jobs) for ask, jobs in session.late_replies.items()},
             "holds": [id for _, id in session.reserved],
@@ -124,6 +125,7 @@ def describe_machine(machine: StateMachine) -> list[Description]:
     counts = machine.counts
     once = {
         "space is scarce, level": [machine.space_is_scarce, machine.level],
+        "temporary": {tube.name for tube in machine.tubes.values() if tube.is_temporary},
         "topics": list(machine.topics),
         "directories": machine.directories,
         "keys": [
@@ -220,6 +222,7 @@ def describe_model(model: Model) -> list[Description]:
     gateways = dict(model.gateways)
     once = {
         "space is scarce, level": [model.is_disk_space_low, model.level],
+        "temporary": model.temporary,
         "topics": model.topics,
         "directories": model.directories,
         "keys": [(key, ids[0], len(ids)) for key, _, ids in model.known_keys()],
@@ -268,6 +271,7 @@ def describe_model(model: Model) -> list[Description]:
         number: {
             "token, epoch, name": [client["token"], client["epoch"], client["name"]],
             "at, until, last": [client["connection"], client["until"], client["last"]],
+            "declared": client["declared"],
             "answers": sorted(client["answers"]),
             "unconfirmed_reserves": client["unconfirmed_reserves"],
             "holds": [job["id"] for job in model.reserved_by((0, number))],

@@ -16,6 +16,7 @@ from typing import Any
 import msgspec
 
 from raftd.sim import client_model as clients
+from raftd.sim import lease_model as leases
 from raftd.sim import policy_model as policies
 from raftd.sim import schedule_model as schedules
 
@@ -147,6 +148,9 @@ class Model:
         self.is_disk_space_low = False
         self.level = 0
         self.topics: list[str] = []
+        self.temporary: set[str] = set()
+        #: Duration, last use and timer of each tube that expires when it is unused.
+        self.leases: dict[str, dict[str, int]] = {}
         self.directories: dict[int, bytes] = {}
         #: Idempotency keys in order of use: key, time, fingerprint and job ids.
         self.keys: list[tuple[str, int, bytes, list[int]]] = []
@@ -191,7 +195,7 @@ class Model:
             names |= {session["used"], *session["watched"]}
         for wait in self.client_waits():
             names |= set(wait["tubes"])
-        return names
+        return names.union(*(client["declared"] for client in self.clients.values()))
 
     def client_waits(self) -> list[dict[str, Any]]:
         """Return the waiting reserves and subscriptions of all client sessions."""
@@ -338,6 +342,7 @@ class Model:
         if time_ms < self.now_ms:
             raise ValueError(f"log time decreases from {self.now_ms} to {time_ms}")
         self.now_ms = time_ms
+        leases.update(self)
         self._answers, self.reply_commands = [], []
         self.cost = self._new if self.level >= 2 else _LEGACY_COSTS
         self.remaining_steps = self.cost["left_over"]
@@ -407,6 +412,7 @@ class Model:
         )
 
     def forget_tubes(self) -> None:
+        leases.update(self)
         existing = self.tubes()
         self.spend(len(self.pauses.keys() - existing) * self.cost["paused"])
         for table in (self.pauses, self.pause_lengths, self.paused, self.puts, self.deletes):
@@ -425,6 +431,7 @@ class Model:
                 found.append((job["deadline"], 0 if job["state"] == "delayed" else 2, job["id"]))
             if job["expires"] and not job["expired"]:
                 found.append((job["expires"], 8, job["id"]))
+        found += [(lease["due"], 9, name) for name, lease in self.leases.items() if lease["due"]]
         found += [(until, 1, name) for name, until in self.pauses.items()]
         found += [
             (policy["limited"], 7, name)
@@ -480,6 +487,8 @@ class Model:
         elif kind == 7:
             self.policies[subject]["limited"] = None
             self.dispatch(subject)
+        elif kind == 9:
+            leases.timed_out(self, subject)
         elif kind == 8:
             policies.timed_out(self, self.jobs[subject])
         elif (due, kind, subject) in self._closed_session_timers:
@@ -666,6 +675,7 @@ class Model:
                 "held": [],
             },
         )
+        leases.update(self)  # a new session watches the default tube
         if session["wait"]:
             self._end_wait(session, reply=[TIMED_OUT])
             if [tag, *args[:1]] != [TOUCH, 0]:
@@ -790,6 +800,8 @@ class Model:
         if jobs:
             return [NOT_EMPTY, jobs]
         self.topics.remove(tube)
+        self.temporary.discard(tube)
+        leases.reset(self, tube)
         return [DELETED]
 
     def _new_job(self, id: int, tube: str, pri: int, ttr_ms: int, body: bytes) -> dict[str, Any]:
@@ -817,6 +829,7 @@ class Model:
         return job
 
     def _declare(self, key: Key, session: dict[str, Any], tube: str) -> list[Any]:
+        leases.reset(self, tube)
         if tube in self.topics:
             return [DECLARED, False]
         self.topics.append(tube)

@@ -6,8 +6,11 @@ stored in the job itself (`_NEW_POLICY_RECORD`).
 
 from __future__ import annotations
 
+from itertools import zip_longest
 from typing import Any
 from zlib import crc32
+
+from raftd.sim import lease_model as leases
 
 # Reply tags (docs/protocol.md).
 TUBE_FULL, POLICIES_SET, POLICY_REFUSED, REPLAYED = 31, 32, 33, 34
@@ -30,6 +33,7 @@ _FIELDS = (
     "retain",
     "default_ttr",
     "default_pri",
+    "expires",
 )
 _MAX_POLICIES = 10_000
 _MAX_TUBES = 8
@@ -86,7 +90,7 @@ def set_all(model: Model, changes: list[Any]) -> list[Any]:
     model.last_version += 1
     for tube, policy, _ in changes:
         if policy is not None:
-            fields = dict(zip(_FIELDS, policy, strict=True))
+            fields: dict[Any, Any] = dict(zip_longest(_FIELDS, policy, fillvalue=0))
             earlier = model.policies.get(tube, {})
             is_same = all(earlier.get(name) == fields[name] for name in ("rate", "burst"))
             kept = (
@@ -98,6 +102,7 @@ def set_all(model: Model, changes: list[Any]) -> list[Any]:
             model.policies[tube] = fields
         elif model.policies.pop(tube, None) is None:
             continue
+        leases.reset(model, tube)
         model.dispatch(tube)
         model.forget_tubes()
     return [POLICIES_SET, model.last_version]

@@ -44,6 +44,7 @@ POLICIES = (
     Policy(ttl_ms=2_000),
     Policy(ttl_ms=1_000, on_expire="dead_letter", dead_letter="dead"),
     Policy(max_jobs=3),
+    Policy(expires_ms=300, max_jobs=4),
     Policy(max_jobs=5, overflow="drop_oldest"),
     Policy(max_bytes=200, overflow="dead_letter_oldest", dead_letter="dead"),
     Policy(rate=5_000, burst=2, retain_ms=3_000),
@@ -158,6 +159,13 @@ class SimSession:
                 self._finish(held[one % len(held)], two, three)
             case "kick":
                 self._request(operations.Kick(tube, 1 + two % 4))
+            case "declare":
+                name = (tube, "dead")[two % 2]
+                self._request(
+                    operations.Declare(name, temporary=True)
+                    if three % 3
+                    else operations.Undeclare(name)
+                )
             case "pause":
                 self._request(operations.Pause(tube, (0, 500)[two % 2]))
             case "policy":

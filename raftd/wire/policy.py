@@ -123,6 +123,12 @@ class PolicyDocument(Struct, kw_only=True, forbid_unknown_fields=True, omit_defa
     default_priority: (
         Annotated[int, Meta(ge=0, le=_U32, description="Default priority for new jobs.")] | None
     ) = None
+    expires_s: (
+        Annotated[
+            _Seconds, Meta(description="Time after which an unused tube is removed with its jobs.")
+        ]
+        | None
+    ) = None
 
 
 #: Optional limits by their name in documents: the field of `Policy`, the factor that converts to
@@ -136,6 +142,7 @@ _LIMITS = {
     "concurrency": ("concurrency", 1, _U32),
     "retain_s": ("retain_ms", 1000, _MAX_MS),
     "default_ttr_s": ("default_ttr_ms", 1000, _MAX_MS),
+    "expires_s": ("expires_ms", 1000, _MAX_MS),
 }
 
 _FIELD = re.compile(r" - at `\$\.?([^`]*)`$")

@@ -190,6 +190,24 @@ about_schedules = st.one_of(
     st.builds(operations.RunSchedule, names),
 )
 POLICY_TUBES = ("a", "b", "dead")
+level_7_operations = st.one_of(
+    st.builds(
+        operations.Put,
+        st.just("a"),
+        new_jobs,
+        ttl_ms=delays,
+        copy_to=st.sampled_from([(), ("b",), ("dead", "b", "unwatched")]),
+        only_existing=st.booleans(),
+    ),
+    st.builds(operations.DeadLetter, held),
+    st.builds(operations.Fail, held, delays, default_backoff=st.just(True)),
+    st.builds(operations.Declare, st.just("unwatched"), st.booleans()),
+    st.builds(operations.Undeclare, st.just("unwatched")),
+    st.builds(operations.Reserve, st.just(["unwatched"])),
+    delays.map(
+        lambda ms: operations.SetPolicies([PolicyChange("unwatched", Policy(expires_ms=ms))])
+    ),
+)
 steps = st.sampled_from([0, 0, 1, 10, 500, 1_000, 2_500])
 
 
@@ -572,6 +590,12 @@ class PolicyLife(Life):
     )
     def a_tube_is_cleared(self, tube, state, up_to, after, step):
         self.run(1, [c.Perform(1, operations.Clear(tube, state, up_to, after))], step)
+
+    @rule(what=level_7_operations, step=steps)
+    def a_feature_of_level_7_is_used(self, what, step):
+        if self.machine.level < c.FEATURE_LEVEL:
+            self.all_nodes_know_every_feature()
+        self.request(what, step)
 
     @rule(what=about_schedules, line=st.booleans(), step=steps)
     def schedules_are_changed(self, what, line, step):

@@ -9,6 +9,7 @@ import msgspec
 from raftd.jobs import commands as c
 from raftd.jobs import (
     job_operations,
+    leases,
     occurrences,
     policies,
     policy_records,
@@ -137,6 +138,18 @@ def _full_tube_accepts_one_more_job(original: Any) -> Any:
 @mutant("newest job dropped from a full tube", policies, "_least_urgent_jobs", seed=15)
 def _newest_job_dropped_from_a_full_tube(original: Any) -> Any:
     return lambda machine, tube: iter(list(original(machine, tube))[::-1])
+
+
+@mutant("temporary tube expires while its session exists", Tube, "is_in_use")
+def _temporary_tube_expires_while_its_session_exists(original: Any) -> Any:
+    return property(lambda tube: bool(tube.watching or tube.reserved))
+
+
+@mutant("use of a tube does not postpone its expiration", leases, "renew")
+def _use_of_a_tube_does_not_postpone_its_expiration(original: Any) -> Any:
+    return lambda machine, tubes: original(
+        machine, [tube for tube in tubes if tube.lease and not tube.lease.timer_ms]
+    )
 
 
 @mutant("rate limit ignored", reservations, "take_token")

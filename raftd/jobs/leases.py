@@ -1,0 +1,45 @@
+"""Leases, which track how long a tube has been unused (docs/queues.md: Temporary tubes).
+
+A renewal only stores the time, because one command can use a thousand tubes. The timer is moved
+when it fires (`tube_operations.lease_timed_out`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from raftd.jobs.model import Lease, Tube
+from raftd.jobs.policy import NO_POLICY
+from raftd.jobs.queue import Queue
+from raftd.jobs.timers import Kind
+
+#: Lease duration of a temporary tube whose policy specifies none.
+TEMPORARY_MS = 1_000
+
+
+def reset(queue: Queue, tube: Tube, is_temporary: bool) -> None:
+    """Replace or remove the lease after the tube's policy or declaration has changed."""
+    if tube.lease is not None:
+        set_timer(queue, tube, 0)
+    duration_ms = (tube.policy or NO_POLICY).expires_ms or (TEMPORARY_MS if is_temporary else 0)
+    tube.lease = Lease(duration_ms, is_temporary) if duration_ms else None
+    renew(queue, [tube])
+
+
+def renew(queue: Queue, tubes: Iterable[Tube]) -> None:
+    """Record that a use of the tubes has ended."""
+    for tube in tubes:
+        if (lease := tube.lease) is not None:
+            lease.used_ms = queue.now_ms
+            if not lease.timer_ms and not tube.is_in_use:
+                set_timer(queue, tube, queue.now_ms + lease.duration_ms)
+
+
+def set_timer(queue: Queue, tube: Tube, due_ms: int) -> None:
+    """Move the timer of the tube's lease, or remove it if `due_ms` is 0."""
+    assert tube.lease is not None
+    if tube.lease.timer_ms:
+        queue.timers.remove((tube.lease.timer_ms, Kind.UNUSED, tube.name))
+    tube.lease.timer_ms = due_ms
+    if due_ms:
+        queue.timers.add((due_ms, Kind.UNUSED, tube.name))
