@@ -611,6 +611,7 @@ class Model:
             else:
                 self.spend(self.cost["closed"])
                 self.closing.pop(0)
+        leases.update(self)
 
     def _release_uncounted(self, job: dict[str, Any]) -> None:
         job["releases"] += 1

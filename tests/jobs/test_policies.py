@@ -84,6 +84,45 @@ class Policies(Measured):
 # -- attempts, backoff, dead letters ------------------------------------------------------------
 
 
+@pytest.mark.parametrize(
+    ("policy", "place"),
+    [(None, ("mail", "buried")), (Policy(dead_letter="dead"), ("dead", "ready"))],
+)
+def test_a_worker_dead_letters_a_job_at_once(policy, place):
+    queue = Policies(mail=policy)
+    id = queue.put()
+    reject = operations.DeadLetter([(id, 0)], "invalid")
+    assert queue.request(reject) == r.Missed([id])
+    queue.take()
+    assert queue.request(reject) == r.Missed([])
+    queue.restarted()
+    record = queue.machine.policies.policy_records[id]
+    assert (queue.where(id), record.death, record.attempts) == (place, "rejected", 1)
+    queue.request(operations.Replay(operations.Selection(place[0], "invalid"), "move"))
+    assert queue.take() == [(id, 0)]
+
+
+@pytest.mark.parametrize(
+    ("level", "policy", "delay_ms", "expected"),
+    [
+        (7, None, 0, [100, 200, 400, 800, 1_600, 3_200, 6_400, 10_000, 10_000]),
+        (7, Policy(max_attempts=5), 0, [100, 200]),
+        (7, Policy(backoff_ms=(0,)), 0, [0, 0]),
+        (7, None, 30, [30, 30]),
+        (6, None, 0, [0, 0]),
+    ],
+)
+def test_default_backoff(level, policy, delay_ms, expected):
+    queue = Policies(mail=policy)
+    queue.machine.level = level
+    job = queue.machine.jobs[queue.put()]
+    for expected_ms in expected:
+        queue.take()
+        queue.request(operations.Fail([(job.id, 0)], delay_ms, default_backoff=True))
+        assert job.delay_ms == pytest.approx(expected_ms, rel=0.1)
+        queue.later(job.delay_ms)
+
+
 def test_a_job_is_dead_lettered_after_the_maximum_number_of_attempts():
     queue = Policies(mail=Policy(max_attempts=2, dead_letter="dead"))
     id = queue.put()

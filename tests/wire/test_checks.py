@@ -22,6 +22,12 @@ def test_every_field_has_a_check(kind):
     [
         (o.Put("mail", [JOB]), ""),
         (o.Put("mail", []), "jobs"),
+        (o.Put("mail", [JOB], ttl_ms=-1), "ttl_ms"),
+        (o.Put("mail", [JOB], copy_to=("mail",)), "copy_to"),
+        (o.Put("mail", [JOB], copy_to=("-",)), "tube"),
+        (o.Put("mail", [JOB] * 501, copy_to=("a",)), "jobs"),
+        (o.Put("mail", [JOB], unique=o.Unique("key"), copy_to=("a",)), "unique"),
+        (o.Put("mail", [o.NewJob(0, 0, 0, bytes(9 << 20))], copy_to=("a", "b")), "copy_to"),
         (o.Put("mail", [JOB, o.NewJob(0, -1, 0, b"")]), "delay_ms"),
         (o.Put("mail", [JOB, JOB], unique=o.Unique("key")), "unique"),
         (o.Release([(1, -1)]), "jobs"),

@@ -291,22 +291,17 @@ def test_the_example_in_the_protocol_document_is_valid():
         1, 0, [], operations.Put("mail", [operations.NewJob(5, 0, 60_000, b"j")])
     )
     answer = client.Answer(1, 6, InsertedMany(1, 1, False))
-    hellos = client.encode_hello(hello) + client.encode_hello(attached)
-    assert bytes.fromhex(digits) == hellos + client.encode_request(put) + client.encode_response(
-        answer
-    )
+    frames = FrameDecoder()
+    frames.feed(bytes.fromhex(digits))
+    assert client.decode_client_hello(frames.next_frame()) == hello
+    assert client.decode_attached_hello(frames.next_frame()) == attached
+    assert client.decode_request(frames.next_frame()) == put
+    assert client.decode_response(frames.next_frame()) == answer
 
 
 def test_unknown_fields_are_ignored_and_unknown_requests_are_named():
     for body in (
-        [
-            20,
-            7,
-            6,
-            [],
-            [1, "mail", [[5, 0, 60_000, b"j"]], "", b"", None, False, False, "newer field"],
-            "another",
-        ],
+        [20, 7, 6, [], [1, *msgspec.structs.astuple(operations.Put("mail", [])), "newer"], "newer"],
         [20, 7, 6, [], [1, "mail", [[5, 0, 60_000, b"j"]]]],
     ):
         got = client.decode_request(msgspec.msgpack.encode(body))
