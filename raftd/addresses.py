@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from ipaddress import IPv6Address
 
+#: With `auto_membership`, a node id modulo this number is the node's slot: its key in `nodes`.
+SLOTS = 100
+
 
 def format_address(host: str, port: object) -> str:
     """Return the address in the form HOST:PORT or [HOST]:PORT.

@@ -17,7 +17,7 @@ from urllib.parse import quote, unquote
 import msgspec
 
 from raftd import limits
-from raftd.addresses import format_address
+from raftd.addresses import SLOTS, format_address
 from raftd.errors import ConfigError, describe_value
 from raftd.yamlfile import fit, read_yaml
 
@@ -167,6 +167,18 @@ class Dashboard(StrEnum):
     OFF = "off"
 
 
+class AutoMembership(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Settings of a cluster that assigns node ids. The keys of `nodes` are then slots.
+
+    - `initial_nodes`: number of slots, starting with the lowest, that form a new cluster. The
+      cluster never scales down below this number. The default is all slots.
+    - `remove_after_ms`: time after which a member without a DNS name counts as scaled down.
+    """
+
+    initial_nodes: Annotated[int, msgspec.Meta(ge=1)] | None = None
+    remove_after_ms: Annotated[int, msgspec.Meta(ge=1_000)] = 60_000
+
+
 class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The configuration of a cluster, usually the same on all nodes.
 
@@ -202,9 +214,20 @@ class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     ) = None
     http_names: tuple[Annotated[str, msgspec.Meta(min_length=1)], ...] = ()
     dashboard: Dashboard = Dashboard.FULL
+    auto_membership: AutoMembership | None = None
+
+    @property
+    def initial_voters(self) -> tuple[int, ...]:
+        """The voters of a new cluster."""
+        count = self.auto_membership.initial_nodes if self.auto_membership else None
+        return tuple(sorted(self.nodes)[:count])
+
+    def find_slot(self, node: int) -> int:
+        """Return the number under which a node appears in `nodes` and in its certificate."""
+        return node % SLOTS if self.auto_membership else node
 
     def address(self, node: int) -> NodeAddress:
-        address: NodeAddress = self.nodes[node]
+        address: NodeAddress = self.nodes[self.find_slot(node)]
         return address
 
 
@@ -252,9 +275,11 @@ def resolve_paths(config: Config, base: str, data: str | None = None) -> Config:
 
 
 def choose_node(config: Config, node: str | None) -> int:
-    """Parse a node id, which defaults to the node of this machine. Raises ConfigError."""
+    """Return the key in `nodes` for --node, by default this machine's. Raises ConfigError."""
     known = ", ".join(map(str, sorted(config.nodes)))
-    if node is None:
+    if node == "auto" and config.auto_membership is None:
+        raise ConfigError("--node auto requires `auto_membership: {}` in the configuration file")
+    if node is None or node == "auto":
         local = [id for id, address in config.nodes.items() if _is_this_machine(address.host)]
         candidates = local or list(config.nodes)
         if len(candidates) > 1:
@@ -263,9 +288,9 @@ def choose_node(config: Config, node: str | None) -> int:
                 f"the configuration has several nodes{detail}: specify --node with one of {known}"
             )
         return candidates[0]
-    if not node.isascii() or not node.isdigit() or int(node) not in config.nodes:
+    if not node.isascii() or not node.isdigit() or config.find_slot(int(node)) not in config.nodes:
         raise ConfigError(f"--node {node}: the configuration has no such node; available: {known}")
-    return int(node)
+    return config.find_slot(int(node))
 
 
 def _is_this_machine(host: str) -> bool:
@@ -344,6 +369,13 @@ def check(raw: object) -> Config:
                     f"{used[address.host, port]}"
                 )
             used[address.host, port] = key
+    if config.auto_membership is not None:
+        if max(nodes) >= SLOTS:
+            raise ConfigError(f"nodes.{max(nodes)}: must be below {SLOTS} with auto_membership")
+        if (config.auto_membership.initial_nodes or 0) > len(nodes):
+            raise ConfigError(
+                f"auto_membership.initial_nodes: must be at most the number of nodes, {len(nodes)}"
+            )
     if config.heartbeat_ms * 2 > config.election_timeout_ms:
         raise ConfigError(
             "heartbeat_ms: must be at most half of election_timeout_ms "

@@ -24,7 +24,8 @@ OPTIONS = (
     Option(
         "node",
         "ID",
-        "Id of the node to start.  [default: the node whose host is this machine]",
+        "Id of the node to start, or `auto` to obtain it from a cluster with `auto_membership`.  "
+        "[default: the node whose host is this machine]",
         "n",
     ),
     Option(

@@ -3,6 +3,7 @@
 # mypy: allow-untyped-calls
 from __future__ import annotations
 
+import os
 import signal
 import time
 from collections.abc import Callable, Iterator
@@ -19,8 +20,11 @@ from raftd.errors import ConfigError, StorageError
 from raftd.server import systemd
 from raftd.server.health import HealthFactory
 from raftd.server.network import listen_tcp
+from raftd.server.slots.newcomer import Newcomer
 from raftd.server.timers import repeat
 from raftd.service import RaftdService
+from raftd.storage.slots import SlotDirectories
+from raftd.storage.vote import Identity
 
 
 def use_monotonic_time(reactor: Any) -> None:
@@ -38,7 +42,8 @@ class ProcessService(service.MultiService):
     """The top-level service of `raftd serve` and `twistd raftd`.
 
     `node` and `voters` are as in `RaftdService`. `find_changes` returns the keys that have changed
-    in the configuration file, if there is a file. `notes` are logged after the start.
+    in the configuration file, if there is a file. `notes` are logged after the start. With
+    `auto_membership`, `node` is a slot, and a `Newcomer` runs until the slot has an id.
     """
 
     _log = Logger("raftd")
@@ -61,8 +66,9 @@ class ProcessService(service.MultiService):
         self._cannot_start = cannot_start
         self._find_changes = find_changes
         self._notes = notes
+        self._directories = SlotDirectories(config.data, node)
         with self._exit_on_error():
-            self._current = RaftdService(config, node, reactor, voters)
+            self._current = self._create_service(node, voters)
         self._current.setServiceParent(self)
         address = config.address(node)
         if address.health is not None:
@@ -71,12 +77,40 @@ class ProcessService(service.MultiService):
         if interval_s := systemd.find_watchdog_interval_s():
             repeat(reactor, interval_s, systemd.notify, "WATCHDOG=1").setServiceParent(self)
 
+    def _create_service(self, node: int, voters: tuple[int, ...] | None) -> RaftdService | Newcomer:
+        if self.config.auto_membership is not None:
+            identity = self._directories.read_identity()
+            if identity is None:
+                return Newcomer(
+                    self.config, node, self._directories, self._reactor, self._replace_newcomer
+                )
+            self._directories.delete_removed()
+            node, voters = identity.node, identity.voters
+        return RaftdService(self.config, node, self._reactor, voters)
+
+    async def _replace_newcomer(self, identity: Identity) -> None:
+        try:
+            await self._current.disownServiceParent()
+            with self._exit_on_error():
+                self._directories.assign(identity)
+                if self.running:
+                    self._current = self._create_service(identity.node, identity.voters)
+                    self._current.setServiceParent(self)
+        except SystemExit:
+            os._exit(1)  # the reactor would catch the exception and continue without a node
+        except Exception:
+            self._log.failure("this node cannot start")
+            os._exit(1)
+
     @contextmanager
     def _exit_on_error(self) -> Iterator[None]:
         try:
             yield
         except (CannotListenError, ConfigError, StorageError) as error:
             self._cannot_start(error)
+        except OSError as error:
+            path = error.filename or self.config.data
+            self._cannot_start(StorageError(f"{path}: {error.strerror or error}"))
 
     def privilegedStartService(self) -> None:
         with self._exit_on_error():
@@ -105,13 +139,16 @@ class ProcessService(service.MultiService):
         return super().stopService()
 
     def _find_unready_reason(self, needs_leader: bool) -> str:
+        if isinstance(self._current, Newcomer):
+            return "it is waiting for an id"
         return self._current.find_unready_reason(needs_leader)
 
     def _signal_received(self, call: Callable[[], None], number: int, frame: object) -> None:
         self._reactor.callFromThread(call)
 
     def _drain(self) -> None:
-        self._current.toggle_drain()
+        if isinstance(self._current, RaftdService):
+            self._current.toggle_drain()
 
     def _reload(self) -> None:
         """Reload the certificates, and log any configuration changes that require a restart."""

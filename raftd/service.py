@@ -23,7 +23,7 @@ from twisted.python.failure import Failure
 
 from raftd.addresses import format_address
 from raftd.config import LISTENERS, Config
-from raftd.errors import StorageError, TooOld
+from raftd.errors import TooOld
 from raftd.jobs.commands import Settings
 from raftd.limits import CLOCK_CHECK_S, LIMITS, TICK_MS, Limits
 from raftd.node.config import NodeConfig
@@ -42,10 +42,14 @@ from raftd.server.network import Network, find_address, is_certified
 from raftd.server.peer import PeerFactory, PeerTransport
 from raftd.server.reactor import IterationReactor, Pauses, find_call_soon
 from raftd.server.reporter import EventReporter
+from raftd.server.slots.manager import SlotManager
+from raftd.server.slots.requests import Requester
+from raftd.server.slots.scale_down import ScaleDown
 from raftd.server.stats import Counters
 from raftd.server.timers import repeat
 from raftd.server.waiting import wait_for
 from raftd.storage.filesystem import RealFileSystem
+from raftd.storage.slots import mark_removed
 from raftd.storage.store import Opened, Store
 from raftd.storage.vote import Identity
 from raftd.web.application import WebApplication
@@ -75,7 +79,7 @@ class RaftdService(service.MultiService):
     """The service that runs `node` as configured in `config`.
 
     `voters` lists the voters of an existing cluster, or is None to bootstrap from `config`.
-    Creating or starting the service can raise CannotListenError, ConfigError or StorageError.
+    Creating or starting it can raise CannotListenError, ConfigError, StorageError or OSError.
     """
 
     _log = Logger("raftd")
@@ -99,7 +103,8 @@ class RaftdService(service.MultiService):
         limits = msgspec.structs.replace(limits, segment_bytes=segment_bytes)
         self._reactor = reactor
         self._random = SystemRandom()
-        voters = tuple(sorted(config.nodes)) if voters is None else voters
+        voters = config.initial_voters if voters is None else voters
+        known = [*voters, node] if config.auto_membership else config.nodes
         self._node_config = NodeConfig(
             node,
             voters,
@@ -108,9 +113,10 @@ class RaftdService(service.MultiService):
             config.heartbeat_ms,
             Settings(config.max_job_size, config.session_timeout_ms),
             config.snapshot_log_bytes,
-            {member: find_address(config, member) for member in config.nodes},
+            {id: find_address(config, id) for id in known if config.find_slot(id) in config.nodes},
             config.min_free_disk_bytes,
             limits=limits,
+            has_slots=config.auto_membership is not None,
         )
         owner = Identity(node, config.cluster, voters)
         directory = f"{config.data}/{node}"
@@ -157,12 +163,8 @@ class RaftdService(service.MultiService):
     # -- starting -----------------------------------------------------------------------------
 
     def startService(self) -> None:
-        try:
-            opened = self._store.open()
-            node = self._make_node(opened)
-        except OSError as error:
-            path = error.filename or self._store.directory
-            raise StorageError(f"{path}: {error.strerror or error}") from None
+        opened = self._store.open()
+        node = self._make_node(opened)
         self.node = self._peers.node = self._lines.node = self._clients.node = node
         self._web.attach(node)
         self._log.info("{line}", line=self._startup_message())
@@ -179,6 +181,11 @@ class RaftdService(service.MultiService):
                 "this node may have lost acknowledged entries; its vote is restricted until it "
                 "has caught up"
             )
+        if self.config.auto_membership is not None:
+            slot = self.config.find_slot(self.node_id)
+            requester = Requester(self.config, slot, self.network, self._reactor)
+            SlotManager(self.config, self._peers, requester, self._reactor).setServiceParent(self)
+            ScaleDown(self.config, self._peers, self._reactor).setServiceParent(self)
         super().startService()
         repeat(self._reactor, CLOCK_CHECK_S, node.compare_clocks).setServiceParent(self)
         self._collector = CycleCollector(self._reactor, lambda: node.machine.items)
@@ -194,6 +201,9 @@ class RaftdService(service.MultiService):
             "this node was removed from the cluster and is exiting; its id cannot be reused, and "
             "its data is no longer needed"
         )
+        if self.config.auto_membership is not None:
+            mark_removed(self._store.directory)
+            self._log.info("if this node is started again, it joins the cluster with a new id")
         self._reactor.callLater(REMOVAL_GRACE_S, self._reactor.stop)
 
     def _reschedule_tick(self, delay_s: float) -> None:

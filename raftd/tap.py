@@ -8,6 +8,7 @@ import sys
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from glob import glob
 from typing import Any, NoReturn
 
 from twisted.logger import Logger, globalLogBeginner
@@ -112,6 +113,8 @@ class Options(usage.Options):
             self.config, self.node = _configure_node(self["node"], options, self["data"])
         check_exposure(self.config, self.node)
         seed = _parse_host_port(self["join"]) if self["join"] is not None else None
+        if seed is not None and self.config.auto_membership is not None:
+            raise ConfigError("--join cannot be combined with auto_membership: omit --join")
         if self["check"]:
             self._check()
         if seed is not None:
@@ -120,7 +123,7 @@ class Options(usage.Options):
             has_file = self["config"] is not None
             self.config, self.voters, note = join(seed, self.config, self.node, has_file)
             self.notes.append(f"--join: {note}")
-        elif not os.path.exists(f"{self.config.data}/{self.node}"):
+        elif not glob("[0-9]*", root_dir=self.config.data):  # the first start
             self._suggest_commands()
 
     def _check(self) -> NoReturn:

@@ -111,7 +111,7 @@ PACKAGES: dict[str, tuple[set[str], bool]] = {
     ),
     "raftd.__main__": ({"raftd.cli"}, False),
     "raftd.cli.serve": ({"raftd.options", "raftd.tap"}, False),
-    "raftd.process": ({"raftd.service", "raftd.server", "raftd.config"}, True),
+    "raftd.process": ({"raftd.service", "raftd.server", "raftd.storage", "raftd.config"}, True),
     "raftd.tap": (
         {
             "raftd.process",

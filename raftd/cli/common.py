@@ -341,10 +341,13 @@ def find_directory(config: str | None, node: str | None, data: str | None) -> st
     Without a configuration, `node` can be omitted if there is only one data directory.
     """
     from raftd.config import choose_node, load
+    from raftd.storage.slots import SlotDirectories
 
     if config is not None:
         loaded = load(config, data)
-        return f"{loaded.data}/{choose_node(loaded, node)}"
+        slot = choose_node(loaded, node)
+        assigned = SlotDirectories(loaded.data, slot).find() if loaded.auto_membership else None
+        return assigned or f"{loaded.data}/{slot}"
     parent = data or "raftd-data"
     nodes = (
         sorted(name for name in os.listdir(parent) if name.isdigit())

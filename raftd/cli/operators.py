@@ -214,7 +214,8 @@ def _suggest_revocation(node: int, url: str | None) -> None:
     if (find_nodes(url)[1] if config is None else load(config).tls) is None:
         return
     path = config or "cluster.yaml"
-    certificate = os.path.join(os.path.dirname(path), "tls", f"node-{node}.pem")
+    slot = node if config is None else load(config).find_slot(node)
+    certificate = os.path.join(os.path.dirname(path), "tls", f"node-{slot}.pem")
     command = shlex.join(["raftd", "tls", "revoke", certificate, "--config", path])
     click.echo(
         f"The certificate of node {node} is still valid. Revoke it on the machine that has ca.key, "

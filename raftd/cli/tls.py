@@ -90,9 +90,11 @@ def init(config: str, directory: Path | None, days: int) -> None:
         write(target / "README", _README.encode())
     path = "tls" if directory is None else directory.absolute()
     nodes = ", ".join(map(str, loaded.nodes))
+    click.echo(f"Created certificates for the nodes {nodes} in {target}.")
+    if loaded.tls is not None:
+        return
     click.echo(
-        f"Created certificates for the nodes {nodes} in {target}. Add to the configuration "
-        "file:\n\ntls:\n"
+        "Add to the configuration file:\n\ntls:\n"
         f"  ca: {path}/ca.pem\n"
         f"  certificate: {path}/node-{{node}}.pem\n"
         f"  key: {path}/node-{{node}}.key\n"

@@ -16,7 +16,8 @@ class NodeConfig(msgspec.Struct, frozen=True):
 
     `snapshot_log_bytes` is the maximum size of the log between two snapshots. With less than
     `min_free_disk_bytes` of free space, the node reports that disk space is low. `level` is the
-    highest supported feature level. `costs` must be the same on all nodes.
+    highest supported feature level. `costs` must be the same on all nodes. `has_slots` means that
+    the cluster assigns node ids (`auto_membership`).
     """
 
     node: int
@@ -31,6 +32,7 @@ class NodeConfig(msgspec.Struct, frozen=True):
     level: int = FEATURE_LEVEL
     limits: Limits = LIMITS
     costs: Costs = COSTS
+    has_slots: bool = False
 
     @property
     def raft(self) -> RaftConfig:

@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from raftd.addresses import SLOTS
 from raftd.jobs.commands import LogIn
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.operations import Replay
@@ -54,6 +55,8 @@ class Permissions(NamedTuple):
         """The node id in the client certificate if that node can still join, otherwise 0."""
         if self.login is None or self.login.how != "node":
             return 0
+        if self.node.config.has_slots:  # nodes join through the peer listener
+            return 0
         node, membership = _parse_node_id(self.login), self.node.raft.membership
         return 0 if node in {*membership.members, *membership.latest.removed} else node
 
@@ -63,9 +66,9 @@ class Permissions(NamedTuple):
         check this, because it does not know the members."""
         if self.login is None or self.login.how != "node":
             return self.login
-        return (
-            self.login if _parse_node_id(self.login) in self.node.raft.membership.members else None
-        )
+        members = self.node.raft.membership.members
+        certified = {node % SLOTS for node in members} if self.node.config.has_slots else members
+        return self.login if _parse_node_id(self.login) in certified else None
 
     @property
     def user(self) -> str | None:

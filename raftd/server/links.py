@@ -37,6 +37,7 @@ class Links(service.MultiService):
     ) -> None:
         super().__init__()
         self._node_id = config.node
+        self._initial_voters = frozenset(config.voters)
         self._addresses = config.addresses
         self._peers = peers
         self._network = network
@@ -62,9 +63,13 @@ class Links(service.MultiService):
         from the log, or from the configuration file during bootstrap."""
         addresses = {**self._addresses, **configuration.addresses}
         members = {*configuration.voters, *configuration.outgoing, *configuration.learners}
-        wanted = {
-            peer: addresses[peer] for peer in members if peer < self._node_id and peer in addresses
-        }
+        if self._node_id not in members:
+            # A new node receives old configurations first, which may not include the leader.
+            members |= self._initial_voters.difference(configuration.removed)
+        # Of several nodes with one address, the last has replaced the others.
+        known = sorted(addresses.keys() & {*members, self._node_id})
+        current = {(addresses[peer].host, addresses[peer].peer): peer for peer in known}
+        wanted = {peer: addresses[peer] for peer in current.values() if peer < self._node_id}
         for peer, (address, dialler) in list(self._diallers.items()):
             if wanted.get(peer) != address:
                 del self._diallers[peer]

@@ -37,8 +37,9 @@ def load_certificates(config: Config, node: int) -> Certificates | None:
         return None
     from raftd.server.certificates import Certificates  # nodes without TLS need no OpenSSL
 
+    slot = config.find_slot(node)
     try:
-        return Certificates(config.tls.of(node), config.cluster, node)
+        return Certificates(config.tls.of(slot), config.cluster, slot)
     except ConfigError as unusable:
         raise ConfigError(f"tls: {unusable}") from None
 
@@ -49,7 +50,7 @@ def is_certified(config: Config, transport: Any, peer: int) -> bool:
         return config.tls is None or config.tls.mode is TlsMode.ACCEPT
     from raftd.server.tls import find_remote_uris
 
-    return is_node(config.cluster, peer, find_remote_uris(transport) or ())
+    return is_node(config.cluster, config.find_slot(peer), find_remote_uris(transport) or ())
 
 
 class Network(service.MultiService):

@@ -30,6 +30,7 @@ from raftd.node.loop import Node
 from raftd.server.limiter import RefusalLog
 from raftd.server.sockets import is_secure, tune_peer, write_at_once
 from raftd.wire.frames import FrameDecoder
+from raftd.wire.join import JoinReply, JoinRequest, decode_join, encode_join
 from raftd.wire.peer import (
     PeerMessage,
     Refusal,
@@ -98,6 +99,12 @@ class PeerProtocol(Protocol):
             self._peers.node.partial_message_received(self.peer)
 
     def _greet(self, body: bytes) -> None:
+        handle_join = self._peers.handle_join
+        if handle_join is not None and isinstance(request := decode_join(body), JoinRequest):
+            self._state = State.WAITING
+            self.transport.pauseProducing()
+            handle_join(self.transport, request, self._reply_to_join)
+            return
         hello = decode_hello(body)
         self._hello_timeout.cancel()
         if not self._peers.is_certified(self.transport, hello.node):
@@ -108,6 +115,15 @@ class PeerProtocol(Protocol):
             text = f"node {hello.node} replied at the address configured for node {self._expected}"
             self._refuse(Refusal(RefusalCode.OTHER_NODE, text))
             return
+        if (
+            handle_join is not None
+            and not self._expected
+            and hello.node < self._peers.node.config.node
+        ):
+            # A lagging node has dialled the previous member in this slot. Its connection must not
+            # displace the one that this node has opened.
+            self.close()
+            return
         self._state = State.WAITING
         self.peer = hello.node
         self._decoder.greeted()
@@ -115,6 +131,11 @@ class PeerProtocol(Protocol):
         refusal = self._peers.node.handle_hello(hello, self._accepted)
         if refusal is not None:
             self._refuse(refusal)
+
+    def _reply_to_join(self, reply: JoinReply) -> None:
+        if not self.is_closed:
+            self.transport.write(encode_join(reply))
+            self.close()
 
     def _accepted(self) -> None:
         if self._state is not State.WAITING:
@@ -225,6 +246,10 @@ class PeerTransport:
     ) -> None:
         #: See `network.is_certified`.
         self.is_certified = is_certified
+        #: See `SlotManager.handle_join`. None without `auto_membership`.
+        self.handle_join: Callable[[Any, JoinRequest, Callable[[JoinReply], None]], None] | None = (
+            None
+        )
         self._openings: dict[int, int] = {}  # connection count by node
         self.clock = clock
         self._log = Logger("raftd.peer")

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Any
 
 from twisted.application.internet import TimerService
+from twisted.application.service import Service
+from twisted.internet.defer import Deferred
+from twisted.internet.task import LoopingCall
+from twisted.logger import Logger
 
 
 def repeat(
@@ -15,3 +19,33 @@ def repeat(
     timer = TimerService(interval_s, call, *args)
     timer.clock = clock
     return timer
+
+
+class PollingService(Service):
+    """Runs a coroutine function periodically, one call at a time.
+
+    Unlike TimerService, it continues after an error, and stops without waiting for a call.
+    """
+
+    _log = Logger("raftd")
+
+    def __init__(self, clock: Any, interval_s: float, poll: Callable[[], Awaitable[None]]) -> None:
+        self._interval_s = interval_s
+        self._poll = poll
+        self._loop = LoopingCall(lambda: Deferred.fromCoroutine(self._run()))
+        self._loop.clock = clock
+
+    async def _run(self) -> None:
+        try:
+            await self._poll()
+        except Exception:
+            self._log.failure("internal error; the process continues")
+
+    def startService(self) -> None:
+        super().startService()
+        self._loop.start(self._interval_s, now=False)
+
+    def stopService(self) -> None:
+        super().stopService()
+        if self._loop.running:
+            self._loop.stop()

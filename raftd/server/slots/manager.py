@@ -1,0 +1,116 @@
+"""A member's part in automatic membership: it issues ids, and detects its own removal."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from raftd.addresses import SLOTS
+from raftd.config import Config
+from raftd.raft.messages import AddMember, Configuration, RemoveMember
+from raftd.raft.outcomes import AdminResult
+from raftd.server.peer import PeerTransport
+from raftd.server.slots.requests import (
+    Requester,
+    check_request,
+)
+from raftd.server.timers import PollingService
+from raftd.wire.join import (
+    Admitted,
+    Declined,
+    JoinReply,
+    JoinRequest,
+    Removed,
+)
+from raftd.wire.peer import Refusal, RefusalCode
+
+#: Seconds between checks whether a node without a leader was removed.
+REMOVAL_CHECK_S = 2.0
+
+
+def find_next_id(configuration: Configuration, slot: int) -> int:
+    """Return the slot's lowest id above all ids that the cluster has used.
+
+    The higher id opens a connection, and only the newer node is certain to know the other.
+    """
+    first = max((*configuration.voters, *configuration.learners, *configuration.removed)) + 1
+    return first + (slot - first) % SLOTS
+
+
+class SlotManager(PollingService):
+    """Replies to the join requests that `peers` receives."""
+
+    def __init__(
+        self, config: Config, peers: PeerTransport, requester: Requester, clock: Any
+    ) -> None:
+        super().__init__(clock, REMOVAL_CHECK_S, self._check_removal)
+        self._config = config
+        self._peers = peers
+        self._node = peers.node
+        self._requester = requester
+        peers.handle_join = self.handle_join
+
+    def handle_join(
+        self, transport: Any, request: JoinRequest, reply: Callable[[JoinReply], None]
+    ) -> None:
+        """Process a request, and call `reply` once."""
+        raft, identity = self._node.raft, self._node.store.identity
+        if declined := check_request(self._config, raft.node, transport, request):
+            reply(declined)
+        elif request.node:
+            is_removed = raft.membership.is_removed(request.node, raft.log.commit_index)
+            is_same_cluster = request.cluster_id in (b"", identity.cluster_id)
+            reply(Removed() if is_removed and is_same_cluster else Declined("no removal is known"))
+        elif identity.peers.get(request.slot) == request.directory_id:
+            # The cluster was bootstrapped with this directory as an initial voter.
+            peers = {**identity.peers, identity.node: identity.directory_id}
+            del peers[request.slot]
+            reply(self._admit(request.slot, identity.voters, peers))
+        elif not raft.is_leader:
+            reply(Declined("it is a follower" if raft.leader else "it has data, but no leader"))
+        elif occupants := [id for id in raft.membership.members if id % SLOTS == request.slot]:
+            self._vacate(occupants[0], reply)
+        else:
+            self._add(request, reply)
+
+    def _is_connected(self, node: int) -> bool:
+        return node == self._node.config.node or node in self._peers.reachable
+
+    def _admit(self, node: int, voters: tuple[int, ...], peers: dict[int, bytes]) -> Admitted:
+        cluster_id = self._node.store.identity.cluster_id
+        return Admitted(node, voters, peers, cluster_id, self._node.has_users)
+
+    def _vacate(self, old: int, reply: Callable[[JoinReply], None]) -> None:
+        """Remove the lost member of a slot. The next request then finds the slot vacant."""
+
+        def finished(result: AdminResult) -> None:
+            if result.is_done:
+                self._log.warn(
+                    "removed node {old}: a node without data has taken its slot", old=old
+                )
+            reply(Declined(result.text or f"it has removed the lost node {old}"))
+
+        if self._is_connected(old):
+            reply(Declined(f"node {old} is still running in this slot"))
+        else:
+            self._node.administer(RemoveMember(old), finished)
+
+    def _add(self, request: JoinRequest, reply: Callable[[JoinReply], None]) -> None:
+        """Add a learner. Only this reply carries its id, so no two directories can receive it."""
+        membership = self._node.raft.membership
+        node, members = (
+            find_next_id(membership.latest, request.slot),
+            tuple(sorted(membership.members)),
+        )
+
+        def finished(result: AdminResult) -> None:
+            reply(self._admit(node, members, {}) if result.is_done else Declined(result.text))
+
+        self._node.administer(AddMember(node, request.address), finished)
+
+    async def _check_removal(self) -> None:
+        """Ask all slots, because the members that this node knows may all have been replaced."""
+        if not self._is_connected(self._node.raft.leader):
+            replies = await self._requester.request_all(self._node.store.identity)
+            if self.running and Removed() in replies.values():
+                self._node.was_refused(Refusal(RefusalCode.REMOVED, ""))

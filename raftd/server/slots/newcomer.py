@@ -1,0 +1,127 @@
+"""A node without data, which waits until it can join a cluster or bootstrap a new one."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+import msgspec
+from twisted.application.service import MultiService
+from twisted.logger import Logger
+
+from raftd.config import Config
+from raftd.limits import UNTRUSTED_TEXT_CHARACTERS
+from raftd.server.network import Network
+from raftd.server.slots.requests import (
+    JoinFactory,
+    JoinProtocol,
+    Replies,
+    Requester,
+    check_request,
+)
+from raftd.server.timers import PollingService
+from raftd.storage.slots import SlotDirectories
+from raftd.storage.vote import Identity
+from raftd.wire.join import (
+    Admitted,
+    Declined,
+    Empty,
+    JoinReply,
+    JoinRequest,
+    encode_join,
+)
+
+#: Seconds between rounds of join requests.
+RETRY_S = 0.5
+
+
+def decide(slot: int, own: JoinReply, replies: Replies) -> Admitted | None:
+    """Return the id of the node in `slot`, or None if it must wait. `own` is its reply to others.
+
+    Only the lowest slot bootstraps a cluster, and only if no other slot can hold data. It records
+    the directories of the initial voters, so that no later directory can obtain their ids.
+    """
+    admissions = [reply for reply in replies.values() if isinstance(reply, Admitted)]
+    if admissions:
+        return max(admissions, key=lambda admission: admission.node)
+    if not isinstance(own, Empty) or slot != own.voters[0]:
+        return None
+    directories = {}
+    for other, reply in replies.items():
+        if reply is None and other not in own.voters:
+            continue
+        if not isinstance(reply, Empty) or reply.voters != own.voters:
+            return None
+        if other in own.voters:
+            directories[other] = reply.directory_id
+    return Admitted(slot, own.voters, directories)
+
+
+def _describe(reply: JoinReply | None) -> str:
+    match reply:
+        case Declined(reason):
+            return reason[:UNTRUSTED_TEXT_CHARACTERS].rstrip(".")
+        case Empty(voters=voters):
+            return f"it has no data, and its initial nodes are {list(voters)}"
+    return "its host name does not exist"
+
+
+class Newcomer(MultiService):
+    """The service that runs in place of a node until `on_admitted` is called with its identity."""
+
+    _log = Logger("raftd")
+
+    def __init__(
+        self,
+        config: Config,
+        slot: int,
+        directories: SlotDirectories,
+        reactor: Any,
+        on_admitted: Callable[[Identity], Awaitable[None]],
+    ) -> None:
+        super().__init__()
+        self.network = Network(config, slot, reactor)
+        self._config = config
+        self._slot = slot
+        self._directories = directories
+        self._on_admitted = on_admitted
+        self._requester = Requester(config, slot, self.network, reactor)
+        self._logged = ""
+        self.network.listen("peer", JoinFactory(lambda: JoinProtocol(reactor, self._reply)))
+        self.network.setServiceParent(self)
+        PollingService(reactor, RETRY_S, self._poll).setServiceParent(self)
+
+    def startService(self) -> None:
+        self._identity = self._directories.prepare()
+        self._own: JoinReply = (
+            Declined("it has the data of a removed node")
+            if self._directories.was_member
+            else Empty(self._identity.directory_id, self._config.initial_voters)
+        )
+        super().startService()
+
+    def _reply(self, transport: Any, request: object) -> None:
+        # A connection can outlive this service, and the node is then no longer empty.
+        if self.running and isinstance(request, JoinRequest):
+            reply = check_request(self._config, self._slot, transport, request) or self._own
+            transport.write(encode_join(reply))
+        transport.loseConnection()
+
+    async def _poll(self) -> None:
+        replies = await self._requester.request_all(self._identity)
+        if not self.running:
+            return
+        if admitted := decide(self._slot, self._own, replies):
+            fields = msgspec.structs.asdict(admitted)
+            await self._on_admitted(
+                msgspec.structs.replace(self._identity, cluster=self._config.cluster, **fields)
+            )
+            return
+        text = ". ".join(f"Slot {slot}: {_describe(reply)}" for slot, reply in replies.items())
+        if text != self._logged:
+            self._logged = text
+            self._log.info(
+                "waiting for an id, which requires a leader, or for a new cluster that all nodes "
+                "run without data. {replies}",
+                replies=text,
+            )

@@ -1,0 +1,101 @@
+"""The data directories of a slot, in a cluster that assigns node ids.
+
+A directory changes its name atomically at each stage, so a crash never leaves the stage in doubt:
+
+    new-SLOT       has a directory id, and has never been used by a node
+    ID             belongs to node ID
+    removed-SLOT   belonged to a removed node, and is kept until the slot has a new id
+"""
+
+from __future__ import annotations
+
+import shutil
+from contextlib import suppress
+from random import SystemRandom
+
+from raftd.addresses import SLOTS
+from raftd.errors import ADVICE, CorruptionError, StorageError
+from raftd.storage.filesystem import RealFileSystem
+from raftd.storage.records import new_id
+from raftd.storage.vote import VOTE_FILES, Identity, VoteFile
+
+_REMOVED_MARK = "removed"
+
+
+def mark_removed(directory: str) -> None:
+    """Record that the directory's node was removed. If the mark is lost, the node asks again."""
+    with suppress(OSError):
+        RealFileSystem().open(f"{directory}/{_REMOVED_MARK}").close()
+
+
+class SlotDirectories:
+    """The directories of `slot` in `parent`. Methods can raise OSError or StorageError."""
+
+    def __init__(self, parent: str, slot: int) -> None:
+        self._fs = RealFileSystem()
+        self._parent = parent
+        self._slot = slot
+        self._new = f"{parent}/new-{slot}"
+        self._removed = f"{parent}/removed-{slot}"
+        self._vote = VoteFile(self._fs, self._new)
+
+    def find(self) -> str | None:
+        """Return the directory of the slot's node, or None if it is missing or was emptied."""
+        names = self._fs.names(self._parent) if self._fs.exists(self._parent) else []
+        found = [
+            f"{self._parent}/{name}"
+            for name in names
+            if name.isdecimal()
+            and int(name) % SLOTS == self._slot
+            and {*VOTE_FILES, "log"}.intersection(self._fs.names(f"{self._parent}/{name}"))
+        ]
+        if len(found) > 1:
+            raise StorageError(
+                f"{' and '.join(found)} belong to the same slot: move the outdated data away"
+            )
+        return found[0] if found else None
+
+    def read_identity(self) -> Identity | None:
+        """Return the identity of the slot's node, or None if the slot needs a new id."""
+        directory = self.find()
+        if directory is None or self._fs.exists(f"{directory}/{_REMOVED_MARK}"):
+            return None
+        identity = VoteFile(self._fs, directory).read()
+        if identity is None:
+            raise CorruptionError(f"{directory}: neither vote.a nor vote.b is readable. {ADVICE}")
+        if directory != f"{self._parent}/{identity.node}":
+            raise StorageError(f"{directory} contains the data of node {identity.node}")
+        return identity
+
+    @property
+    def was_member(self) -> bool:
+        """Whether `prepare` has found the data of a removed node."""
+        return self._fs.exists(self._removed)
+
+    def prepare(self) -> Identity:
+        """Create and lock the new directory. Return its identity, which has no node id."""
+        self._fs.make_directory(self._new)
+        self._fs.lock(f"{self._new}/lock")
+        old = self.find()
+        if old is not None and self._fs.exists(f"{old}/{_REMOVED_MARK}"):
+            self.delete_removed()
+            self._fs.rename(old, self._removed)
+        identity = self._vote.read()
+        if identity is None:
+            identity = Identity(directory_id=new_id(SystemRandom()))
+            self._vote.write(identity)
+            self._fs.sync_directory(self._new)
+        else:
+            self._vote.repair(identity)
+        return Identity(directory_id=identity.directory_id)
+
+    def assign(self, identity: Identity) -> None:
+        """Make the new directory the data directory of a node."""
+        self._vote.write(identity)
+        self._fs.rename(self._new, f"{self._parent}/{identity.node}")
+        self._fs.sync_directory(self._parent)
+        self._fs.unlock(f"{self._new}/lock")
+
+    def delete_removed(self) -> None:
+        """Delete the data of the slot's previous node, if it exists."""
+        shutil.rmtree(self._removed, ignore_errors=True)

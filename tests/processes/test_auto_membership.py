@@ -1,0 +1,72 @@
+"""Nodes that obtain their ids from the cluster, with TLS and users."""
+
+from __future__ import annotations
+
+import shutil
+from contextlib import ExitStack
+
+from raftd.bench.local import wait_for
+from tests import forks
+from tests.processes.test_serve import configure, probe, serve
+
+
+def test_empty_nodes_wait_for_cluster_and_replace_lost_members(tmp_path):
+    nodes = configure(tmp_path, 3, auto_membership={})
+    data, processes = tmp_path / "data", {}
+
+    def start(*slots):
+        for slot in slots:
+            (tmp_path / f"{slot}.log").write_text("")
+            processes[slot] = stack.enter_context(serve(tmp_path, slot))
+
+    def kill(*slots):
+        for slot in slots:
+            processes[slot].kill()
+            processes[slot].wait()
+
+    def wait_until_ready():
+        wait_for(lambda: all(probe(node, "/readyz") == 200 for node in nodes.values()))
+        return {path.name for path in data.iterdir()}
+
+    def raftd(*arguments):
+        result = forks.run("raftd", *arguments, "-c", "raftd.yaml", cwd=tmp_path)
+        assert result.returncode == 0, result.stderr
+        return result.stdout
+
+    with ExitStack() as stack:
+        start(1, 2, 3)
+        assert wait_until_ready() == {"1", "2", "3"}
+        raftd("init", "operator")
+        raftd("put", "mail", "hello")
+
+        # Two empty nodes are a majority, but the third node may have data.
+        kill(1, 2, 3)
+        shutil.rmtree(data / "1")
+        (data / "2").rename(tmp_path / "unmounted")
+        start(1, 2)
+        wait_for(lambda: "Slot 2: it has no data" in (tmp_path / "1.log").read_text())
+        assert [probe(nodes[1], path) for path in ("/healthz", "/readyz")] == [200, 503]
+        kill(2)
+        shutil.rmtree(data / "new-2")
+        (tmp_path / "unmounted").rename(data / "2")
+        start(2, 3)
+        assert wait_until_ready() == {"101", "2", "3"}
+
+        # Commands use the certificate of slot 1, which now stands for node 101. Node 2 has the
+        # lowest id, so after its removal it has no peer connections.
+        kill(2)
+        wait_for(
+            lambda: (
+                forks.run(
+                    "raftd", "member", "remove", "2", "-c", "raftd.yaml", cwd=tmp_path
+                ).returncode
+                == 0
+            )
+        )
+        start(2)
+        assert processes[2].wait(20) == 0
+        start(2)
+        assert wait_until_ready() == {"101", "102", "3"}
+        assert raftd("reserve", "mail").strip() == "hello"
+        kill(1)
+        assert "node 101 " in raftd("recover", "--node", "1")
