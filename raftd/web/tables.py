@@ -72,7 +72,7 @@ _Pair = tuple[float, str]
 _SortedRun = list[_Pair]  # sorted
 _Order = list[_SortedRun]
 
-_KEYS: dict[str, Callable[[Tube], float]] = {
+TUBE_VALUES: dict[str, Callable[[Tube], float]] = {
     "ready": lambda tube: len(tube.ready),
     "reserved": lambda tube: tube.reserved,
     "delayed": lambda tube: len(tube.delayed),
@@ -189,7 +189,7 @@ class TubeTable:
             case "oldest":
                 job = _oldest(machine, tube)
                 return machine.now_ms - job.created_ms if job is not None else -1.0
-        return _KEYS[sort](tube)
+        return TUBE_VALUES[sort](tube)
 
     def view(self, machine: StateMachine, tube: Tube, now_ms: int) -> s.TubeView:
         """Serialize a tube."""
@@ -225,7 +225,7 @@ def _matches(
 
 
 def _has(tube: Tube, having: str, now_ms: int) -> bool:
-    return tube.pause_until_ms > now_ms if having == "paused" else _KEYS[having](tube) > 0
+    return tube.pause_until_ms > now_ms if having == "paused" else TUBE_VALUES[having](tube) > 0
 
 
 def check_cursor(page_query: TubePage) -> None:
