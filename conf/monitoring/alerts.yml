@@ -1,4 +1,7 @@
-# Alerting rules. To check them: promtool check rules conf/monitoring/alerts.yml
+# Alerting rules (docs/monitoring.md). To test them:
+#   promtool test rules conf/monitoring/alerts-test.yml
+#
+# Every node reports the whole queue, so rules about jobs take the maximum over a cluster's nodes.
 groups:
   - name: raftd
     rules:
@@ -12,30 +15,55 @@ groups:
             The cluster remains available while a majority is running. Clients can use the other
             nodes.
       - alert: RaftdNoLeader
-        expr: max by (job) (raftd_leader) == 0
+        expr: >-
+          max by (job, cluster) (raftd_leader) == 0 or max by (job, cluster) (up{job="raftd"}) == 0
         for: 10s
         labels: {severity: critical}
         annotations:
-          summary: "The cluster has no leader; commands are blocked"
+          summary: "The cluster has no leader, or all nodes are down"
           description: "Start enough nodes to form a quorum, and check the network between them."
       - alert: RaftdOneMoreFailureStopsIt
         expr: >-
-          count by (job) (up{job="raftd"} == 1) <= max by (job) (floor(raftd_members / 2) + 1)
-          and max by (job) (raftd_members) > 2
+          count by (job, cluster) (up{job="raftd"} == 1)
+          <= max by (job, cluster) (floor(raftd_members / 2) + 1)
+          and max by (job, cluster) (raftd_members) > 2
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "Another failure would cause loss of quorum"
           description: >-
             Restart or replace the failed nodes (docs/operations.md: Add, replace and remove nodes).
-      - alert: RaftdElections
-        expr: increase(raftd_elections_total[10m]) > 3
+      - alert: RaftdPeerDisconnected
+        expr: >-
+          min by (job, cluster, peer) (raftd_peer_connected) == 0
+          unless on (job, cluster) up{job="raftd"} == 0
+        for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} has started more than three elections in ten minutes"
+          summary: "Node {{ $labels.peer }} is not connected with all other members"
+          description: "Check the network and the firewall rules for the peer listener."
+      - alert: RaftdNodeRefused
+        expr: increase(raftd_refused_by_peers_total[2m]) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Other nodes refuse {{ $labels.instance }}"
+          description: "The node's log states the reason (docs/operations.md: Troubleshooting)."
+      - alert: RaftdNodeDraining
+        expr: raftd_draining == 1
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has been draining for an hour"
+          description: "The node rejects new jobs until it restarts or receives SIGUSR1."
+      - alert: RaftdElections
+        expr: sum by (job, cluster) (increase(raftd_elections_total[10m])) > 5
+        labels: {severity: warning}
+        annotations:
+          summary: "More than five elections have started in ten minutes"
           description: "The network, disks or CPUs are too slow for the election timeout."
       - alert: RaftdLags
-        expr: max by (peer) (raftd_peer_lag_entries) > 10000
+        expr: max by (job, cluster, peer) (raftd_peer_lag_entries) > 10000
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -52,6 +80,13 @@ groups:
           description: >-
             Puts are rejected unless a majority of nodes have enough space
             (docs/operations.md: Disk).
+      - alert: RaftdDiskFillsUp
+        expr: predict_linear(raftd_disk_free_bytes[1h], 6 * 3600) < 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "The disk of {{ $labels.instance }} will be full within six hours"
+          description: "Delete jobs or free disk space (docs/operations.md: Disk)."
       - alert: RaftdSnapshotsFail
         expr: raftd_snapshot_failing_seconds > 60
         labels: {severity: warning}
@@ -61,12 +96,36 @@ groups:
             {{ $value | humanizeDuration }}
           description: "The Raft log will eventually fill the disk (docs/operations.md: Disk)."
       - alert: RaftdPutsRefused
-        expr: max by (job) (raftd_puts_refused) == 1
+        expr: max by (job, cluster) (raftd_puts_refused) == 1
         labels: {severity: critical}
         annotations:
           summary: "Puts are rejected: too few nodes have free disk space"
           description: >-
             All other commands work. Delete jobs, free disk space, or add a node with a larger disk.
+      - alert: RaftdBackupTooOld
+        expr: >-
+          time() - max by (job, cluster) (max_over_time(raftd_last_backup_timestamp_seconds[26h]))
+          > 26 * 3600
+          and on (job, cluster) raftd_last_backup_timestamp_seconds offset 26h
+        labels: {severity: warning}
+        annotations:
+          summary: "The cluster has not been backed up for 26 hours"
+          description: "Check the timer or cron job that runs raftd backup."
+      - alert: RaftdConnectionsNearLimit
+        expr: raftd_client_connections / raftd_client_connections_limit > 0.8
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            {{ $labels.instance }} is at {{ $value | humanizePercentage }} of its connection limit
+          description: "Raise the open file limit, or look for clients that leak connections."
+      - alert: RaftdLoginsFail
+        expr: >-
+          sum by (job, cluster) (increase(raftd_refusals_total{reason="failed-login"}[10m])) > 20
+        labels: {severity: warning}
+        annotations:
+          summary: "More than 20 logins have failed in ten minutes"
+          description: "The nodes' logs contain the source addresses."
       - alert: RaftdCertificateExpires
         expr: raftd_certificate_expiry_seconds < 14 * 86400
         labels: {severity: warning}
@@ -89,10 +148,55 @@ groups:
         annotations:
           summary: "1% of disk writes on {{ $labels.instance }} take more than 0.1 s"
           description: "A leader transfers leadership if its disk stalls for two election timeouts."
+      - alert: RaftdSlowCommits
+        expr: >-
+          histogram_quantile(
+            0.99, sum by (job, cluster, le) (rate(raftd_commit_seconds_bucket[5m]))
+          ) > 0.5
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The p99 commit latency is {{ $value | humanizeDuration }}"
+          description: "See docs/slow-puts.md."
       - alert: RaftdQueueGrows
-        expr: deriv(raftd_jobs{state="ready"}[30m]) > 0 and raftd_jobs{state="ready"} > 100000
+        expr: >-
+          max by (job, cluster) (deriv(raftd_jobs{state="ready"}[30m])) > 0
+          and max by (job, cluster) (raftd_jobs{state="ready"}) > 100000
         for: 30m
         labels: {severity: warning}
         annotations:
-          summary: "The queue is growing by {{ $value }} ready jobs per second"
+          summary: "The queue is growing by {{ $value | humanize }} ready jobs per second"
           description: "Add workers, or find out why they are slow."
+      - alert: RaftdTubeNotConsumed
+        expr: >-
+          max by (job, cluster, tube) (
+            raftd_tube_jobs{state="ready"} - ignoring (state) raftd_tube_dead_jobs
+          ) > 0
+          unless on (job, cluster, tube) raftd_tube_jobs{state="reserved"} > 0
+          unless on (job, cluster, tube) raftd_tube_waiting > 0
+          unless on (job, cluster, tube) rate(raftd_tube_jobs_completed_total[5m]) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Tube {{ $labels.tube }} has {{ $value }} ready jobs and no workers"
+          description: "Start a worker for the tube."
+      - alert: RaftdJobsFail
+        expr: >-
+          max by (job, cluster, tube) (
+            rate(raftd_tube_jobs_failed_total[5m]) > rate(raftd_tube_jobs_completed_total[5m])
+          )
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Most attempts in tube {{ $labels.tube }} fail"
+          description: "The dashboard shows the last error of each job."
+      - alert: RaftdDeadLetters
+        # The median ignores a restarted node, whose counter rises while it replays its log.
+        expr: >-
+          quantile by (job, cluster) (
+            0.5, increase(raftd_jobs_ended_by_policy_total{how="died"}[15m])
+          ) > 20
+        labels: {severity: warning}
+        annotations:
+          summary: "More than 20 jobs were declared dead in 15 minutes"
+          description: "Fix the cause, then replay the jobs (docs/queues.md)."

@@ -8,3 +8,4 @@ scrape_configs:
   - job_name: raftd
     static_configs:
       - targets: ["127.0.0.1:11314", "127.0.0.1:11324", "127.0.0.1:11334"]
+        labels: {cluster: example}

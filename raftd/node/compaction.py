@@ -77,6 +77,8 @@ class Compaction:
         #: Number of snapshots that this process failed to write.
         self.failures = 0
         self._failing_since_s: float | None = None
+        #: The time on `clock` at which a backup was last read to its end, or None.
+        self._backed_up_s: float | None = None
         self._is_removing = False
         self._taken_tick = 0
         #: Tick at which to retry after a scheduled snapshot failed.
@@ -309,8 +311,19 @@ class Compaction:
         snapshot = self._backups.find(index, self._raft.tick_count)
         if snapshot is None or not 0 <= offset < snapshot.size_bytes:
             return False
-        self._snapshots.fetch(snapshot, offset, done)
+
+        def chunk_read(data: bytes) -> None:
+            if offset + len(data) == snapshot.size_bytes:
+                self._backed_up_s = self._clock.seconds()
+            done(data)
+
+        self._snapshots.fetch(snapshot, offset, chunk_read)
         return True
+
+    @property
+    def backup_age_s(self) -> float | None:
+        """Seconds since this process last served a complete backup, or None."""
+        return None if self._backed_up_s is None else self._clock.seconds() - self._backed_up_s
 
     # -- reads for followers ------------------------------------------------------------------
 

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import Job, JobEventKind, SessionKey, State
 from raftd.jobs.queue import ignore_job_event
+from raftd.node.outcomes import Outcomes
 
 #: Number of job events that each node keeps (about 20 MB).
 RECENT_EVENTS = 65_536
@@ -21,6 +22,10 @@ Place = tuple[int, int]
 _TIME, _WHAT, _JOB, _TUBE, _WHO = 2, 3, 4, 5, 6  # positions of these fields in a JobEvent
 _MAX_NUMBER = 1 << 62  # greater than the number of any event in an entry
 _DELAYED, _RESERVED, _DELETED = State.DELAYED, State.RESERVED, JobEventKind.DELETED
+#: Events that count as failures in the metrics.
+_FAILURES = frozenset(
+    {JobEventKind.FAILED, JobEventKind.BURIED, JobEventKind.TIMED_OUT, JobEventKind.REQUEUED}
+)
 
 
 class JobEvent(NamedTuple):
@@ -59,6 +64,7 @@ class JobEventBuffer:
         self.end = 0
         #: One-shot callback for the next event. It must re-register to be called again.
         self.on_next_event: Callable[[], None] | None = None
+        self.outcomes = Outcomes()
         self._machine = machine
         self.follow(machine)
 
@@ -84,11 +90,13 @@ class JobEventBuffer:
         else:
             self._entry = entry
             self._number = 1
-        deadline_ms = (
-            job.deadline_ms
-            if (state is _RESERVED or state is _DELAYED) and what is not _DELETED
-            else 0
-        )
+        deadline_ms = job.deadline_ms if state is _RESERVED or state is _DELAYED else 0
+        if what is _DELETED:
+            deadline_ms = 0
+            if state is _RESERVED:
+                self.outcomes.pending[job.tube.name].completed += 1
+        elif what in _FAILURES:
+            self.outcomes.pending[job.tube.name].failed += 1
         slot = end % len(ring)
         self._overwritten = ring[slot]
         ring[slot] = (

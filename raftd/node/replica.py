@@ -53,6 +53,8 @@ class Replica:
                 entry.index, entry.time_ms, entry.data if entry.kind is EntryKind.BATCH else b""
             )
             check_level(machine.level, node.config.level)
+            if not is_own:
+                node.job_events.outcomes.pending.clear()  # old entries would inflate the rates
             affected |= effects.owners
             for owner, session_number, reply in effects.answers:
                 if owner != number:

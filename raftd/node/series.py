@@ -207,6 +207,7 @@ class History:
         available at the end.
         """
         machine, counts = self._machine(), self._machine().counts
+        self._events.outcomes.update(machine.now_ms)
         totals = _totals(machine)
         before = self._previous[1] if self._previous[0] is machine else totals
         if self._previous[0] is not machine:

@@ -129,7 +129,7 @@ class ConnectionLimiter:
         self.max_connections = max_connections
         self._clock = clock
         self._call_soon = find_call_soon(clock)
-        self._count = 0
+        self.connections = 0
         self._by_host: Counter[str] = Counter()
         self._crowded_host: str | None = (
             None  # the address in the last log message about too many connections
@@ -163,7 +163,7 @@ class ConnectionLimiter:
         )
         if is_host_full:
             has_room = self._make_room(host)
-        elif self._count >= self.max_connections:
+        elif self.connections >= self.max_connections:
             has_room = self._make_room()
         else:
             has_room = True
@@ -175,7 +175,7 @@ class ConnectionLimiter:
         if not has_room:
             self._log_refusal(host if is_host_full else None)
             return False
-        self._count += 1
+        self.connections += 1
         if host is not None:
             self._by_host[host] += 1
         return True
@@ -201,13 +201,13 @@ class ConnectionLimiter:
 
     def release(self, host: str | None = None) -> None:
         """Release the connection slot of a client from `host`."""
-        self._count -= 1
+        self.connections -= 1
         if host is not None:
             self._by_host[host] -= 1
             if not self._by_host[host]:
                 del self._by_host[host]
         # Log again only after the number has fallen below 90 %, not for each refused connection.
-        self._is_full = self._is_full and self._count > self.max_connections * 9 // 10
+        self._is_full = self._is_full and self.connections > self.max_connections * 9 // 10
 
     # -- unauthenticated clients --------------------------------------------------------------
 
@@ -235,7 +235,7 @@ class ConnectionLimiter:
 
         Return False if no connection can be closed, or if too many are already closing.
         """
-        if self._count >= self.max_connections + MAX_CLOSING_CONNECTIONS:
+        if self.connections >= self.max_connections + MAX_CLOSING_CONNECTIONS:
             return False
         while True:
             oldest = next(

@@ -24,12 +24,9 @@ import raftd
 from raftd.histogram import Histogram
 from raftd.jobs.model import Job
 from raftd.node.loop import Node
+from raftd.node.outcomes import MAX_METRIC_TUBES
 from raftd.server.stats import Counters
-from raftd.web.tables import TUBE_VALUES
-
-#: The number of tubes with per-tube metrics. Only the largest are included, because each adds
-#: several lines to every scrape.
-MAX_METRIC_TUBES = 100
+from raftd.web.tables import TUBE_VALUES, find_oldest_ready
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 _ROLES = ("leader", "follower", "candidate")
@@ -46,6 +43,7 @@ class NodeCollector(Collector):
         yield from self._storage()
         yield from self._queue()
         yield from self._tubes()
+        yield from self._outcomes()
         yield from self._clients()
 
     def _consensus(self) -> Iterable[Metric]:
@@ -67,6 +65,16 @@ class NodeCollector(Collector):
         lag = {peer: raft.log.last_index - row.match_index for peer, row in raft.progress.items()}
         text = "Number of log entries by which a member trails the leader (leader only)."
         yield _gauge("raftd_peer_lag_entries", text, lag, "peer")
+        if (peers := self._counters.peers) is not None:
+            links = {
+                peer: peer in peers.reachable
+                for peer in raft.membership.members
+                if peer != raft.node
+            }
+            text = "1 if this node has a connection with the member."
+            yield _gauge("raftd_peer_connected", text, links, "peer")
+            text = "Connections with this node that other nodes have refused."
+            yield _counter("raftd_refused_by_peers", text, peers.refusals_received)
         text = "Elections started by this node."
         yield _counter("raftd_elections", text, self._counters.elections)
         text = "Leader changes seen by this node."
@@ -102,6 +110,10 @@ class NodeCollector(Collector):
         yield _counter("raftd_snapshot_failures", text, node.compaction.failures)
         text = "How long snapshots have been failing, or 0 if they are not."
         yield _gauge("raftd_snapshot_failing_seconds", text, node.compaction.failing_s)
+        age_s = node.compaction.backup_age_s
+        backup_s = 0 if age_s is None else round(time.time() - age_s)
+        text = "Unix time at which this process last served a complete backup, or 0."
+        yield _gauge("raftd_last_backup_timestamp_seconds", text, backup_s)
         text = "Free disk space in the data directory."
         yield _gauge("raftd_disk_free_bytes", text, node.free_bytes)
         text = "1 if the free disk space is below the limit."
@@ -112,7 +124,8 @@ class NodeCollector(Collector):
     def _queue(self) -> Iterable[Metric]:
         machine = self._node.machine
         jobs = {state: getattr(machine.counts, state) for state in _STATES}
-        text = "Jobs in all tubes by state. Urgent jobs are also counted as ready."
+        yield _gauge("raftd_queue_jobs", "Jobs in all tubes by state.", jobs, "state")
+        text = "Like raftd_queue_jobs, plus urgent jobs, which are also counted as ready."
         yield _gauge("raftd_jobs", text, {**jobs, "urgent": machine.counts.urgent}, "state")
         yield _gauge("raftd_idempotency_keys", "Stored idempotency keys.", len(machine.keys.used))
         text = "Jobs put since the cluster was created."
@@ -141,6 +154,22 @@ class NodeCollector(Collector):
         yield _gauge("raftd_tube_jobs", text, jobs, "tube", "state")
         waiting = {tube.name: len(tube.waiters) for tube in tubes}
         yield _gauge("raftd_tube_waiting", "Workers waiting for a job.", waiting, "tube")
+        dead = {tube.name: tube.dead for tube in tubes}
+        yield _gauge("raftd_tube_dead_jobs", "Dead jobs in any state.", dead, "tube")
+        ages = {tube.name: self._age_s(find_oldest_ready(machine, tube)) for tube in tubes}
+        text = "Time since the oldest ready job was put, or 0 if no job is ready."
+        yield _gauge("raftd_tube_oldest_ready_age_seconds", text, ages, "tube")
+
+    def _outcomes(self) -> Iterable[Metric]:
+        outcomes = self._node.job_events.outcomes
+        outcomes.update(self._node.machine.now_ms)
+        for outcome, text in (
+            ("completed", "Jobs deleted while reserved."),
+            ("failed", "Reservations ended by a fail, a bury, a timeout or the loss of a worker."),
+        ):
+            yield _counter(f"raftd_jobs_{outcome}", text, getattr(outcomes.total, outcome))
+            by_tube = {name: getattr(counts, outcome) for name, counts in outcomes.tubes.items()}
+            yield _counter(f"raftd_tube_jobs_{outcome}", text, by_tube, "tube")
 
     def _age_s(self, job: Job | None) -> float:
         now_ms = self._node.raft.clock_ms() or self._node.machine.now_ms
@@ -148,6 +177,12 @@ class NodeCollector(Collector):
 
     def _clients(self) -> Iterable[Metric]:
         node, counters = self._node, self._counters
+        yield _gauge("raftd_draining", "1 while this node is draining.", counters.draining)
+        if (limiter := counters.limiter) is not None:
+            text = "Open connections to the line, client and HTTP listeners."
+            yield _gauge("raftd_client_connections", text, limiter.connections)
+            text = "Maximum number of client connections."
+            yield _gauge("raftd_client_connections_limit", text, limiter.max_connections)
         text = "Open connections to the line listener."
         yield _gauge("raftd_connections", text, counters.connections)
         text = "Connections accepted by the line listener."
@@ -160,7 +195,10 @@ class NodeCollector(Collector):
         yield _counter("raftd_commands", text, counters.commands, "command")
         yield _counter("raftd_http_answers", "HTTP replies.", counters.http_answers, "status")
         text = "Failed logins, unauthorized requests and refused connections."
-        yield _counter("raftd_refusals", text, counters.refusals, "listener", "reason")
+        # Start these series at 0, or `increase` would miss the first burst of failures.
+        refusals = {(listener, "failed-login"): 0 for listener in ("line", "client", "http")}
+        refusals |= limiter.refusals if limiter is not None else {}
+        yield _counter("raftd_refusals", text, refusals, "listener", "reason")
         text = "Uptime of this process."
         yield _gauge("raftd_uptime_seconds", text, time.monotonic() - counters.started_s)
 

@@ -187,18 +187,18 @@ class TubeTable:
             case "in" | "out":
                 return self.history.rates(tube.name)[sort == "out"]
             case "oldest":
-                job = _oldest(machine, tube)
+                job = find_oldest_ready(machine, tube)
                 return machine.now_ms - job.created_ms if job is not None else -1.0
         return TUBE_VALUES[sort](tube)
 
     def view(self, machine: StateMachine, tube: Tube, now_ms: int) -> s.TubeView:
         """Serialize a tube."""
-        oldest = _oldest(machine, tube)
+        oldest = find_oldest_ready(machine, tube)
         age_s = max(0, now_ms - oldest.created_ms) / 1000 if oldest is not None else None
         return s.tube_view(tube, now_ms, age_s, *self.history.rates(tube.name))
 
 
-def _oldest(machine: StateMachine, tube: Tube) -> Job | None:
+def find_oldest_ready(machine: StateMachine, tube: Tube) -> Job | None:
     """Return the oldest ready job of the tube. Jobs with the same priority are sorted by age, so
     only the first job of each priority is examined."""
     oldest: Job | None = None

@@ -5,7 +5,9 @@ from __future__ import annotations
 import json
 import re
 import shutil
+import signal
 import subprocess
+import urllib.parse
 import urllib.request
 from pathlib import Path
 
@@ -14,7 +16,7 @@ import yaml
 
 from raftd.bench.local import free_ports, wait_for
 from tests.processes.harness import ProcessCluster
-from tests.processes.test_http import get_metrics
+from tests.processes.test_http import get, get_metrics
 
 MONITORING = Path(__file__).parent.parent.parent / "conf/monitoring"
 needs_prometheus = pytest.mark.skipif(
@@ -23,50 +25,70 @@ needs_prometheus = pytest.mark.skipif(
 )
 
 
-def read_expressions() -> list[str]:
-    rules = yaml.safe_load((MONITORING / "alerts.yml").read_text())["groups"][0]["rules"]
-    panels = json.loads((MONITORING / "grafana.json").read_text())["panels"]
-    return [rule["expr"] for rule in rules] + [
-        target["expr"] for panel in panels for target in panel["targets"]
-    ]
+def read_panel_queries() -> list[str]:
+    text = (MONITORING / "grafana.json").read_text()
+    text = text.replace("$cluster", "example").replace("$__rate_interval", "1m")
+    panels = json.loads(text)["panels"]
+    return [target["expr"] for panel in panels for target in panel.get("targets", [])]
 
 
-def test_metrics_in_alerts_and_panels_exist(tmp_path):
+def test_metrics_in_alerts_panels_and_manual_exist(tmp_path):
     with ProcessCluster(tmp_path, 3) as cluster:
         leader = cluster.leader()
         client = cluster.client(leader)
-        client.delete(client.put(b"x"))
+        assert client.reserve_and_delete(client.put(b"x"))
         wait_for(
             lambda: ("raftd_clock_ahead_seconds", ()) in get_metrics(cluster, leader),
             what="the comparison of the clocks",
         )
         existing = {name for name, _ in get_metrics(cluster, leader)}
+    existing |= {name.removesuffix("_bucket") for name in existing}
     existing.add("raftd_certificate_expiry_seconds")  # with TLS only (test_tls.py)
-    used = {
-        name
-        for expression in read_expressions()
-        for name in re.findall(r"\b(?:raftd|process)_[a-z_]+\b", expression)
-    }
+    files = [*MONITORING.iterdir(), MONITORING / "../../docs/monitoring.md"]
+    used = set(re.findall(r"\b(?:raftd|process)_\w+", "".join(map(Path.read_text, files))))
     assert len(used) > 15
     assert used - existing == set()
 
 
+def test_metrics_report_connections_draining_and_refused_nodes(tmp_path):
+    with ProcessCluster(tmp_path, 3) as cluster:
+
+        def read(node: int, name: str, **labels: str) -> float:
+            return get_metrics(cluster, node)[f"raftd_{name}", tuple(labels.items())]
+
+        cluster.wait_for_followers()
+        assert 1 <= read(1, "client_connections") < read(1, "client_connections_limit")
+        assert read(1, "draining") == read(3, "refused_by_peers_total") == 0
+        cluster.running[1].process.send_signal(signal.SIGUSR1)
+        wait_for(lambda: read(1, "draining"), what="draining")
+        wait_for(lambda: read(1, "peer_connected", peer="3"), what="the link")
+        cluster.kill(3)
+        wait_for(lambda: not read(1, "peer_connected", peer="3"), what="the loss of the link")
+        shutil.rmtree(tmp_path / "data/3")
+        cluster.start(3)
+        wait_for(lambda: "refuses this node" in cluster.log(3), what="the refusal")
+        assert read(3, "refused_by_peers_total") > 0
+
+
 @needs_prometheus
-def test_promtool_accepts_the_configuration():
-    for file in (("rules", "alerts.yml"), ("config", "prometheus.yml")):
-        result = subprocess.run(
-            ["promtool", "check", file[0], str(MONITORING / file[1])],
-            capture_output=True,
-            text=True,
-            check=False,
-        )
-        assert result.returncode == 0, result.stdout + result.stderr
+@pytest.mark.parametrize("command", ["check config prometheus.yml", "test rules alerts-test.yml"])
+def test_promtool_accepts_the_files(command):
+    subprocess.run(["promtool", *command.split()], cwd=MONITORING, check=True)
+
+
+def test_every_alert_is_tested():
+    alerts = re.findall(r"alert: (\w+)", (MONITORING / "alerts.yml").read_text())
+    tested = re.findall(r'alertname="(\w+)"', (MONITORING / "alerts-test.yml").read_text())
+    assert set(alerts) == set(tested)
 
 
 @needs_prometheus
 def test_prometheus_scrapes_nodes_and_evaluates_alerts(tmp_path):
     with ProcessCluster(tmp_path, 3) as cluster:
         leader = cluster.leader()
+        client = cluster.client(leader)
+        assert client.reserve_and_delete(client.put(b"x"))
+        assert get(cluster, leader, "/v1/backup")[0] == 200
         (port,) = free_ports(1)
         config = yaml.safe_load((MONITORING / "prometheus.yml").read_text())
         config["global"] = {
@@ -109,6 +131,10 @@ def test_prometheus_scrapes_nodes_and_evaluates_alerts(tmp_path):
             )
             samples = query("query?query=max(raftd_leader)")["result"]
             assert int(samples[0]["value"][1]) == leader
+            for expression in read_panel_queries():
+                if "certificate" not in expression:
+                    path = f"query?query={urllib.parse.quote(expression)}"
+                    wait_for(lambda path=path: query(path).get("result"), what=expression)
 
             def list_rules() -> list[dict]:
                 return [

@@ -1,0 +1,183 @@
+# Tests for alerts.yml. Each check lists all alerts that are firing.
+rule_files: [alerts.yml]
+evaluation_interval: 5m
+tests:
+  - name: a healthy cluster does not hide one that is down or has no leader
+    interval: 1m
+    input_series:
+      - {series: 'up{job="raftd", cluster="a", instance="1"}', values: '1x9'}
+      - {series: 'raftd_leader{job="raftd", cluster="a", instance="1"}', values: '1x9'}
+      - {series: 'up{job="raftd", cluster="b", instance="2"}', values: '1 1 0x7'}
+      - {series: 'up{job="raftd", cluster="c", instance="3"}', values: '1x9'}
+      - {series: 'raftd_leader{job="raftd", cluster="c", instance="3"}', values: '3 3 0x7'}
+    promql_expr_test:
+      - expr: &firing count without (alertstate, job, severity) (ALERTS{alertstate="firing"})
+        eval_time: 0m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="RaftdNodeDown", cluster="b", instance="2"}', value: 1}
+          - {labels: '{alertname="RaftdNoLeader", cluster="b"}', value: 1}
+          - {labels: '{alertname="RaftdNoLeader", cluster="c"}', value: 1}
+
+  - name: a broken link is reported unless a node is down
+    interval: 1m
+    input_series:
+      - {series: 'up{job="raftd", cluster="a", instance="1"}', values: '1x20'}
+      - {series: 'up{job="raftd", cluster="a", instance="2"}', values: '1x20'}
+      - {series: 'up{job="raftd", cluster="a", instance="3"}', values: '1x5 0x15'}
+      - {series: 'raftd_members{job="raftd", cluster="a", instance="1"}', values: '3x20'}
+      - series: 'raftd_peer_connected{job="raftd", cluster="a", instance="1", peer="2"}'
+        values: '1x20'
+      - series: 'raftd_peer_connected{job="raftd", cluster="a", instance="1", peer="3"}'
+        values: '0x20'
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{alertname="RaftdPeerDisconnected", cluster="a", peer="3"}', value: 1}
+      - expr: *firing
+        eval_time: 15m
+        exp_samples:
+          - {labels: '{alertname="RaftdNodeDown", cluster="a", instance="3"}', value: 1}
+          - {labels: '{alertname="RaftdOneMoreFailureStopsIt", cluster="a"}', value: 1}
+
+  - name: problems of one node
+    interval: 1m
+    input_series:
+      - {series: 'raftd_refused_by_peers_total{instance="1"}', values: '5x70 5+60x70'}
+      - {series: 'raftd_draining{instance="1"}', values: '1x30 0x39 1x70'}
+      - {series: 'raftd_disk_low{instance="1"}', values: '0x70 1x70'}
+      - {series: 'raftd_disk_free_bytes{instance="1"}', values: '1000x70 1000-10x70'}
+      - {series: 'raftd_snapshot_failing_seconds{instance="1"}', values: '0x70 0+60x70'}
+      - {series: 'raftd_client_connections{instance="1"}', values: '70x70 90x70'}
+      - {series: 'raftd_client_connections_limit{instance="1"}', values: '100x140'}
+      - {series: 'raftd_certificate_expiry_seconds{instance="1"}', values: '2000000x70 86400x70'}
+      - {series: 'raftd_clock_ahead_seconds{instance="1"}', values: '0.1x70 -2x70'}
+      - {series: 'raftd_fsync_seconds_bucket{instance="1", le="0.1"}', values: '0+10x70 700x70'}
+      - {series: 'raftd_fsync_seconds_bucket{instance="1", le="1"}', values: '0+10x140'}
+      - {series: 'raftd_fsync_seconds_bucket{instance="1", le="+Inf"}', values: '0+10x140'}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 70m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 140m
+        exp_samples:
+          - {labels: '{alertname="RaftdNodeRefused", instance="1"}', value: 1}
+          - {labels: '{alertname="RaftdNodeDraining", instance="1"}', value: 1}
+          - {labels: '{alertname="RaftdDiskLow", instance="1"}', value: 1}
+          - {labels: '{alertname="RaftdDiskFillsUp", instance="1"}', value: 1}
+          - {labels: '{alertname="RaftdSnapshotsFail", instance="1"}', value: 1}
+          - {labels: '{alertname="RaftdConnectionsNearLimit", instance="1"}', value: 1}
+          - {labels: '{alertname="RaftdCertificateExpires", instance="1"}', value: 1}
+          - {labels: '{alertname="RaftdClockDiffers", instance="1"}', value: 1}
+          - {labels: '{alertname="RaftdSlowDisk", instance="1"}', value: 1}
+
+  - name: problems of a cluster are reported once
+    interval: 1m
+    input_series:
+      - {series: 'raftd_puts_refused{cluster="a", instance="1"}', values: '0x40 1x40'}
+      - {series: 'raftd_puts_refused{cluster="a", instance="2"}', values: '0x40 1x40'}
+      - {series: 'raftd_elections_total{cluster="a", instance="1"}', values: '1x40 1+0.4x40'}
+      - {series: 'raftd_elections_total{cluster="a", instance="2"}', values: '1x40 1+0.4x40'}
+      - series: 'raftd_refusals_total{cluster="a", instance="1", reason="failed-login"}'
+        values: '0+1x80'
+      - series: 'raftd_refusals_total{cluster="a", instance="2", reason="failed-login"}'
+        values: '0x40 0+2x40'
+      - series: 'raftd_jobs{cluster="a", instance="1", state="ready"}'
+        values: '0+10x40 200000+10x40'
+      - series: 'raftd_jobs{cluster="a", instance="2", state="ready"}'
+        values: '0+10x40 200000+10x40'
+      - series: 'raftd_peer_lag_entries{cluster="a", instance="1", peer="2"}'
+        values: '5x40 20000x40'
+      - series: 'raftd_commit_seconds_bucket{cluster="a", instance="1", le="0.5"}'
+        values: '0+10x40 400x40'
+      - series: 'raftd_commit_seconds_bucket{cluster="a", instance="1", le="1"}'
+        values: '0+10x80'
+      - series: 'raftd_commit_seconds_bucket{cluster="a", instance="1", le="+Inf"}'
+        values: '0+10x80'
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 40m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 80m
+        exp_samples:
+          - {labels: '{alertname="RaftdPutsRefused", cluster="a"}', value: 1}
+          - {labels: '{alertname="RaftdElections", cluster="a"}', value: 1}
+          - {labels: '{alertname="RaftdLoginsFail", cluster="a"}', value: 1}
+          - {labels: '{alertname="RaftdQueueGrows", cluster="a"}', value: 1}
+          - {labels: '{alertname="RaftdLags", peer="2", cluster="a"}', value: 1}
+          - {labels: '{alertname="RaftdSlowCommits", cluster="a"}', value: 1}
+
+  - name: a node that replays its log does not report new dead letters
+    interval: 1m
+    input_series:
+      - series: 'raftd_jobs_ended_by_policy_total{instance="1", how="died"}'
+        values: '900x20 950x5'
+      - series: 'raftd_jobs_ended_by_policy_total{instance="2", how="died"}'
+        values: '900x20 950x5'
+      - series: 'raftd_jobs_ended_by_policy_total{instance="3", how="died"}'
+        values: '900x9 800 900x9 950x5'
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 15m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 25m
+        exp_samples:
+          - {labels: '{alertname="RaftdDeadLetters"}', value: 1}
+
+  - name: a tube has slow, idle, fast, failing and finally no workers
+    interval: 1m
+    input_series:
+      - {series: 'raftd_tube_jobs{instance="1", tube="mail", state="ready"}', values: '5x130'}
+      - series: 'raftd_tube_jobs{instance="1", tube="mail", state="reserved"}'
+        values: '1x20 0x110'
+      - {series: 'raftd_tube_waiting{instance="1", tube="mail"}', values: '0x20 1x19 0x90'}
+      - series: 'raftd_tube_jobs_completed_total{instance="1", tube="mail"}'
+        values: '0x39 0+2x50 100x40'
+      - series: 'raftd_tube_jobs_failed_total{instance="1", tube="mail"}'
+        values: '0x59 0+3x30 90x40'
+      - {series: 'raftd_tube_dead_jobs{instance="1", tube="mail"}', values: '0x130'}
+      - {series: 'raftd_tube_jobs{instance="1", tube="dead", state="ready"}', values: '7x130'}
+      - {series: 'raftd_tube_dead_jobs{instance="1", tube="dead"}', values: '7x130'}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 20m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 40m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 60m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 90m
+        exp_samples:
+          - {labels: '{alertname="RaftdJobsFail", tube="mail"}', value: 1}
+      - expr: *firing
+        eval_time: 120m
+        exp_samples:
+          - {labels: '{alertname="RaftdTubeNotConsumed", tube="mail"}', value: 1}
+
+  - name: a backup from any node counts, even after that node restarts
+    interval: 1h
+    input_series:
+      - series: 'raftd_last_backup_timestamp_seconds{cluster="a", instance="1"}'
+        values: '0 0 7200 0x27'
+      - {series: 'raftd_last_backup_timestamp_seconds{cluster="a", instance="2"}', values: '0x30'}
+      - {series: 'raftd_last_backup_timestamp_seconds{cluster="never"}', values: '0x30'}
+      - {series: 'raftd_last_backup_timestamp_seconds{cluster="new"}', values: '_x20 0x10'}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 27h
+        exp_samples:
+          - {labels: '{alertname="RaftdBackupTooOld", cluster="never"}', value: 1}
+      - expr: *firing
+        eval_time: 29h
+        exp_samples:
+          - {labels: '{alertname="RaftdBackupTooOld", cluster="never"}', value: 1}
+          - {labels: '{alertname="RaftdBackupTooOld", cluster="a"}', value: 1}
