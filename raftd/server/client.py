@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable
 from enum import Enum, auto
 from functools import partial
 from typing import Any, cast
 
-import msgspec
-from twisted.internet.defer import CancelledError, Deferred, TimeoutError
+from twisted.internet.defer import Deferred
 from twisted.internet.protocol import connectionDone
-from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from raftd.addresses import format_address
 from raftd.config import is_loopback
 from raftd.errors import FrameError
 from raftd.jobs import commands as c
@@ -21,49 +18,30 @@ from raftd.jobs import operations
 from raftd.jobs import replies as r
 from raftd.jobs.budget import CALENDAR_STEPS, LONG_REPLY_STEPS
 from raftd.jobs.levels import downgrade, required_level
-from raftd.jobs.machine import StateMachine
-from raftd.jobs.rights import Login
 from raftd.limits import (
-    HELLO_TIMEOUT_S,
-    MAX_DELIVERED_BYTES,
-    MAX_HELLO_FRAME_BYTES,
-    MAX_PUT_BYTES,
     MAX_WAITING_RESERVES,
-    PASSWORD_TIMEOUT_S,
-    SESSION_TOKEN_BYTES,
     UNTRUSTED_TEXT_CHARACTERS,
 )
 from raftd.node.client_session import ClientSession
 from raftd.node.loop import Node
 from raftd.node.occurrences import find_time_problem
 from raftd.node.session import scan_nothing, size_of
-from raftd.raft.messages import (
-    AddMember,
-    AdminRequest,
-    MemberAddress,
-    PromoteMember,
-    RemoveMember,
-    TransferLeadership,
-)
-from raftd.raft.outcomes import AdminResult, Outcome, Refused
+from raftd.raft.outcomes import Outcome, Refused
 from raftd.server.access import (
-    check_operator,
-    describe_admin_request,
-    hide_unreadable_origin,
     is_login_valid,
-    keep_hidden_dead_letter,
     submit_login,
 )
+from raftd.server.client_admin import administer, create_backup, describe_members
+from raftd.server.client_hello import LOGIN_FAILED, HelloProtocol
+from raftd.server.client_operations import DRAINING, describe, find_rejection, max_bytes, prepare
 from raftd.server.client_reads import READS, make_query
 from raftd.server.limiter import ConnectionLimiter
-from raftd.server.protocol import MAX_PENDING_REQUESTS, ClientConnection, ConnectionFactory
-from raftd.server.sockets import is_secure
+from raftd.server.protocol import MAX_PENDING_REQUESTS, ConnectionFactory
 from raftd.server.stats import Counters, overview
-from raftd.server.waiting import back_up, wait_for
+from raftd.server.waiting import wait_for
 from raftd.wire import client as w
 from raftd.wire.checks import find_access_problem, find_problem
 from raftd.wire.early import EarlyFailed, EarlyRequest, to_command
-from raftd.wire.frames import FrameDecoder
 
 _REQUEST_BYTES = 64
 #: Seconds without data after which a connection with a session is closed. The client's host may
@@ -75,10 +53,6 @@ IDLE_TIMEOUT_S = 15.0
 _NOT_AUTHORIZED = w.Failed(
     Outcome.NOT_AUTHORIZED,
     "not authorized (`raftd user whoami` shows the permissions)",
-)
-_LOGIN_FAILED = "authentication failed: use a valid token, password or certificate"
-_DRAINING = w.Failed(
-    Outcome.DRAINING, "this node is draining and rejects new jobs; use another node"
 )
 
 
@@ -97,23 +71,16 @@ def _to_early_reply(reply: object) -> Any:
 _Message = w.ClientHello | w.SessionHello | w.Request | EarlyRequest | w.Unknown
 
 
-class ClientProtocol(ClientConnection):
+class ClientProtocol(HelloProtocol):
     """A client protocol connection."""
-
-    listener = "client"
-    _log = Logger("raftd.client")
 
     def __init__(
         self, node: Node, clock: Any, limiter: ConnectionLimiter, counters: Counters
     ) -> None:
         super().__init__(node, clock, limiter)
         self._counters = counters
-        self._decoder = FrameDecoder()
-        self._greeted = False
-        self._hello_timeout: Any = None
         self._client: ClientSession | None = None
         self._name = ""  # the name that the client has sent, for log messages
-        self._level = 0  # the feature level that the client supports
         #: Requests up to this id are already applied; a retry only fetches the reply.
         self._applied_id = 0
         self._request_sizes: dict[int, int] = {}  # sizes of pending requests by id
@@ -123,13 +90,8 @@ class ClientProtocol(ClientConnection):
         self._silence_timer: Any = None
         self._has_received_data = False
 
-    def connectionMade(self) -> None:
-        super().connectionMade()
-        self._hello_timeout = self._clock.callLater(HELLO_TIMEOUT_S, self._hello_timed_out)
-
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         super().connectionLost(reason)
-        self._stop_waiting_for_hello()
         if self._silence_timer is not None and self._silence_timer.active():
             self._silence_timer.cancel()
         if self._client is not None:
@@ -181,176 +143,6 @@ class ClientProtocol(ClientConnection):
         else:
             self._handle(message)
 
-    async def _greet(self, hello: w.ClientHello | w.SessionHello) -> None:
-        """Log the client in and reply to its hello. No request is read before the reply."""
-        try:
-            self._check_hello(hello)
-            self._level = getattr(hello, "level", 0)
-            if isinstance(hello, w.SessionHello) and (hello.token or hello.password):
-                self.session.login = await self._log_in(hello)
-            elif self.session.login is not None and self.node.has_users:
-                await self._check_certificate(hello, self.session.login)
-            if self.is_unauthenticated():
-                self._refuse(_LOGIN_FAILED, Outcome.NOT_AUTHORIZED, "not-authenticated")
-            elif isinstance(hello, w.SessionHello) and hello.session:
-                await self._attach(hello)
-            elif self._acquire_connection():
-                config = self.node.config
-                self._accept_hello()
-                self.send(
-                    w.encode_hello(w.NodeHello(config.cluster, config.node, self.node.max_job_size))
-                )
-                self.set_paused(False)
-        except CancelledError:  # the connection was closed
-            pass
-        except FrameError as error:
-            self._refuse(str(error))
-        except Refused as refused:
-            self.session.login = None
-            self._refuse(refused.result.text, refused.result.outcome)
-
-    def _check_hello(self, hello: w.ClientHello | w.SessionHello) -> None:
-        """Raise FrameError if the hello is invalid."""
-        cluster = self.node.config.cluster
-        if hello.cluster not in ("", cluster):
-            raise FrameError(f"wrong cluster {hello.cluster!r}: this is {cluster!r}")
-        if not isinstance(hello, w.SessionHello) or not hello.session:
-            return
-        if len(hello.session) != SESSION_TOKEN_BYTES:
-            raise FrameError(f"session: must be {SESSION_TOKEN_BYTES} random bytes")
-        if not self.node.supports_client_sessions:
-            raise FrameError(
-                "not all nodes support sessions yet, or no leader has been elected since this node "
-                "started; try again, or upgrade all nodes"
-            )
-
-    async def _log_in(self, hello: w.SessionHello) -> Login:
-        """Return the login for the token or password in the hello. Raises Refused if it is not
-        valid, and FrameError for passwords without TLS."""
-        self.set_paused(True)
-        self.session.login = None
-        if hello.token:
-            login = self.authentication.by_token(hello.user, hello.token)
-        elif not is_secure(self.transport):
-            raise FrameError("passwords are only accepted over TLS (raftds://)")
-        else:
-            self._stop_waiting_for_hello()
-            self._hello_timeout = self._clock.callLater(
-                PASSWORD_TIMEOUT_S + HELLO_TIMEOUT_S, self._hello_timed_out
-            )
-            login = await self._wait_for(
-                self.authentication.by_password,
-                *(self.node.machine, hello.user, hello.password, self.host),
-                lambda: not self.is_closed,
-            )
-            if login is None:
-                raise Refused(
-                    Outcome.BUSY,
-                    "too many passwords are waiting to be checked; try again, or use a token",
-                )
-        is_valid = login is not None and await self._wait_for(self.confirm, login)
-        login = login or Login("token", hello.user)
-        delay_s = self.authentication.record_result(is_valid, self.host, login)
-        if not is_valid:
-            await self._wait_for(self._clock.callLater, delay_s)
-            raise Refused(Outcome.NOT_AUTHORIZED, _LOGIN_FAILED)
-        return login
-
-    async def _wait_for(self, start: Callable[..., object], *args: Any) -> Any:
-        """Call `waiting.wait_for`. Raises CancelledError if the connection is closed while it
-        waits."""
-        result = await wait_for(start, *args)
-        if self.is_closed:
-            raise CancelledError
-        return result
-
-    async def _check_certificate(self, hello: w.ClientHello | w.SessionHello, login: Login) -> None:
-        """Raise Refused if the certificate login is not valid. A joining node is not a member yet,
-        but can connect without a session."""
-        self.set_paused(True)
-        has_session = isinstance(hello, w.SessionHello) and bool(hello.session)
-        if await self._wait_for(self.confirm, login) or (
-            self.permissions().joining and not has_session
-        ):
-            return
-        if login.how == "node":
-            text = f"the certificate belongs to {login.user}, which is not a member of the cluster"
-        else:
-            text = (
-                f"the certificate belongs to {login.user!r}, which is not a user of the cluster "
-                "(`raftd user add`)"
-            )
-        raise Refused(Outcome.NOT_AUTHORIZED, text)
-
-    def _acquire_connection(self) -> bool:
-        """Acquire a slot in the user's quota, or refuse the connection and return False."""
-        login = self.session.login
-        if login is None or self.log_in(login):
-            return True
-        self.refused("connection quota exceeded", login, "over-quota")
-        self._refuse(
-            "the user has reached the maximum number of connections to this node",
-            Outcome.NOT_AUTHORIZED,
-            counted_as=None,
-        )
-        return False
-
-    def _reject_unauthenticated(self) -> None:
-        self.session.login = None
-        self._refuse(_LOGIN_FAILED, Outcome.NOT_AUTHORIZED)
-
-    def login_ended(self) -> None:
-        """Close the connection when its login expires or is revoked.
-
-        The session can have pending reserves and subscriptions even if no request is in flight.
-        """
-        self._reject_unauthenticated()
-
-    def _accept_hello(self) -> None:
-        self._greeted = True
-        self._stop_waiting_for_hello()
-        # The largest requests are puts. Accept slightly larger frames, so that the client receives
-        # an error message for a job that is too large.
-        self._decoder.greeted(
-            2 * max(self.node.max_job_size, MAX_PUT_BYTES) + MAX_HELLO_FRAME_BYTES
-        )
-
-    def _stop_waiting_for_hello(self) -> None:
-        if self._hello_timeout is not None and self._hello_timeout.active():
-            self._hello_timeout.cancel()
-
-    def _hello_timed_out(self) -> None:
-        if self._is_queued:  # the hello may have been received but not handled
-            self._hello_timeout = self._clock.callLater(HELLO_TIMEOUT_S, self._hello_timed_out)
-        elif self._is_paused:
-            self._refuse(
-                f"the cluster did not check the login within {HELLO_TIMEOUT_S:g} s; try again",
-                Outcome.NO_LEADER,
-            )
-        elif not self.is_closed:
-            self._limiter.refusals[self.listener, "login-timeout"] += 1
-            self._refuse(f"no hello within {HELLO_TIMEOUT_S:g} s")
-
-    def _refuse(
-        self,
-        reason: str,
-        outcome: Outcome = Outcome.INVALID,
-        counted_as: str | None = "failed-login",
-    ) -> None:
-        """Close the connection. `counted_as` is the metric label for an unauthorized hello."""
-        if not self.is_closed:
-            reason = reason[:UNTRUSTED_TEXT_CHARACTERS]
-            address = self.transport.getPeer()
-            who = format_address(
-                str(getattr(address, "host", address)), getattr(address, "port", "")
-            )
-            if outcome is Outcome.NOT_AUTHORIZED and not self._greeted and counted_as:
-                self._limiter.refusals[self.listener, counted_as] += 1
-            if self._limiter.can_log(self.host):
-                self._log.info("refused the client at {who}: {reason}", who=who, reason=reason)
-            self.send(w.encode_response(w.Answer(0, 0, w.Failed(outcome, reason))))
-            self.finish()
-
     def _handle(self, request: w.Request | EarlyRequest | w.Unknown) -> None:
         size = _REQUEST_BYTES
         if self.node.has_users and not self._is_allowed(request):
@@ -360,7 +152,7 @@ class ClientProtocol(ClientConnection):
                 if isinstance(request, EarlyRequest)
                 else _NOT_AUTHORIZED
             )
-            self.send(w.encode_response(w.Answer(request.id, 0, reply)))
+            self._reply_now(request.id, reply)
             return
         read = READS.get(type(request))
         if read is not None:
@@ -383,7 +175,7 @@ class ClientProtocol(ClientConnection):
                     )
                 )
             case w.Unknown(id=id, text=text):
-                self.send(w.encode_response(w.Answer(id, 0, w.Failed(Outcome.INVALID, text))))
+                self._reply_now(id, w.Failed(Outcome.INVALID, text))
             case w.StatusRequest():
                 self.request_started(size)
                 self.session.local(
@@ -396,12 +188,14 @@ class ClientProtocol(ClientConnection):
                     int(compaction.failing_s * 1_000),
                     self._counters.find_peer_problems(),
                 )
-                self.send(w.encode_response(w.Answer(request.id, 0, failures)))
+                self._reply_now(request.id, failures)
             case w.MembersRequest():
                 self.request_started(size)
-                self.session.local(self._members, partial(self._reply_to, request.id, size))
+                self.session.local(
+                    partial(describe_members, self.node), partial(self._reply_to, request.id, size)
+                )
             case w.BackupRequest():
-                Deferred.fromCoroutine(self._reply(request.id, size, self._back_up()))
+                Deferred.fromCoroutine(self._reply(request.id, size, create_backup(self)))
             case w.ChunkRequest(index=index, offset=offset):
                 size += self.node.config.limits.snapshot_chunk_bytes
                 self.request_started(size)
@@ -416,7 +210,9 @@ class ClientProtocol(ClientConnection):
                 | w.PromoteMemberRequest()
                 | w.RemoveMemberRequest()
             ):
-                Deferred.fromCoroutine(self._reply(request.id, size, self._administer(request)))
+                Deferred.fromCoroutine(
+                    self._reply(request.id, size, administer(self, self._clock, request))
+                )
             case _:
                 self._handle_early(cast(EarlyRequest, request))
 
@@ -438,7 +234,7 @@ class ClientProtocol(ClientConnection):
         elif isinstance(command, c.Put) and len(command.body) > self.node.max_job_size:
             self.session.local(r.JobTooBig, answered)
         elif isinstance(command, c.Put) and self._counters.draining:
-            self.session.local(lambda: _DRAINING, answered)
+            self.session.local(lambda: DRAINING, answered)
         else:
             submit_login(self.session, self.permissions, self._reject_unauthenticated)
             self.session.submit(command, answered)
@@ -467,7 +263,7 @@ class ClientProtocol(ClientConnection):
         elif not self.node.has_users and not self._is_local:
             text = "create the first user on the same host as a node (`raftd init`)"
         if text:
-            self.send(w.encode_response(w.Answer(request.id, 0, w.Failed(Outcome.INVALID, text))))
+            self._reply_now(request.id, w.Failed(Outcome.INVALID, text))
             return
         self.request_started(_REQUEST_BYTES)
         submit_login(self.session, self.permissions, self._reject_unauthenticated)
@@ -482,48 +278,6 @@ class ClientProtocol(ClientConnection):
         self.request_started(size)
         self._reply_to(id, size, await reply, 0)
 
-    async def _administer(self, request: _AdminRequest) -> object:
-        """Record an admin request in the audit log, then execute it. Return the reply."""
-        admin_request = _admin_request(request)
-        joining = request.node if isinstance(request, w.AddMemberRequest) else 0
-        allowed = wait_for(self.session.read, check_operator(self.permissions, joining))
-        self.node.wake()
-        try:
-            if not await allowed.addTimeout(HELLO_TIMEOUT_S, self._clock):
-                return _NOT_AUTHORIZED
-        except TimeoutError:
-            return w.Failed(Outcome.NO_LEADER, "no leader is known; try again after the election")
-        if self.node.supports_users:  # otherwise the cluster cannot have users yet
-            reply = await self._record(describe_admin_request(admin_request))
-            if not isinstance(reply, r.MayOperate):
-                return reply
-        result: AdminResult = await wait_for(self.node.administer, admin_request)
-        if result.is_done:
-            return w.Done()
-        if self.node.supports_users and result.outcome is not Outcome.UNKNOWN:
-            await self._record(describe_admin_request(admin_request, is_refused=True))
-        return w.Failed(result.outcome, result.text)
-
-    def _record(self, action: tuple[str, str]) -> Deferred[object]:
-        """Add an action to the audit log. Return the reply."""
-        if (login := self.session.login) is not None:
-            self.session.submit(c.LogIn(self.session.number, login), _ignore_reply)
-        done = wait_for(self.session.submit, c.Operate(self.session.number, *action))
-        self.node.wake()
-        return done
-
-    async def _back_up(self) -> object:
-        """Write a backup and return the reply."""
-        # The read ensures that this node has applied all acknowledged changes.
-        allowed = wait_for(self.session.read, check_operator(self.permissions))
-        self.node.wake()
-        if not await allowed:
-            return _NOT_AUTHORIZED
-        snapshot, problem = await back_up(self.node)
-        if snapshot is None:
-            return w.Failed(Outcome.NO_SNAPSHOT, f"no snapshot could be written: {problem}")
-        return w.BackupReply(snapshot.index, snapshot.size_bytes)
-
     # -- the session --------------------------------------------------------------------------
 
     async def _attach(self, hello: w.SessionHello) -> None:
@@ -537,7 +291,7 @@ class ClientProtocol(ClientConnection):
             is_valid = wait_for(self.session.read, is_login_valid(self.permissions))
             self.node.wake()
             if not await is_valid:
-                raise Refused(Outcome.NOT_AUTHORIZED, _LOGIN_FAILED)
+                raise Refused(Outcome.NOT_AUTHORIZED, LOGIN_FAILED)
         self._client = self.node.open_client_session(self.abort, self._session_replied)
         self._client.login = login
         self._client.attach(hello.session, self._name or self.host or "")
@@ -574,40 +328,16 @@ class ClientProtocol(ClientConnection):
             text = f"waiting: must contain at most {MAX_WAITING_RESERVES} ids"
         elif level < c.FEATURE_LEVEL and level < required_level(operation):
             text = "not all nodes support this operation yet; upgrade all nodes"
+        if text:
+            self._reply_now(id, w.Failed(Outcome.INVALID, text))
         elif id <= self._applied_id:
-            pass
-        elif (
-            isinstance(operation, operations.SetSchedule)
-            and operation.plan is not None
-            and len(operation.plan.job.body) > self.node.max_job_size
-        ):
-            self._reject_operation(id, r.JobTooBig())
-            return
-        elif isinstance(operation, operations.Put) and self._counters.draining:
-            self._reject_operation(id, _DRAINING)
-            return
-        elif (
-            isinstance(operation, operations.Put)
-            and len(operation.jobs) > 1
-            and sum(len(job.body) for job in operation.jobs) > MAX_PUT_BYTES
-        ):
-            text = f"jobs: the total size must be at most {MAX_PUT_BYTES} bytes"
-        elif isinstance(operation, operations.Put) and any(
-            len(job.body) > self.node.max_job_size for job in operation.jobs
-        ):
-            self._reject_operation(id, r.JobTooBig())
-            return
-        if text or self._client is None:
-            self._reject_operation(id, w.Failed(Outcome.INVALID, text))
-            return
-        if (
-            isinstance(operation, operations.SetSchedule)
-            and operation.plan is not None
-            and id > self._applied_id
-        ):
+            self._submit(request)
+        elif reply := find_rejection(operation, self.node.max_job_size, self._counters.draining):
+            self._reply_now(id, reply)
+        elif isinstance(operation, operations.SetSchedule) and operation.plan is not None:
             self._check_calendar(request, operation.plan)
-            return
-        self._submit(request, operation)
+        else:
+            self._submit(request)
 
     def _check_calendar(self, request: w.OperationRequest, plan: operations.Plan) -> None:
         """Validate the times of a schedule, then submit the operation. Validating a cron expression
@@ -619,45 +349,35 @@ class ClientProtocol(ClientConnection):
                 self._reply_to(request.id, _REQUEST_BYTES, w.Failed(Outcome.INVALID, problem), 0)
             elif not self.is_closed:
                 self.request_withdrawn(_REQUEST_BYTES)
-                self._submit(request, request.what)
+                self._submit(request)
 
         self.session.local(lambda: find_time_problem(plan), checked, CALENDAR_STEPS)
         self.node.wake()
 
-    def _submit(self, request: w.OperationRequest, operation: operations.Operation) -> None:
+    def _submit(self, request: w.OperationRequest) -> None:
         """Submit an operation to the log."""
-        id = request.id
+        id, operation = request.id, prepare(request.what, self.node.machine, self.permissions)
         if self._client is None:
             return
         if isinstance(operation, operations.Reserve) and operation.timeout_ms != 0:
             # A reserve can wait for a long time, so it is not counted as in flight.
             if len(self._waiting_reserves) >= MAX_WAITING_RESERVES:
-                self._reject_operation(id, r.TooMany())
+                self._reply_now(id, r.TooMany())
                 return
             self._waiting_reserves.add(id)
         else:
-            size = _REQUEST_BYTES + _max_bytes(operation)
+            size = _REQUEST_BYTES + max_bytes(operation)
             self._request_sizes[id] = size
             self.request_started(size)
-        if isinstance(operation, operations.Put) and (
-            operation.takes_default_pri or operation.takes_default_ttr
-        ):
-            operation = with_defaults(operation, self.node.machine)
-        if isinstance(operation, operations.SetPolicies):
-            permissions = self.permissions()
-            operation = operations.SetPolicies(
-                [keep_hidden_dead_letter(permissions, change) for change in operation.changes]
-            )
-        if isinstance(operation, operations.Replay):
-            operation = hide_unreadable_origin(self.permissions(), operation)
         if self.node.has_users:
-            self._descriptions[id] = _describe(operation)
+            self._descriptions[id] = describe(operation)
             if len(self._descriptions) > MAX_PENDING_REQUESTS + MAX_WAITING_RESERVES:
                 del self._descriptions[next(iter(self._descriptions))]
         self._client.ask(id, request.answered, request.waiting, operation, id <= self._applied_id)
         self.node.wake()
 
-    def _reject_operation(self, id: int, reply: w.Failed | r.TooMany | r.JobTooBig) -> None:
+    def _reply_now(self, id: int, reply: w.NodeReply | r.OperationReply) -> None:
+        """Reply to a request that is not counted as in flight."""
         self.send(w.encode_response(w.Answer(id, 0, reply)))
 
     @property
@@ -710,15 +430,6 @@ class ClientProtocol(ClientConnection):
         """Send a reply if the connection is still open."""
         if not self.is_closed:
             self._reply_to(id, size, reply, 0)
-
-    def _members(self) -> w.Members:
-        raft = self.node.raft
-        is_settled = (
-            raft.membership.index <= raft.log.commit_index and not raft.membership.latest.outgoing
-        )
-        config = self.node.config
-        timings = (config.election_timeout_ms, config.heartbeat_ms)
-        return w.Members(config.cluster, raft.leader, is_settled, raft.membership.latest, *timings)
 
     def _status(self) -> w.Status:
         return overview(self.node, self._counters)
@@ -775,33 +486,6 @@ REQUIRED_PERMISSIONS: dict[type, Need] = {
 }
 
 
-_AdminRequest = (
-    w.TransferRequest | w.AddMemberRequest | w.PromoteMemberRequest | w.RemoveMemberRequest
-)
-
-
-def _admin_request(request: _AdminRequest) -> AdminRequest:
-    match request:
-        case w.TransferRequest(node=node):
-            return TransferLeadership(node)
-        case w.AddMemberRequest(node=node, host=host, peer=peer, client=client):
-            return AddMember(node, MemberAddress(host, peer, client))
-        case w.PromoteMemberRequest(node=node):
-            return PromoteMember(node)
-        case w.RemoveMemberRequest(node=node):
-            return RemoveMember(node)
-
-
-def _describe(operation: operations.Operation) -> str:
-    """Return a description of an operation for log messages."""
-    tubes = getattr(operation, "tubes", None) or [getattr(operation, "tube", "")]
-    return f"{type(operation).__name__.lower()} {' '.join(tubes)}".strip()
-
-
-def _ignore_reply(reply: object, index: int) -> None:
-    pass
-
-
 def _needed_level(message: _Message) -> int:
     """Return the feature level that a hello or a request requires."""
     match message:
@@ -812,37 +496,6 @@ def _needed_level(message: _Message) -> int:
         case w.ChangeAccessRequest():
             return c.ACCESS_LEVEL
     return 0
-
-
-def with_defaults(put: operations.Put, machine: StateMachine) -> operations.Put:
-    """Replace a missing priority or time to run with the tube's default, as known to this node."""
-    tube = machine.policies.tubes.get(put.tube)
-    if tube is None or tube.policy is None:
-        return put
-    policy = tube.policy
-    has_pri = put.takes_default_pri and policy.default_pri is not None
-    has_ttr = put.takes_default_ttr and bool(policy.default_ttr_ms)
-    return msgspec.structs.replace(
-        put,
-        jobs=[
-            operations.NewJob(
-                policy.default_pri if has_pri and policy.default_pri is not None else job.pri,
-                job.delay_ms,
-                policy.default_ttr_ms if has_ttr else job.ttr_ms,
-                job.body,
-            )
-            for job in put.jobs
-        ],
-    )
-
-
-def _max_bytes(operation: operations.Operation) -> int:
-    """Return the maximum size of an operation and its reply."""
-    if isinstance(operation, operations.Put):
-        return sum(len(job.body) for job in operation.jobs)
-    return (
-        MAX_DELIVERED_BYTES if isinstance(operation, operations.Reserve | operations.Cancel) else 0
-    )
 
 
 class ClientServerFactory(ConnectionFactory):

@@ -1,0 +1,229 @@
+"""The start of a client protocol connection: the hello exchange and the login."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from twisted.internet.defer import CancelledError
+from twisted.internet.protocol import connectionDone
+from twisted.logger import Logger
+from twisted.python.failure import Failure
+
+from raftd.addresses import format_address
+from raftd.errors import FrameError
+from raftd.jobs.rights import Login
+from raftd.limits import (
+    HELLO_TIMEOUT_S,
+    MAX_HELLO_FRAME_BYTES,
+    MAX_PUT_BYTES,
+    PASSWORD_TIMEOUT_S,
+    SESSION_TOKEN_BYTES,
+    UNTRUSTED_TEXT_CHARACTERS,
+)
+from raftd.node.loop import Node
+from raftd.raft.outcomes import Outcome, Refused
+from raftd.server.limiter import ConnectionLimiter
+from raftd.server.protocol import ClientConnection
+from raftd.server.sockets import is_secure
+from raftd.server.waiting import wait_for
+from raftd.wire import client as w
+from raftd.wire.frames import FrameDecoder
+
+LOGIN_FAILED = "authentication failed: use a valid token, password or certificate"
+
+
+class HelloProtocol(ClientConnection):
+    """A connection that greets and authenticates its client. The subclass handles requests."""
+
+    listener = "client"
+    _log = Logger("raftd.client")
+
+    def __init__(self, node: Node, clock: Any, limiter: ConnectionLimiter) -> None:
+        super().__init__(node, clock, limiter)
+        self._decoder = FrameDecoder()
+        self._greeted = False
+        self._hello_timeout: Any = None
+        self._level = 0  # the feature level that the client supports
+
+    def connectionMade(self) -> None:
+        super().connectionMade()
+        self._hello_timeout = self._clock.callLater(HELLO_TIMEOUT_S, self._hello_timed_out)
+
+    def connectionLost(self, reason: Failure = connectionDone) -> None:
+        super().connectionLost(reason)
+        self._stop_waiting_for_hello()
+
+    async def _attach(self, hello: w.SessionHello) -> None:
+        """Attach the connection to the client's session, and reply to the hello."""
+        raise NotImplementedError
+
+    async def _greet(self, hello: w.ClientHello | w.SessionHello) -> None:
+        """Log the client in and reply to its hello. No request is read before the reply."""
+        try:
+            self._check_hello(hello)
+            self._level = getattr(hello, "level", 0)
+            if isinstance(hello, w.SessionHello) and (hello.token or hello.password):
+                self.session.login = await self._log_in(hello)
+            elif self.session.login is not None and self.node.has_users:
+                await self._check_certificate(hello, self.session.login)
+            if self.is_unauthenticated():
+                self._refuse(LOGIN_FAILED, Outcome.NOT_AUTHORIZED, "not-authenticated")
+            elif isinstance(hello, w.SessionHello) and hello.session:
+                await self._attach(hello)
+            elif self._acquire_connection():
+                config = self.node.config
+                self._accept_hello()
+                self.send(
+                    w.encode_hello(w.NodeHello(config.cluster, config.node, self.node.max_job_size))
+                )
+                self.set_paused(False)
+        except CancelledError:  # the connection was closed
+            pass
+        except FrameError as error:
+            self._refuse(str(error))
+        except Refused as refused:
+            self.session.login = None
+            self._refuse(refused.result.text, refused.result.outcome)
+
+    def _check_hello(self, hello: w.ClientHello | w.SessionHello) -> None:
+        """Raise FrameError if the hello is invalid."""
+        cluster = self.node.config.cluster
+        if hello.cluster not in ("", cluster):
+            raise FrameError(f"wrong cluster {hello.cluster!r}: this is {cluster!r}")
+        if not isinstance(hello, w.SessionHello) or not hello.session:
+            return
+        if len(hello.session) != SESSION_TOKEN_BYTES:
+            raise FrameError(f"session: must be {SESSION_TOKEN_BYTES} random bytes")
+        if not self.node.supports_client_sessions:
+            raise FrameError(
+                "not all nodes support sessions yet, or no leader has been elected since this node "
+                "started; try again, or upgrade all nodes"
+            )
+
+    async def _log_in(self, hello: w.SessionHello) -> Login:
+        """Return the login for the token or password in the hello. Raises Refused if it is not
+        valid, and FrameError for passwords without TLS."""
+        self.set_paused(True)
+        self.session.login = None
+        if hello.token:
+            login = self.authentication.by_token(hello.user, hello.token)
+        elif not is_secure(self.transport):
+            raise FrameError("passwords are only accepted over TLS (raftds://)")
+        else:
+            self._stop_waiting_for_hello()
+            self._hello_timeout = self._clock.callLater(
+                PASSWORD_TIMEOUT_S + HELLO_TIMEOUT_S, self._hello_timed_out
+            )
+            login = await self._wait_for(
+                self.authentication.by_password,
+                *(self.node.machine, hello.user, hello.password, self.host),
+                lambda: not self.is_closed,
+            )
+            if login is None:
+                raise Refused(
+                    Outcome.BUSY,
+                    "too many passwords are waiting to be checked; try again, or use a token",
+                )
+        is_valid = login is not None and await self._wait_for(self.confirm, login)
+        login = login or Login("token", hello.user)
+        delay_s = self.authentication.record_result(is_valid, self.host, login)
+        if not is_valid:
+            await self._wait_for(self._clock.callLater, delay_s)
+            raise Refused(Outcome.NOT_AUTHORIZED, LOGIN_FAILED)
+        return login
+
+    async def _wait_for(self, start: Callable[..., object], *args: Any) -> Any:
+        """Call `waiting.wait_for`. Raises CancelledError if the connection is closed while it
+        waits."""
+        result = await wait_for(start, *args)
+        if self.is_closed:
+            raise CancelledError
+        return result
+
+    async def _check_certificate(self, hello: w.ClientHello | w.SessionHello, login: Login) -> None:
+        """Raise Refused if the certificate login is not valid. A joining node is not a member yet,
+        but can connect without a session."""
+        self.set_paused(True)
+        has_session = isinstance(hello, w.SessionHello) and bool(hello.session)
+        if await self._wait_for(self.confirm, login) or (
+            self.permissions().joining and not has_session
+        ):
+            return
+        if login.how == "node":
+            text = f"the certificate belongs to {login.user}, which is not a member of the cluster"
+        else:
+            text = (
+                f"the certificate belongs to {login.user!r}, which is not a user of the cluster "
+                "(`raftd user add`)"
+            )
+        raise Refused(Outcome.NOT_AUTHORIZED, text)
+
+    def _acquire_connection(self) -> bool:
+        """Acquire a slot in the user's quota, or refuse the connection and return False."""
+        login = self.session.login
+        if login is None or self.log_in(login):
+            return True
+        self.refused("connection quota exceeded", login, "over-quota")
+        self._refuse(
+            "the user has reached the maximum number of connections to this node",
+            Outcome.NOT_AUTHORIZED,
+            counted_as=None,
+        )
+        return False
+
+    def _reject_unauthenticated(self) -> None:
+        self.session.login = None
+        self._refuse(LOGIN_FAILED, Outcome.NOT_AUTHORIZED)
+
+    def login_ended(self) -> None:
+        """Close the connection when its login expires or is revoked.
+
+        The session can have pending reserves and subscriptions even if no request is in flight.
+        """
+        self._reject_unauthenticated()
+
+    def _accept_hello(self) -> None:
+        self._greeted = True
+        self._stop_waiting_for_hello()
+        # The largest requests are puts. Accept slightly larger frames, so that the client receives
+        # an error message for a job that is too large.
+        self._decoder.greeted(
+            2 * max(self.node.max_job_size, MAX_PUT_BYTES) + MAX_HELLO_FRAME_BYTES
+        )
+
+    def _stop_waiting_for_hello(self) -> None:
+        if self._hello_timeout is not None and self._hello_timeout.active():
+            self._hello_timeout.cancel()
+
+    def _hello_timed_out(self) -> None:
+        if self._is_queued:  # the hello may have been received but not handled
+            self._hello_timeout = self._clock.callLater(HELLO_TIMEOUT_S, self._hello_timed_out)
+        elif self._is_paused:
+            self._refuse(
+                f"the cluster did not check the login within {HELLO_TIMEOUT_S:g} s; try again",
+                Outcome.NO_LEADER,
+            )
+        elif not self.is_closed:
+            self._limiter.refusals[self.listener, "login-timeout"] += 1
+            self._refuse(f"no hello within {HELLO_TIMEOUT_S:g} s")
+
+    def _refuse(
+        self,
+        reason: str,
+        outcome: Outcome = Outcome.INVALID,
+        counted_as: str | None = "failed-login",
+    ) -> None:
+        """Close the connection. `counted_as` is the metric label for an unauthorized hello."""
+        if not self.is_closed:
+            reason = reason[:UNTRUSTED_TEXT_CHARACTERS]
+            address = self.transport.getPeer()
+            who = format_address(
+                str(getattr(address, "host", address)), getattr(address, "port", "")
+            )
+            if outcome is Outcome.NOT_AUTHORIZED and not self._greeted and counted_as:
+                self._limiter.refusals[self.listener, counted_as] += 1
+            if self._limiter.can_log(self.host):
+                self._log.info("refused the client at {who}: {reason}", who=who, reason=reason)
+            self.send(w.encode_response(w.Answer(0, 0, w.Failed(outcome, reason))))
+            self.finish()

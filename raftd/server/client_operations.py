@@ -1,0 +1,87 @@
+"""Checks and adjustments that the client listener applies before it submits an operation."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from raftd.jobs import operations
+from raftd.jobs import replies as r
+from raftd.jobs.machine import StateMachine
+from raftd.limits import (
+    MAX_DELIVERED_BYTES,
+    MAX_PUT_BYTES,
+)
+from raftd.raft.outcomes import Outcome
+from raftd.server.access import (
+    PermissionsGetter,
+    hide_unreadable_origin,
+    keep_hidden_dead_letter,
+)
+from raftd.wire import client as w
+
+DRAINING = w.Failed(
+    Outcome.DRAINING, "this node is draining and rejects new jobs; use another node"
+)
+
+
+def find_rejection(
+    operation: operations.Operation, max_job_size: int, is_draining: bool
+) -> w.Failed | r.JobTooBig | None:
+    """Return the reply to a valid operation whose jobs this node does not accept, or None."""
+    if isinstance(operation, operations.Put):
+        if is_draining:
+            return DRAINING
+        sizes = [len(job.body) for job in operation.jobs]
+    elif isinstance(operation, operations.SetSchedule) and operation.plan is not None:
+        sizes = [len(operation.plan.job.body)]
+    else:
+        return None
+    if len(sizes) > 1 and sum(sizes) > MAX_PUT_BYTES:
+        return w.Failed(
+            Outcome.INVALID, f"jobs: the total size must be at most {MAX_PUT_BYTES} bytes"
+        )
+    return r.JobTooBig() if max(sizes) > max_job_size else None
+
+
+def prepare(
+    operation: operations.Operation, machine: StateMachine, get_permissions: PermissionsGetter
+) -> operations.Operation:
+    """Return the operation for the log: apply defaults, and protect tubes hidden from the user."""
+    if isinstance(operation, operations.Put):
+        return _with_defaults(operation, machine)
+    if isinstance(operation, operations.SetPolicies):
+        permissions = get_permissions()
+        return operations.SetPolicies(
+            [keep_hidden_dead_letter(permissions, change) for change in operation.changes]
+        )
+    if isinstance(operation, operations.Replay):
+        return hide_unreadable_origin(get_permissions(), operation)
+    return operation
+
+
+def _with_defaults(put: operations.Put, machine: StateMachine) -> operations.Put:
+    """Replace a missing priority or time to run with the tube's default, as known to this node."""
+    tube = machine.policies.tubes.get(put.tube)
+    if tube is None or tube.policy is None:
+        return put
+    defaults: dict[str, int] = {}
+    if put.takes_default_pri and tube.policy.default_pri is not None:
+        defaults["pri"] = tube.policy.default_pri
+    if put.takes_default_ttr and tube.policy.default_ttr_ms:
+        defaults["ttr_ms"] = tube.policy.default_ttr_ms
+    return replace(put, jobs=[replace(job, **defaults) for job in put.jobs]) if defaults else put
+
+
+def describe(operation: operations.Operation) -> str:
+    """Return a description of an operation for log messages."""
+    tubes = getattr(operation, "tubes", None) or [getattr(operation, "tube", "")]
+    return f"{type(operation).__name__.lower()} {' '.join(tubes)}".strip()
+
+
+def max_bytes(operation: operations.Operation) -> int:
+    """Return the maximum size of an operation and its reply."""
+    if isinstance(operation, operations.Put):
+        return sum(len(job.body) for job in operation.jobs)
+    return (
+        MAX_DELIVERED_BYTES if isinstance(operation, operations.Reserve | operations.Cancel) else 0
+    )
