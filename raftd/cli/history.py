@@ -103,7 +103,7 @@ def _describe(kind: JobEventKind, job: Job, client: SessionKey | None) -> str:
         case JobEventKind.DELAY_EXPIRED:
             return f"delay expired; {state}"
         case JobEventKind.DEAD:
-            return f"declared dead by the policy of its tube; {state}"
+            return f"declared dead; {state}"
         case JobEventKind.EXPIRED:
             return "removed: its time to live expired"
         case JobEventKind.DROPPED:

@@ -23,29 +23,9 @@ from raftd.sim import policy_model as policies
 from raftd.sim import schedule_model as schedules
 
 # Tags of operations and their replies (docs/protocol.md).
-PUT, RESERVE, SUBSCRIBE, FLOW, CANCEL, DELETE, RELEASE, FAIL, BURY, TOUCH = (
-    1,
-    2,
-    3,
-    4,
-    5,
-    6,
-    7,
-    8,
-    9,
-    10,
-)
+PUT, RESERVE, SUBSCRIBE, FLOW, CANCEL, DELETE, RELEASE, FAIL, BURY, TOUCH = range(1, 11)
+KICK, KICK_JOBS, PAUSE, DECLARE, UNDECLARE, END, SET_POLICIES, REPLAY = range(11, 19)
 CLEAR, DEAD_LETTER = 22, 23
-KICK, KICK_JOBS, PAUSE, DECLARE, UNDECLARE, END, SET_POLICIES, REPLAY = (
-    11,
-    12,
-    13,
-    14,
-    15,
-    16,
-    17,
-    18,
-)
 NOT_FOUND, KICKED, ATTACHED, TAKEN_OVER, JOBS, SUBSCRIBED, PUSHED = 10, 13, 21, 22, 23, 24, 25
 MISSED, TOO_MANY, FLOWING, ENDED, TO_ASK = 26, 27, 28, 29, 30
 ASK = 22

@@ -52,7 +52,7 @@ def describe_machine(machine: StateMachine) -> list[Description]:
             else None,
             "token": job.token,
             "counts": [getattr(job, name) for name in _COUNTED],
-            "kept": list(
+            "policy record": list(
                 msgspec.structs.astuple(
                     machine.policies.policy_records.get(job.id, NO_POLICY_RECORD)
                 )
@@ -87,7 +87,7 @@ def describe_machine(machine: StateMachine) -> list[Description]:
         session.key: {
             "used": session.used.name,
             "watched": list(session.watched),
-            "waits until": (session.wait_until_ms or None) if session.waiting else "not at all",
+            "waits until": (session.wait_until_ms or None) if session.waiting else "not waiting",
             "holds": [id for _, id in session.reserved],
             "nearest deadline": session.first_deadline_ms(machine.jobs),
         }
@@ -143,7 +143,7 @@ def describe_machine(machine: StateMachine) -> list[Description]:
             if tube.waiters and tube.ready and not machine.is_limited(tube)
         ],
         "watches": machine.watches,
-        "unmatched": list(machine.undispatched),
+        "undispatched": list(machine.undispatched),
         "closing": [
             [session.id, session.used.name, list(session.watched), list(session.reserved)]
             if isinstance(session, Session) and session.watched
@@ -174,7 +174,7 @@ def describe_machine(machine: StateMachine) -> list[Description]:
             for id, job in machine.policies.finished.jobs.items()
             if machine.policies.finished.find(id, machine.now_ms)
         },
-        "only ones": sorted((key, job.id) for key, job in machine.policies.unique.items()),
+        "unique keys": sorted((key, job.id) for key, job in machine.policies.unique.items()),
         "dead": {tube.name: tube.dead for tube in machine.tubes.values() if tube.dead},
         "all dead": machine.policies.dead,
         "died, expired, dropped": [
@@ -202,7 +202,7 @@ def describe_model(model: Model) -> list[Description]:
             "buried since": job["buried since"] if job["state"] == "buried" else None,
             "holder": job["holder"] if job["state"] == "reserved" else None,
             "counts": [job[name] for name in _COUNTED],
-            "kept": policies.policy_record(job),
+            "policy record": policies.policy_record(job),
             "attempts": policies.attempts(job),
         }
         for id, job in model.jobs.items()
@@ -211,7 +211,7 @@ def describe_model(model: Model) -> list[Description]:
         key: {
             "used": session["used"],
             "watched": session["watched"],
-            "waits until": session["wait"][1] if session["wait"] else "not at all",
+            "waits until": session["wait"][1] if session["wait"] else "not waiting",
             "holds": [job["id"] for job in model.reserved_by(key)],
             "nearest deadline": min(
                 (job["deadline"] for job in model.reserved_by(key)), default=None
@@ -235,7 +235,7 @@ def describe_model(model: Model) -> list[Description]:
             len(session["watched"]) for session in [*model.sessions.values(), *model.closing]
         )
         + sum(len(wait["tubes"]) for wait in model.client_waits()),
-        "unmatched": model.undispatched,
+        "undispatched": model.undispatched,
         "closing": [
             [
                 (*session["key"], session["incarnation"]) if session["watched"] else session["key"],
@@ -257,7 +257,7 @@ def describe_model(model: Model) -> list[Description]:
             for name, schedule in model.schedules.items()
         ],
         "finished": {id: job for id, job in model.finished.items() if model.now_ms < job[3]},
-        "only ones": sorted(
+        "unique keys": sorted(
             ((job["tube"], job["unique"]), job["id"])
             for job in model.jobs.values()
             if job["unique"] and not job["dead_reason"]
