@@ -113,7 +113,8 @@ class Version:
         self.level = level
         self.directory = directory
         with tarfile.open(RECORDED / f"level-{level}.tar.xz") as stored:
-            stored.extractall(directory, filter="data")
+            stored.extraction_filter = getattr(tarfile, "data_filter", None)  # since Python 3.11.4
+            stored.extractall(directory)
         self.replies = json.loads((RECORDED / f"level-{level}.json").read_text())
         self.current = {}  # replies of the current code
         self.token, self.worker = self.replies.pop("token"), self.replies.pop("worker", "")
