@@ -65,6 +65,16 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True, forbid_unknown
     addresses: dict[int, MemberAddress] = {}
     removed: tuple[int, ...] = ()
 
+    @property
+    def states(self) -> dict[int, str]:
+        """The state of each member, sorted by id: `voter`, `leaving` or `learner`."""
+        states = {
+            **dict.fromkeys(self.learners, "learner"),
+            **dict.fromkeys(self.outgoing, "leaving"),
+            **dict.fromkeys(self.voters, "voter"),
+        }
+        return dict(sorted(states.items()))
+
 
 class _Message(msgspec.Struct, frozen=True, array_like=True, tag=True, gc=False):
     term: int

@@ -33,13 +33,8 @@ def cluster_view(node: Node) -> s.Cluster:
     """Return the cluster as known to this node."""
     raft = node.raft
     latest = raft.membership.latest
-    states = {
-        **dict.fromkeys(latest.learners, "learner"),
-        **dict.fromkeys(latest.outgoing, "leaving"),
-        **dict.fromkeys(latest.voters, "voter"),
-    }
     members = []
-    for member, state in sorted(states.items()):
+    for member, state in latest.states.items():
         address = latest.addresses.get(member)
         listeners = (
             (address.host, address.peer, address.client or None)

@@ -11,6 +11,7 @@ from datetime import UTC, datetime
 from typing import Annotated, Any, Literal
 
 from msgspec import UNSET, Meta, Struct, UnsetType, field
+from msgspec.structs import astuple
 
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import Job, JobEventKind, State, Tube
@@ -19,9 +20,9 @@ from raftd.jobs.schedules import Schedule
 from raftd.limits import MAX_JOBS_PER_PUT, MAX_KICKED_JOBS, MAX_SEARCH_LENGTH, MAX_UNIQUE_KEY_LENGTH
 from raftd.node import job_events
 from raftd.server.access import hide_unreadable_dead_letter
+from raftd.wire.client import ScheduleInfo
 from raftd.wire.policy import TubeName, TubePolicy, to_document
-from raftd.wire.schedule import Base64, ScheduleDocument, ScheduleName
-from raftd.wire.schedule import to_document as schedule_to_document
+from raftd.wire.schedule import Base64, ScheduleName, ScheduleState
 
 #: The maximum time in seconds that a call waits for jobs. Proxies and clients often give up after a
 #: minute.
@@ -387,25 +388,8 @@ class Replayed(Struct):
     more: bool
 
 
-class ScheduleView(Struct):
-    """A schedule and its state.
-
-    `next` and `last` are occurrence times according to the leader's clock, null if unknown.
-    `last_job`: the job put by the last occurrence. `put` and `skipped` count occurrences: an
-    occurrence is skipped if it was missed, came too early, or the tube was full. `body_omitted`:
-    the body is empty because lists omit bodies.
-    """
-
-    name: str
-    version: int
-    schedule: ScheduleDocument
-    is_paused: bool
-    next: str | None
-    last: str | None
-    last_job: int
-    put: int
-    skipped: int
-    body_omitted: bool
+class ScheduleView(ScheduleState[str], frozen=True):
+    __doc__ = ScheduleState.__doc__
 
 
 class ScheduleList(Struct):
@@ -706,18 +690,7 @@ def tube_view(
 
 
 def schedule_view(schedule: Schedule, body_omitted: bool = False) -> ScheduleView:
-    return ScheduleView(
-        schedule.name,
-        schedule.version,
-        schedule_to_document(schedule.plan),
-        schedule.is_paused,
-        format_time(schedule.next_ms) if schedule.next_ms else None,
-        format_time(schedule.last_ms) if schedule.last_ms else None,
-        schedule.last_job,
-        schedule.put,
-        schedule.skipped,
-        body_omitted,
-    )
+    return ScheduleView.from_schedule(ScheduleInfo(*astuple(schedule)), format_time, body_omitted)
 
 
 def policy_view(tube: Tube, readable: Container[str]) -> TubePolicy:

@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
 from datetime import UTC, datetime
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Generic, Literal, Self, TypeVar
 
 import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType
 
 from raftd.jobs.operations import NewJob, Plan
 from raftd.limits import MAX_SCHEDULE_NAME_LENGTH
+from raftd.wire.client import ScheduleInfo
 from raftd.wire.policy import TubeName, convert
 
+_Time = TypeVar("_Time")
 _U32 = 0xFFFF_FFFF
 _DEFAULT_PRIORITY, _DEFAULT_TTR_S = 65_536, 60.0
 
@@ -74,6 +77,48 @@ class ScheduleDocument(Struct, kw_only=True, forbid_unknown_fields=True, omit_de
     at: Annotated[datetime, Meta(tz=True)] | None = None
     catch_up: Literal["none", "one"] = "none"
     overlap: Literal["allow", "skip"] = "allow"
+
+
+class ScheduleState(Struct, Generic[_Time], frozen=True):
+    """A schedule and its state, as shown by the HTTP API, the Python clients and `--json`.
+
+    `next` and `last` are the times of the next and previous occurrences, if known. `last_job` is
+    the id of the job that the previous occurrence created. `put` and `skipped` count occurrences.
+    An occurrence is skipped, for example, if it was missed, if the previous job was unfinished, or
+    if the tube was full. `body_omitted` indicates that the body is empty because lists omit bodies.
+    """
+
+    name: str
+    version: int
+    schedule: ScheduleDocument
+    is_paused: bool
+    next: _Time | None
+    last: _Time | None
+    last_job: int
+    put: int
+    skipped: int
+    body_omitted: bool = False
+
+    @classmethod
+    def from_schedule(
+        cls,
+        schedule: ScheduleInfo,
+        to_time: Callable[[int], _Time],
+        body_omitted: bool = False,
+    ) -> Self:
+        """Convert a schedule from its wire format. `to_time` converts milliseconds since 1970."""
+        return cls(
+            schedule.name,
+            schedule.version,
+            to_document(schedule.plan),
+            schedule.is_paused,
+            to_time(schedule.next_ms) if schedule.next_ms else None,
+            to_time(schedule.last_ms) if schedule.last_ms else None,
+            schedule.last_job,
+            schedule.put,
+            schedule.skipped,
+            body_omitted,
+        )
 
 
 def parse_document(value: Any) -> ScheduleDocument:
