@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Container
 from datetime import UTC, datetime
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, cast
 
 from msgspec import UNSET, Meta, Struct, UnsetType, field
 from msgspec.structs import astuple
@@ -20,6 +20,7 @@ from raftd.jobs.schedules import Schedule
 from raftd.limits import MAX_JOBS_PER_PUT, MAX_KICKED_JOBS, MAX_SEARCH_LENGTH, MAX_UNIQUE_KEY_LENGTH
 from raftd.node import job_events
 from raftd.server.access import hide_unreadable_dead_letter
+from raftd.server.client_reads import describe_job
 from raftd.wire.client import ScheduleInfo
 from raftd.wire.policy import TubeName, TubePolicy, to_document
 from raftd.wire.schedule import Base64, ScheduleName, ScheduleState
@@ -272,7 +273,8 @@ class JobView(Struct):
     `left_s`: the remaining delay or time to run. `held_by`: the session that has reserved it;
     `node` is 0 for sessions of the client protocol. `attempts`: the number of failed attempts.
     `error`: the reason for the last failure, if known. `buried_at`: null unless the job was buried
-    at feature level 6 or later.
+    at feature level 6 or later. `dead_reason`, `source_tube`, `attempts_at_death` and `dead_for_s`
+    repeat `death` with the names that the Python clients and the command line use.
     """
 
     id: JobId
@@ -293,6 +295,11 @@ class JobView(Struct):
     attempts: int
     error: str | None
     death: Death | None
+    dead_reason: str
+    source_tube: str
+    attempts_at_death: int
+    dead_for_s: float
+    buried_for_s: float | None
     body: str | UnsetType = UNSET
     base64: Base64 | UnsetType = UNSET
 
@@ -591,14 +598,6 @@ def body_fields(body: bytes) -> dict[str, Any]:
         return {"base64": body}
 
 
-_STATES: dict[State, Literal["ready", "delayed", "reserved", "buried"]] = {
-    State.READY: "ready",
-    State.DELAYED: "delayed",
-    State.RESERVED: "reserved",
-    State.BURIED: "buried",
-}
-
-
 class JobList(Struct):
     """Jobs. `more`: more results exist; pass this `after`."""
 
@@ -615,36 +614,33 @@ def job_view(
     with_body: bool = True,
 ) -> JobView:
     """Serialize a job. `readable` contains the tubes that the caller can read."""
-    record = machine.policies.policy_records.get(job.id)
-    has_deadline = job.state in (State.RESERVED, State.DELAYED)
+    info, record = describe_job(machine, job, now_ms, readable), machine.policy_record(job)
     return JobView(
         id=job.id,
         tube=job.tube.name,
-        state=_STATES[job.state],
+        state=cast(Any, info.state),
         priority=job.pri,
-        age_s=max(0, now_ms - job.created_ms) / 1000,
+        age_s=info.age_ms / 1000,
         delay_s=job.delay_ms / 1000,
         ttr_s=job.ttr_ms / 1000,
-        left_s=max(0, job.deadline_ms - now_ms) / 1000 if has_deadline else None,
+        left_s=info.left_ms / 1000 if job.has_deadline else None,
         held_by=Who(*job.holder) if job.state is State.RESERVED else None,
-        buried_at=format_time(job.buried_ms)
-        if job.state is State.BURIED and job.buried_ms
-        else None,
+        buried_at=format_time(job.buried_ms) if info.buried_ms is not None else None,
         reserves=job.reserves,
         timeouts=job.timeouts,
         releases=job.releases,
         buries=job.buries,
         kicks=job.kicks,
-        attempts=machine.attempts(job),
-        error=machine.clients.errors.get(job.id),
-        death=Death(
-            record.death,
-            record.origin if record.origin in readable else "",
-            format_time(record.died_ms),
-            record.attempts,
-        )
-        if record is not None and record.death
+        attempts=info.failures,
+        error=info.error or None,
+        death=Death(record.death, info.origin, format_time(record.died_ms), info.attempts)
+        if record.death
         else None,
+        dead_reason=info.death,
+        source_tube=info.origin,
+        attempts_at_death=info.attempts,
+        dead_for_s=info.dead_ms / 1000,
+        buried_for_s=info.buried_ms / 1000 if info.buried_ms is not None else None,
         **(body_fields(job.body) if with_body else {}),
     )
 
