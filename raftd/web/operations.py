@@ -7,12 +7,11 @@ from typing import Any
 
 from raftd.node.loop import Node
 from raftd.server.access import can_read_everything
+from raftd.server.health import find_unready_reason
 from raftd.server.stats import Counters
 from raftd.web.metrics import CONTENT_TYPE, Metrics
 from raftd.web.site import Call
 
-#: The maximum apply lag, in entries, at which a node still reports ready.
-READY_LAG_ENTRIES = 10_000
 #: How long metrics are cached, in seconds.
 METRICS_CACHE_S = 0.2
 
@@ -48,14 +47,8 @@ class Operations:
         """Report whether clients should use this node."""
         raft, machine = self._node.raft, self._node.machine
         lag = raft.log.commit_index - machine.applied_index
-        if self._counters.draining:
-            why = "it is draining"
-        elif not raft.leader:
-            why = "no leader is known"
-        elif raft.is_installing or lag > READY_LAG_ENTRIES:
-            why = "it is catching up"
-        else:
-            why = ""
+        needs_leader = "exclude=leader" not in call.query.split("&")
+        why = find_unready_reason(self._node, self._counters.draining, needs_leader)
         fields: dict[str, object] = {"ready": not why, "reason": why}
         if not self._node.has_users:
             fields |= {"leader": raft.leader, "lag": lag}

@@ -96,3 +96,11 @@ def test_end_of_a_stream_is_unambiguous(http, monkeypatch, line, given, framing,
     _, headers, found = send(http, line, "Host: a")
     names = headers.keys() & {"Transfer-Encoding", "Content-Length", "Connection"}
     assert ({name: headers[name] for name in names}, found) == (framing, body)
+
+
+def test_readiness_can_exclude_the_leader_check():
+    listeners = Listeners(3)
+    listeners.cluster.partition({1}, {2, 3})
+    listeners.cluster.run(3_000)
+    http = listeners.http(1)
+    assert (http.get("/readyz"), http.get("/readyz?exclude=leader")) == (503, 200)
