@@ -9,6 +9,7 @@ import msgspec
 
 from raftd.jobs import commands as c
 from raftd.jobs import replies as r
+from raftd.jobs.levels import required_level
 from raftd.jobs.machine import StateMachine
 from raftd.node.loop import Node
 from raftd.node.session import scan_nothing
@@ -70,7 +71,7 @@ class QueueApi:
         The command must not reserve jobs or select tubes, because the session is reused.
         """
         if self._node.machine.level < c.FEATURE_LEVEL:
-            await self._require(c.required_level(command(0, *args)))
+            await self._require(required_level(command(0, *args)))
         with Exchange(self._node, self._clock, request.call, pool=self._pool) as exchange:
             return await exchange.submit(command(exchange.number, *args))
 

@@ -14,6 +14,7 @@ from typing import Any
 import msgspec
 
 from raftd.jobs import commands as c
+from raftd.jobs import operations
 from raftd.jobs import replies as r
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import Job, State
@@ -21,6 +22,7 @@ from raftd.jobs.queue import DEFAULT_TUBE
 from raftd.jobs.rights import Right
 from raftd.limits import (
     HTTP_REPLY_TIMEOUT_S,
+    MAX_ERROR_LENGTH,
     MAX_REPLY_BYTES,
 )
 from raftd.server.waiting import wait_for
@@ -34,13 +36,14 @@ from raftd.web.routes import RoutedCall, route
 MAX_HISTORY_EVENTS = 1_000
 
 _RESERVATION_PROBLEMS = ("no-such-job", "stale-token", "outcome-unknown")
+_PERFORM_PROBLEMS = (*_RESERVATION_PROBLEMS, "older-node")
 _RESERVED_ID = {"id": "$response.body#/jobs/0/id"}
 _TOKEN = "$response.body#/jobs/0/token"
 _RESERVE_LINKS: dict[str, dict[str, Any]] = {
     "delete": {"parameters": {**_RESERVED_ID, "token": _TOKEN}},
     **{
         name: {"parameters": _RESERVED_ID, "requestBody": {"token": _TOKEN}}
-        for name in ("release", "bury", "touch")
+        for name in ("release", "fail", "dead_letter", "bury", "touch")
     },
 }
 
@@ -60,6 +63,18 @@ class Release(Held):
 
 class Bury(Held):
     priority: s.Priority | None = None
+
+
+class Failure(Held):
+    """A failed attempt. `error` is stored with the job, and truncated if it is too long."""
+
+    error: str = ""
+
+
+class Retry(Failure):
+    """A failed attempt. Without `delay_s`, the tube's backoff or the default backoff applies."""
+
+    delay_s: s.Delay | None = None
 
 
 class JobApi(QueueApi):
@@ -139,6 +154,15 @@ class JobApi(QueueApi):
         if isinstance(reply, r.NotFound):
             raise self._explain(request, otherwise, *rights)
 
+    async def _perform(
+        self, request: RoutedCall, operation: Callable[..., operations.JobsOperation], **fields: Any
+    ) -> None:
+        """Run an operation on the reserved job in the path. Raises Rejected if it fails."""
+        held = request.parts["id"], request.body.token
+        missed: r.Missed = await self._command(request, c.Perform, operation([held], **fields))
+        if missed.jobs:
+            raise self._explain(request, "stale-token", Right.WORK)
+
     def _explain(self, request: RoutedCall, otherwise: str, *rights: Right) -> Rejected:
         """Return the error for a call that has not changed the job in the path.
 
@@ -176,6 +200,24 @@ class JobApi(QueueApi):
         await self._change_job(
             request, c.Release, options.priority, s.ms(options.delay_s), options.token
         )
+
+    @route("POST", "/v1/jobs/{id}/fail", body=Retry, problems=_PERFORM_PROBLEMS)
+    async def _fail(self, request: RoutedCall) -> None:
+        """Record a failed attempt. The job is retried unless it has no attempts left."""
+        retry: Retry = request.body
+        await self._perform(
+            request,
+            operations.Fail,
+            delay_ms=s.ms(retry.delay_s or 0),
+            error=retry.error[:MAX_ERROR_LENGTH],
+            default_backoff=retry.delay_s is None,
+        )
+
+    @route("POST", "/v1/jobs/{id}/dead-letter", body=Failure, problems=_PERFORM_PROBLEMS)
+    async def _dead_letter(self, request: RoutedCall) -> None:
+        """Move a job to the dead letter tube now, or bury it if the policy does not name one."""
+        error = request.body.error[:MAX_ERROR_LENGTH]
+        await self._perform(request, operations.DeadLetter, error=error)
 
     @route("POST", "/v1/jobs/{id}/bury", body=Bury, problems=_RESERVATION_PROBLEMS)
     async def _bury(self, request: RoutedCall) -> None:

@@ -21,6 +21,8 @@ from raftd.web import shapes as s
 from raftd.web.base import QueueApi
 from raftd.web.problems import Rejected
 from raftd.web.routes import RAW, BadRequest, RoutedCall, convert, route
+from raftd.wire.checks import find_problem
+from raftd.wire.policy import TubeName
 
 Key = Annotated[
     str, msgspec.Meta(min_length=1, max_length=MAX_KEY_LENGTH, pattern=r"^[!-~]+$(?!\n)")
@@ -53,6 +55,11 @@ class _RawJob(msgspec.Struct, kw_only=True):
     )
     delay_s: s.Delay = msgspec.field(default=0, name="Raftd-Delay")
     ttr_s: s.TimeToRun | msgspec.UnsetType = msgspec.field(default=msgspec.UNSET, name="Raftd-TTR")
+    ttl_s: s.TimeToLive | msgspec.UnsetType = msgspec.field(default=msgspec.UNSET, name="Raftd-TTL")
+
+
+class _Copies(msgspec.Struct, forbid_unknown_fields=True):
+    copy_to: list[TubeName] = []
 
 
 _RAW_HEADERS = [item.encode_name for item in msgspec.structs.fields(_RawJob)]
@@ -68,26 +75,21 @@ class PutApi(QueueApi):
         status=201,
         also=(200,),
         body=s.NewJobs,
+        query=_Copies,
         raw=_RawJob,
         key=Key,
         problems=_PUT_PROBLEMS,
         links=_PUT_LINKS,
     )
     async def _put(self, request: RoutedCall) -> s.Stored | None:
-        """Put one or more jobs atomically."""
-        key, jobs, unique = self._parse_put(request)
-        tube = request.parts["tube"]
-        fingerprint = _fingerprint(tube, jobs, request.body) if key else b""
+        """Put one or more jobs atomically, with copies in the tubes `copy_to`."""
+        put = self._parse_put(request)
+        if put.key:
+            put = msgspec.structs.replace(put, fingerprint=_fingerprint(put, request.body))
         if self._counters.draining:
-            reply = await self._find_repeated(request, key, fingerprint)
-        elif unique is not None:
-            reply = await self._command(
-                request, c.PutUnique, tube, jobs[0], unique, key, fingerprint
-            )
-        elif key or len(jobs) > 1:
-            reply = await self._command(request, c.PutMany, tube, jobs, key, fingerprint)
-        else:  # the cheapest command to apply
-            reply = await self._command(request, c.Put, *msgspec.structs.astuple(jobs[0]), tube)
+            reply = await self._find_repeated(request, put)
+        else:
+            reply = await self._command(request, _to_command, put)
         match reply:
             case r.Inserted():
                 return s.Stored([reply.id])
@@ -95,7 +97,7 @@ class PutApi(QueueApi):
                 ids = list(range(reply.first, reply.first + reply.count))
                 if not reply.is_repeat:
                     return s.Stored(ids)
-                if unique is not None:  # return the existing job's id
+                if put.unique is not None:  # return the existing job's id
                     request.call.reply_json(200, s.Stored(ids, exists=True))
                 else:
                     request.call.reply_json(201, s.Stored(ids), {"Idempotency-Replayed": "true"})
@@ -108,7 +110,7 @@ class PutApi(QueueApi):
                 raise Rejected("job-too-large")
         raise Rejected("overloaded")
 
-    async def _find_repeated(self, request: RoutedCall, key: str, fingerprint: bytes) -> object:
+    async def _find_repeated(self, request: RoutedCall, put: operations.Put) -> object:
         """Return the reply to an earlier request with the same idempotency key.
 
         While this node is draining, it still replies to repeated requests. Raises Rejected for new
@@ -116,20 +118,17 @@ class PutApi(QueueApi):
         """
 
         def query(machine: StateMachine, now_ms: int) -> object:
-            if not request.permissions.allows(Right.PUT, request.parts["tube"]):
+            if not all(request.permissions.allows(Right.PUT, tube) for tube in put.tubes):
                 return r.NotAuthorized()
-            return machine.keys.reply(key, fingerprint, now_ms)
+            return machine.keys.reply(put.key, put.fingerprint, now_ms)
 
-        reply = await self._read(request, query) if key else None
+        reply = await self._read(request, query) if put.key else None
         if reply is None:
             raise Rejected("draining")
         return reply
 
-    def _parse_put(
-        self, request: RoutedCall
-    ) -> tuple[str, list[c.NewJob], operations.Unique | None]:
-        """Return the idempotency key, the jobs and the unique key in the request. Raises
-        BadRequest."""
+    def _parse_put(self, request: RoutedCall) -> operations.Put:
+        """Return the operation for a request, without its fingerprint. Raises BadRequest."""
         tube: str = request.parts["tube"]
         unique: operations.Unique | None = None
         raw_key = request.call.header("Idempotency-Key")
@@ -142,26 +141,24 @@ class PutApi(QueueApi):
             }
             raw = convert(headers, _RawJob, f"headers of {RAW}")
             jobs = [self._new_job(tube, raw.priority, s.ms(raw.delay_s), raw.ttr_s, request.body)]
+            ttl_s = raw.ttl_s
         else:
             given_jobs = request.body if isinstance(request.body, list) else [request.body]
             jobs = [
                 self._new_job(tube, job.priority, _delay_ms(job), job.ttr_s, _body(job))
                 for job in given_jobs
             ]
-            unique = _unique(given_jobs)
-        largest = self._node.max_job_size
-        for place, job in enumerate(jobs):
-            if len(job.body) > largest:
-                raise BadRequest(
-                    f"Job {place} is {len(job.body)} bytes; the maximum is {largest}.",
-                    "job-too-large",
-                )
-        if sum(len(job.body) for job in jobs) > max(MAX_HTTP_BODY_BYTES, largest):
-            raise BadRequest(
-                f"The jobs exceed {max(MAX_HTTP_BODY_BYTES, largest)} bytes in total.",
-                "too-large",
-            )
-        return key, jobs, unique
+            ttl_s, unique = given_jobs[0].ttl_s, _unique(given_jobs[0])
+            if len(given_jobs) > 1:
+                _check_list(given_jobs)
+        _check_sizes(jobs, self._node.max_job_size)
+        copy_to = tuple(request.query.copy_to)
+        put = operations.Put(
+            tube, jobs, key, unique=unique, ttl_ms=s.ms(ttl_s or 0), copy_to=copy_to
+        )
+        if copy_to and (problem := find_problem(put)):
+            raise BadRequest(problem, "bad-job")
+        return put
 
     def _new_job(
         self,
@@ -189,6 +186,37 @@ class PutApi(QueueApi):
         return c.NewJob(priority, delay_ms, ttr_ms, body)
 
 
+def _to_command(session: int, put: operations.Put) -> c.Command:
+    """Return the simplest command for a put: it is the cheapest, and older nodes support it."""
+    job = put.jobs[0]
+    if put.ttl_ms or put.copy_to:
+        return c.Perform(session, put)
+    if put.unique is not None:
+        return c.PutUnique(session, put.tube, job, put.unique, put.key, put.fingerprint)
+    if put.key or len(put.jobs) > 1:
+        return c.PutMany(session, put.tube, put.jobs, put.key, put.fingerprint)
+    return c.Put(session, job.pri, job.delay_ms, job.ttr_ms, job.body, put.tube)
+
+
+def _check_list(jobs: list[s.NewJob]) -> None:
+    """Raise BadRequest unless several jobs can be put in one operation."""
+    if any(job.unique for job in jobs):
+        raise BadRequest("A job with `unique` must be the only one in its request.", "bad-job")
+    if any(job.ttl_s != jobs[0].ttl_s for job in jobs):
+        raise BadRequest("All jobs in a request must have the same `ttl_s`.", "bad-job")
+
+
+def _check_sizes(jobs: list[c.NewJob], max_job_size: int) -> None:
+    total, max_total = 0, max(MAX_HTTP_BODY_BYTES, max_job_size)
+    for index, job in enumerate(jobs):
+        if len(job.body) > max_job_size:
+            detail = f"Job {index} is {len(job.body)} bytes; the maximum is {max_job_size}."
+            raise BadRequest(detail, "job-too-large")
+        total += len(job.body)
+    if total > max_total:
+        raise BadRequest(f"The jobs exceed {max_total} bytes in total.", "too-large")
+
+
 def _body(job: s.NewJob) -> bytes:
     if isinstance(job.body, str) == isinstance(job.base64, bytes):
         raise BadRequest("body: a job requires either `body` or `base64`")
@@ -197,14 +225,16 @@ def _body(job: s.NewJob) -> bytes:
     return body
 
 
-def _fingerprint(tube: str, jobs: list[c.NewJob], body: bytes | s.NewJob | list[s.NewJob]) -> bytes:
+def _fingerprint(put: operations.Put, body: bytes | s.NewJob | list[s.NewJob]) -> bytes:
     """Return a digest that is the same for each retry of a put."""
-    jobs = list(jobs)
+    jobs = list(put.jobs)
     for index, given in enumerate(body if isinstance(body, list) else [body]):
         if isinstance(given, s.NewJob) and not isinstance(given.run_at, msgspec.UnsetType):
             # The delay shrinks between retries.
             jobs[index] = msgspec.structs.replace(jobs[index], delay_ms=given.run_at.timestamp())
-    return sha256(msgspec.msgpack.encode((tube, jobs))).digest()[:_FINGERPRINT_BYTES]
+    # Without these options, the digest must equal that of older nodes.
+    options = (put.ttl_ms, put.copy_to) if put.ttl_ms or put.copy_to else ()
+    return sha256(msgspec.msgpack.encode((put.tube, jobs, *options))).digest()[:_FINGERPRINT_BYTES]
 
 
 def _delay_ms(job: s.NewJob) -> int:
@@ -215,12 +245,8 @@ def _delay_ms(job: s.NewJob) -> int:
     return s.ms(min(max(0.0, job.run_at.timestamp() - time()), s.MAX_DELAY_S))
 
 
-def _unique(jobs: list[s.NewJob]) -> operations.Unique | None:
-    unique_keys = [job.unique for job in jobs if not isinstance(job.unique, msgspec.UnsetType)]
-    if not unique_keys:
+def _unique(job: s.NewJob) -> operations.Unique | None:
+    unique = job.unique
+    if isinstance(unique, msgspec.UnsetType):
         return None
-    if len(jobs) > 1:
-        raise BadRequest("A job with `unique` must be the only one in its request.", "bad-job")
-    return operations.Unique(
-        unique_keys[0].key, unique_keys[0].until == "reserved", s.ms(unique_keys[0].for_s or 0)
-    )
+    return operations.Unique(unique.key, unique.until == "reserved", s.ms(unique.for_s or 0))

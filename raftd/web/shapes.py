@@ -56,6 +56,15 @@ TimeToRun = Annotated[
         description="Seconds after which the reservation expires unless the job is touched.",
     ),
 ]
+TimeToLive = Annotated[
+    float,
+    Meta(
+        ge=0.001,
+        le=_U32,
+        description="Seconds after which the job expires. A shorter `ttl_s` in the tube policy "
+        "takes precedence. All jobs in a request must have the same value.",
+    ),
+]
 PRIORITY, TIME_TO_RUN_S = 65_536, 60
 MAX_DELAY_S = _U32
 _LAST_MS = 253_402_300_799_000
@@ -130,6 +139,7 @@ class NewJob(_Given):
         | UnsetType
     ) = UNSET
     ttr_s: TimeToRun | UnsetType = UNSET
+    ttl_s: TimeToLive | UnsetType = UNSET
     unique: Unique | UnsetType = UNSET
 
 

@@ -175,7 +175,7 @@ class TubeApi(QueueApi):
             return [id for _, id in islice(_queue(tube, state), limit)] if state else []
 
         if state:
-            await self._require(c.required_level(c.Perform(0, operations.KickJobs([]))))
+            await self._require(c.Perform.since)
         with Exchange(self._node, self._clock, request.call) as exchange:
             ids = await exchange.read(find)
             number = exchange.number

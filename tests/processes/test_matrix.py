@@ -556,10 +556,10 @@ def _call_job(
     return lambda node: (method, f"/v1/jobs/{prepare(node)}{rest}", body)
 
 
-def _call_reserved_job(rest: str) -> Callable[[NodeWithUsers], HttpCall]:
+def _call_reserved_job(rest: str, **fields: object) -> Callable[[NodeWithUsers], HttpCall]:
     def make(node: NodeWithUsers) -> HttpCall:
         id, token = node.reserve_job()
-        return "POST", f"/v1/jobs/{id}{rest}", {"token": token}
+        return "POST", f"/v1/jobs/{id}{rest}", {"token": token, **fields}
 
     return make
 
@@ -623,6 +623,8 @@ ROUTES: dict[str, tuple[Need, Callable[[NodeWithUsers], HttpCall]]] = {
     "result": (READ, _call_job("GET", "/result", _finish_job)),
     "delete": (MANAGE, _call_job("DELETE", "")),
     "release": (WORK, _call_reserved_job("/release")),
+    "fail": (WORK, _call_reserved_job("/fail", delay_s=3600)),
+    "dead_letter": (WORK, _call_reserved_job("/dead-letter")),
     "bury": (WORK, _call_reserved_job("/bury")),
     "touch": (WORK, _call_reserved_job("/touch")),
     "kick_job": (MANAGE, _call_job("POST", "/kick")),

@@ -111,6 +111,58 @@ def test_invalid_policy_is_rejected(policy, status, detail):
     assert listener.request("GET", "/v1/policies")[1] == {"policies": [], "more": False}
 
 
+@pytest.mark.parametrize(
+    ("delay", "low_s", "high_s"),
+    [({}, 0.001, 0.2), ({"delay_s": 0}, 0, 0), ({"delay_s": 30}, 29, 30)],
+)
+def test_failed_job_is_retried_after_a_delay(delay, low_s, high_s):
+    _, listener = create_listener()
+    listener.request("POST", PUT, {"body": "x"})
+    body = {"token": listener.reserve()[0]["token"], "error": "timeout", **delay}
+    assert listener.request("POST", "/v1/jobs/1/fail", body) == (204, None)
+    job = listener.request("GET", "/v1/jobs/1")[1]
+    assert (job["attempts"], job["error"]) == (1, "timeout")
+    assert low_s <= (job["left_s"] or 0) <= high_s
+    assert listener.problem("POST", "/v1/jobs/1/fail", body) == (409, "stale-token")
+    assert listener.problem("POST", "/v1/jobs/2/fail", body) == (404, "no-such-job")
+
+
+def test_job_is_dead_lettered_immediately():
+    _, listener = create_listener()
+    policy = {"max_attempts": 5, "dead_letter": "dead", "expires_s": 60}
+    assert listener.request("PUT", "/v1/tubes/t/policy", policy)[1]["policy"] == policy
+    listener.request("POST", PUT, {"body": "x"})
+    body = {"token": listener.reserve()[0]["token"], "error": "invalid"}
+    assert listener.request("POST", "/v1/jobs/1/dead-letter", body) == (204, None)
+    job = listener.request("GET", "/v1/tubes/dead/next")[1]
+    assert (job["dead_reason"], job["source_tube"], job["error"]) == ("rejected", "t", "invalid")
+
+
+def test_jobs_expire_after_their_own_time_to_live():
+    cluster, listener = create_listener()
+    listener.request("POST", PUT, {"body": "x"})
+    listener.request("POST", PUT, [{"body": "x", "ttl_s": 1}] * 2)
+    listener.request(
+        "POST", PUT, b"x", {"Content-Type": "application/octet-stream", "Raftd-TTL": "1"}
+    )
+    mixed = [{"body": "x"}, {"body": "x", "ttl_s": 1}]
+    assert listener.problem("POST", PUT, mixed) == (422, "bad-job")
+    assert listener.request("GET", "/v1/tubes/t")[1]["ready"] == 4
+    cluster.run(1_500)
+    assert [job["id"] for job in listener.reserve(count=4)] == [1]
+
+
+def test_put_with_copies_is_idempotent():
+    _, listener = create_listener()
+    job, headers = {"body": "x"}, {**JSON, "Idempotency-Key": "k"}
+    for _ in range(2):
+        reply = listener.request("POST", f"{PUT}?copy_to=a&copy_to=b", job, headers)
+        assert reply == (201, {"ids": [1, 2, 3]})
+    assert listener.request("GET", "/v1/jobs/3")[1]["tube"] == "b"
+    assert listener.problem("POST", f"{PUT}?copy_to=a", job, headers) == (422, "key-reused")
+    assert listener.problem("POST", f"{PUT}?copy_to=t", job) == (422, "bad-job")
+
+
 def test_policy_limits_jobs_and_attempts():
     cluster, listener = create_listener()
     listener.request(
