@@ -120,7 +120,8 @@ class PutApi(QueueApi):
         def query(machine: StateMachine, now_ms: int) -> object:
             if not all(request.permissions.allows(Right.PUT, tube) for tube in put.tubes):
                 return r.NotAuthorized()
-            return machine.keys.reply(put.key, put.fingerprint, now_ms)
+            key = machine.access.scope_key(request.call.login, put.key, now_ms)
+            return machine.keys.reply(key, put.fingerprint, now_ms)
 
         reply = await self._read(request, query) if put.key else None
         if reply is None:

@@ -6,7 +6,7 @@ import pytest
 
 from raftd.config import Dashboard
 from raftd.web.dashboard import DashboardFiles
-from tests.server.harness import Listeners
+from tests.server.harness import Listeners, make_users
 
 
 @pytest.fixture(scope="module")
@@ -104,3 +104,20 @@ def test_readiness_can_exclude_the_leader_check():
     listeners.cluster.run(3_000)
     http = listeners.http(1)
     assert (http.get("/readyz"), http.get("/readyz?exclude=leader")) == (503, 200)
+
+
+def test_draining_node_replays_the_put_of_an_authenticated_user():
+    listeners = Listeners()
+    make_users(listeners, "raftd-secret")
+    http = listeners.http()
+    request = (
+        "POST /v1/tubes/t/jobs HTTP/1.1",
+        "Host: a",
+        "Authorization: Bearer raftd-secret",
+        "Content-Type: application/octet-stream",
+    )
+    assert send(http, *request, "Idempotency-Key: a")[0] == 201
+    listeners.counters[1].draining = True
+    status, headers, _ = send(http, *request, "Idempotency-Key: a")
+    assert (status, headers.get("Idempotency-Replayed")) == (201, "true")
+    assert send(http, *request, "Idempotency-Key: b")[0] == 503
