@@ -123,7 +123,7 @@ class WebApplication(service.MultiService):
             call.reply_json(404, {"success": False})
 
     def _http_address(self, node: int) -> str | None:
-        place = self._config.nodes.get(node)
+        place = self._config.nodes.get(self._config.find_slot(node))
         return (
             format_address(place.host, place.http)
             if place is not None and place.http is not None
