@@ -12,6 +12,7 @@
 | `capacity.py` | cost of large queues |
 | `entries.py` | log entries that are slowest to apply |
 | `protocols.py` | comparison of the client protocol with the line protocol |
+| `worker.py` | throughput of one Python worker |
 | `chaos.py`, `proxy.py` | faults, and the proxy that injects them |
 | `recorded.py`, `*workload.py` | clients whose results are recorded and checked |
 | `local.py` | nodes on this machine |

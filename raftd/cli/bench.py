@@ -320,6 +320,31 @@ def bench_client(seconds: float, rounds: int, data: Path | None) -> None:
         run(Options(seconds, rounds, data), Console())
 
 
+@bench.command("worker", short_help="Measure the throughput of one Python worker.")
+@_option(
+    "--jobs", default=30_000, kind=click.IntRange(1, 1_000_000), help="Number of jobs per round."
+)
+@_option(
+    "--prefetch",
+    default=64,
+    kind=click.IntRange(1, 1_000),
+    help="Number of jobs that the worker reserves at a time.",
+)
+@_option("--rounds", default=3, kind=click.IntRange(1, 100), help="Number of rounds.")
+@_DATA
+def bench_worker(jobs: int, prefetch: int, rounds: int, data: Path | None) -> None:
+    """Delete jobs with the blocking client, with and without waiting for each commit.
+
+    A round lasts at most three seconds.
+    """
+    from rich.console import Console
+
+    from raftd.bench.worker import run
+
+    with handle_errors():
+        run(jobs, prefetch, rounds, data, Console())
+
+
 @click.command(short_help="Test real nodes under random faults.")
 @_option(
     "--minutes", "-m", default=1.0, kind=click.FloatRange(0.05, 1_440), help="Duration in minutes."
