@@ -8,6 +8,7 @@ and replies.
 
 from __future__ import annotations
 
+import logging
 import shutil
 import signal
 import subprocess
@@ -524,6 +525,7 @@ def run(minutes: float, console: Console) -> bool:
 
     On failure, keep the data directories and the recorded history. Raises LocalError.
     """
+    logging.getLogger("raftd.client").setLevel(logging.ERROR)  # outages are expected
     directory = Path(mkdtemp(prefix="raftd-chaos-"))
     keep = True
     try:
