@@ -146,8 +146,9 @@ class Events:
         """Stream job and node events."""
         recent = self._node.job_events
         filters = read_query(call.query, EventQuery)
-        named = call.header("Last-Event-ID") or filters.last_event_id
-        after = _parse_event_id(named) if named else None
+        # The header takes precedence, because a browser reconnects with the original URL.
+        initial = _parse_event_id(filters.last_event_id)
+        after = _parse_event_id(call.header("Last-Event-ID")) or initial
         position = recent.end if after is None else recent.after(after)
         listener = EventListener(self, self._node, filters, position, after or (0, 0), call)
         if after is not None and after[0] > self._node.machine.applied_index:
@@ -405,7 +406,9 @@ def is_login_active(node: Node, login: Login | None, session: BrowserSession | N
     return Permissions(node, login).user is not None
 
 
-def _parse_event_id(text: str) -> _Place:
+def _parse_event_id(text: str | None) -> _Place | None:
+    if not text:
+        return None
     found = _EVENT_ID.fullmatch(text)
     if found is None:
         raise BadRequest("Last-Event-ID: must be the id of an event, such as 12.3")

@@ -233,6 +233,7 @@ def test_idle_stream_has_heartbeats():
         ("/events?tube=a%20b", {}),
         ("/events?kind=everything", {}),
         ("/events?since=1", {}),
+        ("/events?last_event_id=x", {"Last-Event-ID": "1.1"}),
         ("/events", {"Last-Event-ID": "x"}),
         ("/events", {"Last-Event-ID": "1"}),
         ("/events", {"Last-Event-ID": "1.1\n"}),
