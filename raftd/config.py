@@ -280,7 +280,7 @@ def choose_node(config: Config, node: str | None) -> int:
     if node == "auto" and config.auto_membership is None:
         raise ConfigError("--node auto requires `auto_membership: {}` in the configuration file")
     if node is None or node == "auto":
-        local = [id for id, address in config.nodes.items() if _is_this_machine(address.host)]
+        local = [id for id, address in config.nodes.items() if is_this_machine(address.host)]
         candidates = local or list(config.nodes)
         if len(candidates) > 1:
             detail = "" if local else f", and none has the host {socket.gethostname()!r}"
@@ -293,7 +293,7 @@ def choose_node(config: Config, node: str | None) -> int:
     return config.find_slot(int(node))
 
 
-def _is_this_machine(host: str) -> bool:
+def is_this_machine(host: str) -> bool:
     """Return whether `host` is an IP address of this machine, or its short or qualified name.
 
     Names are not resolved, because the DNS record of a new machine can be missing or stale.

@@ -214,10 +214,13 @@ def _replace_hosts(hosts: str) -> str:
 
 
 def find_listeners(config: str, name: Literal["client", "line"]) -> list[HostPort]:
-    """Return the listeners of this kind in a configuration file. Raises ConfigError."""
-    from raftd.config import load
+    """Return the listeners of this kind in a configuration file. Raises ConfigError.
 
-    nodes = load(config).nodes.values()
+    This machine's listeners come first, because `raftd init` requires a local connection.
+    """
+    from raftd.config import is_this_machine, load
+
+    nodes = sorted(load(config).nodes.values(), key=lambda node: not is_this_machine(node.host))
     found = [(node.host, port) for node in nodes if (port := getattr(node, name)) is not None]
     if not found:
         raise ConfigError(f"{config}: no node has a {name} listener; add `{name}: PORT` to a node")

@@ -16,6 +16,7 @@ import yaml
 
 from raftd import config
 from raftd.bench.local import free_ports, wait_for
+from raftd.cli.common import find_listeners
 from raftd.errors import ConfigError
 from raftd.server.health import MAX_PROBES
 from tests import forks
@@ -152,3 +153,11 @@ def test_node_defaults_to_entry_of_this_machine(monkeypatch, machine, host):
         config.choose_node(config.check(values), None)
     nodes[2] = {"host": host, "peer": 1}
     assert config.choose_node(config.check(values), None) == 2
+
+
+def test_commands_try_node_of_this_machine_first(tmp_path, monkeypatch):
+    monkeypatch.setattr(socket, "gethostname", lambda: "b")
+    nodes = {id: {"host": host, "peer": 1, "client": 2} for id, host in enumerate("abc", 1)}
+    path = tmp_path / "raftd.yaml"
+    path.write_text(yaml.safe_dump({"cluster": "t", "data": "data", "nodes": nodes}))
+    assert find_listeners(str(path), "client") == [("b", 2), ("a", 2), ("c", 2)]
