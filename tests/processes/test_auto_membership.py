@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+import socket
 from contextlib import ExitStack
 
 from raftd.bench.local import wait_for
@@ -67,6 +68,19 @@ def test_empty_nodes_wait_for_cluster_and_replace_lost_members(tmp_path):
         assert processes[2].wait(20) == 0
         start(2)
         assert wait_until_ready() == {"101", "102", "3"}
+
+        # After the loss of a majority, empty nodes join the recovered node.
+        kill(1, 2, 3)
+        shutil.rmtree(data / "101")
+        shutil.rmtree(data / "3")
+        raftd("recover", "--new-cluster", "--node", "2")
+        start(1, 2, 3)
+        assert {"102", "201"} < wait_until_ready()
         assert raftd("reserve", "mail").strip() == "hello"
-        kill(1)
-        assert "node 101 " in raftd("recover", "--node", "1")
+
+
+def test_node_exits_if_it_cannot_start_with_its_new_id(tmp_path):
+    port = configure(tmp_path, 1, auto_membership={})[1]["client"]
+    with socket.create_server(("127.0.0.1", port)), serve(tmp_path, "auto") as process:
+        assert process.wait(20) == 1
+    assert f"raftd: cannot listen on 127.0.0.1:{port}" in (tmp_path / "auto.log").read_text()

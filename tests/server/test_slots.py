@@ -1,0 +1,207 @@
+"""The safety rules of automatic membership, on a simulated cluster."""
+
+from __future__ import annotations
+
+import socket
+from random import Random
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+from msgspec.structs import replace
+from twisted.internet.defer import execute
+from twisted.internet.task import Clock
+
+from raftd.config import Tls, check, choose_node, node_uri
+from raftd.errors import ConfigError, StorageError
+from raftd.raft.messages import Configuration
+from raftd.server.links import Links
+from raftd.server.network import find_address, is_certified
+from raftd.server.peer import PeerTransport
+from raftd.server.slots.manager import SlotManager
+from raftd.server.slots.newcomer import decide
+from raftd.server.slots.scale_down import ScaleDown
+from raftd.sim.cluster import SimCluster
+from raftd.storage.filesystem import RealFileSystem
+from raftd.storage.slots import SlotDirectories, mark_removed
+from raftd.wire.join import Admitted, Declined, Empty, JoinRequest, Removed
+
+VALUES = {
+    "cluster": "sim",
+    "data": "data",
+    "nodes": {slot: {"host": f"pod{slot}", "peer": 1} for slot in range(1, 6)},
+    "auto_membership": {"initial_nodes": 3, "remove_after_ms": 1_000},
+}
+CONFIG = check(VALUES)
+EMPTY = Empty(b"directory", (1, 2, 3))
+REPLIES = {2: EMPTY, 3: EMPTY, 4: EMPTY, 5: None}
+
+
+@pytest.mark.parametrize(
+    ("changes", "text"),
+    [
+        ({"auto_membership": None}, "requires `auto_membership"),
+        ({"auto_membership": {"initial_nodes": 6}}, "at most the number of nodes"),
+        ({"nodes": {100: {"host": "a", "peer": 1}}}, "below 100"),
+    ],
+)
+def test_invalid_settings_are_rejected(changes, text):
+    with pytest.raises(ConfigError, match=text):
+        choose_node(check(VALUES | changes), "auto")
+
+
+def test_only_empty_node_in_lowest_slot_bootstraps():
+    assert decide(1, EMPTY, REPLIES) == Admitted(1, (1, 2, 3), {2: b"directory", 3: b"directory"})
+    assert decide(2, EMPTY, {1: EMPTY, 3: EMPTY}) is None
+    assert decide(1, Declined("removed"), REPLIES) is None
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [{3: None}, {3: Declined("timeout")}, {5: Declined("timeout")}, {2: Empty(b"", (2,))}],
+)
+def test_no_bootstrap_if_another_cluster_can_exist(changes):
+    assert decide(1, EMPTY, REPLIES | changes) is None
+
+
+def start(count, *down):
+    """Return a cluster in which some nodes have never run, and the peers of its leader."""
+    cluster = SimCluster(count)
+    addresses = {node: find_address(CONFIG, node) for node in cluster.config.voters}
+    cluster.config = replace(cluster.config, addresses=addresses)
+    cluster.start(*sorted(addresses.keys() - down))
+    assert cluster.run(5_000, lambda: cluster.leader)
+    cluster.run(200)
+    return cluster, SimpleNamespace(node=cluster[cluster.leader], reachable=cluster.processes)
+
+
+def join(simulated, peers, slot, config=CONFIG, **changes):
+    request = JoinRequest("sim", slot, peers.node.config.node, find_address(CONFIG, slot), b"new")
+    replies = []
+    manager = SlotManager(config, peers, None, simulated.scheduler)
+    manager.handle_join(None, replace(request, **changes), replies.append)
+    assert simulated.run(5_000, lambda: replies)
+    return replies[0]
+
+
+def test_id_is_issued_once_even_if_reply_is_lost():
+    cluster, peers = start(3, 2)
+    replies = [join(cluster, peers, slot) for slot in (2, 2, 2, 2, 4)]
+    assert [getattr(reply, "node", None) for reply in replies] == [None, 102, None, 202, 204]
+    assert peers.node.raft.membership.members == {1, 3, 202, 204}
+    assert join(cluster, peers, 2, node=102) == Removed()
+    assert join(cluster, peers, 2, node=102, cluster_id=b"other") != Removed()
+    assert join(cluster, peers, 2, node=202) != Removed()
+
+
+def test_declined_requests_change_nothing():
+    cluster, peers = start(3, 2)
+    for slot, changes, text in [
+        (1, {}, "still running"),
+        (3, {}, "still running"),
+        (2, {"to": 5}, "address is used"),
+        (2, {"cluster": "other"}, "address is used"),
+        (2, {"config": replace(CONFIG, tls=Tls("ca", "pem", "key"))}, "certificate"),
+    ]:
+        assert text in join(cluster, peers, slot, **changes).reason
+    assert peers.node.raft.membership.members == {1, 2, 3}
+
+
+def test_leader_without_majority_issues_no_id():
+    cluster, peers = start(3)
+    cluster.partition({1}, {2}, {3})
+    assert isinstance(join(cluster, peers, 4), Declined)
+
+
+def test_certificate_covers_later_ids_only_with_auto_membership(monkeypatch):
+    monkeypatch.setattr("raftd.server.tls.find_remote_uris", lambda _: {node_uri("sim", 2)})
+    transport = SimpleNamespace(is_secure=True)
+    for config, ids in [(CONFIG, [2, 102]), (replace(CONFIG, auto_membership=None), [2])]:
+        assert [id for id in (2, 3, 102, 103) if is_certified(config, transport, id)] == ids
+
+
+@pytest.mark.parametrize(
+    ("count", "down", "unresolved", "error", "removed"),
+    [
+        pytest.param(5, (4, 5), "45", socket.EAI_NONAME, (4, 5), id="scale-down"),
+        pytest.param(5, (4, 5), "", 0, (), id="partition"),
+        pytest.param(5, (4, 5), "45", socket.EAI_AGAIN, (), id="DNS failure"),
+        pytest.param(5, (4, 5), "12345", socket.EAI_NONAME, (), id="no records"),
+        pytest.param(5, (), "5", socket.EAI_NONAME, (), id="connected"),
+        pytest.param(5, (4,), "4", socket.EAI_NONAME, (), id="not the highest"),
+        pytest.param(3, (3,), "3", socket.EAI_NONAME, (), id="initial size"),
+    ],
+)
+def test_only_scale_down_removes_members(monkeypatch, count, down, unresolved, error, removed):
+    def resolve(host, port):
+        if host[-1] in unresolved:
+            raise socket.gaierror(error, "")
+
+    monkeypatch.setattr(socket, "getaddrinfo", resolve)
+    monkeypatch.setattr(
+        "raftd.server.slots.requests.deferToThreadPool", lambda reactor, pool, *call: execute(*call)
+    )
+    cluster, peers = start(count, *down)
+    clock = Clock()
+    clock.getThreadPool = lambda: None
+    ScaleDown(CONFIG, peers, clock).startService()
+    for expected in ((), removed):
+        for _ in range(9):
+            clock.advance(0.1)
+            cluster.run(20)
+        assert peers.node.raft.membership.latest.removed == expected
+
+
+def test_new_node_dials_current_members_while_it_receives_old_configurations():
+    clock, network = Clock(), Mock()
+    addresses = {node: find_address(CONFIG, node) for node in (1, 2, 3, 102, 103)}
+    config = replace(SimCluster(1).config, node=103, voters=(1, 102), addresses=addresses)
+    links = Links(config, PeerTransport(clock, Random()), network, clock)
+    links.dial_members(Configuration(b"id", (1, 2, 3)))
+    assert set(links._diallers) == {1, 102}
+
+
+@pytest.fixture
+def restart(tmp_path, monkeypatch):
+    """A function that opens the directories of slot 2, as a new process would."""
+    for name in ("lock", "unlock"):
+        monkeypatch.setattr(RealFileSystem, name, lambda self, path: None)
+    return lambda: SlotDirectories(str(tmp_path), 2)
+
+
+def assign(directories, node):
+    identity = replace(directories.prepare(), node=node)
+    directories.assign(identity)
+    return identity
+
+
+def test_interrupted_assignment_keeps_directory_id(restart, monkeypatch):
+    prepared = restart().prepare()
+    with monkeypatch.context() as patch:
+        patch.setattr(RealFileSystem, "rename", Mock(side_effect=OSError("crash")))
+        with pytest.raises(OSError, match="crash"):
+            assign(restart(), 2)
+    assert restart().read_identity() is None
+    assert restart().prepare() == prepared
+    assert assign(restart(), 102) == restart().read_identity()
+
+
+def test_emptied_directory_does_not_keep_its_id(restart, tmp_path):
+    before = assign(restart(), 2)
+    for path in (tmp_path / "2").iterdir():
+        path.unlink()
+    assert restart().read_identity() is None
+    assert restart().prepare().directory_id != before.directory_id
+    (tmp_path / "2/log").mkdir()
+    with pytest.raises(StorageError, match="vote"):
+        restart().read_identity()
+
+
+def test_data_of_removed_node_is_kept_while_it_waits(restart, tmp_path):
+    assign(restart(), 2)
+    mark_removed(f"{tmp_path}/2")
+    for _ in range(2):
+        assert restart().read_identity() is None
+        restart().prepare()
+        assert restart().was_member
+    assert (tmp_path / "removed-2/vote.a").exists()
