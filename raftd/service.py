@@ -139,7 +139,7 @@ class RaftdService(service.MultiService):
         self._peers.refusal_log = limiter.refusal_log
         self._links = Links(self._node_config, self._peers, network, reactor)
         counters = self._counters = Counters()
-        counters.refusals = self._peers.refusals = limiter.refusals
+        self._peers.refusals = limiter.refusals
         counters.limiter, counters.peers = limiter, self._peers
         counters.certificates = network.certificates
         counters.is_insecure = network.is_insecure
