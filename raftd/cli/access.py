@@ -1,4 +1,4 @@
-"""Commands for users, tokens, grants and the audit log (docs/security.md)."""
+"""Commands for users, tokens and grants (docs/security.md)."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ from raftd.cli.output import JsonFormat, json_rows, print_rows, with_aliases
 if TYPE_CHECKING:
     from raftd.client.connection import Connection
     from raftd.jobs.rights import Change, Grant, Quota
-    from raftd.wire.client import AuditRecord, UserInfo
+    from raftd.wire.client import UserInfo
 
 _F = TypeVar("_F", bound=Callable[..., Any])
-_UNITS_S = {"s": 1, "m": 60, "h": 3_600, "d": 86_400, "w": 7 * 86_400}
+UNITS_S = {"s": 1, "m": 60, "h": 3_600, "d": 86_400, "w": 7 * 86_400}
 _DEFAULT_TOKEN = "first"
 #: Error messages for `AccessRefused.why`.
 _ERRORS = {
@@ -52,7 +52,7 @@ def _parse_duration_ms(ctx: click.Context, param: click.Parameter, value: str | 
             f"invalid duration {value!r}: must be a number with the unit s, m, h, d or w, such as "
             "90d"
         )
-    return int(match[1]) * _UNITS_S[match[2]] * 1_000
+    return int(match[1]) * UNITS_S[match[2]] * 1_000
 
 
 _EXPIRES = click.option(
@@ -571,86 +571,3 @@ def revoke(
 
     with handle_errors(), connect_node(url, timeout) as connection:
         _change_access(connection, RemoveGrant(user, Grant(Right(right), tubes, deny)))
-
-
-@click.command(short_help="Show the audit log.")
-@click.option(
-    "--limit",
-    "-n",
-    default=50,
-    show_default=True,
-    type=click.IntRange(1, 100_000),
-    help="Maximum number of records.",
-)
-@click.option(
-    "--by", metavar="USER", help="Show only changes made by this user.  [default: all users]"
-)
-@node_options()
-@json_rows("lines")
-def audit(
-    limit: int,
-    by: str | None,
-    url: str | None,
-    timeout: float,
-    form: JsonFormat | None,
-) -> None:
-    """Show who changed users, grants, members, policies, schedules and tubes, newest first.
-
-    The cluster keeps the last 10,000 user, grant and membership changes, and the last 10,000 other
-    changes.
-    """
-    import msgspec
-
-    with handle_errors(), connect_node(url, timeout) as connection:
-        records = _request_records(connection, limit, by)
-        if form is not None:
-            rows = map(msgspec.structs.asdict, records)
-            print_rows((with_aliases(row, {"index": "entry"}) for row in rows), form)
-            return
-        from rich.console import Console
-        from rich.table import Table
-
-        from raftd.tables import ensure_width
-
-        table = Table(
-            "age",
-            "user",
-            "action",
-            "target",
-            "node",
-            "entry",
-            box=None,
-            pad_edge=False,
-            padding=(0, 2, 0, 0),
-        )
-        for record in records:
-            table.add_row(
-                _format_age(record.ago_ms),
-                record.user or "-",
-                record.what,
-                record.to,
-                str(record.node),
-                str(record.index),
-            )
-        ensure_width(Console()).print(table)
-
-
-def _request_records(connection: Connection, limit: int, by: str | None) -> list[AuditRecord]:
-    from raftd.wire.client import AuditFound, AuditRequest
-
-    records: list[AuditRecord] = []
-    before, has_more = 0, True
-    while has_more and len(records) < limit:
-        page = send_request(connection, AuditRequest(1, before, 1_000), AuditFound)
-        records += [record for record in page.records if by in (None, record.user)]
-        has_more = page.has_more
-        before = page.records[-1].number if page.records else 0
-    return records[:limit]
-
-
-def _format_age(ms: int) -> str:
-    """Format an age in the largest unit that fits, up to days."""
-    for unit, size_s in reversed(_UNITS_S.items()):
-        if unit != "w" and ms >= size_s * 1_000:
-            return f"{ms // (size_s * 1_000)} {unit}"
-    return "now"

@@ -12,7 +12,8 @@ from pathlib import Path
 import click
 
 import raftd
-from raftd.cli.access import audit, grant, init, revoke, token, user
+from raftd.cli.access import grant, init, revoke, token, user
+from raftd.cli.audit import audit
 from raftd.cli.backup import backup, recover, restore
 from raftd.cli.bench import bench, chaos
 from raftd.cli.common import handle_errors, is_specified
