@@ -73,7 +73,7 @@ def test_empty_nodes_wait_for_cluster_and_replace_lost_members(tmp_path):
         kill(1, 2, 3)
         shutil.rmtree(data / "101")
         shutil.rmtree(data / "3")
-        raftd("recover", "--new-cluster", "--node", "2")
+        raftd("recover", "--new-cluster", "--node", "102")
         start(1, 2, 3)
         assert {"102", "201"} < wait_until_ready()
         assert raftd("reserve", "mail").strip() == "hello"
