@@ -11,17 +11,17 @@ from rich.text import Text
 from raftd.addresses import format_address
 from raftd.cli.output import with_aliases
 from raftd.client.connection import printable
-from raftd.raft.messages import Configuration
+from raftd.raft.messages import Configuration, MemberAddress
 from raftd.wire.client import Members
 
 
 def rows(configuration: Configuration) -> list[tuple[int, str, str]]:
     """Return the id, role and peer listener of each member."""
     members = []
-    for node in sorted({*configuration.voters, *configuration.outgoing, *configuration.learners}):
-        if node in configuration.learners:
+    for node, state in configuration.states.items():
+        if state == "learner":
             role = "learner"
-        elif node not in configuration.voters:
+        elif state == "leaving":
             role = "voter, leaving"
         elif configuration.outgoing and node not in configuration.outgoing:
             role = "voter, joining"
@@ -69,7 +69,8 @@ def as_fields(members: Members) -> dict[str, Any]:
         "leader": members.leader,
         "is_settled": members.is_settled,
         "members": [
-            {"node": node, "state": _state(node, configuration), "as": role, "peer": listener}
+            {"node": node, "state": configuration.states[node], "as": role, "peer": listener}
+            | _address_fields(configuration.addresses.get(node))
             for node, role, listener in rows(configuration)
         ],
         "removed": configuration.removed,
@@ -77,8 +78,8 @@ def as_fields(members: Members) -> dict[str, Any]:
     return with_aliases(fields, {"is_settled": "settled"})
 
 
-def _state(node: int, configuration: Configuration) -> str:
-    """Return the state of a member, as in `GET /v1/cluster`."""
-    if node in configuration.voters:
-        return "voter"
-    return "leaving" if node in configuration.outgoing else "learner"
+def _address_fields(address: MemberAddress | None) -> dict[str, Any]:
+    """Return the host and the client port of a member, as in `GET /v1/cluster`."""
+    if address is None:
+        return {"host": None, "client": None}
+    return {"host": address.host, "client": address.client or None}

@@ -62,7 +62,7 @@ class Links(service.MultiService):
         """Connect to the members with lower ids; the others connect to this node. Addresses come
         from the log, or from the configuration file during bootstrap."""
         addresses = {**self._addresses, **configuration.addresses}
-        members = {*configuration.voters, *configuration.outgoing, *configuration.learners}
+        members = set(configuration.states)
         if self._node_id not in members:
             # A new node receives old configurations first, which may not include the leader.
             members |= self._initial_voters.difference(configuration.removed)
