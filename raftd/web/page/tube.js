@@ -1,9 +1,10 @@
 // One tube: a diagnosis, its jobs by state, and its policy.
 
-import { call, get, path, withParameters } from "./api.js";
+import { call, get, path } from "./api.js";
 import { isAllowed, openDialog, runAction, state, update } from "./app.js";
 import { spark } from "./charts.js";
 import { deadJobs, newSelection } from "./dead.js";
+import { diagnosis } from "./diagnosis.js";
 import { count, moment, plural, rate, shortSpan, size, span } from "./format.js";
 import { h } from "./h.js";
 import {
@@ -11,7 +12,6 @@ import {
   button,
   choice,
   errorText,
-  facts,
   failedAttempts,
   jobLink,
   mark,
@@ -21,6 +21,7 @@ import {
   tile,
   tubeLink,
 } from "./parts.js";
+import { policySection } from "./policy.js";
 
 const STATES = ["ready", "reserved", "delayed", "buried"];
 // As in beanstalkd.
@@ -78,7 +79,7 @@ export function tubeView(name) {
       h("h2", {}, "Jobs"),
       jobs(tube, view),
       h("h2", {}, "Policy"),
-      policy(view),
+      policySection(view),
     ];
   };
   return view;
@@ -130,62 +131,6 @@ async function loadJobs(view) {
     view.problem = problem.name === "no-such-tube" ? "" : problem.message;
   }
   update();
-}
-
-// -- diagnosis ----------------------------------------------------------------------------------
-
-// Age in seconds from which a ready job counts as waiting.
-const WAITING_AFTER_S = 2;
-
-function diagnosis({ tube, workers }, policy) {
-  const { name, ready, reserved, delayed, buried, dead } = tube;
-  const minute = lastMinute(name);
-  const hasWorkers = workers > 0 || tube.watching > 0;
-  const isWaiting = ready > 0 && tube.oldest_s > WAITING_AFTER_S;
-  const isPaused = tube.pause_left_s > 0;
-  const jobsAre = (number) => plural(number, "job is", "jobs are");
-  const findings = [];
-  if (!ready && !delayed && !reserved && !buried) findings.push("The tube is empty.");
-  if (isPaused) findings.push(`The tube is paused for ${span(tube.pause_left_s)}.`);
-  if (ready && !hasWorkers) {
-    findings.push(
-      dead && ready <= dead
-        ? "No worker watches the tube. Check its dead letters."
-        : `No worker watches the tube: ${jobsAre(ready)} waiting.`,
-    );
-  } else if (isWaiting && policy?.concurrency && reserved >= policy.concurrency) {
-    const limit = plural(policy.concurrency, "job");
-    findings.push(`The concurrency limit of the policy is reached: ${limit} reserved.`);
-  } else if (isWaiting && tube.waiting && policy?.rate) {
-    findings.push(`The policy limits the tube to ${rate(policy.rate)} jobs per second.`);
-  } else if (isWaiting && !tube.waiting && !isPaused) {
-    const progress = minute && `, ${count(minute.removed)} left the tube in the last minute`;
-    findings.push(`All workers are busy: ${jobsAre(ready)} waiting${progress ?? ""}.`);
-  }
-  if (!ready && delayed) findings.push(`No job is ready: ${jobsAre(delayed)} delayed.`);
-  if (!ready && reserved) {
-    findings.push(`All remaining jobs are reserved: ${plural(reserved, "job")}.`);
-  }
-  if (hasWorkers && isWaiting && minute?.added > minute?.removed) {
-    findings.push(
-      `The tube is growing: ${plural(minute.added, "job")} entered it in the last minute, ` +
-        `${count(minute.removed)} left it.`,
-    );
-  }
-  if (dead) findings.push(`${jobsAre(dead)} dead: see “Dead letters and buried jobs”.`);
-  if (buried) findings.push(`${jobsAre(buried)} buried until kicked.`);
-  if (policy?.dead_letter) findings.push(`Dead jobs go to ${policy.dead_letter}.`);
-  return findings.length ? findings : ["Workers are processing the jobs."];
-}
-
-// Return the number of jobs added to and removed from the tube in the last minute, or null if this
-// node has not recorded it for that long.
-function lastMinute(name) {
-  const length = 60 / state.summary.sample_s;
-  const points = (state.points.get(name) ?? []).slice(-length);
-  if (points.length < length) return null;
-  const sum = (index) => points.reduce((total, point) => total + point[index], 0);
-  return { added: sum(0), removed: sum(1) };
 }
 
 function tiles({ tube, workers }) {
@@ -424,74 +369,6 @@ function clear(tube, { jobState }) {
         dialog.progress = `${count(done)} of ${count(total)} done`;
       }
       return `Deleted ${plural(done, "job")}.`;
-    },
-  });
-}
-
-// -- the policy ---------------------------------------------------------------------------------
-
-const policyPath = ({ name, policy: current }) => (
-  withParameters(path("v1", "tubes", name, "policy"), { version: current?.version ?? 0 })
-);
-
-function policy(view) {
-  const { name, policy: current } = view;
-  const canManage = isAllowed("manage", name);
-  if (current === undefined) return quiet("Loading …");
-  if (!current) {
-    return [
-      quiet("No policy: the tube behaves as in beanstalkd."),
-      canManage && button("Set a policy …", () => setPolicy(view)),
-    ];
-  }
-  const describe = (value) => (typeof value === "object" ? JSON.stringify(value) : String(value));
-  const fields = Object.entries(current.policy).filter(([, value]) => value);
-  return [
-    facts([
-      ["Version", current.version],
-      ...fields.map(([field, value]) => [field, describe(value)]),
-    ]),
-    canManage && h(
-      "p",
-      { class: "buttons" },
-      button("Change …", () => setPolicy(view)),
-      button("Remove policy …", () => removePolicy(view), { class: "dangerous" }),
-    ),
-  ];
-}
-
-const EXAMPLE = { max_attempts: 5, dead_letter: "dead" };
-
-function setPolicy(view) {
-  const url = policyPath(view);
-  const value = JSON.stringify(view.policy?.policy ?? { max_attempts: 5 }, null, 2);
-  openDialog({
-    title: `Policy of ${view.name}`,
-    text: [
-      "A JSON document (",
-      h("code", {}, "docs/queues.md"),
-      "), such as ",
-      h("code", {}, JSON.stringify(EXAMPLE)),
-    ],
-    verb: "Save",
-    fields: [{ name: "text", label: "Policy (JSON)", kind: "area", rows: 12, value }],
-    act: async ({ text }) => {
-      await call("PUT", url, JSON.parse(text));
-      return "Saved the policy.";
-    },
-  });
-}
-
-function removePolicy(view) {
-  const url = policyPath(view);
-  openDialog({
-    title: `Remove the policy of ${view.name}?`,
-    text: "Dead jobs stay dead.",
-    verb: "Remove",
-    isDangerous: true,
-    act: async () => {
-      await call("DELETE", url);
-      return "Removed the policy.";
     },
   });
 }

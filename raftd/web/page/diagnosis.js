@@ -1,0 +1,58 @@
+// Sentences that explain why the jobs of a tube are waiting.
+
+import { state } from "./app.js";
+import { count, plural, rate, span } from "./format.js";
+
+// Age in seconds from which a ready job counts as waiting.
+const WAITING_AFTER_S = 2;
+
+export function diagnosis({ tube, workers }, policy) {
+  const { name, ready, reserved, delayed, buried, dead } = tube;
+  const minute = lastMinute(name);
+  const hasWorkers = workers > 0 || tube.watching > 0;
+  const isWaiting = ready > 0 && tube.oldest_s > WAITING_AFTER_S;
+  const isPaused = tube.pause_left_s > 0;
+  const jobsAre = (number) => plural(number, "job is", "jobs are");
+  const findings = [];
+  if (!ready && !delayed && !reserved && !buried) findings.push("The tube is empty.");
+  if (isPaused) findings.push(`The tube is paused for ${span(tube.pause_left_s)}.`);
+  if (ready && !hasWorkers) {
+    findings.push(
+      dead && ready <= dead
+        ? "No worker watches the tube. Check its dead letters."
+        : `No worker watches the tube: ${jobsAre(ready)} waiting.`,
+    );
+  } else if (isWaiting && policy?.concurrency && reserved >= policy.concurrency) {
+    const limit = plural(policy.concurrency, "job");
+    findings.push(`The concurrency limit of the policy is reached: ${limit} reserved.`);
+  } else if (isWaiting && tube.waiting && policy?.rate) {
+    findings.push(`The policy limits the tube to ${rate(policy.rate)} jobs per second.`);
+  } else if (isWaiting && !tube.waiting && !isPaused) {
+    const progress = minute && `, ${count(minute.removed)} left the tube in the last minute`;
+    findings.push(`All workers are busy: ${jobsAre(ready)} waiting${progress ?? ""}.`);
+  }
+  if (!ready && delayed) findings.push(`No job is ready: ${jobsAre(delayed)} delayed.`);
+  if (!ready && reserved) {
+    findings.push(`All remaining jobs are reserved: ${plural(reserved, "job")}.`);
+  }
+  if (hasWorkers && isWaiting && minute?.added > minute?.removed) {
+    findings.push(
+      `The tube is growing: ${plural(minute.added, "job")} entered it in the last minute, ` +
+        `${count(minute.removed)} left it.`,
+    );
+  }
+  if (dead) findings.push(`${jobsAre(dead)} dead: see “Dead letters and buried jobs”.`);
+  if (buried) findings.push(`${jobsAre(buried)} buried until kicked.`);
+  if (policy?.dead_letter) findings.push(`Dead jobs go to ${policy.dead_letter}.`);
+  return findings.length ? findings : ["Workers are processing the jobs."];
+}
+
+// Return the number of jobs added to and removed from the tube in the last minute, or null if this
+// node has not recorded it for that long.
+function lastMinute(name) {
+  const length = 60 / state.summary.sample_s;
+  const points = (state.points.get(name) ?? []).slice(-length);
+  if (points.length < length) return null;
+  const sum = (index) => points.reduce((total, point) => total + point[index], 0);
+  return { added: sum(0), removed: sum(1) };
+}

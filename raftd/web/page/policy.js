@@ -1,0 +1,72 @@
+// The policy of a tube.
+
+import { call, path, withParameters } from "./api.js";
+import { isAllowed, openDialog } from "./app.js";
+import { h } from "./h.js";
+import { button, facts, quiet } from "./parts.js";
+
+const policyPath = ({ name, policy: current }) => (
+  withParameters(path("v1", "tubes", name, "policy"), { version: current?.version ?? 0 })
+);
+
+export function policySection(view) {
+  const { name, policy: current } = view;
+  const canManage = isAllowed("manage", name);
+  if (current === undefined) return quiet("Loading …");
+  if (!current) {
+    return [
+      quiet("No policy: the tube behaves as in beanstalkd."),
+      canManage && button("Set a policy …", () => setPolicy(view)),
+    ];
+  }
+  const describe = (value) => (typeof value === "object" ? JSON.stringify(value) : String(value));
+  const fields = Object.entries(current.policy).filter(([, value]) => value);
+  return [
+    facts([
+      ["Version", current.version],
+      ...fields.map(([field, value]) => [field, describe(value)]),
+    ]),
+    canManage && h(
+      "p",
+      { class: "buttons" },
+      button("Change …", () => setPolicy(view)),
+      button("Remove policy …", () => removePolicy(view), { class: "dangerous" }),
+    ),
+  ];
+}
+
+const EXAMPLE = { max_attempts: 5, dead_letter: "dead" };
+
+function setPolicy(view) {
+  const url = policyPath(view);
+  const value = JSON.stringify(view.policy?.policy ?? { max_attempts: 5 }, null, 2);
+  openDialog({
+    title: `Policy of ${view.name}`,
+    text: [
+      "A JSON document (",
+      h("code", {}, "docs/queues.md"),
+      "), such as ",
+      h("code", {}, JSON.stringify(EXAMPLE)),
+    ],
+    verb: "Save",
+    fields: [{ name: "text", label: "Policy (JSON)", kind: "area", rows: 12, value }],
+    act: async ({ text }) => {
+      await call("PUT", url, JSON.parse(text));
+      return "Saved the policy.";
+    },
+  });
+}
+
+function removePolicy(view) {
+  const url = policyPath(view);
+  openDialog({
+    title: `Remove the policy of ${view.name}?`,
+    text: "Dead jobs stay dead.",
+    verb: "Remove",
+    isDangerous: true,
+    act: async () => {
+      await call("DELETE", url);
+      return "Removed the policy.";
+    },
+  });
+}
