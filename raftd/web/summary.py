@@ -11,7 +11,6 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterable
 from functools import partial
-from itertools import chain, islice
 from typing import Annotated, Any
 
 import msgspec
@@ -20,8 +19,7 @@ from twisted.internet.interfaces import IPushProducer
 from zope.interface import implementer
 
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.model import NO_NODE, Tube, Wait
-from raftd.node.job_events import JobEventBuffer
+from raftd.jobs.model import Tube
 from raftd.node.loop import Node
 from raftd.node.series import SAMPLE_INTERVAL_S
 from raftd.server.access import Permissions
@@ -32,6 +30,7 @@ from raftd.web.routes import BadRequest, read_query
 from raftd.web.site import Call, Stream
 from raftd.web.stream import EVENT_STREAM, can_begin, encode_event, is_login_active
 from raftd.web.tables import TubePage, TubeTable, check_cursor
+from raftd.web.workers import WorkerView, list_workers
 from raftd.wire.peer import PeerStatusReply
 from raftd.wire.policy import TubeName
 
@@ -54,10 +53,6 @@ MEMBER_TIMEOUT_S = 3.0
 FIRST_REPLY_S = 1.0
 #: Seconds after which a stalled stream is closed.
 STALL_TIMEOUT_S = 30.0
-#: How long a client counts as a worker after its last reservation, in milliseconds.
-WORKER_ACTIVE_MS = 60_000
-#: The maximum number of events, and of reservations, that are scanned for workers (about 1 ms).
-MAX_WORKERS_SCANNED = 10_000
 
 
 class SummaryQuery(TubePage, forbid_unknown_fields=True):
@@ -107,11 +102,12 @@ class Totals(msgspec.Struct):
 
 class TubeRow(msgspec.Struct):
     """A tube. `points`: the numbers of new and removed jobs in each of the last samples, or null if
-    there is no new sample. `workers`: the number of workers, only for a single tube."""
+    there is no new sample. `workers` and `worker_list` are set only for a single tube."""
 
     tube: s.TubeView
     points: list[tuple[int, int]] | None
     workers: int | None = None
+    worker_list: list[WorkerView] | None = None
 
 
 class SummaryView(msgspec.Struct):
@@ -125,6 +121,7 @@ class SummaryView(msgspec.Struct):
     term: int
     leader: int
     cluster: s.Cluster | None
+    auto_membership: bool
     nodes: list[NodeRow]
     roles: list[RoleView]
     pages: dict[int, str]
@@ -135,31 +132,6 @@ class SummaryView(msgspec.Struct):
     after: str
     more: bool
     tube: TubeRow | None
-
-
-def count_workers(machine: StateMachine, events: JobEventBuffer, tube: Tube) -> int:
-    """Count the clients that are waiting for a job from `tube` or have reserved one recently.
-
-    Unlike `Tube.watching`, it includes clients that watch the tube only while they wait, such as
-    the Python clients. Each job that is reserved over HTTP counts as a client, because it belongs
-    to no session.
-    """
-    clients, gateways = machine.clients.sessions, machine.gateways
-    since_ms = machine.now_ms - WORKER_ACTIVE_MS
-    workers = {
-        (node, number)
-        for node, number in events.find_workers(tube.name, since_ms, MAX_WORKERS_SCANNED)
-        if (number in clients if node == NO_NODE else machine.session(node, number) is not None)
-    }
-    for waiter in tube.waiters:
-        workers.add(waiter.session.key if isinstance(waiter, Wait) else waiter.key)
-    sessions = chain(clients.values(), *(row.sessions.values() for row in gateways.values()))
-    reservations = ((session.key, id) for session in sessions for _, id in session.reserved)
-    scanned = list(islice(reservations, MAX_WORKERS_SCANNED)) if tube.reserved else []
-    found = [key for key, id in scanned if machine.jobs[id].tube is tube]
-    workers.update(found)
-    without_session = tube.reserved - len(found) if len(scanned) < MAX_WORKERS_SCANNED else 0
-    return len(workers) + without_session
 
 
 class Summary:
@@ -316,6 +288,7 @@ class Summary:
             term=node.raft.term,
             leader=node.raft.leader,
             cluster=cluster_view(node) if can_read_all else None,
+            auto_membership=node.config.has_slots,
             nodes=nodes if can_read_all else [],
             roles=list(self._roles) if can_read_all else [],
             pages={row.node: row.http for row in nodes if row.http and not row.is_self},
@@ -325,15 +298,17 @@ class Summary:
             tubes=[row(tube) for tube in tubes],
             after=after,
             more=more,
-            tube=self._single_row(row(own), own) if own is not None else None,
+            tube=self._single_row(row(own), own, permissions) if own is not None else None,
         )
 
     def _row(self, machine: StateMachine, is_new: bool, now_ms: int, tube: Tube) -> TubeRow:
         view = self._table.view(machine, tube, now_ms)
         return TubeRow(view, self._table.history.points(tube.name) if is_new else None)
 
-    def _single_row(self, row: TubeRow, tube: Tube) -> TubeRow:
-        row.workers = count_workers(self._node.machine, self._node.job_events, tube)
+    def _single_row(self, row: TubeRow, tube: Tube, permissions: Permissions) -> TubeRow:
+        row.workers, row.worker_list = list_workers(
+            self._node.machine, self._node.job_events, tube, with_users=permissions.is_operator
+        )
         return row
 
     def _nodes(self) -> list[NodeRow]:

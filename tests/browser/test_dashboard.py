@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 import re
 import signal
+import subprocess
+import sys
 import time
 from typing import Any
 
@@ -61,6 +63,17 @@ def wait_for_message(page: Any, text: str) -> None:
     page.locator(".toast", has_text=text).first.wait_for()
 
 
+def patch_summaries(page: Any, script: str) -> None:
+    """Run JavaScript that changes `summary` before the page receives it."""
+    page.evaluate(
+        f"""async () => {{
+            const {{ handlers }} = (await import("/page/app.js")).live;
+            const receive = handlers.summaryReceived;
+            handlers.summaryReceived = (summary) => {{ {script}; receive(summary); }};
+        }}"""
+    )
+
+
 # -- views ----------------------------------------------------------------------------------------
 
 
@@ -99,7 +112,7 @@ def test_buried_job_can_be_kicked(cluster, queue, open_page):
     page.get_by_text("1 job is buried until kicked.").wait_for()
     page.get_by_role("button", name="buried 1").click()
     page.get_by_role("columnheader", name="Buried").wait_for()
-    press(page, "Kick …")
+    press(page, "Kick buried jobs …")
     confirm(page, "Kick jobs")
     wait_for_message(page, "Kicked 1 job.")
     wait_for_tile(page, "Buried", "0")
@@ -212,16 +225,10 @@ def open_busy_tube(open_page: Any, cluster: ProcessCluster, tube: str) -> Any:
     In each sample of this minute, 3 jobs were added and 2 removed. In the last one, no job was.
     """
     page = open_page(get_origin(cluster, 1), f"#/tube/{tube}")
-    page.evaluate(
-        """async () => {
-            const { live } = await import("/page/app.js");
-            const { summaryReceived } = live.handlers;
-            live.handlers.summaryReceived = (summary) => {
-                Object.assign(summary.tube.tube, { oldest_s: 60, in_per_s: 0, out_per_s: 2.2 });
-                const points = [...Array(11).fill([3, 2]), [0, 0]];
-                summaryReceived({ ...summary, tube: { ...summary.tube, points, workers: 6 } });
-            };
-        }"""
+    patch_summaries(
+        page,
+        """Object.assign(summary.tube.tube, { oldest_s: 60, in_per_s: 0, out_per_s: 2.2 });
+        Object.assign(summary.tube, { points: [...Array(11).fill([3, 2]), [0, 0]], workers: 6 })""",
     )
     return page
 
@@ -313,6 +320,25 @@ def test_all_jobs_in_one_state_can_be_deleted(cluster, queue, open_page):
     assert (queue.stats("full").ready, queue.stats("full").delayed) == (1, 0)
 
 
+def test_delayed_jobs_can_be_kicked_while_others_stay_buried(cluster, queue, open_page):
+    bury_jobs(queue, "later", 1)
+    queue.put_many("later", ["x"] * 600, delay=1_000)
+    page = open_page(get_origin(cluster, 1), "#/tube/later")
+    press(page, "Kick delayed jobs …")
+    confirm(page, "Kick jobs")
+    wait_for_message(page, "Kicked 600 jobs.")
+    assert (queue.stats("later").ready, queue.stats("later").buried) == (600, 1)
+
+
+def test_workers_on_other_nodes_are_listed_by_name(cluster, queue, open_page):
+    id = queue.put("staffed", "x")
+    with Client("raftd://{}:{}".format(*cluster.address(2, "client")), name="<b>mailer") as worker:
+        worker.reserve("staffed")
+        page = open_page(get_origin(cluster, 1), "#/tube/staffed")
+        row = page.get_by_role("region", name="Workers").locator("tbody tr")
+        assert row.inner_text().split("\t") == ["<b>mailer", "1", f"#{id}", "node 2"]
+
+
 def test_schedule_can_be_run_paused_and_removed(cluster, queue, open_page):
     queue.set_schedule("beat", {"tube": "beaten", "body": "x", "every_s": 3600})
     page = open_page(get_origin(cluster, 1), "#/schedules")
@@ -367,6 +393,33 @@ def test_failures_of_other_nodes_are_shown(tmp_path, open_page):
         for node in others:
             cluster.start(node)
         page.locator(".banner").wait_for(state="detached")
+
+
+def test_failed_node_can_be_replaced(tmp_path, open_page):
+    with ProcessCluster(tmp_path, 3) as cluster:
+        cluster.wait_for_followers()
+        cluster.kill(3)
+        cluster.leader()
+        page = open_page(get_origin(cluster, 1), "#/nodes")
+        press(page, "Replace …")
+        page.get_by_label("To confirm").fill("3")
+        confirm(page, "Remove and continue")
+        command = page.locator(".command").inner_text().replace("FILE", cluster.config.name)
+        cluster.addresses[4] = cluster.addresses.pop(3)
+        cluster.write_config(cluster.config, cluster.addresses)
+        with subprocess.Popen([sys.executable, "-m", *command.split()], cwd=tmp_path) as node:
+            try:
+                page.locator("tr", has_text="node 4").get_by_text("follower").wait_for()
+            finally:
+                node.kill()
+
+
+def test_replacement_with_auto_membership_removes_no_node(cluster, open_page):
+    page = open_page(get_origin(cluster, 1), "#/nodes")
+    patch_summaries(page, "summary.auto_membership = true; summary.nodes[2].is_heard = false;")
+    press(page, "Replace …")
+    assert page.locator(".command").inner_text().endswith("--node auto")
+    assert page.locator("dialog button").all_inner_texts() == ["Close"]
 
 
 def test_page_switches_to_another_node_when_its_node_fails(tmp_path, open_page):
@@ -568,19 +621,13 @@ def test_charts_show_the_values_at_the_pointer(cluster, open_page):
 def test_nodes_table_fits_a_laptop_and_actions_are_last(cluster, open_page):
     page = open_page(get_origin(cluster, 1), "#/nodes")
     page.get_by_text("3 nodes, all connected.").wait_for()
-    page.evaluate(
-        """async () => {
-            const { live } = await import("/page/app.js");
-            const { summaryReceived } = live.handlers;
-            live.handlers.summaryReceived = (summary) => {
-                for (const { status } of summary.nodes) {
-                    const snapshot = { snapshot_index: 123456789, snapshot_bytes: 987654321 };
-                    const sizes = { log_bytes: 1e8, free_bytes: 9.87e11, applied_index: 123456789 };
-                    Object.assign(status ?? {}, snapshot, sizes, { uptime_s: 1e6, clients: 1234 });
-                }
-                summaryReceived(summary);
-            };
-        }"""
+    patch_summaries(
+        page,
+        """for (const { status } of summary.nodes) {
+            const snapshot = { snapshot_index: 123456789, snapshot_bytes: 987654321 };
+            const sizes = { log_bytes: 1e8, free_bytes: 9.87e11, applied_index: 123456789 };
+            Object.assign(status ?? {}, snapshot, sizes, { uptime_s: 1e6, clients: 1234 });
+        }""",
     )
     page.get_by_text("entry 123,456,789").first.wait_for()
     assert page.evaluate(

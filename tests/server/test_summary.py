@@ -27,12 +27,11 @@ from raftd.web.sessions import (
 from raftd.web.summary import (
     MAX_SUMMARY_STREAMS,
     STALL_TIMEOUT_S,
-    WORKER_ACTIVE_MS,
     Summary,
     Viewer,
-    count_workers,
 )
 from raftd.web.tables import SORT_CACHE_S, TubePage, TubeTable
+from raftd.web.workers import MAX_LISTED_WORKERS, WORKER_ACTIVE_MS, list_workers
 from tests.node.test_loop import Client, follower, started
 from tests.node.test_series import Queue
 from tests.server.calls import FakeCall, FakeStream
@@ -252,12 +251,11 @@ def test_points_are_sent_after_each_new_sample():
 
 
 def test_clients_that_watch_tube_only_while_waiting_count_as_workers():
-    """The page once showed 0 watching clients for six Python clients at work."""
     queue = Queue()
     queue.put("mail", 7)
 
     def count() -> int:
-        return count_workers(queue.machine, queue.events, queue.machine.tubes["mail"])
+        return list_workers(queue.machine, queue.events, queue.machine.tubes["mail"], False)[0]
 
     for number in range(10, 16):
         queue.run(
@@ -273,6 +271,13 @@ def test_clients_that_watch_tube_only_while_waiting_count_as_workers():
     assert count() == 7
     queue.machine.now_ms += WORKER_ACTIVE_MS
     assert count() == 1
+
+
+def test_list_of_workers_is_bounded():
+    queue = Queue()
+    queue.run(*(c.Reserve(number, 1_000) for number in range(1, MAX_LISTED_WORKERS + 2)))
+    count, listed = list_workers(queue.machine, queue.events, queue.machine.default, False)
+    assert (count, len(listed)) == (MAX_LISTED_WORKERS + 1, MAX_LISTED_WORKERS)
 
 
 def test_paused_page_skips_summaries_and_stalled_page_is_disconnected():
@@ -348,6 +353,16 @@ def test_summary_is_limited_to_permissions_of_user():
     root = page.open("/summary?tube=other", login=operator_login)
     cluster.run(50)
     assert newest(root)["queue"]["ready"] == 2
+    grants = [g.AddGrant("root", g.Grant(right, "own")) for right in (Right.WORK, Right.READ)]
+    run(cluster, c.LogIn(0, operator_login), c.ChangeAccess(0, grants))
+    worker = Client(cluster, cluster.leader)
+    number = worker.session.number
+    for command in (c.LogIn(number, operator_login), c.Watch(number, "own"), c.Reserve(number, 0)):
+        worker.submit(command)
+    for viewer, shown in ((login, None), (operator_login, "root")):
+        own = page.open("/summary?tube=own", login=viewer)
+        cluster.run(2_100)
+        assert [row["user"] for row in newest(own)["tube"]["worker_list"]] == [shown]
     run(cluster, c.LogIn(0, operator_login), c.ChangeAccess(0, [g.RemoveToken("ann", "t")]))
     stream.take_events()
     cluster.run(2_100)

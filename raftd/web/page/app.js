@@ -244,7 +244,7 @@ export async function submitDialog() {
   update();
   try {
     const message = await dialog.act(dialog.values, dialog);
-    state.dialog = null;
+    if (state.dialog === dialog) state.dialog = null; // `act` can open the next dialog
     if (message) showMessage(message);
   } catch (problem) {
     dialog.problem = problem.message;

@@ -8,6 +8,7 @@ import {
   REASONS,
   button,
   choice,
+  describeClient,
   errorText,
   facts,
   failedAttempts,
@@ -124,13 +125,6 @@ function properties(job) {
     ["Dead reason", death && REASONS[death.reason]],
     ["Counts", counts.join(", ")],
   ]);
-}
-
-// `client`: { node, client }. Sessions of the client protocol belong to no node.
-function describeClient(client) {
-  if (!client) return null;
-  const { node, client: number } = client;
-  return node ? `client ${number} of node ${node}` : `client session ${number}`;
 }
 
 // -- the body -----------------------------------------------------------------------------------

@@ -119,6 +119,8 @@ function actions(node, summary) {
     "span",
     { class: "buttons" },
     canLead && button("Make leader …", () => transfer(node.node)),
+    node.state === "voter" && isDisconnected(node) &&
+      button("Replace …", () => replace(node, summary)),
     node.state === "learner" && button("Promote …", () => promote(node.node)),
     summary.nodes.length > 1 &&
       button("Remove …", () => remove(node, summary), { class: "dangerous" }),
@@ -149,6 +151,13 @@ function promote(node) {
   });
 }
 
+const confirmation = (node) => ({
+  name: "id",
+  label: `To confirm, enter the id of the node: ${node}`,
+  required: true,
+  pattern: String(node),
+});
+
 function remove({ node, is_self: isSelf }, { nodes }) {
   const voters = nodes.filter((other) => other.state === "voter" && other.node !== node).length;
   openDialog({
@@ -161,18 +170,61 @@ function remove({ node, is_self: isSelf }, { nodes }) {
     ],
     verb: `Remove node ${node}`,
     isDangerous: true,
-    fields: [
-      {
-        name: "id",
-        label: `To confirm, enter the id of the node: ${node}`,
-        required: true,
-        pattern: String(node),
-      },
-    ],
+    fields: [confirmation(node)],
     act: async () => {
       await call("DELETE", path("v1", "cluster", "members", node));
       return `Removed node ${node}.`;
     },
+  });
+}
+
+const command = (text) => h("code", { class: "command" }, text);
+
+function replace({ node, host }, summary) {
+  const advice = `If node ${node} still has its data, restart it instead. `;
+  if (summary.auto_membership) {
+    openDialog({
+      title: `Replace node ${node}`,
+      text: [
+        advice,
+        `Otherwise, start a node with an empty data directory at ${host}:`,
+        command("raftd serve --config FILE --node auto"),
+        `It receives a new id and replaces node ${node} automatically.`,
+      ],
+    });
+    return;
+  }
+  openDialog({
+    title: `Replace node ${node}?`,
+    text: [advice, "Otherwise, remove it permanently. Then start its replacement."],
+    verb: "Remove and continue",
+    isDangerous: true,
+    fields: [confirmation(node)],
+    act: async () => {
+      const cluster = await call("DELETE", path("v1", "cluster", "members", node));
+      showJoinCommand(node, cluster);
+    },
+  });
+}
+
+function showJoinCommand(old, { node, members, removed }) {
+  const id = Math.max(...members.map((member) => member.node), ...removed) + 1;
+  const { host, client } = members.find((member) => member.node === node);
+  const seed = client ? `${host.includes(":") ? `[${host}]` : host}:${client}` : "HOST:PORT";
+  const isSecure = location.protocol === "https:";
+  openDialog({
+    title: `Start node ${id}`,
+    text: [
+      `Node ${old} was removed. In the configuration file, change its id to ${id}, and its `,
+      "host if that has changed. ",
+      isSecure && [
+        "Create a certificate, and copy it to the host:",
+        command(`raftd tls renew --config FILE --node ${id}`),
+      ],
+      "Then start the node:",
+      command(`raftd serve --join ${seed} --node ${id} --config FILE`),
+      "It becomes a voter once it has caught up.",
+    ],
   });
 }
 
@@ -182,7 +234,7 @@ function add() {
     title: "Add a node",
     text: [
       "Usually the node adds itself: ",
-      h("code", {}, "twistd raftd --join HOST:PORT --node ID"),
+      h("code", {}, "raftd serve --join HOST:PORT --node ID"),
       ". Use this form for a node that was started without that option. It is a learner until it " +
         "has caught up.",
     ],

@@ -21,6 +21,13 @@ export const mark = (word, kind = word) => h("span", { class: `mark ${kind}` }, 
 // `is_heard` is null for nodes that could not reply yet.
 export const isDisconnected = (node) => node.is_heard === false;
 
+// `client`: { node, client }. Sessions of the client protocol belong to no node.
+export function describeClient(client) {
+  if (!client) return null;
+  const { node, client: number } = client;
+  return node ? `client ${number} of node ${node}` : `client session ${number}`;
+}
+
 // Why a job is dead.
 export const REASONS = {
   attempts: "too many failed attempts",

@@ -1,4 +1,4 @@
-// One tube: a diagnosis, its jobs by state, and its policy.
+// One tube: a diagnosis, its jobs by state, its workers and its policy.
 
 import { call, get, path } from "./api.js";
 import { isAllowed, openDialog, runAction, state, update } from "./app.js";
@@ -11,6 +11,7 @@ import {
   REASONS,
   button,
   choice,
+  describeClient,
   errorText,
   failedAttempts,
   jobLink,
@@ -78,6 +79,7 @@ export function tubeView(name) {
       deadJobs(tube, view.selection, [...new Set(origins)]),
       h("h2", {}, "Jobs"),
       jobs(tube, view),
+      row.workers > 0 && [h("h2", {}, "Workers"), workerTable(row)],
       h("h2", {}, "Policy"),
       policySection(view),
     ];
@@ -155,6 +157,24 @@ function tiles({ tube, workers }) {
   );
 }
 
+function workerTable({ workers, worker_list: rows }) {
+  const connection = ({ connected_to: node }) => (
+    node ? `node ${node}` : mark("not connected", "warn")
+  );
+  const columns = [
+    { label: "Worker", cell: (worker) => worker.name || describeClient(worker) },
+    rows.some((worker) => worker.user) && { label: "User", cell: (worker) => worker.user },
+    { label: "Reserved", number: true, cell: (worker) => count(worker.reserved) },
+    { label: "Oldest job", cell: ({ oldest_job: id }) => id && jobLink(id) },
+    { label: "Connection", cell: connection },
+  ].filter(Boolean);
+  return [
+    rows.length > 0 && table({ caption: "Workers", columns, rows, key: describeClient }),
+    workers > rows.length &&
+      quiet(`Showing ${rows.length} of ${count(workers)}. HTTP reservations are not listed.`),
+  ];
+}
+
 // -- actions ------------------------------------------------------------------------------------
 
 function actions(tube) {
@@ -167,7 +187,6 @@ function actions(tube) {
     { class: "buttons" },
     putButton(name),
     canManage && [
-      (tube.buried > 0 || tube.delayed > 0) && button("Kick …", () => kick(tube)),
       tube.pause_left_s > 0
         ? button("Resume", resume, { class: "main" })
         : button("Pause …", () => askPause(name)),
@@ -214,12 +233,10 @@ function put(name) {
   });
 }
 
-// The node can kick this many jobs in one step. After fewer, the next step could kick delayed jobs
-// instead.
+// The maximum number of jobs in one request.
 const MAX_KICKED = 500;
 
-function kick(tube) {
-  const jobState = tube.buried ? "buried" : "delayed";
+function kick(tube, jobState) {
   const available = tube[jobState];
   openDialog({
     title: `Kick ${jobState} jobs of ${tube.name}?`,
@@ -240,7 +257,7 @@ function kick(tube) {
       const wanted = Number(values.count);
       let kicked = 0;
       while (kicked < wanted && !dialog.isStopped) {
-        const step = { count: Math.min(wanted - kicked, MAX_KICKED) };
+        const step = { state: jobState, count: Math.min(wanted - kicked, MAX_KICKED) };
         const result = await call("POST", path("v1", "tubes", tube.name, "kick"), step);
         if (!result.kicked) break; // no jobs are left; a step can kick fewer than requested
         kicked += result.kicked;
@@ -328,12 +345,13 @@ function jobs(tube, view) {
     loadJobs(view);
   };
   const refresh = button("Refresh", () => loadJobs(view));
-  const canClear = jobState !== "reserved" && tube[jobState] > 0 && isAllowed("manage", tube.name);
+  const canChange = jobState !== "reserved" && tube[jobState] > 0 && isAllowed("manage", tube.name);
   return [
     choice("State", options, jobState, choose, refresh),
-    canClear && h(
+    canChange && h(
       "p",
       { class: "buttons" },
+      jobState !== "ready" && button(`Kick ${jobState} jobs …`, () => kick(tube, jobState)),
       button(`Delete all ${jobState} jobs …`, () => clear(tube, view), { class: "dangerous" }),
     ),
     problem && errorText(`Cannot load the jobs. ${problem}`),
@@ -354,7 +372,7 @@ function clear(tube, { jobState }) {
   const total = tube[jobState];
   openDialog({
     title: `Delete all ${jobState} jobs?`,
-    text: `${plural(total, "job is", "jobs are")} deleted permanently, and those put meanwhile.`,
+    text: `${plural(total, "job is", "jobs are")} deleted permanently, along with any new ones.`,
     verb: `Delete ${count(total)}`,
     isDangerous: true,
     hasSteps: true,
