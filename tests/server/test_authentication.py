@@ -19,7 +19,9 @@ from raftd.limits import (
     PASSWORD_TIMEOUT_S,
 )
 from raftd.passwords import TOKEN_PREFIX, hash_password, hash_token, new_token
-from raftd.server.authentication import Authentication, Failures
+from raftd.server.authentication import Authentication
+from raftd.server.login_failures import Failures
+from raftd.server.password_queue import PasswordQueue
 
 
 def test_delay_after_failed_logins_doubles():
@@ -120,12 +122,14 @@ def test_representation_of_login_has_no_secret():
     assert "secret" not in repr(login)
 
 
-class Passwords(Authentication):
-    """Authentication whose password hashes finish when the test calls `finish`."""
+class Passwords(PasswordQueue):
+    """A queue whose password hashes finish when the test calls `finish`."""
 
     def __init__(self) -> None:
         self.clock = Clock()
-        super().__init__(self.clock)
+        authentication = Authentication(self.clock)
+        super().__init__(self.clock, authentication._failures)
+        self.record_result = authentication.record_result
         self.hashing: list[Any] = []
         self.results: list[tuple[str, Login | None]] = []
 
@@ -135,7 +139,7 @@ class Passwords(Authentication):
     def submit(
         self, user: str, host: str, is_wanted: bool = True, password: str = "secret"
     ) -> None:
-        self.by_password(
+        self.add(
             StateMachine(),
             user,
             password,
@@ -268,7 +272,7 @@ def test_passwords_of_disconnected_clients_are_not_hashed():
 def test_exception_in_callback_does_not_stop_later_passwords():
     passwords = Passwords()
     machine = StateMachine()
-    passwords.by_password(machine, "bug", "secret", "10.0.0.1", lambda: True, lambda login: 1 / 0)
+    passwords.add(machine, "bug", "secret", "10.0.0.1", lambda: True, lambda login: 1 / 0)
     passwords.submit("ann", "10.0.0.2")
     assert [passwords.finish() for _ in range(2)] == ["bug", "ann"]
 

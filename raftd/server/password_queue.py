@@ -1,0 +1,219 @@
+"""The queue of passwords that are waiting to be hashed."""
+
+from __future__ import annotations
+
+import hmac
+import secrets
+from collections import OrderedDict, deque
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+from twisted.internet.defer import Deferred
+from twisted.internet.threads import deferToThreadPool
+from twisted.logger import Logger
+from twisted.python.threadpool import ThreadPool
+
+from raftd.jobs.machine import StateMachine
+from raftd.jobs.rights import Login
+from raftd.limits import (
+    MAX_LOGIN_RECORDS,
+    MAX_PASSWORDS_PER_ADDRESS,
+    MAX_QUEUED_ADDRESSES,
+    PASSWORD_TIMEOUT_S,
+    SALT_BYTES,
+)
+from raftd.passwords import MAX_PASSWORD_BYTES, hash_password
+from raftd.server.login_failures import Failures, failure_keys
+from raftd.server.sockets import source_key
+from raftd.wire.checks import is_user_name
+
+_NO_SALT = bytes(SALT_BYTES)  # for users without a password, and for unknown users
+
+LoginCallback = Callable[[Login | None], None]
+
+
+class _Attempt(NamedTuple):
+    """A password to be checked. `is_connected` returns whether the client is still connected."""
+
+    user: str
+    password: str
+    salt: bytes
+    source: str
+    is_connected: Callable[[], bool]
+    done: LoginCallback
+    since_s: float
+
+
+class PasswordQueue:
+    """Turns passwords into logins. `failures` determines the order and the delays."""
+
+    _log = Logger("raftd")
+
+    def __init__(self, clock: Any, failures: Failures) -> None:
+        self._clock = clock
+        self._failures = failures
+        #: Waiting attempts by source address. The most recently served address comes first; new
+        #: addresses are appended.
+        self._passwords: OrderedDict[str, deque[_Attempt]] = OrderedDict()
+        self._next_check_timer: Any = None  # runs when the next attempt is allowed
+        self._is_hashing = False
+        #: The `_fast_hash` and the digest of the last password, by user and source address.
+        self._digests: OrderedDict[str, tuple[bytes, bytes]] = OrderedDict()
+        self._secret = secrets.token_bytes()
+        self._pool: ThreadPool | None = None  # created for the first password
+
+    def add(
+        self,
+        machine: StateMachine,
+        user: str,
+        password: str,
+        host: str | None,
+        is_connected: Callable[[], bool],
+        done: LoginCallback,
+    ) -> None:
+        """Hash a password, and call `done` with the login, which the state machine checks.
+
+        `done` receives None if too many attempts are waiting, or if this attempt has waited too
+        long. Only one password is hashed at a time, in a thread, because each hash uses 128 MiB,
+        even if the user does not exist. The address with the fewest failures is served first, with
+        ties going to the newest. Failures delay the next attempt. Repeat logins with the same
+        password bypass the queue (`_find_digest`).
+        """
+        if len(password.encode()) > MAX_PASSWORD_BYTES or not is_user_name(user):
+            done(Login("password", "", b""))
+            return
+        known = machine.access.users.get(user)
+        salt = known.password.salt if known is not None and known.password is not None else _NO_SALT
+        source = source_key(host)
+        attempt = _Attempt(user, password, salt, source, is_connected, done, self._clock.seconds())
+        digest = self._find_digest(attempt)
+        if digest is not None:
+            done(Login("password", user, digest))
+        elif self._has_room(source):
+            self._passwords.setdefault(source, deque()).append(attempt)
+            self._next_password()
+        else:
+            done(None)
+
+    def _fast_hash(self, attempt: _Attempt) -> bytes:
+        """Return a fast hash of the password. Its key exists only in this process."""
+        return hmac.digest(self._secret, attempt.salt + attempt.password.encode(), "sha256")
+
+    def _find_digest(self, attempt: _Attempt) -> bytes | None:
+        """Return the cached digest if the user last sent the same password from this address.
+
+        A different password removes the stored digest. Otherwise an attacker at the same address
+        could guess many passwords without the slow hash.
+        """
+        key = failure_keys(attempt.source, attempt.user)[1]
+        fast_hash, digest = self._digests.pop(key, (b"", b""))
+        if fast_hash != self._fast_hash(attempt) or self._failures.count(key):
+            return None
+        self._digests[key] = fast_hash, digest
+        return digest
+
+    def _store_digest(self, attempt: _Attempt, digest: bytes) -> None:
+        self._digests[failure_keys(attempt.source, attempt.user)[1]] = (
+            self._fast_hash(attempt),
+            digest,
+        )
+        if len(self._digests) > MAX_LOGIN_RECORDS:
+            self._digests.popitem(last=False)
+
+    def _has_room(self, source: str) -> bool:
+        """Return whether an attempt from `source` can be queued. If necessary, reject the attempts
+        from the address with the most failures."""
+        if source in self._passwords or len(self._passwords) < MAX_QUEUED_ADDRESSES:
+            return len(self._passwords.get(source, ())) < MAX_PASSWORDS_PER_ADDRESS
+        worst = max(self._passwords, key=self._failures.count)
+        if self._failures.count(worst) <= self._failures.count(source):
+            return False
+        for attempt in self._passwords.pop(worst):
+            self._report_login(attempt.done, None)
+        return True
+
+    def _next_password(self) -> None:
+        """Hash the password of the next allowed attempt, unless a password is being hashed."""
+        if self._next_check_timer is not None and self._next_check_timer.active():
+            self._next_check_timer.cancel()
+        self._next_check_timer = None
+        self._drop_stale_attempts()
+        if self._is_hashing or not self._passwords:
+            return
+        waits_s = {
+            source: self._failures.wait_s(*failure_keys(source, queue[0].user))
+            for source, queue in self._passwords.items()
+        }
+        allowed = [source for source, wait_s in waits_s.items() if wait_s <= 0]
+        if not allowed:
+            self._next_check_timer = self._clock.callLater(
+                min(waits_s.values()), self._next_password
+            )
+            return
+        # the newest first, because older attempts are more likely to time out
+        source = min(reversed(allowed), key=self._failures.count)
+        attempt = self._passwords[source].popleft()
+        self._passwords.move_to_end(source, last=False)
+        if not self._passwords[source]:
+            del self._passwords[source]
+        self._is_hashing = True
+        self._hash(attempt)
+
+    def _drop_stale_attempts(self) -> None:
+        """Drop attempts whose clients have disconnected, and attempts that have waited too long.
+
+        Attempts that have waited too long count as failures. Otherwise an attacker's next attempt
+        would have the same priority as a user's first attempt.
+        """
+        oldest_s = self._clock.seconds() - PASSWORD_TIMEOUT_S
+        for source, queue in list(self._passwords.items()):
+            expired = [
+                attempt
+                for attempt in queue
+                if attempt.since_s < oldest_s and attempt.is_connected()
+            ]
+            remaining = [
+                attempt
+                for attempt in queue
+                if attempt.since_s >= oldest_s and attempt.is_connected()
+            ]
+            if remaining:
+                self._passwords[source] = deque(remaining)
+            else:
+                del self._passwords[source]
+            for attempt in expired:
+                self._failures.failed(*failure_keys(source, attempt.user))
+                self._report_login(attempt.done, None)
+
+    def _hash(self, attempt: _Attempt) -> None:
+        if self._pool is None:
+            self._pool = ThreadPool(1, 1, "raftd-passwords")
+            self._pool.start()
+            self._clock.addSystemEventTrigger("during", "shutdown", self._pool.stop)
+
+        Deferred.fromCoroutine(self._hash_in(self._pool, attempt))
+
+    async def _hash_in(self, pool: ThreadPool, attempt: _Attempt) -> None:
+        try:
+            digest = await deferToThreadPool(
+                self._clock, pool, hash_password, attempt.password, attempt.salt
+            )
+        except Exception as error:
+            self._log.error("cannot check a password: {error}", error=error)
+            digest = None
+        self._hashed(attempt, digest)
+
+    def _hashed(self, attempt: _Attempt, digest: bytes | None) -> None:
+        self._is_hashing = False
+        if digest is None:
+            self._report_login(attempt.done, None)
+        else:
+            self._store_digest(attempt, digest)
+            self._report_login(attempt.done, Login("password", attempt.user, digest))
+        self._next_password()
+
+    def _report_login(self, done: LoginCallback, login: Login | None) -> None:
+        try:
+            done(login)
+        except Exception:  # one client's error must not affect the others
+            self._log.failure("internal error: the result of a password check was not delivered")
