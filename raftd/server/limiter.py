@@ -131,9 +131,8 @@ class ConnectionLimiter:
         self._call_soon = find_call_soon(clock)
         self.connections = 0
         self._by_host: Counter[str] = Counter()
-        self._crowded_host: str | None = (
-            None  # the address in the last log message about too many connections
-        )
+        #: The address in the last log message about too many connections.
+        self._crowded_host: str | None = None
         self._is_full = False  # whether reaching the limit has been logged
         self._waiting: OrderedDict[LimitedConnection, None] = OrderedDict()
         self._unread: OrderedDict[LimitedConnection, None] = OrderedDict()
@@ -145,9 +144,8 @@ class ConnectionLimiter:
         #: The number of failed logins, and of refused requests and connections, by listener and
         #: reason.
         self.refusals: Counter[tuple[str, str]] = Counter()
-        self._turn_ends_s: float | None = (
-            None  # when this iteration's client time slice ends, or None if it has not started
-        )
+        #: When this iteration's time for clients ends, or None if it has not started.
+        self._slice_ends_s: float | None = None
 
     # -- connections --------------------------------------------------------------------------
 
@@ -285,26 +283,26 @@ class ConnectionLimiter:
 
     def has_time(self, now_s: float) -> bool:
         """Return whether more requests can be handled in this iteration."""
-        if self._turn_ends_s is None:
-            self._turn_ends_s = now_s + CLIENT_BUDGET_MS / 1000
-            self._call_soon(self._next_turn)
-        return now_s < self._turn_ends_s
+        if self._slice_ends_s is None:
+            self._slice_ends_s = now_s + CLIENT_BUDGET_MS / 1000
+            self._call_soon(self._resume_waiting)
+        return now_s < self._slice_ends_s
 
     def wait(self, connection: LimitedConnection) -> None:
         """Queue `connection`. Its `resume` is called in a later iteration."""
         self._waiting[connection] = None
-        if self._turn_ends_s is None:
-            self._turn_ends_s = self._clock.seconds()
-            self._call_soon(self._next_turn)
+        if self._slice_ends_s is None:
+            self._slice_ends_s = self._clock.seconds()
+            self._call_soon(self._resume_waiting)
 
     def forget(self, connection: LimitedConnection) -> None:
         self._waiting.pop(connection, None)
         self._unread.pop(connection, None)
 
-    def _next_turn(self) -> None:
+    def _resume_waiting(self) -> None:
         """Resume waiting connections before new data is read. Connections with more requests go to
         the back of the queue."""
-        self._turn_ends_s = None
+        self._slice_ends_s = None
         for _ in range(len(self._waiting)):
             if not self.has_time(self._clock.seconds()):
                 break
@@ -325,16 +323,16 @@ class ConnectionLimiter:
         """Detect disconnects on paused connections. Call this every HANGUP_CHECK_S."""
         self.refusal_log.end_periods()
         poll = select.poll()
-        places: dict[int, LimitedConnection] = {}
+        by_descriptor: dict[int, LimitedConnection] = {}
         for connection in self._unread:
             descriptor = (
                 connection.transport.fileno() if hasattr(connection.transport, "fileno") else -1
             )
             if descriptor >= 0:
-                places[descriptor] = connection
+                by_descriptor[descriptor] = connection
                 poll.register(descriptor, select.POLLRDHUP)
-        for descriptor, event in poll.poll(0) if places else ():
-            places[descriptor].hung_up(bool(event & (select.POLLHUP | select.POLLERR)))
+        for descriptor, event in poll.poll(0) if by_descriptor else ():
+            by_descriptor[descriptor].hung_up(bool(event & (select.POLLHUP | select.POLLERR)))
 
     # -- log ----------------------------------------------------------------------------------
 

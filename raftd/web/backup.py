@@ -57,7 +57,7 @@ class _Copy:
         self._clock = clock
         self._snapshot = snapshot
         self._stream: Stream | None = None
-        self._sent_bytes = 0  # bytes
+        self._sent_bytes = 0
         self._is_paused = self._is_reading = False
 
     def begin(self, stream: Stream | None) -> None:

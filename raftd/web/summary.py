@@ -174,8 +174,8 @@ class Summary:
         try:
             view = read_query(call.query, SummaryQuery)
             check_cursor(view)
-        except BadRequest as wrong:
-            call.problem(wrong.problem, str(wrong))
+        except BadRequest as error:
+            call.problem(error.problem, str(error))
             return
         viewer = Viewer(self, call, view)
         stream = call.stream(EVENT_STREAM, viewer)

@@ -163,16 +163,14 @@ class TubeTable:
             islice(run, bisect_right(run, position) if position is not None else 0, None)
             for run in order
         ]
-        if (
-            page_query.contains or page_query.having is not None or readable is not None
-        ):  # filter before merging, because few tubes may match
+        # Filter before merging, because few tubes may match.
+        if page_query.contains or page_query.having is not None or readable is not None:
             remaining = [
                 [pair for pair in rest if _matches(machine, page_query, readable, pair[1])]
                 for rest in remaining
             ]
-        existing = (
-            pair for pair in merge(*remaining) if pair[1] in machine.tubes
-        )  # the cached order may be stale
+        # The cached order may contain removed tubes.
+        existing = (pair for pair in merge(*remaining) if pair[1] in machine.tubes)
         found = list(islice(existing, page_query.limit + 1))
         after = ""
         if len(found) > page_query.limit:
