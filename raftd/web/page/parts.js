@@ -33,6 +33,7 @@ export const REASONS = {
   attempts: "too many failed attempts",
   expired: "time to live expired",
   overflow: "tube full",
+  rejected: "rejected by its worker",
 };
 
 // A dead job has new attempts in its dead letter tube, so those at its death count.
