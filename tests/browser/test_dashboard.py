@@ -412,14 +412,17 @@ def test_failed_node_can_be_replaced(tmp_path, open_page):
                 page.locator("tr", has_text="node 4").get_by_text("follower").wait_for()
             finally:
                 node.kill()
+        page.close()  # otherwise it logs an error when its node stops
 
 
-def test_replacement_with_auto_membership_removes_no_node(cluster, open_page):
+def test_auto_membership_needs_only_the_start_command(cluster, open_page):
     page = open_page(get_origin(cluster, 1), "#/nodes")
     patch_summaries(page, "summary.auto_membership = true; summary.nodes[2].is_heard = false;")
-    press(page, "Replace …")
-    assert page.locator(".command").inner_text().endswith("--node auto")
-    assert page.locator("dialog button").all_inner_texts() == ["Close"]
+    for action in ("Replace …", "Add a node …"):
+        press(page, action)
+        assert page.locator(".command").inner_text().endswith("--node auto")
+        assert page.locator("dialog button").all_inner_texts() == ["Close"]
+        confirm(page, "Close")
 
 
 def test_page_switches_to_another_node_when_its_node_fails(tmp_path, open_page):

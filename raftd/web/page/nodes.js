@@ -33,7 +33,7 @@ export function nodesView() {
           h(
             "p",
             { class: "buttons" },
-            button("Add a node …", add),
+            button("Add a node …", summary.auto_membership ? explainAutoJoin : add),
             h("a", { class: "button", href: "/v1/backup", download: true }, "Download a backup"),
           ),
           quiet(
@@ -178,6 +178,7 @@ function remove({ node, is_self: isSelf }, { nodes }) {
   });
 }
 
+const SERVE_AUTO = "raftd serve --config FILE --node auto";
 const command = (text) => h("code", { class: "command" }, text);
 
 function replace({ node, host }, summary) {
@@ -188,7 +189,7 @@ function replace({ node, host }, summary) {
       text: [
         advice,
         `Otherwise, start a node with an empty data directory at ${host}:`,
-        command("raftd serve --config FILE --node auto"),
+        command(SERVE_AUTO),
         `It receives a new id and replaces node ${node} automatically.`,
       ],
     });
@@ -224,6 +225,16 @@ function showJoinCommand(old, { node, members, removed }) {
       "Then start the node:",
       command(`raftd serve --join ${seed} --node ${id} --config FILE`),
       "It becomes a voter once it has caught up.",
+    ],
+  });
+}
+
+function explainAutoJoin() {
+  openDialog({
+    title: "Add a node",
+    text: [
+      "The cluster assigns node ids. On a new host that is listed in the configuration, run:",
+      command(SERVE_AUTO),
     ],
   });
 }
