@@ -73,8 +73,6 @@ class Counters:
         self.elections = 0
         self.leader_changes = 0
         self.http_answers: Counter[int] = Counter()
-        #: Replaced by `ConnectionLimiter.refusals` at startup.
-        self.refusals: Counter[tuple[str, str]] = Counter()
         #: The client and peer connections. The service sets both.
         self.limiter: ConnectionLimiter | None = None
         self.peers: PeerTransport | None = None
