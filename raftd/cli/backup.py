@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
@@ -23,6 +24,7 @@ from raftd.cli.common import (
 
 if TYPE_CHECKING:
     from raftd.cli.archive import Progress
+    from raftd.config import Config
     from raftd.raft.messages import MemberAddress
     from raftd.storage.snapshots import Meta
 
@@ -165,8 +167,7 @@ def restore(
 ) -> None:
     """Create a new cluster from the backup FILE, with this node as its only member.
 
-    The node's data directory must be empty. Start the node afterwards, then start other nodes with
-    --join.
+    The node's data directory must be empty. The command prints how to start the nodes afterwards.
 
     Reserved jobs become ready, and new jobs get higher ids than all existing jobs. Users are also
     restored, with all tokens that were valid at the time of the backup, even if they have been
@@ -174,14 +175,12 @@ def restore(
     """
     from raftd.cli import archive
     from raftd.config import choose_node, load
-    from raftd.raft.messages import MemberAddress
 
     with handle_errors():
         loaded = load(config, data)
         id = choose_node(loaded, node)
-        node_address = loaded.address(id)
-        address = MemberAddress(node_address.host, node_address.peer, node_address.client or 0)
-        target = f"{loaded.data}/{id}"
+        # With automatic membership, this also finds data that the slot has under a later id.
+        target = find_directory(config, node, data) if config else f"{loaded.data}/{id}"
         passphrase = _read_passphrase(passphrase_file, file)
         warnings: list[str] = []
         with _progress_bar("reading") as progress:
@@ -190,7 +189,7 @@ def restore(
                 target,
                 id,
                 loaded.cluster,
-                address,
+                _member_address(loaded, id),
                 progress,
                 passphrase,
                 drop_tokens,
@@ -198,7 +197,7 @@ def restore(
             )
     for line in warnings:
         _warn(line)
-    _print_next_steps(target, id, meta, config, data, address)
+    _print_next_steps(loaded, meta, config, data)
 
 
 @click.command(short_help="Diagnose and repair a node's data directory.")
@@ -241,18 +240,19 @@ def _create_new_cluster(config: str | None, node: str | None, data: str | None) 
     from raftd.cli import recover as recovery
     from raftd.cli.archive import check_directory
     from raftd.config import load
-    from raftd.raft.messages import MemberAddress
     from raftd.storage.filesystem import RealFileSystem
 
     with handle_errors():
         loaded = load(config, data)
-        target = f"{loaded.data}/{node}" if node is not None else find_directory(config, node, data)
+        if node is None or loaded.auto_membership:
+            target = find_directory(config, node, data)
+        else:
+            target = f"{loaded.data}/{node}"
         check_directory(target)
         identity, configuration = recovery.read_identity(RealFileSystem(), target)
         id = identity.node
-        if id in loaded.nodes:
-            node_address = loaded.address(id)
-            address = MemberAddress(node_address.host, node_address.peer, node_address.client or 0)
+        if loaded.find_slot(id) in loaded.nodes:
+            address = _member_address(loaded, id)
         elif configuration is not None and id in configuration.addresses:
             address = configuration.addresses[id]  # the node was added with --join
         else:
@@ -261,44 +261,30 @@ def _create_new_cluster(config: str | None, node: str | None, data: str | None) 
                 "file that contains this node"
             )
         kept, meta = recovery.create_new_cluster(target, id, address, _warn)
-    if id in loaded.nodes:
-        _print_next_steps(target, id, meta, config, data, address)
-    else:
-        click.echo(
-            f"{_describe_new_cluster(target, id, meta)}. Start it with its previous options. Then "
-            "start other nodes with empty data directories and "
-            f"--join {_client_listener(address)}"
-        )
+    _print_next_steps(loaded, meta, config, data)
     click.echo(f"The previous directory is now {kept}. Remove it when you no longer need it.")
 
 
-def _describe_new_cluster(directory: str, node: int, meta: Meta) -> str:
-    return (
-        f"{directory}: node {node} is the only member of the new cluster {meta.cluster!r} with the "
-        f"state at entry {meta.index}"
-    )
+def _member_address(config: Config, node: int) -> MemberAddress:
+    from raftd.raft.messages import MemberAddress
+
+    address = config.address(node)
+    return MemberAddress(address.host, address.peer, address.client or 0)
 
 
-def _client_listener(address: MemberAddress) -> str:
-    return format_address(address.host, address.client or "…")
-
-
-def _print_next_steps(
-    directory: str,
-    node: int,
-    meta: Meta,
-    config: str | None,
-    data: str | None,
-    address: MemberAddress,
-) -> None:
-    command = "raftd serve"
-    if config is not None:
-        command += f" --config {config} --node {node}"
-    if data is not None:
-        command += f" --data {data}"
+def _print_next_steps(loaded: Config, meta: Meta, config: str | None, data: str | None) -> None:
+    """Print how to start the new cluster whose snapshot has the metadata `meta`."""
+    ((node, address),) = meta.configuration.addresses.items()
     click.echo(
-        f"{_describe_new_cluster(directory, node, meta)}. Start it:\n"
-        f"    {command}\n"
-        "Then start other nodes with empty data directories and "
-        f"--join {_client_listener(address)}"
+        f"{loaded.data}/{node}: node {node} is the only member of the new cluster {meta.cluster!r} "
+        f"with the state at entry {meta.index}."
     )
+    if (slot := loaded.find_slot(node)) in loaded.nodes:
+        options = ["--config", config, "--node", str(slot)] if config is not None else []
+        options += ["--data", data] if data is not None else []
+        click.echo(f"Start it:\n    {shlex.join(['raftd', 'serve', *options])}")
+    else:
+        click.echo("Start it with its previous options.")
+    listener = format_address(address.host, address.client or "…")
+    join = "" if loaded.auto_membership else f" and --join {listener}"
+    click.echo(f"Then start other nodes with empty data directories{join}")

@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from raftd.bench.local import free_ports, wait_for
+from raftd.cli.archive import restore
 from raftd.cli.recover import create_new_cluster
 from raftd.raft.messages import MemberAddress
 from tests.cli.test_commands import RAFTD, run
@@ -568,6 +569,19 @@ def test_new_cluster_can_be_created_without_a_configuration_file(tmp_path):
     result = run("recover", "--data", str(tmp_path / "data"), "--node", "2")
     assert "no problems found" in result.stdout
     assert ", of term " in result.stdout
+
+
+def test_restore_and_recover_find_the_data_of_an_automatic_id(stopped_node, tmp_path):
+    backup, directory = str(stopped_node / "backup"), str(tmp_path / "new/101")
+    address = MemberAddress("127.0.0.1", free_ports(1)[0], 0)
+    restore(backup, directory, 101, None, address, lambda *progress: None)
+    options = (*new_node_option(tmp_path), "--node", "1")
+    with open(options[1], "a") as config:
+        config.write("auto_membership: {}\n")
+    assert f"{directory} is not empty" in run("restore", backup, *options).stderr
+    output = run("recover", "--new-cluster", *options).stdout
+    assert f"raftd serve {' '.join(options)}\n" in output
+    assert "--join" not in output
 
 
 def test_failed_new_cluster_changes_no_files(stopped_node, tmp_path, monkeypatch):
