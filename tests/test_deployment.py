@@ -1,0 +1,63 @@
+"""The systemd units and the Kubernetes base agree with their configuration files."""
+
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import yaml
+
+from raftd.cli.main import main
+from raftd.config import LISTENERS, load
+
+CONF = Path(__file__).parent.parent / "conf"
+PROGRAM = "/opt/raftd/bin/raftd"
+SERVICES = ("raftd.service", "raftd-backup.service")
+
+needs_systemd = pytest.mark.skipif(
+    not shutil.which("systemd-analyze"), reason="systemd is not installed"
+)
+
+
+def analyze(*arguments):
+    return subprocess.run(["systemd-analyze", *arguments], capture_output=True, text=True)
+
+
+@needs_systemd
+def test_units_are_valid(tmp_path):
+    for name in (*SERVICES, "raftd-backup.timer"):
+        unit = (CONF / "systemd" / name).read_text()
+        (tmp_path / name).write_text(unit.replace(PROGRAM, sys.executable))
+    result = analyze("verify", "--recursive-errors=no", *tmp_path.iterdir())
+    assert (result.returncode, result.stderr) == (0, "")
+
+
+@needs_systemd
+@pytest.mark.parametrize("name", SERVICES)
+def test_services_have_an_exposure_of_at_most_two(name):
+    result = analyze("security", "--offline=true", "--threshold=20", CONF / "systemd" / name)
+    assert result.returncode == 0, result.stdout
+
+
+@pytest.mark.parametrize("name", SERVICES)
+def test_services_have_valid_options_and_write_to_their_state_directory(name):
+    unit = (CONF / "systemd" / name).read_text()
+    command, *arguments = re.search(f"ExecStart={PROGRAM} (.*)", unit)[1].split()
+    options = main.commands[command].make_context(command, arguments).params
+    directory = options.get("path") or load(str(CONF / "systemd/raftd.yaml")).data
+    assert f"\nStateDirectory={Path(directory).relative_to('/var/lib')}\n" in unit
+
+
+def test_stateful_set_has_the_names_ports_and_volumes_of_its_configuration():
+    config = load(str(CONF / "kubernetes/raftd.yaml"))
+    spec = yaml.safe_load((CONF / "kubernetes/statefulset.yaml").read_text())["spec"]
+    (container,) = spec["template"]["spec"]["containers"]
+    ports = {port["name"]: port["containerPort"] for port in container["ports"]}
+    mounts = {mount["name"]: mount["mountPath"] for mount in container["volumeMounts"]}
+    assert spec["replicas"] == len(config.initial_voters)
+    assert (mounts["data"], mounts["tls"]) == (config.data, str(Path(config.tls.key).parent))
+    for ordinal, address in enumerate(config.nodes.values()):
+        assert address.host == f"raftd-{ordinal}.{spec['serviceName']}"
+        assert {name: getattr(address, name) for name in LISTENERS} == ports
