@@ -1,6 +1,5 @@
 """The process around a node: startup errors, signals, health checks and the supervisor."""
 
-# mypy: allow-untyped-calls
 from __future__ import annotations
 
 import os
