@@ -1,5 +1,5 @@
 # Three nodes on one machine. Run this command for nodes 1, 2 and 3:
-#   twistd -n --pidfile= raftd --config conf/cluster.yaml --node 1
+#   raftd serve --config conf/cluster.yaml --node 1
 # To use separate machines, set each node's host. All nodes use the same file.
 cluster: demo                   # cluster name; nodes refuse connections from other clusters
 data: data                      # relative to this file; node 2 uses data/2
@@ -11,6 +11,12 @@ nodes:
 # Optional per-node settings:
 #   listen: 0.0.0.0             # bind address, if the advertised address (`host`) is not local
 #   line_socket: run/line.sock  # Unix socket for beanstalkd clients, relative to this file
+#   health: 11304               # port for /healthz and /readyz only; never uses TLS
+
+# Add and replace nodes automatically (docs/operations.md: Automatic membership).
+# auto_membership:
+#   initial_nodes: 3            # number of nodes that form the cluster; default: all
+#   remove_after_ms: 60000      # delay before an additional node without a DNS name is removed
 
 # TLS is required if other machines can reach a node, unless you set `insecure: true`. To create the
 # certificates, run: raftd tls init --config FILE (docs/security.md)
@@ -23,7 +29,7 @@ nodes:
 #   verify_clients: true        # require client certificates
 
 # local_user: app               # authenticate local beanstalkd clients as this user
-# http_names: [queue.example]   # additional host names that browsers can use
+# http_names: [queue.example]   # additional host names, for browsers and in new certificates
 # dashboard: full               # full (default), read-only or off
 
 # Optional settings with their defaults:
