@@ -23,6 +23,9 @@ from twisted.application import internet
 _INTERVAL_S = 60.0
 #: The number of queue items that a collection visits in less than 20 ms.
 _SMALL_QUEUE_ITEMS = 50_000
+#: The number of new objects that triggers a collection of the youngest generation. With Python's
+#: default, a few dozen pending HTTP requests are enough.
+_YOUNG_THRESHOLD = 5_000
 #: The threshold that disables automatic full collections.
 _DISABLED_THRESHOLD = 1 << 30
 
@@ -37,8 +40,8 @@ class CycleCollector(internet.TimerService):
         self._previous_item_count = 0  # the size at the previous call
 
     def startService(self) -> None:
-        first, second, _ = gc.get_threshold()
-        gc.set_threshold(first, second, _DISABLED_THRESHOLD)
+        _, second, _ = gc.get_threshold()
+        gc.set_threshold(_YOUNG_THRESHOLD, second, _DISABLED_THRESHOLD)
         gc.collect()
         gc.freeze()
         self._previous_item_count = self._items()
