@@ -19,6 +19,7 @@ from twisted.internet.protocol import connectionDone
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 from twisted.web import http
+from twisted.web.http import NO_BODY_CODES
 
 from raftd.jobs.rights import Login
 from raftd.limits import MAX_HTTP_BODY_BYTES
@@ -117,7 +118,7 @@ class Call:
         if request is None:
             return
         data = request.begin_reply(status, kind, len(body), headers)
-        if self.method != "HEAD" and status not in http.NO_BODY_CODES:
+        if self.method != "HEAD" and status not in NO_BODY_CODES:
             data += body
         if self._is_delivery_checked:
             # The reactor reads before it writes, so it detects an earlier disconnect first.
@@ -386,6 +387,14 @@ class Channel(http.HTTPChannel):
         super().connectionMade()
         self._peer_address, self._own_address = self.transport.getPeer(), self.transport.getHost()
         self.site.limiter.await_login(self)
+
+    def setTimeout(self, period: float | None) -> Any:
+        """Keep the idle timer running during requests, because replacing it is expensive."""
+        return super().setTimeout(None if self._is_lost else HTTP_IDLE_S)
+
+    def timeoutConnection(self) -> None:
+        if not self._handlingRequest:  # otherwise the reply restarts the timer
+            super().timeoutConnection()
 
     def getPeer(self) -> Any:
         """Return the cached address, because twisted.web reads it for each request."""

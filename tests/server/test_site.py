@@ -6,6 +6,7 @@ import pytest
 
 from raftd.config import Dashboard
 from raftd.web.dashboard import DashboardFiles
+from raftd.web.site import HTTP_IDLE_S
 from tests.server.harness import Listeners, make_users
 
 
@@ -121,3 +122,20 @@ def test_draining_node_replays_the_put_of_an_authenticated_user():
     status, headers, _ = send(http, *request, "Idempotency-Key: a")
     assert (status, headers.get("Idempotency-Replayed")) == (201, "true")
     assert send(http, *request, "Idempotency-Key: b")[0] == 503
+
+
+def test_connection_is_not_idle_while_it_waits_for_a_reply(http, monkeypatch):
+    calls = []
+
+    async def handler(call):
+        calls.append(call)
+
+    monkeypatch.setattr(http.site, "handler", handler)
+    connection = http.connect()
+    connection.send(b"GET / HTTP/1.1\r\nHost: a\r\n\r\n")
+    http.site.clock.advance(2 * HTTP_IDLE_S)
+    calls[0].reply(204, b"")
+    http.site.clock.advance(HTTP_IDLE_S - 1)
+    assert not connection.is_closed
+    http.site.clock.advance(1)
+    assert connection.is_closed
