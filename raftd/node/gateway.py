@@ -169,13 +169,14 @@ class Gateway:
         A put with an idempotency key is not rejected for lack of disk space: it may be a retry of a
         put that already succeeded. Only the state machine can determine that.
         """
+        is_full = self.pending_bytes >= self._limits.gateway_bytes
+        if not (is_full or self.space_is_scarce):
+            return False
         put = getattr(command, "what", command)
         if not isinstance(put, Put | PutMany | PutUnique | operations.Put):
             return False
         has_key = not isinstance(put, Put) and bool(put.key)
-        return self.pending_bytes >= self._limits.gateway_bytes or (
-            self.space_is_scarce and not has_key
-        )
+        return is_full or not has_key
 
     # -- sessions -----------------------------------------------------------------------------
 

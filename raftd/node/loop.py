@@ -33,7 +33,15 @@ from raftd.node.state import NodeState
 from raftd.node.statuses import Statuses
 from raftd.node.ticks import Ticks
 from raftd.node.wall_clock import MachineClocks, WallClock
-from raftd.raft.messages import Admin, AdminReply, AdminRequest, Message, TransferLeadership
+from raftd.raft.messages import (
+    Admin,
+    AdminReply,
+    AdminRequest,
+    AppendEntries,
+    AppendEntriesReply,
+    Message,
+    TransferLeadership,
+)
 from raftd.raft.ready import Ready
 from raftd.storage.store import Opened, Store
 from raftd.wire.peer import (
@@ -342,6 +350,11 @@ class Node(NodeState):
                 self.wake()
                 return
         match message:
+            case AppendEntries() | AppendEntriesReply():
+                self.raft.step(sender, message)
+                # Most messages are acknowledgements that do not advance the commit index.
+                if self._is_scheduled or not self._has_work(now_ms):
+                    return
             case Forward():
                 self._forwards.add(sender, message)
             case ForwardRefused():
@@ -356,9 +369,6 @@ class Node(NodeState):
                 self.statuses.receive(sender, message)
             case _:
                 self.raft.step(sender, message)
-                # Most messages are acknowledgements that do not advance the commit index.
-                if not self._has_work(now_ms):
-                    return
         self.wake()
 
     # -- loop iteration -----------------------------------------------------------------------

@@ -126,6 +126,7 @@ _TRANSITIONS = {
     State.REPLICATED: (State.CLOSED,),
     State.CLOSED: (),
 }
+_NEW, _CLOSED = State.NEW, State.CLOSED  # looking up an enum member is slow
 
 
 class CommandQueue(ABC):
@@ -238,18 +239,19 @@ class Session(CommandQueue):
 
         Do nothing if the session is closed.
         """
-        if self.state is State.CLOSED:
+        if self.state is _CLOSED:
             return
         if self._gateway.rejects(command):
             self.local(OutOfMemory, done)
             return
-        if self.state is State.NEW:
+        if self.state is _NEW:
             self._advance(State.USED)
-        self._count_bytes(size_of(command))
+        size = size_of(command)
+        self._count_bytes(size)
         if self._requests or self._is_blocked or self._is_paused:
-            self._requests.append(_Request(Session._start_command, command, done))
+            self._requests.append(_Request(Session._start_command, (command, size), done))
         else:
-            self._start_command(command, done)
+            self._start_command((command, size), done)
 
     def read(
         self, query: Query, done: Done, scanned: Callable[[StateMachine], int] = scan_nothing
@@ -277,7 +279,8 @@ class Session(CommandQueue):
         if self._is_blocked and self._awaiting_reply:
             # Any command ends the wait. The reply to this one is dropped.
             self._count_bytes(_COMMAND_BYTES)
-            self._queue_for_batch(Touch(self.number, _NO_JOB), lambda reply, index: None)
+            touch = Touch(self.number, _NO_JOB)
+            self._start_command((touch, _COMMAND_BYTES), lambda reply, index: None)
 
     def close(self) -> None:
         """Close the session: drop the commands that are not in a batch, and release its jobs."""
@@ -336,17 +339,15 @@ class Session(CommandQueue):
             self._requests.popleft()
             start(self, argument, done)
 
-    def _start_command(self, command: Command, done: Done) -> None:
+    def _start_command(self, argument: tuple[Command, int], done: Done) -> None:
+        """Queue a command for the next batch, ahead of any requests that have not started."""
+        command, size = argument
         if type(command) is Reserve and command.timeout_ms != 0:
             if self._is_input_closed:
                 command = Reserve(self.number, 0)
             else:
                 self._is_blocked = True
-        self._queue_for_batch(command, done)
-
-    def _queue_for_batch(self, command: Command, done: Done) -> None:
-        """Queue a command for the next batch, ahead of any requests that have not started."""
-        self._awaiting_reply.append((done, size_of(command)))
+        self._awaiting_reply.append((done, size))
         self.queued.append(command)
         if type(command) is Watch:
             self.watched = min(self.watched + 1, MAX_WATCHED_TUBES)
@@ -370,7 +371,8 @@ class Session(CommandQueue):
         if type(reply) is Watching and not self._awaiting_reply:
             self.watched = reply.count
         done(reply, index)
-        self._start_requests()
+        if self._requests:
+            self._start_requests()
 
     def read_completed(self, read: Read, result: object, index: int) -> None:
         """Deliver the result of a read, unless the session or its gateway is closed."""

@@ -100,7 +100,10 @@ class Log:
         if index == self.offset:
             return self.offset_term
         if self.offset < index <= self.last_index:
-            return self._runs[bisect_right(self._runs, index, key=lambda run: run.first) - 1].term
+            run = self._runs[-1]
+            if index < run.first:
+                run = self._runs[bisect_right(self._runs, index, key=lambda run: run.first) - 1]
+            return run.term
         return None
 
     def entry(self, index: int) -> Entry:

@@ -18,7 +18,7 @@ from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import Job
 from raftd.jobs.rights import Login
 from raftd.node.loop import Node
-from raftd.node.session import scan_nothing
+from raftd.node.session import Done, scan_nothing
 from raftd.server.access import (
     PermissionsGetter,
     allow_all,
@@ -150,19 +150,21 @@ class LineProtocol(ClientConnection):
         return self._parser.has_input
 
     def _handle(self, request: Request) -> None:
-        verb, args = request
+        verb, args = request.verb, request.args
         if verb == "auth":
             user, token = args
             self._log_in(str(user), str(token))
             return
-        if self._has_unsent_login or self.node.has_users:
+        has_users = self.node.has_users
+        if self._has_unsent_login or has_users:
             self._submit_login()
             if self.is_unauthenticated() and verb not in _WITHOUT_LOGIN:
                 verb, args = "error", (NOT_AUTHORIZED,)
                 self.refused(request.verb)
         if verb in COMMANDS:
             self._counters.commands[verb] += 1
-            self._handle_command(verb, args)
+            done = partial(self._replied_to, verb, args) if has_users else self._replied
+            self._handle_command(COMMANDS[verb](self.session.number, *args), done)
         elif verb in _READS:
             self._counters.commands[verb] += 1
             create_query, encode = _READS[verb]
@@ -230,15 +232,14 @@ class LineProtocol(ClientConnection):
         self.set_paused(False)
 
     def request_started(self, size: int) -> None:
-        super().request_started(size)
+        ClientConnection.request_started(self, size)  # faster than super()
         self._sizes.append(size)
 
     def _reply(self, line: bytes) -> None:
         """Reply to the oldest request."""
         self.answer(line, self._sizes.popleft())
 
-    def _handle_command(self, verb: str, args: tuple[int | str | bytes, ...]) -> None:
-        command = COMMANDS[verb](self.session.number, *args)
+    def _handle_command(self, command: c.Command, done: Done) -> None:
         size = _REQUEST_BYTES
         if type(command) is c.Put:
             if not self._is_producer:
@@ -249,15 +250,13 @@ class LineProtocol(ClientConnection):
                 self.session.local(lambda: DRAINING, self._send_reply)
                 self.node.wake()
                 return
-        elif verb.startswith("reserve"):
+        elif type(command) is c.Reserve or type(command) is c.ReserveJob:
             size += self.node.max_job_size  # the maximum size of the reply
             if not self._is_worker:
                 self._is_worker = True
                 self._counters.workers += 1
         self.request_started(size)
-        self.session.submit(
-            command, partial(self._replied_to, verb, args) if self.node.has_users else self._replied
-        )
+        self.session.submit(command, done)
         self.node.wake()
 
     def _handle_read(self, verb: str, query: q.Query, encode: Callable[[Any], bytes]) -> None:
@@ -306,7 +305,8 @@ class LineProtocol(ClientConnection):
             self._counters.producers += 1
 
     def _replied(self, reply: object, index: int) -> None:
-        self._reply(encode_reply(reply))  # type: ignore[arg-type]  # always a Reply
+        line = encode_reply(reply)  # type: ignore[arg-type]  # always a Reply
+        self.answer(line, self._sizes.popleft())
 
     def _replied_to(
         self, verb: str, args: tuple[int | str | bytes, ...], reply: object, index: int

@@ -54,6 +54,9 @@ class State(Enum):
     CLOSED = "closed"
 
 
+_READING = (State.GREETING, State.OPEN)
+
+
 class PeerProtocol(Protocol):
     """A peer connection. `expected` is the node that was dialled, or 0 if incoming."""
 
@@ -84,9 +87,11 @@ class PeerProtocol(Protocol):
 
     def _read(self) -> None:
         try:
-            while self._state in (State.GREETING, State.OPEN):
+            while self._decoder.is_in_frame and self._state in _READING:
                 body = self._decoder.next_frame()
                 if body is None:
+                    if self._state is State.OPEN:
+                        self._peers.node.partial_message_received(self.peer)
                     break
                 if self._state is State.GREETING:
                     self._greet(body)
@@ -94,9 +99,6 @@ class PeerProtocol(Protocol):
                     self._message(decode(body))
         except FrameError as error:
             self._refuse(Refusal(RefusalCode.INVALID_MESSAGE, str(error)))
-            return
-        if self._state is State.OPEN and self._decoder.is_in_frame:
-            self._peers.node.partial_message_received(self.peer)
 
     def _greet(self, body: bytes) -> None:
         handle_join = self._peers.handle_join

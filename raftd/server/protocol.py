@@ -465,9 +465,8 @@ class ClientConnection(Protocol, ABC):
             return
         data = b"".join(self._out)
         self._out.clear()
-        if (
-            unsent(self.transport) > MAX_REPLY_BYTES + self.node.max_job_size
-        ):  # a single reply is always sent
+        # A single reply is always sent.
+        if self._output_full and unsent(self.transport) > MAX_REPLY_BYTES + self.node.max_job_size:
             self._log.info("closed a connection: the client is not reading its replies")
             self.abort()
             return

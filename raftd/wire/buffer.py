@@ -11,19 +11,17 @@ _SMALL_CHUNK_BYTES = 4096
 class Buffer:
     """Received bytes that have not been consumed yet."""
 
-    __slots__ = ("_chunk", "_next_chunks", "_position", "_size")
+    __slots__ = ("_chunk", "_next_chunks", "_position", "size")
 
     def __init__(self) -> None:
         self._chunk = b""
         self._position = 0  # bytes already consumed from `_chunk`
         self._next_chunks: list[bytes] = []
-        self._size = 0
-
-    def __len__(self) -> int:
-        return self._size
+        #: Number of bytes in the buffer.
+        self.size = 0
 
     def feed(self, data: bytes) -> None:
-        self._size += len(data)
+        self.size += len(data)
         if self._position == len(self._chunk):
             self._chunk, self._position = data, 0
         elif self._next_chunks and len(self._next_chunks[-1]) < _SMALL_CHUNK_BYTES:
@@ -34,17 +32,19 @@ class Buffer:
 
     def take(self, count: int) -> bytes:
         """Remove and return the next `count` bytes. The buffer must contain them."""
-        self._gather(count)
+        if self._next_chunks:
+            self._gather(count)
         start = self._position
         self._position += count
-        self._size -= count
+        self.size -= count
         data = self._chunk[start : self._position]
-        self._advance()
+        if self._next_chunks:
+            self._advance()
         return data
 
     def skip(self, count: int) -> None:
         """Remove the next `count` bytes without copying them."""
-        self._size -= count
+        self.size -= count
         while count:
             step = min(count, len(self._chunk) - self._position)
             self._position += step
@@ -66,14 +66,15 @@ class Buffer:
         if not chunk.startswith(terminator, end):
             return None
         position = end + len(terminator)
-        self._size -= position - self._position
+        self.size -= position - self._position
         self._position = position
-        self._advance()
+        if self._next_chunks:
+            self._advance()
         return chunk[start:end]
 
     def find(self, pattern: bytes, max_bytes: int | None = None) -> int:
         """Return the number of bytes before `pattern` in the first `max_bytes` bytes, or -1."""
-        count = self._size if max_bytes is None else min(max_bytes, self._size)
+        count = self.size if max_bytes is None else min(max_bytes, self.size)
         self._gather(count)
         position = self._chunk.find(pattern, self._position, self._position + count)
         return position - self._position if position >= 0 else -1

@@ -45,7 +45,7 @@ class FrameDecoder:
     @property
     def is_in_frame(self) -> bool:
         """Whether part of the next frame has been received."""
-        return self._body_size is not None or len(self._buffer) > 0
+        return self._body_size is not None or self._buffer.size > 0
 
     def feed(self, data: bytes) -> None:
         """Buffer received bytes. `next_frame` returns the frames."""
@@ -57,7 +57,7 @@ class FrameDecoder:
         Raises FrameError if the frame is invalid. The connection must then be closed.
         """
         if self._body_size is None:
-            if len(self._buffer) < _LENGTH.size:
+            if self._buffer.size < _LENGTH.size:
                 return None
             (size,) = _LENGTH.unpack(self._buffer.take(_LENGTH.size))
             if size >> 16 == _TLS and self._limit == MAX_HELLO_FRAME_BYTES:
@@ -67,7 +67,7 @@ class FrameDecoder:
             if size > self._limit:
                 raise FrameError(f"frame of {size} bytes exceeds the limit of {self._limit} bytes")
             self._body_size = size
-        if len(self._buffer) < self._body_size:
+        if self._buffer.size < self._body_size:
             return None
         body = self._buffer.take(self._body_size)
         self._body_size = None

@@ -10,6 +10,8 @@ import re
 from collections.abc import Callable
 from typing import NamedTuple
 
+import msgspec
+
 from raftd.jobs import commands as c
 from raftd.jobs import replies as r
 from raftd.wire.buffer import Buffer
@@ -42,7 +44,7 @@ _PUT = re.compile(rb" *([0-9]+) +([0-9]+) +([0-9]+) +([0-9]+)")
 _COMMON_PUT = re.compile(rb"put ([0-9]{1,9}) ([0-9]{1,9}) ([0-9]{1,9}) ([0-9]{1,9})\r\n")
 
 
-class Request(NamedTuple):
+class Request(msgspec.Struct, frozen=True, gc=False):
     """A verb and its arguments.
 
     The verbs "error", "big-put" and "open-put" denote invalid requests. Their only argument is the
@@ -141,33 +143,36 @@ def _auth(rest: bytes) -> Request:
 
 #: Argument parsers by line prefix. The first matching prefix is used. If the prefix ends with a
 #: space, the bare verb is an unknown command, as in beanstalkd.
-_VERBS: list[tuple[bytes, Callable[[bytes], Request]]] = [
-    (b"peek ", _number("peek", _U64)),
-    (b"peek-ready", _no_argument("peek-ready")),
-    (b"peek-delayed", _no_argument("peek-delayed")),
-    (b"peek-buried", _no_argument("peek-buried")),
-    (b"reserve-with-timeout ", _number("reserve-with-timeout", _MAX_TIMEOUT_S)),
-    (b"reserve-job ", _number("reserve-job", _U64)),
-    (b"reserve", _no_argument("reserve")),
-    (b"delete ", _number("delete", _U64)),
-    (b"release ", _numbers("release", re.compile(rb" *([0-9]+) +([0-9]+) +([0-9]+)"))),
-    (b"bury ", _numbers("bury", re.compile(rb" *([0-9]+) +([0-9]+)"))),
-    (b"kick ", _kick),
-    (b"kick-job ", _number("kick-job", _U64)),
-    (b"touch ", _number("touch", _U64)),
-    (b"stats-job ", _number("stats-job", _U64)),
-    (b"stats-tube ", _tube("stats-tube")),
-    (b"stats", _no_argument("stats")),
-    (b"use ", _tube("use")),
-    (b"watch ", _tube("watch")),
-    (b"ignore ", _tube("ignore")),
-    (b"list-tubes-watched", _no_argument("list-tubes-watched")),
-    (b"list-tube-used", _no_argument("list-tube-used")),
-    (b"list-tubes", _no_argument("list-tubes")),
-    (b"quit", lambda rest: Request("quit")),
-    (b"pause-tube", _pause_tube),
-    (b"auth ", _auth),
-]
+_VERBS: dict[bytes, Callable[[bytes], Request]] = {
+    b"peek ": _number("peek", _U64),
+    b"peek-ready": _no_argument("peek-ready"),
+    b"peek-delayed": _no_argument("peek-delayed"),
+    b"peek-buried": _no_argument("peek-buried"),
+    b"reserve-with-timeout ": _number("reserve-with-timeout", _MAX_TIMEOUT_S),
+    b"reserve-job ": _number("reserve-job", _U64),
+    b"reserve": _no_argument("reserve"),
+    b"delete ": _number("delete", _U64),
+    b"release ": _numbers("release", re.compile(rb" *([0-9]+) +([0-9]+) +([0-9]+)")),
+    b"bury ": _numbers("bury", re.compile(rb" *([0-9]+) +([0-9]+)")),
+    b"kick ": _kick,
+    b"kick-job ": _number("kick-job", _U64),
+    b"touch ": _number("touch", _U64),
+    b"stats-job ": _number("stats-job", _U64),
+    b"stats-tube ": _tube("stats-tube"),
+    b"stats": _no_argument("stats"),
+    b"use ": _tube("use"),
+    b"watch ": _tube("watch"),
+    b"ignore ": _tube("ignore"),
+    b"list-tubes-watched": _no_argument("list-tubes-watched"),
+    b"list-tube-used": _no_argument("list-tube-used"),
+    b"list-tubes": _no_argument("list-tubes"),
+    b"quit": lambda rest: Request("quit"),
+    b"pause-tube": _pause_tube,
+    b"auth ": _auth,
+}
+_VERB = re.compile(b"|".join(_VERBS))
+#: A complete line that is certainly not too long.
+_COMMON_LINE = re.compile(rb"(%b)([^\r\0]{0,%d})\r\n" % (_VERB.pattern, MAX_TUBE_NAME_BYTES))
 
 #: Constructors of log commands by verb. They receive the session number and the arguments.
 COMMANDS: dict[str, Callable[..., c.Command]] = {
@@ -208,7 +213,7 @@ class LineParser:
     @property
     def has_input(self) -> bool:
         """Whether the buffer contains bytes that have not been parsed."""
-        return len(self._buffer) > 0
+        return self._buffer.size > 0
 
     def next_request(self) -> Request | None:
         """Return the next complete request, or None."""
@@ -218,12 +223,12 @@ class LineParser:
             and self._after_skip is None
             and not self._discarding
         ):
-            put = self._parse_common_put()
-            if put is not None:
-                return put
+            common = self._parse_common()
+            if common is not None:
+                return common
         while True:
             if self._skip:
-                skipped = min(self._skip, len(self._buffer))
+                skipped = min(self._skip, self._buffer.size)
                 self._buffer.skip(skipped)
                 self._skip -= skipped
                 if self._skip:
@@ -240,19 +245,17 @@ class LineParser:
             if parsed is not None:
                 return parsed
 
-    def _parse_common_put(self) -> Request | None:
-        """Parse a put in its usual format if it arrived in one chunk. Otherwise return None.
-
-        Puts are the most frequent requests, and this is the fastest way to parse them.
-        """
-        match = self._buffer.match(_COMMON_PUT)
-        if match is None:
-            return None
-        pri, delay_s, ttr_s, size = map(int, match.groups())
-        if size > self.max_job_size:
-            return None
-        body = self._buffer.take_body(match, size, b"\r\n")
-        return Request("put", (pri, delay_s, ttr_s, body)) if body is not None else None
+    def _parse_common(self) -> Request | None:
+        """Parse a typical request that arrived in one chunk, or return None (fast path)."""
+        buffer = self._buffer
+        if match := buffer.match(_COMMON_PUT):
+            pri, delay_s, ttr_s, size = map(int, match.groups())
+            body = buffer.take_body(match, size, b"\r\n") if size <= self.max_job_size else None
+            return Request("put", (pri, delay_s, ttr_s, body)) if body is not None else None
+        if match := buffer.match(_COMMON_LINE):
+            buffer.take(len(match[0]))
+            return _VERBS[match[1]](match[2])
+        return None
 
     def _line(self) -> bytes | None:
         """Return the next line without its CRLF, or None.
@@ -265,12 +268,12 @@ class LineParser:
                 line = self._buffer.take(end)
                 self._buffer.skip(2)
                 return line
-            if len(self._buffer) < MAX_LINE_BYTES:
+            if self._buffer.size < MAX_LINE_BYTES:
                 return None
             self._discarding = True
         end = self._buffer.find(b"\r\n")
         if end < 0:
-            self._buffer.skip(len(self._buffer) - 1)  # the last byte may be the CR
+            self._buffer.skip(self._buffer.size - 1)  # the last byte may be the CR
             return None
         self._buffer.skip(end + 2)
         self._discarding = False
@@ -281,10 +284,8 @@ class LineParser:
             return _error(BAD_FORMAT)
         if line.startswith(b"put "):
             return self._parse_put(line)
-        for prefix, parse in _VERBS:
-            if line.startswith(prefix):
-                return parse(line[len(prefix) :])
-        return _error(UNKNOWN_COMMAND)
+        verb = _VERB.match(line)
+        return _VERBS[verb[0]](line[verb.end() :]) if verb else _error(UNKNOWN_COMMAND)
 
     def _parse_put(self, line: bytes) -> Request | None:
         match = _PUT.match(line, len(b"put "))
@@ -303,7 +304,7 @@ class LineParser:
         return None
 
     def _body(self, put: Put) -> Request | None:
-        if len(self._buffer) < put.size + 2:
+        if self._buffer.size < put.size + 2:
             return None
         self._put = None
         body = self._buffer.take(put.size)
@@ -335,12 +336,12 @@ def encode_reply(reply: r.Reply) -> bytes:
     """Encode a reply in beanstalkd's format."""
     if type(reply) is r.Inserted:
         return b"INSERTED %d\r\n" % reply.id
+    if type(reply) is r.Reserved:
+        return b"RESERVED %d %d\r\n%b\r\n" % (reply.id, len(reply.body), reply.body)
     fixed = _FIXED_REPLIES.get(type(reply))
     if fixed is not None:
         return fixed
     match reply:
-        case r.Reserved(id=id, body=body):
-            return b"RESERVED %d %d\r\n%b\r\n" % (id, len(body), body)
         case r.Using(tube=tube):
             return b"USING %b\r\n" % tube.encode()
         case r.Watching(count=count):

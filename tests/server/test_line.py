@@ -156,7 +156,7 @@ class LineListenerTests(SynchronousTestCase):
         self.listener.send(b"reserve\r\nquit\r\n")
         for _ in range(20):
             self.listener.send(bytes(50_000), ms=0)
-        self.assertEqual(len(self.listener.protocol._parser._buffer), 0)
+        self.assertEqual(self.listener.protocol._parser._buffer.size, 0)
         self.assertEqual(self.listener.transport.producerState, "paused")
 
     def test_too_large_body_is_discarded(self) -> None:
@@ -246,6 +246,7 @@ class LineListenerTests(SynchronousTestCase):
             "unsent",
             lambda transport: MAX_REPLY_BYTES + self.listener.protocol.node.max_job_size + 1,
         )
+        self.listener.protocol.pauseProducing()
         self.listener.protocol.send(b"x")
         self.listener.wait(10)
         self.assertTrue(self.listener.transport.aborted)

@@ -45,7 +45,7 @@ def test_unauthenticated_requests_append_no_log_entries(listeners):
 def test_body_of_unauthenticated_put_is_not_buffered(listeners):
     line = listeners.line()
     line.send(b"put 0 0 60 60000\r\n" + b"x" * 50_000)
-    assert len(line.protocol._parser._buffer) == 0
+    assert line.protocol._parser._buffer.size == 0
     assert line.send(b"x" * 10_000 + b"\r\n") == b"NOT_AUTHORIZED\r\n"
     line.send(f"auth root {TOKEN}\r\nput 0 0 60 60000\r\n".encode())
     assert line.send(b"x" * 60_000 + b"\r\n").startswith(b"INSERTED ")

@@ -106,7 +106,7 @@ def test_a_buffer_returns_the_bytes_that_it_received(chunks, data):
         else:
             buffer.skip(count)
         whole = whole[count:]
-        assert len(buffer) == len(whole)
+        assert buffer.size == len(whole)
         assert buffer.find(b"\0") == whole.find(b"\0")
         assert buffer.find(b"\0", 3) == whole[:3].find(b"\0")
 

@@ -96,7 +96,7 @@ def test_the_body_of_a_rejected_put_is_skipped():
     for _ in range(100):
         parser.feed(bytes(60_000))
         assert parser.next_request() is None
-        assert len(parser._buffer) == 0
+        assert parser._buffer.size == 0
     assert parse(b"put 0 0 0 11\r\n", b"hello world\r\nquit\r\n", max_job_size=10) == [
         Request("big-put", (b"JOB_TOO_BIG\r\n",)),
         Request("quit"),
