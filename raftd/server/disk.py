@@ -12,12 +12,13 @@ from raftd.server.reactor import find_call_soon
 
 _Job = tuple[Callable[[], None], Callable[[BaseException | None], None]]
 
-#: The maximum duration in seconds of a fast job. On a busy machine, handing a job off to the thread
-#: takes longer.
+#: The disk is fast if one of the last `_RECENT_JOBS` jobs took less than `_FAST_S` seconds. The
+#: other jobs may have waited for the CPU, in which case a handoff to the thread is even slower.
 _FAST_S = 0.0005
-#: The number of consecutive fast jobs after which the disk is considered fast. A stall blocks the
-#: reactor only once, because the next jobs run in the thread again.
-_FAST_JOBS = 16
+_RECENT_JOBS = 16
+#: A job that takes this many seconds indicates a stall. A stall blocks the reactor only once,
+#: because the next `_RECENT_JOBS` jobs run in the thread.
+_STALL_S = 0.01
 
 
 class DiskThread:
@@ -33,7 +34,7 @@ class DiskThread:
         self._call_soon = find_call_soon(reactor)
         self._jobs: SimpleQueue[_Job] = SimpleQueue()
         self._thread: Thread | None = None
-        self._fast_jobs = 0  # since the last slow one
+        self._jobs_since_fast = self._jobs_since_stall = 0
         self._queued = 0
 
     def run(
@@ -48,7 +49,8 @@ class DiskThread:
         If the job `is_small` and the disk is fast and idle, the job runs in the reactor thread
         instead, after this iteration's output has been sent.
         """
-        if is_small and self._fast_jobs >= _FAST_JOBS and not self._queued:
+        is_fast = self._jobs_since_fast < _RECENT_JOBS <= self._jobs_since_stall
+        if is_small and is_fast and not self._queued:
             self._call_soon(self._run_in_reactor, job, done)
             return
         if self._thread is None:
@@ -69,7 +71,9 @@ class DiskThread:
             job()
         except BaseException as error:
             return error  # `done` terminates the process
-        self._fast_jobs = self._fast_jobs + 1 if perf_counter() - began_s < _FAST_S else 0
+        duration_s = perf_counter() - began_s
+        self._jobs_since_fast = 0 if duration_s < _FAST_S else self._jobs_since_fast + 1
+        self._jobs_since_stall = 0 if duration_s >= _STALL_S else self._jobs_since_stall + 1
         return None
 
     def _work(self) -> None:

@@ -27,10 +27,9 @@ from raftd.storage.records import Damage, new_id
 from raftd.storage.snapshots import Meta, Snapshots, SnapshotWriter, Worker, inspect_snapshots
 from raftd.storage.vote import Identity, VoteFile
 
-#: Maximum size of a small write, which holds commands from only a few clients. Handing it to a
-#: thread costs more CPU time than the write itself. Larger writes serve many clients and run in the
-#: thread, so the reactor can keep reading commands.
-SMALL_WRITE_BYTES = 2 << 10
+#: Maximum size of a small write. Handing it to a thread costs more CPU time than the write itself.
+#: Larger writes run in the thread, so the reactor can keep reading commands.
+SMALL_WRITE_BYTES = 64 << 10
 #: Number of free space measurements per log segment written.
 _MEASURES_PER_SEGMENT = 16
 #: Time in milliseconds after which an idle log is sealed. A seal distinguishes damage in the last

@@ -5,7 +5,8 @@ from __future__ import annotations
 import threading
 from collections import deque
 from collections.abc import Callable
-from time import perf_counter
+
+import pytest
 
 from raftd.server.disk import DiskThread
 
@@ -61,10 +62,12 @@ class Tasks:
         raise AssertionError("no small task ran in the reactor thread")
 
 
-def slow() -> None:
-    deadline = perf_counter() + 0.002
-    while perf_counter() < deadline:
-        pass
+@pytest.fixture
+def taking(monkeypatch):
+    """Return a function that creates work of a given duration on a simulated clock."""
+    durations = []
+    monkeypatch.setattr("raftd.server.disk.perf_counter", lambda: sum(durations))
+    return lambda seconds: lambda: durations.append(seconds)
 
 
 def test_small_tasks_run_in_reactor_thread_if_disk_is_fast():
@@ -74,12 +77,25 @@ def test_small_tasks_run_in_reactor_thread_if_disk_is_fast():
     assert not tasks.run(is_small=False)
 
 
-def test_tasks_after_slow_task_run_in_disk_thread():
+def test_tasks_after_stall_run_in_disk_thread(taking):
     tasks = Tasks()
     tasks.run_until_in_reactor()
-    tasks.run(work=slow)
+    tasks.run(work=taking(0.02))
     assert not tasks.run()
     tasks.run_until_in_reactor()
+
+
+def test_occasional_delays_keep_tasks_in_reactor_thread(taking):
+    tasks = Tasks()
+    tasks.run_until_in_reactor()
+    assert all(tasks.run(work=taking(seconds)) for seconds in [0.003, 0.002, 0.0002] * 20)
+
+
+def test_tasks_for_slow_disk_run_in_disk_thread(taking):
+    tasks = Tasks()
+    tasks.run_until_in_reactor()
+    in_reactor = [tasks.run(work=taking(0.001)) for _ in range(60)]
+    assert not any(in_reactor[20:])
 
 
 def test_exceptions_of_both_threads_are_reported():
