@@ -236,7 +236,7 @@ class Raft(RaftState):
     def notify_commit(self, nodes: Iterable[int]) -> None:
         """Send the commit index to `nodes` now instead of with the next heartbeat."""
         if self._leader is not None:
-            self._leader.replication.schedule_messages(nodes)
+            self._leader.replication.notify_commit(nodes)
 
     def partial_message_received(self, sender: int) -> None:
         """Reset the election timeout when part of a long message arrives from the leader.

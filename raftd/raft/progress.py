@@ -112,6 +112,8 @@ class Progress:
         #: Whether to send an AppendEntries even without entries: a heartbeat, a new commit index or
         #: a read round.
         self.is_message_due = True
+        #: The commit index in the last AppendEntries.
+        self.sent_commit_index = 0
         #: The pending disk read for this follower, and the entries already read.
         self.fetching: EntriesFetch | None = None
         self.fetched: tuple[Entry, ...] = ()

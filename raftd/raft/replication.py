@@ -83,6 +83,13 @@ class Replication:
             if node in self.progress:
                 self.progress[node].is_message_due = True
 
+    def notify_commit(self, nodes: Iterable[int]) -> None:
+        """Send the commit index to these peers, unless it has already been sent with entries."""
+        for node in nodes:
+            progress = self.progress.get(node)
+            if progress is not None and progress.sent_commit_index < self._log.commit_index:
+                progress.is_message_due = True
+
     @property
     def has_work(self) -> bool:
         """Whether `replicate` may send or fetch data. Always true during a snapshot transfer."""
@@ -149,7 +156,7 @@ class Replication:
                 f"entry {prev}, the previous entry for node {peer}, is not in the log"
             )
         progress.is_message_due = False
-        commit = self._log.commit_index
+        commit = progress.sent_commit_index = self._log.commit_index
         contact = (progress.incarnation, progress.first_contact_index)
         self._send(
             peer,

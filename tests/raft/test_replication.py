@@ -615,3 +615,13 @@ def test_append_entries_has_the_log_time():
     assert cluster[1].log.last_time_ms == WALL_MS + 300
     cluster.tick(HEARTBEAT)
     assert abs(cluster[2].clock_ms() - cluster[1].clock_ms()) <= 1
+
+
+def test_commit_index_is_sent_only_once():
+    leader = create_leader(1)
+    raft = leader.raft
+    raft.step(2, reply(raft.term, True, raft.log.last_index))
+    raft.propose([(EntryKind.BATCH, b"")])
+    assert [(to, message.leader_commit) for to, message in leader.pump()] == [(2, 2)]
+    raft.notify_commit([2, 3])
+    assert [(to, message.leader_commit) for to, message in leader.pump()] == [(3, 2)]
