@@ -191,7 +191,10 @@ class RaftdService(service.MultiService):
         self._collector = CycleCollector(self._reactor, lambda: node.machine.items)
         self._collector.setServiceParent(self)
         if isinstance(self._reactor, IterationReactor):
-            self._reactor.pauses = self._counters.pauses = Pauses(self._clocks)
+            self._reactor.pauses = self._counters.pauses = Pauses(
+                lambda: self._reactor.seconds() - self._snapshot_writer.forked_s,
+                lambda: time.thread_time() - self._snapshot_writer.forked_work_s,
+            )
         self._ticks = task.LoopingCall(self._tick, node)
         self._ticks.clock = self._reactor
         self._ticks.start(TICK_MS / 1000, now=False).addErrback(self._tick_failed)
@@ -218,13 +221,6 @@ class RaftdService(service.MultiService):
         self._ticks.starttime = (
             self._reactor.seconds()
         )  # from now, not at multiples of the interval since the start
-
-    def _clocks(self) -> tuple[float, float]:
-        """Return monotonic time and the CPU time of this thread, excluding forks."""
-        return (
-            self._reactor.seconds() - self._snapshot_writer.forked_s,
-            time.thread_time() - self._snapshot_writer.forked_work_s,
-        )
 
     def _tick_failed(self, failure: Failure) -> None:
         self._fatal(failure.value or failure)

@@ -21,27 +21,34 @@ from twisted.logger import Logger
 #: Otherwise many clients that connect or disconnect could delay ticks.
 MAX_POLLS = 16
 MAX_POLLS_S = 0.002
+#: The minimum interval in seconds between readings of the CPU clock, which need a system call.
+_CPU_CLOCK_INTERVAL_S = 0.002
 
 
 class Pauses:
     """The longest timer delay (`longest_s`), and the most CPU time used during one delay
-    (`longest_work_s`). `clocks` returns elapsed time and CPU time in seconds."""
+    (`longest_work_s`). The clocks return elapsed time and CPU time in seconds."""
 
-    def __init__(self, clocks: Callable[[], tuple[float, float]]) -> None:
+    def __init__(self, clock: Callable[[], float], cpu_clock: Callable[[], float]) -> None:
         self.longest_s = 0.0
         self.longest_work_s = 0.0
-        self._clocks = clocks
-        self._began = clocks()
+        self._clock = clock
+        self._cpu_clock = cpu_clock
+        self._began_s = self._cpu_read_at_s = clock()
+        self._cpu_s = cpu_clock()
 
     def begin(self) -> None:
         """Start measuring when a poll returns."""
-        self._began = self._clocks()
+        self._began_s = self._clock()
 
     def end(self) -> None:
         """Stop measuring after all due timers have run."""
-        now, began = self._clocks(), self._began
-        self.longest_s = max(self.longest_s, now[0] - began[0])
-        self.longest_work_s = max(self.longest_work_s, now[1] - began[1])
+        now_s = self._clock()
+        if now_s - self._cpu_read_at_s >= _CPU_CLOCK_INTERVAL_S:
+            pause_s, cpu_s = now_s - self._began_s, self._cpu_clock()
+            self.longest_s = max(self.longest_s, pause_s)
+            self.longest_work_s = max(self.longest_work_s, min(pause_s, cpu_s - self._cpu_s))
+            self._cpu_read_at_s, self._cpu_s = now_s, cpu_s
 
 
 class IterationReactor(EPollReactor):

@@ -108,7 +108,7 @@ def test_duration_of_repeated_polls_is_limited(reactor):
 
 def test_pauses_do_not_include_waiting_for_events(reactor):
     clocks = [0.0, 0.0]
-    reactor.pauses = pauses = Pauses(lambda: (clocks[0], clocks[1]))
+    reactor.pauses = pauses = Pauses(lambda: clocks[0], lambda: clocks[1])
     events: list[str] = []
     reader = Reader(reactor, events)
 
