@@ -105,6 +105,8 @@ class Core(Session):
             self._pushed(id, reply, now_s)
         elif isinstance(reply, r.Jobs):
             self._release_unknown(reply.jobs)
+        elif isinstance(reply, RaftdError) and id in self._subscriptions:
+            self._subscriptions.pop(id).fail(reply)  # the permission was revoked
 
     @property
     def _has_timers(self) -> bool:

@@ -14,6 +14,7 @@ from math import inf
 from random import Random
 from typing import Any
 
+from raftd.addresses import format_address
 from raftd.client.address import HostPort
 from raftd.client.credentials import NO_CREDENTIALS, Credentials
 from raftd.client.errors import (
@@ -315,6 +316,9 @@ class Session(ABC):
         )
 
     def _unreachable(self) -> Unreachable:
+        if self.is_attached:
+            where = format_address(*self.address)
+            return Unreachable(f"{where} did not reply in time; it is busy or has no majority")
         return Unreachable(f"no node was reachable in time: {self._link.problem}")
 
     # -- requests -----------------------------------------------------------------------------

@@ -10,7 +10,7 @@ import pytest
 
 from raftd.client import deletes
 from raftd.client.core import Core, Reservation, Subscription
-from raftd.client.errors import LostReservation, OutcomeUnknown, Unreachable
+from raftd.client.errors import LostReservation, NotAuthorized, OutcomeUnknown, Unreachable
 from raftd.client.retry import Retry
 from raftd.jobs import operations
 from raftd.jobs import replies as r
@@ -350,3 +350,22 @@ def test_batched_deletes_fail_when_the_driver_stops(batching):
     delete_without_waiting(batching, 6)
     batching.core.abandon()
     assert list(map(type, batching.results)) == [Unreachable] * 2 + [OutcomeUnknown] * 4
+
+
+def test_timeout_while_connected_does_not_show_an_earlier_problem():
+    peer = Peer()
+    peer.core.lost(0, "Connection refused")
+    peer.attach()
+    peer.core.read(w.MembersRequest, 0, 1, peer.results.append)
+    peer.later(1)
+    assert str(peer.results[0]).startswith("node:1 did not reply in time")
+
+
+def test_subscription_fails_when_its_permission_is_revoked():
+    peer = Peer()
+    subscription = Subscription(["t"], 1, lambda: None)
+    peer.core.subscribe(subscription, 0)
+    (subscribe,) = peer.attach()
+    peer.reply(subscribe.id, r.Subscribed())
+    peer.reply(subscribe.id, r.NotAuthorized())
+    assert isinstance(subscription.error, NotAuthorized)
