@@ -59,6 +59,9 @@ class Core(Session):
         self._subscriptions: dict[int, Subscription] = {}  # by id
         self._unsent_subscriptions: list[Subscription] = []  # to be sent after the next hello
         self.reservations: dict[operations.Held, Reservation] = {}
+        #: Receives a log message when a worker loses or regains contact with the cluster.
+        self.on_outage: Callable[[str], object] = ignore
+        self._is_outage_reported = False
         self._deletes = DeleteBatch()
         self._cancelling = 0  # number of pending cancel operations
         self._on_cancelled: Callable[[], object] = ignore
@@ -67,6 +70,9 @@ class Core(Session):
 
     def _resend(self, now_s: float) -> None:
         super()._resend(now_s)
+        if self._is_outage_reported:
+            self._is_outage_reported = False
+            self.on_outage("reconnected to a node")
         for subscription in self._subscriptions.values():
             self._send_credit(subscription)
         while self._unsent_subscriptions:
@@ -122,7 +128,16 @@ class Core(Session):
             for subscription in self._subscriptions.values():
                 if subscription.unsent_credit > 0:  # do not wait for further jobs to finish
                     self._send_credit(subscription)
+        elif self._link.has_tried_all and not self._is_outage_reported and self._waits_for_jobs():
+            # Other calls raise an error after their timeout, but a worker would wait silently.
+            self._is_outage_reported = True
+            self.on_outage(f"no node is reachable; retrying: {self.last_error}")
         return super().tick(now_s)
+
+    def _waits_for_jobs(self) -> bool:
+        if self._subscriptions or self._unsent_subscriptions or self._waiting:
+            return True
+        return any(pending.can_wait for pending in self._unsent)
 
     def _enqueue(
         self, operation: operations.Operation, done: Done = ignore, deadline_s: float = inf

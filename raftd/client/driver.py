@@ -20,6 +20,7 @@ from raftd.client.address import parse_addresses, url_or_default
 from raftd.client.calls import Call
 from raftd.client.core import END_TIMEOUT_S, Core, Reservation, Subscription
 from raftd.client.credentials import parse_credentials
+from raftd.client.link import log
 from raftd.client.retry import Retry
 from raftd.client.session import ignore
 from raftd.client.tls import parse_tls_files
@@ -70,6 +71,7 @@ class Driver(ABC):
         self.core = self.core_type(
             parse_addresses(url), name, SystemRandom(), retry or Retry(), cluster
         )
+        self.core.on_outage = log.warning
         self._tls = parse_tls_files(url_or_default(url))
         self._credentials = parse_credentials(url_or_default(url))
         self._timeout_s = timeout

@@ -54,6 +54,11 @@ class Link:
     def is_open(self) -> bool:
         return self._decoder is not None
 
+    @property
+    def has_tried_all(self) -> bool:
+        """Whether the latest attempt has failed for every known node."""
+        return not self.is_attached and self._failures >= len(self._addresses)
+
     def add_members(self, result: object) -> None:
         """Add the addresses of other members."""
         if isinstance(result, w.Members):

@@ -38,26 +38,3 @@ def exit_now(status: int) -> NoReturn:
     logging.shutdown()
     sys.stdout.flush()
     os._exit(status)
-
-
-class ConnectionLog:
-    """A logger for outages that last more than a few seconds."""
-
-    _LOG_DELAY_S = 3.0
-
-    def __init__(self) -> None:
-        self._outage_start_s: float | None = None
-        self._is_outage_logged = False
-
-    def update(self, problem: str, now_s: float) -> None:
-        """Update the connection state. `problem` is the last error, or "" while connected."""
-        if not problem:
-            if self._is_outage_logged:
-                log.warning("reconnected to a node")
-            self._outage_start_s, self._is_outage_logged = None, False
-            return
-        if self._outage_start_s is None:
-            self._outage_start_s = now_s
-        if now_s - self._outage_start_s >= self._LOG_DELAY_S and not self._is_outage_logged:
-            self._is_outage_logged = True
-            log.warning("no node is reachable; retrying: %s", problem)

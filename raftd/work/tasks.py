@@ -11,11 +11,10 @@ from typing import Any
 
 from raftd.client.asynchronous import AsyncClient, AsyncJob
 from raftd.errors import RaftdError
-from raftd.work.options import REPORT_TIMEOUT_S, ConnectionLog, Options, exit_now, log
+from raftd.work.options import REPORT_TIMEOUT_S, Options, exit_now, log
 from raftd.work.outcome import determine_outcome, format_line
 from raftd.work.signals import handle_stop_signals
 
-_CHECK_INTERVAL_S = 1.0
 #: Seconds to wait for cancelled tasks after the grace period and a second signal, respectively.
 _CANCEL_TIMEOUT_S = 3.0
 _FORCED_EXIT_TIMEOUT_S = 0.5
@@ -50,7 +49,6 @@ class Tasks:
         async with AsyncClient(
             self._options.url, name="raftd work", timeout=REPORT_TIMEOUT_S
         ) as client:
-            monitor = loop.create_task(self._monitor_connection(client))
             reserving = loop.create_task(self._reserve_jobs(client))
             first_signal = loop.create_task(self._signals.get())
             await asyncio.wait({reserving, first_signal}, return_when=asyncio.FIRST_COMPLETED)
@@ -74,7 +72,6 @@ class Tasks:
             for task in self._tasks:  # kill commands that ignored SIGTERM
                 task.cancel("the worker is stopping")
             await self._wait_for_tasks(_FORCED_EXIT_TIMEOUT_S)
-            monitor.cancel()
         return status
 
     def _signal(self, loop: asyncio.AbstractEventLoop, number: int) -> None:
@@ -101,12 +98,6 @@ class Tasks:
             await asyncio.wait(
                 {*self._tasks, *signals}, timeout=remaining_s, return_when=asyncio.FIRST_COMPLETED
             )
-
-    async def _monitor_connection(self, client: AsyncClient) -> None:
-        connection_log = ConnectionLog()
-        while True:
-            connection_log.update(client.last_error, time.monotonic())
-            await asyncio.sleep(_CHECK_INTERVAL_S)  # the client has no event for a lost connection
 
     async def _reserve_jobs(self, client: AsyncClient) -> None:
         slots = asyncio.Semaphore(self._options.concurrency)

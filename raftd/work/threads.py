@@ -10,10 +10,11 @@ from typing import Any
 
 from raftd.client.blocking import Client, Job, Jobs
 from raftd.errors import RaftdError
-from raftd.work.options import REPORT_TIMEOUT_S, ConnectionLog, Options, log
+from raftd.work.options import REPORT_TIMEOUT_S, Options, log
 from raftd.work.outcome import check_result, determine_outcome, format_line
 from raftd.work.signals import handle_stop_signals
 
+#: Maximum seconds for which the main thread blocks. Only it can run signal handlers.
 _CHECK_INTERVAL_S = 1.0
 #: Seconds allowed for releasing unfinished jobs when the worker exits.
 _FORCED_EXIT_TIMEOUT_S = 0.5
@@ -79,12 +80,10 @@ class Threads:
 
         Return the signal number, or 0. If a thread failed, re-raise its exception.
         """
-        connection_log = ConnectionLog()
         while (self._threads or self._running) and (remaining_s := until_s - time.monotonic()) > 0:
             try:
                 event = self._events.get(timeout=min(remaining_s, _CHECK_INTERVAL_S))
             except Empty:
-                connection_log.update(self._client.last_error, time.monotonic())
                 continue
             if isinstance(event, int):
                 return event

@@ -369,3 +369,18 @@ def test_subscription_fails_when_its_permission_is_revoked():
     peer.reply(subscribe.id, r.Subscribed())
     peer.reply(subscribe.id, r.NotAuthorized())
     assert isinstance(subscription.error, NotAuthorized)
+
+
+@pytest.mark.parametrize(
+    ("operation", "count"), [(operations.Reserve(["t"], 1, None), 1), (PUT, 0)]
+)
+def test_worker_reports_an_outage_once(operation, count):
+    peer, messages = Peer(), []
+    peer.core.on_outage = messages.append
+    peer.ask(operation)
+    for _ in range(2):
+        peer.core.lost(0, "refused")
+        peer.later(0)
+        assert messages == ["no node is reachable; retrying: refused"] * count
+    peer.attach()
+    assert messages[1:] == ["reconnected to a node"] * count
