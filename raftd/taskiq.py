@@ -32,7 +32,7 @@ class RaftdBroker(AsyncBroker):
         self._prefetch = prefetch
 
     async def startup(self) -> None:
-        self._client = AsyncClient(self._url, name="taskiq")
+        self._client = AsyncClient(self._url)
         await super().startup()
 
     async def shutdown(self) -> None:

@@ -34,8 +34,8 @@ _INPUT = click.Path(exists=True, dir_okay=False, allow_dash=True)
 _TOKEN = click.option(
     "--token", type=_ID, required=True, help="Token printed by `raftd reserve` for the job."
 )
-#: JSON field aliases that include the unit, as in `/v1`.
-_TIMES = {
+#: Additional names of JSON fields, as in `/v1`.
+_ALIASES = {
     "age": "age_s",
     "delay": "delay_s",
     "ttr": "ttr_s",
@@ -43,6 +43,9 @@ _TIMES = {
     "pause_left": "pause_left_s",
     "dead_for": "dead_for_s",
     "buried_for": "buried_for_s",
+    "death": "dead_reason",
+    "origin": "source_tube",
+    "death_attempts": "attempts_at_death",
 }
 #: Maximum number of lines in one put, and their maximum size in bytes. Several such puts fit in one
 #: batch.
@@ -58,14 +61,14 @@ def _print_job(fields: dict[str, Any]) -> None:
         fields["body"] = fields["body"].decode()
     except UnicodeDecodeError:  # msgspec encodes bytes as base64
         fields["encoding"] = "base64"
-    print_json(with_aliases(fields, _TIMES))
+    print_json(with_aliases(fields, _ALIASES))
 
 
 def _tube_fields(stats: Stats) -> dict[str, Any]:
     """Return the statistics of a tube as JSON fields."""
     import msgspec
 
-    return with_aliases(msgspec.structs.asdict(stats), {"tube": "name", **_TIMES})
+    return with_aliases(msgspec.structs.asdict(stats), {"tube": "name", **_ALIASES})
 
 
 def _print_body(body: bytes) -> None:

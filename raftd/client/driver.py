@@ -68,6 +68,7 @@ class Driver(ABC):
     ) -> None:
         if not isinstance(timeout, int | float):
             raise ValueError(f"timeout: must be a number of seconds, not {timeout!r}")
+        name = name or f"{os.uname().nodename}:{os.getpid()}"
         self.core = self.core_type(
             parse_addresses(url), name, SystemRandom(), retry or Retry(), cluster
         )

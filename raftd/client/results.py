@@ -3,13 +3,25 @@
 from __future__ import annotations
 
 from datetime import datetime
-from typing import Any, NamedTuple
+from typing import Any, Generic, NamedTuple, TypeVar, cast
 
 import msgspec
 
 from raftd.jobs import operations
 from raftd.jobs import replies as r
 from raftd.wire.schedule import ScheduleDocument
+
+T = TypeVar("T")
+
+
+class _Alias(Generic[T]):
+    """A read-only second name for an attribute."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+
+    def __get__(self, instance: object, owner: type) -> T:
+        return cast(T, self if instance is None else getattr(instance, self._name))
 
 
 class Stats(msgspec.Struct, frozen=True):
@@ -104,25 +116,16 @@ class JobInfo(_Body, msgspec.Struct, frozen=True):
     dead_for: float
     buried_for: float | None
 
-    @property
-    def remaining(self) -> float:
-        """The remaining delay or time to run (`left`)."""
-        return self.left
-
-    @property
-    def dead_reason(self) -> str:
-        """The reason the job was declared dead (`death`)."""
-        return self.death
-
-    @property
-    def source_tube(self) -> str:
-        """The tube in which the job died (`origin`)."""
-        return self.origin
-
-    @property
-    def attempts_at_death(self) -> int:
-        """The number of failed attempts when the job died (`death_attempts`)."""
-        return self.death_attempts
+    # The names that HTTP and `--json` use.
+    age_s = _Alias[float]("age")
+    delay_s = _Alias[float]("delay")
+    ttr_s = _Alias[float]("ttr")
+    left_s = remaining = _Alias[float]("left")
+    dead_for_s = _Alias[float]("dead_for")
+    buried_for_s = _Alias[float | None]("buried_for")
+    dead_reason = _Alias[str]("death")
+    source_tube = _Alias[str]("origin")
+    attempts_at_death = _Alias[int]("death_attempts")
 
 
 class JobView(_Body):

@@ -46,9 +46,7 @@ class Tasks:
             ", ".join(self._options.tubes),
             self._options.concurrency,
         )
-        async with AsyncClient(
-            self._options.url, name="raftd work", timeout=REPORT_TIMEOUT_S
-        ) as client:
+        async with AsyncClient(self._options.url, timeout=REPORT_TIMEOUT_S) as client:
             reserving = loop.create_task(self._reserve_jobs(client))
             first_signal = loop.create_task(self._signals.get())
             await asyncio.wait({reserving, first_signal}, return_when=asyncio.FIRST_COMPLETED)

@@ -31,7 +31,7 @@ class Threads:
     def __init__(self, options: Options, function: Callable[[Job], Any]) -> None:
         self._options = options
         self._function = function
-        self._client = Client(options.url, name="raftd work", timeout=REPORT_TIMEOUT_S)
+        self._client = Client(options.url, timeout=REPORT_TIMEOUT_S)
         #: Monotonic start times of the jobs whose outcome is not committed yet.
         self._running: dict[Job, float] = {}
         #: Signal numbers, exceptions of threads, and None if the worker may have become idle.
