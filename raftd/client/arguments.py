@@ -11,6 +11,8 @@ from functools import wraps
 from operator import index
 from typing import Any, NoReturn, TypeVar, cast
 
+import msgspec
+
 from raftd.client.errors import Refused
 from raftd.jobs import operations
 from raftd.wire.checks import INVALID_TUBE
@@ -108,8 +110,15 @@ def tubes(names: Iterable[str | Iterable[str]]) -> list[str]:
     return found
 
 
-def body(name: str, value: Body) -> bytes:
-    """Return the body of a job as bytes."""
+def body(name: str, value: Body | None, json: object = msgspec.UNSET) -> bytes:
+    """Return the body of a job as bytes: either `value`, or `json` in encoded form."""
+    if json is not msgspec.UNSET:
+        if value is not None:
+            raise Refused(f"{name} and json cannot be combined")
+        try:
+            return msgspec.json.encode(json)
+        except (TypeError, ValueError, OverflowError, RecursionError) as error:
+            raise Refused(f"json: {error}") from None
     if isinstance(value, bytes | bytearray | memoryview):
         return bytes(value)
     if not isinstance(value, str):
@@ -117,13 +126,15 @@ def body(name: str, value: Body) -> bytes:
     return text(name, value).encode()
 
 
-def bodies(values: Iterable[Body]) -> list[bytes]:
+def bodies(values: Iterable[Body] | None, json: Iterable[object] | None) -> list[bytes]:
     """Return the bodies of several jobs as bytes. A single body or a mapping is rejected."""
-    if isinstance(values, str | bytes | bytearray | memoryview | Mapping) or not isinstance(
-        values, Iterable
-    ):
-        _reject("bodies", "a list of bodies", values)
-    return [body("bodies", value) for value in values]
+    if values is not None and json is not None:
+        raise Refused("bodies and json cannot be combined")
+    items: Any = values if json is None else json
+    is_single = isinstance(items, str | bytes | bytearray | memoryview | Mapping)
+    if is_single or not isinstance(items, Iterable):
+        _reject("bodies" if json is None else "json", "a list of bodies", items)
+    return [body("bodies", item) if json is None else body("json", None, item) for item in items]
 
 
 def mapping(name: str, value: Mapping[str, Any]) -> Mapping[str, Any]:

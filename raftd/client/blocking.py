@@ -23,6 +23,8 @@ from datetime import datetime
 from types import TracebackType
 from typing import Self
 
+from msgspec import UNSET
+
 from raftd.client import arguments, job_calls, schedule_calls, tube_calls
 from raftd.client.arguments import Body
 from raftd.client.calls import Call
@@ -208,27 +210,30 @@ class Client(ThreadDriver):
     def put(
         self,
         tube: str,
-        body: Body,
+        body: Body | None = None,
         *,
+        json: object = UNSET,
         delay: float = 0,
         run_at: datetime | None = None,
         ttr: float | None = None,
         priority: int | None = None,
         key: str | None = None,
     ) -> int:
-        """Put a job and return its id.
+        """Put a job whose body is `body`, or `json` encoded as JSON, and return its id.
 
         The job becomes ready after `delay` seconds or at the time `run_at`. `ttr` and `priority`
         default to the values in the tube's policy, or 60 seconds and 65,536. If the same put was
         made with the same `key` within the last hour, return the id of that job instead."""
+        body = arguments.body("body", body, json)
         return self._call(job_calls.put_one(tube, body, delay, ttr, priority, key, run_at))
 
     def put_unique(
         self,
         tube: str,
-        body: Body,
-        unique: str,
+        body: Body | None = None,
+        unique: str = "",
         *,
+        json: object = UNSET,
         until: Until = "deleted",
         unique_for: float | None = None,
         delay: float = 0,
@@ -242,6 +247,7 @@ class Client(ThreadDriver):
         Return the id of the job and whether it is new. The key blocks other jobs until its job is
         deleted or dead (or first reserved, with `until="reserved"`), but for no longer than
         `unique_for` seconds. See `put` for the other arguments."""
+        body = arguments.body("body", body, json)
         return self._call(
             job_calls.put_unique(
                 tube, body, unique, until, unique_for, delay, ttr, priority, key, run_at
@@ -251,14 +257,16 @@ class Client(ThreadDriver):
     def put_many(
         self,
         tube: str,
-        bodies: Iterable[Body],
+        bodies: Iterable[Body] | None = None,
         *,
+        json: Iterable[object] | None = None,
         delay: float = 0,
         ttr: float | None = None,
         priority: int | None = None,
         key: str | None = None,
     ) -> list[int]:
-        """Put up to 1,000 jobs atomically and return their ids."""
+        """Put up to 1,000 jobs atomically and return their ids. See `put` for the arguments."""
+        bodies = arguments.bodies(bodies, json)
         return self._call(job_calls.put(tube, bodies, delay, ttr, priority, key))
 
     def reserve(self, *tubes: str, timeout: float | None = None) -> Job | None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from datetime import datetime
 from hashlib import blake2b
 from time import time
@@ -54,7 +54,7 @@ Target = Reservation | operations.Held
 
 def put(
     tube: str,
-    bodies: Iterable[Body],
+    bodies: list[bytes],
     delay: float,
     ttr: float | None,
     priority: int | None,
@@ -67,7 +67,7 @@ def put(
     pri = PRIORITY if priority is None else whole_number("priority", priority)
     ttr_ms = milliseconds("ttr", TTR_S if ttr is None else ttr)
     delay_ms = milliseconds("delay", _delay_until(run_at, delay))
-    jobs = [operations.NewJob(pri, delay_ms, ttr_ms, body) for body in arguments.bodies(bodies)]
+    jobs = [operations.NewJob(pri, delay_ms, ttr_ms, body) for body in bodies]
     fingerprint = _fingerprint(tube, jobs, run_at) if key else b""
 
     def reject(reply: object) -> None:
@@ -87,14 +87,14 @@ def put(
     )
 
 
-def put_one(tube: str, body: Body, *options: Any) -> Call[int]:
+def put_one(tube: str, body: bytes, *options: Any) -> Call[int]:
     """Put one job with the `options` of `put`, and return its id."""
-    call: Call[Any] = put(tube, [arguments.body("body", body)], *options)
+    call: Call[Any] = put(tube, [body], *options)
     return msgspec.structs.replace(call, convert=lambda reply: reply.first)
 
 
 def put_unique(
-    tube: str, body: Body, key: str, until: Until, for_s: float | None, *options: Any
+    tube: str, body: bytes, key: str, until: Until, for_s: float | None, *options: Any
 ) -> Call[UniquePutResult]:
     """Put a job with the `options` of `put`, unless the tube has a job with the unique `key`."""
     arguments.check_choice("until", until, "deleted", "reserved")

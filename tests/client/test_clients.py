@@ -829,3 +829,14 @@ def test_close_waits_for_jobs_that_were_finished_during_an_outage(tmp_path, monk
             list(closed)
         with Client(url(cluster)) as queue:
             assert queue.stats("t") is None
+
+
+def test_bodies_can_be_given_as_json(queue, tube):
+    queue.put(tube, json=None)
+    queue.put_unique(tube, json={"to": "ä"}, unique="a")
+    queue.put_many(tube, json=["text", [1]])
+    for wrong in ({}, {"body": "a", "json": 1}, {"json": object()}):
+        with pytest.raises(Refused):
+            queue.put(tube, **wrong)
+    values = [job.json for job in queue.reserve_many(tube, count=9)]
+    assert values == [None, {"to": "ä"}, "text", [1]]

@@ -8,6 +8,8 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from math import inf
+from pathlib import Path
+from textwrap import dedent
 
 import pytest
 
@@ -41,7 +43,19 @@ def test_client_imports_no_server_code_and_no_reactor(name, foreign):
     )
     assert "msgspec" in modules
     assert (
-        modules & {"twisted", "zope", "yaml", "click", "rich", "prometheus_client", "greenstalk"}
+        modules
+        & {
+            "twisted",
+            "zope",
+            "yaml",
+            "click",
+            "rich",
+            "prometheus_client",
+            "greenstalk",
+            "cryptography",
+            "OpenSSL",
+            "sortedcontainers",
+        }
         == foreign
     )
     assert not {
@@ -124,6 +138,13 @@ def test_docstring_examples(module, cluster):
         env=environment,
     )
     assert re.fullmatch(r"TestResults\(failed=0, attempted=[1-9]\d*\)\n", done.stdout), done.stdout
+
+
+def test_asyncio_example_of_the_manual(cluster, monkeypatch, capsys):
+    manual = (Path(__file__).parents[2] / "docs/client.md").read_text()
+    monkeypatch.setenv("RAFTD_URL", url(cluster))
+    exec(dedent(re.search(r"## asyncio\n((?:    .*\n|\n)+)", manual)[1]), {})
+    assert capsys.readouterr().out == "welcome, Ada\n"
 
 
 def test_invalid_urls_are_rejected(monkeypatch):
