@@ -317,7 +317,8 @@ class ProgressBar:
 @click.option(
     "--wait",
     type=_SECONDS,
-    help="Maximum time in seconds to wait for a job.  [default: no limit]",
+    help="Maximum time in seconds to wait for a job.  [default: --timeout if it is given and the "
+    "output is a terminal, otherwise no limit]",
 )
 @json_object
 @cluster_options(15.0)
@@ -331,13 +332,19 @@ def reserve(
 
     Exit with status 1 if no job is available.
     """
+    source = click.get_current_context().get_parameter_source("timeout")
+    has_only_timeout = wait is None and source is click.core.ParameterSource.COMMANDLINE
     with handle_errors():
         client = connect(url, timeout)
         try:
-            job = client.reserve(*tubes, timeout=wait)
+            job = client.reserve(*tubes, timeout=timeout if has_only_timeout else wait)
+            if job is None and has_only_timeout and not sys.stdout.isatty():
+                # Scripts rely on --timeout to limit only the wait for a node.
+                click.echo("raftd: still waiting; use --wait to limit the time", err=True)
+                job = client.reserve(*tubes)
             if job is None:
                 fail(f"no job is available in {', '.join(tubes or ('default',))}")
-            client.leave()  # keep the reservation; if this fails, the job is not shown
+            client.detach()  # keep the reservation; if this fails, the job is not shown
             if as_json:
                 fields = {
                     "id": job.id,

@@ -15,6 +15,7 @@ from click.testing import CliRunner
 from raftd import signals
 from raftd.bench.local import LocalCluster, free_ports
 from raftd.cli.jobs import kick as kick_command
+from raftd.cli.jobs import reserve as reserve_command
 from raftd.client import Client
 from tests import forks
 from tests.cli.test_commands import run
@@ -531,3 +532,17 @@ def test_put_does_not_read_a_body_from_a_terminal(raftd, tmp_path: Path):
     finally:
         os.close(terminal)
         os.close(terminal_of_command)
+
+
+def test_timeout_limits_a_reserve_in_a_terminal(raftd, tube, monkeypatch, capsys):
+    monkeypatch.setattr(signals, "exit_on_signals", lambda: None)
+    monkeypatch.setattr("sys.stdout.isatty", lambda: True)
+    raftd("put", tube, "late", "--delay", 20)
+    with pytest.raises(SystemExit, match="1"):
+        reserve_command([tube, "--timeout", "0.5"])
+    assert "no job is available" in capsys.readouterr().err
+
+
+def test_timeout_does_not_limit_a_reserve_in_a_script(raftd, tube):
+    raftd("put", tube, "late", "--delay", 1.5)
+    assert run("reserve", tube, "--timeout", "0.5").stdout == "late"
