@@ -8,32 +8,21 @@ A queue is a tube, and a message is a job. Delayed messages wait in the queue, n
 from __future__ import annotations
 
 import time
-from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from itertools import count
-from threading import Event, Lock
+from threading import Event
+from typing import Any
 from uuid import uuid4
-from weakref import WeakSet
 
 from dramatiq import Broker, Consumer, Message, MessageProxy, Middleware
 from dramatiq.errors import ConnectionClosed, DecodeError, QueueJoinTimeout, QueueNotFound
 
 from raftd.client import Client, Job
+from raftd.client.brokers import TASK_TTR_S, acquire_client, release_client, to_priority
 from raftd.client.errors import CONNECTION_ERRORS
+from raftd.limits import MAX_CREDIT
 
-#: Job priority for `broker_priority` 0 (the default), and the amount subtracted per level.
-_PRIORITY = 65_536
-_PRIORITY_STEP = 1_000
-_MAX_PREFETCH = 1_000
 _JOIN_INTERVAL_S = 0.05
-#: Number of consumers that share a client. A client can have 16 subscriptions, including those
-#: whose cancellation has not reached the cluster yet.
-_CONSUMERS_PER_CLIENT = 8
-
-#: Open consumers by URL and client number.
-_consumers: defaultdict[tuple[str | None, int], WeakSet[_Consumer]] = defaultdict(WeakSet)
-_consumers_lock = Lock()
 
 
 @contextmanager
@@ -57,6 +46,12 @@ class RaftdBroker(Broker):
         super().__init__(middleware)
         self.url = url
         self.queues: set[str] = set()
+        self._worker_threads = MAX_CREDIT
+
+    def emit_before(self, signal: str, *arguments: Any, **options: Any) -> None:
+        if signal == "worker_boot":
+            self._worker_threads = min(arguments[0].worker_threads, MAX_CREDIT)
+        super().emit_before(signal, *arguments, **options)
 
     @property
     def client(self) -> Client:
@@ -78,13 +73,13 @@ class RaftdBroker(Broker):
     def enqueue(self, message: Message, *, delay: int | None = None) -> Message:
         """Put a message, which becomes ready after `delay` milliseconds."""
         self.emit_before("enqueue", message, delay)
-        priority = _PRIORITY - _PRIORITY_STEP * (message.options.get("broker_priority") or 0)
         with _convert_errors():
             self.client.put(
                 message.queue_name,
                 message.encode(),
                 delay=(delay or 0) / 1000,
-                priority=priority,
+                ttr=TASK_TTR_S,
+                priority=to_priority(message.options.get("broker_priority")),
                 key=str(uuid4()),
             )
         self.emit_after("enqueue", message, delay)
@@ -141,13 +136,11 @@ class _Consumer(Consumer):
         self._logger = broker.logger
         self._timeout_s = timeout_s
         self._arrived = Event()
-        url = broker.url
-        with _consumers_lock:
-            number = next(n for n in count() if len(_consumers[url, n]) < _CONSUMERS_PER_CLIENT)
-            self._consumers_sharing_client = _consumers[url, number]
-            self._consumers_sharing_client.add(self)
-            self._client = Client.shared(url, number)
-        self._jobs = self._client.jobs(queue, prefetch=min(prefetch, _MAX_PREFETCH))
+        self._client = acquire_client(broker.url, self)
+        self._jobs = self._client.jobs(queue, prefetch=min(prefetch, MAX_CREDIT))
+        actors = [actor for actor in list(broker.actors.values()) if actor.queue_name == queue]
+        if len({actor.priority for actor in actors}) == 1:  # the worker starts messages in order
+            self._jobs.set_concurrency(broker._worker_threads)
         self._jobs.on_arrival(self._arrived.set)
 
     def __next__(self) -> _Message | None:
@@ -179,6 +172,6 @@ class _Consumer(Consumer):
 
     def close(self) -> None:
         self._jobs.stop()
-        self._consumers_sharing_client.discard(self)
+        release_client(self)
         with _convert_errors():
             self._client.flush()  # a worker process exits without closing its clients

@@ -12,39 +12,33 @@ from __future__ import annotations
 import logging
 import re
 import socket
-from collections import defaultdict
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import datetime
-from itertools import count
 from queue import Empty
 from time import monotonic, time
 from typing import Any
 from uuid import uuid4
-from weakref import WeakSet
 
 from kombu.transport import TRANSPORT_ALIASES, virtual
 from kombu.utils.json import dumps, loads
 
 from raftd.client import (
-    Client,
     Job,
     Jobs,
     KeyReused,
     Refused,
     Unreachable,
 )
+from raftd.client.brokers import TASK_TTR_S, acquire_client, release_client, to_priority
 from raftd.client.errors import CONNECTION_ERRORS
 from raftd.client.url import without_secrets
+from raftd.limits import MAX_CREDIT
 
 log = logging.getLogger("raftd.kombu")
 
-#: Default and maximum number of unacknowledged messages per channel.
+#: Default number of unacknowledged messages per channel.
 _PREFETCH = 100
-_MAX_PREFETCH = 1_000
-#: Job priority for message priority 0, and the amount subtracted for each higher priority.
-_PRIORITY = 65_536
-_PRIORITY_STEP = 1_000
 #: Delays in seconds for the jobs that store bindings. A temporary binding lasts at least this long,
 #: even without a consumer.
 _TEMPORARY_S = 600
@@ -52,12 +46,6 @@ _PERMANENT_S = 100 * 365 * 86_400
 _TEMPORARY = ";temporary"
 #: Delivery mode of transient messages.
 _TRANSIENT = 1
-#: Number of connections that share a client. Workers consume on two channels of a connection, and a
-#: client can have 16 subscriptions.
-_CONNECTIONS_PER_CLIENT = 8
-
-#: Open connections by URL and client number.
-_connections: defaultdict[tuple[str, int], WeakSet[Transport]] = defaultdict(WeakSet)
 
 
 def to_tube(name: str) -> str:
@@ -162,10 +150,15 @@ class Channel(virtual.Channel):
         if properties.get("expiration"):
             properties.setdefault("expires_at", time() + int(properties["expiration"]) / 1000)
         tube, eta = to_tube(queue), _parse_eta(message["headers"])
-        priority = _PRIORITY - _PRIORITY_STEP * min(max(0, properties.get("priority") or 0), 9)
+        priority = to_priority(min(max(0, properties.get("priority") or 0), 9))
         with suppress(KeyReused):  # an earlier attempt has put the job
             self._client.put(
-                tube, dumps(message), run_at=eta, priority=priority, key=f"{key} {tube}"
+                tube,
+                dumps(message),
+                run_at=eta,
+                ttr=TASK_TTR_S,
+                priority=priority,
+                key=f"{key} {tube}",
             )
 
     def _put_fanout(
@@ -185,7 +178,12 @@ class Channel(virtual.Channel):
 
     @property
     def _prefetch(self) -> int:
-        return min(self.qos.prefetch_count or _PREFETCH, _MAX_PREFETCH)
+        return min(self.qos.prefetch_count or _PREFETCH, MAX_CREDIT)
+
+    def set_concurrency(self, concurrency: int) -> None:
+        """Declare the number of messages that the consumer processes at the same time."""
+        if self._jobs is not None:
+            self._jobs.set_concurrency(min(max(1, concurrency), MAX_CREDIT))
 
     def basic_consume(self, queue: str, no_ack: bool, *arguments: Any, **options: Any) -> None:
         super().basic_consume(queue, no_ack, *arguments, **options)
@@ -349,11 +347,7 @@ class Transport(virtual.Transport):
     recoverable_channel_errors = ()
 
     def establish_connection(self) -> Transport:
-        url = _find_url(self.client)
-        number = next(n for n in count() if len(_connections[url, n]) < _CONNECTIONS_PER_CLIENT)
-        self._transports_sharing_client = _connections[url, number]
-        self._transports_sharing_client.add(self)
-        self.raftd = Client.shared(url, number)
+        self.raftd = acquire_client(_find_url(self.client), self)
         # Divide the timeout among the URLs, because kombu applies it to all attempts combined.
         self.raftd.connect((self.client.connect_timeout or 10) / max(1, len(self.client.alt)))
         self._session = self.raftd.session
@@ -365,7 +359,7 @@ class Transport(virtual.Transport):
 
     def close_connection(self, connection: Transport) -> None:
         super().close_connection(connection)
-        self._transports_sharing_client.discard(self)
+        release_client(self)
         if self._loop is not None:
             self._loop.remove_reader(self._wakeup_reader)
         self._wakeup_reader.close()
@@ -407,5 +401,18 @@ class Transport(virtual.Transport):
     def as_uri(self, uri: str, include_password: bool = False, mask: str = "**") -> str:
         return uri if include_password else without_secrets(uri)
 
+
+def _task_received(sender: Any, request: Any, **options: Any) -> None:
+    """Report the pool size of a Celery worker, so that a crash does not fail prefetched tasks."""
+    channel = request.message.channel
+    if isinstance(channel, Channel):
+        has_rate_limits = any(sender.task_buckets.values())  # tasks then start out of order
+        channel.set_concurrency(MAX_CREDIT if has_rate_limits else sender.pool.num_processes)
+
+
+with suppress(ImportError):  # kombu can be used without Celery
+    from celery.signals import task_received
+
+    task_received.connect(_task_received)
 
 TRANSPORT_ALIASES.update(raftd="raftd.kombu:Transport", raftds="raftd.kombu:Transport")

@@ -15,6 +15,7 @@ from uuid import uuid4
 from taskiq import AckableMessage, AsyncBroker, BrokerMessage
 
 from raftd.client import AsyncClient
+from raftd.client.brokers import TASK_TTR_S
 
 
 class RaftdBroker(AsyncBroker):
@@ -47,6 +48,7 @@ class RaftdBroker(AsyncBroker):
             message.message,
             delay=float(labels.get("delay", 0)),
             priority=int(labels["priority"]) if "priority" in labels else None,
+            ttr=TASK_TTR_S,
             key=str(uuid4()),
         )
 

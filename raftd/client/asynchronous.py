@@ -179,6 +179,13 @@ class AsyncJobs:
         job_calls.check_subscription(["default"], prefetch)
         self._client._set_prefetch(self._subscription, prefetch)
 
+    def set_concurrency(self, concurrency: int) -> None:
+        """Declare that only the oldest `concurrency` unfinished jobs are in progress.
+
+        Use it if the program queues the jobs that it receives, so the client cannot infer this."""
+        job_calls.check_subscription(["default"], 1, concurrency)
+        self._client._set_concurrency(self._subscription, concurrency)
+
     def __aiter__(self) -> Self:
         return self
 

@@ -305,7 +305,8 @@ class Core(Session):
                 continue
             reservation.is_delivered = True
             subscription.delivered += 1
-            if subscription.delivered > subscription.concurrency:
+            is_peak = subscription.delivered > subscription.concurrency
+            if is_peak and not subscription.is_concurrency_fixed:
                 subscription.concurrency = subscription.delivered
                 self._send_credit(subscription)
                 self._send(now_s)
@@ -346,6 +347,14 @@ class Core(Session):
             self._send_credit(subscription)
         subscription.prefetch = prefetch
         self._send(now_s)
+
+    def set_concurrency(self, subscription: Subscription, concurrency: int, now_s: float) -> None:
+        """Set the number of jobs in progress, and stop inferring it."""
+        subscription.is_concurrency_fixed = True
+        if concurrency != subscription.concurrency:
+            subscription.concurrency = concurrency
+            self._send_credit(subscription)
+            self._send(now_s)
 
     def unsubscribe(self, subscription: Subscription, now_s: float) -> None:
         """End a subscription, and release the jobs that the program has not received."""

@@ -219,6 +219,11 @@ class Driver(ABC):
             self.core.set_prefetch(subscription, prefetch, self._now_s)
             self._flush()
 
+    def _set_concurrency(self, subscription: Subscription, concurrency: int) -> None:
+        with self._lock:
+            self.core.set_concurrency(subscription, concurrency, self._now_s)
+            self._flush()
+
     def _unsubscribe(self, subscription: Subscription) -> None:
         if os.getpid() != self._pid:
             return  # a forked child process does not use its parent's session

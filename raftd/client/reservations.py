@@ -101,6 +101,8 @@ class Subscription:
         self.on_arrival = on_arrival
         #: The expected number of concurrent jobs, or the observed peak if that is larger.
         self.concurrency = concurrency
+        #: Whether the program queues jobs itself, so that the observed peak is ignored.
+        self.is_concurrency_fixed = False
         #: Number of jobs that the program has received and not finished.
         self.delivered = 0
         #: Jobs that have arrived, but have not been passed to the program yet.

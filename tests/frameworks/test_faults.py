@@ -72,6 +72,13 @@ class Scenario:
         path = self.directory / name
         return Counter(path.read_text().split() if path.exists() else [])
 
+    def wait_for_prefetch(self, count):
+        def has_prefetched():
+            stats = self.queue.stats(TUBE)
+            return (stats.reserved, stats.ready) == (count, OTHERS + 1 - count)
+
+        wait_for(has_prefetched, WAIT_S, "prefetched tasks")
+
     def unblock(self):
         (self.directory / "unblock").touch()
 
@@ -104,8 +111,15 @@ def scenario(request, tmp_path):
 
 
 def test_killed_worker(scenario):
-    scenario.start(session_timeout_ms=1_000)
+    """Only the running task has failed, not the prefetched tasks."""
+    scenario.start(prefetch=4, session_timeout_ms=1_000)
+    scenario.wait_for_prefetch(4)
     kill(scenario.worker)
+    wait_for(lambda: not scenario.queue.stats(TUBE).reserved, WAIT_S, "the end of the session")
+    with Client(scenario.url) as queue:
+        jobs = queue.reserve_many(TUBE, count=4)
+        assert [job.attempts for job in jobs] == [1, 0, 0, 0]
+        assert jobs[0].ttr == 86_400  # reservations survive a long outage
     scenario.finish(interrupted=["blocked"])
 
 
@@ -142,12 +156,7 @@ def test_all_nodes_down(scenario):
 def test_sigterm_with_prefetched_tasks(scenario):
     """With this policy, a failed attempt would prevent a prefetched task from running."""
     scenario.start(prefetch=4, policy={"max_attempts": 1})
-
-    def has_prefetched():
-        stats = scenario.queue.stats(TUBE)
-        return (stats.reserved, stats.ready) == (4, OTHERS - 3)
-
-    wait_for(has_prefetched, WAIT_S, "prefetched tasks")
+    scenario.wait_for_prefetch(4)
     scenario.worker.terminate()
     time.sleep(0.3)  # the shutdown begins while the task is running
     scenario.unblock()

@@ -1,0 +1,43 @@
+"""Code shared by the brokers for Celery, Dramatiq and Taskiq."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from weakref import WeakSet
+
+from raftd.client.blocking import Client
+from raftd.client.job_calls import PRIORITY
+
+#: Time to run of a task. The end of its session detects a failed worker, so a short time would
+#: only make tasks run twice after an outage, during which workers cannot touch their jobs.
+TASK_TTR_S = 86_400
+#: Amount subtracted from the job priority for each level of message priority.
+_PRIORITY_STEP = 1_000
+#: Number of users of a client. A client can have 16 subscriptions, and each user needs two.
+_USERS_PER_CLIENT = 8
+
+#: The users of the shared clients, by URL and client number.
+_users: defaultdict[tuple[str | None, int], WeakSet[object]] = defaultdict(WeakSet)
+
+
+def to_priority(level: int | None) -> int:
+    """Convert a message priority, where higher levels run first, to a job priority."""
+    return PRIORITY - _PRIORITY_STEP * (level or 0)
+
+
+def acquire_client(url: str | None, user: object) -> Client:
+    """Return a shared client that has room for the subscriptions of `user`."""
+    number = 0
+    while True:
+        # Adding before checking is safe without a lock, which a forked process could inherit.
+        users = _users[url, number]
+        users.add(user)
+        if len(users) <= _USERS_PER_CLIENT:
+            return Client.shared(url, number)
+        users.discard(user)
+        number += 1
+
+
+def release_client(user: object) -> None:
+    for users in list(_users.values()):
+        users.discard(user)
