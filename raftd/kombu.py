@@ -411,7 +411,7 @@ def _task_received(sender: Any, request: Any, **options: Any) -> None:
 
 
 with suppress(ImportError):  # kombu can be used without Celery
-    from celery.signals import task_received
+    from celery.signals import task_received  # type: ignore[import-untyped]
 
     task_received.connect(_task_received)
 

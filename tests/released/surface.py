@@ -245,7 +245,9 @@ def _signature(function: Any, path: str, skipped: int = 0) -> Iterator[str]:
         for count in range(least, max(len(placed), _MANY if is_any else 0) + 1):
             yield f"{path}({', '.join('?' * count)})"
     for item in (*placed, *named):
-        yield f"{path}({item.name}={'?' if item.default is item.empty else repr(item.default)})"
+        yield f"{path}({item.name}=?)"  # a required parameter may become optional
+        if item.default is not item.empty:
+            yield f"{path}({item.name}={item.default!r})"
     # A wrapper that accepts the former name of a parameter has that name itself.
     wrapper = inspect.signature(function, follow_wrapped=False).parameters.values()
     former = {item.name for item in wrapper if item.kind is item.KEYWORD_ONLY}
