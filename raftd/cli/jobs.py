@@ -118,6 +118,15 @@ def _print_body(body: bytes) -> None:
     help="Time to run: seconds until a reservation expires.  [default: set by the tube, or 60]",
 )
 @click.option(
+    "--ttl", type=_SECONDS, help="Time to live: seconds after which a waiting job expires."
+)
+@click.option(
+    "--copy-to",
+    metavar="TUBE",
+    multiple=True,
+    help="Further tube that atomically receives a copy of each job. Can be repeated.",
+)
+@click.option(
     "--priority",
     type=_PRIORITY,
     help="Priority; 0 is the most urgent.  [default: set by the tube, or 65536]",
@@ -155,6 +164,8 @@ def put(
     delay: float,
     run_at: datetime | None,
     ttr: float | None,
+    ttl: float | None,
+    copy_to: tuple[str, ...],
     priority: int | None,
     key: str | None,
     unique: str | None,
@@ -174,6 +185,8 @@ def put(
     has_bodies = bool(bodies or files)
     if lines is not None and (has_bodies or key is not None):
         raise click.UsageError("--lines cannot be combined with BODY, --file or --key")
+    if copy_to and (lines is not None or unique is not None):
+        raise click.UsageError("--copy-to cannot be combined with --lines or --unique")
     if skip_blank and lines is None:
         raise click.UsageError("--skip-blank requires --lines")
     if unique is None and (unique_for is not None or until != "deleted"):
@@ -186,25 +199,21 @@ def put(
             "no job to put: specify BODY, --file or --lines, or pipe the body to standard input"
         )
     with handle_errors():
-        options: dict[str, Any] = {"delay": delay, "ttr": ttr, "priority": priority}
+        options: dict[str, Any] = {"delay": delay, "ttr": ttr, "ttl": ttl, "priority": priority}
         if lines is not None:
             with connect(url, timeout) as client:
                 _put_lines(client, tube, lines, skip_blank, options)
             return
         jobs = [*map(os.fsencode, bodies), *map(_read_body, files)] or [_read_body("-")]
-        options["key"] = key
-        if run_at is not None:
-            options["run_at"] = run_at
+        options |= {"key": key, "run_at": run_at}
         with connect(url, timeout) as client:
             if unique is not None:
                 job = client.put_unique(
                     tube, jobs[0], unique, until=until, unique_for=unique_for, **options
                 )
                 click.echo(job.id)
-            elif run_at is not None:
-                click.echo(client.put(tube, jobs[0], **options))
             else:
-                for id in client.put_many(tube, jobs, **options):
+                for id in client.put_many(tube, jobs, copy_to=copy_to, **options):
                     click.echo(id)
 
 
@@ -408,6 +417,20 @@ def bury(
         client.bury(id, token, error, priority)
 
 
+@click.command(short_help="Move a reserved job to the dead letter tube.")
+@click.argument("id", type=_ID)
+@_TOKEN
+@click.option("--error", default="", help="Error message to store with the job.")
+@cluster_options(15.0)
+def dead_letter(id: int, token: int, error: str, url: str | None, timeout: float) -> None:
+    """Declare a job reserved with `raftd reserve` dead, regardless of its remaining attempts.
+
+    The job moves to the dead letter tube, or is buried if the tube's policy does not specify one.
+    """
+    with handle_errors(), connect(url, timeout) as client:
+        client.dead_letter(id, token, error)
+
+
 @click.command(short_help="Make buried or delayed jobs ready.")
 @click.argument("tube", required=False)
 @click.option(
@@ -580,4 +603,4 @@ def stats(tube: str | None, as_json: bool, url: str | None, timeout: float) -> N
 
 
 #: The commands that this module adds to `raftd`.
-COMMANDS = (put, reserve, delete, release, bury, kick, peek, tubes, stats)
+COMMANDS = (put, reserve, delete, release, bury, dead_letter, kick, peek, tubes, stats)

@@ -18,7 +18,7 @@ Generated from `asynchronous.py` by `python -m tests.client.generate`. Do not ed
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 from types import TracebackType
 from typing import Self
@@ -104,15 +104,16 @@ class Job(JobView):
     def fail(
         self,
         error: BaseException | str = "",
-        delay: float = 0,
+        delay: float | None = None,
         *,
         unless_backoff: bool = False,
         wait: bool = True,
     ) -> None:
         """Report a failed attempt, and return the job to the queue after `delay` seconds.
 
-        With a delay of 0, the tube's backoff policy applies. With `unless_backoff`, `delay`
-        applies only if the policy has no backoff. `error` is stored with the job."""
+        If `delay` is None or 0, or with `unless_backoff`, the tube's backoff policy applies. If the
+        tube has no backoff, None selects a delay that doubles with each attempt, from 0.1 to 10
+        seconds. `error` is stored with the job."""
         self._client._call(job_calls.fail(self._reservation, error, delay, unless_backoff, wait))
 
     def bury(
@@ -120,6 +121,10 @@ class Job(JobView):
     ) -> None:
         """Bury the job until it is kicked. `error` is stored with the job."""
         self._client._call(job_calls.bury(self._reservation, priority, error, wait))
+
+    def dead_letter(self, error: BaseException | str = "", *, wait: bool = True) -> None:
+        """Move the job to the dead letter tube now, or bury it as dead if there is no such tube."""
+        self._client._call(job_calls.dead_letter(self._reservation, error, wait))
 
     def touch(self) -> None:
         """Restart the time to run. The client also does this automatically."""
@@ -223,16 +228,24 @@ class Client(ThreadDriver):
         delay: float = 0,
         run_at: datetime | None = None,
         ttr: float | None = None,
+        ttl: float | None = None,
         priority: int | None = None,
         key: str | None = None,
+        copy_to: Sequence[str] = (),
+        only_existing: bool = False,
     ) -> int:
         """Put a job whose body is `body`, or `json` encoded as JSON, and return its id.
 
         The job becomes ready after `delay` seconds or at the time `run_at`. `ttr` and `priority`
         default to the values in the tube's policy, or 60 seconds and 65,536. If the same put was
-        made with the same `key` within the last hour, return the id of that job instead."""
+        made with the same `key` within the last hour, return the id of that job instead.
+
+        The job expires if it is still waiting after `ttl` seconds. Each tube in `copy_to` receives
+        a copy in the same atomic operation. With `only_existing`, tubes that do not exist are
+        skipped, and NotFound is raised if no tube exists."""
         body = arguments.body("body", body, json)
-        return self._call(job_calls.put_one(tube, body, delay, ttr, priority, key, run_at))
+        options = delay, run_at, ttr, ttl, priority, key, copy_to, only_existing
+        return self._call(job_calls.put_one(tube, body, *options))
 
     def put_unique(
         self,
@@ -246,6 +259,7 @@ class Client(ThreadDriver):
         delay: float = 0,
         run_at: datetime | None = None,
         ttr: float | None = None,
+        ttl: float | None = None,
         priority: int | None = None,
         key: str | None = None,
     ) -> UniquePutResult:
@@ -255,11 +269,8 @@ class Client(ThreadDriver):
         deleted or dead (or first reserved, with `until="reserved"`), but for no longer than
         `unique_for` seconds. See `put` for the other arguments."""
         body = arguments.body("body", body, json)
-        return self._call(
-            job_calls.put_unique(
-                tube, body, unique, until, unique_for, delay, ttr, priority, key, run_at
-            )
-        )
+        options = delay, run_at, ttr, ttl, priority, key
+        return self._call(job_calls.put_unique(tube, body, unique, until, unique_for, *options))
 
     def put_many(
         self,
@@ -268,13 +279,18 @@ class Client(ThreadDriver):
         *,
         json: Iterable[object] | None = None,
         delay: float = 0,
+        run_at: datetime | None = None,
         ttr: float | None = None,
+        ttl: float | None = None,
         priority: int | None = None,
         key: str | None = None,
+        copy_to: Sequence[str] = (),
+        only_existing: bool = False,
     ) -> list[int]:
         """Put up to 1,000 jobs atomically and return their ids. See `put` for the arguments."""
         bodies = arguments.bodies(bodies, json)
-        return self._call(job_calls.put(tube, bodies, delay, ttr, priority, key))
+        options = delay, run_at, ttr, ttl, priority, key, copy_to, only_existing
+        return self._call(job_calls.put(tube, bodies, *options))
 
     def reserve(self, *tubes: str, timeout: float | None = None) -> Job | None:
         """Reserve the ready job with the highest priority.
@@ -334,6 +350,10 @@ class Client(ThreadDriver):
         """Bury the job that was reserved with this token. Raises LostReservation."""
         self._call(job_calls.bury((id, token), priority, error))
 
+    def dead_letter(self, id: int, token: int, error: str = "") -> None:
+        """Dead-letter the job that was reserved with this token. Raises LostReservation."""
+        self._call(job_calls.dead_letter((id, token), error))
+
     def kick(self, tube: str, count: int = 1) -> int:
         """Make up to `count` buried jobs ready, or delayed jobs if no job is buried.
 
@@ -358,6 +378,17 @@ class Client(ThreadDriver):
     def peek_next(self, tube: str, state: str = "ready") -> JobInfo | None:
         """Return the next job in the state `ready`, `delayed` or `buried`, or None."""
         return self._call(job_calls.peek_next(tube, state))
+
+    def declare(self, tube: str, *, temporary: bool = False) -> bool:
+        """Keep a tube even when it is empty. Return whether the declaration is new.
+
+        A `temporary` tube is removed with its jobs once it is unused and all sessions that declared
+        it have ended. Declare it again if `session` changes."""
+        return self._call(tube_calls.declare(tube, temporary))
+
+    def undeclare(self, tube: str) -> None:
+        """Remove the declaration of a tube. Raises NotFound, or Refused if the tube has jobs."""
+        self._call(tube_calls.undeclare(tube))
 
     def pause(self, tube: str, seconds: float) -> None:
         """Pause reservations from a tube for `seconds` seconds; 0 resumes them. Raises NotFound."""

@@ -59,7 +59,7 @@ class Call(msgspec.Struct, Generic[T], frozen=True):
             raise TooLarge("a job exceeds the cluster's size limit (max_job_size)")
         if isinstance(reply, r.TooMany):
             raise Refused(
-                "the session has too many waiting reserves, subscriptions, watched tubes or "
+                "the session has too many waiting reserves, subscriptions, tubes or "
                 "unconfirmed replies"
             )
         raise Refused(f"unexpected reply from the node: {type(reply).__name__}")

@@ -56,10 +56,13 @@ def put(
     tube: str,
     bodies: list[bytes],
     delay: float,
+    run_at: datetime | None,
     ttr: float | None,
+    ttl: float | None,
     priority: int | None,
     key: str | None,
-    run_at: datetime | None = None,
+    copy_to: Sequence[str] = (),
+    only_existing: bool = False,
     unique: operations.Unique | None = None,
 ) -> Call[list[int]]:
     """Put jobs and return their ids."""
@@ -68,28 +71,49 @@ def put(
     ttr_ms = milliseconds("ttr", TTR_S if ttr is None else ttr)
     delay_ms = milliseconds("delay", _delay_until(run_at, delay))
     jobs = [operations.NewJob(pri, delay_ms, ttr_ms, body) for body in bodies]
-    fingerprint = _fingerprint(tube, jobs, run_at) if key else b""
+    if ttl == 0:
+        raise Refused("ttl must be greater than 0")
+    ttl_ms = 0 if ttl is None else max(1, milliseconds("ttl", ttl))
+    copies = tuple(arguments.tubes([copy_to])) if copy_to else ()
+    # Without these options, the fingerprint must match the one that older clients compute.
+    destination = [tube, copies, ttl_ms] if copies or ttl_ms else tube
+    fingerprint = _fingerprint(destination, jobs, run_at) if key else b""
+    operation = operations.Put(
+        tube,
+        jobs,
+        key or "",
+        fingerprint,
+        unique,
+        priority is None,
+        ttr is None,
+        ttl_ms,
+        copies,
+        bool(only_existing),
+    )
 
     def reject(reply: object) -> None:
+        name = " or ".join(map(repr, operation.tubes))
         match reply:
+            case r.NotFound():
+                raise NotFound(f"tube {name} does not exist; no job was put")
             case r.OutOfMemory():
                 raise TubeFull("the cluster rejects new jobs: it is low on memory or disk space")
             case r.TubeFull():
-                raise TubeFull(f"tube {tube!r} is full according to its policy; no job was put")
+                raise TubeFull(f"tube {name} is full according to its policy; no job was put")
             case r.KeyReused():
                 raise KeyReused(f"key {key!r} was already used for other jobs")
 
     return Call(
-        operations.Put(tube, jobs, key or "", fingerprint, unique, priority is None, ttr is None),
+        operation,
         r.InsertedMany,
         lambda reply: list(range(reply.first, reply.first + reply.count)),
         reject,
     )
 
 
-def put_one(tube: str, body: bytes, *options: Any) -> Call[int]:
+def put_one(tube: str, body: bytes, *options: Any, **named: Any) -> Call[int]:
     """Put one job with the `options` of `put`, and return its id."""
-    call: Call[Any] = put(tube, [body], *options)
+    call: Call[Any] = put(tube, [body], *options, **named)
     return msgspec.structs.replace(call, convert=lambda reply: reply.first)
 
 
@@ -102,7 +126,7 @@ def put_unique(
         raise Refused("unique_for must be greater than 0")
     for_ms = milliseconds("unique_for", for_s or 0)
     unique = operations.Unique(text("unique", key), until == "reserved", for_ms)
-    call: Call[Any] = put_one(tube, body, *options, unique)
+    call: Call[Any] = put_one(tube, body, *options, unique=unique)
     return msgspec.structs.replace(
         call, convert=lambda reply: UniquePutResult(reply.first, not reply.is_repeat)
     )
@@ -122,11 +146,15 @@ def _delay_until(run_at: datetime | None, delay: float) -> float:
     return max(0.0, run_at.timestamp() - time())
 
 
-def _fingerprint(tube: str, jobs: list[operations.NewJob], run_at: datetime | None) -> bytes:
+def _fingerprint(
+    destination: object, jobs: list[operations.NewJob], run_at: datetime | None
+) -> bytes:
     """Return a digest that is the same for each retry of a put."""
     if run_at is not None:  # the delay shrinks between retries
         jobs = [msgspec.structs.replace(job, delay_ms=run_at.timestamp()) for job in jobs]
-    return blake2b(msgspec.msgpack.encode([tube, jobs]), digest_size=_FINGERPRINT_BYTES).digest()
+    return blake2b(
+        msgspec.msgpack.encode([destination, jobs]), digest_size=_FINGERPRINT_BYTES
+    ).digest()
 
 
 # -- reserve ------------------------------------------------------------------------------------
@@ -176,10 +204,15 @@ def release(job: Target, delay: float, priority: int | None, wait: bool = True) 
 
 
 def fail(
-    job: Target, error: BaseException | str, delay: float, unless_backoff: bool, wait: bool
+    job: Target, error: BaseException | str, delay: float | None, unless_backoff: bool, wait: bool
 ) -> Call[None]:
-    delay_ms = milliseconds("delay", delay)
-    return _change(job, wait, operations.Fail, delay_ms, _error(error), unless_backoff)
+    delay_ms = 0 if delay is None else milliseconds("delay", delay)
+    fields = delay_ms, _error(error), unless_backoff, delay is None
+    return _change(job, wait, operations.Fail, *fields)
+
+
+def dead_letter(job: Target, error: BaseException | str, wait: bool = True) -> Call[None]:
+    return _change(job, wait, operations.DeadLetter, _error(error))
 
 
 def bury(

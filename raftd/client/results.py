@@ -85,8 +85,8 @@ class JobInfo(_Body, msgspec.Struct, frozen=True):
     `left` is the remaining delay or time to run, `attempts` the number of failed attempts, and
     `error` the most recent error.
 
-    If a policy has declared the job dead, `death` is the reason: `attempts`, `expired` or
-    `overflow`. `origin` is the tube in which it died, `death_attempts` the number of failed
+    If the job was declared dead, `death` is the reason: `attempts`, `expired`, `overflow` or
+    `rejected`. `origin` is the tube in which it died, `death_attempts` the number of failed
     attempts at that time, and `dead_for` the time since then. For other jobs `death` is "".
 
     `buried_for` is the time since the job was buried. It is None for other jobs, and for jobs that

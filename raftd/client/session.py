@@ -31,6 +31,8 @@ from raftd.client.retry import Retry
 from raftd.errors import FrameError, RaftdError, UnknownUser
 from raftd.jobs import operations
 from raftd.jobs import replies as r
+from raftd.jobs.commands import FEATURE_LEVEL
+from raftd.jobs.levels import downgrade, required_level
 from raftd.limits import (
     MAX_JOB_BYTES_CEILING,
     MAX_WAITING_RESERVES,
@@ -125,6 +127,7 @@ class Session(ABC):
         self._session = 0
         self._applied_id = 0  # id of the last applied operation, from the node's hello
         self._max_job_bytes = MAX_JOB_BYTES_CEILING  # from the node's hello
+        self._level = FEATURE_LEVEL  # from the node's hello
         self._last_tick_s = self._members_s = 0.0
         self._last_id = 0
         self._unsent: deque[_PendingOperation] = deque()
@@ -171,7 +174,7 @@ class Session(ABC):
 
     def connected(self, now_s: float, credentials: Credentials = NO_CREDENTIALS) -> None:
         """Report a new connection. The hello contains `credentials`."""
-        hello = w.SessionHello(self._cluster, self.token, self._name, *credentials)
+        hello = w.SessionHello(self._cluster, self.token, self._name, *credentials, FEATURE_LEVEL)
         self._link.connected(now_s, hello)
 
     def lost(self, now_s: float, reason: str) -> None:
@@ -243,6 +246,7 @@ class Session(ABC):
         self._session = hello.session
         self._applied_id = hello.last_id
         self._max_job_bytes = hello.max_job_size
+        self._level = hello.level
         self._resend(now_s)
         if now_s >= self._members_s:
             self._members_s = now_s + _MEMBERS_INTERVAL_S
@@ -253,7 +257,10 @@ class Session(ABC):
     def _resend(self, now_s: float) -> None:
         """Send the pending requests over a new connection."""
         for pending in sorted(self._sent, key=lambda pending: pending.id):
-            self._link.write(self._request(pending), now_s)
+            if self._is_supported(pending.operation):
+                self._link.write(self._request(pending), now_s)
+            else:  # a cluster with this node cannot have applied it, so `_send` rejects it
+                self._unsent.append(self._in_flight.pop(pending.id))
         for read in self._reads.values():
             self._link.write(read.request, now_s)
 
@@ -423,7 +430,8 @@ class Session(ABC):
             try:
                 self._write(pending, now_s)
             except Refused as error:
-                rejected.append((pending.done, error))
+                if not pending.is_abandoned:
+                    rejected.append((pending.done, error))
         self._unsent.extendleft(reversed(postponed))
         for done, refusal in rejected:
             done(refusal)
@@ -439,6 +447,8 @@ class Session(ABC):
             len(job.body) > self._max_job_bytes for job in pending.operation.jobs
         ):
             raise TooLarge(f"a job exceeds the cluster's limit of {self._max_job_bytes:,} bytes")
+        if not self._is_supported(pending.operation):
+            raise Refused("not all nodes support this operation yet; upgrade all nodes")
         pending.id = self._new_id()
         try:
             self._link.write(self._request(pending), now_s)
@@ -447,11 +457,16 @@ class Session(ABC):
         pending.was_sent = True
         (self._waiting if pending.can_wait else self._in_flight)[pending.id] = pending
 
+    def _is_supported(self, operation: operations.Operation) -> bool:
+        """Return whether the node knows all fields in use. It would ignore unknown fields."""
+        return self._level >= FEATURE_LEVEL or self._level >= required_level(operation)
+
     def _request(self, pending: _PendingOperation) -> w.OperationRequest:
         first_id = next(iter(self._in_flight), pending.id)
-        return w.OperationRequest(
+        request = w.OperationRequest(
             pending.id,
             min(first_id, pending.id),
             [id for id in self._waiting if id < first_id],
             pending.operation,
         )
+        return request if self._level >= FEATURE_LEVEL else downgrade(request, self._level)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import partial
 
 from raftd.client import arguments
 from raftd.client.arguments import milliseconds, text, whole_number, whole_number_or_none
@@ -42,12 +43,25 @@ def kick(tube: str, count: int) -> Call[int]:
 
 
 def pause(tube: str, seconds: float) -> Call[None]:
-    def reject(reply: object) -> None:
-        if isinstance(reply, r.NotFound):
-            raise NotFound(f"tube {tube!r} does not exist")
-
     operation = operations.Pause(text("tube", tube), milliseconds("seconds", seconds))
-    return Call(operation, r.Paused, ignore, reject)
+    return Call(operation, r.Paused, ignore, partial(_reject, tube, "does not exist"))
+
+
+def declare(tube: str, temporary: bool) -> Call[bool]:
+    operation = operations.Declare(text("tube", tube), bool(temporary))
+    return Call(operation, r.Declared, lambda reply: reply.is_new)
+
+
+def undeclare(tube: str) -> Call[None]:
+    operation = operations.Undeclare(text("tube", tube))
+    return Call(operation, r.Deleted, ignore, partial(_reject, tube, "is not declared"))
+
+
+def _reject(tube: str, not_found: str, reply: object) -> None:
+    if isinstance(reply, r.NotFound):
+        raise NotFound(f"tube {tube!r} {not_found}")
+    if isinstance(reply, r.NotEmpty):
+        raise Refused(f"tube {tube!r} is not empty")
 
 
 def stats(tube: str) -> Call[Stats | None]:

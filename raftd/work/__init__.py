@@ -11,7 +11,7 @@ If the function returns, its job is completed. Any other exception counts as a f
 
 from __future__ import annotations
 
-__all__ = ["Dead", "Retry", "Snooze"]
+__all__ = ["Dead", "DeadLetter", "Retry", "Snooze"]
 
 
 class Snooze(Exception):
@@ -37,3 +37,7 @@ class Dead(Exception):
     def __init__(self, error: BaseException | str = "") -> None:
         super().__init__(str(error))
         self.error = error
+
+
+class DeadLetter(Dead):
+    """A permanent failure that moves the job to the dead letter tube, if the policy has one."""

@@ -13,7 +13,7 @@ from raftd.client.connection import printable
 from raftd.client.errors import LostReservation, describe_error
 from raftd.client.results import JobView
 from raftd.errors import RaftdError
-from raftd.work import Dead, Retry, Snooze
+from raftd.work import Dead, DeadLetter, Retry, Snooze
 from raftd.work.options import log
 
 #: Maximum delay in seconds. The client would reject an infinite delay.
@@ -26,7 +26,7 @@ class Outcome(msgspec.Struct, frozen=True):
     If `unless_backoff` is set, the tube's backoff policy takes precedence over the delay.
     """
 
-    result: Literal["done", "snoozed", "failed", "buried"]
+    result: Literal["done", "snoozed", "failed", "buried", "dead-lettered"]
     error: BaseException | str = ""
     delay_s: float = 0.0
     unless_backoff: bool = False
@@ -48,6 +48,8 @@ class Outcome(msgspec.Struct, frozen=True):
                 return job.delete(wait=wait)
             case "snoozed":
                 return job.snooze(self.delay_s, wait=wait)
+            case "dead-lettered":
+                return job.dead_letter(self.error, wait=wait)
             case "buried":
                 return job.bury(self.error, wait=wait)
         return job.fail(self.error, self.delay_s, unless_backoff=self.unless_backoff, wait=wait)
@@ -56,7 +58,7 @@ class Outcome(msgspec.Struct, frozen=True):
         self, job: JobView, started_s: float, raised: BaseException | None, log_tracebacks: bool
     ) -> None:
         """Log the outcome, with the traceback of a failed job if `log_tracebacks` is set."""
-        level = logging.WARNING if self.result in ("failed", "buried") else logging.INFO
+        level = logging.INFO if self.result in ("done", "snoozed") else logging.WARNING
         traceback = raised if log_tracebacks and self.result == "failed" else None
         if log.isEnabledFor(level):
             log.log(level, format_line(job, started_s, self.result, self.error), exc_info=traceback)
@@ -103,6 +105,8 @@ def determine_outcome(error: BaseException | None, retry_delay_s: float) -> Outc
             return Outcome("snoozed", "", _limit_delay_s(seconds))
         case Retry(seconds=seconds, error=reason):
             return Outcome("failed", reason, _limit_delay_s(seconds))
+        case DeadLetter(error=reason):
+            return Outcome("dead-lettered", reason)
         case Dead(error=reason):
             return Outcome("buried", reason)
     return Outcome("failed", error, retry_delay_s, unless_backoff=True)

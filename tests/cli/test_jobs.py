@@ -546,3 +546,12 @@ def test_timeout_limits_a_reserve_in_a_terminal(raftd, tube, monkeypatch, capsys
 def test_timeout_does_not_limit_a_reserve_in_a_script(raftd, tube):
     raftd("put", tube, "late", "--delay", 1.5)
     assert run("reserve", tube, "--timeout", "0.5").stdout == "late"
+
+
+def test_copies_time_to_live_and_dead_letter(raftd, queue, tube):
+    expired = int(raftd("put", tube, "a", "--ttl", 0.001))
+    id, copy = map(int, raftd("put", tube, "b", "--copy-to", f"{tube}.copy").split())
+    assert (queue.peek(expired), queue.peek(copy).tube) == (None, f"{tube}.copy")
+    raftd("dead-letter", id, "--token", queue.reserve(tube).token, "--error", "bad")
+    job = json.loads(raftd("peek", id, "--json"))
+    assert (job["dead_reason"], job["source_tube"], job["error"]) == ("rejected", tube, "bad")

@@ -478,7 +478,6 @@ def test_tube_defaults_results_and_run_at(queue, tube):
         ({"dead_letter": "a b"}, "dead_letter"),
         ({"dead_letter": "TUBE"}, "would form a cycle"),
         ({"on_expire": "dead_letter", "ttl_s": 1}, "on_expire: requires dead_letter"),
-        ({"on_expire": "dead_letter"}, "on_expire: requires ttl_s"),
         ({"overflow": "drop_oldest"}, "overflow: requires max_jobs"),
         ({"overflow": "drop"}, "expected reject or drop_oldest or dead_letter_oldest"),
         ({"burst": 5}, "burst: requires rate"),
@@ -840,3 +839,41 @@ def test_bodies_can_be_given_as_json(queue, tube):
             queue.put(tube, **wrong)
     values = [job.json for job in queue.reserve_many(tube, count=9)]
     assert values == [None, {"to": "ä"}, "text", [1]]
+
+
+def test_failing_job_does_not_spin(cluster, tube):
+    with Client(url(cluster)) as queue:
+        queue.put(tube, "a")
+        started_s = time.monotonic()
+        for job in queue.jobs(tube):
+            if job.attempts == 2:
+                break
+            with suppress(ValueError), job:
+                raise ValueError
+        assert time.monotonic() - started_s > 0.2
+        job.fail(delay=0)
+        assert queue.peek(job.id).state == "ready"
+
+
+def test_job_can_be_dead_lettered(queue, tube):
+    queue.set_policy(tube, {"dead_letter": f"{tube}.dead", "expires_s": 600})
+    assert queue.policy(tube).policy.expires_s == 600
+    id = queue.put(tube, "a")
+    queue.reserve(tube).dead_letter(ValueError("bad"))
+    job = queue.peek(id)
+    assert (job.tube, job.dead_reason, job.error) == (f"{tube}.dead", "rejected", "ValueError: bad")
+
+
+def test_put_into_several_tubes_with_a_time_to_live(queue, tube):
+    other = f"{tube}.other"
+    with pytest.raises(NotFound):
+        queue.put(tube, "a", only_existing=True)
+    assert [queue.declare(other, temporary=True) for _ in range(2)] == [True, False]
+    (id,) = queue.put_many(tube, ["a"], copy_to=[other], only_existing=True, ttl=0.01)
+    wait_for(lambda: queue.peek(id) is None)
+    queue.undeclare(other)
+    assert queue.stats(other) is None
+    ids = queue.put_many(tube, ["a"], copy_to=[other], key=tube)
+    assert [queue.peek(id).tube for id in ids] == [tube, other]
+    with pytest.raises(KeyReused):
+        queue.put(tube, "a", key=tube)

@@ -10,7 +10,7 @@ import pytest
 
 from raftd.client import deletes
 from raftd.client.core import Core, Reservation, Subscription
-from raftd.client.errors import LostReservation, NotAuthorized, OutcomeUnknown, Unreachable
+from raftd.client.errors import LostReservation, NotAuthorized, OutcomeUnknown, Refused, Unreachable
 from raftd.client.retry import Retry
 from raftd.jobs import operations
 from raftd.jobs import replies as r
@@ -27,11 +27,15 @@ class Peer:
         self.now_s = 0.0
         self.results: list[Any] = []
 
-    def attach(self, epoch: int = 1, last_id: int = 0, session: int = 1) -> list[Any]:
+    def attach(
+        self, epoch: int = 1, last_id: int = 0, session: int = 1, level: int = 7
+    ) -> list[Any]:
         self.core.connected(self.now_s)
         self.core.output()
         self.core.received(
-            w.encode_hello(w.AttachedHello("c", 1, 65_535, session, epoch, last_id, 5_000, 15_000)),
+            w.encode_hello(
+                w.AttachedHello("c", 1, 65_535, session, epoch, last_id, 5_000, 15_000, level)
+            ),
             self.now_s,
         )
         return self.sent()
@@ -384,3 +388,15 @@ def test_worker_reports_an_outage_once(operation, count):
         assert messages == ["no node is reachable; retrying: refused"] * count
     peer.attach()
     assert messages[1:] == ["reconnected to a node"] * count
+
+
+def test_new_fields_are_not_sent_to_an_old_node():
+    peer = Peer()
+    put = operations.Put("t", PUT.jobs, ttl_ms=1)
+    peer.ask(put)
+    assert len(peer.attach()) == 1
+    peer.core.lost(0, "gone")
+    peer.ask(put)
+    peer.ask(PUT)
+    assert [request.what for request in peer.attach(level=6)] == [PUT]
+    assert list(map(type, peer.results)) == [Refused, Refused]

@@ -21,7 +21,7 @@ from tests.forks import ForkedProcess
 TASKS = """
 import asyncio, functools, multiprocessing, os, signal, subprocess, sys, time
 from pathlib import Path
-from raftd.work import Dead, Retry, Snooze
+from raftd.work import Dead, DeadLetter, Retry, Snooze
 
 # Waiting jobs poll the file: the other process sends no event. Sleeps of 600 s are interrupted.
 def note(text):
@@ -48,6 +48,8 @@ def decide(job):
         raise Snooze(0.01)
     if verb == "retry" and job.attempts < 2:
         raise Retry(0.01, "not yet")
+    if verb == "reject":
+        raise DeadLetter("invalid")
     if verb == "dead":
         raise Dead("no such address")
     if verb == "delete":
@@ -228,7 +230,7 @@ def count_workers(queue: Client, workers: Workers) -> int:
 
 
 def test_outcomes_of_jobs(function, queue, workers):
-    texts = ["fine", "delete", "snooze", "retry", "raise it broke", "exit", "dead"]
+    texts = ["fine", "delete", "snooze", "retry", "raise it broke", "exit", "reject", "dead"]
     jobs = dict(zip(texts, queue.put_many(workers.tube, texts), strict=True))
     process = workers.start(function, "--threads", "4")
     wait_for(
@@ -239,6 +241,7 @@ def test_outcomes_of_jobs(function, queue, workers):
     wait_for(lambda: queue.peek(jobs["raise it broke"]).attempts > 1, 20, "the job fails")
     status, log = workers.stop(process)
     assert status == 0, log
+    assert queue.peek(jobs["reject"]).dead_reason == "rejected"
     assert queue.peek(jobs["dead"]).error == "no such address"
     assert queue.peek(jobs["raise it broke"]).error == "ValueError: it broke"
     assert "SystemExit" in queue.peek(jobs["exit"]).error
