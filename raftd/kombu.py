@@ -2,9 +2,8 @@
 
     app = Celery(broker_url="raftd://a,b,c:11301")   # after `import raftd.kombu`
 
-A queue is a tube, and a message is a job. The binding of a queue to an exchange is stored as a
-delayed job in the tube `kombu;EXCHANGE;ROUTING-KEY;QUEUE`. The name of the tube ends with
-`;temporary` if the binding must be removed when the queue no longer has a consumer.
+A queue is a tube, and a message is a job. The binding of a queue to an exchange is stored as an
+empty declared tube, `kombu;EXCHANGE;ROUTING-KEY;QUEUE`.
 """
 
 from __future__ import annotations
@@ -16,34 +15,38 @@ from collections.abc import Callable
 from contextlib import suppress
 from datetime import datetime
 from queue import Empty
-from time import monotonic, time
-from typing import Any
+from time import monotonic
+from typing import Any, NamedTuple
 from uuid import uuid4
 
 from kombu.transport import TRANSPORT_ALIASES, virtual
+from kombu.transport.base import to_rabbitmq_queue_arguments
+from kombu.transport.virtual.base import queue_declare_ok_t
 from kombu.utils.json import dumps, loads
 
 from raftd.client import (
+    Conflict,
     Job,
     Jobs,
     KeyReused,
+    NotAuthorized,
+    NotFound,
     Refused,
     Unreachable,
 )
 from raftd.client.brokers import TASK_TTR_S, acquire_client, release_client, to_priority
 from raftd.client.errors import CONNECTION_ERRORS
 from raftd.client.url import without_secrets
-from raftd.limits import MAX_CREDIT
+from raftd.limits import MAX_COPIED_BYTES, MAX_CREDIT
 
 log = logging.getLogger("raftd.kombu")
 
 #: Default number of unacknowledged messages per channel.
 _PREFETCH = 100
-#: Delays in seconds for the jobs that store bindings. A temporary binding lasts at least this long,
-#: even without a consumer.
-_TEMPORARY_S = 600
-_PERMANENT_S = 100 * 365 * 86_400
-_TEMPORARY = ";temporary"
+#: Maximum seconds for which an unused auto-delete queue waits for a consumer.
+_AUTO_DELETE_S = 600
+#: Maximum number of queues in one atomic put.
+_QUEUES_PER_PUT = 100
 #: Delivery mode of transient messages.
 _TRANSIENT = 1
 
@@ -102,6 +105,13 @@ def _find_url(connection: Any) -> str:
     return f"{scheme}://{f'[{host}]' if ':' in host else host}:{connection.port}"
 
 
+class _Lifetime(NamedTuple):
+    """Whether a tube ends with its sessions, and the seconds for which it can then be unused."""
+
+    is_temporary: bool = False
+    expires_s: float | None = None
+
+
 class QoS(virtual.QoS):
     """The unacknowledged messages of a channel."""
 
@@ -129,7 +139,7 @@ class Channel(virtual.Channel):
         self._client = connection.raftd
         self._jobs: Jobs | None = None
         self._no_ack: set[str] = set()  # queues whose messages need no acknowledgement
-        self._temporary: set[str] = set()  # queues whose bindings are temporary
+        self._consumed: set[str] = set()  # auto-delete queues that this channel has consumed
         self._exclusive: set[str] = set()  # queues that are deleted with the channel
         self._unfinished: dict[str, Job] = {}  # by delivery tag
 
@@ -141,31 +151,29 @@ class Channel(virtual.Channel):
         is_transient = message["properties"].get("delivery_mode") == _TRANSIENT
         if exchange and is_transient and self._client.last_error:
             return  # monitoring events must not block the worker while no node is reachable
-        super().basic_publish(message, exchange, routing_key, **options)
-
-    def _put(self, queue: str, message: dict[str, Any], **options: Any) -> None:
-        properties = message["properties"]
+        self._inplace_augment_message(message, exchange, routing_key)
+        properties, headers = message["properties"], message["headers"]
         # kombu retries a publish with the same properties. The key prevents a duplicate.
         key = properties.setdefault("raftd_key", str(uuid4()))
-        if properties.get("expiration"):
-            properties.setdefault("expires_at", time() + int(properties["expiration"]) / 1000)
-        tube, eta = to_tube(queue), _parse_eta(message["headers"])
-        priority = to_priority(min(max(0, properties.get("priority") or 0), 9))
-        with suppress(KeyReused):  # an earlier attempt has put the job
-            self._client.put(
-                tube,
-                dumps(message),
-                run_at=eta,
-                ttr=TASK_TTR_S,
-                priority=priority,
-                key=f"{key} {tube}",
-            )
-
-    def _put_fanout(
-        self, exchange: str, message: dict[str, Any], routing_key: str, **options: Any
-    ) -> None:
-        for _, _, queue in self.get_table(exchange):
-            self._put(queue, message)
+        # Expired tasks must reach a worker, which reports them as revoked.
+        expiration = None if "task" in headers else properties.get("expiration")
+        body = dumps(message).encode()
+        tubes = sorted({to_tube(queue or "") for queue in self._lookup(exchange, routing_key)})
+        step = min(_QUEUES_PER_PUT, 1 + MAX_COPIED_BYTES // len(body))
+        for start in range(0, len(tubes), step):
+            # An earlier attempt may have put the jobs, or the queues may have been deleted.
+            with suppress(KeyReused, NotFound):
+                self._client.put(
+                    tubes[start],
+                    body,
+                    copy_to=tubes[start + 1 : start + step],
+                    only_existing=bool(exchange),
+                    run_at=_parse_eta(headers),
+                    ttr=TASK_TTR_S,
+                    ttl=max(1, int(expiration)) / 1000 if expiration else None,
+                    priority=to_priority(min(max(0, properties.get("priority") or 0), 9)),
+                    key=f"{key} {tubes[start]}",
+                )
 
     # -- consume ------------------------------------------------------------------------------
 
@@ -188,6 +196,8 @@ class Channel(virtual.Channel):
     def basic_consume(self, queue: str, no_ack: bool, *arguments: Any, **options: Any) -> None:
         super().basic_consume(queue, no_ack, *arguments, **options)
         (self._no_ack.add if no_ack else self._no_ack.discard)(queue)
+        if self.connection.lifetimes.get(queue, _Lifetime()).is_temporary:
+            self._consumed.add(queue)
         self._end_subscription()
 
     def basic_cancel(self, consumer_tag: str) -> None:
@@ -221,7 +231,7 @@ class Channel(virtual.Channel):
         return False
 
     def _receive(self, job: Job) -> dict[str, Any] | None:
-        """Decode the message in a job. Bury invalid messages, and delete expired ones."""
+        """Decode the message in a job. Bury the job if it is invalid."""
         tag = f"{job.id}.{job.token}"
         self._unfinished[tag] = job
         try:
@@ -231,15 +241,11 @@ class Channel(virtual.Channel):
             # Remove the idempotency key, or a republished message would be dropped.
             properties.pop("raftd_key", None)
             properties["delivery_info"]["redelivered"] = job.attempts > 0
-            # Celery reports expired tasks as revoked.
-            if "task" in message["headers"] or time() < properties.get("expires_at", time() + 1):
-                return message
         except (KeyError, TypeError, ValueError) as error:
             log.error("buried job %d in tube %s: not a kombu message", job.id, job.tube)
             self.finish(tag, Job.bury, error)
-        else:
-            self.finish(tag, Job.delete)
-        return None
+            return None
+        return message
 
     def _get(self, queue: str) -> dict[str, Any]:
         while (job := self._client.reserve(to_tube(queue), timeout=0)) is not None:
@@ -264,71 +270,111 @@ class Channel(virtual.Channel):
 
     # -- queues and bindings ------------------------------------------------------------------
 
+    def prepare_queue_arguments(self, arguments: Any, **options: Any) -> Any:
+        return to_rabbitmq_queue_arguments(arguments, **options)
+
+    def queue_declare(self, queue: str = "", passive: bool = False, **options: Any) -> Any:
+        if passive:  # kombu would call `_new_queue`
+            return queue_declare_ok_t(queue, self._size(queue), 0)
+        return super().queue_declare(queue, **options)
+
     def _new_queue(self, queue: str, **options: Any) -> None:
-        if options.get("exclusive"):
+        arguments, is_exclusive = options.get("arguments") or {}, options.get("exclusive")
+        expires_s, ttl_s = (
+            arguments.get(name, 0) / 1000 or None for name in ("x-expires", "x-message-ttl")
+        )
+        if is_exclusive:
+            lifetime = _Lifetime(True)
+        elif options.get("auto_delete"):
+            lifetime = _Lifetime(True, min(expires_s or _AUTO_DELETE_S, _AUTO_DELETE_S))
+        else:
+            # A time to live includes the delay, so it would discard tasks with an ETA.
+            lifetime, ttl_s = _Lifetime(False, expires_s), None
+        is_new = self._declare(to_tube(queue), lifetime, ttl_s)
+        if is_new:
+            self.state.queue_bindings_delete(queue)  # otherwise, kombu would not bind it again
+        if is_exclusive and queue not in self.connection.lifetimes:
             self._exclusive.add(queue)
-        if options.get("exclusive") or options.get("auto_delete"):
-            self._temporary.add(queue)
+            if not is_new:  # a restarted worker must not receive the commands for its predecessor
+                self._purge(queue)
+        self.connection.lifetimes[queue] = lifetime
+
+    def _declare(self, tube: str, lifetime: _Lifetime, ttl_s: float | None = None) -> bool:
+        """Declare a tube, and return whether it is new. An existing policy takes precedence."""
+        is_new = self._client.declare(tube, temporary=lifetime.is_temporary)
+        if is_new and (lifetime.expires_s or ttl_s):
+            policy = {"expires_s": lifetime.expires_s or 1, "ttl_s": ttl_s}
+            with suppress(Conflict):
+                self._client.set_policy(tube, policy, version=0)
+        return is_new
+
+    def _undeclare(self, tube: str) -> None:
+        found = self._client.policy(tube)
+        if found is not None and found.policy.expires_s:
+            self._client.set_policy(tube, None)
+        try:
+            self._client.undeclare(tube)
+        except NotAuthorized:
+            raise
+        except Refused as reason:  # the tube is already undeclared, or it has reserved jobs
+            log.debug("%s", reason)
 
     def _queue_bind(self, exchange: str, routing_key: str, pattern: object, queue: str) -> None:
-        tube = _binding_tube(exchange, routing_key, queue)
-        if queue in self._temporary:
-            self._client.put(tube + _TEMPORARY, b"", delay=_TEMPORARY_S)
-        else:
-            self._client.put_unique(tube, b"", "binding", delay=_PERMANENT_S)
+        is_temporary, expires_s = self.connection.lifetimes.get(queue, _Lifetime())
+        # Consuming does not use a binding, so the session must keep an expiring binding alive.
+        lifetime = _Lifetime(True) if is_temporary else _Lifetime(bool(expires_s), expires_s)
+        self._declare(_binding_tube(exchange, routing_key, queue), lifetime)
 
     def get_table(self, exchange: str) -> list[tuple[str, object, str]]:
-        """Return the bindings of an exchange. Remove temporary bindings without a consumer."""
+        """Return the bindings of an exchange."""
         table = []
-        prefix, kind = _binding_tube(exchange, ""), self.typeof(exchange)
+        prefix = _binding_tube(exchange, "")
         for binding in self._client.tubes(after=prefix):
             if not binding.tube.startswith(prefix):
                 break
-            routing_key, queue, *temporary = map(
-                from_tube, binding.tube.removeprefix(prefix).split(";")
-            )
-            stats = self._client.stats(to_tube(queue)) if temporary else None
-            has_consumer = stats is not None and stats.watching > 0
-            if temporary and not has_consumer and not binding.delayed:
-                self._delete(queue, exchange, routing_key)
-            # A new worker must not receive earlier broadcasts, such as a shutdown command.
-            elif not temporary or has_consumer or kind.type != "fanout":
-                table.append(kind.prepare_bind(queue, exchange, routing_key, {}))
+            routing_key, queue = map(from_tube, binding.tube.removeprefix(prefix).split(";"))
+            table.append(self.typeof(exchange).prepare_bind(queue, exchange, routing_key, {}))
         return table
 
     def queue_unbind(
         self, queue: str, exchange: str = "", routing_key: str = "", *arguments: Any, **options: Any
     ) -> None:
         self.state.binding_delete(queue, exchange, routing_key)
-        self._unbind(queue, exchange, routing_key)
+        self._undeclare(_binding_tube(exchange, routing_key, queue))
 
-    def _unbind(self, queue: str, exchange: str, routing_key: str) -> None:
-        tube = _binding_tube(exchange, routing_key, queue)
-        self._empty(tube)
-        self._empty(tube + _TEMPORARY)
-
-    def _delete(self, queue: str, exchange: str, routing_key: str, *binding: Any) -> None:
-        self._unbind(queue, exchange, routing_key)
+    def queue_delete(
+        self, queue: str, if_unused: bool = False, if_empty: bool = False, **options: Any
+    ) -> None:
+        stats = self._client.stats(to_tube(queue))
+        if stats is not None and ((if_unused and stats.watching) or (if_empty and stats.ready)):
+            return
+        for exchange, routing_key, _ in list(self.state.queue_bindings(queue)):
+            self.queue_unbind(queue, exchange, routing_key)
         self._purge(queue)
+        self._undeclare(to_tube(queue))
+        self.connection.lifetimes.pop(queue, None)
+        self._exclusive.discard(queue)
+        self._consumed.discard(queue)
 
     def _size(self, queue: str) -> int:
         stats = self._client.stats(to_tube(queue))
         return stats.ready if stats is not None else 0
 
     def _purge(self, queue: str) -> int:
-        return self._empty(to_tube(queue))
-
-    def _empty(self, tube: str) -> int:
-        """Delete the ready and delayed jobs of a tube. Return the number deleted."""
-        if self._client.stats(tube) is None:
-            return 0
+        tube = to_tube(queue)
         return self._client.clear(tube, "delayed") + self._client.clear(tube, "ready")
 
     def close(self) -> None:
-        if not self.closed and not self._client.last_error:
-            for queue in self._exclusive:
-                self.queue_delete(queue)
-        super().close()
+        """Delete temporary queues now, because the shared session outlives the channel."""
+        try:
+            if not self.closed and not self._client.last_error:
+                self._end_subscription()
+                if self._consumed:
+                    self._client.flush()  # so that this channel no longer counts as a consumer
+                for queue in self._exclusive | self._consumed:
+                    self.queue_delete(queue, if_unused=queue not in self._exclusive)
+        finally:
+            super().close()
 
 
 class Transport(virtual.Transport):
@@ -351,6 +397,8 @@ class Transport(virtual.Transport):
         # Divide the timeout among the URLs, because kombu applies it to all attempts combined.
         self.raftd.connect((self.client.connect_timeout or 10) / max(1, len(self.client.alt)))
         self._session = self.raftd.session
+        #: The queues that this connection has declared.
+        self.lifetimes: dict[str, _Lifetime] = {}
         self._loop: Any = None
         self._wakeup_reader, self._wakeup_writer = socket.socketpair()
         self._wakeup_writer.setblocking(False)

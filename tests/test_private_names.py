@@ -48,8 +48,8 @@ USED = [
         "raftd.kombu",
         "kombu.transport.virtual:Channel",
         (
-            *("_active_queues", "_delete", "_get", "_new_queue", "_purge", "_put"),
-            *("_queue_bind", "_restore", "_size"),
+            *("_active_queues", "_get", "_inplace_augment_message", "_lookup"),
+            *("_new_queue", "_purge", "_queue_bind", "_restore", "_size"),
         ),
     ),
     ("raftd.cli.sim", "concurrent.futures:ProcessPoolExecutor", ("_processes",)),

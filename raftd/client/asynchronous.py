@@ -552,8 +552,8 @@ class AsyncClient(AsyncDriver):
             after = found[-1].name if found else after
 
     async def flush(self) -> None:
-        """Wait for the results of all earlier calls with `wait=False`."""
-        if self._background_calls:
+        """Wait until all earlier calls have taken effect, including those with `wait=False`."""
+        if self._background_calls or not self.last_error:
             await self._call(job_calls.flush())
 
     async def detach(self) -> None:

@@ -540,8 +540,8 @@ class Client(ThreadDriver):
             after = found[-1].name if found else after
 
     def flush(self) -> None:
-        """Wait for the results of all earlier calls with `wait=False`."""
-        if self._background_calls:
+        """Wait until all earlier calls have taken effect, including those with `wait=False`."""
+        if self._background_calls or not self.last_error:
             self._call(job_calls.flush())
 
     def detach(self) -> None:

@@ -609,10 +609,10 @@ class TwistedClient(TwistedDriver):
         return collect(run())
 
     def flush(self) -> Deferred[None]:
-        """Wait for the results of all earlier calls with `wait=False`."""
+        """Wait until all earlier calls have taken effect, including those with `wait=False`."""
 
         async def run() -> None:
-            if self._background_calls:
+            if self._background_calls or not self.last_error:
                 await self._call(job_calls.flush())
 
         return start(run())

@@ -13,7 +13,7 @@ import pytest
 kombu = pytest.importorskip("kombu", reason="requires kombu: pip install 'raftd[celery]'")
 
 from raftd.bench.local import free_ports, wait_for  # noqa: E402
-from raftd.client import Client, Unreachable  # noqa: E402
+from raftd.client import Client, TubeFull, Unreachable  # noqa: E402
 from raftd.kombu import _find_url, from_tube, to_tube  # noqa: E402
 
 
@@ -133,10 +133,11 @@ def test_eta_delays_the_job(connection, raftd):
     assert raftd.stats("eta") is None
 
 
-def test_only_messages_without_a_task_expire(connection):
+def test_only_messages_without_a_task_expire(connection, raftd):
     producer = connection.Producer()
     producer.publish("a", routing_key="expired", expiration=0.001)
     producer.publish("b", routing_key="expired", expiration=0.001, headers={"task": "b"})
+    wait_for(lambda: raftd.stats("expired").ready == 1)
     assert bodies(receive(connection, kombu.Queue("expired"), count=2)) == ["b"]
 
 
@@ -173,21 +174,53 @@ def test_exclusive_queue_disappears_with_its_channel(connection, node_url, raftd
     assert [tube.tube for tube in raftd.tubes() if "exclusive" in tube.tube] == []
 
 
-def test_broadcasts_reach_only_temporary_queues_with_a_consumer(connection, node_url, raftd):
+def test_restarted_worker_receives_no_earlier_broadcasts(connection, node_url):
     exchange = kombu.Exchange("broadcasts", "fanout")
-    queue = kombu.Queue("worker.pidbox", exchange, auto_delete=True)
+    queue = kombu.Queue("worker.pidbox", exchange, exclusive=True)
     producer = connection.Producer(exchange=exchange)
+    producer.publish("before", declare=[queue])
+    with kombu.Connection(node_url) as restarted:
+        queue(restarted.default_channel).declare()
+        producer.publish("after")
+        assert bodies(receive(restarted, queue)) == ["after"]
+
+
+def test_fanout_is_atomic(connection, raftd):
+    exchange = kombu.Exchange("atomic", "fanout")
+    producer = connection.Producer(exchange=exchange)
+    producer.publish(1, declare=[kombu.Queue(f"atomic-{name}", exchange) for name in "ab"])
+    raftd.set_policy("atomic-b", {"max_jobs": 1})
+    with pytest.raises(TubeFull):
+        producer.publish(2)
+    assert raftd.stats("atomic-a").ready == 1
+
+
+def test_auto_delete_queue_ends_with_its_last_consumer(connection, node_url, raftd):
+    queue = kombu.Queue("auto", kombu.Exchange("auto"), "a", auto_delete=True, message_ttl=30)
     with kombu.Connection(node_url) as other:
-        queue(other.default_channel).declare()
-        producer.publish("before")
-        assert raftd.stats("worker.pidbox") is None
-        received = []
-        with other.Consumer([queue], no_ack=True, on_message=received.append):
-            with pytest.raises(TimeoutError):
-                other.drain_events(timeout=0.2)
-            producer.publish("after")
-            other.drain_events(timeout=5)
-        assert [message.payload for message in received] == ["after"]
+        other.SimpleQueue(queue).put(1)
+    assert raftd.policy("auto").policy.ttl_s == 30
+    assert bodies([connection.SimpleQueue(queue).get(timeout=5)]) == [1]
+    with kombu.Connection(node_url) as other:
+        other.Consumer([queue]).consume()
+    assert raftd.stats("kombu;auto;a;auto") is not None
+    connection.close()
+    assert [tube.tube for tube in raftd.tubes() if "auto" in tube.tube] == []
+
+
+def test_queues_of_a_failed_process_are_removed(node_url, raftd):
+    exchange = kombu.Exchange("orphans", "fanout")
+    queues = [
+        kombu.Queue("orphan-1", exchange, exclusive=True, message_ttl=300),
+        kombu.Queue("orphan-2", exchange, auto_delete=True, expires=1),
+        kombu.Queue("orphan-3", exchange, expires=1),
+        kombu.Queue("survivor", exchange),
+    ]
+    with kombu.Connection(node_url) as connection:
+        connection.Producer(exchange=exchange).publish(1, declare=queues)
+        connection.transport.raftd.close()
+        wait_for(lambda: not any("orphan-" in tube.tube for tube in raftd.tubes()))
+    assert raftd.stats("survivor").ready == 1
 
 
 def test_process_can_have_many_consumers(node_url):
