@@ -104,17 +104,20 @@ class Job(JobView):
     def fail(
         self,
         error: BaseException | str = "",
-        delay: float | None = None,
+        delay: float = 0,
         *,
         unless_backoff: bool = False,
+        default_backoff: bool = False,
         wait: bool = True,
     ) -> None:
         """Report a failed attempt, and return the job to the queue after `delay` seconds.
 
-        If `delay` is None or 0, or with `unless_backoff`, the tube's backoff policy applies. If the
-        tube has no backoff, None selects a delay that doubles with each attempt, from 0.1 to 10
-        seconds. `error` is stored with the job."""
-        self._client._call(job_calls.fail(self._reservation, error, delay, unless_backoff, wait))
+        With a delay of 0, or with `unless_backoff`, the tube's backoff policy applies. If there is
+        neither a delay nor a backoff, `default_backoff` selects a delay that doubles with each
+        attempt, from 0.1 to 10 seconds. `error` is stored with the job."""
+        self._client._call(
+            job_calls.fail(self._reservation, error, delay, unless_backoff, default_backoff, wait)
+        )
 
     def bury(
         self, error: BaseException | str = "", priority: int | None = None, *, wait: bool = True
@@ -143,7 +146,7 @@ class Job(JobView):
             if error is None:
                 self.delete()
             elif self._client._is_failure(error):
-                self.fail(error)
+                self.fail(error, default_backoff=True)
             else:
                 self.release()  # the worker is stopping, so the job has not failed
         elif error is None and self.lost:

@@ -204,10 +204,19 @@ def release(job: Target, delay: float, priority: int | None, wait: bool = True) 
 
 
 def fail(
-    job: Target, error: BaseException | str, delay: float | None, unless_backoff: bool, wait: bool
+    job: Target,
+    error: BaseException | str,
+    delay: float,
+    unless_backoff: bool,
+    default_backoff: bool,
+    wait: bool,
 ) -> Call[None]:
-    delay_ms = 0 if delay is None else milliseconds("delay", delay)
-    fields = delay_ms, _error(error), unless_backoff, delay is None
+    fields = (
+        milliseconds("delay", delay),
+        _error(error),
+        bool(unless_backoff),
+        bool(default_backoff),
+    )
     return _change(job, wait, operations.Fail, *fields)
 
 
