@@ -9,7 +9,7 @@ import msgspec
 
 from raftd.jobs import operations
 from raftd.jobs import replies as r
-from raftd.wire.schedule import ScheduleDocument
+from raftd.wire.schedule import ScheduleState
 
 T = TypeVar("T")
 
@@ -159,7 +159,7 @@ class UniquePutResult(NamedTuple):
 OnlyOne = UniquePutResult
 
 
-class ScheduleInfo(msgspec.Struct, frozen=True):
+class ScheduleInfo(ScheduleState[datetime], frozen=True):
     """A schedule and its state.
 
     `next` and `last` are the times of the next and previous occurrences, or None. `last_job` is the
@@ -168,17 +168,6 @@ class ScheduleInfo(msgspec.Struct, frozen=True):
     the tube was full. `body_omitted` indicates that `schedule.body` is empty because listings omit
     bodies.
     """
-
-    name: str
-    version: int
-    schedule: ScheduleDocument
-    is_paused: bool
-    next: datetime | None
-    last: datetime | None
-    last_job: int
-    put: int
-    skipped: int
-    body_omitted: bool = False
 
 
 class Step(NamedTuple):

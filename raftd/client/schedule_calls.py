@@ -26,7 +26,6 @@ from raftd.limits import (
 from raftd.wire import client as w
 from raftd.wire.schedule import ScheduleDocument, to_plan
 from raftd.wire.schedule import parse_document as parse_schedule
-from raftd.wire.schedule import to_document as plan_to_document
 
 
 def set_schedule(
@@ -85,15 +84,6 @@ def schedules(name: str, after: str) -> Call[Page[ScheduleInfo]]:
 
 
 def _to_info(found: w.ScheduleInfo, body_omitted: bool) -> ScheduleInfo:
-    return ScheduleInfo(
-        found.name,
-        found.version,
-        plan_to_document(found.plan),
-        found.is_paused,
-        datetime.fromtimestamp(found.next_ms / 1000, UTC) if found.next_ms else None,
-        datetime.fromtimestamp(found.last_ms / 1000, UTC) if found.last_ms else None,
-        found.last_job,
-        found.put,
-        found.skipped,
-        body_omitted,
+    return ScheduleInfo.from_schedule(
+        found, lambda ms: datetime.fromtimestamp(ms / 1000, UTC), body_omitted
     )
