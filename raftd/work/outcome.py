@@ -37,11 +37,11 @@ class Outcome(msgspec.Struct, frozen=True):
         For an AsyncJob, return the awaitable request, or None if there is nothing to report. Raises
         RaftdError.
         """
-        if job.lost:
-            raise LostReservation(
-                "the reservation has expired; another worker may have reserved the job"
-            )
         if not job.is_held:
+            if job.lost:
+                raise LostReservation(
+                    "the reservation has expired; another worker may have reserved the job"
+                )
             return None
         match self.result:
             case "done":

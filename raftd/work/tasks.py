@@ -120,8 +120,9 @@ class Tasks:
         started_s = time.monotonic()
         error: BaseException | None = None
         try:
-            if not job.lost:
-                await self._function(job)
+            if job.lost:
+                raise asyncio.CancelledError
+            await self._function(job)
         except BaseException as exception:
             # sys.exit() in the function must fail the job, not stop the worker.
             error = exception
