@@ -163,8 +163,9 @@ class _Consumer(Consumer):
         message.job.delete(wait=False)
 
     def nack(self, message: _Message) -> None:
-        """Bury a message that has failed permanently."""
-        message.job.bury(message.error, wait=False)
+        """Bury a message that has failed permanently. Ignore messages from other sources."""
+        if isinstance(message, _Message):
+            message.job.bury(message.error, wait=False)
 
     def requeue(self, messages: Iterable[_Message]) -> None:
         for message in messages:

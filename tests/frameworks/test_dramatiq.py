@@ -104,6 +104,7 @@ def test_messages_can_be_sent_to_actors_of_other_programs(broker):
     consumer = broker.consume("undeclared", timeout=100)
     message = wait_for(lambda: next(consumer))
     assert message.actor_name == "remote"
+    consumer.nack(message.copy())  # not reserved, so it is ignored
     consumer.ack(message)
     consumer.close()
 
