@@ -64,6 +64,8 @@ PACKAGES: dict[str, tuple[set[str], bool]] = {
             "raftd.jobs.operations",
             "raftd.jobs.replies",
             "raftd.jobs.policy",
+            "raftd.jobs.commands",
+            "raftd.jobs.levels",
         },
         False,
     ),
