@@ -44,7 +44,6 @@ POLICIES = (
     Policy(ttl_ms=2_000),
     Policy(ttl_ms=1_000, on_expire="dead_letter", dead_letter="dead"),
     Policy(max_jobs=3),
-    Policy(expires_ms=300, max_jobs=4),
     Policy(max_jobs=5, overflow="drop_oldest"),
     Policy(max_bytes=200, overflow="dead_letter_oldest", dead_letter="dead"),
     Policy(rate=5_000, burst=2, retain_ms=3_000),
@@ -52,6 +51,8 @@ POLICIES = (
         concurrency=1, max_attempts=2, backoff_ms=(100,), backoff_factor=3_000, backoff_max_ms=2_000
     ),
 )
+#: A tube that clients rarely watch, so that it can expire.
+_REPLIES = "replies"
 _SCHEDULES = ("one", "two")
 _DEAD_LETTER_POLICIES = [policy for policy in POLICIES if policy is None or not policy.dead_letter]
 
@@ -135,14 +136,16 @@ class SimSession:
                         f"key {one % 30}" if one % 4 == 0 else "",
                         unique=unique,
                         ttl_ms=_TTRS_MS[one % 4] if two % 7 == 0 else 0,
-                        copy_to=("dead",) if three % 11 == 0 and not unique else (),
+                        copy_to=(_REPLIES, "dead")[: 1 + one % 2]
+                        if three % 7 == 0 and not unique
+                        else (),
                         only_existing=one % 13 == 0,
                     )
                 )
             case "reserve":
                 self._request(
                     operations.Reserve(
-                        [tube, "tube0"][: 1 + two % 2],
+                        [tube, "tube0" if one % 3 else _REPLIES][: 1 + two % 2],
                         1 + three % 3,
                         _WAITS_MS[two % len(_WAITS_MS)],
                     )
@@ -159,13 +162,8 @@ class SimSession:
                 self._finish(held[one % len(held)], two, three)
             case "kick":
                 self._request(operations.Kick(tube, 1 + two % 4))
-            case "declare":
-                name = (tube, "dead")[two % 2]
-                self._request(
-                    operations.Declare(name, temporary=True)
-                    if three % 3
-                    else operations.Undeclare(name)
-                )
+            case "lease":
+                self._request(_choose_lease_operation(two, tube if three % 4 == 0 else _REPLIES))
             case "pause":
                 self._request(operations.Pause(tube, (0, 500)[two % 2]))
             case "policy":
@@ -350,6 +348,16 @@ class SimSession:
             )
         else:
             call.replied_at, call.index, call.reply = now_us, answer.index, reply
+
+
+def _choose_lease_operation(number: int, tube: str) -> operations.Operation:
+    choices = (
+        operations.Declare(tube, temporary=True),
+        operations.Undeclare(tube),
+        operations.SetPolicies([PolicyChange(tube, Policy(expires_ms=3_000, max_jobs=4))]),
+        operations.Reserve([tube]),
+    )
+    return choices[number % len(choices)]
 
 
 def _choose_schedule_operation(

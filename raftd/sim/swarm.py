@@ -155,7 +155,7 @@ SESSION_VERBS = {
     "policy": 2,
     "replay": 1,
     "schedule": 1,
-    "declare": 1,
+    "lease": 5,
     "break": 4,
 }
 

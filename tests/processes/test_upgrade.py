@@ -11,7 +11,7 @@ import pytest
 
 from raftd.bench.client_workload import ClientWorkload
 from raftd.bench.local import LocalNode, wait_for
-from raftd.client import Client
+from raftd.client import Client, Refused
 from raftd.client.connection import Connection, NoReply
 from raftd.jobs.commands import FEATURE_LEVEL
 from raftd.wire.client import Status, StatusRequest
@@ -142,6 +142,22 @@ def test_rolling_upgrade_and_downgrade_lose_no_jobs(tmp_path, released):
     assert jobs.problems == []
     assert producer.count > 100
     assert producer.longest_s < MAX_PAUSE_S
+
+
+def test_new_fields_are_rejected_until_all_nodes_are_upgraded(tmp_path, released):
+    def connect(node):
+        return Client("raftd://{}:{}".format(*cluster.address(node, "client")))
+
+    cluster = MixedCluster(tmp_path, released)
+    cluster.is_released |= {1: False, 2: False}
+    with cluster:
+        cluster.leader()
+        with connect(1) as new, connect(3) as old:
+            for attempts, writer, reader in ((1, new, old), (2, old, new)):
+                writer.set_policy("mail", {"max_attempts": attempts})
+                assert reader.policy("mail").policy.max_attempts == attempts
+                with pytest.raises(Refused, match="upgrade"):
+                    writer.set_policy("mail", {"expires_s": 60})
 
 
 def test_cluster_of_the_first_release_is_upgraded_by_a_full_restart(tmp_path, tmp_path_factory):

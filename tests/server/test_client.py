@@ -132,6 +132,13 @@ class ClientListenerTests(SynchronousTestCase):
         )
         self.assertTrue(0 < responses[0].index <= responses[1].index <= responses[2].index)
 
+    def test_an_older_client_receives_policies_without_newer_fields(self) -> None:
+        client = self.client()
+        client.submit(operations.SetPolicies([PolicyChange("mail", Policy(3, expires_ms=9_000))]))
+        self.assertEqual(self.machine().tubes["mail"].policy.expires_ms, 9_000)
+        ((_, found),) = client.send(w.PoliciesRequest(9))
+        self.assertEqual(found.policies, [("mail", 1, Policy(3))])
+
     def test_waiting_reserve_does_not_delay_later_replies(self) -> None:
         client = self.client()
         self.assertEqual(
