@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 
-from raftd.client.core import Core
+from raftd.client.session import Session
 from raftd.jobs import clients, requests, reservations
 from raftd.jobs import commands as c
 from raftd.jobs.machine import StateMachine
@@ -65,9 +65,9 @@ def _job_delivered_to_a_detached_session(original: Any) -> Any:
     return deliver_job
 
 
-@mutant("new session mistaken for the old one", Core, "_attached", by_seeds=False)
+@mutant("new session mistaken for the old one", Session, "_attached", by_seeds=False)
 def _new_session_mistaken_for_the_old_one(original: Any) -> Any:
-    def attached(self: Core, hello: AttachedHello, now_s: float) -> None:
+    def attached(self: Session, hello: AttachedHello, now_s: float) -> None:
         # Recognize the session by its epoch instead of its number.
         is_known = self._session and hello.epoch != 1
         original(
