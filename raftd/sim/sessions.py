@@ -206,7 +206,7 @@ class SimSession:
             operations.Delete([held.key]),
             operations.Release([held.key], _DELAYS_MS[three % 4]),
             operations.Fail(
-                [held.key], _DELAYS_MS[three % 4], "it failed", three % 5 == 0, three % 3 == 0
+                [held.key], _DELAYS_MS[three % 4], "it failed", three % 5 == 0, three % 3 != 0
             ),
             operations.Bury([held.key]) if three % 2 else operations.DeadLetter([held.key], "bad"),
         )

@@ -152,7 +152,7 @@ SESSION_VERBS = {
     "subscribe": 6,
     "kick": 3,
     "pause": 1,
-    "policy": 2,
+    "policy": 5,
     "replay": 1,
     "schedule": 1,
     "lease": 5,

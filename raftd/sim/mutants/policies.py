@@ -145,7 +145,7 @@ def _temporary_tube_expires_while_its_session_exists(original: Any) -> Any:
     return property(lambda tube: bool(tube.watching or tube.reserved))
 
 
-@mutant("use of a tube does not postpone its expiration", leases, "renew", seed=15)
+@mutant("use of a tube does not postpone its expiration", leases, "renew", seed=20)
 def _use_of_a_tube_does_not_postpone_its_expiration(original: Any) -> Any:
     return lambda machine, tubes: original(
         machine, [tube for tube in tubes if tube.lease and not tube.lease.timer_ms]
@@ -157,7 +157,7 @@ def _rate_limit_ignored(original: Any) -> Any:
     return lambda machine, tube: None
 
 
-@mutant("concurrency limit ignored", Tube, "is_limited", seed=8)
+@mutant("concurrency limit ignored", Tube, "is_limited", seed=12)
 def _concurrency_limit_ignored(original: Any) -> Any:
     return property(lambda tube: tube.limited_until_ms != 0)
 
