@@ -81,7 +81,7 @@ class _PendingOperation:
         """Whether it is safe to apply the operation again in a new session."""
         if isinstance(self.operation, operations.Put):
             return bool(self.operation.key)
-        return isinstance(self.operation, operations.Reserve)
+        return isinstance(self.operation, operations.Reserve | operations.Declare)
 
 
 class _PendingRead:

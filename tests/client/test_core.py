@@ -98,12 +98,13 @@ def test_only_safe_operations_are_repeated_in_a_new_session():
     peer = Peer()
     peer.attach()
     keyed = operations.Put("t", PUT.jobs, "key")
-    for what in (PUT, keyed, operations.Reserve(["t"], 1, None)):
+    safe = [keyed, operations.Declare("t"), operations.Reserve(["t"], 1, None)]
+    for what in (PUT, *safe):
         peer.ask(what)
     before = peer.sent()
     peer.core.lost(peer.now_s, "gone")
     again = peer.attach(session=2)
-    assert [request.what for request in again] == [keyed, operations.Reserve(["t"], 1, None)]
+    assert [request.what for request in again] == safe
     assert min(request.id for request in again) > max(request.id for request in before)
     assert [type(one) for one in peer.results] == [OutcomeUnknown]
 
