@@ -52,7 +52,10 @@ PACKAGES: dict[str, tuple[set[str], bool]] = {
         False,
     ),
     "raftd.node": (_NODE, False),
-    "raftd.sim": ({"raftd.sim", "raftd.client.core", "raftd.client.retry", *_NODE}, True),
+    "raftd.sim": (
+        {"raftd.sim", "raftd.client.core", "raftd.client.retry", "raftd.client.session", *_NODE},
+        True,
+    ),
     **dict.fromkeys(
         ("raftd.client.deferred", "raftd.client.twisted_driver"),
         ({"raftd.client", "raftd.wire", "raftd.jobs.operations", "raftd.jobs.replies"}, True),
