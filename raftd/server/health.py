@@ -26,7 +26,8 @@ MAX_PROBES = 8
 def find_unready_reason(node: Node, is_draining: bool, needs_leader: bool = True) -> str:
     """Return why clients should not use the node, or "" if it is ready.
 
-    A learner is not ready, so that a rolling restart waits until it counts toward the quorum.
+    With `auto_membership`, a restarted node can rejoin as a learner. It is not ready until it is a
+    voter, so that a rolling restart preserves the quorum.
     """
     raft = node.raft
     if is_draining:
@@ -34,7 +35,8 @@ def find_unready_reason(node: Node, is_draining: bool, needs_leader: bool = True
     if needs_leader and not raft.leader:
         return "no leader is known"
     lag = raft.log.commit_index - node.machine.applied_index
-    if raft.is_installing or lag > READY_LAG_ENTRIES or raft.node not in raft.voters:
+    is_joining = node.config.has_slots and raft.node not in raft.voters
+    if raft.is_installing or lag > READY_LAG_ENTRIES or is_joining:
         return "it is catching up"
     return ""
 

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from raftd.config import Dashboard
+from raftd.raft.membership import Membership
+from raftd.raft.messages import Configuration
 from raftd.web.dashboard import DashboardFiles
 from raftd.web.site import HTTP_IDLE_S
 from tests.server.harness import Listeners, make_users
@@ -105,6 +108,17 @@ def test_readiness_can_exclude_the_leader_check():
     listeners.cluster.run(3_000)
     http = listeners.http(1)
     assert (http.get("/readyz"), http.get("/readyz?exclude=leader")) == (503, 200)
+
+
+@pytest.mark.parametrize(("has_slots", "status"), [(False, 200), (True, 503)])
+def test_learner_is_ready_only_with_manual_membership(has_slots, status):
+    listeners = Listeners(2)
+    leader = listeners.cluster.leader
+    learner = 3 - leader
+    node = listeners.cluster[learner]
+    node.config = replace(node.config, has_slots=has_slots)
+    node.raft.membership = Membership(Configuration(b"id", (leader,), learners=(learner,)), 0, ())
+    assert listeners.http(learner).get("/readyz") == status
 
 
 def test_draining_node_replays_the_put_of_an_authenticated_user():
