@@ -83,7 +83,6 @@ class ProcessService(service.MultiService):
                 return Newcomer(
                     self.config, node, self._directories, self._reactor, self._replace_newcomer
                 )
-            self._directories.delete_removed()
             node, voters = identity.node, identity.voters
         return RaftdService(self.config, node, self._reactor, voters)
 

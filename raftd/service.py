@@ -42,6 +42,7 @@ from raftd.server.network import Network, find_address, is_certified
 from raftd.server.peer import PeerFactory, PeerTransport
 from raftd.server.reactor import IterationReactor, Pauses, find_call_soon
 from raftd.server.reporter import EventReporter
+from raftd.server.slots.cleanup import Cleanup
 from raftd.server.slots.manager import SlotManager
 from raftd.server.slots.requests import Requester
 from raftd.server.slots.scale_down import ScaleDown
@@ -49,7 +50,7 @@ from raftd.server.stats import Counters
 from raftd.server.timers import repeat
 from raftd.server.waiting import wait_for
 from raftd.storage.filesystem import RealFileSystem
-from raftd.storage.slots import mark_removed
+from raftd.storage.slots import SlotDirectories, mark_removed
 from raftd.storage.store import Opened, Store
 from raftd.storage.vote import Identity
 from raftd.web.application import WebApplication
@@ -186,6 +187,8 @@ class RaftdService(service.MultiService):
             requester = Requester(self.config, slot, self.network, self._reactor)
             SlotManager(self.config, self._peers, requester, self._reactor).setServiceParent(self)
             ScaleDown(self.config, self._peers, self._reactor).setServiceParent(self)
+            directories = SlotDirectories(self.config.data, slot)
+            Cleanup(directories, node.raft, self._reactor).setServiceParent(self)
         super().startService()
         repeat(self._reactor, CLOCK_CHECK_S, node.compare_clocks).setServiceParent(self)
         self._collector = CycleCollector(self._reactor, lambda: node.machine.items)

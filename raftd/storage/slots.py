@@ -2,9 +2,9 @@
 
 A directory changes its name atomically at each stage, so a crash never leaves the stage in doubt:
 
-    new-SLOT       has a directory id, and has never been used by a node
-    ID             belongs to node ID
-    removed-SLOT   belonged to a removed node, and is kept until the slot has a new id
+    new-SLOT                  has a directory id, and has never been used by a node
+    ID                        belongs to node ID
+    removed-SLOT-CLUSTER-ID   belonged to node ID, which was removed from the cluster with that id
 """
 
 from __future__ import annotations
@@ -36,15 +36,14 @@ class SlotDirectories:
         self._parent = parent
         self._slot = slot
         self._new = f"{parent}/new-{slot}"
-        self._removed = f"{parent}/removed-{slot}"
+        self._removed_prefix = f"{parent}/removed-{slot}-"
         self._vote = VoteFile(self._fs, self._new)
 
     def find(self) -> str | None:
         """Return the directory of the slot's node, or None if it is missing or was emptied."""
-        names = self._fs.names(self._parent) if self._fs.exists(self._parent) else []
         found = [
             f"{self._parent}/{name}"
-            for name in names
+            for name in self._fs.names(self._parent)
             if name.isdecimal()
             and int(name) % SLOTS == self._slot
             and {*VOTE_FILES, "log"}.intersection(self._fs.names(f"{self._parent}/{name}"))
@@ -67,10 +66,10 @@ class SlotDirectories:
             raise StorageError(f"{directory} contains the data of node {identity.node}")
         return identity
 
-    @property
-    def was_member(self) -> bool:
-        """Whether `prepare` has found the data of a removed node."""
-        return self._fs.exists(self._removed)
+    def find_removed(self) -> list[str]:
+        """Return the directories of removed nodes that `prepare` has set aside."""
+        paths = (f"{self._parent}/{name}" for name in self._fs.names(self._parent))
+        return [path for path in paths if path.startswith(self._removed_prefix)]
 
     def prepare(self) -> Identity:
         """Create and lock the new directory. Return its identity, which has no node id."""
@@ -78,8 +77,8 @@ class SlotDirectories:
         self._fs.lock(f"{self._new}/lock")
         old = self.find()
         if old is not None and self._fs.exists(f"{old}/{_REMOVED_MARK}"):
-            self.delete_removed()
-            self._fs.rename(old, self._removed)
+            owner = VoteFile(self._fs, old).read() or Identity()
+            self._fs.rename(old, f"{self._removed_prefix}{owner.cluster_id.hex()}-{owner.node}")
         identity = self._vote.read()
         if identity is None:
             identity = Identity(directory_id=new_id(SystemRandom()))
@@ -96,6 +95,8 @@ class SlotDirectories:
         self._fs.sync_directory(self._parent)
         self._fs.unlock(f"{self._new}/lock")
 
-    def delete_removed(self) -> None:
-        """Delete the data of the slot's previous node, if it exists."""
-        shutil.rmtree(self._removed, ignore_errors=True)
+    def delete_removed(self, cluster_id: bytes) -> None:
+        """Delete the data of the slot's previous nodes in the given cluster."""
+        for path in self.find_removed():
+            if path.startswith(f"{self._removed_prefix}{cluster_id.hex()}-"):
+                shutil.rmtree(path)

@@ -67,7 +67,7 @@ def test_empty_nodes_wait_for_cluster_and_replace_lost_members(tmp_path):
         start(2)
         assert processes[2].wait(20) == 0
         start(2)
-        assert wait_until_ready() == {"101", "102", "3"}
+        wait_for(lambda: wait_until_ready() == {"101", "102", "3"})
 
         # After the loss of a majority, empty nodes join the recovered node.
         kill(1, 2, 3)
@@ -77,6 +77,24 @@ def test_empty_nodes_wait_for_cluster_and_replace_lost_members(tmp_path):
         start(1, 2, 3)
         assert {"102", "201"} < wait_until_ready()
         assert raftd("reserve", "mail").strip() == "hello"
+
+
+def test_removed_node_keeps_its_data_when_it_joins_another_cluster(tmp_path):
+    nodes = configure(tmp_path, 2, auto_membership={})
+
+    def succeeds(command):
+        return forks.run("raftd", *command.split(), cwd=tmp_path).returncode == 0
+
+    with serve(tmp_path, 1), serve(tmp_path, 2) as removed:
+        wait_for(lambda: probe(nodes[2], "/readyz") == 200)
+        wait_for(lambda: succeeds("member remove 2 -c raftd.yaml"))
+        assert removed.wait(20) == 0
+    assert succeeds("recover --new-cluster --node 1 -c raftd.yaml")
+    with serve(tmp_path, 1), serve(tmp_path, 2):
+        wait_for(lambda: probe(nodes[2], "/readyz") == 200)
+        (kept,) = tmp_path.glob("data/removed-*")
+        wait_for(lambda: f"keeping {kept}" in (tmp_path / "2.log").read_text())
+    assert succeeds(f"backup saved --directory data/{kept.name}")
 
 
 def test_node_exits_if_it_cannot_start_with_its_new_id(tmp_path):

@@ -14,10 +14,12 @@ from twisted.internet.task import Clock
 
 from raftd.config import Tls, check, choose_node, node_uri
 from raftd.errors import ConfigError, StorageError
+from raftd.raft.membership import Membership
 from raftd.raft.messages import Configuration
 from raftd.server.links import Links
 from raftd.server.network import find_address, is_certified
 from raftd.server.peer import PeerTransport
+from raftd.server.slots.cleanup import Cleanup
 from raftd.server.slots.manager import SlotManager
 from raftd.server.slots.newcomer import decide
 from raftd.server.slots.scale_down import ScaleDown
@@ -169,8 +171,8 @@ def restart(tmp_path, monkeypatch):
     return lambda: SlotDirectories(str(tmp_path), 2)
 
 
-def assign(directories, node):
-    identity = replace(directories.prepare(), node=node)
+def assign(directories, node, cluster_id=b"a"):
+    identity = replace(directories.prepare(), node=node, cluster_id=cluster_id)
     directories.assign(identity)
     return identity
 
@@ -203,5 +205,39 @@ def test_data_of_removed_node_is_kept_while_it_waits(restart, tmp_path):
     for _ in range(2):
         assert restart().read_identity() is None
         restart().prepare()
-        assert restart().was_member
-    assert (tmp_path / "removed-2/vote.a").exists()
+        assert restart().find_removed()
+    assert (tmp_path / "removed-2-61-2/vote.a").exists()
+
+
+@pytest.mark.parametrize(
+    ("voters", "commit_index", "durable_index", "deleted"),
+    [
+        pytest.param((1,), 9, 9, set(), id="learner"),
+        pytest.param((1, 202), 8, 9, set(), id="not committed"),
+        pytest.param((1, 202), 9, 8, set(), id="not durable"),
+        pytest.param((1, 202), 9, 9, {"removed-2-61-2", "removed-2-61-102"}, id="voter"),
+    ],
+)
+def test_removed_data_is_deleted_only_by_voter_of_same_cluster(
+    restart, tmp_path, monkeypatch, voters, commit_index, durable_index, deleted
+):
+    monkeypatch.setattr(
+        "raftd.server.slots.cleanup.deferToThreadPool", lambda reactor, pool, *call: execute(*call)
+    )
+    for node, cluster_id in [(2, b""), (2, b"another"), (2, b"a"), (102, b"a")]:
+        assign(restart(), node, cluster_id)
+        mark_removed(f"{tmp_path}/{node}")
+    assign(restart(), 202)
+    paths = list(tmp_path.iterdir())
+    assert len(paths) == 5
+    raft = SimpleNamespace(
+        node=202,
+        voters=voters,
+        membership=Membership(Configuration(b"a", voters), 9, ()),
+        log=SimpleNamespace(commit_index=commit_index, durable_index=durable_index),
+    )
+    clock = Clock()
+    clock.getThreadPool = lambda: None
+    Cleanup(restart(), raft, clock).startService()
+    clock.advance(1)
+    assert {path.name for path in paths if not path.exists()} == deleted

@@ -95,7 +95,7 @@ class Newcomer(MultiService):
         self._identity = self._directories.prepare()
         self._own: JoinReply = (
             Declined("it has the data of a removed node")
-            if self._directories.was_member
+            if self._directories.find_removed()
             else Empty(self._identity.directory_id, self._config.initial_voters)
         )
         super().startService()
