@@ -208,18 +208,31 @@ def _remove_member(node: int, url: str | None, timeout: float) -> None:
 
 def _suggest_revocation(node: int, url: str | None) -> None:
     """Print the command that revokes a removed node's certificate, if the cluster uses TLS."""
+    from raftd.addresses import SLOTS
     from raftd.config import load
 
-    config = selected_config()
-    if (find_nodes(url)[1] if config is None else load(config).tls) is None:
+    path = selected_config()
+    config = None if path is None else load(path)
+    if (find_nodes(url)[1] if config is None else config.tls) is None:
         return
-    path = config or "cluster.yaml"
-    slot = node if config is None else load(config).find_slot(node)
-    certificate = os.path.join(os.path.dirname(path), "tls", f"node-{slot}.pem")
+    slot = node % SLOTS
+    number = str(node if config is None else config.find_slot(node))
+    text = f"The certificate of node {node} is still valid. "
+    if slot and (config is None or config.auto_membership):
+        text += (
+            f"With auto_membership, a replacement in slot {slot} needs the same certificate, so "
+            "revoke it only if you retire the slot. "
+        )
+        if config is None and slot != node:
+            # A guess could name the certificate of a running node.
+            number = "N"
+            text += f"Below, N is {slot} with auto_membership, and {node} without it. "
+    path = path or "cluster.yaml"
+    certificate = os.path.join(os.path.dirname(path), "tls", f"node-{number}.pem")
     command = shlex.join(["raftd", "tls", "revoke", certificate, "--config", path])
     click.echo(
-        f"The certificate of node {node} is still valid. Revoke it on the machine that has ca.key, "
-        f"and copy crl.pem to each node:\n    {command}",
+        f"{text}To revoke the certificate, run this command on the machine that has ca.key, and "
+        f"copy crl.pem to each node:\n    {command}",
         err=True,
     )
 

@@ -65,3 +65,21 @@ def test_member_remove_prints_the_command_to_revoke_the_certificate(
     first, *lines = result.output.splitlines()
     assert first == "node 4 has been removed"
     assert lines[1:] == ([command] if command is not None else [])
+
+
+@pytest.mark.parametrize(
+    ("arguments", "file", "can_be_shared"),
+    [
+        ("104 -c secure.yaml", "node-104.pem", False),
+        ("104 -c auto.yaml", "node-4.pem", True),
+        ("104 --url raftds://a?ca=ca.pem", "node-N.pem", True),
+        ("4 --url raftds://a?ca=ca.pem", "node-4.pem", True),
+        ("100 --url raftds://a?ca=ca.pem", "node-100.pem", False),
+    ],
+)
+def test_revocation_hint_considers_slots(removing_node, tmp_path, arguments, file, can_be_shared):
+    (tmp_path / "auto.yaml").write_text(CONFIG + TLS + "auto_membership: {}\n")
+    output = CliRunner().invoke(main, f"member remove {arguments}").output
+    assert f"revoke tls/{file} " in output
+    assert ("only if you retire the slot" in output) is can_be_shared
+    assert ("N is 4 with auto_membership, and 104 without" in output) is (file == "node-N.pem")
