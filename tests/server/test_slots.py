@@ -26,6 +26,7 @@ from raftd.server.slots.scale_down import ScaleDown
 from raftd.sim.cluster import SimCluster
 from raftd.storage.filesystem import RealFileSystem
 from raftd.storage.slots import SlotDirectories, mark_removed
+from raftd.storage.vote import VoteFile
 from raftd.wire.join import Admitted, Declined, Empty, JoinRequest, Removed
 
 VALUES = {
@@ -177,15 +178,20 @@ def assign(directories, node, cluster_id=b"a"):
     return identity
 
 
-def test_interrupted_assignment_keeps_directory_id(restart, monkeypatch):
+@pytest.mark.parametrize("torn_file", [None, "vote.a", "vote.b"])
+def test_crash_before_rename_discards_node_id(restart, tmp_path, monkeypatch, torn_file):
     prepared = restart().prepare()
     with monkeypatch.context() as patch:
         patch.setattr(RealFileSystem, "rename", Mock(side_effect=OSError("crash")))
         with pytest.raises(OSError, match="crash"):
             assign(restart(), 2)
+    assert VoteFile(RealFileSystem(), f"{tmp_path}/new-2").read().node == 2
+    if torn_file:
+        (tmp_path / "new-2" / torn_file).write_bytes(b"raftd")
     assert restart().read_identity() is None
     assert restart().prepare() == prepared
     assert assign(restart(), 102) == restart().read_identity()
+    assert [path.name for path in tmp_path.iterdir()] == ["102"]
 
 
 def test_emptied_directory_does_not_keep_its_id(restart, tmp_path):
