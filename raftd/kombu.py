@@ -43,7 +43,7 @@ log = logging.getLogger("raftd.kombu")
 
 #: Default number of unacknowledged messages per channel.
 _PREFETCH = 100
-#: Maximum seconds for which an unused auto-delete queue waits for a consumer.
+#: Maximum time in seconds before an unused auto-delete queue is removed.
 _AUTO_DELETE_S = 600
 #: Maximum number of queues in one atomic put.
 _QUEUES_PER_PUT = 100
@@ -106,7 +106,7 @@ def _find_url(connection: Any) -> str:
 
 
 class _Lifetime(NamedTuple):
-    """Whether a tube ends with its sessions, and the seconds for which it can then be unused."""
+    """A tube's lifetime: whether it is temporary, and the idle time after which it expires."""
 
     is_temporary: bool = False
     expires_s: float | None = None
@@ -295,7 +295,7 @@ class Channel(virtual.Channel):
             self.state.queue_bindings_delete(queue)  # otherwise, kombu would not bind it again
         if is_exclusive and queue not in self.connection.lifetimes:
             self._exclusive.add(queue)
-            if not is_new:  # a restarted worker must not receive the commands for its predecessor
+            if not is_new:  # a restarted worker must not receive stale commands
                 self._purge(queue)
         self.connection.lifetimes[queue] = lifetime
 
@@ -321,7 +321,7 @@ class Channel(virtual.Channel):
 
     def _queue_bind(self, exchange: str, routing_key: str, pattern: object, queue: str) -> None:
         is_temporary, expires_s = self.connection.lifetimes.get(queue, _Lifetime())
-        # Consuming does not use a binding, so the session must keep an expiring binding alive.
+        # Consumers do not renew a binding's lease, so the session must keep the binding alive.
         lifetime = _Lifetime(True) if is_temporary else _Lifetime(bool(expires_s), expires_s)
         self._declare(_binding_tube(exchange, routing_key, queue), lifetime)
 

@@ -8,15 +8,15 @@ from weakref import WeakSet
 from raftd.client.blocking import Client
 from raftd.client.job_calls import PRIORITY
 
-#: Time to run of a task. The end of its session detects a failed worker, so a short time would
+#: Time to run of a task. Session expiration already detects failed workers. A short value would
 #: only make tasks run twice after an outage, during which workers cannot touch their jobs.
 TASK_TTR_S = 86_400
 #: Amount subtracted from the job priority for each level of message priority.
 _PRIORITY_STEP = 1_000
-#: Number of users of a client. A client can have 16 subscriptions, and each user needs two.
+#: Maximum number of connections or consumers per client. Each needs two of its 16 subscriptions.
 _USERS_PER_CLIENT = 8
 
-#: The users of the shared clients, by URL and client number.
+#: The connections and consumers that share each client, by URL and client number.
 _users: defaultdict[tuple[str | None, int], WeakSet[object]] = defaultdict(WeakSet)
 
 

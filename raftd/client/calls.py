@@ -35,7 +35,7 @@ class Call(msgspec.Struct, Generic[T], frozen=True):
     reply_type: type
     #: A function that converts a reply of `reply_type` to the result of the call.
     convert: Callable[[Any], T]
-    #: A function that raises the exception for a reply of another type, if it knows the type.
+    #: A function that raises an exception for error replies specific to this call.
     reject: Callable[[object], None] = ignore
     #: Seconds that the call may take in addition to the client's timeout, or None for no limit.
     wait_s: float | None = 0.0

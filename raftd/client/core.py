@@ -296,8 +296,8 @@ class Core(Session):
     def take(self, subscription: Subscription, now_s: float) -> Reservation | None:
         """Return the next job for the program, or None if no job has arrived.
 
-        If the number of jobs in progress reaches a new peak, report it to
-        the cluster. If the client fails, the cluster counts a failed attempt only for these jobs.
+        If the number of jobs in progress reaches a new peak, report it to the cluster. If the
+        client fails, the cluster counts a failed attempt only for these jobs.
         """
         while subscription.ready:
             reservation = subscription.ready.popleft()

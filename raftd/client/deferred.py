@@ -130,7 +130,7 @@ class TwistedJob(JobView):
         return self._client._call(job_calls.bury(self._reservation, priority, error, wait))
 
     def dead_letter(self, error: BaseException | str = "", *, wait: bool = True) -> Deferred[None]:
-        """Move the job to the dead letter tube now, or bury it as dead if there is no such tube."""
+        """Declare the job dead: move it to the dead letter tube, if any, or bury it."""
         return self._client._call(job_calls.dead_letter(self._reservation, error, wait))
 
     def touch(self) -> Deferred[None]:
@@ -205,7 +205,7 @@ class TwistedJobs:
     def set_concurrency(self, concurrency: int) -> None:
         """Declare that only the oldest `concurrency` unfinished jobs are in progress.
 
-        Use it if the program queues the jobs that it receives, so the client cannot infer this."""
+        Call this if your program queues jobs internally, which hides its actual concurrency."""
         job_calls.check_subscription(["default"], 1, concurrency)
         self._client._set_concurrency(self._subscription, concurrency)
 

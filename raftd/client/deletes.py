@@ -1,8 +1,8 @@
-"""Batching of deletes for which the program does not wait.
+"""Batching of background deletes (`wait=False`).
 
 A batch costs the nodes much less than separate operations. However, if a job crashes the process,
 the unsent deletes are lost, and the cluster records the failed attempt for the wrong job. A client
-therefore sends its first deletes separately: after a restart, it identifies the job correctly.
+therefore sends its first deletes separately, so that a repeated crash is attributed correctly.
 """
 
 from __future__ import annotations
@@ -14,12 +14,12 @@ from raftd.limits import MAX_CREDIT, MAX_JOBS_PER_OPERATION
 
 #: Number of deletes before batching begins. It covers all jobs that a crashed client prefetched.
 _SEPARATE_DELETES = MAX_CREDIT
-#: Number of operations in flight at which deletes start to wait for a batch.
+#: Number of operations in flight at which deletes are batched.
 _BUSY_OPERATIONS = 4
 
 
 class DeleteBatch:
-    """Deletes that wait to be sent as one operation."""
+    """Pending deletes that will be sent as one operation."""
 
     def __init__(self) -> None:
         self.callbacks: dict[operations.Held, Done] = {}

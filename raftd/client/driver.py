@@ -76,7 +76,7 @@ class Driver(ABC):
         self._tls = parse_tls_files(url_or_default(url))
         self._credentials = parse_credentials(url_or_default(url))
         self._timeout_s = timeout
-        self._background_calls = 0  # number of such calls without a reply
+        self._background_calls = 0  # number of pending calls with `wait=False`
         self._pid = os.getpid()
         _drivers.add(self)
 
@@ -152,7 +152,7 @@ class Driver(ABC):
             reservation.report_result(None)
 
     def _start_close(self, keeps_jobs: bool, done: Callable[[Any], None]) -> float:
-        """Begin to end the session. Return the number of seconds to wait for `done`."""
+        """Start closing the session. Return the number of seconds to wait for `done`."""
         timeout_s = max(END_TIMEOUT_S, self._timeout_s if self._background_calls else 0)
         self.core.close(self._now_s, done, keeps_jobs, timeout_s)
         self._flush()

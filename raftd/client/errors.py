@@ -17,7 +17,7 @@ class OutcomeUnknown(RaftdError):
     """The request was sent, but no reply arrived. It may have taken effect, or may do so later."""
 
 
-#: The errors of a request that has received no reply.
+#: The exceptions raised when a request receives no reply.
 CONNECTION_ERRORS = (Unreachable, OutcomeUnknown, TimedOut)
 
 

@@ -46,7 +46,7 @@ RESERVED_JOBS = 1_000
 _FINGERPRINT_BYTES = 16
 
 Until = Literal["deleted", "reserved"]
-#: A job of this client, or the id and token of any job.
+#: A job reserved by this client, or the id and token of any job.
 Target = Reservation | operations.Held
 
 # -- put ----------------------------------------------------------------------------------------
@@ -237,7 +237,7 @@ def touch(job: Target) -> Call[None]:
 
 
 def flush() -> Call[None]:
-    """Return a call without any effect, whose reply follows those of all earlier operations."""
+    """Return a no-op call that completes after all earlier operations."""
     return Call(operations.Touch([(0, 0)]), r.Missed, ignore)
 
 

@@ -54,7 +54,7 @@ class Reservation:
         self.is_outcome_unknown = False
         #: Called when the reservation is lost, unless a call for this job raises the error.
         self.on_lost: Callable[[], object] = ignore
-        #: Whether a background call that finishes the job has ended, its error, and its callback.
+        #: Whether a call with `wait=False` has completed. `on_finished` receives its `error`.
         self.has_result = False
         self.error: RaftdError | None = None
         self.on_finished: Callable[[RaftdError | None], object] | None = None

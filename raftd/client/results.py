@@ -15,7 +15,7 @@ T = TypeVar("T")
 
 
 class _Alias(Generic[T]):
-    """A read-only second name for an attribute."""
+    """A read-only alias for an attribute."""
 
     def __init__(self, name: str) -> None:
         self._name = name

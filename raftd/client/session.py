@@ -141,7 +141,7 @@ class Session(ABC):
 
     @abstractmethod
     def _jobs_reserved(self, jobs: list[r.Job], now_s: float) -> None:
-        """Handle the jobs of a reserve before its caller receives them."""
+        """Register reserved jobs before the caller receives them."""
 
     @abstractmethod
     def _unclaimed_reply_received(self, id: int, reply: object, now_s: float) -> None:
@@ -259,7 +259,7 @@ class Session(ABC):
         for pending in sorted(self._sent, key=lambda pending: pending.id):
             if self._is_supported(pending.operation):
                 self._link.write(self._request(pending), now_s)
-            else:  # a cluster with this node cannot have applied it, so `_send` rejects it
+            else:  # it was not applied, because this member is too old; `_send` will reject it
                 self._unsent.append(self._in_flight.pop(pending.id))
         for read in self._reads.values():
             self._link.write(read.request, now_s)
@@ -458,7 +458,7 @@ class Session(ABC):
         (self._waiting if pending.can_wait else self._in_flight)[pending.id] = pending
 
     def _is_supported(self, operation: operations.Operation) -> bool:
-        """Return whether the node knows all fields in use. It would ignore unknown fields."""
+        """Return whether the node supports all fields in use. Nodes ignore unknown fields."""
         return self._level >= FEATURE_LEVEL or self._level >= required_level(operation)
 
     def _request(self, pending: _PendingOperation) -> w.OperationRequest:

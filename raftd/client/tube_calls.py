@@ -157,7 +157,7 @@ def _to_policies(reply: w.PoliciesFound) -> list[TubePolicy]:
     ]
 
 
-# -- operations in steps ------------------------------------------------------------------------
+# -- incremental operations ---------------------------------------------------------------------
 
 
 def count_dead(

@@ -151,7 +151,7 @@ class Attach(_Command, frozen=True, tag=20):
     """Attach the connection to the client session with this `token`.
 
     The token is 16 random bytes chosen by the client. The session is created if it does not exist.
-    Any previous connection is detached. `name` describes the client to operators.
+    Any previous connection is detached. `name` identifies the client in the dashboard.
     """
 
     since = 3
@@ -428,7 +428,7 @@ SCHEDULES_LEVEL = 7
 #: replay that could not process any selected job.
 UNIQUE_LEVEL = 7
 
-#: Minimum feature level for the default delay after a failed attempt.
+#: Minimum feature level for the default backoff.
 BACKOFF_LEVEL = 7
 
 #: The data of an entry. An entry without data only advances log time.

@@ -1,7 +1,7 @@
 """Leases, which track how long a tube has been unused (docs/queues.md: Temporary tubes).
 
-A renewal only stores the time, because one command can use a thousand tubes. The timer is moved
-when it fires (`tube_operations.lease_timed_out`).
+Renewing a lease only records the time, because one command can renew a thousand leases. The timer
+is rescheduled when it fires (`tube_operations.lease_timed_out`).
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ def reset(queue: Queue, tube: Tube, is_temporary: bool) -> None:
 
 
 def renew(queue: Queue, tubes: Iterable[Tube]) -> None:
-    """Record that a use of the tubes has ended."""
+    """Restart the expiration period of the tubes."""
     for tube in tubes:
         if (lease := tube.lease) is not None:
             lease.used_ms = queue.now_ms
@@ -36,7 +36,7 @@ def renew(queue: Queue, tubes: Iterable[Tube]) -> None:
 
 
 def set_timer(queue: Queue, tube: Tube, due_ms: int) -> None:
-    """Move the timer of the tube's lease, or remove it if `due_ms` is 0."""
+    """Reschedule the tube's lease timer, or cancel it if `due_ms` is 0."""
     assert tube.lease is not None
     if tube.lease.timer_ms:
         queue.timers.remove((tube.lease.timer_ms, Kind.UNUSED, tube.name))

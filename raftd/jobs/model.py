@@ -179,8 +179,8 @@ class Counts:
 class Lease(msgspec.Struct, array_like=True, gc=False, forbid_unknown_fields=True):
     """State of a tube that is removed when it has been unused for `duration_ms`.
 
-    `used_ms` is the log time at which the last use ended. `timer_ms` is the time of the tube's
-    timer, or 0 if there is none; only a tube that is in use can be without a timer.
+    `used_ms` is the log time at which the tube was last used. `timer_ms` is the time at which its
+    timer fires, or 0 if no timer is set. An unused tube always has a timer.
     """
 
     duration_ms: int

@@ -88,7 +88,7 @@ def make_room(queue: Queue, tube: Tube, jobs: int, size_bytes: int) -> bool:
 def make_room_in_all(queue: Queue, names: Sequence[str], jobs: int, size_bytes: int) -> bool:
     """Make room in each of the tubes. No job is dropped from them unless all have room."""
     tubes = [tube for name in names if (tube := queue.policies.tubes.get(name))]
-    # Dead letters are moved first, because they can fill another of the tubes.
+    # Dead letters are moved first, because their destination may be one of these tubes.
     if not all(make_room(queue, tube, jobs, size_bytes) for tube in tubes if _moves_overflow(tube)):
         return False
     selected = []
@@ -219,7 +219,7 @@ def requeue(
 
 
 def discard(queue: Queue, job: Job, event: JobEventKind) -> None:
-    """Remove a dequeued job that no client has deleted."""
+    """Remove a dequeued job that has expired or was evicted."""
     queues.remove(queue, job)
     _report_event(queue, job, event, None)
 

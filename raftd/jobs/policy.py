@@ -66,7 +66,7 @@ class Policy(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkn
         return delay + delay * jitter // THOUSANDTHS
 
 
-#: The rules of a tube without a policy.
+#: Default settings for a tube without a policy.
 NO_POLICY = Policy()
 #: Retry delays that keep a worker from spinning on a failing job.
 DEFAULT_BACKOFF = Policy(backoff_ms=(100,), backoff_factor=2 * THOUSANDTHS, backoff_max_ms=10_000)

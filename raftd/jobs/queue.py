@@ -67,7 +67,7 @@ class Policies:
         self.last_version = 0
         #: Records by job id. Most jobs have none.
         self.policy_records: dict[int, PolicyRecord] = {}
-        #: Time to live in milliseconds of the jobs that have their own, by job id.
+        #: Per-job time to live in milliseconds, by job id.
         self.ttls: dict[int, int] = {}
         #: Jobs with a unique key, by tube and key.
         self.unique: dict[tuple[str, str], Job] = {}

@@ -56,7 +56,7 @@ def undeclare(
     queue: Queue, session: AnySession, undeclare: o.Undeclare
 ) -> r.Deleted | r.NotFound | r.NotEmpty:
     tube = queue.tubes.get(undeclare.tube)
-    # The session gives up a temporary tube even if the declaration cannot be removed.
+    # Drop the session's reference to a temporary tube even if the tube is not empty.
     if tube and isinstance(session, ClientSession) and session.declared.pop(tube.name, None):
         tube.declaring -= 1
         leases.renew(queue, [tube])

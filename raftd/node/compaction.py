@@ -77,7 +77,7 @@ class Compaction:
         #: Number of snapshots that this process failed to write.
         self.failures = 0
         self._failing_since_s: float | None = None
-        #: The time on `clock` at which a backup was last read to its end, or None.
+        #: The time on `clock` at which the last backup download completed, or None.
         self._backed_up_s: float | None = None
         self._is_removing = False
         self._taken_tick = 0

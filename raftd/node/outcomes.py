@@ -1,6 +1,6 @@
 """Counts of completed and failed jobs, for metrics.
 
-They are kept apart from the tubes, because a tube is removed whenever it is empty and unused.
+They are stored outside the tubes, because a tube is removed whenever it is empty and unused.
 """
 
 from __future__ import annotations
@@ -39,8 +39,8 @@ class Outcomes:
     def update(self, now_ms: int) -> None:
         """Add the pending outcomes to the counts. Call this regularly to bound memory usage.
 
-        Active tubes are never replaced, because a rate needs an uninterrupted series. The busiest
-        of the other tubes take the remaining places.
+        Active tubes are never replaced, because a rate needs an uninterrupted series. Any spare
+        capacity is used for the busiest untracked tubes.
         """
         tubes, pending = self.tubes, self.pending
         sizes = {name: new.completed + new.failed for name, new in pending.items()}

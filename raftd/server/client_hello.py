@@ -1,4 +1,4 @@
-"""The start of a client protocol connection: the hello exchange and the login."""
+"""The client protocol handshake: the hello exchange and the login."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ LOGIN_FAILED = "authentication failed: use a valid token, password or certificat
 
 
 class HelloProtocol(ClientConnection):
-    """A connection that greets and authenticates its client. The subclass handles requests."""
+    """A connection that performs the handshake. The subclass handles requests."""
 
     listener = "client"
     _log = Logger("raftd.client")

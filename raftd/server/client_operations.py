@@ -27,7 +27,7 @@ DRAINING = w.Failed(
 def find_rejection(
     operation: operations.Operation, max_job_size: int, is_draining: bool
 ) -> w.Failed | r.JobTooBig | None:
-    """Return the reply to a valid operation whose jobs this node does not accept, or None."""
+    """Return an error reply if this node cannot accept the operation's jobs, otherwise None."""
     if isinstance(operation, operations.Put):
         if is_draining:
             return DRAINING

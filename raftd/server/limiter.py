@@ -144,7 +144,7 @@ class ConnectionLimiter:
         #: The number of failed logins, and of refused requests and connections, by listener and
         #: reason.
         self.refusals: Counter[tuple[str, str]] = Counter()
-        #: When this iteration's time for clients ends, or None if it has not started.
+        #: The end of this iteration's time slice for clients, or None if it has not started.
         self._slice_ends_s: float | None = None
 
     # -- connections --------------------------------------------------------------------------

@@ -1,4 +1,4 @@
-"""Keeps a node connected to the other members, and reports those that it cannot reach."""
+"""Outgoing peer connections, and reporting of unreachable members."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ class Links(service.MultiService):
         if self._node_id not in members:
             # A new node receives old configurations first, which may not include the leader.
             members |= self._initial_voters.difference(configuration.removed)
-        # Of several nodes with one address, the last has replaced the others.
+        # If several nodes share an address, the node with the highest id has replaced the others.
         known = sorted(addresses.keys() & {*members, self._node_id})
         current = {(addresses[peer].host, addresses[peer].peer): peer for peer in known}
         wanted = {peer: addresses[peer] for peer in current.values() if peer < self._node_id}

@@ -45,7 +45,7 @@ class _Attempt(NamedTuple):
 
 
 class PasswordQueue:
-    """Turns passwords into logins. `failures` determines the order and the delays."""
+    """A queue of password checks. `failures` determines their order and delays."""
 
     _log = Logger("raftd")
 
@@ -150,7 +150,7 @@ class PasswordQueue:
                 min(waits_s.values()), self._next_password
             )
             return
-        # the newest first, because older attempts are more likely to time out
+        # Prefer the newest address, because older attempts are more likely to time out
         source = min(reversed(allowed), key=self._failures.count)
         attempt = self._passwords[source].popleft()
         self._passwords.move_to_end(source, last=False)

@@ -22,7 +22,7 @@ def repeat(
 
 
 class PollingService(Service):
-    """Runs a coroutine function periodically, one call at a time.
+    """A service that runs a coroutine function periodically, one call at a time.
 
     Unlike TimerService, it continues after an error, and stops without waiting for a call.
     """

@@ -52,7 +52,7 @@ class SessionPool:
         return self._node.open_session(on_lost)
 
     def keep(self, session: Session) -> None:
-        """Keep a session that has no pending requests, reservations or tubes of its own."""
+        """Keep a session that has no pending requests, reservations or selected tubes."""
         if not self._idle:
             self._clock.callLater(IDLE_SESSION_S, self._close_idle)
         session.on_lost = _nothing

@@ -82,7 +82,7 @@ class PutApi(QueueApi):
         links=_PUT_LINKS,
     )
     async def _put(self, request: RoutedCall) -> s.Stored | None:
-        """Put one or more jobs atomically, with copies in the tubes `copy_to`."""
+        """Put one or more jobs atomically, and copy them to any tubes listed in `copy_to`."""
         put = self._parse_put(request)
         if put.key:
             put = msgspec.structs.replace(put, fingerprint=_fingerprint(put, request.body))
@@ -200,7 +200,7 @@ def _to_command(session: int, put: operations.Put) -> c.Command:
 
 
 def _check_list(jobs: list[s.NewJob]) -> None:
-    """Raise BadRequest unless several jobs can be put in one operation."""
+    """Raise BadRequest if the jobs cannot be combined in one operation."""
     if any(job.unique for job in jobs):
         raise BadRequest("A job with `unique` must be the only one in its request.", "bad-job")
     if any(job.ttl_s != jobs[0].ttl_s for job in jobs):

@@ -182,7 +182,7 @@ class Pause(_Given):
 
 
 class Kick(_Given):
-    """Up to `count` jobs are kicked. With `state`, jobs in the other state are never kicked."""
+    """A request to kick up to `count` jobs. `state` restricts it to buried or delayed jobs."""
 
     count: Annotated[int, Meta(ge=1, le=MAX_KICKED_JOBS)] = 1
     state: Literal["buried", "delayed"] | None = None
@@ -263,8 +263,8 @@ class Result(Struct):
 
 
 class Death(Struct):
-    """The reason why a tube policy has declared a job dead, with the tube, the time and the number
-    of failed attempts. `tube` is empty if the caller cannot read it."""
+    """The reason why a job was declared dead, with the tube, the time and the number of failed
+    attempts. `tube` is empty if the caller cannot read it."""
 
     reason: DeathReason
     tube: str

@@ -39,7 +39,7 @@ from raftd.wire.line import is_tube_name
 from raftd.wire.policy import TUBE_NAME, find_policy_problem
 from raftd.wire.schedule import SCHEDULE_NAME, is_schedule_name
 
-#: Maximum number of tubes in a reserve or a subscription, and of further tubes in a put.
+#: Maximum number of tubes in a reserve or a subscription, and of additional tubes in a put.
 MAX_TUBES_PER_REQUEST = 100
 _U32 = 0xFFFF_FFFF
 _MAX_MS = _U32 * 1000

@@ -24,7 +24,7 @@ from raftd.wire.tolerant import drop_unknown_fields
 
 _MAGIC = b"raftd-client"
 VERSION = 1
-#: The last feature level at which hellos did not state a level.
+#: The feature level assumed if a hello omits it.
 _UNSTATED_LEVEL = 6
 _T = TypeVar("_T")
 

@@ -1,4 +1,4 @@
-"""Messages with which a node obtains an id in a cluster with `auto_membership`.
+"""Messages for assigning node ids in a cluster with `auto_membership`.
 
 The node sends a request to a peer listener in place of a hello, and receives one reply. A member
 sends its hello first, which the node ignores.
@@ -34,7 +34,7 @@ class JoinRequest(msgspec.Struct, frozen=True, tag=1):
 
 
 class Admitted(msgspec.Struct, frozen=True, tag=2):
-    """The requester has an id. The fields are those of its `Identity`."""
+    """The requester has been assigned an id. The fields match `Identity`."""
 
     node: int
     voters: tuple[int, ...]

@@ -171,7 +171,7 @@ _VERBS: dict[bytes, Callable[[bytes], Request]] = {
     b"auth ": _auth,
 }
 _VERB = re.compile(b"|".join(_VERBS))
-#: A complete line that is certainly not too long.
+#: A complete line that is short enough to need no length check.
 _COMMON_LINE = re.compile(rb"(%b)([^\r\0]{0,%d})\r\n" % (_VERB.pattern, MAX_TUBE_NAME_BYTES))
 
 #: Constructors of log commands by verb. They receive the session number and the arguments.

@@ -14,7 +14,7 @@ from raftd.work.options import REPORT_TIMEOUT_S, Options, log
 from raftd.work.outcome import check_result, determine_outcome, format_line
 from raftd.work.signals import handle_stop_signals
 
-#: Maximum seconds for which the main thread blocks. Only it can run signal handlers.
+#: Maximum time in seconds that the main thread blocks, so that it can run signal handlers.
 _CHECK_INTERVAL_S = 1.0
 #: Seconds allowed for releasing unfinished jobs when the worker exits.
 _FORCED_EXIT_TIMEOUT_S = 0.5
@@ -34,7 +34,7 @@ class Threads:
         self._client = Client(options.url, timeout=REPORT_TIMEOUT_S)
         #: Monotonic start times of the jobs whose outcome is not committed yet.
         self._running: dict[Job, float] = {}
-        #: Signal numbers, exceptions of threads, and None if the worker may have become idle.
+        #: Signal numbers, exceptions raised in threads, and None if the worker may have become idle.
         self._events: SimpleQueue[int | BaseException | None] = SimpleQueue()
         self._threads: set[threading.Thread] = set()
 

@@ -1,9 +1,9 @@
-// Sentences that explain why the jobs of a tube are waiting.
+// Diagnosis of a tube's backlog.
 
 import { state } from "./app.js";
 import { count, plural, rate, span } from "./format.js";
 
-// Age in seconds from which a ready job counts as waiting.
+// Minimum age in seconds at which a ready job counts as waiting.
 const WAITING_AFTER_S = 2;
 
 export function diagnosis({ tube, workers }, policy) {
