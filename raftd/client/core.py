@@ -27,7 +27,7 @@ from raftd.client.errors import (
 )
 from raftd.client.reservations import Reservation as Reservation
 from raftd.client.reservations import Subscription as Subscription
-from raftd.client.reservations import lost_reservation
+from raftd.client.reservations import find_missed, lost_reservation
 from raftd.client.retry import Retry
 from raftd.client.session import Done, Session, ignore
 from raftd.errors import RaftdError
@@ -230,10 +230,9 @@ class Core(Session):
             self._enqueue(operations.Touch(batch), partial(self._touched, batch))
 
     def _touched(self, batch: list[operations.Held], result: object) -> None:
-        missed = set(result.jobs) if isinstance(result, r.Missed) else ()
-        for id, token in batch:
-            if id in missed and (id, token) in self.reservations:
-                self._reservation_lost(self.reservations[id, token])
+        for key in find_missed(batch, result):
+            if key in self.reservations:
+                self._reservation_lost(self.reservations[key])
 
     def _reservation_lost(self, reservation: Reservation) -> None:
         self.reservations.pop(reservation.key, None)

@@ -7,6 +7,7 @@ therefore sends its first deletes separately, so that a repeated crash is attrib
 
 from __future__ import annotations
 
+from raftd.client.reservations import find_missed
 from raftd.client.session import Done
 from raftd.jobs import operations
 from raftd.jobs import replies as r
@@ -42,8 +43,8 @@ class DeleteBatch:
         callbacks, self.callbacks = self.callbacks, {}
 
         def reply_received(reply: object) -> None:
-            missed = set(reply.jobs) if isinstance(reply, r.Missed) else None
-            for (id, _), done in callbacks.items():
-                done(r.Missed([id] if id in missed else []) if missed else reply)
+            missed = set(find_missed(callbacks, reply))
+            for (id, token), done in callbacks.items():
+                done(r.Missed([id] if (id, token) in missed else []) if missed else reply)
 
         return operations.Delete(list(callbacks)), reply_received

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Callable
+from collections import Counter, deque
+from collections.abc import Callable, Iterable, Iterator
 
 from raftd.client.errors import (
     LostReservation,
@@ -23,6 +23,19 @@ def lost_reservation(id: int) -> LostReservation:
     return LostReservation(
         f"the reservation of job {id} has expired; another worker may have reserved it"
     )
+
+
+def find_missed(keys: Iterable[operations.Held], reply: object) -> Iterator[operations.Held]:
+    """Yield the reservations that `reply` reports as missed.
+
+    The reply lists only job ids. If a job was redelivered, its older tokens are the expired ones.
+    """
+    if isinstance(reply, r.Missed) and reply.jobs:
+        counts = Counter(reply.jobs)
+        for id, token in sorted(keys):
+            if counts[id]:
+                counts[id] -= 1
+                yield id, token
 
 
 class Reservation:

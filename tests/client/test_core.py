@@ -401,3 +401,32 @@ def test_new_fields_are_not_sent_to_an_old_node():
     peer.ask(PUT)
     assert [request.what for request in peer.attach(level=6)] == [PUT]
     assert list(map(type, peer.results)) == [Refused, Refused]
+
+
+def reserve_one_job_twice(peer):
+    """Return an expired reservation and the current reservation of the same job."""
+    for token in (10, 11):
+        peer.ask(operations.Reserve(["t"]), done=lambda jobs: None)
+        peer.reply(peer.sent()[-1].id, r.Jobs([r.Job(9, token, "t", b"", 1, 1_000, 0)]))
+    return list(peer.core.reservations.values())
+
+
+def test_failed_touch_does_not_affect_a_newer_reservation():
+    peer = Peer()
+    peer.attach()
+    expired, current = reserve_one_job_twice(peer)
+    peer.later(0.5)
+    (touch,) = peer.sent()
+    peer.reply(touch.id, r.Missed([9]))
+    assert (expired.lost, current.lost) == (True, False)
+
+
+def test_failed_delete_does_not_affect_a_newer_reservation(batching):
+    delete_without_waiting(batching, 4)
+    first, *_ = batching.sent()
+    for held in reversed(reserve_one_job_twice(batching)):
+        batching.core.finish(held, operations.Delete([held.key]), 0, inf, batching.results.append)
+    batching.reply(first.id, r.Missed([]))
+    (batch,) = batching.sent()
+    batching.reply(batch.id, r.Missed([9]))
+    assert list(map(type, batching.results[1:])) == [r.Missed, LostReservation]
