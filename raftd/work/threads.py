@@ -18,6 +18,8 @@ from raftd.work.signals import handle_stop_signals
 _CHECK_INTERVAL_S = 1.0
 #: Seconds allowed for releasing unfinished jobs when the worker exits.
 _FORCED_EXIT_TIMEOUT_S = 0.5
+#: Seconds allowed for closing the client, which waits for the function's calls with `wait=False`.
+_CLOSE_TIMEOUT_S = 3.0
 
 
 class Threads:
@@ -34,7 +36,7 @@ class Threads:
         self._client = Client(options.url, timeout=REPORT_TIMEOUT_S)
         #: Monotonic start times of the jobs whose outcome is not committed yet.
         self._running: dict[Job, float] = {}
-        #: Signal numbers, exceptions raised in threads, and None if the worker may have become idle.
+        #: Signal numbers, exceptions raised in threads, or None if the worker may be idle.
         self._events: SimpleQueue[int | BaseException | None] = SimpleQueue()
         self._threads: set[threading.Thread] = set()
 
@@ -73,7 +75,7 @@ class Threads:
         finally:
             closing = threading.Thread(target=self._client.close, daemon=True)
             closing.start()
-            closing.join(_FORCED_EXIT_TIMEOUT_S if self._running else None)
+            closing.join(_FORCED_EXIT_TIMEOUT_S if self._running else _CLOSE_TIMEOUT_S)
 
     def _wait(self, until_s: float) -> int:
         """Wait until a signal arrives, all work is done, or the deadline `until_s` passes.

@@ -37,6 +37,10 @@ def work(job):
     decide(job)
     note("done " + job.text)
 
+def delete_in_background(job):
+    work(job)
+    job.delete(wait=False)
+
 def decide(job):
     verb, _, argument = job.text.partition(" ")
     if verb == "raise":
@@ -684,3 +688,17 @@ def test_worker_logs_an_outage_and_resumes(tmp_path, workers):
             job = queue.put(workers.tube, "a")
             wait_for(lambda: are_deleted(queue, job), 20, "the job is deleted")
         assert workers.stop(process)[0] == 0
+
+
+def test_background_call_does_not_block_shutdown_during_an_outage(tmp_path, workers):
+    with LocalCluster(tmp_path, 1) as cluster:
+        cluster.leader()
+        workers._url = url(cluster)
+        with Client(url(cluster)) as queue:
+            queue.put(workers.tube, "wait a")
+        process = workers.start("tasks:delete_in_background")
+        workers.wait_for("begun wait a")
+        cluster.kill(1)
+        workers.note("go a")
+        process.send_signal(signal.SIGTERM)
+        assert process.wait(15) == 0
