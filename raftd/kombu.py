@@ -329,7 +329,8 @@ class Channel(virtual.Channel):
         """Return the bindings of an exchange."""
         table = []
         prefix = _binding_tube(exchange, "")
-        for binding in self._client.tubes(after=prefix):
+        # A removed binding's tube exists until all sessions that declared it have ended.
+        for binding in self._client.tubes(after=prefix, only_declared=True):
             if not binding.tube.startswith(prefix):
                 break
             routing_key, queue = map(from_tube, binding.tube.removeprefix(prefix).split(";"))

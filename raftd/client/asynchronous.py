@@ -406,14 +406,13 @@ class AsyncClient(AsyncDriver):
         """Return the statistics of a tube, or None if it does not exist."""
         return await self._call(tube_calls.stats(tube))
 
-    async def tubes(self, after: str = "") -> AsyncIterator[Stats]:
+    async def tubes(self, after: str = "", *, only_declared: bool = False) -> AsyncIterator[Stats]:
         """Return statistics for all tubes in name order, starting after the name `after`."""
-        last, has_more = after, True
-        while has_more:
-            found, has_more = await self._call(tube_calls.tubes(last))
+        last: str | None = after
+        while last is not None:
+            found, last = await self._call(tube_calls.tubes(last, only_declared))
             for tube in found:
                 yield tube
-            last = found[-1].tube if found else last
 
     async def set_policy(
         self,

@@ -401,13 +401,12 @@ class Client(ThreadDriver):
         """Return the statistics of a tube, or None if it does not exist."""
         return self._call(tube_calls.stats(tube))
 
-    def tubes(self, after: str = "") -> Iterator[Stats]:
+    def tubes(self, after: str = "", *, only_declared: bool = False) -> Iterator[Stats]:
         """Return statistics for all tubes in name order, starting after the name `after`."""
-        last, has_more = after, True
-        while has_more:
-            found, has_more = self._call(tube_calls.tubes(last))
+        last: str | None = after
+        while last is not None:
+            found, last = self._call(tube_calls.tubes(last, only_declared))
             yield from found
-            last = found[-1].tube if found else last
 
     def set_policy(
         self,

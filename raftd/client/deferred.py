@@ -435,16 +435,15 @@ class TwistedClient(TwistedDriver):
         """Return the statistics of a tube, or None if it does not exist."""
         return self._call(tube_calls.stats(tube))
 
-    def tubes(self, after: str = "") -> Deferred[list[Stats]]:
+    def tubes(self, after: str = "", *, only_declared: bool = False) -> Deferred[list[Stats]]:
         """Return statistics for all tubes in name order, starting after the name `after`."""
 
         async def run() -> AsyncIterator[Stats]:
-            last, has_more = after, True
-            while has_more:
-                found, has_more = await self._call(tube_calls.tubes(last))
+            last: str | None = after
+            while last is not None:
+                found, last = await self._call(tube_calls.tubes(last, only_declared))
                 for tube in found:
                     yield tube
-                last = found[-1].tube if found else last
 
         return collect(run())
 

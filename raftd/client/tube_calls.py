@@ -73,12 +73,14 @@ def stats(tube: str) -> Call[Stats | None]:
     )
 
 
-def tubes(after: str) -> Call[Page[Stats]]:
-    return Call(
-        lambda id: w.TubesRequest(id, after),
-        w.TubesFound,
-        lambda reply: (list(map(_to_stats, reply.tubes)), reply.has_more),
-    )
+def tubes(after: str, only_declared: bool) -> Call[tuple[list[Stats], str | None]]:
+    """Return one page of tubes, and `after` for the next page, or None after the last page."""
+
+    def convert(reply: w.TubesFound) -> tuple[list[Stats], str | None]:
+        found = [_to_stats(tube) for tube in reply.tubes if tube.is_declared or not only_declared]
+        return found, reply.tubes[-1].name if reply.has_more else None
+
+    return Call(lambda id: w.TubesRequest(id, after), w.TubesFound, convert)
 
 
 def _to_stats(tube: w.TubeInfo) -> Stats:

@@ -208,6 +208,18 @@ def test_auto_delete_queue_ends_with_its_last_consumer(connection, node_url, raf
     assert [tube.tube for tube in raftd.tubes() if "auto" in tube.tube] == []
 
 
+def test_deleted_queue_receives_nothing_from_a_process_that_declared_it(
+    connection, node_url, raftd
+):
+    queue = kombu.Queue("deleted", kombu.Exchange("deleted", "fanout"), auto_delete=True)
+    producer = connection.Producer(exchange=queue.exchange)
+    producer.publish("before", declare=[queue])
+    with patch.object(Client, "shared", return_value=raftd), kombu.Connection(node_url) as other:
+        assert bodies(receive(other, queue)) == ["before"]
+    producer.publish("after")
+    assert raftd.peek_next("deleted") is None
+
+
 def test_queues_of_a_failed_process_are_removed(node_url, raftd):
     exchange = kombu.Exchange("orphans", "fanout")
     queues = [
