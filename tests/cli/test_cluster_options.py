@@ -22,7 +22,19 @@ nodes:
 """
 TLS = "tls: {ca: ca.pem, certificate: 'node {node}.pem', key: '{node}.key'}\n"
 #: Commands that read only files, or start their own nodes.
-LOCAL = {"log", "job", "restore", "recover", "tls", "demo", "bench", "scale", "sim", "chaos"}
+LOCAL = {
+    "log",
+    "job",
+    "restore",
+    "recover",
+    "tls",
+    "demo",
+    "bench",
+    "scale",
+    "sim",
+    "chaos",
+    "serve",
+}
 
 
 @click.command
@@ -66,8 +78,9 @@ def test_url_and_endpoint_name_nodes():
     )
 
 
-def test_configuration_names_nodes_and_certificates(tmp_path):
-    config, addresses = tmp_path / "cluster.yaml", [("a", 2), ("::1", 4)]
+def test_configuration_names_nodes_and_certificates(tmp_path, monkeypatch):
+    monkeypatch.setattr("raftd.config.is_this_machine", lambda host: host == "::1")
+    config, addresses = tmp_path / "cluster.yaml", [("::1", 4), ("a", 2)]  # the local node first
     config.write_text(CONFIG)
     option = ("--config", str(config))
     assert show(*option, RAFTD_TOKEN="t") == (addresses, None, "t", "", "")

@@ -358,4 +358,4 @@ def test_replies_are_parsed_from_parts_of_any_size():
 
 
 def test_help_has_all_commands_of_the_protocol():
-    assert {name.decode().strip() for name, _ in line._VERBS} == COMMANDS.keys() - {"help", "put"}
+    assert {name.decode().strip() for name in line._VERBS} == COMMANDS.keys() - {"help", "put"}

@@ -52,7 +52,7 @@ def test_init_creates_all_certificates_and_overwrites_no_files(directory):
     )
     assert (
         result.output
-        == "Created certificates for the nodes 1, 2 in tls. Add to the configuration file:\n\n"
+        == "Created certificates for the nodes 1, 2 in tls.\nAdd to the configuration file:\n\n"
         f"tls:\n{names}"
     )
     modes = {path.name: path.stat().st_mode & 0o777 for path in (directory / "tls").iterdir()}
