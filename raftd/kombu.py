@@ -293,7 +293,9 @@ class Channel(virtual.Channel):
         is_new = self._declare(to_tube(queue), lifetime, ttl_s)
         if is_new:
             self.state.queue_bindings_delete(queue)  # otherwise, kombu would not bind it again
-        if is_exclusive and queue not in self.connection.lifetimes:
+        # An existing queue may be durable. Only a worker's mailbox can safely be taken over.
+        is_own = is_new or queue.endswith(".pidbox")
+        if is_exclusive and is_own and queue not in self.connection.lifetimes:
             self._exclusive.add(queue)
             if not is_new:  # a restarted worker must not receive stale commands
                 self._purge(queue)

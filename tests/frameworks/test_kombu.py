@@ -174,6 +174,13 @@ def test_exclusive_queue_disappears_with_its_channel(connection, node_url, raftd
     assert [tube.tube for tube in raftd.tubes() if "exclusive" in tube.tube] == []
 
 
+def test_exclusive_declaration_keeps_messages_of_durable_queue(connection, node_url, raftd):
+    connection.Producer().publish("a", routing_key="kept", declare=[kombu.Queue("kept")])
+    with kombu.Connection(node_url) as other:
+        kombu.Queue("kept", exclusive=True)(other.default_channel).declare()
+    assert raftd.stats("kept").ready == 1
+
+
 def test_restarted_worker_receives_no_earlier_broadcasts(connection, node_url):
     exchange = kombu.Exchange("broadcasts", "fanout")
     queue = kombu.Queue("worker.pidbox", exchange, exclusive=True)
