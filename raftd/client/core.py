@@ -20,7 +20,6 @@ from random import Random
 from raftd.client.address import HostPort
 from raftd.client.deletes import DeleteBatch
 from raftd.client.errors import (
-    CONNECTION_ERRORS,
     OutcomeUnknown,
     Refused,
     Unreachable,
@@ -179,13 +178,13 @@ class Core(Session):
             done(lost_reservation(reservation.job.id))
             return
         is_first = self.reservations.pop(reservation.key, None) is not None
-        if not is_first and not reservation.is_outcome_unknown:
+        if not is_first and not reservation.can_retry:
             done(Refused(f"job {reservation.job.id} is already finished"))
             return
-        reservation.is_outcome_unknown = False
+        reservation.can_retry = False
 
         def reply_received(result: object) -> None:
-            reservation.is_outcome_unknown = isinstance(result, CONNECTION_ERRORS)
+            reservation.can_retry = not isinstance(result, r.Missed)
             if isinstance(result, r.Missed) and result.jobs:
                 reservation.lost = True
                 result = lost_reservation(reservation.job.id)

@@ -42,10 +42,10 @@ class Reservation:
     """A job that this client has reserved."""
 
     __slots__ = (
+        "can_retry",
         "error",
         "has_result",
         "is_delivered",
-        "is_outcome_unknown",
         "job",
         "key",
         "lost",
@@ -63,8 +63,8 @@ class Reservation:
         self.lost = False
         #: Whether the program has received the job. Until then, it waits in `Subscription.ready`.
         self.is_delivered = False
-        #: Whether an attempt to finish the job had an unknown outcome. The program can retry it.
-        self.is_outcome_unknown = False
+        #: Whether the last attempt to finish the job was rejected or had an unknown outcome.
+        self.can_retry = False
         #: Called when the reservation is lost, unless a call for this job raises the error.
         self.on_lost: Callable[[], object] = ignore
         #: Whether a call with `wait=False` has completed. `on_finished` receives its `error`.

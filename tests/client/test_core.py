@@ -430,3 +430,14 @@ def test_failed_delete_does_not_affect_a_newer_reservation(batching):
     (batch,) = batching.sent()
     batching.reply(batch.id, r.Missed([9]))
     assert list(map(type, batching.results[1:])) == [r.Missed, LostReservation]
+
+
+def test_job_can_be_finished_after_a_rejected_attempt():
+    peer = Peer()
+    peer.attach()
+    _, held = reserve_one_job_twice(peer)
+    for reply in (r.NotAuthorized(), r.Missed([])):
+        peer.core.finish(held, operations.Delete([held.key]), 0, 9.0, peer.results.append)
+        (request,) = peer.sent()
+        peer.reply(request.id, reply)
+    assert peer.results[-1] == r.Missed([])
