@@ -127,7 +127,7 @@ class Options(usage.Options):
             self._suggest_commands()
 
     def _check(self) -> NoReturn:
-        """Exit after the checks that need no port, data or other node. Raises ConfigError."""
+        """Validate the host names and certificates, then exit. Raises ConfigError."""
         from raftd.server.network import load_certificates
         from raftd.web.application import find_host_names
 

@@ -340,7 +340,7 @@ class Session(AnySession):
         self.permitted_tubes: tuple[int, list[Tube]] | None = None
         self.used = used
         self.watched: dict[str, Tube] = {used.name: used}
-        #: (deadline_ms, job id) of the reservations, if there are many.
+        #: Sorted (deadline_ms, job id) index, kept only for sessions with many reservations.
         self.deadlines: SortedPages[tuple[int, int]] | None = None
         self.waiting = False
         self.wait_until_ms = 0  # 0: no limit
@@ -495,7 +495,7 @@ class Wait:
         self.tubes = tubes
         self.credit = credit
         self.is_subscription = is_subscription
-        self.until_ms = 0  # for a reserve; 0: no limit
+        self.until_ms = 0  # deadline of a reserve request, or 0 if it has none
         #: Whether the connection was lost and the client has not resumed this wait.
         self.is_suspended = False
         self.pushed = 0  # number of delivered jobs

@@ -58,7 +58,7 @@ class Ticks:
         return now_ms
 
     def tick(self) -> int:
-        """Count the ticks elapsed since the last count. Return the monotonic time."""
+        """Process elapsed ticks and record the timer's delay. Return the monotonic time."""
         due_ms = self._counted_ms + self.left * TICK_MS
         now_ms = self._counted_ms = self.count(TICK_MS // 2)  # timers are not exact
         delay_s = max(0, now_ms - due_ms) / 1000

@@ -123,7 +123,7 @@ class HelloProtocol(ClientConnection):
             if login is None:
                 raise Refused(
                     Outcome.BUSY,
-                    "too many passwords are waiting to be checked; try again, or use a token",
+                    "too many pending logins; try again, or use a token",
                 )
         is_valid = login is not None and await self._wait_for(self.confirm, login)
         login = login or Login("token", hello.user)

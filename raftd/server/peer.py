@@ -290,8 +290,10 @@ class PeerTransport:
         return protocol
 
     def retry_policy(self, peer: int) -> Callable[[int], float]:
-        """Return the delay before the next attempt. Twisted's own backoff would reset after each
-        refused connection, because the TCP connection was established."""
+        """Return a function that computes the delay before the next connection attempt.
+
+        Twisted's own backoff resets once TCP connects, even if the peer then refuses this node.
+        """
         return lambda attempt: (
             _RETRY_LAST_S if peer in self._logged_reasons else self._backoff(attempt)
         )

@@ -164,7 +164,7 @@ class Checks:
         self.model = Model(msgspec.structs.asdict(costs))
         #: The highest index acknowledged to a client.
         self.acknowledged = 0
-        #: Maximum election timeout, even if votes are slow.
+        #: Upper bound on the election timeout, including any extension for slow votes.
         self._max_election_ticks = _MAX_TIMEOUT_FACTOR * election_ticks
         self._disks = disks
         #: Committed configurations.

@@ -64,7 +64,7 @@ class BrowserSession:
         )
 
     def is_from_page(self, header: str | None) -> bool:
-        """Return whether `header`, the value of CSRF_HEADER, is the page's secret."""
+        """Return whether `header`, the value of CSRF_HEADER, matches the session's CSRF token."""
         return header is not None and hmac.compare_digest(header.encode(), self.secret.encode())
 
 

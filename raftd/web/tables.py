@@ -84,7 +84,7 @@ TUBE_VALUES: dict[str, Callable[[Tube], float]] = {
 
 
 class TubeTable:
-    """The sorted lists of a node. `history` contains its recent measurements."""
+    """A cache of sorted tube lists. `history` contains the node's recent measurements."""
 
     def __init__(self, clock: Any, history: History) -> None:
         self.history = history
@@ -131,7 +131,7 @@ class TubeTable:
     def page(
         self, machine: StateMachine, page_query: TubePage, readable: Container[str] | None
     ) -> Rows:
-        """Return the tubes on a page of the last sorted list.
+        """Return one page of tubes. The cached order is used unless sorting by name.
 
         `readable` contains the tubes that the user can read, or is None for all tubes.
         """

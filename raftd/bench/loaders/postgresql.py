@@ -100,7 +100,7 @@ class PostgresqlConnection(Connection):
             self.socket.sendall(b"".join(out) + _SYNC)
 
     def _read_committed(self) -> list[tuple[bytes, bytes]]:
-        """Read once. Return the type and payload of each message of the committed transactions."""
+        """Read from the socket once. Return (type, payload) pairs for committed transactions."""
         buffer = self._buffer + self._read()
         committed = []
         start = 0

@@ -31,7 +31,8 @@ REMOVAL_CHECK_S = 2.0
 def find_next_id(configuration: Configuration, slot: int) -> int:
     """Return the slot's lowest id above all ids that the cluster has used.
 
-    The higher id opens a connection, and only the newer node is certain to know the other.
+    A new node needs the highest id because peer connections are opened by the node with the
+    higher id, and existing members may not know the new node's address yet.
     """
     first = max((*configuration.voters, *configuration.learners, *configuration.removed)) + 1
     return first + (slot - first) % SLOTS
@@ -60,7 +61,9 @@ class SlotManager(PollingService):
         elif request.node:
             is_removed = raft.membership.is_removed(request.node, raft.log.commit_index)
             is_same_cluster = request.cluster_id in (b"", identity.cluster_id)
-            reply(Removed() if is_removed and is_same_cluster else Declined("no removal is known"))
+            reply(
+                Removed() if is_removed and is_same_cluster else Declined("not known to be removed")
+            )
         elif identity.peers.get(request.slot) == request.directory_id:
             # The cluster was bootstrapped with this directory as an initial voter.
             peers = {**identity.peers, identity.node: identity.directory_id}
@@ -96,7 +99,7 @@ class SlotManager(PollingService):
             self._node.administer(RemoveMember(old), finished)
 
     def _add(self, request: JoinRequest, reply: Callable[[JoinReply], None]) -> None:
-        """Add a learner. Only this reply carries its id, so no two directories can receive it."""
+        """Add a learner. Its id is sent in one reply only, so two nodes never share an id."""
         membership = self._node.raft.membership
         node, members = (
             find_next_id(membership.latest, request.slot),
@@ -109,7 +112,10 @@ class SlotManager(PollingService):
         self._node.administer(AddMember(node, request.address), finished)
 
     async def _check_removal(self) -> None:
-        """Ask all slots, because the members that this node knows may all have been replaced."""
+        """Check whether this node has been removed, unless it is connected to a leader.
+
+        Every slot is queried, because all members known to this node may have been replaced.
+        """
         if not self._is_connected(self._node.raft.leader):
             replies = await self._requester.request_all(self._node.store.identity)
             if self.running and Removed() in replies.values():

@@ -36,10 +36,13 @@ RETRY_S = 0.5
 
 
 def decide(slot: int, own: JoinReply, replies: Replies) -> Admitted | None:
-    """Return the id of the node in `slot`, or None if it must wait. `own` is its reply to others.
+    """Return the admission for the node in `slot`, or None if the node must wait.
 
-    Only the lowest slot bootstraps a cluster, and only if no other slot can hold data. It records
-    the directories of the initial voters, so that no later directory can obtain their ids.
+    `own` is the reply that this node sends to join requests.
+
+    Only the lowest slot bootstraps a cluster, and only if every other slot is known to be empty or
+    absent. It records the data directory ids of the initial voters, so that a node with a different
+    directory cannot claim one of their node ids.
     """
     admissions = [reply for reply in replies.values() if isinstance(reply, Admitted)]
     if admissions:
@@ -121,7 +124,7 @@ class Newcomer(MultiService):
         if text != self._logged:
             self._logged = text
             self._log.info(
-                "waiting for an id, which requires a leader, or for a new cluster that all nodes "
-                "run without data. {replies}",
+                "waiting for an id from the leader. To create a new cluster, start all initial "
+                "nodes with empty data directories. {replies}",
                 replies=text,
             )

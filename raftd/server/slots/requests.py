@@ -32,7 +32,7 @@ Replies = dict[int, JoinReply | None]
 
 
 async def is_name_missing(reactor: Any, host: str) -> bool:
-    """Return whether the resolver states that a name does not exist, as opposed to failing."""
+    """Return True if the host name does not exist. Other lookup errors return False."""
     try:
         await deferToThreadPool(reactor, reactor.getThreadPool(), socket.getaddrinfo, host, None)
     except (OSError, UnicodeError) as error:
