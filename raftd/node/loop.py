@@ -28,10 +28,12 @@ from raftd.node.members import MemberEvents
 from raftd.node.proposals import LeaderProposals
 from raftd.node.reads import Reads
 from raftd.node.replica import Replica
+from raftd.node.schedules import ScheduleProposals
 from raftd.node.settings import SettingsCheck
 from raftd.node.state import NodeState
 from raftd.node.statuses import Statuses
 from raftd.node.ticks import Ticks
+from raftd.node.timers import TimerProposals
 from raftd.node.wall_clock import MachineClocks, WallClock
 from raftd.raft.messages import (
     Admin,
@@ -122,15 +124,10 @@ class Node(NodeState):
         self.levels = FeatureLevels(self, environment.call_soon)
         self._forwards = ForwardProposals(self.raft, self._refuse)
         self._proposals = LeaderProposals(
-            config,
-            self.raft,
-            self._clocks,
-            environment.clock,
-            self.wake,
-            observer.gateway_timed_out,
-            self._admission,
-            self.levels,
+            config, self.raft, observer.gateway_timed_out, self._admission, self.levels
         )
+        self._schedules = ScheduleProposals(self.raft, self._clocks)
+        self._timers = TimerProposals(self.raft, environment.clock, self.wake)
         self.compaction = Compaction(
             self,
             environment.clock,
@@ -291,7 +288,7 @@ class Node(NodeState):
             self.ticks.set_time()
             self._clocks.save(self.raft.clock_ms())
         self._stopped = True
-        self._proposals.stop()
+        self._timers.stop()
         self.store.close(stopped)
 
     def _call_or_abort(self, function: Callable[..., None], *args: object) -> None:
@@ -328,6 +325,7 @@ class Node(NodeState):
             self._clocks.follow(self.raft.clock_ms())
             self._settings.poll()
             self._proposals.poll(self.machine)
+            self._schedules.poll(self.machine)
         if is_poll or self._has_work(now_ms):
             self._run_iteration()
         self.ticks.left = self._max_idle_ticks
@@ -390,7 +388,7 @@ class Node(NodeState):
                 self._reads.start_round(now_ms)
             ready = self.raft.ready()
             self._process(ready)
-            is_proposed = self._proposals.propose_timer_entry(self.machine, now_ms)
+            is_proposed = self._timers.poll(self.machine, now_ms)
             if not (ready.apply or ready.reads or is_proposed) or not self._has_work(now_ms):
                 break
             applied_bytes += sum(entry.size_bytes for entry in ready.apply)
@@ -463,6 +461,7 @@ class Node(NodeState):
         self._known_leader = known_leader
         self._forwards.leader_changed()
         self._proposals.leader_changed(self.machine)
+        self._schedules.leader_changed()
         if known_leader is not None:
             self.gateway.leader_changed()
             self._reads.leader_changed()

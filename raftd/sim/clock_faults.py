@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftd.node.proposals import MISSED_AFTER_MS
+from raftd.node.schedules import MISSED_AFTER_MS
 from raftd.sim.process import Process
 from raftd.sim.simulation import Simulation
 

@@ -8,7 +8,7 @@ import pytest
 from raftd.jobs import commands as c
 from raftd.jobs import operations
 from raftd.jobs.schedules import Schedule
-from raftd.node.proposals import MISSED_AFTER_MS
+from raftd.node.schedules import MISSED_AFTER_MS
 from raftd.sim.cluster import SimCluster
 from tests.node.test_loop import Client, follower, started
 

@@ -15,6 +15,7 @@ from raftd.node.loop import Node
 from raftd.node.proposals import LeaderProposals
 from raftd.node.reads import Reads
 from raftd.node.replica import Replica
+from raftd.node.schedules import ScheduleProposals
 from raftd.node.session import Read, Session
 from raftd.node.wall_clock import MachineClocks
 from raftd.raft.messages import Entry
@@ -250,7 +251,7 @@ def _job_events_numbered_by_process(original: Any) -> Any:
     return add
 
 
-@mutant("schedule ignores a clock that was set back", LeaderProposals, "_follow_clock")
+@mutant("schedule ignores a clock that was set back", ScheduleProposals, "_recalculate")
 def _schedule_ignores_clock(original: Any) -> Any:
     return lambda self, machine, budget: None
 

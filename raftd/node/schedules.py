@@ -1,0 +1,137 @@
+"""Run schedules according to the leader's wall clock.
+
+When a schedule is due, the leader proposes a `Tick` entry, which puts the job and sets the time of
+the next occurrence. The state machine therefore needs neither a clock nor time zone data.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from raftd.jobs.commands import SCHEDULES_LEVEL, Tick, encode_payload
+from raftd.jobs.machine import StateMachine
+from raftd.jobs.schedules import Schedule
+from raftd.limits import MAX_SCHEDULES
+from raftd.node import occurrences
+from raftd.node.proposals import can_propose, try_propose
+from raftd.node.wall_clock import MachineClocks
+from raftd.raft.core import Raft
+
+#: Delay in milliseconds after which an occurrence counts as missed. Schedules also ignore a clock
+#: that is set back by less than this, so that a small correction does not repeat an occurrence.
+MISSED_AFTER_MS = 60_000
+
+#: Maximum number of schedules that one poll evaluates. A cron expression can take up to 1 ms.
+_SCHEDULES_PER_POLL = 10
+
+#: Milliseconds before retrying a schedule that this node cannot evaluate.
+_RETRY_MS = 60_000
+
+
+class ScheduleProposals:
+    """Proposes `Tick` entries."""
+
+    def __init__(self, raft: Raft, clocks: MachineClocks) -> None:
+        self._raft = raft
+        self._clocks = clocks
+        #: Log index of the last entry proposed for each schedule.
+        self._proposed_indexes: dict[str, int] = {}
+        #: Monotonic time at which to retry each schedule that could not be evaluated.
+        self._retry_at_ms: dict[str, int] = {}
+        #: Schedules whose next occurrence was determined by another clock, or before a clock jump.
+        self._to_recalculate: list[str] = []
+        #: Number of clock jumps that `_to_recalculate` takes into account.
+        self._handled_jumps = -1
+
+    def leader_changed(self) -> None:
+        """Discard state from the previous term."""
+        self._proposed_indexes.clear()
+        self._handled_jumps = -1
+
+    def poll(self, machine: StateMachine) -> None:
+        """Propose the occurrences that are due. Call this several times per second."""
+        schedules, budget = machine.schedules, _SCHEDULES_PER_POLL
+        if not schedules.due or not can_propose(self._raft, machine):
+            return
+        for next_ms, name in schedules.due:
+            if next_ms > self._clocks.wall_ms or not budget:
+                break
+            if (
+                self._is_pending(name, machine)
+                or self._retry_at_ms.get(name, 0) > self._raft.now_ms
+            ):
+                continue
+            budget -= 1
+            if not self._propose(schedules.by_name[name], _next_tick):
+                break
+        if machine.level >= SCHEDULES_LEVEL:
+            self._recalculate(machine, budget)
+        for table in (self._proposed_indexes, self._retry_at_ms):
+            if len(table) > 2 * MAX_SCHEDULES:
+                table.clear()
+
+    def _recalculate(self, machine: StateMachine, budget: int) -> None:
+        """Recalculate up to `budget` schedules after a leader change or a clock jump."""
+        if self._handled_jumps != self._clocks.jumps:
+            self._handled_jumps = self._clocks.jumps
+            self._to_recalculate = list(machine.schedules.by_name)
+        while self._to_recalculate and budget:
+            name = self._to_recalculate[-1]
+            schedule = machine.schedules.by_name.get(name)
+            if self._is_pending(name, machine):
+                # The next occurrence is about to change.
+                break
+            if schedule is not None and schedule.next_ms > self._clocks.wall_ms:
+                budget -= 1
+                if not self._propose(schedule, _correct_next_tick):
+                    break
+            self._to_recalculate.pop()
+
+    def _is_pending(self, name: str, machine: StateMachine) -> bool:
+        """Return whether the log contains an unapplied entry for the schedule."""
+        return self._proposed_indexes.get(name, 0) > machine.applied_index
+
+    def _propose(
+        self, schedule: Schedule, make_tick: Callable[[Schedule, int], Tick | None]
+    ) -> bool:
+        """Propose the result of `make_tick`, if any. Return False if the leader is overloaded."""
+        try:
+            tick = make_tick(schedule, self._clocks.wall_ms)
+        except (KeyError, OSError, ValueError, OverflowError):
+            # Keep the schedule, because another node may support its time zone.
+            self._retry_at_ms[schedule.name] = self._raft.now_ms + _RETRY_MS
+            return True
+        if tick is not None:
+            if not try_propose(self._raft, encode_payload(tick)):
+                return False
+            self._proposed_indexes[schedule.name] = self._raft.log.last_index
+        return True
+
+
+def _next_tick(schedule: Schedule, now_ms: int) -> Tick:
+    """Return the entry for the occurrence that is due, or the first entry of a new schedule.
+
+    Raises the same exceptions as `occurrences.first`.
+    """
+    plan, due_ms, last_ms = schedule.plan, schedule.next_ms, schedule.last_ms
+    name, version = schedule.name, schedule.version
+    if not due_ms:
+        return Tick(name, version, 0, occurrences.first(plan, now_ms), False)
+    if now_ms - due_ms <= MISSED_AFTER_MS or plan.at_ms:
+        return Tick(name, version, due_ms, occurrences.following(plan, due_ms, due_ms), True)
+    # All past occurrences were missed, except any that fired before the clock jumped.
+    is_missed = due_ms > last_ms or occurrences.following(plan, due_ms, last_ms) <= now_ms
+    next_ms = occurrences.following(plan, due_ms, now_ms)
+    return Tick(name, version, due_ms, next_ms, plan.puts_missed and is_missed)
+
+
+def _correct_next_tick(schedule: Schedule, now_ms: int) -> Tick | None:
+    """Return an entry that moves the next occurrence earlier, or None if its time is correct.
+
+    Raises the same exceptions as `occurrences.first`.
+    """
+    due_ms = schedule.next_ms
+    next_ms = occurrences.after_jump(schedule.plan, due_ms, schedule.last_ms, now_ms)
+    if not 0 < next_ms < due_ms - MISSED_AFTER_MS:
+        return None
+    return Tick(schedule.name, schedule.version, due_ms, next_ms, False)
