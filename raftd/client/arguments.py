@@ -13,8 +13,9 @@ from typing import Any, NoReturn, TypeVar, cast
 
 import msgspec
 
-from raftd.client.errors import Refused
+from raftd.client.errors import Refused, describe_error
 from raftd.jobs import operations
+from raftd.limits import MAX_ERROR_LENGTH
 from raftd.wire.checks import INVALID_TUBE
 from raftd.wire.line import is_tube_name
 
@@ -70,6 +71,20 @@ def whole_number_or_none(name: str, value: int | None) -> int | None:
     return None if value is None else whole_number(name, value)
 
 
+def priority(value: int | None) -> int | None:
+    return whole_number_or_none("priority", value)
+
+
+def job(id: int, token: int) -> list[operations.Held]:
+    """Return the `jobs` field of an operation on one job."""
+    return [(whole_number("id", id), whole_number("token", token))]
+
+
+def error(value: BaseException | str) -> str:
+    """Return the error message to store with a job."""
+    return describe_error(value)[:MAX_ERROR_LENGTH]
+
+
 def milliseconds(name: str, seconds: float) -> int:
     """Convert a time in seconds to milliseconds."""
     if not isinstance(seconds, int | float) or not 0 <= seconds < 1e12:
@@ -117,8 +132,8 @@ def body(name: str, value: Body | None, json: object = msgspec.UNSET) -> bytes:
             raise Refused(f"{name} and json cannot be combined")
         try:
             return msgspec.json.encode(json)
-        except (TypeError, ValueError, OverflowError, RecursionError) as error:
-            raise Refused(f"json: {error}") from None
+        except (TypeError, ValueError, OverflowError, RecursionError) as problem:
+            raise Refused(f"json: {problem}") from None
     if isinstance(value, bytes | bytearray | memoryview):
         return bytes(value)
     if not isinstance(value, str):

@@ -23,7 +23,7 @@ from typing import Self
 from msgspec import UNSET
 
 from raftd.client import arguments, job_calls, schedule_calls, tube_calls
-from raftd.client.arguments import Body
+from raftd.client.arguments import Body, milliseconds
 from raftd.client.asyncio_driver import AsyncDriver, AsyncSubscription
 from raftd.client.calls import Call
 from raftd.client.errors import OutcomeUnknown, Unreachable
@@ -40,6 +40,7 @@ from raftd.client.results import (
 )
 from raftd.client.tube_calls import Policies
 from raftd.errors import RaftdError
+from raftd.jobs import operations as o
 from raftd.jobs import replies as r
 from raftd.jobs.operations import Action, QueuedState, Selection
 from raftd.wire.policy import PolicyDocument, TubePolicy
@@ -60,6 +61,7 @@ class AsyncJob(JobView):
         super().__init__(reservation.job)
         self._client = client
         self._reservation = reservation
+        self._jobs = [reservation.key]  # the `jobs` field of its operations
 
     @property
     def lost(self) -> bool:
@@ -88,13 +90,16 @@ class AsyncJob(JobView):
         """Delete the job to mark it as finished.
 
         `result` is stored temporarily if the tube's policy retains finished jobs."""
-        await self._client._call(job_calls.delete(self._reservation, result, wait))
+        await self._apply(o.Delete(self._jobs, arguments.body("result", result)), wait)
 
     async def release(
         self, delay: float = 0, priority: int | None = None, *, wait: bool = True
     ) -> None:
         """Return the job to the queue after `delay` seconds. This is not a failed attempt."""
-        await self._client._call(job_calls.release(self._reservation, delay, priority, wait))
+        operation = o.Release(
+            self._jobs, milliseconds("delay", delay), arguments.priority(priority)
+        )
+        await self._apply(operation, wait)
 
     async def snooze(self, delay: float, *, wait: bool = True) -> None:
         """Return the job to the queue after `delay` seconds. This is not a failed attempt."""
@@ -114,23 +119,32 @@ class AsyncJob(JobView):
         With a delay of 0, or with `unless_backoff`, the tube's backoff policy applies. If there is
         neither a delay nor a backoff, `default_backoff` selects a delay that doubles with each
         attempt, from 0.1 to 10 seconds. `error` is stored with the job."""
-        await self._client._call(
-            job_calls.fail(self._reservation, error, delay, unless_backoff, default_backoff, wait)
+        operation = o.Fail(
+            self._jobs,
+            milliseconds("delay", delay),
+            arguments.error(error),
+            bool(unless_backoff),
+            bool(default_backoff),
         )
+        await self._apply(operation, wait)
 
     async def bury(
         self, error: BaseException | str = "", priority: int | None = None, *, wait: bool = True
     ) -> None:
         """Bury the job until it is kicked. `error` is stored with the job."""
-        await self._client._call(job_calls.bury(self._reservation, priority, error, wait))
+        operation = o.Bury(self._jobs, arguments.priority(priority), arguments.error(error))
+        await self._apply(operation, wait)
 
     async def dead_letter(self, error: BaseException | str = "", *, wait: bool = True) -> None:
         """Declare the job dead: move it to the dead letter tube, if any, or bury it."""
-        await self._client._call(job_calls.dead_letter(self._reservation, error, wait))
+        await self._apply(o.DeadLetter(self._jobs, arguments.error(error)), wait)
 
     async def touch(self) -> None:
         """Restart the time to run. The client also does this automatically."""
-        await self._client._call(job_calls.touch(self._reservation))
+        await self._apply(o.Touch(self._jobs), wait=True)
+
+    async def _apply(self, operation: o.Operation, wait: bool) -> None:
+        await self._client._call(job_calls.change_reserved(self._reservation, operation, wait))
 
     async def __aenter__(self) -> Self:
         return self
@@ -344,23 +358,31 @@ class AsyncClient(AsyncDriver):
         """Delete a job that is not reserved, or the job that was reserved with `token`.
 
         Raises NotFound, or LostReservation if a token is given."""
-        await self._call(job_calls.delete((id, token)))
+        problem = "" if token else "does not exist or is reserved by another client"
+        await self._call(job_calls.change(o.Delete(arguments.job(id, token)), problem))
 
     @arguments.accepts_job
     async def release(
         self, id: int, token: int, delay: float = 0, priority: int | None = None
     ) -> None:
         """Release the job that was reserved with this token. Raises LostReservation."""
-        await self._call(job_calls.release((id, token), delay, priority))
+        operation = o.Release(
+            arguments.job(id, token), milliseconds("delay", delay), arguments.priority(priority)
+        )
+        await self._call(job_calls.change(operation))
 
     @arguments.accepts_job
     async def bury(self, id: int, token: int, error: str = "", priority: int | None = None) -> None:
         """Bury the job that was reserved with this token. Raises LostReservation."""
-        await self._call(job_calls.bury((id, token), priority, error))
+        operation = o.Bury(
+            arguments.job(id, token), arguments.priority(priority), arguments.error(error)
+        )
+        await self._call(job_calls.change(operation))
 
     async def dead_letter(self, id: int, token: int, error: str = "") -> None:
         """Dead-letter the job that was reserved with this token. Raises LostReservation."""
-        await self._call(job_calls.dead_letter((id, token), error))
+        operation = o.DeadLetter(arguments.job(id, token), arguments.error(error))
+        await self._call(job_calls.change(operation))
 
     async def kick(self, tube: str, count: int = 1) -> int:
         """Make up to `count` buried jobs ready, or delayed jobs if no job is buried.
@@ -371,7 +393,8 @@ class AsyncClient(AsyncDriver):
     @arguments.accepts_job
     async def kick_job(self, id: int) -> None:
         """Make a buried or delayed job ready. Raises NotFound."""
-        await self._call(job_calls.kick(id))
+        operation = o.KickJobs([arguments.whole_number("id", id)])
+        await self._call(job_calls.change(operation, "is not buried or delayed, or does not exist"))
 
     @arguments.accepts_job
     async def peek(self, id: int) -> JobInfo | None:

@@ -28,7 +28,7 @@ from msgspec import UNSET
 from twisted.internet.defer import Deferred
 
 from raftd.client import arguments, job_calls, schedule_calls, tube_calls
-from raftd.client.arguments import Body
+from raftd.client.arguments import Body, milliseconds
 from raftd.client.calls import Call
 from raftd.client.errors import OutcomeUnknown, Unreachable
 from raftd.client.job_calls import Until
@@ -45,6 +45,7 @@ from raftd.client.results import (
 from raftd.client.tube_calls import Policies
 from raftd.client.twisted_driver import TwistedDriver, TwistedSubscription, collect, start
 from raftd.errors import RaftdError
+from raftd.jobs import operations as o
 from raftd.jobs import replies as r
 from raftd.jobs.operations import Action, QueuedState, Selection
 from raftd.wire.policy import PolicyDocument, TubePolicy
@@ -65,6 +66,7 @@ class TwistedJob(JobView):
         super().__init__(reservation.job)
         self._client = client
         self._reservation = reservation
+        self._jobs = [reservation.key]  # the `jobs` field of its operations
 
     @property
     def lost(self) -> bool:
@@ -93,13 +95,16 @@ class TwistedJob(JobView):
         """Delete the job to mark it as finished.
 
         `result` is stored temporarily if the tube's policy retains finished jobs."""
-        return self._client._call(job_calls.delete(self._reservation, result, wait))
+        return self._apply(o.Delete(self._jobs, arguments.body("result", result)), wait)
 
     def release(
         self, delay: float = 0, priority: int | None = None, *, wait: bool = True
     ) -> Deferred[None]:
         """Return the job to the queue after `delay` seconds. This is not a failed attempt."""
-        return self._client._call(job_calls.release(self._reservation, delay, priority, wait))
+        operation = o.Release(
+            self._jobs, milliseconds("delay", delay), arguments.priority(priority)
+        )
+        return self._apply(operation, wait)
 
     def snooze(self, delay: float, *, wait: bool = True) -> Deferred[None]:
         """Return the job to the queue after `delay` seconds. This is not a failed attempt."""
@@ -119,23 +124,32 @@ class TwistedJob(JobView):
         With a delay of 0, or with `unless_backoff`, the tube's backoff policy applies. If there is
         neither a delay nor a backoff, `default_backoff` selects a delay that doubles with each
         attempt, from 0.1 to 10 seconds. `error` is stored with the job."""
-        return self._client._call(
-            job_calls.fail(self._reservation, error, delay, unless_backoff, default_backoff, wait)
+        operation = o.Fail(
+            self._jobs,
+            milliseconds("delay", delay),
+            arguments.error(error),
+            bool(unless_backoff),
+            bool(default_backoff),
         )
+        return self._apply(operation, wait)
 
     def bury(
         self, error: BaseException | str = "", priority: int | None = None, *, wait: bool = True
     ) -> Deferred[None]:
         """Bury the job until it is kicked. `error` is stored with the job."""
-        return self._client._call(job_calls.bury(self._reservation, priority, error, wait))
+        operation = o.Bury(self._jobs, arguments.priority(priority), arguments.error(error))
+        return self._apply(operation, wait)
 
     def dead_letter(self, error: BaseException | str = "", *, wait: bool = True) -> Deferred[None]:
         """Declare the job dead: move it to the dead letter tube, if any, or bury it."""
-        return self._client._call(job_calls.dead_letter(self._reservation, error, wait))
+        return self._apply(o.DeadLetter(self._jobs, arguments.error(error)), wait)
 
     def touch(self) -> Deferred[None]:
         """Restart the time to run. The client also does this automatically."""
-        return self._client._call(job_calls.touch(self._reservation))
+        return self._apply(o.Touch(self._jobs), wait=True)
+
+    def _apply(self, operation: o.Operation, wait: bool) -> Deferred[None]:
+        return self._client._call(job_calls.change_reserved(self._reservation, operation, wait))
 
     def __aenter__(self) -> Deferred[Self]:
 
@@ -371,25 +385,33 @@ class TwistedClient(TwistedDriver):
         """Delete a job that is not reserved, or the job that was reserved with `token`.
 
         Raises NotFound, or LostReservation if a token is given."""
-        return self._call(job_calls.delete((id, token)))
+        problem = "" if token else "does not exist or is reserved by another client"
+        return self._call(job_calls.change(o.Delete(arguments.job(id, token)), problem))
 
     @arguments.accepts_job
     def release(
         self, id: int, token: int, delay: float = 0, priority: int | None = None
     ) -> Deferred[None]:
         """Release the job that was reserved with this token. Raises LostReservation."""
-        return self._call(job_calls.release((id, token), delay, priority))
+        operation = o.Release(
+            arguments.job(id, token), milliseconds("delay", delay), arguments.priority(priority)
+        )
+        return self._call(job_calls.change(operation))
 
     @arguments.accepts_job
     def bury(
         self, id: int, token: int, error: str = "", priority: int | None = None
     ) -> Deferred[None]:
         """Bury the job that was reserved with this token. Raises LostReservation."""
-        return self._call(job_calls.bury((id, token), priority, error))
+        operation = o.Bury(
+            arguments.job(id, token), arguments.priority(priority), arguments.error(error)
+        )
+        return self._call(job_calls.change(operation))
 
     def dead_letter(self, id: int, token: int, error: str = "") -> Deferred[None]:
         """Dead-letter the job that was reserved with this token. Raises LostReservation."""
-        return self._call(job_calls.dead_letter((id, token), error))
+        operation = o.DeadLetter(arguments.job(id, token), arguments.error(error))
+        return self._call(job_calls.change(operation))
 
     def kick(self, tube: str, count: int = 1) -> Deferred[int]:
         """Make up to `count` buried jobs ready, or delayed jobs if no job is buried.
@@ -400,7 +422,10 @@ class TwistedClient(TwistedDriver):
     @arguments.accepts_job
     def kick_job(self, id: int) -> Deferred[None]:
         """Make a buried or delayed job ready. Raises NotFound."""
-        return self._call(job_calls.kick(id))
+        operation = o.KickJobs([arguments.whole_number("id", id)])
+        return self._call(
+            job_calls.change(operation, "is not buried or delayed, or does not exist")
+        )
 
     @arguments.accepts_job
     def peek(self, id: int) -> Deferred[JobInfo | None]:

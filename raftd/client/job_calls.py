@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from datetime import datetime
 from hashlib import blake2b
 from time import time
@@ -11,7 +11,7 @@ from typing import Any, Literal
 import msgspec
 
 from raftd.client import arguments
-from raftd.client.arguments import Body, milliseconds, text, whole_number, whole_number_or_none
+from raftd.client.arguments import milliseconds, text, whole_number
 from raftd.client.calls import Call, check
 from raftd.client.errors import (
     KeyReused,
@@ -19,7 +19,6 @@ from raftd.client.errors import (
     Refused,
     StaleToken,
     TubeFull,
-    describe_error,
 )
 from raftd.client.reservations import Reservation
 from raftd.client.results import (
@@ -33,7 +32,6 @@ from raftd.jobs import replies as r
 from raftd.limits import (
     MAX_CREDIT,
     MAX_DELIVERED_BYTES,
-    MAX_ERROR_LENGTH,
     MAX_JOBS_PER_RESERVE,
 )
 from raftd.wire import client as w
@@ -46,8 +44,6 @@ RESERVED_JOBS = 1_000
 _FINGERPRINT_BYTES = 16
 
 Until = Literal["deleted", "reserved"]
-#: A job reserved by this client, or the id and token of any job.
-Target = Reservation | operations.Held
 
 # -- put ----------------------------------------------------------------------------------------
 
@@ -194,86 +190,36 @@ def check_subscription(tubes: list[str], prefetch: int, concurrency: int = 1) ->
 # -- change -------------------------------------------------------------------------------------
 
 
-def delete(job: Target, result: Body = b"", wait: bool = True) -> Call[None]:
-    return _change(job, wait, operations.Delete, arguments.body("result", result))
+def change(operation: Any, problem: str = "") -> Call[None]:
+    """Apply an operation to the single job in its `jobs` field.
+
+    If the operation does not apply to the job, the call raises NotFound with the message
+    "job ID `problem`", or StaleToken if `problem` is empty.
+    """
+    (job,) = operation.jobs
+    id, token = job if isinstance(job, tuple) else (job, 0)
+
+    def convert(reply: r.Missed) -> None:
+        if reply.jobs and problem:
+            raise NotFound(f"job {id} {problem}")
+        if reply.jobs:
+            raise StaleToken(
+                f"job {id} is not reserved with token {token}; another worker may have reserved it"
+            )
+
+    return Call(operation, r.Missed, convert)
 
 
-def release(job: Target, delay: float, priority: int | None, wait: bool = True) -> Call[None]:
-    priority = whole_number_or_none("priority", priority)
-    return _change(job, wait, operations.Release, milliseconds("delay", delay), priority)
-
-
-def fail(
-    job: Target,
-    error: BaseException | str,
-    delay: float,
-    unless_backoff: bool,
-    default_backoff: bool,
-    wait: bool,
+def change_reserved(
+    reservation: Reservation, operation: operations.Operation, wait: bool
 ) -> Call[None]:
-    fields = (
-        milliseconds("delay", delay),
-        _error(error),
-        bool(unless_backoff),
-        bool(default_backoff),
-    )
-    return _change(job, wait, operations.Fail, *fields)
-
-
-def dead_letter(job: Target, error: BaseException | str, wait: bool = True) -> Call[None]:
-    return _change(job, wait, operations.DeadLetter, _error(error))
-
-
-def bury(
-    job: Target, priority: int | None, error: BaseException | str, wait: bool = True
-) -> Call[None]:
-    return _change(
-        job, wait, operations.Bury, whole_number_or_none("priority", priority), _error(error)
-    )
-
-
-def touch(job: Target) -> Call[None]:
-    return _change(job, True, operations.Touch)
+    """Apply an operation to a job that this client has reserved."""
+    return Call(operation, r.Missed, ignore, reservation=reservation, is_background=not wait)
 
 
 def flush() -> Call[None]:
     """Return a no-op call that completes after all earlier operations."""
     return Call(operations.Touch([(0, 0)]), r.Missed, ignore)
-
-
-def kick(id: int) -> Call[None]:
-    id = whole_number("id", id)
-    error = NotFound(f"job {id} is not buried or delayed, or does not exist")
-    return _raise_if_missed(operations.KickJobs([id]), error)
-
-
-def _change(
-    job: Target, wait: bool, kind: Callable[..., operations.Operation], *fields: object
-) -> Call[None]:
-    """Apply an operation to one job. `fields` are the operation's fields after `jobs`."""
-    if isinstance(job, Reservation):  # the core reports an expired reservation
-        return Call(
-            kind([job.key], *fields), r.Missed, ignore, reservation=job, is_background=not wait
-        )
-    id, token = whole_number("id", job[0]), whole_number("token", job[1])
-    error: NotFound = StaleToken(
-        f"job {id} is not reserved with token {token}; another worker may have reserved it"
-    )
-    if kind is operations.Delete and not token:
-        error = NotFound(f"job {id} does not exist or is reserved by another client")
-    return _raise_if_missed(kind([(id, token)], *fields), error)
-
-
-def _raise_if_missed(operation: operations.Operation, error: NotFound) -> Call[None]:
-    def convert(reply: r.Missed) -> None:
-        if reply.jobs:
-            raise error
-
-    return Call(operation, r.Missed, convert)
-
-
-def _error(error: BaseException | str) -> str:
-    return describe_error(error)[:MAX_ERROR_LENGTH]
 
 
 # -- read ---------------------------------------------------------------------------------------
