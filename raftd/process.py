@@ -1,4 +1,4 @@
-"""The process around a node: startup errors, signals, health checks and the supervisor."""
+"""Process management: startup errors, signals, health checks and the supervisor."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def use_monotonic_time(reactor: Any) -> None:
     minute; if it is set forward, all fire at once. Call this before anything is scheduled.
     """
     if reactor.getDelayedCalls():
-        raise AssertionError("calls are already scheduled by wall-clock time")
+        raise AssertionError("cannot change the reactor's clock after timers have been scheduled")
     reactor.seconds = time.monotonic
 
 

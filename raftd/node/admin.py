@@ -7,6 +7,7 @@ fails, their outcome is `Outcome.UNKNOWN`.
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
 
 from raftd.errors import NotLeader
 from raftd.raft.core import Raft
@@ -36,16 +37,14 @@ MAX_ADMIN_REQUESTS = 64
 OnResult = Callable[[AdminResult], None]
 
 
+@dataclass
 class _ForwardedRequest:
     """A request that was forwarded to `leader` and is awaiting a reply."""
 
-    def __init__(
-        self, request: AdminRequest, on_result: OnResult, leader: int, until_tick: int
-    ) -> None:
-        self.request = request
-        self.on_result = on_result
-        self.leader = leader
-        self.until_tick = until_tick
+    request: AdminRequest
+    on_result: OnResult
+    leader: int
+    until_tick: int
 
 
 class Administration:
@@ -70,20 +69,10 @@ class Administration:
     def submit(self, request: AdminRequest, on_result: OnResult) -> None:
         """Process a request from a local client."""
         leader = self._raft.leader
-        if (
-            len(self._forwarded)
-            + len(self._without_leader)
-            + len(self._deferred)
-            + len(self._changes)
-            >= MAX_ADMIN_REQUESTS
-        ):
-            on_result(
-                AdminResult(
-                    Outcome.BUSY,
-                    "too many administrative requests are in progress: nothing was changed. "
-                    "Try again later",
-                )
-            )
+        queues = (self._forwarded, self._without_leader, self._deferred, self._changes)
+        if sum(map(len, queues)) >= MAX_ADMIN_REQUESTS:
+            text = "too many administrative requests are in progress: nothing was changed"
+            on_result(AdminResult(Outcome.BUSY, f"{text}. Try again later"))
         elif self._raft.is_leader:
             self._execute(request, on_result)
         elif leader:
@@ -172,6 +161,17 @@ class Administration:
 
     def poll(self) -> None:
         """Report the results of finished requests. Called once in each loop iteration."""
+        if self._without_leader or self._deferred:
+            self._poll_waiting()
+        if self._changes:
+            self._poll_changes()
+        if self._transfer:
+            self._poll_transfer()
+        if self._forwarded:
+            self._poll_forwarded()
+
+    def _poll_waiting(self) -> None:
+        """Retry the requests that are waiting for a leader or for its first commit."""
         raft = self._raft
         without_leader, self._without_leader = self._without_leader, []
         for request, on_result, until_tick in without_leader:
@@ -189,8 +189,10 @@ class Administration:
             deferred, self._deferred = self._deferred, []
             for request, on_result in deferred:
                 self._execute(request, on_result)
-        self._poll_changes()
-        self._poll_transfer()
+
+    def _poll_forwarded(self) -> None:
+        """Complete forwarded requests to which the leader has not replied."""
+        raft = self._raft
         for number, forwarded in list(self._forwarded.items()):
             if raft.leader not in (0, forwarded.leader):
                 if forwarded.request == TransferLeadership(raft.leader):

@@ -34,17 +34,11 @@ class Backups:
         """The snapshots that are kept for backups. Their files must not be removed."""
         return list(self._kept)
 
-    def expire(self, tick: int) -> bool:
-        """Release snapshots that were not read recently. Return whether there were any."""
+    def expire(self, tick: float) -> bool:
+        """Release the snapshots whose retention ends by `tick`. Return whether there were any."""
         before = len(self._kept)
         self._kept = {held: until for held, until in self._kept.items() if until > tick}
         return len(self._kept) < before
-
-    def drop(self) -> bool:
-        """Release all snapshots. Return whether there were any."""
-        had_any = bool(self._kept)
-        self._kept.clear()
-        return had_any
 
     def request(
         self, index: int, newest: Snapshot | None, on_snapshot: OnBackup, tick: int

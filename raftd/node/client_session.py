@@ -72,10 +72,6 @@ class ClientSession(CommandQueue):
         self.queued.append(command)
         self._gateway.enqueue(self)
 
-    def close(self) -> None:
-        """Close the connection. The client retries requests that are not in a batch yet."""
-        self._end(self.close_command)
-
     @property
     def close_command(self) -> Detach:
         """The command that detaches the connection and keeps the session."""
@@ -91,9 +87,6 @@ class ClientSession(CommandQueue):
             self._on_reply(reply.id, reply.reply, index)
         elif isinstance(reply, r.Attached | r.TakenOver | r.NotAuthorized):
             self._on_reply(0, reply, index)
-
-    def resume(self) -> None:
-        """Do nothing: no request waits for the next loop iteration."""
 
     def has_lost_replies(self, unapplied: int, is_waiting: bool) -> bool:
         """Return whether the client must reattach to recover lost replies."""

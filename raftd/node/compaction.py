@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
+from math import inf
 
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.snapshot import Loader, dump
@@ -130,11 +131,7 @@ class Compaction:
         if self._space.is_low and not was_low:
             self._purge(newest)
         # The log takes priority over backups for disk space.
-        if (
-            self._backups.drop()
-            if self._space.is_low
-            else self._backups.expire(self._raft.tick_count)
-        ):
+        if self._backups.expire(inf if self._space.is_low else self._raft.tick_count):
             self._remove_older()
 
     # -- taking snapshots ---------------------------------------------------------------------
@@ -160,11 +157,11 @@ class Compaction:
         # Wait until the hard state is durable. Otherwise the snapshot could contain a term that is
         # newer than the vote file, and the vote file would be rejected as stale on the next
         # startup.
-        is_free = (
+        can_start = (
             not (self.is_taking or self._is_removing or self._raft.is_installing)
             and self._raft.writes.is_hard_state_durable
         )
-        if not is_free or not machine.applied_index:
+        if not can_start or not machine.applied_index:
             return
         tick = self._raft.tick_count
         is_useful = self._idle.is_snapshot_useful(machine, tick, self._store)
@@ -327,19 +324,14 @@ class Compaction:
 
     # -- reads for followers ------------------------------------------------------------------
 
-    def fetch(self, fetches: Iterable[EntriesFetch | ChunkFetch]) -> None:
-        """Read the entries and snapshot chunks that Raft needs for followers."""
-        for fetch in fetches:
-            if type(fetch) is EntriesFetch:
-                self._store.fetch_entries(
-                    fetch.first, partial(self._run_guarded, self._entries_read, fetch)
-                )
-            elif type(fetch) is ChunkFetch:
-                self._snapshots.fetch(
-                    fetch.snapshot,
-                    fetch.offset,
-                    partial(self._run_guarded, self._chunk_read, fetch),
-                )
+    def fetch(self, fetch: EntriesFetch | ChunkFetch) -> None:
+        """Read entries or a snapshot chunk for a follower."""
+        if isinstance(fetch, EntriesFetch):
+            on_read = partial(self._run_guarded, self._entries_read, fetch)
+            self._store.fetch_entries(fetch.first, on_read)
+        else:
+            on_read = partial(self._run_guarded, self._chunk_read, fetch)
+            self._snapshots.fetch(fetch.snapshot, fetch.offset, on_read)
 
     def _entries_read(self, fetch: EntriesFetch, entries: list[Entry]) -> None:
         if self._raft.replication is not None:
@@ -351,14 +343,13 @@ class Compaction:
 
     # -- snapshots from the leader ------------------------------------------------------------
 
-    def receive(self, chunks: Iterable[tuple[int, InstallSnapshot]]) -> None:
-        """Store received chunks of a leader's snapshot."""
-        for sender, message in chunks:
-            on_stored = partial(self._run_guarded, self._chunk_stored, sender, message.snapshot)
-            self._snapshots.store_chunk(message.snapshot, message.offset, message.data, on_stored)
+    def receive(self, sender: int, chunk: InstallSnapshot) -> None:
+        """Store a chunk of the leader's snapshot."""
+        on_stored = partial(self._run_guarded, self._chunk_stored, sender, chunk.snapshot)
+        self._snapshots.store_chunk(chunk.snapshot, chunk.offset, chunk.data, on_stored)
 
-    def _chunk_stored(self, sender: int, snapshot: Snapshot, have: int) -> None:
-        self._raft.chunk_stored(sender, snapshot, have)
+    def _chunk_stored(self, sender: int, snapshot: Snapshot, stored_bytes: int) -> None:
+        self._raft.chunk_stored(sender, snapshot, stored_bytes)
         if self._snapshots.is_complete(snapshot):
             self._snapshots.verify_received(
                 partial(self._run_guarded, self._snapshot_verified, sender, snapshot)

@@ -13,6 +13,8 @@ from __future__ import annotations
 
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Iterable
+from itertools import islice
+from math import inf
 from typing import NamedTuple
 
 from raftd.histogram import COUNTS, LATENCIES, Histogram
@@ -111,7 +113,7 @@ class Gateway:
         self._sent = 0  # number of unapplied batches sent in this attempt
         self._retry_at_ms: int | None = None
         self._retry_ms = _MIN_RETRY_MS
-        self._no_progress_since_ms: int | None = None
+        self._resend_at_ms = inf  # the deadline for the next batch to be applied
         self._resend_after_ms = self._timeout_ms
 
     def _open(self) -> None:
@@ -205,7 +207,7 @@ class Gateway:
         if self._on_released is not None:
             # The node is stopping, and no reply would arrive in time.
             return
-        # A session that is no longer listed is about to be abandoned.
+        # Ignore sessions that are about to be abandoned.
         if session.number in self.sessions:
             self._with_commands[session] = None
 
@@ -240,46 +242,30 @@ class Gateway:
             return False
         if self._retry_at_ms is not None:
             return now_ms >= self._retry_at_ms
-        if self._sent < len(self._unapplied):
-            return True
-        if (
-            self._no_progress_since_ms is not None
-            and now_ms - self._no_progress_since_ms >= self._resend_after_ms
-        ):
-            return True
-        return (
-            bool(self._with_commands or self._close_commands)
-            and len(self._unapplied) < self._limits.gateway_in_flight
-        )
+        return self._sent < len(self._unapplied) or self._can_batch or now_ms >= self._resend_at_ms
+
+    @property
+    def _can_batch(self) -> bool:
+        has_room = len(self._unapplied) < self._limits.gateway_in_flight
+        return has_room and bool(self._with_commands or self._close_commands)
 
     def collect(self, now_ms: int) -> list[Forward]:
         """Return the batches to send to the leader now. The leader must be known."""
-        if self.is_closed:
+        if not self.has_work(now_ms):
             return []
         if self._retry_at_ms is not None:
-            if now_ms < self._retry_at_ms:
-                return []
             self.resend()
-        if (
-            self._no_progress_since_ms is not None
-            and now_ms - self._no_progress_since_ms >= self._resend_after_ms
-        ):
+        if now_ms >= self._resend_at_ms:
             self._resend_after_ms = min(2 * self._resend_after_ms, _MAX_TIMEOUT_MS)
-            self._no_progress_since_ms = now_ms
+            self._resend_at_ms = now_ms + self._resend_after_ms
             self.resend()
-        while (self._with_commands or self._close_commands) and len(
-            self._unapplied
-        ) < self._limits.gateway_in_flight:
+        while self._can_batch:
             self._make_batch(now_ms)
-        forwards = [
-            Forward(self.incarnation, self._attempt, batch.payload)
-            for position, batch in enumerate(self._unapplied)
-            if position >= self._sent
-        ]
+        unsent = islice(self._unapplied, self._sent, None)
         self._sent = len(self._unapplied)
-        if self._unapplied and self._no_progress_since_ms is None:
-            self._no_progress_since_ms = now_ms
-        return forwards
+        if self._unapplied and self._resend_at_ms == inf:
+            self._resend_at_ms = now_ms + self._resend_after_ms
+        return [Forward(self.incarnation, self._attempt, batch.payload) for batch in unsent]
 
     def _make_batch(self, now_ms: int) -> None:
         """Fill a batch with queued commands, one session at a time."""
@@ -336,10 +322,8 @@ class Gateway:
 
     def batch_refused(self, refusal: ForwardRefused, now_ms: int) -> None:
         """Schedule a retry after the leader refuses a batch, and hence all later batches."""
-        if (refusal.incarnation, refusal.attempt) == (
-            self.incarnation,
-            self._attempt,
-        ) and self._retry_at_ms is None:
+        is_current = refusal.incarnation == self.incarnation and refusal.attempt == self._attempt
+        if is_current and self._retry_at_ms is None:
             self._retry_at_ms = now_ms + self._retry_ms
             self._retry_ms = min(2 * self._retry_ms, _MAX_RETRY_MS)
 
@@ -364,7 +348,7 @@ class Gateway:
             if created_ms is not None:
                 self.commit_s.observe((now_ms - created_ms) / 1000)
             self._sent = max(0, self._sent - 1)
-            self._no_progress_since_ms = now_ms if self._unapplied else None
+            self._resend_at_ms = now_ms + self._timeout_ms if self._unapplied else inf
             self._resend_after_ms = self._timeout_ms
             self._retry_ms = _MIN_RETRY_MS
         if self._on_released is not None and not (self._close_commands or self._unapplied):

@@ -7,6 +7,7 @@ all available.
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
@@ -54,8 +55,8 @@ class JobEvent(NamedTuple):
 class JobEventBuffer:
     """A ring buffer of job events.
 
-    Positions number all events since startup, starting at 0. Adding an event must be fast, because
-    each job causes several. Searches are slower.
+    An event's position is its sequence number since startup, starting at 0. The buffer is optimized
+    for adding events, not for searching.
     """
 
     def __init__(self, machine: StateMachine, max_events: int = RECENT_EVENTS) -> None:
@@ -145,14 +146,7 @@ class JobEventBuffer:
 
     def after(self, place: Place) -> int:
         """Return the position of the first available event after `place`."""
-        low, high = self.begin, self.end
-        while low < high:
-            middle = (low + high) // 2
-            if self[middle].place <= place:
-                low = middle + 1
-            else:
-                high = middle
-        return low
+        return bisect_right(range(self.end), place, self.begin, key=lambda at: self[at].place)
 
     def tubes(self, begin: int, end: int) -> Iterator[str]:
         """Yield the tubes of the events from position `begin` to `end`."""

@@ -144,9 +144,6 @@ class Node(NodeState):
         self._settings = SettingsCheck(self, observer.message_logged)
         #: Number of loop iterations since startup.
         self.iterations = 0
-        self.ticks.set_time()
-        self._clocks.restore()
-        self.ticks.set_time()  # with the restored log time
 
     # -- interface for listeners and operators ------------------------------------------------
 
@@ -355,6 +352,8 @@ class Node(NodeState):
                     return
             case Forward():
                 self._forwards.add(sender, message)
+                if self._forwards.has_delayed and self.ticks.left <= 1:
+                    return  # the next commit or tick proposes the batch
             case ForwardRefused():
                 self.gateway.batch_refused(message, now_ms)
             case Admin() | AdminReply():
@@ -392,7 +391,7 @@ class Node(NodeState):
             if not (ready.apply or ready.reads or is_proposed) or not self._has_work(now_ms):
                 break
             applied_bytes += sum(entry.size_bytes for entry in ready.apply)
-            # Four rounds of this size would cause a noticeable pause.
+            # Yield to the reactor, because more rounds of this size would delay other work.
             if applied_bytes >= MAX_APPLY_BYTES or self.budgets.entries.left <= 0:
                 self.wake()
                 break
@@ -425,13 +424,16 @@ class Node(NodeState):
                 self._transport.send(to, message)
         if ready.persist is not None:
             self.store.persist(ready.persist, partial(self._persisted, ready.persist.number))
-        self.compaction.fetch(ready.fetches)
-        self.compaction.receive(ready.chunks)
+        for fetch in ready.fetches:
+            self.compaction.fetch(fetch)
+        for sender, chunk in ready.chunks:
+            self.compaction.receive(sender, chunk)
         for state in ready.reads:
             self._reads.confirmed(state)
         if ready.apply:
             self.compaction.applied(self._replica.apply(ready.apply))
-        self._reads.run(self.machine, self.is_gateway_open)
+        if self._reads.pending:
+            self._reads.run(self.machine, self.is_gateway_open)
 
     @guarded
     def _persisted(self, number: int) -> None:

@@ -58,12 +58,9 @@ class Reads:
 
     def tick(self, now_ms: int) -> None:
         """Retry timed-out requests by adding their reads to the next request."""
-        for number in [
-            number
-            for number, round_ in self._rounds.items()
-            if now_ms - round_.requested_ms > self._timeout_ms
-        ]:
-            self._gateway.await_read_index(self._rounds.pop(number).reads)
+        for number, round_ in list(self._rounds.items()):
+            if now_ms - round_.requested_ms > self._timeout_ms:
+                self._gateway.await_read_index(self._rounds.pop(number).reads)
 
     def leader_changed(self) -> None:
         """Retry all requests, because the previous leader will not reply."""

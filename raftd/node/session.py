@@ -1,4 +1,4 @@
-"""Client connections to the gateway. They preserve the order of commands and replies."""
+"""Sessions, which connect clients to the gateway and preserve the order of commands and replies."""
 
 from __future__ import annotations
 
@@ -144,12 +144,8 @@ class CommandQueue(ABC):
         #: Upper bound on the number of watched tubes.
         self.watched = 1
         self._gateway = gateway
-        self._held_bytes = 0
-
-    @property
-    def pending_bytes(self) -> int:
-        """The size of all commands awaiting a reply."""
-        return self._held_bytes
+        #: Total size of the commands awaiting a reply.
+        self.pending_bytes = 0
 
     @property
     @abstractmethod
@@ -159,10 +155,6 @@ class CommandQueue(ABC):
     @abstractmethod
     def reply_received(self, reply: Reply, index: int) -> None:
         """Process a reply from the state machine."""
-
-    @abstractmethod
-    def resume(self) -> None:
-        """Resume in a new loop iteration after `try_consume_reply_budget` returned False."""
 
     @abstractmethod
     def has_lost_replies(self, unapplied: int, is_waiting: bool) -> bool:
@@ -186,6 +178,10 @@ class CommandQueue(ABC):
             self._drop()
             on_lost()
 
+    def close(self) -> None:
+        """Discard the commands that are not in a batch yet, and submit `close_command`."""
+        self._end(self.close_command)
+
     def _end(self, close_command: CloseCommand) -> None:
         if self.state is not State.CLOSED:
             is_replicated = self.state is State.REPLICATED
@@ -197,7 +193,7 @@ class CommandQueue(ABC):
         # Break the reference cycle with the owner, so that both are freed immediately.
         self.on_lost = _ignore
         self.queued.clear()
-        self._count_bytes(-self._held_bytes)
+        self._count_bytes(-self.pending_bytes)
 
     def _advance(self, state: State) -> None:
         assert state in _TRANSITIONS[self.state], (
@@ -206,7 +202,7 @@ class CommandQueue(ABC):
         self.state = state
 
     def _count_bytes(self, size: int) -> None:
-        self._held_bytes += size
+        self.pending_bytes += size
         self._gateway.pending_bytes += size
 
 
@@ -277,14 +273,10 @@ class Session(CommandQueue):
             return
         self._is_input_closed = True
         if self._is_blocked and self._awaiting_reply:
-            # Any command ends the wait. The reply to this one is dropped.
+            # Any command ends the wait. The reply to the touch is discarded.
             self._count_bytes(_COMMAND_BYTES)
             touch = Touch(self.number, _NO_JOB)
             self._start_command((touch, _COMMAND_BYTES), lambda reply, index: None)
-
-    def close(self) -> None:
-        """Close the session: drop the commands that are not in a batch, and release its jobs."""
-        self._end(self.close_command)
 
     def leave(self) -> None:
         """Close the session but keep its reservations until their time to run expires.
@@ -324,6 +316,7 @@ class Session(CommandQueue):
         self._start_requests()
 
     def resume(self) -> None:
+        """Resume in a new loop iteration after `try_consume_reply_budget` returned False."""
         self._start_requests()
 
     def _start_requests(self) -> None:
@@ -347,10 +340,10 @@ class Session(CommandQueue):
                 command = Reserve(self.number, 0)
             else:
                 self._is_blocked = True
+        elif type(command) is Watch:
+            self.watched = min(self.watched + 1, MAX_WATCHED_TUBES)
         self._awaiting_reply.append((done, size))
         self.queued.append(command)
-        if type(command) is Watch:
-            self.watched = min(self.watched + 1, MAX_WATCHED_TUBES)
         self._gateway.enqueue(self)
 
     def _start_read(

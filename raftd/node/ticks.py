@@ -35,12 +35,16 @@ class Ticks:
         self.left = 1
         #: Monotonic time up to which ticks have been counted.
         self._counted_ms = int(environment.clock.seconds() * 1000)
+        clocks.set_time(self._counted_ms, int(environment.wall_s() * 1000))
+        clocks.restore()
+        raft.set_time(self._counted_ms, clocks.log_ms)
 
     def set_time(self) -> int:
         """Update the time in Raft and the clocks. Return the monotonic time in milliseconds."""
         now_ms = int(self._environment.clock.seconds() * 1000)
-        self._clocks.set_time(now_ms, int(self._environment.wall_s() * 1000))
-        self._raft.set_time(now_ms, self._clocks.log_ms)
+        if now_ms != self._raft.now_ms:
+            self._clocks.set_time(now_ms, int(self._environment.wall_s() * 1000))
+            self._raft.set_time(now_ms, self._clocks.log_ms)
         return self._raft.now_ms
 
     def count(self, early_ms: int = 0) -> int:

@@ -194,12 +194,10 @@ class WallClock:
         """Request the leader's time. `level` is the leader's feature level."""
         leader = self._raft.leader
         if leader != self._leader:
-            self._leader, self._requested_ms, self._is_difference_logged, self.ahead_ms = (
-                leader,
-                -1,
-                False,
-                None,
-            )
+            self._leader = leader
+            self._requested_ms = -1
+            self._is_difference_logged = False
+            self.ahead_ms = None
         if leader == self._raft.node:
             self.ahead_ms = 0
         elif leader and level >= POLICIES_LEVEL:

@@ -5,7 +5,7 @@ Each side first sends a hello. Messages follow once both hellos have been accept
 
 from __future__ import annotations
 
-from collections import Counter, OrderedDict
+from collections import Counter
 from collections.abc import Callable
 from enum import Enum
 from functools import partial
@@ -46,7 +46,7 @@ _RETRY_LAST_S = 1.0
 
 
 class State(Enum):
-    """The states of a connection, in order. It can close at any time."""
+    """The states of a connection, in order. CLOSED can follow any state."""
 
     GREETING = "greeting"  # waiting for the peer's hello
     WAITING = "waiting"  # waiting until the peer's identity is durable
@@ -252,30 +252,30 @@ class PeerTransport:
         self.handle_join: Callable[[Any, JoinRequest, Callable[[JoinReply], None]], None] | None = (
             None
         )
-        self._openings: dict[int, int] = {}  # connection count by node
+        self._connection_counts: Counter[int] = Counter()
         self.clock = clock
         self._log = Logger("raftd.peer")
         self._open: dict[int, PeerProtocol] = {}
         self._all: set[PeerProtocol] = set()
-        self._unauthenticated: OrderedDict[PeerProtocol, None] = (
-            OrderedDict()
-        )  # incoming connections without a valid hello
+        #: Incoming connections without a valid hello, oldest first.
+        self._unauthenticated: dict[PeerProtocol, None] = {}
         self.refusal_log = RefusalLog(clock)
         #: See `ConnectionLimiter.refusals`.
         self.refusals: Counter[tuple[str, str]] = Counter()
         #: The number of connections that other nodes have refused.
         self.refusals_received = 0
         self._dirty: list[PeerProtocol] = []
-        self._logged_reasons: dict[
-            object, str
-        ] = {}  # the last logged reason, so that retries are not logged again
+        #: The last logged refusal by node or host, so that retries are not logged again.
+        self._logged_reasons: dict[object, str] = {}
         #: Why the last connection with a member failed, by node.
         self._failures: dict[object, str] = {}
         self._backoff = backoffPolicy(_RETRY_FIRST_S, _RETRY_LAST_S, 1.5, random.random)
 
     def build(self, expected: int) -> PeerProtocol | None:
-        """Return a protocol, or None if too many unauthenticated connections are open. Closed
-        connections briefly keep their descriptors."""
+        """Return a protocol, or None if too many unauthenticated connections are open.
+
+        Closing connections count towards the limit, because they still use a file descriptor.
+        """
         if not expected and len(self._unauthenticated) >= 2 * MAX_UNKNOWN_PEERS:
             return None
         protocol = PeerProtocol(self, expected)
@@ -322,12 +322,11 @@ class PeerTransport:
         self._failures.pop(peer, None)
         older = self._open.get(peer)
         self._open[peer] = connection
-        self._openings[peer] = self._openings.get(peer, 0) + 1
+        self._connection_counts[peer] += 1
         if older is not None:
             older.close()  # the peer has reconnected, so this connection is stale
-        if (
-            peer not in self._logged_reasons
-        ):  # otherwise the last connection was refused, and this one may be, too
+        # After a refusal, wait for the first message, because the peer may refuse again.
+        if peer not in self._logged_reasons:
             self._log.info("connected with node {peer}", peer=peer)
         self.node.link_changed(peer)
 
@@ -338,7 +337,7 @@ class PeerTransport:
 
     def connection_count(self, peer: int) -> int:
         """Return how many connections have been established with the peer."""
-        return self._openings.get(peer, 0)
+        return self._connection_counts[peer]
 
     @property
     def reachable(self) -> set[int]:
@@ -390,7 +389,7 @@ class PeerTransport:
         if len(self._logged_reasons) > 1_000:
             self._logged_reasons.clear()  # stop unauthenticated clients from exhausting memory
         self._logged_reasons[who] = reason
-        # an unauthenticated client can give a different reason each time
+        # Limit the rate for unauthenticated clients, which can cause a different error each time.
         return isinstance(who, int) or self.refusal_log.allows(str(who))
 
     def abort_all(self) -> None:

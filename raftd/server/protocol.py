@@ -115,7 +115,7 @@ class ClientConnection(Protocol, ABC):
         self._written = 0  # total bytes passed to the transport
         self._sent_at_last_check = 0  # bytes that its socket had sent at the last check
         self._progress_timer: Any = None
-        self._reply_count = 0  # number of replies
+        self._reply_count = 0
         self._reply_timer: Any = None
         self._state = State.OPEN
         self._output_full = False
@@ -167,10 +167,10 @@ class ClientConnection(Protocol, ABC):
             self.node.call_at_iteration_end(self._iteration_ended)
         self._out.append(data)
 
-    def set_paused(self, is_limited: bool) -> None:
+    def set_paused(self, is_paused: bool) -> None:
         """Pause or resume handling requests."""
-        self._is_paused = is_limited
-        if not is_limited:
+        self._is_paused = is_paused
+        if not is_paused:
             self.node.call_at_iteration_end(self._iteration_ended)
 
     def stop_reading(self) -> None:
@@ -293,9 +293,9 @@ class ClientConnection(Protocol, ABC):
         self._limiter.logged_in(self)
         self._limiter.release(self.host)
         self.authentication.log_out(self)
-        for watch in (self._progress_timer, self._reply_timer):
-            if watch is not None:
-                watch.cancel()
+        for timer in (self._progress_timer, self._reply_timer):
+            if timer is not None:
+                timer.cancel()
         self._progress_timer = self._reply_timer = None
         self.session.close()
         self.node.wake()

@@ -81,10 +81,7 @@ class IterationReactor(EPollReactor):
         if self.pauses is not None:
             self.pauses.end()
         for number in range(MAX_POLLS):
-            try:
-                events = self._poller.poll(wait_s, len(selectables))
-            except InterruptedError:
-                events = []
+            events = self._poller.poll(wait_s, len(selectables))
             if number == 0 and self.pauses is not None:
                 self.pauses.begin()
             for descriptor, event in events:
