@@ -507,6 +507,7 @@ class TubeInfo(msgspec.Struct, frozen=True, array_like=True):
     is_declared: bool
     bytes: int = 0
     policy_version: int = 0
+    is_temporary: bool = False
 
 
 class TubesFound(msgspec.Struct, frozen=True, array_like=True, tag=47):
