@@ -14,6 +14,7 @@ from raftd.jobs import commands as c
 from raftd.jobs import queries as q
 from raftd.jobs import replies as r
 from raftd.jobs.budget import LONG_REPLY_STEPS
+from raftd.jobs.levels import required_level
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import Job
 from raftd.jobs.rights import Login
@@ -38,6 +39,7 @@ from raftd.wire.line import (
     DRAINING,
     NOT_AUTHORIZED,
     NOT_FOUND,
+    UNKNOWN_COMMAND,
     LineParser,
     Request,
     encode_found,
@@ -246,15 +248,16 @@ class LineProtocol(ClientConnection):
                 self._count_producer()
             size += len(command.body)
             if self._counters.draining:
-                self.request_started(size)
-                self.session.local(lambda: DRAINING, self._send_reply)
-                self.node.wake()
+                self._handle_locally("error", (DRAINING,))
                 return
         elif type(command) is c.Reserve or type(command) is c.ReserveJob:
             size += self.node.max_job_size  # the maximum size of the reply
             if not self._is_worker:
                 self._is_worker = True
                 self._counters.workers += 1
+        elif type(command) is c.Perform and self.node.machine.level < required_level(command):
+            self._handle_locally("error", (UNKNOWN_COMMAND,))  # the reply of an older node
+            return
         self.request_started(size)
         self.session.submit(command, done)
         self.node.wake()

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
+from operator import le
 from typing import NamedTuple
 
 import msgspec
@@ -35,9 +36,8 @@ _U32 = 0xFFFF_FFFF
 _U64 = 0xFFFF_FFFF_FFFF_FFFF
 _MAX_TIMEOUT_S = 0x7FFF_FFFF
 _TUBE = re.compile(rb"[A-Za-z0-9+/;.$_()][A-Za-z0-9\-+/;.$_()]{0,%d}" % (MAX_TUBE_NAME_BYTES - 1))
-_NUMBER = re.compile(rb" *([0-9]+)")
-_LAX_NUMBER = re.compile(rb"[ \t\n\v\f\r]*([+-]?)([0-9]+)")
-_PAUSE = re.compile(rb" *([^ ]+) +([0-9]+)")
+_LAX_NUMBER = re.compile(rb"[ \t\n\v\f\r]*[+-]?([0-9]+)")
+_PAUSE = re.compile(rb" *(%b) +([0-9]+)" % _TUBE.pattern)
 _AUTH = re.compile(rb"([!-~]+) +([!-~]+)")
 _PUT = re.compile(rb" *([0-9]+) +([0-9]+) +([0-9]+) +([0-9]+)")
 #: The usual format of a put. Numbers of up to nine digits are always in range.
@@ -74,123 +74,150 @@ def _error(line: bytes) -> Request:
     return Request("error", (line,))
 
 
-def _no_argument(verb: str) -> Callable[[bytes], Request]:
-    def parse(rest: bytes) -> Request:
-        return Request(verb) if not rest else _error(BAD_FORMAT)
-
-    return parse
+#: Parses the text after a verb. Returns the arguments, or None if they are invalid.
+_Parser = Callable[[bytes], tuple[int | str, ...] | None]
 
 
-def _tube(verb: str) -> Callable[[bytes], Request]:
-    def parse(rest: bytes) -> Request:
-        return Request(verb, (rest.decode(),)) if _TUBE.fullmatch(rest) else _error(BAD_FORMAT)
-
-    return parse
+def _parse_tube(rest: bytes) -> tuple[str] | None:
+    return (rest.decode(),) if _TUBE.fullmatch(rest) else None
 
 
-def _number(verb: str, maximum: int) -> Callable[[bytes], Request]:
-    def parse(rest: bytes) -> Request:
-        match = _NUMBER.fullmatch(rest)
-        if match is None or int(match[1]) > maximum:
-            return _error(BAD_FORMAT)
-        return Request(verb, (int(match[1]),))
+def _numbers(*maxima: int) -> _Parser:
+    """Return a parser for one number per maximum."""
+    pattern = re.compile(b" *" + b" +".join([b"([0-9]+)"] * len(maxima)))
 
-    return parse
-
-
-def _numbers(verb: str, pattern: re.Pattern[bytes]) -> Callable[[bytes], Request]:
-    """Return a parser for a job id that is followed by 32-bit numbers."""
-
-    def parse(rest: bytes) -> Request:
+    def parse(rest: bytes) -> tuple[int, ...] | None:
         match = pattern.fullmatch(rest)
         if match is None:
-            return _error(BAD_FORMAT)
-        id, *others = map(int, match.groups())
-        if id > _U64 or max(others) > _U32:
-            return _error(BAD_FORMAT)
-        return Request(verb, (id, *others))
+            return None
+        numbers = tuple(map(int, match.groups()))
+        return numbers if all(map(le, numbers, maxima)) else None
 
     return parse
 
 
-def _kick(rest: bytes) -> Request:
+def _number(maximum: int) -> _Parser:
+    """Return a parser for a single number. It is faster than `_numbers`."""
+
+    def parse(rest: bytes) -> tuple[int] | None:
+        is_number = rest.lstrip(b" ").isdigit()
+        return (number,) if is_number and (number := int(rest)) <= maximum else None
+
+    return parse
+
+
+def _parse_count(rest: bytes) -> tuple[int] | None:
     """Parse the number like beanstalkd, which calls strtoul and keeps the low 32 bits.
 
     strtoul accepts a sign and any leading white space, and ignores the rest of the line.
     """
     match = _LAX_NUMBER.match(rest)
-    if match is None or int(match[2]) > _U64:
-        return _error(BAD_FORMAT)
-    value = -int(match[2]) if match[1] == b"-" else int(match[2])
-    return Request("kick", (value & _U32,))
+    return (int(match[0]) & _U32,) if match and int(match[1]) <= _U64 else None
 
 
-def _pause_tube(rest: bytes) -> Request:
+def _parse_pause(rest: bytes) -> tuple[str, int] | None:
     match = _PAUSE.fullmatch(rest)
-    if match is None or not _TUBE.fullmatch(match[1]) or int(match[2]) > _U32:
-        return _error(BAD_FORMAT)
-    return Request("pause-tube", (match[1].decode(), int(match[2])))
+    return (match[1].decode(), int(match[2])) if match and int(match[2]) <= _U32 else None
 
 
-def _auth(rest: bytes) -> Request:
+def _parse_login(rest: bytes) -> tuple[str, str] | None:
     match = _AUTH.fullmatch(rest)
-    return (
-        Request("auth", (match[1].decode(), match[2].decode()))
-        if match is not None
-        else _error(BAD_FORMAT)
-    )
+    return (match[1].decode(), match[2].decode()) if match else None
 
 
-#: Argument parsers by line prefix. The first matching prefix is used. If the prefix ends with a
-#: space, the bare verb is an unknown command, as in beanstalkd.
-_VERBS: dict[bytes, Callable[[bytes], Request]] = {
-    b"peek ": _number("peek", _U64),
-    b"peek-ready": _no_argument("peek-ready"),
-    b"peek-delayed": _no_argument("peek-delayed"),
-    b"peek-buried": _no_argument("peek-buried"),
-    b"reserve-with-timeout ": _number("reserve-with-timeout", _MAX_TIMEOUT_S),
-    b"reserve-job ": _number("reserve-job", _U64),
-    b"reserve": _no_argument("reserve"),
-    b"delete ": _number("delete", _U64),
-    b"release ": _numbers("release", re.compile(rb" *([0-9]+) +([0-9]+) +([0-9]+)")),
-    b"bury ": _numbers("bury", re.compile(rb" *([0-9]+) +([0-9]+)")),
-    b"kick ": _kick,
-    b"kick-job ": _number("kick-job", _U64),
-    b"touch ": _number("touch", _U64),
-    b"stats-job ": _number("stats-job", _U64),
-    b"stats-tube ": _tube("stats-tube"),
-    b"stats": _no_argument("stats"),
-    b"use ": _tube("use"),
-    b"watch ": _tube("watch"),
-    b"ignore ": _tube("ignore"),
-    b"list-tubes-watched": _no_argument("list-tubes-watched"),
-    b"list-tube-used": _no_argument("list-tube-used"),
-    b"list-tubes": _no_argument("list-tubes"),
-    b"quit": lambda rest: Request("quit"),
-    b"pause-tube": _pause_tube,
-    b"auth ": _auth,
+#: Parsers by the value of `Verb.arguments`.
+_PARSERS: dict[str, _Parser] = {
+    "": lambda rest: None if rest else (),
+    "ID": _number(_U64),
+    "ID PRI": _numbers(_U64, _U32),
+    "ID PRI DELAY": _numbers(_U64, _U32, _U32),
+    "SECONDS": _number(_MAX_TIMEOUT_S),
+    "COUNT": _parse_count,
+    "TUBE": _parse_tube,
+    "TUBE SECONDS": _parse_pause,
+    "USER TOKEN": _parse_login,
 }
-_VERB = re.compile(b"|".join(_VERBS))
+
+
+class Verb(NamedTuple):
+    """The syntax and help text of a command.
+
+    If the command changes the queue, `command` creates the log command from the session number and
+    the arguments.
+    """
+
+    arguments: str
+    summary: str
+    command: Callable[..., c.Command] | None = None
+
+
+VERBS = {
+    "put": Verb(
+        "PRI DELAY TTR BYTES",
+        "put a job",
+        lambda n, pri, delay_s, ttr_s, body: c.Put(n, pri, delay_s * 1000, ttr_s * 1000, body),
+    ),
+    "use": Verb("TUBE", "select the tube for put, kick and peek", c.Use),
+    "watch": Verb("TUBE", "also reserve jobs from this tube", c.Watch),
+    "ignore": Verb("TUBE", "stop reserving jobs from this tube", c.Ignore),
+    "reserve": Verb("", "reserve a job; wait until one is ready", lambda n: c.Reserve(n, None)),
+    "reserve-with-timeout": Verb(
+        "SECONDS",
+        "reserve a job; wait up to SECONDS",
+        lambda n, timeout_s: c.Reserve(n, timeout_s * 1000),
+    ),
+    "reserve-job": Verb("ID", "reserve this job", c.ReserveJob),
+    "delete": Verb("ID", "delete a job", c.Delete),
+    "release": Verb(
+        "ID PRI DELAY",
+        "release a reserved job",
+        lambda n, id, pri, delay_s: c.Release(n, id, pri, delay_s * 1000),
+    ),
+    "bury": Verb("ID PRI", "bury a reserved job", c.Bury),
+    "touch": Verb("ID", "restart the time to run of a reserved job", c.Touch),
+    "kick": Verb("COUNT", "make buried jobs ready, or delayed jobs if no job is buried", c.Kick),
+    "kick-job": Verb("ID", "make this job ready", c.KickJob),
+    "peek": Verb("ID", "show a job"),
+    "peek-ready": Verb("", "show the next ready job"),
+    "peek-delayed": Verb("", "show the next delayed job"),
+    "peek-buried": Verb("", "show the next buried job"),
+    "pause-tube": Verb(
+        "TUBE SECONDS",
+        "pause reservations from this tube for SECONDS",
+        lambda n, tube, pause_s: c.PauseTube(n, tube, pause_s * 1000),
+    ),
+    "stats": Verb("", "show node statistics"),
+    "stats-job": Verb("ID", "show job statistics"),
+    "stats-tube": Verb("TUBE", "show tube statistics"),
+    "list-tubes": Verb("", "list all tubes"),
+    "list-tube-used": Verb("", "show the tube in use"),
+    "list-tubes-watched": Verb("", "list the watched tubes"),
+    "auth": Verb("USER TOKEN", "log in"),
+    "quit": Verb("", "exit"),
+}
+COMMANDS = {name: verb.command for name, verb in VERBS.items() if verb.command}
+
+#: Verbs and their parsers by line prefix. As in beanstalkd, a verb that takes arguments is unknown
+#: unless a space follows it, except for pause-tube, and quit ignores the rest of the line.
+_VERBS: dict[bytes, tuple[str, _Parser]] = {
+    **{
+        name.encode() + (b" " if verb.arguments else b""): (name, _PARSERS[verb.arguments])
+        for name, verb in VERBS.items()
+        if name != "put"
+    },
+    b"pause-tube": ("pause-tube", _parse_pause),
+    b"quit": ("quit", lambda rest: ()),
+}
+#: Matches the longest prefix.
+_VERB = re.compile(b"|".join(sorted(_VERBS, reverse=True)))
 #: A complete line that is short enough to need no length check.
 _COMMON_LINE = re.compile(rb"(%b)([^\r\0]{0,%d})\r\n" % (_VERB.pattern, MAX_TUBE_NAME_BYTES))
 
-#: Constructors of log commands by verb. They receive the session number and the arguments.
-COMMANDS: dict[str, Callable[..., c.Command]] = {
-    "put": lambda n, pri, delay_s, ttr_s, body: c.Put(n, pri, delay_s * 1000, ttr_s * 1000, body),
-    "use": c.Use,
-    "watch": c.Watch,
-    "ignore": c.Ignore,
-    "reserve": lambda n: c.Reserve(n, None),
-    "reserve-with-timeout": lambda n, timeout_s: c.Reserve(n, timeout_s * 1000),
-    "reserve-job": c.ReserveJob,
-    "delete": c.Delete,
-    "release": lambda n, id, pri, delay_s: c.Release(n, id, pri, delay_s * 1000),
-    "bury": c.Bury,
-    "touch": c.Touch,
-    "kick": c.Kick,
-    "kick-job": c.KickJob,
-    "pause-tube": lambda n, tube, pause_s: c.PauseTube(n, tube, pause_s * 1000),
-}
+
+def _parse_command(prefix: bytes, rest: bytes) -> Request:
+    verb, parse = _VERBS[prefix]
+    args = parse(rest)
+    return _error(BAD_FORMAT) if args is None else Request(verb, args)
 
 
 class LineParser:
@@ -204,7 +231,6 @@ class LineParser:
         self._buffer = Buffer()
         self._put: Put | None = None  # the put whose body is being received
         self._skip = 0  # bytes left to skip in a rejected body
-        self._after_skip: Request | None = None  # returned once the body is skipped
         self._discarding = False  # whether the rest of an overlong line is being skipped
 
     def feed(self, data: bytes) -> None:
@@ -217,12 +243,7 @@ class LineParser:
 
     def next_request(self) -> Request | None:
         """Return the next complete request, or None."""
-        if (
-            self._put is None
-            and not self._skip
-            and self._after_skip is None
-            and not self._discarding
-        ):
+        if self._put is None and not self._skip and not self._discarding:
             common = self._parse_common()
             if common is not None:
                 return common
@@ -231,11 +252,7 @@ class LineParser:
                 skipped = min(self._skip, self._buffer.size)
                 self._buffer.skip(skipped)
                 self._skip -= skipped
-                if self._skip:
-                    return None
-            if self._after_skip is not None:
-                request, self._after_skip = self._after_skip, None
-                return request
+                return None if self._skip else Request("big-put", (JOB_TOO_BIG,))
             if self._put is not None:
                 return self._body(self._put)
             line = self._line()
@@ -254,7 +271,7 @@ class LineParser:
             return Request("put", (pri, delay_s, ttr_s, body)) if body is not None else None
         if match := buffer.match(_COMMON_LINE):
             buffer.take(len(match[0]))
-            return _VERBS[match[1]](match[2])
+            return _parse_command(match[1], match[2])
         return None
 
     def _line(self) -> bytes | None:
@@ -285,7 +302,7 @@ class LineParser:
         if line.startswith(b"put "):
             return self._parse_put(line)
         verb = _VERB.match(line)
-        return _VERBS[verb[0]](line[verb.end() :]) if verb else _error(UNKNOWN_COMMAND)
+        return _parse_command(verb[0], line[verb.end() :]) if verb else _error(UNKNOWN_COMMAND)
 
     def _parse_put(self, line: bytes) -> Request | None:
         match = _PUT.match(line, len(b"put "))
@@ -296,7 +313,6 @@ class LineParser:
             return _error(BAD_FORMAT)
         if size > self.max_job_size:
             self._skip = size + 2
-            self._after_skip = Request("big-put", (JOB_TOO_BIG,))
             return None
         if match.end() != len(line):
             return _error(BAD_FORMAT)
@@ -348,6 +364,8 @@ def encode_reply(reply: r.Reply) -> bytes:
             return b"WATCHING %d\r\n" % count
         case r.Kicked(count=kicked):
             return b"KICKED\r\n" if kicked is None else b"KICKED %d\r\n" % kicked
+        case r.Missed(jobs=unchanged):
+            return NOT_FOUND if unchanged else b"DONE\r\n"
     raise AssertionError(f"cannot encode {reply!r} in the line protocol")
 
 

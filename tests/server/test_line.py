@@ -7,12 +7,13 @@ import itertools
 from twisted.trial.unittest import SynchronousTestCase
 
 from raftd.jobs.budget import COSTS, LINE_STEPS, READ_ITEM_STEPS, READ_STEPS
-from raftd.jobs.commands import SetPolicies, Settings
+from raftd.jobs.commands import FEATURE_LEVEL, Perform, SetPolicies, Settings
+from raftd.jobs.operations import KickJobs
 from raftd.jobs.policy import Policy, PolicyChange
 from raftd.jobs.replies import PoliciesSet
 from raftd.limits import LIMITS, MAX_JOB_BYTES_CEILING, MAX_REPLY_BYTES
 from raftd.node.gateway import Gateway
-from raftd.server import protocol
+from raftd.server import line, protocol
 from raftd.server.protocol import MAX_PENDING_REQUESTS
 from tests.server.harness import Listener, Listeners
 
@@ -66,6 +67,14 @@ class LineListenerTests(SynchronousTestCase):
             b"peek-ready\r\n",
             b"FOUND 1 5\r\nhello\r\n",
         )
+
+    def test_operation_is_unknown_until_the_cluster_supports_it(self) -> None:
+        commands = line.COMMANDS | {"kick-job": lambda n, id: Perform(n, KickJobs([id]))}
+        self.patch(line, "COMMANDS", commands)
+        self.expect(b"put 0 60 60 1\r\nx\r\n", b"INSERTED 1\r\n")
+        self.expect(b"kick-job 1\r\n" * 2, b"DONE\r\nNOT_FOUND\r\n")
+        self.patch(Perform, "since", FEATURE_LEVEL + 1)
+        self.expect(b"kick-job 1\r\n", b"UNKNOWN_COMMAND\r\n")
 
     def set_policy(self, policy: Policy) -> None:
         """Set the policy of the default tube through another session."""
