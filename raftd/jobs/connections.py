@@ -11,7 +11,7 @@ from raftd.jobs import clients, leases, permissions, policies, reservations
 from raftd.jobs import commands as c
 from raftd.jobs import replies as r
 from raftd.jobs.budget import COSTS_BEFORE_LEVEL_2
-from raftd.jobs.model import Gateway, JobEventKind, Session, State, Tube
+from raftd.jobs.model import Gateway, Job, JobEventKind, Session, State, Tube
 from raftd.jobs.queue import Queue
 from raftd.jobs.rights import Right
 from raftd.jobs.timers import Kind, Timer
@@ -105,11 +105,9 @@ def reserve(queue: Queue, session: Session, reserve: c.Reserve) -> r.Reply | Non
 
 
 def reserve_job(queue: Queue, session: Session, reserve: c.ReserveJob) -> r.Reply:
-    job = queue.jobs.get(reserve.id)
-    if job is None:
-        return r.NotFound()
-    if not permissions.has_right(queue, session, Right.WORK, job.tube):
-        return permissions.refuse_job(queue, session, job)
+    job = permissions.find_job(queue, session, reserve.id, Right.WORK)
+    if not isinstance(job, Job):
+        return job
     if job.state is State.RESERVED:
         return r.NotFound()
     return reservations.reserve_and_reply(queue, session, job)

@@ -1,10 +1,8 @@
-"""Operations on jobs: put, delete, release, fail, dead-letter, bury, touch and kick.
-
-Functions that change one job take its `id`, its reservation `token`, and then the operation's
-fields after `jobs`, in order.
-"""
+"""Operations that create, change and delete jobs."""
 
 from __future__ import annotations
+
+from collections.abc import Callable
 
 from raftd.jobs import commands as c
 from raftd.jobs import operations as o
@@ -103,18 +101,16 @@ def find_reserved_job(queue: Queue, session: AnySession, id: int, token: int) ->
 
     The session must hold the reservation, or belong to the same user and supply its `token`.
     """
-    job = queue.jobs.get(id)
-    if job is None:
+    job = permissions.find_job(queue, session, id, Right.WORK)
+    if not isinstance(job, Job):
+        return job
+    if job.state is not State.RESERVED or token not in (0, job.token):
         return r.NotFound()
-    if not permissions.has_right(queue, session, Right.WORK, job.tube):
-        return permissions.refuse_job(queue, session, job)
-    if job.state is not State.RESERVED:
-        return r.NotFound()
-    if token not in (0, job.token) or not (token or session.holds(job)):
-        return r.NotFound()
-    if not session.holds(job) and not permissions.has_reserved(queue, session, job):
-        return permissions.refuse_job(queue, session, job)
-    return job
+    if not token:
+        return job if session.holds(job) else r.NotFound()
+    if permissions.has_reserved(queue, session, job) or session.holds(job):
+        return job
+    return permissions.refuse_job(queue, session, job)
 
 
 def delete(
@@ -259,11 +255,9 @@ def kick(queue: Queue, session: AnySession, kick: o.Kick) -> r.Kicked:
 
 
 def kick_job(queue: Queue, session: AnySession, id: int) -> r.Kicked | Refusal:
-    job = queue.jobs.get(id)
-    if job is None:
-        return r.NotFound()
-    if not permissions.has_right(queue, session, Right.MANAGE, job.tube):
-        return permissions.refuse_job(queue, session, job)
+    job = permissions.find_job(queue, session, id, Right.MANAGE)
+    if not isinstance(job, Job):
+        return job
     if job.state not in (State.BURIED, State.DELAYED):
         return r.NotFound()
     _kick(queue, session, job)
@@ -276,3 +270,16 @@ def _kick(queue: Queue, session: AnySession, job: Job) -> None:
     job.kicks += 1
     policy_records.job_kicked(queue, job)
     queues.make_ready(queue, job, JobEventKind.KICKED, session.key)
+
+
+#: The function that applies each operation to one job and checks the permission. It receives the
+#: job's id, its reservation token if the operation has tokens, and the operation's other fields.
+CHANGES: dict[type[o.JobsOperation], Callable[..., r.Reply]] = {
+    o.Delete: delete,
+    o.Release: release,
+    o.Fail: fail,
+    o.DeadLetter: dead_letter,
+    o.Bury: bury,
+    o.Touch: touch,
+    o.KickJobs: kick_job,
+}

@@ -57,6 +57,16 @@ def permitted_tubes(queue: Queue, session: Session) -> list[Tube]:
 # -- jobs ---------------------------------------------------------------------------------------
 
 
+def find_job(queue: Queue, session: AnySession, id: int, right: Right) -> Job | Refusal:
+    """Return a job, or an error reply if it does not exist or the session lacks `right`."""
+    job = queue.jobs.get(id)
+    if job is None:
+        return r.NotFound()
+    if queue.access.is_enabled and not has_right(queue, session, right, job.tube):
+        return refuse_job(queue, session, job)
+    return job
+
+
 def refuse_job(queue: Queue, session: AnySession, job: Job) -> Refusal:
     """Return the reply to a session that may not change `job`.
 

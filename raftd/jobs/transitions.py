@@ -61,10 +61,10 @@ def _end(queue: Queue, session: ClientSession, end: o.End) -> None:
     clients.end_session(queue, session)
 
 
-def _for_each_job(change: Callable[..., r.Reply], *, reports_refusal: bool = True) -> Transition:
+def _for_each_job(change: Callable[..., r.Reply]) -> Transition:
     """Return an operation that calls `change` for each of its jobs.
 
-    The reply lists the jobs that were not changed, without reasons. With `reports_refusal`, it is
+    The reply lists the jobs that were not changed, without reasons. Except for a touch, it is
     `NotAuthorized` if no job was changed and permission was denied for at least one.
     """
 
@@ -78,7 +78,7 @@ def _for_each_job(change: Callable[..., r.Reply], *, reports_refusal: bool = Tru
             if isinstance(reply, Refusal):
                 missed.append(held[0])
                 is_refused = is_refused or isinstance(reply, r.NotAuthorized)
-        if is_refused and reports_refusal and len(missed) == len(operation.jobs):
+        if is_refused and len(missed) == len(operation.jobs) and type(operation) is not o.Touch:
             return r.NotAuthorized()
         return r.Missed(missed)
 
@@ -114,14 +114,8 @@ TRANSITIONS: dict[type, tuple[Transition, Check | None]] = {
     o.Subscribe: (subscriptions.subscribe, require(Right.WORK)),
     o.Flow: (subscriptions.flow, require_user),
     o.Cancel: (subscriptions.cancel, require_user),
-    o.Delete: (_for_each_job(jobs.delete), require_user),
-    o.Release: (_for_each_job(jobs.release), require_user),
-    o.Fail: (_for_each_job(jobs.fail), require_user),
-    o.DeadLetter: (_for_each_job(jobs.dead_letter), require_user),
-    o.Bury: (_for_each_job(jobs.bury), require_user),
-    o.Touch: (_for_each_job(jobs.touch, reports_refusal=False), require_user),
+    **{kind: (_for_each_job(change), require_user) for kind, change in jobs.CHANGES.items()},
     o.Kick: (jobs.kick, require(Right.MANAGE)),
-    o.KickJobs: (_for_each_job(jobs.kick_job), require_user),
     o.Pause: (tubes.pause, require(Right.MANAGE)),
     o.Declare: (tubes.declare, require(Right.MANAGE)),
     o.Undeclare: (tubes.undeclare, require(Right.MANAGE)),

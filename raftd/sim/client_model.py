@@ -502,11 +502,8 @@ def _for_each_job(change: Any) -> Any:
     """Return an operation that calls `change` for each job, and lists the jobs not found."""
 
     def apply(model: Model, session: Session, id: int, jobs: list[Any], *args: Any) -> list[Any]:
-        key = session["key"]
-        return [
-            MISSED,
-            [job for job, token in jobs if change(model, key, job, token, *args) == [NOT_FOUND]],
-        ]
+        key, jobs = session["key"], [[job] if isinstance(job, int) else job for job in jobs]
+        return [MISSED, [job[0] for job in jobs if change(model, key, *job, *args) == [NOT_FOUND]]]
 
     return apply
 
@@ -554,13 +551,6 @@ def _keep_error(model: Model, job: int, error: str) -> None:
         model.errors[job] = error[:_MAX_ERROR]
 
 
-def _kick_jobs(model: Model, session: Session, id: int, jobs: list[int]) -> list[Any]:
-    return [
-        MISSED,
-        [job for job in jobs if model.run_line_command(12, session["key"], job) == [NOT_FOUND]],
-    ]
-
-
 def _declare(model: Model, session: Session, id: int, tube: str, temporary: bool = False) -> Any:
     if tube in model.temporary or (temporary and tube not in model.topics):
         declared = session.get("declared", set())
@@ -582,7 +572,7 @@ def _make_schedule_operation(tag: int) -> Any:
     )
 
 
-#: Changes to one job. They take the model, the session key, the job id, the token and the options.
+#: Changes to one job. They take the model, the session key, the job id, any token and the options.
 _JOB_OPERATIONS: dict[int, Any] = {
     DELETE: lambda model, *args: model.run_line_command(7, *args),
     RELEASE: lambda model, key, id, token, delay_ms, pri: model.run_line_command(
@@ -592,6 +582,7 @@ _JOB_OPERATIONS: dict[int, Any] = {
     DEAD_LETTER: _if_reserved(_dead_letter),
     BURY: _if_reserved(_bury),
     TOUCH: lambda model, *args: model.run_line_command(10, *args),
+    KICK_JOBS: lambda model, *args: model.run_line_command(12, *args),
 }
 _OPERATIONS: dict[int, Any] = {
     PUT: _put,
@@ -601,7 +592,6 @@ _OPERATIONS: dict[int, Any] = {
     CANCEL: _cancel,
     **{tag: _for_each_job(change) for tag, change in _JOB_OPERATIONS.items()},
     KICK: lambda model, session, id, tube, count: model.kick(tube, count),
-    KICK_JOBS: _kick_jobs,
     PAUSE: lambda model, session, id, tube, pause_ms: model.run_line_command(
         13, session["key"], tube, pause_ms
     ),

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 from random import Random
-from typing import Any, Protocol
+from typing import Any, Protocol, get_args
 from zlib import crc32
 
 import msgspec
@@ -35,6 +35,19 @@ _TTRS_MS = (1, 1_500, 4_000, 60_000)
 _DELAYS_MS = (0, 0, 0, 1_000)
 _WAITS_MS = (0, 0, 500, 2_000, None)
 
+#: Job operations with dedicated code in `SimSession`, the client core or the line clients.
+_DEDICATED_OPERATIONS = (
+    operations.Delete,
+    operations.Release,
+    operations.Fail,
+    operations.Touch,
+    operations.KickJobs,
+)
+#: All other job operations. Their arguments are generated from the types of their fields.
+GENERATED_OPERATIONS: list[Any] = [
+    kind for kind in get_args(operations.JobsOperation) if kind not in _DEDICATED_OPERATIONS
+]
+_SAMPLE_VALUES = {int: 1_000, int | None: 1_000, bool: True, str: "bad", bytes: b"done"}
 
 #: Tube policies that the clients set. None removes a policy.
 POLICIES = (
@@ -201,18 +214,29 @@ class SimSession:
     def _finish(self, held: Reservation, two: int, three: int) -> None:
         if self._subscription is not None and held in self._subscription.ready:
             self._subscription.ready.remove(held)
-        choices: tuple[operations.Operation, ...] = (
+        choices: tuple[operations.JobsOperation, ...] = (
             operations.Delete([held.key], b"done"),
             operations.Delete([held.key]),
             operations.Release([held.key], _DELAYS_MS[three % 4]),
             operations.Fail(
                 [held.key], _DELAYS_MS[three % 4], "it failed", three % 5 == 0, three % 3 != 0
             ),
-            operations.Bury([held.key]) if three % 2 else operations.DeadLetter([held.key], "bad"),
+            self._generate_operation(held, three),
         )
         choices = tuple(filter(self._is_supported, choices))
-        self.core.finish(
-            held, choices[two % len(choices)], self._now_s, self._now_s + _TIMEOUT_S, _ignore_result
+        operation = choices[two % len(choices)]
+        if operation.jobs == [held.key]:
+            self.core.finish(held, operation, self._now_s, self._now_s + _TIMEOUT_S, _ignore_result)
+        else:
+            self._request(operation)
+
+    def _generate_operation(self, held: Reservation, number: int) -> Any:
+        """Return an operation on the reserved job, or on the newest jobs if it takes no tokens."""
+        kind = GENERATED_OPERATIONS[number % len(GENERATED_OPERATIONS)]
+        jobs, *options = msgspec.structs.fields(kind)
+        return kind(
+            self._jobs[-8:] if jobs.type == list[int] else [held.key],
+            *(_SAMPLE_VALUES[field.type] for field in options if field.required or number % 2 == 0),
         )
 
     def remove_schedules(self) -> None:

@@ -18,6 +18,7 @@ from raftd.jobs.model import State
 from raftd.jobs.pages import SortedPages
 from raftd.jobs.queue import Queue
 from raftd.sim.mutants.registry import mutant
+from raftd.sim.sessions import GENERATED_OPERATIONS
 
 
 @mutant("token not checked", job_operations, "find_reserved_job")
@@ -106,6 +107,21 @@ def replace_transition(table: Any, transition: Any, *commands: type) -> Any:
     return table | {
         command: (partial(transition, table[command][0]), table[command][1]) for command in commands
     }
+
+
+def _operation_ignored(kind: type, original: Any) -> Any:
+    """Report all jobs as not found. This is detected only if the operation sometimes succeeds."""
+
+    def ignore(original: Any, queue: Queue, session: Any, operation: Any) -> Any:
+        return r.Missed([job if isinstance(job, int) else job[0] for job in operation.jobs])
+
+    return replace_transition(original, ignore, kind)
+
+
+for _kind in GENERATED_OPERATIONS:
+    mutant(f"{_kind.__name__} ignored", transitions, "TRANSITIONS")(
+        partial(_operation_ignored, _kind)
+    )
 
 
 @mutant("new priority of a released job ignored", transitions, "TRANSITIONS")
