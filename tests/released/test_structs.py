@@ -2,12 +2,23 @@
 
 from __future__ import annotations
 
+from typing import get_args, get_type_hints
+
 import msgspec
 import pytest
 
+from raftd.jobs.levels import Since
 from raftd.jobs.model import State
 from raftd.jobs.snapshot import dump, load
-from tests.released.structs import Example, extends, find_problem, find_structs, read_examples
+from tests.released.structs import (
+    Example,
+    extends,
+    field_names,
+    find_problem,
+    find_structs,
+    read_examples,
+)
+from tests.released.versions import RELEASED
 
 EXAMPLES = read_examples()
 STRUCTS = find_structs()
@@ -22,8 +33,22 @@ def test_a_struct_keeps_its_fields(name):
     assert not problem, f"{name}: {problem}"
 
 
-def test_each_struct_has_an_example():
-    missing = sorted(STRUCTS.keys() - EXAMPLES.keys())
+def is_recorded(name, level):
+    """Return whether the example has all fields that the struct has at this feature level."""
+    kind = STRUCTS[name]
+    if getattr(kind, "since", 0) > level:
+        return True
+    notes = [
+        note
+        for hint in get_type_hints(kind, include_extras=True).values()
+        for note in get_args(hint)
+    ]
+    newer = sum(isinstance(note, Since) and note.level > level for note in notes)
+    return name in EXAMPLES and len(EXAMPLES[name].fields) >= len(field_names(kind)) - newer
+
+
+def test_all_fields_are_recorded_unless_marked_as_unreleased():
+    missing = [name for name in STRUCTS if not is_recorded(name, max(RELEASED))]
     assert not missing, f"run `python -m tests.released.structs` for {', '.join(missing)}"
 
 

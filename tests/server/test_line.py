@@ -13,7 +13,8 @@ from raftd.jobs.policy import Policy, PolicyChange
 from raftd.jobs.replies import PoliciesSet
 from raftd.limits import LIMITS, MAX_JOB_BYTES_CEILING, MAX_REPLY_BYTES
 from raftd.node.gateway import Gateway
-from raftd.server import line, protocol
+from raftd.server import line as line_listener
+from raftd.server import protocol
 from raftd.server.protocol import MAX_PENDING_REQUESTS
 from tests.server.harness import Listener, Listeners
 
@@ -69,8 +70,8 @@ class LineListenerTests(SynchronousTestCase):
         )
 
     def test_operation_is_unknown_until_the_cluster_supports_it(self) -> None:
-        commands = line.COMMANDS | {"kick-job": lambda n, id: Perform(n, KickJobs([id]))}
-        self.patch(line, "COMMANDS", commands)
+        commands = line_listener.COMMANDS | {"kick-job": lambda n, id: Perform(n, KickJobs([id]))}
+        self.patch(line_listener, "COMMANDS", commands)
         self.expect(b"put 0 60 60 1\r\nx\r\n", b"INSERTED 1\r\n")
         self.expect(b"kick-job 1\r\n" * 2, b"DONE\r\nNOT_FOUND\r\n")
         self.patch(Perform, "since", FEATURE_LEVEL + 1)
