@@ -26,10 +26,10 @@ _SLOW = (
     *("bench", "client", "frameworks", "processes", "sim", "work", "test_container.py"),
     *("cli/test_commands.py", "cli/test_files.py", "cli/test_jobs.py", "cli/test_line_console.py"),
 )
-#: A file system in memory, and the minimum free space in bytes for its use.
+#: An in-memory file system, and the free space in bytes that is required to use it.
 _MEMORY = Path("/dev/shm")
 _MEMORY_BYTES = 4 << 30
-#: The cost of a password hash in the product.
+#: The production cost of a password hash.
 SCRYPT_N = passwords._N
 _RANDOM = ("decoders", "jobs/test_properties.py", "storage/test_crash_states.py")
 

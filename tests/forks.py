@@ -1,8 +1,7 @@
-"""Processes of nodes and commands that are forked from a server with all modules of raftd.
+"""Fork nodes and commands from a server that has already imported raftd.
 
-This saves the import of the modules, which takes five times as long as the rest of a node's start.
-The server is this file, run as a program with the file descriptor of a socket as its argument. It
-forks a process for each request.
+Imports take five times as long as the rest of a node's startup. The server is this file, run with
+the file descriptor of a socket as its argument. It forks a process for each request.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ from functools import cache, partial
 from tempfile import TemporaryFile
 from typing import IO, Any
 
-#: The cost of a password hash in forked processes: an eighth of that in the product.
+#: The cost of a password hash in forked processes: an eighth of the production cost.
 CHEAP_SCRYPT_N = 1 << 14
 
 #: Interval in seconds of tasks that the product repeats every five or ten seconds: snapshots on a
@@ -33,7 +32,7 @@ _NUMBER_BYTES = 20
 
 @cache
 def _connect() -> socket.socket:
-    """Start the server, which ends with this process. Return a connection to it."""
+    """Start the server, which exits with this process. Return a connection to it."""
     own_socket, other_socket = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with other_socket:
         subprocess.Popen(
@@ -147,7 +146,7 @@ def _serve(requests: socket.socket) -> list[str]:
             os._exit(0)
         with suppress(ChildProcessError):
             while os.waitpid(-1, os.WNOHANG)[0]:
-                continue  # remove ended processes
+                continue  # reap child processes
         if os.fork():
             for descriptor in descriptors:
                 os.close(descriptor)
@@ -174,9 +173,9 @@ def _serve(requests: socket.socket) -> list[str]:
 
 
 def _run(program: Callable[[], object]) -> None:
-    """Run `program` and exit without the clean-up of the interpreter, unless threads are running.
+    """Run `program` and exit.
 
-    The clean-up takes longer than most commands.
+    Interpreter shutdown takes longer than most commands, so skip it unless threads are running.
     """
     try:
         program()

@@ -5,7 +5,7 @@ A script is a sequence of blocks: commands, a line `----`, and the output while 
 RAFTD_REWRITE=1 to write the current output to the files, then review the difference.
 
     cluster N             start N nodes
-    elect N               let node N start an election
+    elect N               start an election on node N
     leader                run until a leader is ready
     run MS                run for MS milliseconds
     partition 1 2 | 3     connect only the nodes of each group
@@ -13,8 +13,8 @@ RAFTD_REWRITE=1 to write the current output to the files, then review the differ
     crash N …             stop nodes as by SIGKILL and a power failure
     restart N …           start nodes again
     wipe N                replace the disk of a stopped node
-    stall N               let writes to the disk wait
-    resume N              complete the waiting writes
+    stall N               suspend disk writes
+    resume N              resume disk writes
     corrupt N             change a byte in the last batch of a stopped node
     status                print the status of all nodes
     jobs N                print all jobs in the state of node N

@@ -1,4 +1,4 @@
-"""The files for containers are consistent. .ci/image builds and runs the image."""
+"""Consistency of the container files. .ci/image builds and runs the image."""
 
 from __future__ import annotations
 

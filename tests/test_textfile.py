@@ -1,4 +1,4 @@
-"""Text files as people, Windows and spreadsheets save them, in every place that reads them."""
+"""Encodings and line endings of the text files that raftd reads."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ INVALID = {
 
 
 @pytest.mark.parametrize("saved", SAVED)
-def test_text_is_the_same_however_it_was_saved(saved, tmp_path):
+def test_text_is_independent_of_encoding_and_line_endings(saved, tmp_path):
     assert [*read_lines(BytesIO(SAVED[saved]), "f")] == ["first ü", "", "third 漢字"]
     (tmp_path / "f").write_bytes(SAVED[saved])
     assert read_text(str(tmp_path / "f")) == TEXT
@@ -49,7 +49,7 @@ def test_error_names_the_file_the_line_and_the_cause(saved):
         list(read_lines(BytesIO(data), "name"))
 
 
-def test_long_lines_and_carriage_returns_in_a_line_remain():
+def test_long_lines_and_carriage_returns_in_a_line_are_preserved():
     long = "ü" * 200_000
     for encoding in ("utf-8", "utf-16"):
         data = f"{long}\na\rb\n".encode(encoding)
@@ -75,7 +75,7 @@ def test_passphrase_can_have_a_byte_order_mark(encoding, tmp_path):
     assert _read_passphrase(str(tmp_path / "f")) == "sécret".encode()
 
 
-def test_latin_1_is_rejected_with_the_line(tmp_path):
+def test_latin_1_is_rejected_with_the_line_number(tmp_path):
     path = tmp_path / "f"
     path.write_bytes("data: d\ncluster: Größe\n".encode("latin-1"))
     with pytest.raises(ConfigError, match=f"^{path}: line 2 is not UTF-8 text"):
@@ -91,7 +91,7 @@ def test_latin_1_is_rejected_with_the_line(tmp_path):
 
 
 @pytest.mark.parametrize("content", [b"", b"\n", b" \r\ntoken\n", b"\xef\xbb\xbf\n"])
-def test_empty_token_and_password_files_are_refused(content, tmp_path):
+def test_empty_token_and_password_files_are_rejected(content, tmp_path):
     path = tmp_path / "f"
     path.write_bytes(content)
     for parameters in (f"token={path}", f"user=eve&password={path}"):
@@ -99,7 +99,7 @@ def test_empty_token_and_password_files_are_refused(content, tmp_path):
             parse_credentials(f"raftd://a?{parameters}")
 
 
-def test_token_stays_valid_while_its_file_is_written_again(tmp_path):
+def test_token_stays_valid_while_its_file_is_rewritten(tmp_path):
     path = tmp_path / "f"
     path.write_text("one\n")
     files = CredentialFiles(str(path))

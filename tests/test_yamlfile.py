@@ -67,7 +67,7 @@ def test_text_fields_keep_names_that_look_like_other_types(name):
         ("tls: {ca: a, certificate: b, key: c, mode: off}", None),
     ],
 )
-def test_configuration_accepts_what_people_write(line, value):
+def test_configuration_accepts_common_notations(line, value):
     config = check(parse_yaml(CONFIG.format(cluster="c") + line))
     assert getattr(config, line.partition(":")[0]) == value
 
@@ -97,12 +97,12 @@ def test_error_names_the_value(tmp_path, line, problem):
     assert problem in str(error.value)
 
 
-def test_error_of_a_policy_names_the_value():
+def test_policy_error_names_the_value():
     with pytest.raises(ValueError, match=r"^backoff\[1\]: expected a number, got text '1:30'$"):
         parse_document(fit(parse_yaml("backoff: [1, 1:30]"), PolicyDocument))
 
 
-def test_value_with_the_tag_of_strings_is_text():
+def test_value_with_a_string_tag_is_text():
     assert fit(parse_yaml("dead_letter: !!str null"), PolicyDocument) == {"dead_letter": "null"}
 
 

@@ -20,7 +20,7 @@ from tests.node.test_loop import started
 
 @pytest.mark.parametrize("change", ["add", "remove"])
 def test_disconnected_leader_replies_to_its_own_client(change):
-    """The leader stepped down and received no further messages, so it reported no outcome."""
+    """A leader that steps down must report the outcome even if no further message arrives."""
     cluster = started()
     leader = cluster.leader
     others = set(cluster.config.voters) - {leader}
@@ -50,7 +50,7 @@ def test_transfer_by_disconnected_leader_receives_reply():
 
 
 def test_second_transfer_does_not_receive_reply_to_first():
-    """The first had timed out at a tick, but its client had not been notified."""
+    """The first transfer times out at a tick, before its client is notified."""
     cluster = started()
     leader = cluster[cluster.leader]
     first, second = sorted(set(cluster.config.voters) - {cluster.leader})

@@ -129,7 +129,7 @@ def test_read_beyond_end_of_backup_fails():
 
 
 def test_repeated_backups_share_snapshots_and_two_are_kept():
-    """A loop of puts and backups once created sixty snapshots on disk within half a minute."""
+    """Alternating puts and backups must not fill the disk with snapshots."""
     cluster = filled()
     offset = cluster[2].raft.log.offset
     asked = []
@@ -161,7 +161,7 @@ def test_low_disk_space_prevents_backups():
 
 
 def test_unread_backups_expire_and_low_disk_space_removes_them():
-    """A backup once remained until the next one, and permanently if disk space was low."""
+    """A backup must be removed even if no later backup replaces it."""
 
     def with_two() -> SimCluster:
         cluster = filled(limits=SHORT)

@@ -153,7 +153,7 @@ def checks_often(monkeypatch):
 
 @pytest.mark.usefixtures("checks_often")
 def test_idle_node_frees_space_of_deleted_jobs():
-    """A queue that had been empty for hours used 111 MB."""
+    """An empty queue must not keep a large log indefinitely."""
     cluster = on_disks_of(10_000 * KILO)
     client, ids = put_until_refused(cluster, 60)
     cluster.run(5_000)
@@ -228,7 +228,7 @@ def put_until_refused(cluster: SimCluster, max_jobs: int) -> tuple[Client, list[
 
 @pytest.mark.parametrize("count", [1, 3])
 def test_puts_resume_after_deletes_alone(count):
-    """Deletes are so small that no snapshot was due, but only a snapshot frees the space."""
+    """Deletes are too small to trigger a regular snapshot, but only a snapshot frees space."""
     cluster = on_disks_of(2_000 * KILO, count)
     client, ids = put_until_refused(cluster, 500)
     assert 100 < len(ids) < 500

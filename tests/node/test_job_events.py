@@ -60,7 +60,7 @@ def test_put_is_reported_before_reservation_by_waiting_client():
     assert (first.deadline_ms, second.deadline_ms) == (0, queue.now + 60_000)
 
 
-def test_buffer_is_bounded_and_known_from_is_its_first_complete_entry():
+def test_buffer_is_bounded_and_reports_its_first_complete_entry():
     queue = Queue()
     recent = JobEventBuffer(queue.machine, max_events=4)
     assert recent.known_from == queue.machine.applied_index + 1
@@ -77,7 +77,7 @@ def test_buffer_is_bounded_and_known_from_is_its_first_complete_entry():
             recent[place]
 
 
-def test_events_can_be_read_after_any_place():
+def test_events_can_be_read_from_any_position():
     queue = Queue()
     recent = JobEventBuffer(queue.machine)
     for _ in range(3):

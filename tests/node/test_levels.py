@@ -106,7 +106,7 @@ def test_older_raftd_does_not_start_with_newer_snapshot():
 
 
 def test_newer_snapshot_is_refused_at_first_part():
-    """The level was checked after loading all parts, so a new kind of part was called damage."""
+    """Otherwise, a part of an unknown kind would be reported as corruption."""
     machine = StateMachine()
     machine.apply(1, 1_000, encode_payload(Features(NEWER)))
     head, *_ = dump(machine)

@@ -1,4 +1,4 @@
-"""After a restart, log time continues by the time that has passed, even if clocks are wrong."""
+"""After a restart, log time advances by the downtime, even if clocks are wrong."""
 
 from __future__ import annotations
 
@@ -96,7 +96,7 @@ def test_log_time_follows_wall_clock_after_machine_restart():
 
 
 def test_corrected_clock_does_not_expire_jobs():
-    """The readings stored during that boot are those of the wrong clock."""
+    """The clock readings were stored while the clock was wrong."""
     machines = Machines(1)
     machines.begin()
     machines.set_clocks(-5 * HOUR_MS)

@@ -1,4 +1,4 @@
-"""Occurrences of schedules, including both changes of daylight saving time."""
+"""Occurrences of schedules, including both daylight saving transitions."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def test_repeated_hour_counts_once_and_interval_continues():
 
 
 @pytest.mark.parametrize("hours", ["*/2", "0,2,4,6,8,10,12,14,16,18,20,22"])
-def test_every_second_hour_means_times_of_the_day(hours):
+def test_two_hourly_cron_expression_follows_local_time(hours):
     plan = Plan("t", JOB, cron=f"0 {hours} * * *", zone="Europe/Berlin")
     assert times(plan, ms(2026, 3, 29, 0), 2) == [
         "2026-03-29T03:00:00+02:00",

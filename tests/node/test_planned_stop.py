@@ -1,4 +1,4 @@
-"""A planned stop costs no attempt of a job, and does not wait for a majority."""
+"""A planned stop records no failed attempts, and does not wait for a majority."""
 
 from __future__ import annotations
 

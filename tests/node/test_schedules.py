@@ -92,7 +92,7 @@ def test_slightly_late_occurrences_are_put():
 
 
 def test_resumed_schedule_continues():
-    """The leader considered the next occurrence as proposed, and never proposed it again."""
+    """The leader must propose the next occurrence again after the schedule is resumed."""
     cluster = scheduled(every_ms=1_000)
     client = Client(cluster, follower(cluster))
     for _ in range(3):
@@ -106,7 +106,7 @@ def test_resumed_schedule_continues():
     assert beat(cluster).put == 2
 
 
-def test_paused_schedule_costs_no_entries():
+def test_paused_schedule_appends_no_entries():
     cluster = scheduled(every_ms=100)
     client = Client(cluster, follower(cluster))
     client.submit(c.ChangeSchedule(client.session.number, operations.PauseSchedule("beat", True)))

@@ -88,7 +88,7 @@ def test_rates_cover_interval_between_samples():
         ([1, 0, 0, 9], 0.5, 4.0),  # values above the highest bound
     ],
 )
-def test_quantiles_are_those_of_prometheus(counts, share, expected):
+def test_quantiles_match_prometheus(counts, share, expected):
     """The expected values are results of `histogram_quantile` for the same buckets."""
     assert quantile((1.0, 2.0, 4.0), counts, share) == pytest.approx(expected)
 
@@ -174,7 +174,7 @@ def test_series_of_deleted_and_excess_tubes_are_removed(monkeypatch):
 
 
 def test_busy_tube_has_series_among_many_idle_tubes(monkeypatch):
-    """Idle tubes once displaced the busy ones."""
+    """Idle tubes must not displace busy tubes."""
     monkeypatch.setattr("raftd.node.series.MAX_SAMPLED_TUBES", 5)
     queue = Queue()
     for number in range(50):

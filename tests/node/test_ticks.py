@@ -102,7 +102,7 @@ def steps_down_after_ms(gap_ms: int) -> int:
 
 
 def test_earlier_tick_does_not_lose_idle_ticks():
-    """CheckQuorum (R7) was up to 150 ms late: delayed batches reset the ticks that had passed."""
+    """Delayed batches must not reset the elapsed ticks, which would delay CheckQuorum (R7)."""
     without_puts = steps_down_after_ms(0)
     for gap_ms in (30, 36, 44, 48):
         assert steps_down_after_ms(gap_ms) <= without_puts + 2 * TICK_MS

@@ -1,4 +1,4 @@
-"""Clients that misuse a line listener, in a process of their own.
+"""Clients that misuse a line listener, run in a separate process.
 
 `python -m tests.processes.abuse KIND PORT COUNT SECONDS` keeps `COUNT` connections busy for
 `SECONDS` and then prints the result as JSON.

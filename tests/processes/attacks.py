@@ -1,4 +1,4 @@
-"""Clients whose commands are expensive for the node, in a process of their own.
+"""Clients whose commands are expensive for the node, run in a separate process.
 
 `python -m tests.processes.attacks NAME PORT SIZE` runs one pass for each line of standard input,
 and then prints the number of replies of each kind as JSON. At the end of the input it ends, which
@@ -28,7 +28,7 @@ class Pipe:
         self._body = 0  # whether the next line is the body of a job
 
     def ask(self, commands: list[bytes]) -> Counter[str]:
-        """Send all commands. Return how often each first word of a reply occurred."""
+        """Send all commands, and return the reply counts by first word."""
         self.words.clear()
         self.numbers.clear()
         data, sent, replied = memoryview(b"".join(commands)), 0, 0

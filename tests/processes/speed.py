@@ -1,5 +1,4 @@
-"""The current speed of this machine, for limits on processor time: tests must not fail on a slow
-machine."""
+"""Measure the speed of this machine, so that tests can scale their CPU time limits."""
 
 from __future__ import annotations
 

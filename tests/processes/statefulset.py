@@ -39,7 +39,7 @@ class StatefulSet:
         self.directory = directory
         self.processes = {}
         self.addresses = {}
-        #: Ordinals of the pods whose process has exited by itself.
+        #: Ordinals of the pods whose process has exited without being stopped.
         self.restarts = []
         self._numbers = count(2)
         self._namespaces = {}

@@ -1,5 +1,5 @@
 """Puts and workers over HTTP while nodes are killed: each idempotency key creates its jobs once,
-and each job is worked on once."""
+and each job is processed once."""
 
 from __future__ import annotations
 
@@ -134,7 +134,7 @@ class Worker(RetryingClient):
 
 
 @pytest.mark.load
-def test_http_jobs_are_worked_exactly_once_while_nodes_are_killed(tmp_path, capsys):
+def test_http_jobs_are_processed_exactly_once_while_nodes_are_killed(tmp_path, capsys):
     stop_working, stop_putting = threading.Event(), threading.Event()
     choose = random.Random(7)
     kills = 0

@@ -1,9 +1,8 @@
-"""Clients with expensive commands: they must not delay other clients or cause an election, and a
-second pass must not cost more than the first.
+"""Expensive commands must not delay other clients or cause an election.
 
-The delay is measured as work, the processor time of the node's thread between two ticks, because
-other processes cause longer pauses on a busy machine. The limit grows with the slowness of the
-machine (`speed.py`). Like in `test_abuse.py`, each test has up to three attempts.
+A second pass must not cost more than the first. Delays are measured as the CPU time of the node's
+thread between two ticks, which excludes pauses caused by other processes. The limit is scaled to
+the speed of the machine (`speed.py`). As in `test_abuse.py`, each test has up to three attempts.
 """
 
 from __future__ import annotations

@@ -137,7 +137,7 @@ def test_json_log_can_be_written_to_standard_output(tmp_path):
         ),
     ],
 )
-def test_invalid_log_format_is_rejected_with_one_line(tmp_path, options, message):
+def test_invalid_log_format_is_rejected_with_a_one_line_error(tmp_path, options, message):
     result = run_twistd("-n", *options, cwd=tmp_path)
     assert result.returncode == 1
     assert message in result.stderr

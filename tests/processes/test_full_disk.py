@@ -79,7 +79,7 @@ def test_puts_are_rejected_before_the_disk_is_full(tmp_path, small_disks, capsys
         assert error == b"OUT_OF_MEMORY"
         min_free_bytes = min(map(get_free_bytes, small_disks))
         assert min_free_bytes > 0
-        cluster.check()  # no node has ended
+        cluster.check()  # no node has exited
         assert any("disk space is low" in cluster.log(node) for node in cluster.nodes)
         client_of_node_2 = cluster.client(2)
         wait_for(

@@ -1,8 +1,7 @@
-"""greenstalk, a client for beanstalkd, with one node and with three nodes.
+"""The greenstalk client library, with one node and with three nodes.
 
-Its users and its own tests rely on the timing of beanstalkd: a time of one second must end at most
-50 ms late. A busy machine can cause a delay, so each time has up to three attempts; none can end
-early.
+Programs that use it rely on beanstalkd's timing: a one-second timer must fire at most 50 ms late,
+and never early. A busy machine can cause delays, so each measurement has up to three attempts.
 """
 
 from __future__ import annotations
@@ -186,7 +185,7 @@ def test_statistics_of_jobs_tubes_and_server(connect):
 # -- time --------------------------------------------------------------------------------------
 
 
-def test_reserve_timeout_ends_on_time(connect):
+def test_reserve_timeout_expires_on_time(connect):
     worker = connect()
     assert_duration(
         1,
@@ -200,7 +199,7 @@ def test_reserve_timeout_ends_on_time(connect):
     )
 
 
-def test_delay_ends_on_time(connect):
+def test_delay_expires_on_time(connect):
     producer, worker = connect(), connect()
 
     def put_and_reserve(_: object) -> None:

@@ -146,7 +146,9 @@ def test_single_node_cluster_grows_by_a_join(tmp_path: Path):
         ),
     ],
 )
-def test_invalid_join_options_end_with_one_line(tmp_path: Path, arguments: list[str], message: str):
+def test_invalid_join_options_cause_a_one_line_error(
+    tmp_path: Path, arguments: list[str], message: str
+):
     started = run_twistd(["twistd", "-n", "--pidfile=", "raftd", *arguments], tmp_path)
     assert started.returncode == 1
     assert message in started.stderr

@@ -30,10 +30,10 @@ class GrowingCluster(ProcessCluster):
             self.write_config(self.find_config(node), addresses)
 
     def find_config(self, node: int) -> Path:
-        """Return the configuration file of the node.
+        """Return the node's configuration file.
 
-        The file of an added node has the members at that time and itself; the files of the first
-        three nodes do not have it.
+        An added node's file lists that node and the members at the time it was added. The files of
+        the first three nodes are not updated.
         """
         return self.directory / f"{node}.yaml"
 
@@ -205,7 +205,7 @@ def test_new_node_takes_over_the_address_of_a_lost_node(tmp_path):
     "arguments",
     [("add", "0", "--host", "h", "--peer", "1"), ("add", "4", "--host", "h", "--peer", "70000")],
 )
-def test_invalid_member_options_end_with_status_2(arguments):
+def test_invalid_member_options_exit_with_status_2(arguments):
     result = forks.run("raftd", "member", *arguments)
     assert result.returncode == 2
 

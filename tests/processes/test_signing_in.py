@@ -160,7 +160,7 @@ def test_sign_in_with_a_token_sets_a_session_cookie(browser):
     assert browser.change("POST", "/v1/tubes/t/jobs", {"body": "x"}).status == 201
 
 
-def test_changes_require_the_secret_of_the_page(browser):
+def test_changes_require_the_csrf_token(browser):
     browser.sign_in()
     for headers in ({}, {"Raftd-Page": ""}, {"Raftd-Page": "x"}, {"Raftd-Page": "é"}):
         response = browser.request("POST", "/v1/tubes/t/jobs", {"body": "x"}, **headers)

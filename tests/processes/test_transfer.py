@@ -18,7 +18,7 @@ def raftd(*arguments: str) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.load
-def test_leadership_is_transferred_by_command_and_at_a_stop_under_load(tmp_path, capsys):
+def test_leadership_is_transferred_by_command_and_at_shutdown_under_load(tmp_path, capsys):
     gaps, stops = [], []
     with ProcessCluster(tmp_path, 3) as cluster:
         load = LineWorkload(
@@ -59,7 +59,7 @@ def test_leadership_is_transferred_by_command_and_at_a_stop_under_load(tmp_path,
     assert stops[0] < 2
 
 
-def test_error_of_a_failed_transfer_has_the_reason(tmp_path):
+def test_failed_transfer_reports_the_reason(tmp_path):
     with ProcessCluster(tmp_path, 3) as cluster:
         leader = cluster.wait_for_followers()
         stopped, follower = (node for node in cluster.nodes if node != leader)
