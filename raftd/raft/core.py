@@ -101,7 +101,7 @@ class Raft(RaftState):
     @property
     def snapshots_in_use(self) -> set[Snapshot]:
         """Snapshots that are being sent to followers. Their files must be kept."""
-        return self._leader.replication.snapshots_in_use if self._leader is not None else set()
+        return {peer.transfer.snapshot for peer in self.progress.values() if peer.transfer}
 
     @property
     def uncommitted_bytes(self) -> int:
@@ -168,6 +168,8 @@ class Raft(RaftState):
         match message:
             case AppendEntries():
                 self._follower.append_entries_received(sender, message)
+            case AppendEntriesReply() if leader is not None and message.term == self.term:
+                leader.append_reply_received(sender, message)
             case (
                 AppendEntriesReply()
                 | InstallSnapshotReply()
@@ -175,9 +177,6 @@ class Raft(RaftState):
                 | PreVoteReply(granted=False)
             ) if message.term > self.term:
                 self.adopt_term(message.term, f"node {sender} has a higher term")
-            case AppendEntriesReply():
-                if leader is not None and message.term == self.term:
-                    leader.append_reply_received(sender, message)
             case PreVote():
                 if not election.ignores_candidate(sender):
                     election.pre_vote_received(sender, message)
@@ -190,19 +189,16 @@ class Raft(RaftState):
                 election.vote_reply_received(sender, message)
             case InstallSnapshot():
                 self._follower.install_snapshot_received(sender, message)
-            case InstallSnapshotReply():
-                if leader is not None and message.term == self.term:
-                    leader.snapshot_reply_received(sender, message)
+            case InstallSnapshotReply() if leader is not None and message.term == self.term:
+                leader.snapshot_reply_received(sender, message)
             case TimeoutNow():
                 election.timeout_now_received(sender, message)
-            case ReadIndex():
-                if leader is not None and message.term == self.term:
-                    leader.reads.add(sender, message.context)
-            case ReadIndexReply():
-                if message.term == self.term:
-                    self.output.reads.append(
-                        ReadState(message.context, message.index, message.clock_ms)
-                    )
+            case ReadIndex() if leader is not None and message.term == self.term:
+                leader.reads.add(sender, message.context)
+            case ReadIndexReply() if message.term == self.term:
+                self.output.reads.append(
+                    ReadState(message.context, message.index, message.clock_ms)
+                )
 
     def propose(self, proposals: Sequence[tuple[EntryKind, bytes]]) -> int:
         """Append entries as the leader and return the index of the last one.
@@ -266,11 +262,12 @@ class Raft(RaftState):
         if purged_index > self.log.offset:
             self.log.purge(purged_index)
 
-    def chunk_stored(self, sender: int, snapshot: Snapshot, have: int) -> None:
-        """Acknowledge that the first `have` bytes of the leader's snapshot are on disk."""
+    def chunk_stored(self, sender: int, snapshot: Snapshot, stored_bytes: int) -> None:
+        """Acknowledge that the first `stored_bytes` of the leader's snapshot are on disk."""
         if sender == self.leader:
             self.send(
-                sender, InstallSnapshotReply(self.term, snapshot.index, have, self.incarnation)
+                sender,
+                InstallSnapshotReply(self.term, snapshot.index, stored_bytes, self.incarnation),
             )
 
     def begin_installation(self, snapshot: Snapshot) -> bool:
@@ -326,24 +323,24 @@ class Raft(RaftState):
 
     def ready(self) -> Ready:
         """Return the pending effects."""
-        fetches = self._leader.advance() if self._leader is not None else []
+        if self._leader is not None:
+            self._leader.advance()
         ready, self.output = self.output, Ready()
-        ready.fetches = fetches
-        ready.persist = self._collect_persist()
-        ready.after = self.writes.last_in_flight
-        if not self.is_installing:
-            ready.apply = self.log.next_to_apply(self.config.limits.apply_entries, MAX_APPLY_BYTES)
+        log, writes = self.log, self.writes
+        if writes.is_hard_state_new or log.submitted_index < log.last_index:
+            ready.persist = self._collect_persist()
+        ready.after = writes.last_in_flight
+        if log.applied_index < log.commit_index and not self.is_installing:
+            ready.apply = log.next_to_apply(self.config.limits.apply_entries, MAX_APPLY_BYTES)
         return ready
 
-    def _collect_persist(self) -> Persist | None:
+    def _collect_persist(self) -> Persist:
         log, hard_state = self.log, None
-        has_unsubmitted = log.submitted_index < log.last_index
         if self.writes.is_hard_state_new:
             hard_state = HardState(self.term, self.voted_for, self.uncertain)
-        elif not has_unsubmitted:
-            return None
         number = self.writes.submit(self.tick_count)
-        return Persist(number, hard_state, log.take_unsubmitted(number) if has_unsubmitted else [])
+        entries = log.take_unsubmitted(number) if log.submitted_index < log.last_index else []
+        return Persist(number, hard_state, entries)
 
     # -- leadership ---------------------------------------------------------------------------
 

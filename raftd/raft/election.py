@@ -173,9 +173,8 @@ class Election:
         raft = self._raft
         if self._tally.won:
             estimates = [*self._log_time_estimates_ms, raft.clock_ms()]
-            if any(estimate is not None for estimate in estimates) or len(estimates) >= len(
-                raft.voters | {raft.node}
-            ):
+            have_all_replied = len(estimates) >= len(raft.voters | {raft.node})
+            if have_all_replied or any(estimate is not None for estimate in estimates):
                 self._become_leader()
         elif self._tally.lost:
             raft.become(Role.FOLLOWER, 0, "lost the election")

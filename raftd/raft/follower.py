@@ -93,9 +93,16 @@ class Follower:
         self, success: bool, index: int, read_round: int, hint_index: int = 0, hint_term: int = 0
     ) -> AppendEntriesReply:
         raft = self._raft
-        status = (raft.incarnation, raft.uncertain, raft.is_low_on_disk)
         return AppendEntriesReply(
-            raft.term, success, index, hint_index, hint_term, read_round, *status
+            raft.term,
+            success,
+            index,
+            hint_index,
+            hint_term,
+            read_round,
+            raft.incarnation,
+            raft.uncertain,
+            raft.is_low_on_disk,
         )
 
     def install_snapshot_received(self, sender: int, message: InstallSnapshot) -> None:

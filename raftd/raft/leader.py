@@ -8,15 +8,17 @@ from raftd.errors import Overloaded
 from raftd.limits import TICK_MS
 from raftd.raft.leadership import Leadership
 from raftd.raft.messages import (
+    ENTRY_OVERHEAD_BYTES,
     AppendEntriesReply,
     Entry,
     EntryKind,
     InstallSnapshotReply,
     ReadIndexReply,
+    total_bytes,
 )
 from raftd.raft.quorum import has_majority, majority_value
 from raftd.raft.reads import PendingReads
-from raftd.raft.ready import ChunkFetch, EntriesFetch, ReadState, Role
+from raftd.raft.ready import ReadState, Role
 from raftd.raft.replication import Replication
 from raftd.raft.state import RaftState
 
@@ -26,9 +28,7 @@ class Leader:
 
     def __init__(self, raft: RaftState) -> None:
         self._raft = raft
-        self.replication = Replication(
-            raft.term, raft.log, raft.peers, raft.send, raft.config.limits
-        )
+        self.replication = Replication(raft)
         self.leadership = Leadership(raft, self.replication, self.append)
         self.reads = PendingReads()
         #: Size of the entries that this leader has appended and not yet committed.
@@ -43,10 +43,10 @@ class Leader:
         """Append entries and return the index of the last one. Raises Overloaded (R19)."""
         if successor := self.leadership.successor:
             raise Overloaded(f"leadership is being transferred to node {successor}")
-        size = sum(len(data) + 32 for _, data in proposals)
-        uncommitted = self.uncommitted_bytes
-        if uncommitted and uncommitted + size > self._raft.config.limits.uncommitted_bytes:
-            raise Overloaded(f"too many uncommitted proposals: {uncommitted} bytes")
+        if uncommitted := self.uncommitted_bytes:
+            size = sum(len(data) + ENTRY_OVERHEAD_BYTES for _, data in proposals)
+            if uncommitted + size > self._raft.config.limits.uncommitted_bytes:
+                raise Overloaded(f"too many uncommitted proposals: {uncommitted} bytes")
         self.append(proposals)
         return self._raft.log.last_index
 
@@ -58,10 +58,10 @@ class Leader:
             Entry(raft.term, index, stamp, kind, data)
             for index, (kind, data) in enumerate(proposals, log.last_index + 1)
         ]
-        self.uncommitted_bytes += sum(entry.size_bytes for entry in entries)
+        self.uncommitted_bytes += total_bytes(entries)
         log.append(entries)
         if raft.membership.appended(entries):
-            self.replication.set_peers(raft.peers, raft.tick_count + 2 * raft.election_ticks)
+            self.replication.configuration_changed()
 
     # -- heartbeats ---------------------------------------------------------------------------
 
@@ -72,8 +72,9 @@ class Leader:
         ticks = min(
             raft.config.heartbeat_ticks - self._heartbeat_elapsed_ticks,
             raft.election_ticks - raft.elapsed_ticks,
-            self.leadership.idle_ticks,
         )
+        if self.leadership.successor:
+            ticks = min(ticks, self.leadership.timeout_tick - raft.tick_count)
         oldest = raft.writes.oldest_tick
         if oldest is not None:
             ticks = min(ticks, oldest + 2 * raft.election_ticks - raft.tick_count)
@@ -92,7 +93,7 @@ class Leader:
             return
         if raft.elapsed_ticks >= raft.election_ticks:
             raft.elapsed_ticks = 0
-            active = self.replication.take_active_peers(raft.tick_count)
+            active = self.replication.take_active_peers()
             if not has_majority(raft.membership.voter_sets, active | {raft.node}):
                 raft.become(
                     Role.FOLLOWER, 0, "no contact with a majority within the election timeout"
@@ -113,7 +114,7 @@ class Leader:
     def append_reply_received(self, sender: int, message: AppendEntriesReply) -> None:
         """Handle a reply from the current term."""
         raft, replication = self._raft, self.replication
-        progress = replication.reply_received(sender, message.incarnation, raft.tick_count)
+        progress = replication.reply_received(sender, message.incarnation)
         if progress is None:
             return
         if message.uncertain and raft.log.last_index == progress.first_contact_index:
@@ -127,9 +128,7 @@ class Leader:
 
     def snapshot_reply_received(self, sender: int, message: InstallSnapshotReply) -> None:
         """Handle a reply from the current term."""
-        progress = self.replication.reply_received(
-            sender, message.incarnation, self._raft.tick_count
-        )
+        progress = self.replication.reply_received(sender, message.incarnation)
         if progress is not None:
             self.replication.snapshot_reply_received(progress, message)
 
@@ -139,17 +138,16 @@ class Leader:
         Only entries from the current term are committed by counting replicas (§5.4.2, R9).
         """
         raft, log = self._raft, self._raft.log
-        match_indexes = {
-            peer: progress.match_index for peer, progress in self.replication.progress.items()
-        }
-        match_indexes[raft.node] = log.durable_index
+        match_indexes = {raft.node: log.durable_index}
+        for peer, progress in self.replication.progress.items():
+            match_indexes[peer] = progress.match_index
         index = majority_value(raft.membership.voter_sets, match_indexes)
         before = log.commit_index
         if index <= before or log.term_at(index) != raft.term:
             return
         log.commit_to(index)
         committed = log.slice(max(before + 1, raft.first_index_in_term), index)
-        self.uncommitted_bytes -= sum(entry.size_bytes for entry in committed)
+        self.uncommitted_bytes -= total_bytes(committed)
         raft.clear_uncertain_tail()
         self.leadership.commit_advanced()
 
@@ -158,26 +156,30 @@ class Leader:
     @property
     def has_work(self) -> bool:
         """Whether `advance` may have an effect."""
-        return bool(self.reads) or self.leadership.has_work or self.replication.has_work
+        leadership = self.leadership
+        return bool(
+            self.reads.count
+            or leadership.successor
+            or leadership.must_step_down
+            or self.replication.has_work
+        )
 
-    def advance(self) -> list[EntriesFetch | ChunkFetch]:
-        """Advance reads, leadership transfer and replication. Return the required disk reads."""
+    def advance(self) -> None:
+        """Advance reads, leadership transfer and replication."""
         raft, replication = self._raft, self.replication
-        self._release_reads()
-        if raft.has_committed_in_term and self.reads.start_round(raft.log.commit_index):
+        if self.reads.count:
             self._release_reads()
-            replication.schedule_messages(raft.peers)
-        self.leadership.advance_transfer()
-        replication.replicate(raft.snapshot, raft.clock_ms() or 0, self.reads.round)
-        fetches, replication.fetches = replication.fetches, []
+            if raft.has_committed_in_term and self.reads.start_round(raft.log.commit_index):
+                self._release_reads()
+                replication.schedule_messages(raft.peers)
+        if self.leadership.successor:
+            self.leadership.advance_transfer()
+        replication.replicate(self.reads.round)
         if self.leadership.must_step_down:
             raft.become(Role.FOLLOWER, 0, "this node is no longer a voter")
-        return fetches
 
     def _release_reads(self) -> None:
         """Confirm the reads whose round a majority has acknowledged."""
-        if not self.reads:
-            return
         raft = self._raft
         rounds = {peer: progress.read_round for peer, progress in self.replication.progress.items()}
         rounds[raft.node] = self.reads.round

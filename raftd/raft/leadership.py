@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 
-from raftd.raft.membership import check_change_allowed, encode, leave_joint, promote
+from raftd.raft.membership import encode, format_nodes, leave_joint, promote
 from raftd.raft.messages import Configuration, EntryKind, TimeoutNow
 from raftd.raft.outcomes import Outcome, Refused
 from raftd.raft.quorum import has_majority
@@ -33,8 +33,10 @@ class Leadership:
         self._raft = raft
         self._replication = replication
         self._append_entries = append
-        self._target = 0
-        self._timeout_tick = 0
+        #: The target of the current transfer, or 0. No entries are proposed during a transfer.
+        self.successor = 0
+        #: The tick at which the current transfer is canceled.
+        self.timeout_tick = 0
         self._is_timeout_now_sent = False
         self._start_tick = raft.tick_count
         # Commit index at the previous heartbeat.
@@ -45,18 +47,14 @@ class Leadership:
 
     # -- transfer (R32) -----------------------------------------------------------------------
 
-    @property
-    def successor(self) -> int:
-        """The target of the current transfer, or 0. No entries are proposed during a transfer."""
-        return self._target
-
-    @property
-    def _active_since_tick(self) -> int:
-        return self._raft.tick_count - self._raft.election_ticks
-
     def _is_active(self, peer: int) -> bool:
         """Return whether `peer` has replied within the election timeout."""
-        return self._replication.is_active(peer, self._active_since_tick)
+        raft, progress = self._raft, self._replication.progress.get(peer)
+        return (
+            progress is not None
+            and progress.last_active_tick is not None
+            and raft.tick_count - progress.last_active_tick < raft.election_ticks
+        )
 
     def transfer(self, target: int) -> None:
         """Start a leadership transfer to `target`. It is canceled after an election timeout.
@@ -68,59 +66,44 @@ class Leadership:
         if target == raft.node:
             raise Refused(Outcome.ALREADY_LEADER, f"node {target} is already the leader")
         if target not in voters:
-            nodes = ", ".join(map(str, sorted(voters)))
             raise Refused(
-                Outcome.NOT_VOTER, f"node {target} is not a voter; the voters are {nodes}"
+                Outcome.NOT_VOTER,
+                f"node {target} is not a voter; the voters are {format_nodes(voters)}",
             )
         self._check_no_transfer()
         if not self._is_active(target):
             raise Refused(
                 Outcome.NOT_ACTIVE, f"no reply from node {target} within an election timeout"
             )
-        self._target = target
-        self._timeout_tick = raft.tick_count + self._raft.election_ticks
+        self.successor = target
+        self.timeout_tick = raft.tick_count + raft.election_ticks
         self._is_timeout_now_sent = False
 
     def _check_no_transfer(self) -> None:
-        if self._target:
+        if self.successor:
             raise Refused(
                 Outcome.TRANSFER_IN_PROGRESS,
-                f"leadership is being transferred to node {self._target}; try again later",
+                f"leadership is being transferred to node {self.successor}; try again later",
             )
 
     def find_successor(self) -> int:
         """Return the active voter with the most complete log, or 0 if no voter is active."""
-        return self._replication.find_most_up_to_date(
-            self._raft.membership.latest.voters, self._active_since_tick
-        )
-
-    @property
-    def has_work(self) -> bool:
-        """Whether leadership is being transferred, or this node must step down."""
-        return self._target != 0 or self.must_step_down
+        active = filter(self._is_active, sorted(self._raft.membership.latest.voters))
+        return max(active, key=lambda peer: self._replication.progress[peer].match_index, default=0)
 
     def advance_transfer(self) -> None:
-        """Send TimeoutNow once the target has the whole log."""
-        if not self._target or self._is_timeout_now_sent:
+        """Send TimeoutNow once the successor has the whole log."""
+        if self._is_timeout_now_sent:
             return
-        progress = self._replication.progress.get(self._target)
+        progress = self._replication.progress.get(self.successor)
         if progress is not None and progress.match_index == self._raft.log.last_index:
             self._is_timeout_now_sent = True
-            self._raft.send(self._target, TimeoutNow(self._raft.term))
-
-    @property
-    def idle_ticks(self) -> int:
-        """The number of ticks until `tick` has an effect."""
-        return (
-            self._timeout_tick - self._raft.tick_count
-            if self._target
-            else self._raft.election_ticks
-        )
+            self._raft.send(self.successor, TimeoutNow(self._raft.term))
 
     def tick(self) -> None:
         """Cancel a transfer that has timed out."""
-        if self._target and self._raft.tick_count >= self._timeout_tick:
-            self._target = 0
+        if self.successor and self._raft.tick_count >= self.timeout_tick:
+            self.successor = 0
 
     # -- disk space ---------------------------------------------------------------------------
 
@@ -134,17 +117,17 @@ class Leadership:
         raft, followers = self._raft, self._replication.progress
         active = {peer for peer in followers if self._is_active(peer)} | {raft.node}
         # A follower that is receiving a snapshot cannot commit.
-        full = {
+        unavailable = {
             peer
             for peer, progress in followers.items()
             if progress.is_low_on_disk or progress.transfer is not None
         }
         if raft.is_low_on_disk:
-            full.add(raft.node)
-        if has_majority(raft.membership.voter_sets, active - full):
+            unavailable.add(raft.node)
+        if has_majority(raft.membership.voter_sets, active - unavailable):
             return True
         is_known = active >= raft.voters or (
-            raft.tick_count - self._start_tick >= self._raft.election_ticks
+            raft.tick_count - self._start_tick >= raft.election_ticks
         )
         return False if is_known and has_majority(raft.membership.voter_sets, active) else None
 
@@ -164,28 +147,31 @@ class Leadership:
 
     # -- membership ---------------------------------------------------------------------------
 
-    def change(self, make: Change) -> int:
-        """Append the result of applying `make` to the current configuration. Return its index.
+    def change(self, transform: Change) -> int:
+        """Apply `transform` to the configuration, append the result and return its index.
 
-        Raises Refused if `make` raises it, if no change is allowed now (R23, R24), or if too few of
-        the new voters are active.
+        Raises Refused if `transform` raises it, if no change is allowed now (R23, R24), or if too
+        few of the new voters are active.
         """
         raft = self._raft
         self._check_no_transfer()
-        check_change_allowed(
-            raft.membership.latest,
-            raft.membership.index,
-            raft.log.commit_index,
-            raft.has_committed_in_term,
-        )
-        configuration = make(raft.membership.latest)
+        if not raft.has_committed_in_term:
+            raise Refused(
+                Outcome.LEADER_NOT_READY, "the new leader has not committed an entry yet; try again"
+            )
+        if raft.membership.latest.outgoing or raft.membership.index > raft.log.commit_index:
+            raise Refused(
+                Outcome.CHANGE_IN_PROGRESS,
+                "another change is in progress; wait until it is complete (`raftd member list`)",
+            )
+        configuration = transform(raft.membership.latest)
         inactive = [
             voter
             for voter in configuration.voters
             if voter != raft.node and not self._is_active(voter)
         ]
         if configuration.outgoing and 2 * len(inactive) >= len(configuration.voters):
-            nodes = ", ".join(map(str, inactive))
+            nodes = format_nodes(inactive)
             raise Refused(
                 Outcome.NO_MAJORITY_LEFT,
                 f"the remaining voters would not have a quorum; unreachable nodes: {nodes}",

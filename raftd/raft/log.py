@@ -21,8 +21,11 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from raftd.limits import LIMITS
-from raftd.raft.messages import Entry
+from raftd.raft.messages import Entry, total_bytes
 from raftd.raft.ready import NO_BASE, Base
+
+#: Maximum number of entries that `bounded_slice` returns. This limits the cost of copying the list.
+_MAX_SLICE_ENTRIES = 4096
 
 
 class _Run(NamedTuple):
@@ -54,12 +57,6 @@ class Log:
         )
         #: All entries up to this index have been evicted from memory.
         self.evicted_index = base.index
-        self._entries: list[Entry] = list(entries)
-        for position, entry in enumerate(self._entries):
-            if entry.index != base.index + 1 + position:
-                raise ValueError(
-                    f"found entry {entry.index} instead of {base.index + 1 + position}"
-                )
         self._runs: list[_Run] = []
         for position, (first, term) in enumerate(retained_term_starts):
             last = (
@@ -69,22 +66,17 @@ class Log:
             )
             if last > self.offset:
                 self._runs.append(_Run(max(first, self.offset + 1), term))
-        self._add_runs(self._entries)
         self._base_time_ms = base.time_ms
-        self.last_index = self.submitted_index = self.durable_index = base.index + len(
-            self._entries
-        )
+        self._entries: list[Entry] = []
+        self.last_index = base.index
+        self.append(entries)
+        self.submitted_index = self.durable_index = self.last_index
         self.commit_index = base.index
         self.applied_index = base.index
         # Size of the applied entries in memory.
         self._applied_bytes = 0
         # [write number, last index that the write makes durable]
         self._writes: deque[list[int]] = deque()
-
-    def _add_runs(self, entries: Sequence[Entry]) -> None:
-        for entry in entries:
-            if not self._runs or entry.term != self._runs[-1].term:
-                self._runs.append(_Run(entry.index, entry.term))
 
     @property
     def last_term(self) -> int:
@@ -121,26 +113,22 @@ class Log:
             )
         return self._entries[first - self.evicted_index - 1 : last - self.evicted_index]
 
-    def bounded_slice(self, first: int, last: int, size_bytes: int) -> tuple[Entry, ...]:
+    def bounded_slice(self, first: int, last: int, size_bytes: int) -> list[Entry]:
         """Return as many entries from `first` to `last` as fit in `size_bytes`.
 
         The result has at least one entry, unless `first` is greater than `last`. `first` must be in
         memory.
         """
-        if first > last:
-            return ()
-        selected: list[Entry] = []
-        total = 0
-        position = first - self.evicted_index - 1
-        for entry in self._entries[position : min(last - self.evicted_index, position + 4096)]:
-            total += entry.size_bytes
-            if selected and total > size_bytes:
-                break
-            selected.append(entry)
-        return tuple(selected)
+        entries = self.slice(first, min(last, first + _MAX_SLICE_ENTRIES - 1))
+        if len(entries) > 1:
+            for count, entry in enumerate(entries):
+                size_bytes -= entry.size_bytes
+                if count and size_bytes < 0:
+                    return entries[:count]
+        return entries
 
     def is_up_to_date(self, last_log_index: int, last_log_term: int) -> bool:
-        """Return whether a log with this last entry is at least as up to date as ours (§5.4.1)."""
+        """Return whether a log with the given last entry is at least as up to date (§5.4.1)."""
         return (last_log_term, last_log_index) >= (self.last_term, self.last_index)
 
     def find_conflict_by_term(self, term: int, index: int) -> int:
@@ -154,11 +142,13 @@ class Log:
 
     def append(self, entries: Sequence[Entry]) -> None:
         """Append entries that the caller has numbered."""
-        if entries and entries[0].index != self.last_index + 1:
-            raise ValueError(f"entry {entries[0].index} does not follow {self.last_index}")
-        self._entries += entries
-        self._add_runs(entries)
-        self.last_index += len(entries)
+        for entry in entries:
+            if entry.index != self.last_index + 1:
+                raise ValueError(f"entry {entry.index} does not follow {self.last_index}")
+            if not self._runs or entry.term != self._runs[-1].term:
+                self._runs.append(_Run(entry.index, entry.term))
+            self._entries.append(entry)
+            self.last_index = entry.index
 
     def merge(self, entries: Sequence[Entry]) -> Sequence[Entry]:
         """Append the entries that are missing, and return them.
@@ -224,7 +214,7 @@ class Log:
     def next_to_apply(self, count: int, size_bytes: int) -> list[Entry]:
         """Return the next committed entries to apply, limited by count and total size."""
         last = min(self.commit_index, self.applied_index + count)
-        return list(self.bounded_slice(self.applied_index + 1, last, size_bytes))
+        return self.bounded_slice(self.applied_index + 1, last, size_bytes)
 
     def applied(self, index: int) -> None:
         """Record that all entries up to `index`, which must be committed, have been applied."""
@@ -233,9 +223,7 @@ class Log:
                 f"cannot apply entry {index}: "
                 f"applied index {self.applied_index}, commit index {self.commit_index}"
             )
-        self._applied_bytes += sum(
-            entry.size_bytes for entry in self.slice(self.applied_index + 1, index)
-        )
+        self._applied_bytes += total_bytes(self.slice(self.applied_index + 1, index))
         self.applied_index = index
         if self._applied_bytes > 2 * self._memory_bytes:
             self._evict()
@@ -270,7 +258,7 @@ class Log:
                 f"offset {self.offset}, applied index {self.applied_index}"
             )
         count = max(0, index - self.evicted_index)
-        self._applied_bytes -= sum(entry.size_bytes for entry in self._entries[:count])
+        self._applied_bytes -= total_bytes(self._entries[:count])
         self._drop(count)
         self.offset_term = self.term_at(index) or 0
         next_run = bisect_right(self._runs, index, key=lambda run: run.first)

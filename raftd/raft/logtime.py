@@ -21,15 +21,6 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 
-def lower_median(values: Iterable[int]) -> int:
-    """Return the median, or the lower of the two middle values.
-
-    If log time is too low, timers fire late. If it is too high, jobs expire too early.
-    """
-    ordered = sorted(values)
-    return ordered[(len(ordered) - 1) // 2]
-
-
 class LogClock:
     """The log clock of a node. `now_ms` is always the node's monotonic clock."""
 
@@ -67,10 +58,8 @@ class LogClock:
         only if no node has an estimate.
         """
         known = [estimate for estimate in estimates if estimate is not None]
-        start = max(known) if known else lower_median(wall_clocks_ms)
-        self._term, self._received_ms, self._received_at_ms = (
-            term,
-            max(last_stamp_ms, start),
-            now_ms,
-        )
-        self._min_ms = self._received_ms
+        # Use the lower median: a low log time only delays timers; a high one expires jobs early.
+        clocks_ms = sorted(wall_clocks_ms)
+        start_ms = max(known) if known else clocks_ms[(len(clocks_ms) - 1) // 2]
+        self._term, self._received_at_ms = term, now_ms
+        self._min_ms = self._received_ms = max(last_stamp_ms, start_ms)

@@ -12,6 +12,7 @@ import re
 from collections.abc import Iterable
 
 import msgspec
+from msgspec.structs import replace
 
 from raftd.addresses import format_address
 from raftd.errors import UNDECODABLE
@@ -56,6 +57,8 @@ class Membership:
         self.appended(entries)
 
     def _update(self) -> None:
+        #: The current configuration and the index of its entry (0 for the initial configuration).
+        self.index, self.latest = self._history[-1]
         configuration = self.latest
         #: Sets of voters that are counted separately: the voters, and the old voters in a joint
         #: configuration.
@@ -64,16 +67,6 @@ class Membership:
         )
         self.voters: frozenset[int] = frozenset().union(*self.voter_sets)
         self.members = self.voters | frozenset(configuration.learners)
-
-    @property
-    def latest(self) -> Configuration:
-        """The current configuration."""
-        return self._history[-1][1]
-
-    @property
-    def index(self) -> int:
-        """The index of the current configuration's entry, or 0 for the initial configuration."""
-        return self._history[-1][0]
 
     def configuration_at(self, index: int) -> Configuration:
         """Return the configuration that was in effect after entry `index`."""
@@ -101,33 +94,30 @@ class Membership:
         A joint configuration only begins the removal: the old voters are needed until the
         configuration without them is committed.
         """
-        removed = self.configuration_at(commit_index).removed
-        return node in removed and not self.is_voter(node, commit_index)
+        return (
+            node in self.latest.removed  # a fast check: ids are never deleted from this list
+            and node in self.configuration_at(commit_index).removed
+            and not self.is_voter(node, commit_index)
+        )
 
     def appended(self, entries: Iterable[Entry]) -> bool:
         """Record entries that were appended to the log.
 
         Return whether the configuration has changed.
         """
-        found = [
-            (entry.index, decode(entry.data)) for entry in entries if entry.kind is EntryKind.CONFIG
-        ]
-        if found:
-            self._history += found
-            self._update()
-        return bool(found)
+        has_changed = False
+        for entry in entries:
+            if entry.kind is EntryKind.CONFIG:
+                self._history.append((entry.index, decode(entry.data)))
+                self._update()
+                has_changed = True
+        return has_changed
 
-    def truncated(self, index: int) -> bool:
-        """Record that the log was truncated at `index`.
-
-        Return whether the configuration has changed.
-        """
-        if self.index < index:
-            return False
+    def truncated(self, index: int) -> None:
+        """Undo the configurations at `index` and later, because the log was truncated."""
         while self.index >= index:
             self._history.pop()
-        self._update()
-        return True
+            self._update()
 
     def applied(self, index: int) -> None:
         """Discard the configurations before the one that was in effect at `index`."""
@@ -138,24 +128,9 @@ class Membership:
 # -- changes: each function returns a new configuration or raises Refused ---------------------
 
 
-def _list(nodes: Iterable[int]) -> str:
+def format_nodes(nodes: Iterable[int]) -> str:
+    """Format node ids for a message."""
     return ", ".join(map(str, sorted(nodes)))
-
-
-def check_change_allowed(
-    configuration: Configuration, index: int, commit_index: int, has_committed_in_term: bool
-) -> None:
-    """Raise Refused if the configuration cannot be changed now (R23, R24)."""
-    if not has_committed_in_term:
-        raise Refused(
-            Outcome.LEADER_NOT_READY,
-            "the new leader has not committed an entry yet; try again",
-        )
-    if configuration.outgoing or index > commit_index:
-        raise Refused(
-            Outcome.CHANGE_IN_PROGRESS,
-            "another change is in progress; wait until it is complete (`raftd member list`)",
-        )
 
 
 def add_learner(configuration: Configuration, node: int, address: MemberAddress) -> Configuration:
@@ -179,7 +154,7 @@ def add_learner(configuration: Configuration, node: int, address: MemberAddress)
     if node in configuration.voters or node in configuration.learners:
         raise Refused(Outcome.ALREADY_MEMBER, f"node {node} is already a member")
     others = {
-        other: known
+        other
         for other, known in configuration.addresses.items()
         if (known.host, known.peer) == (address.host, address.peer)
         and other not in configuration.removed
@@ -188,9 +163,9 @@ def add_learner(configuration: Configuration, node: int, address: MemberAddress)
         raise Refused(
             Outcome.ADDRESS_IN_USE,
             f"the address {format_address(address.host, address.peer)} is already used by "
-            f"node {_list(others)}",
+            f"node {format_nodes(others)}",
         )
-    return msgspec.structs.replace(
+    return replace(
         configuration,
         learners=tuple(sorted((*configuration.learners, node))),
         addresses={**configuration.addresses, node: address},
@@ -208,7 +183,7 @@ def promote(configuration: Configuration, node: int, is_caught_up: bool) -> Conf
             Outcome.NOT_CAUGHT_UP,
             f"node {node} is not up to date yet; it will be promoted automatically",
         )
-    return msgspec.structs.replace(
+    return replace(
         configuration,
         voters=tuple(sorted((*configuration.voters, node))),
         outgoing=configuration.voters,
@@ -225,26 +200,22 @@ def remove(configuration: Configuration, node: int) -> Configuration:
     removed = tuple(sorted((*configuration.removed, node)))
     if node in configuration.learners:
         learners = tuple(learner for learner in configuration.learners if learner != node)
-        return _without_old_addresses(
-            msgspec.structs.replace(configuration, learners=learners, removed=removed)
-        )
+        return _without_old_addresses(replace(configuration, learners=learners, removed=removed))
     if node not in configuration.voters:
         members = (*configuration.voters, *configuration.learners)
         raise Refused(
             Outcome.NOT_MEMBER,
-            f"node {node} is not a member; the members are {_list(members)}",
+            f"node {node} is not a member; the members are {format_nodes(members)}",
         )
     if len(configuration.voters) == 1:
         raise Refused(Outcome.LAST_VOTER, f"node {node} is the only voter and cannot be removed")
     voters = tuple(voter for voter in configuration.voters if voter != node)
-    return msgspec.structs.replace(
-        configuration, voters=voters, outgoing=configuration.voters, removed=removed
-    )
+    return replace(configuration, voters=voters, outgoing=configuration.voters, removed=removed)
 
 
 def leave_joint(configuration: Configuration) -> Configuration:
     """Return the configuration with only the new voters."""
-    return _without_old_addresses(msgspec.structs.replace(configuration, outgoing=()))
+    return _without_old_addresses(replace(configuration, outgoing=()))
 
 
 def _without_old_addresses(configuration: Configuration) -> Configuration:
@@ -253,4 +224,4 @@ def _without_old_addresses(configuration: Configuration) -> Configuration:
         for node, address in configuration.addresses.items()
         if node not in configuration.removed
     }
-    return msgspec.structs.replace(configuration, addresses=addresses)
+    return replace(configuration, addresses=addresses)

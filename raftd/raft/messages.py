@@ -7,11 +7,15 @@ term. The exceptions are a PreVote and its grant, which carry the proposed term.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from enum import IntEnum
 
 import msgspec
 
 from raftd.raft.outcomes import Outcome
+
+#: Bytes that each entry counts towards windows and limits, in addition to its data.
+ENTRY_OVERHEAD_BYTES = 32
 
 
 class EntryKind(IntEnum):
@@ -37,7 +41,15 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkno
     @property
     def size_bytes(self) -> int:
         """The size that counts towards windows and limits."""
-        return len(self.data) + 32
+        return len(self.data) + ENTRY_OVERHEAD_BYTES
+
+
+def total_bytes(entries: Iterable[Entry]) -> int:
+    """Return the sum of `size_bytes` over `entries`, without a function call per entry."""
+    total = 0
+    for entry in entries:
+        total += len(entry.data) + ENTRY_OVERHEAD_BYTES
+    return total
 
 
 class MemberAddress(

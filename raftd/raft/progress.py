@@ -36,7 +36,7 @@ class SnapshotTransfer:
         self.snapshot = snapshot
         self._window_bytes = SNAPSHOT_CHUNKS_IN_FLIGHT * chunk_bytes
         #: Number of bytes that the follower has; None before its first reply.
-        self.have: int | None = None
+        self.stored_bytes: int | None = None
         self.is_offset_requested = False
         self._has_progressed = True
         self._next_offset = 0
@@ -44,7 +44,7 @@ class SnapshotTransfer:
 
     def reset(self) -> None:
         """Ask the follower for its position again, because messages may have been lost."""
-        self.have = None
+        self.stored_bytes = None
         self.is_offset_requested = False
         self._reading = None
 
@@ -54,23 +54,23 @@ class SnapshotTransfer:
             self.reset()
         self._has_progressed = False
 
-    def acknowledged(self, have: int) -> None:
-        """Record that the follower has `have` bytes. A restart can reduce this number."""
-        self._has_progressed = self._has_progressed or have != self.have
-        if self.have is None or have < self.have:
-            self._next_offset = have
-        self.have = have
-        self._next_offset = max(self._next_offset, have)
+    def acknowledged(self, stored_bytes: int) -> None:
+        """Record how many bytes the follower has stored. A restart can reduce this number."""
+        self._has_progressed = self._has_progressed or stored_bytes != self.stored_bytes
+        if self.stored_bytes is None or stored_bytes < self.stored_bytes:
+            self._next_offset = stored_bytes
+        self.stored_bytes = stored_bytes
+        self._next_offset = max(self._next_offset, stored_bytes)
 
     def next_fetch(self, peer: int) -> ChunkFetch | None:
         """Return the next chunk to read, or None if none may be read now."""
         if (
-            self.have is None
+            self.stored_bytes is None
             or self._reading is not None
             or self._next_offset >= self.snapshot.size_bytes
         ):
             return None
-        if self._next_offset - self.have >= self._window_bytes:
+        if self._next_offset - self.stored_bytes >= self._window_bytes:
             return None
         self._reading = ChunkFetch(peer, self.snapshot, self._next_offset)
         return self._reading
@@ -192,7 +192,8 @@ class Progress:
         reached `first_index`, the start of the leader's log (R30).
         """
         has_advanced = index > self.match_index
-        self.match_index = max(self.match_index, index)
+        if has_advanced:
+            self.match_index = index
         if self.state is State.PROBE or (
             self.state is State.SNAPSHOT and self.match_index + 1 >= first_index
         ):

@@ -28,12 +28,11 @@ def majority_value(voter_sets: VoterSets, values: Mapping[int, int]) -> int:
 
     Missing values count as 0.
     """
-    return min(_majority_value(voters, values) for voters in voter_sets)
-
-
-def _majority_value(voters: Collection[int], values: Mapping[int, int]) -> int:
-    ranked = sorted((values.get(voter, 0) for voter in voters), reverse=True)
-    return ranked[majority(voters) - 1]
+    reached = []
+    for voters in voter_sets:
+        ranked = sorted([values.get(voter, 0) for voter in voters])
+        reached.append(ranked[-majority(voters)])
+    return min(reached)
 
 
 def has_majority(voter_sets: VoterSets, members: Collection[int]) -> bool:

@@ -21,17 +21,16 @@ class PendingReads:
 
     def __init__(self) -> None:
         self.round = 0
+        #: Number of unconfirmed reads.
+        self.count = 0
         # (requester, context)
         self._unsent: list[tuple[int, int]] = []
         # (round, index, requester, context)
         self._waiting: deque[tuple[int, int, int, int]] = deque()
 
-    def __len__(self) -> int:
-        """Return the number of unfinished reads."""
-        return len(self._unsent) + len(self._waiting)
-
     def add(self, requester: int, context: int) -> None:
         self._unsent.append((requester, context))
+        self.count += 1
 
     def start_round(self, commit_index: int) -> bool:
         """Start a round for all new reads. Return whether there are any."""
@@ -58,4 +57,5 @@ class PendingReads:
         while self._waiting and self._waiting[0][0] <= confirmed:
             _, index, requester, context = self._waiting.popleft()
             done.append((requester, context, index))
+        self.count -= len(done)
         return done

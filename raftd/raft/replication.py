@@ -2,78 +2,48 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 
-from raftd.limits import Limits
-from raftd.raft.log import Log
 from raftd.raft.messages import (
     AppendEntries,
     AppendEntriesReply,
     Entry,
     InstallSnapshot,
     InstallSnapshotReply,
-    Message,
-    Snapshot,
+    total_bytes,
 )
 from raftd.raft.progress import Progress, State
 from raftd.raft.ready import ChunkFetch, EntriesFetch
+from raftd.raft.state import RaftState
 
 
 class Replication:
-    """The replication progress of all followers.
+    """The replication progress of all followers in one term."""
 
-    `send` queues a message that does not wait for the disk.
-    """
-
-    def __init__(
-        self,
-        term: int,
-        log: Log,
-        peers: Collection[int],
-        send: Callable[[int, Message], None],
-        limits: Limits,
-    ) -> None:
-        self.progress = {peer: Progress(log.last_index + 1, limits) for peer in peers}
-        self._limits = limits
-        #: Pending disk reads. The caller drains this list.
-        self.fetches: list[EntriesFetch | ChunkFetch] = []
-        self._term = term
-        self._log = log
-        self._send = send
-
+    def __init__(self, raft: RaftState) -> None:
+        self._raft = raft
+        self._term = raft.term
+        self._log = raft.log
+        self._limits = raft.config.limits
+        self.progress: dict[int, Progress] = {}
         # Removed peers, with the tick at which the leader stops sending to them.
         self._removed_peers: dict[int, int] = {}
+        self.configuration_changed()
 
-    def set_peers(self, peers: Collection[int], tick: int) -> None:
-        """Apply a new configuration.
+    def configuration_changed(self) -> None:
+        """Start replicating to new members.
 
-        Removed peers receive messages until tick `tick`, so that they learn of their removal.
+        Removed peers receive messages for two more election timeouts, so that they learn of their
+        removal.
         """
+        raft, peers = self._raft, self._raft.peers
         for peer in peers:
             self._removed_peers.pop(peer, None)
             if peer not in self.progress:
                 self.progress[peer] = Progress(self._log.last_index + 1, self._limits)
         for peer in self.progress:
             if peer not in peers:
-                self._removed_peers.setdefault(peer, tick)
-
-    def is_active(self, peer: int, since_tick: int) -> bool:
-        """Return whether `peer` has replied after tick `since_tick`."""
-        progress = self.progress.get(peer)
-        return (
-            progress is not None
-            and progress.last_active_tick is not None
-            and progress.last_active_tick > since_tick
-        )
-
-    def find_most_up_to_date(self, voters: Collection[int], since_tick: int) -> int:
-        """Return the voter with the highest match_index that replied after `since_tick`, or 0."""
-        active = [
-            (progress.match_index, -peer)
-            for peer, progress in self.progress.items()
-            if peer in voters and self.is_active(peer, since_tick)
-        ]
-        return -max(active)[1] if active else 0
+                self._removed_peers.setdefault(peer, raft.tick_count + 2 * raft.election_ticks)
 
     # -- sending ------------------------------------------------------------------------------
 
@@ -109,44 +79,38 @@ class Replication:
                 return True
         return False
 
-    def replicate(self, snapshot: Snapshot | None, clock_ms: int, read_round: int) -> None:
-        """Send each follower as much as its window allows.
-
-        `snapshot` is the latest snapshot. `clock_ms` is log time.
-        """
+    def replicate(self, read_round: int) -> None:
+        """Send each follower as many entries or snapshot chunks as its window allows."""
         log = self._log
         for peer, progress in self.progress.items():
             if progress.state is State.SNAPSHOT or progress.next_index <= log.offset:
-                self._send_snapshot(peer, progress, snapshot)
+                self._send_snapshot(peer, progress)
             while progress.next_index <= log.last_index and progress.can_send:
                 entries = self._next_entries(peer, progress)
                 if not entries:
                     break
-                self._append_entries(peer, progress, entries, clock_ms, read_round)
-                progress.sent(entries[-1].index, sum(entry.size_bytes for entry in entries))
+                self._append_entries(peer, progress, entries, read_round)
+                progress.sent(entries[-1].index, total_bytes(entries))
             if progress.is_message_due:
-                self._append_entries(peer, progress, (), clock_ms, read_round)
+                self._append_entries(peer, progress, (), read_round)
 
     def _next_entries(self, peer: int, progress: Progress) -> tuple[Entry, ...]:
         """Return the next entries for `peer`, or none while they are being read from the disk."""
         first = progress.next_index
         if first > self._log.evicted_index:
-            return self._log.bounded_slice(first, self._log.last_index, self._limits.append_bytes)
+            return tuple(
+                self._log.bounded_slice(first, self._log.last_index, self._limits.append_bytes)
+            )
         entries, progress.fetched = progress.fetched, ()
         if entries and entries[0].index == first:
             return entries
         if progress.fetching is None:
             progress.fetching = EntriesFetch(peer, first)
-            self.fetches.append(progress.fetching)
+            self._raft.output.fetches.append(progress.fetching)
         return ()
 
     def _append_entries(
-        self,
-        peer: int,
-        progress: Progress,
-        entries: tuple[Entry, ...],
-        clock_ms: int,
-        read_round: int,
+        self, peer: int, progress: Progress, entries: tuple[Entry, ...], read_round: int
     ) -> None:
         # Heartbeats sent during a snapshot transfer use previous index 0, which matches any log.
         prev = progress.next_index - 1 if progress.state is not State.SNAPSHOT else 0
@@ -157,15 +121,17 @@ class Replication:
             )
         progress.is_message_due = False
         commit = progress.sent_commit_index = self._log.commit_index
+        clock_ms = self._raft.clock_ms() or 0
         contact = (progress.incarnation, progress.first_contact_index)
-        self._send(
+        self._raft.send(
             peer,
             AppendEntries(
                 self._term, prev, prev_term, entries, commit, clock_ms, read_round, *contact
             ),
         )
 
-    def _send_snapshot(self, peer: int, progress: Progress, snapshot: Snapshot | None) -> None:
+    def _send_snapshot(self, peer: int, progress: Progress) -> None:
+        snapshot = self._raft.snapshot
         if snapshot is None:
             raise AssertionError(
                 f"entry {progress.next_index} for node {peer} is not in the log or a snapshot"
@@ -176,18 +142,9 @@ class Replication:
             transfer = progress.send_snapshot(snapshot)
         if not transfer.is_offset_requested:
             transfer.is_offset_requested = True
-            self._send(peer, InstallSnapshot(self._term, transfer.snapshot, 0, b""))
+            self._raft.send(peer, InstallSnapshot(self._term, transfer.snapshot, 0, b""))
         elif (fetch := transfer.next_fetch(peer)) is not None:
-            self.fetches.append(fetch)
-
-    @property
-    def snapshots_in_use(self) -> set[Snapshot]:
-        """Snapshots that are being sent to followers."""
-        return {
-            progress.transfer.snapshot
-            for progress in self.progress.values()
-            if progress.transfer is not None
-        }
+            self._raft.output.fetches.append(fetch)
 
     # -- replies ------------------------------------------------------------------------------
 
@@ -198,7 +155,7 @@ class Replication:
             progress.link_changed()
             progress.is_message_due = True
 
-    def reply_received(self, sender: int, incarnation: int, tick: int) -> Progress | None:
+    def reply_received(self, sender: int, incarnation: int) -> Progress | None:
         """Record a reply and return the sender's progress, or None if the reply is stale."""
         progress = self.progress.get(sender)
         if progress is None or incarnation < progress.incarnation:
@@ -206,7 +163,7 @@ class Replication:
         if incarnation > progress.incarnation:
             progress.restarted(incarnation, self._log.last_index)
         progress.recently_active = True
-        progress.last_active_tick = tick
+        progress.last_active_tick = self._raft.tick_count
         return progress
 
     def append_reply_received(self, progress: Progress, message: AppendEntriesReply) -> bool:
@@ -219,8 +176,8 @@ class Replication:
                 message.index, log.offset + 1
             )
         if progress.is_new_refusal(message.index):
-            is_before = message.hint_index < log.offset or message.hint_term < log.offset_term
-            if is_before and progress.match_index < log.offset:  # otherwise the refusal is outdated
+            is_purged = message.hint_index < log.offset or message.hint_term < log.offset_term
+            if is_purged and progress.match_index < log.offset:  # otherwise the refusal is stale
                 progress.next_index = log.offset  # the missing entries are only in the snapshot
             else:
                 progress.decrease_next(
@@ -238,12 +195,13 @@ class Replication:
         ):
             transfer.acknowledged(message.have)
 
-    def take_active_peers(self, tick: int) -> set[int]:
+    def take_active_peers(self) -> set[int]:
         """Return the peers that have replied since the last call.
 
         Also reset stalled snapshot transfers, and delete removed peers whose grace period has
         expired.
         """
+        tick = self._raft.tick_count
         for peer in [peer for peer, until in self._removed_peers.items() if tick >= until]:
             del self._removed_peers[peer], self.progress[peer]
         active = {peer for peer, progress in self.progress.items() if progress.recently_active}
@@ -266,9 +224,8 @@ class Replication:
         progress.fetching = None
         found: list[Entry] = []
         for entry in entries:
-            if entry.index == fetch.first + len(found) and entry.term == self._log.term_at(
-                entry.index
-            ):
+            index = fetch.first + len(found)
+            if entry.index == index and entry.term == self._log.term_at(index):
                 found.append(entry)
         progress.fetched = tuple(found)
 
@@ -280,4 +237,6 @@ class Replication:
             and progress.transfer is not None
             and progress.transfer.fetched(fetch, len(data))
         ):
-            self._send(fetch.peer, InstallSnapshot(self._term, fetch.snapshot, fetch.offset, data))
+            self._raft.send(
+                fetch.peer, InstallSnapshot(self._term, fetch.snapshot, fetch.offset, data)
+            )

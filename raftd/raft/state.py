@@ -53,6 +53,7 @@ class RaftState:
         self.uncertain = hard_state.uncertain
         self.incarnation = incarnation
         self.role = Role.FOLLOWER
+        self.is_leader = False
         #: The leader of this term, or 0.
         self.leader = 0
         self.clock = LogClock()
@@ -89,10 +90,6 @@ class RaftState:
         return sorted(self.membership.members - {self.node})
 
     @property
-    def is_leader(self) -> bool:
-        return self.role is Role.LEADER
-
-    @property
     def has_committed_in_term(self) -> bool:
         """Whether this leader has committed an entry in its term.
 
@@ -124,6 +121,7 @@ class RaftState:
         if role is not Role.FOLLOWER or self.role is not Role.FOLLOWER:
             self.elapsed_ticks = 0
         self.role, self.leader = role, leader
+        self.is_leader = role is Role.LEADER
 
     def adopt_term(self, term: int, reason: str) -> None:
         """Adopt a higher term and clear the vote. Adopting a term does not grant a vote (R2)."""
@@ -157,11 +155,7 @@ class RaftState:
         The leader appended that entry after its first contact with this process, so this node has
         received all earlier entries too.
         """
-        index = self.tail_certain_index
-        if (
-            self.uncertain
-            and 0 < index <= self.log.commit_index
-            and index <= self.log.durable_index
-        ):
+        log, index = self.log, self.tail_certain_index
+        if self.uncertain and 0 < index <= min(log.commit_index, log.durable_index):
             self.uncertain = False
             self.writes.is_hard_state_new = True

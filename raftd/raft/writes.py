@@ -11,6 +11,8 @@ class Writes:
     def __init__(self) -> None:
         #: Whether the hard state has changed since the last write.
         self.is_hard_state_new = False
+        #: The number of the last write, or 0 if all writes are durable.
+        self.last_in_flight = 0
         self._last_number = 0
         # Number of the last write that included the hard state.
         self._hard_state_number = 0
@@ -24,17 +26,15 @@ class Writes:
             self.is_hard_state_new = False
             self._hard_state_number = self._last_number
         self._in_flight.append((self._last_number, tick))
+        self.last_in_flight = self._last_number
         return self._last_number
 
     def completed(self, number: int) -> None:
         """Record that all writes up to `number` are durable."""
         while self._in_flight and self._in_flight[0][0] <= number:
             self._in_flight.popleft()
-
-    @property
-    def last_in_flight(self) -> int:
-        """The number of the last write, or 0 if all are durable."""
-        return self._in_flight[-1][0] if self._in_flight else 0
+        if not self._in_flight:
+            self.last_in_flight = 0
 
     @property
     def oldest_tick(self) -> int | None:

@@ -688,7 +688,7 @@ class Faults:
             if (
                 leader is None
                 or transfer is None
-                or not 0 < (transfer.have or 0) < transfer.snapshot.size_bytes
+                or not 0 < (transfer.stored_bytes or 0) < transfer.snapshot.size_bytes
             ):
                 return False
             pair = min(node, leader.node_id), max(node, leader.node_id)

@@ -666,7 +666,9 @@ def test_log_is_kept_during_snapshot_transfer():
     cluster.start(away)
     assert cluster.run(
         3_000,
-        lambda: (t := cluster[leader].raft.progress[away].transfer) is not None and bool(t.have),
+        lambda: (
+            (t := cluster[leader].raft.progress[away].transfer) is not None and bool(t.stored_bytes)
+        ),
     )
     transfer = cluster[leader].raft.progress[away].transfer
     for _ in range(MAX_DEFERRED_PURGES):

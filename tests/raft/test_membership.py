@@ -539,8 +539,9 @@ def test_configuration_at_depends_on_the_log_index():
     ]
     members.applied(5)
     assert members.configuration_at(5) == second
-    assert members.truncated(7)
-    assert not members.truncated(7)
+    members.truncated(7)
+    assert members.latest == second
+    members.truncated(7)
     assert members.latest == second
 
 

@@ -363,7 +363,7 @@ def _removed_while_joint(original: Any) -> Any:
 
 @mutant("truncated configuration stays in effect", Membership, "truncated", by_seeds=False)
 def _truncated_configuration_stays(original: Any) -> Any:
-    return lambda self, index: False
+    return lambda self, index: None
 
 
 @mutant("low disk space never ends", Replication, "append_reply_received", seed=35)
