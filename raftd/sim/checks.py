@@ -45,14 +45,16 @@ from raftd.raft.messages import (
     Snapshot,
 )
 from raftd.raft.quorum import has_majority
-from raftd.raft.ready import Base, Persist
+from raftd.raft.ready import NO_BASE, Base, Persist
 from raftd.sim.compare import Description, describe_machine, describe_model, difference
 from raftd.sim.disk import Disk
 from raftd.sim.model import Model
 from raftd.sim.process import Process
+from raftd.storage.inspect import find_snapshots
+from raftd.storage.log import SegmentedLog
+from raftd.storage.recovery import recover_log
 from raftd.storage.snapshots import SnapshotReader
-from raftd.storage.store import examine_directory
-from raftd.storage.vote import VoteFile
+from raftd.storage.vote import Identity, VoteFile
 from raftd.wire.peer import PeerMessage
 
 #: Number of acknowledgements between disk checks, which are expensive.
@@ -705,8 +707,16 @@ class Checks:
 
     def _check_log_file(self, process: Process, index: int) -> None:
         node, record = process.node_id, self._records[process]
+        disk, directory = self._disks[node].after_power_loss(), f"data/{node}"
+        identity = VoteFile(disk, directory).read() or Identity()
+        base = NO_BASE
+        for snapshot in find_snapshots(disk, directory, verify=False):
+            if snapshot.meta is None:
+                raise Violation(f"I8: node {node} has an unreadable snapshot: {snapshot.problem}")
+            base = snapshot.meta.base
         try:
-            _, remaining = examine_directory(self._disks[node].after_power_loss(), f"data/{node}")
+            log = SegmentedLog(disk, f"{directory}/log", bytes)
+            remaining = recover_log(disk, directory, identity, base, log)
         except CorruptionError as error:
             raise Violation(
                 f"I8: node {node} acknowledges entry {index}, "

@@ -8,6 +8,7 @@ from __future__ import annotations
 import errno
 import fcntl
 import os
+from contextlib import closing
 from typing import Protocol
 
 from raftd.errors import DirectoryLocked
@@ -65,8 +66,7 @@ class FileSystem(Protocol):
         """Return the number of free bytes on the disk that contains `path`."""
 
     def open(self, path: str) -> File:
-        """Open or create a file for writing. Its directory entry is durable after
-        `sync_directory`."""
+        """Open or create a file for writing. Creation is durable after `sync_directory`."""
 
     def truncate(self, path: str, size: int) -> None:
         """Truncate a file to `size` bytes durably."""
@@ -82,6 +82,13 @@ class FileSystem(Protocol):
 
     def sync_directory(self, path: str) -> None:
         """Flush the directory entries of `path` to disk."""
+
+
+def write_and_sync(fs: FileSystem, path: str, offset: int, data: bytes) -> None:
+    """Write `data` durably at `offset`. A new file also needs `sync_directory`."""
+    with closing(fs.open(path)) as file:
+        file.write(offset, data)
+        file.sync()
 
 
 class RealFile:
@@ -182,11 +189,8 @@ class RealFileSystem:
         return RealFile(path)
 
     def truncate(self, path: str, size: int) -> None:
-        file = RealFile(path)
-        try:
+        with closing(RealFile(path)) as file:
             file.truncate(size)
-        finally:
-            file.close()
 
     def remove(self, path: str) -> None:
         os.unlink(path)

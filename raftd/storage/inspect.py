@@ -15,8 +15,8 @@ from raftd.raft.ready import NO_BASE
 from raftd.storage.filesystem import FileSystem
 from raftd.storage.log import SegmentedLog, Tail, parse_name
 from raftd.storage.records import Damage, Scan, scan_segment
+from raftd.storage.recovery import recover_log
 from raftd.storage.snapshots import SUFFIX, Meta, SnapshotReader
-from raftd.storage.store import recover_log
 from raftd.storage.vote import VOTE_FILES, Identity, VoteFile, decode_slot
 
 _T = TypeVar("_T")
@@ -70,12 +70,7 @@ def find_segments(
     names = [
         (parsed, name)
         for name in fs.names(f"{directory}/log")
-        if (parsed := parse_name(name)) is not None
-    ]
-    names = [
-        (parsed, name)
-        for parsed, name in names
-        if first_number is None or parsed[0] >= first_number
+        if (parsed := parse_name(name)) is not None and parsed[0] >= (first_number or 0)
     ]
     chain: int | None = None
     expected = first_number if first_number is not None or not names else names[0][0][0]
@@ -83,7 +78,7 @@ def find_segments(
         is_last = position == len(names) - 1
         data, scan = _read_segment(fs, f"{directory}/log/{name}", number, id, chain, is_last)
         missing = f"segment {expected} is missing before this one" if number != expected else ""
-        problem = missing or _problem(scan, is_last)
+        problem = missing or _describe_damage(scan, is_last)
         is_sound = not missing and (
             scan.damage is Damage.NONE or (is_last and scan.damage is Damage.TORN)
         )
@@ -116,7 +111,7 @@ def _read_segment(
     return data, scan
 
 
-def _problem(scan: Scan, is_last: bool) -> str:
+def _describe_damage(scan: Scan, is_last: bool) -> str:
     if scan.damage is Damage.NONE:
         return ""
     where = f"offset {scan.bad_offset}: {scan.reason}"

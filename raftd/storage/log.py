@@ -13,13 +13,14 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from typing import NamedTuple
 
 from raftd.errors import ADVICE, CorruptionError
 from raftd.limits import LIMITS, SECTOR_BYTES, Limits
-from raftd.raft.messages import Entry
+from raftd.raft.messages import Entry, total_bytes
 from raftd.raft.ready import NO_BASE, Base
-from raftd.storage.filesystem import File, FileSystem
+from raftd.storage.filesystem import File, FileSystem, write_and_sync
 from raftd.storage.records import (
     ID_BYTES,
     SEGMENT_HEADER_BYTES,
@@ -110,14 +111,15 @@ def parse_name(name: str) -> tuple[int, bytes] | None:
         return None
 
 
+@dataclass
 class _Segment:
     """A segment. `last_index` is the highest index of its entries, or 0."""
 
-    def __init__(self, number: int, name: str) -> None:
-        self.number = number
-        self.name = name
-        self.last_index = 0
-        self.size_bytes = 0
+    number: int
+    id: bytes
+    path: str
+    last_index: int = 0
+    size_bytes: int = 0
 
 
 class _SparseIndexEntry(NamedTuple):
@@ -166,7 +168,6 @@ class SegmentedLog:
         self._new_id = new_id
         #: Number of the newest segment, or 0.
         self.number = 0
-        self._id = b""
         self._previous_crc = 0
         self._end = 0
         self._last_name = ""
@@ -209,21 +210,18 @@ class SegmentedLog:
                     f"{self._directory}: segment {self.number + 1} is missing before {name}. "
                     f"Nothing was changed. {ADVICE}"
                 )
-            data = self._fs.read(f"{self._directory}/{name}")
+            path = f"{self._directory}/{name}"
+            data = self._fs.read(path)
             is_last = position == len(segments) - 1
             scan = scan_segment(data, number, segment_id, chain, is_last, self._mark_bytes)
             if scan.damage is Damage.FOREIGN:
-                raise CorruptionError(
-                    f"{self._directory}/{name}: {scan.reason}. Nothing was changed"
-                )
+                raise CorruptionError(f"{path}: {scan.reason}. Nothing was changed")
             if scan.damage is not Damage.NONE:
                 found.tail = self._tail(name, data, scan, is_last)
             for entry in scan.entries:
                 found.add(entry, name)
-            segment = _Segment(number, name)
-            self._segments.append(segment)
-            segment.last_index = max((entry.index for entry in scan.entries), default=0)
-            segment.size_bytes = scan.end
+            last_index = max((entry.index for entry in scan.entries), default=0)
+            self._segments.append(_Segment(number, segment_id, path, last_index, scan.end))
             for index, offset in scan.marks:
                 self._mark(index, number, offset)
             if scan.end or chain is None:
@@ -252,12 +250,7 @@ class SegmentedLog:
         """
         path = f"{self._directory}/{tail.name}"
         copy = f"{tail.name}.{tail.damage.value}-at-{tail.offset}"
-        file = self._fs.open(f"{self._directory}/{copy}")
-        try:
-            file.write(0, self._fs.read(path)[tail.offset :])
-            file.sync()
-        finally:
-            file.close()
+        write_and_sync(self._fs, f"{self._directory}/{copy}", 0, self._fs.read(path)[tail.offset :])
         self._fs.sync_directory(self._directory)
         if tail.offset:
             self._fs.truncate(path, tail.offset)
@@ -280,12 +273,7 @@ class SegmentedLog:
             path = f"{self._directory}/{self._last_name}"
             end = self._segments[-1].size_bytes
             data = self._fs.read(path)
-            file = self._fs.open(path)
-            try:
-                file.write(self._last_batch, data[self._last_batch : end])
-                file.sync()
-            finally:
-                file.close()
+            write_and_sync(self._fs, path, self._last_batch, data[self._last_batch : end])
             if len(data) > end:
                 self._fs.truncate(path, end)
         self._fs.sync_directory(self._directory)
@@ -299,10 +287,10 @@ class SegmentedLog:
         self._sparse_index.append(_SparseIndexEntry(index, number, offset))
 
     def _needs_mark(self, index: int) -> bool:
-        """Return whether a batch that starts with entry `index` needs an entry in the sparse index.
+        """Return whether a batch that starts with entry `index` needs a mark in the sparse index.
 
-        It does if the previous mark is too far back, or if the batch replaces entries. Otherwise a
-        reader of `index` would first read the replaced entries, which may exceed its size limit.
+        This is the case if the previous mark is too far back, or if the batch replaces entries.
+        Without a mark, a reader could reach its size limit while reading only replaced entries.
         """
         if not self._sparse_index or index <= self._last_index:
             return True
@@ -321,28 +309,21 @@ class SegmentedLog:
         if position < 0:
             return list
         mark = self._sparse_index[position]
-        segments = [
-            (segment.name, parse_name(segment.name))
-            for segment in self._segments
-            if segment.number >= mark.segment
-        ]
+        segments = [segment for segment in self._segments if segment.number >= mark.segment]
 
         def read() -> list[Entry]:
             found: list[Entry] = []
             size = 0
             offset = mark.offset
-            for name, parsed in segments:
-                path = f"{self._directory}/{name}"
-                assert parsed is not None
-                if not self._fs.exists(path):
+            for segment in segments:
+                if not self._fs.exists(segment.path):
                     return []
+                blocks = _BlockReader(self._fs, segment.path, self._mark_bytes)
                 try:
-                    for batch in read_batches(
-                        _BlockReader(self._fs, path, self._mark_bytes).read, parsed[1], offset
-                    ):
+                    for batch in read_batches(blocks.read, segment.id, offset):
                         new_entries = [entry for entry in batch if entry.index >= first]
                         found += new_entries
-                        size += sum(entry.size_bytes for entry in new_entries)
+                        size += total_bytes(new_entries)
                         if size >= size_bytes:
                             return found
                 except FileNotFoundError:  # purged by the writer thread in the meantime
@@ -379,9 +360,7 @@ class SegmentedLog:
     def drop(self, first_number: int) -> Callable[[], None]:
         """Stop using the segments before `first_number`.
 
-        Return a function that deletes their files.
-
-        The function may run in another thread.
+        Return a function that deletes their files. It may run in another thread.
         """
         self._segments = [segment for segment in self._segments if segment.number >= first_number]
         self._sparse_index = [mark for mark in self._sparse_index if mark.segment >= first_number]
@@ -413,23 +392,25 @@ class SegmentedLog:
         else:
             # All earlier batches are durable, so a new segment may begin.
             self.number += 1
-            self._id = self._new_id()
+            segment_id = self._new_id()
             self._end = SEGMENT_HEADER_BYTES
-            header = segment_header(self.number, self._id, self._previous_crc)
-            self._segments.append(_Segment(self.number, self._name))
+            header = segment_header(self.number, segment_id, self._previous_crc)
+            path = f"{self._directory}/{self.number:08d}-{segment_id.hex()}{_SUFFIX}"
+            self._segments.append(_Segment(self.number, segment_id, path))
+        segment = self._segments[-1]
         if entries:
             if self._needs_mark(entries[0].index):
                 self._mark(entries[0].index, self.number, self._end)
             self._last_index = entries[-1].index
-            self._segments[-1].last_index = max(self._segments[-1].last_index, entries[-1].index)
+            segment.last_index = max(segment.last_index, entries[-1].index)
         offset = self._end
-        data, self._previous_crc = encode_batch(self._id, offset, self._previous_crc, entries)
+        data, self._previous_crc = encode_batch(segment.id, offset, self._previous_crc, entries)
         self._end += len(data)
-        self._segments[-1].size_bytes = self._end
+        segment.size_bytes = self._end
 
         def write() -> None:
             if header:
-                self._begin(header)
+                self._create_segment(segment.path, header)
             assert self._file is not None
             self._written = offset + len(data)
             if entries and self._written > self._file_bytes:
@@ -457,13 +438,9 @@ class SegmentedLog:
         self._file_bytes = self._written
         return True
 
-    @property
-    def _name(self) -> str:
-        return f"{self.number:08d}-{self._id.hex()}{_SUFFIX}"
-
-    def _begin(self, header: bytes) -> None:
+    def _create_segment(self, path: str, header: bytes) -> None:
         self.close()
-        self._file = self._fs.open(f"{self._directory}/{self._name}")
+        self._file = self._fs.open(path)
         self._file.write(0, header)
         self._file.sync()
         self._fs.sync_directory(self._directory)

@@ -52,6 +52,7 @@ _BATCH_HEADER_BYTES = _BATCH.size + _CRC.size
 _RECORD_HEADER_BYTES = _RECORD.size + _CRC.size
 _ENTRY = 1
 _MASKED = 1
+_ZEROS = bytes(64)  # a fast test before searching a batch for sectors of zeros
 _END_MARK = b"\x01"  # at least one byte, so that no batch ends with zeros
 
 
@@ -86,8 +87,6 @@ class Scan(NamedTuple):
 class _ScanError(Exception):
     """Invalid data in the bytes [first, last) of a segment."""
 
-    is_foreign = False
-
     def __init__(self, reason: str, first: int, last: int) -> None:
         super().__init__(reason)
         self.reason = reason
@@ -97,8 +96,6 @@ class _ScanError(Exception):
 
 class _ForeignSegment(_ScanError):
     """An undamaged segment that does not belong to this log."""
-
-    is_foreign = True
 
     def __init__(self, reason: str) -> None:
         super().__init__(reason, 0, SEGMENT_HEADER_BYTES)
@@ -118,6 +115,20 @@ def segment_header(number: int, segment_id: bytes, chain: int) -> bytes:
     return head + _CRC.pack(crc32(head))
 
 
+def _assemble_batch(header: bytes, entries: Sequence[Entry], end_mark: bytes) -> tuple[bytes, int]:
+    """Return the bytes of an unmasked batch, and its last CRC."""
+    crc = crc32(header)
+    parts = [header, _CRC.pack(crc)]
+    for entry in entries:
+        record = _RECORD.pack(
+            len(entry.data), _ENTRY, entry.kind, entry.index, entry.term, entry.time_ms
+        )
+        crc = crc32(entry.data, crc32(record, crc))
+        parts += (record, _CRC.pack(crc), entry.data)
+    parts.append(end_mark)
+    return b"".join(parts), crc
+
+
 def encode_batch(
     segment_id: bytes, offset: int, chain: int, entries: Sequence[Entry]
 ) -> tuple[bytes, int]:
@@ -125,7 +136,7 @@ def encode_batch(
 
     An empty batch is a seal: it marks the end of the written data.
     """
-    size = sum(len(entry.data) for entry in entries) + len(entries) * _RECORD_HEADER_BYTES
+    size = sum([_RECORD_HEADER_BYTES + len(entry.data) for entry in entries])
     end = offset + _BATCH_HEADER_BYTES + size + 1
     if end % SECTOR_BYTES == 0 or end % SECTOR_BYTES > SECTOR_BYTES - _BATCH_HEADER_BYTES:
         # The next header must fit in one sector so that it is written atomically. The size of a
@@ -133,23 +144,10 @@ def encode_batch(
         # loss of its last sectors is detected.
         end += -end % SECTOR_BYTES + 1
     end_mark = _END_MARK * (end - offset - _BATCH_HEADER_BYTES - size)
-
-    def assemble(flags: int) -> tuple[bytes, int]:
-        head = _BATCH.pack(segment_id, offset, end, len(entries), chain, flags)
-        crc = crc32(head)
-        parts = [head, _CRC.pack(crc)]
-        for entry in entries:
-            record = _RECORD.pack(
-                len(entry.data), _ENTRY, entry.kind, entry.index, entry.term, entry.time_ms
-            )
-            crc = crc32(entry.data, crc32(record, crc))
-            parts += (record, _CRC.pack(crc), entry.data)
-        parts.append(end_mark)
-        return b"".join(parts), crc
-
-    data, crc = assemble(0)
-    if bytes(64) in data and any(_zero_sectors(data, offset, offset, end)):
-        data, crc = assemble(_MASKED)
+    fields = (segment_id, offset, end, len(entries), chain)
+    data, crc = _assemble_batch(_BATCH.pack(*fields, 0), entries, end_mark)
+    if _ZEROS in data and _zero_sectors(data, offset, offset, end):
+        data, crc = _assemble_batch(_BATCH.pack(*fields, _MASKED), entries, end_mark)
         first, last = _BATCH_HEADER_BYTES, _BATCH_HEADER_BYTES + size
         data = data[:first] + _mask(data[first:last], segment_id) + end_mark
     return data, crc
@@ -209,13 +207,15 @@ def scan_segment(
                     marks.append((min_index, offset))
             entries += batch
             last_batch, offset = offset, end
-    except _ScanError as bad:
+    except _ScanError as error:
         damage = (
             Damage.FOREIGN
-            if bad.is_foreign
-            else _classify_damage(data, segment_id, offset, bad, is_preallocated)
+            if isinstance(error, _ForeignSegment)
+            else _classify_damage(data, segment_id, offset, error, is_preallocated)
         )
-        return Scan(entries, chain or 0, offset, damage, bad.first, bad.reason, last_batch, marks)
+        return Scan(
+            entries, chain or 0, offset, damage, error.first, error.reason, last_batch, marks
+        )
     return Scan(entries, chain, offset, Damage.NONE, offset, "", last_batch, marks)
 
 
@@ -223,9 +223,8 @@ def _is_end(data: bytes, offset: int, is_preallocated: bool) -> bool:
     """Return whether the written data ends at `offset`."""
     if not is_preallocated:
         return offset >= len(data)
-    return not data[offset : offset + _BATCH_HEADER_BYTES].strip(b"\0") and not data[offset:].strip(
-        b"\0"
-    )
+    header = data[offset : offset + _BATCH_HEADER_BYTES]
+    return not any(header) and not data[offset:].strip(b"\0")
 
 
 def read_batches(
@@ -257,14 +256,14 @@ def _read_segment_header(data: bytes, number: int, segment_id: bytes, chain: int
     (crc,) = _CRC.unpack_from(data, _SEGMENT.size)
     if crc != crc32(head):
         raise _ScanError("the segment header is damaged", 0, SEGMENT_HEADER_BYTES)
-    magic, version, got_number, got_id, got_chain = _SEGMENT.unpack(head)
+    magic, version, stored_number, stored_id, stored_chain = _SEGMENT.unpack(head)
     if magic != _MAGIC or version != FORMAT:
         raise _ForeignSegment(f"unsupported segment format {version} (supported: {FORMAT})")
-    if (got_number, got_id) != (number, segment_id):
+    if (stored_number, stored_id) != (number, segment_id):
         raise _ForeignSegment("the segment header does not match the file name")
-    if chain is not None and got_chain != chain:
+    if chain is not None and stored_chain != chain:
         raise _ForeignSegment("the segment does not follow the previous one")
-    return int(got_chain)
+    return int(stored_chain)
 
 
 def _batch_header(
@@ -279,8 +278,8 @@ def _batch_header(
         return None
     head = data[start : start + _BATCH.size]
     (crc,) = _CRC.unpack_from(data, start + _BATCH.size)
-    got_id, got_offset, end, count, chain, flags = _BATCH.unpack(head)
-    if got_id != segment_id or got_offset != offset or crc != crc32(head):
+    stored_id, stored_offset, end, count, chain, flags = _BATCH.unpack(head)
+    if stored_id != segment_id or stored_offset != offset or crc != crc32(head):
         return None
     return end, count, chain, flags, crc
 
@@ -292,51 +291,47 @@ def _read_batch(
     body_offset = offset + _BATCH_HEADER_BYTES
     if header is None:
         raise _ScanError("the batch header is damaged", offset, body_offset)
-    end, count, got_chain, flags, crc = header
-    if got_chain != chain:
+    end, count, stored_chain, flags, crc = header
+    if stored_chain != chain:
         raise _ScanError("the batch does not follow the previous one", offset, body_offset)
     body = data[body_offset - base : end - base]
     records = _mask(body, segment_id) if flags & _MASKED else body
-    entries = []
+    entries: list[Entry] = []
     position = 0  # in `records`, which begin at `body_offset`
-    for number in range(1, count + 1):
-        name = f"record {number} of {count}"
+    body_bytes = end - body_offset
+    max_record_end = min(body_bytes - len(_END_MARK), len(records))
+
+    def record_error(problem: str, stop: int) -> _ScanError:
+        reason = f"record {len(entries) + 1} of {count} {problem}"
+        return _ScanError(reason, body_offset + position, body_offset + stop)
+
+    for _ in range(count):
         payload_start = position + _RECORD_HEADER_BYTES
-        if body_offset + payload_start >= end or payload_start > len(records):
-            raise _ScanError(
-                f"{name} is incomplete", body_offset + position, body_offset + payload_start
+        if payload_start > max_record_end:
+            raise record_error("is incomplete", payload_start)
+        length, record_type, kind, index, term, time_ms = _RECORD.unpack_from(records, position)
+        (stored_crc,) = _CRC.unpack_from(records, position + _RECORD.size)
+        record_end = payload_start + length
+        if record_end > max_record_end:
+            raise record_error(
+                "is incomplete or its length is damaged", min(record_end, body_bytes)
             )
-        length, kind_of_record, kind, index, term, time_ms = _RECORD.unpack_from(records, position)
-        (got_crc,) = _CRC.unpack_from(records, position + _RECORD.size)
-        if body_offset + payload_start + length >= end or payload_start + length > len(records):
-            raise _ScanError(
-                f"{name} is incomplete or its length is damaged",
-                body_offset + position,
-                min(body_offset + payload_start + length, end),
-            )
-        payload = records[payload_start : payload_start + length]
+        payload = records[payload_start:record_end]
         crc = crc32(payload, crc32(records[position : position + _RECORD.size], crc))
-        if crc != got_crc or kind_of_record != _ENTRY:
-            raise _ScanError(
-                f"{name} is damaged", body_offset + position, body_offset + payload_start + length
-            )
+        if crc != stored_crc or record_type != _ENTRY:
+            raise record_error("is damaged", record_end)
         entries.append(Entry(term, index, time_ms, EntryKind(kind), payload))
-        position = payload_start + length
-    if end <= body_offset + position or body[position:] != _END_MARK * (
-        end - body_offset - position
-    ):
-        raise _ScanError(
-            "the batch end mark is damaged",
-            body_offset + position,
-            max(end, body_offset + position + 1),
-        )
+        position = record_end
+    if body_bytes <= position or body[position:] != _END_MARK * (body_bytes - position):
+        first = body_offset + position
+        raise _ScanError("the batch end mark is damaged", first, max(end, first + 1))
     return entries, crc, end
 
 
 def _classify_damage(
-    data: bytes, segment_id: bytes, offset: int, bad: _ScanError, is_preallocated: bool
+    data: bytes, segment_id: bytes, offset: int, error: _ScanError, is_preallocated: bool
 ) -> Damage:
-    """Return which of the three cases above applies to the damage in the batch at `offset`."""
+    """Classify the damage in the batch at `offset` as CORRUPT, TORN or UNCERTAIN."""
     found = data.find(segment_id, offset + 1)
     while found != -1:
         if _batch_header(data, segment_id, found) is not None:
@@ -353,9 +348,9 @@ def _classify_damage(
     elif not offset and len(data) > SEGMENT_HEADER_BYTES:
         return Damage.UNCERTAIN  # the segment header is durable before the first batch
     else:
-        if bad.last > len(data):
+        if error.last > len(data):
             return Damage.TORN  # the file ends within the header
-        if any(data[bad.first : bad.last]):
+        if any(data[error.first : error.last]):
             # A header fits in one sector, so it is written atomically.
             return Damage.UNCERTAIN
         last = len(data)
@@ -363,6 +358,6 @@ def _classify_damage(
     # The damaged bytes must overlap a sector that was never written.
     return (
         Damage.TORN
-        if any(first < bad.last and stop > bad.first for first, stop in zeros)
+        if any(first < error.last and stop > error.first for first, stop in zeros)
         else Damage.UNCERTAIN
     )

@@ -1,6 +1,6 @@
 """The data directories of a slot, in a cluster that assigns node ids.
 
-A directory changes its name atomically at each stage, so a crash never leaves the stage in doubt:
+A directory is renamed atomically at each stage, so its name identifies the stage after a crash:
 
     new-SLOT                  has a directory id, and has never been used by a node
     ID                        belongs to node ID
@@ -23,7 +23,7 @@ _REMOVED_MARK = "removed"
 
 
 def mark_removed(directory: str) -> None:
-    """Record that the directory's node was removed. If the mark is lost, the node asks again."""
+    """Record that the node was removed. The marker is not synced; peers report it again."""
     with suppress(OSError):
         RealFileSystem().open(f"{directory}/{_REMOVED_MARK}").close()
 

@@ -16,7 +16,8 @@ from __future__ import annotations
 import errno
 import struct
 from collections.abc import Callable, Iterable, Iterator
-from typing import Protocol
+from contextlib import closing, suppress
+from typing import NoReturn, Protocol, TypeVar
 from zlib import crc32
 
 import msgspec
@@ -26,6 +27,9 @@ from raftd.limits import LIMITS, MAX_FRAME_BYTES, SNAPSHOT_CHUNKS_IN_FLIGHT
 from raftd.raft.messages import Configuration, Snapshot
 from raftd.raft.ready import Base
 from raftd.storage.filesystem import FileSystem
+from raftd.storage.worker import Worker, run_operation
+
+_T = TypeVar("_T")
 
 FORMAT = 1
 
@@ -107,7 +111,7 @@ class SnapshotReader:
             self._raise_damaged(0)
         self._offset = len(head) + len(rest)
 
-    def _raise_damaged(self, offset: int) -> None:
+    def _raise_damaged(self, offset: int) -> NoReturn:
         raise CorruptionError(
             f"{self._path}, offset {offset}: the snapshot is damaged. Nothing was changed. {ADVICE}"
         )
@@ -142,32 +146,9 @@ class SnapshotReader:
         return Snapshot(self.meta.index, self.meta.term, self._offset, self._crc)
 
 
-def _name(snapshot: Snapshot | Meta) -> str:
-    return f"{snapshot.index:016d}-{snapshot.term}{SUFFIX}"
-
-
 def snapshot_path(directory: str, snapshot: Snapshot | Meta) -> str:
     """Return the path of a snapshot file."""
-    return f"{directory}/{_name(snapshot)}"
-
-
-def _newest(fs: FileSystem, directory: str) -> SnapshotReader | None:
-    names = [name for name in fs.names(directory) if name.endswith(SUFFIX)]
-    if not names:
-        return None
-    reader = SnapshotReader(fs, f"{directory}/{names[-1]}")
-    if names[-1] != _name(reader.meta):
-        raise CorruptionError(
-            f"{directory}/{names[-1]}: wrong file name for the snapshot of entry "
-            f"{reader.meta.index}. Nothing was changed"
-        )
-    return reader
-
-
-def inspect_snapshots(fs: FileSystem, directory: str) -> Meta | None:
-    """Return the latest snapshot's metadata, or None. The contents are not verified."""
-    newest = _newest(fs, directory)
-    return newest.meta if newest is not None else None
+    return f"{directory}/{snapshot.index:016d}-{snapshot.term}{SUFFIX}"
 
 
 Done = Callable[[BaseException | None], None]
@@ -183,17 +164,6 @@ class SnapshotWriter(Protocol):
         """
 
 
-class Worker(Protocol):
-    """Runs blocking functions in a thread."""
-
-    def run(self, job: Callable[[], None], done: Done, is_small: bool = False) -> None:
-        """Run `job`, then call `done` in the reactor with its exception or None.
-
-        `is_small` indicates that `job` is a single short write, which may run in the reactor thread
-        if the disk is fast.
-        """
-
-
 class Snapshots:
     """The directory `snap/`.
 
@@ -204,7 +174,7 @@ class Snapshots:
         self,
         fs: FileSystem,
         directory: str,
-        copier: SnapshotWriter,
+        snapshot_writer: SnapshotWriter,
         worker: Worker,
         fail: Callable[[BaseException], None],
         chunk_bytes: int = LIMITS.snapshot_chunk_bytes,
@@ -214,13 +184,14 @@ class Snapshots:
         self.newest: Snapshot | None = None
         self.meta: Meta | None = None
         self._fs = fs
-        self._snapshot_writer = copier
+        self._snapshot_writer = snapshot_writer
         self._worker = worker
         self._fail = fail
         self._chunk_bytes = chunk_bytes
         self._receiving: Snapshot | None = None
+        self._received_path = f"{directory}/{_RECEIVED}"
         self._received_bytes = 0
-        # Number of pending copier and worker operations.
+        # Number of operations in progress on the snapshot writer and the worker.
         self._pending_operations = 0
         self._is_writing_chunk = False
         # Chunks received while another chunk was being written.
@@ -229,19 +200,21 @@ class Snapshots:
     def _path(self, snapshot: Snapshot) -> str:
         return snapshot_path(self.directory, snapshot)
 
-    @property
-    def _received_path(self) -> str:
-        return f"{self.directory}/{_RECEIVED}"
-
     # -- opening ------------------------------------------------------------------------------
 
     def recover(self) -> Meta | None:
         """Find and verify the newest snapshot. Raises CorruptionError. No file is changed."""
-        found = _newest(self._fs, self.directory)
-        if found is None:
+        names = [name for name in self._fs.names(self.directory) if name.endswith(SUFFIX)]
+        if not names:
             return None
-        self.newest = found.verify()
-        self.meta = found.meta
+        path = f"{self.directory}/{names[-1]}"
+        reader = SnapshotReader(self._fs, path)
+        if path != snapshot_path(self.directory, reader.meta):
+            raise CorruptionError(
+                f"{path}: wrong file name for the snapshot of entry {reader.meta.index}. "
+                "Nothing was changed"
+            )
+        self.newest, self.meta = reader.verify(), reader.meta
         return self.meta
 
     def clean(self) -> None:
@@ -273,24 +246,24 @@ class Snapshots:
         the log still has all entries.
         """
         path = f"{self.directory}/{_TAKEN}"
-        taken: list[Snapshot] = []
 
-        def verify() -> None:
-            taken.append(SnapshotReader(self._fs, path).verify())
-            self._fs.rename(path, self._path(taken[0]))
+        def verify() -> Snapshot:
+            snapshot = SnapshotReader(self._fs, path).verify()
+            self._fs.rename(path, self._path(snapshot))
             self._fs.sync_directory(self.directory)
+            return snapshot
 
-        def verified() -> None:
+        def verified(snapshot: Snapshot) -> None:
             # A newer snapshot from the leader may have been installed in the meantime.
             if self.newest is None or self.newest.index < meta.index:
-                self.newest, self.meta = taken[0], meta
-            done(taken[0], "")
+                self.newest, self.meta = snapshot, meta
+            done(snapshot, "")
 
         def written(error: BaseException | None) -> None:
             self._pending_operations -= 1
             if error is not None:
                 # The partial snapshot would use space that the log needs.
-                self._run(lambda: self._remove_if_exists(path), lambda: done(None, str(error)))
+                self._run(lambda: self._remove_if_exists(path), lambda _: done(None, str(error)))
             else:
                 self._run(verify, verified)
 
@@ -316,24 +289,20 @@ class Snapshots:
                     self._fs.remove(path)
             self._fs.sync_directory(self.directory)
 
-        self._run(remove, done)
+        self._run(remove, lambda _: done())
 
     @property
     def is_busy(self) -> bool:
         """Whether a snapshot is being written, verified, received or removed."""
         return self._pending_operations > 0 or self._receiving is not None
 
-    def _run(self, operation: Callable[[], None], on_success: Callable[[], None]) -> None:
-        self._pending_operations += 1
-
-        def done(error: BaseException | None) -> None:
+    def _run(self, operation: Callable[[], _T], on_result: Callable[[_T], None]) -> None:
+        def finished(result: _T) -> None:
             self._pending_operations -= 1
-            if error is not None:
-                self._fail(error)
-            else:
-                on_success()
+            on_result(result)
 
-        self._worker.run(operation, done)
+        self._pending_operations += 1
+        run_operation(self._worker, operation, finished, self._fail)
 
     # -- sending to followers -----------------------------------------------------------------
 
@@ -342,16 +311,16 @@ class Snapshots:
 
         If the file has been removed, `done` is not called: no follower needs the chunk.
         """
-        chunks: list[bytes] = []
         path = self._path(snapshot)
 
-        def read() -> None:
-            if self._fs.exists(path):
-                chunks.append(self._fs.read_at(path, offset, self._chunk_bytes))
+        def read() -> bytes | None:
+            return (
+                self._fs.read_at(path, offset, self._chunk_bytes) if self._fs.exists(path) else None
+            )
 
-        def finished() -> None:
-            if chunks:
-                done(chunks[0])
+        def finished(chunk: bytes | None) -> None:
+            if chunk is not None:
+                done(chunk)
 
         self._run(read, finished)
 
@@ -371,19 +340,15 @@ class Snapshots:
         if offset != self._received_bytes or not data or offset + len(data) > snapshot.size_bytes:
             done(self._received_bytes)
             return
-        is_first = offset == 0
         self._is_writing_chunk = True
 
         def write() -> None:
-            if is_first and self._fs.exists(self._received_path):
-                self._fs.remove(self._received_path)
-            file = self._fs.open(self._received_path)
-            try:
+            if offset == 0:
+                self._remove_if_exists(self._received_path)
+            with closing(self._fs.open(self._received_path)) as file:
                 file.write(offset, data)
-            finally:
-                file.close()
 
-        def written() -> None:
+        def written(_: None) -> None:
             self._is_writing_chunk = False
             self._received_bytes += len(data)
             done(self._received_bytes)
@@ -411,7 +376,7 @@ class Snapshots:
             and not self._is_writing_chunk
         ):
             self._receiving, self._received_bytes = None, 0
-            self._run(lambda: self._remove_if_exists(self._received_path), lambda: None)
+            self._run(lambda: self._remove_if_exists(self._received_path), lambda _: None)
 
     def is_complete(self, snapshot: Snapshot) -> bool:
         """Return whether `snapshot` has been received completely."""
@@ -429,27 +394,22 @@ class Snapshots:
         received = self._receiving
         assert received is not None
         self._is_writing_chunk = True
-        found: list[Meta] = []
 
-        def verify() -> None:
-            file = self._fs.open(self._received_path)
-            try:
+        def verify() -> Meta | None:
+            with closing(self._fs.open(self._received_path)) as file:
                 file.sync()
-            finally:
-                file.close()
-            try:
+            with suppress(CorruptionError):
                 reader = SnapshotReader(self._fs, self._received_path)
                 if reader.verify() == received:
-                    found.append(reader.meta)
-            except CorruptionError:
-                return
+                    return reader.meta
+            return None
 
-        def verified() -> None:
+        def verified(meta: Meta | None) -> None:
             self._is_writing_chunk = False
             self._queued_chunks.clear()
-            if not found:
+            if meta is None:
                 self._receiving = None
-            done(found[0] if found else None)
+            done(meta)
 
         self._run(verify, verified)
 

@@ -7,31 +7,38 @@ written with a single write and fdatasync. Data is known to be durable only once
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import suppress
 from random import Random
 from typing import Any, NamedTuple, Protocol
 
-import msgspec
+from msgspec.structs import replace
 
-from raftd.errors import ADVICE, CorruptionError, StorageError
+from raftd.errors import ADVICE, CorruptionError
 from raftd.histogram import LATENCIES, Histogram
 from raftd.limits import LIMITS, Limits
 from raftd.note import Note
-from raftd.raft.membership import decode
-from raftd.raft.messages import Entry, EntryKind, Snapshot
+from raftd.raft.messages import Entry, Snapshot, total_bytes
 from raftd.raft.ready import NO_BASE, Base, Persist
 from raftd.storage.filesystem import FileSystem
-from raftd.storage.log import RecoveredLog, SegmentedLog
+from raftd.storage.log import SegmentedLog
 from raftd.storage.records import Damage, new_id
-from raftd.storage.snapshots import Meta, Snapshots, SnapshotWriter, Worker, inspect_snapshots
+from raftd.storage.recovery import (
+    check_owner,
+    check_snapshot,
+    describe_removed_tail,
+    find_voters,
+    recover_log,
+)
+from raftd.storage.snapshots import Meta, Snapshots, SnapshotWriter
 from raftd.storage.vote import Identity, VoteFile
+from raftd.storage.worker import Worker, run_operation
 
 #: Maximum size of a small write. Handing it to a thread costs more CPU time than the write itself.
 #: Larger writes run in the thread, so the reactor can keep reading commands.
 SMALL_WRITE_BYTES = 64 << 10
 #: Number of free space measurements per log segment written.
-_MEASURES_PER_SEGMENT = 16
+_MEASUREMENTS_PER_SEGMENT = 16
 #: Time in milliseconds after which an idle log is sealed. A seal distinguishes damage in the last
 #: batch from a torn write.
 SEAL_IDLE_MS = 50
@@ -62,67 +69,6 @@ class Opened(NamedTuple):
     retained_term_starts: list[tuple[int, int]]
 
 
-def recover_log(
-    fs: FileSystem, directory: str, identity: Identity, base: Base, log: SegmentedLog
-) -> RecoveredLog:
-    """Read the log and check that it is complete according to `identity`.
-
-    Raises CorruptionError. No file is changed.
-    """
-    if identity.incarnation > 1 and not fs.exists(f"{directory}/log"):
-        raise CorruptionError(f"{directory}/log is missing. Nothing was changed. {ADVICE}")
-    if base.index < identity.snapshot_index:
-        raise CorruptionError(
-            f"{directory}/snap: the snapshot of entry {identity.snapshot_index} or later is "
-            f"missing. Nothing was changed. {ADVICE}"
-        )
-    recovered = log.recover(identity.first_segment, base)
-    if log.number < identity.segment:
-        raise CorruptionError(
-            f"{directory}/log: segment {identity.segment}, referenced by the vote file, is "
-            f"missing. The last segment is {log.number}. Nothing was changed. {ADVICE}"
-        )
-    last_term = recovered.entries[-1].term if recovered.entries else base.term
-    if last_term > identity.term:
-        raise CorruptionError(
-            f"{directory}: the vote file is stale: it has term {identity.term}, "
-            f"and the log has entries of term {last_term}. Nothing was changed. {ADVICE}"
-        )
-    if recovered.entries and recovered.entries[0].index > base.index + 1:
-        raise CorruptionError(
-            f"{directory}/log: entries between the newest snapshot ({base.index}) and the log "
-            f"({recovered.entries[0].index}) are missing. Nothing was changed. {ADVICE}"
-        )
-    return recovered
-
-
-def examine_directory(fs: FileSystem, directory: str) -> tuple[Identity | None, RecoveredLog]:
-    """Return the identity and the log of a data directory. Raises CorruptionError."""
-    identity = VoteFile(fs, directory).read()
-    meta = inspect_snapshots(fs, f"{directory}/snap")
-    first = identity.first_segment if identity is not None else 1
-    return identity, SegmentedLog(fs, f"{directory}/log", bytes).recover(
-        first, meta.base if meta is not None else NO_BASE
-    )
-
-
-def _voters(identity: Identity, meta: Meta | None, entries: Sequence[Entry]) -> set[int]:
-    """Return the latest voters in this directory, including old voters in a joint configuration."""
-    for entry in reversed(entries):
-        if entry.kind is EntryKind.CONFIG:
-            configuration = decode(entry.data)
-            return {*configuration.voters, *configuration.outgoing}
-    return (
-        set(identity.voters)
-        if meta is None
-        else {*meta.configuration.voters, *meta.configuration.outgoing}
-    )
-
-
-def _list(nodes: tuple[int, ...]) -> str:
-    return ", ".join(map(str, nodes))
-
-
 class Store:
     """The data directory. Call `open` once, then `persist` and `update_identity`, then `close`.
 
@@ -138,7 +84,7 @@ class Store:
         random: Random,
         worker: Worker,
         reader: Worker,
-        copier: SnapshotWriter,
+        snapshot_writer: SnapshotWriter,
         clock: Clock,
         fail: Callable[[BaseException], None],
         limits: Limits = LIMITS,
@@ -149,7 +95,7 @@ class Store:
         """
         self.directory = directory
         self.snapshots = Snapshots(
-            fs, f"{directory}/snap", copier, reader, fail, limits.snapshot_chunk_bytes
+            fs, f"{directory}/snap", snapshot_writer, reader, fail, limits.snapshot_chunk_bytes
         )
         #: The latest identity, possibly not yet written. Holds the expected owner until `open`.
         self.identity = owner
@@ -175,7 +121,7 @@ class Store:
         self._exclusive_operations: deque[tuple[Callable[[], Callable[[], None]], Done]] = deque()
         self._is_busy = False
         self._is_closed = False
-        self._on_idle: Done | None = None
+        self._on_closed: Done | None = None
         # Bytes written since the last measurement of free space.
         self._unmeasured_bytes = 0
         self._is_last_batch_sealed = True
@@ -196,43 +142,41 @@ class Store:
         self._fs.make_directory(self.directory)
         self._fs.lock(f"{self.directory}/lock")
         try:
-            opened = self._recover()
+            identity = self._vote.read()
+            opened = self._create() if identity is None else self._recover(identity)
             if self._fs.make_private(self.directory):
                 text = f"other users could read {self.directory}; removed their permissions"
-                opened = opened._replace(notes=[*opened.notes, Note(text, is_warning=True)])
+                opened.notes.append(Note(text, is_warning=True))
             self._update_free_bytes()
             return opened
         except BaseException:
             self._fs.unlock(f"{self.directory}/lock")
             raise
 
-    def _recover(self) -> Opened:
-        identity = self._vote.read()
-        if identity is None:
-            # R1: a node that may have lost a vote must not vote again. `log/` is created last, so
-            # without it the node has never voted.
-            if self._fs.exists(f"{self.directory}/log"):
-                raise CorruptionError(
-                    f"{self.directory}: neither vote.a nor vote.b is readable, "
-                    f"so this node may have lost a vote. Nothing was changed. {ADVICE}"
-                )
-            self.identity = msgspec.structs.replace(
-                self.identity, incarnation=1, directory_id=self._new_id()
+    def _create(self) -> Opened:
+        # R1: a node that may have lost a vote must not vote again. `log/` is created last, so
+        # without it the node has never voted.
+        if self._fs.exists(f"{self.directory}/log"):
+            raise CorruptionError(
+                f"{self.directory}: neither vote.a nor vote.b is readable, "
+                f"so this node may have lost a vote. Nothing was changed. {ADVICE}"
             )
-            self._vote.write(self.identity)
-            self._fs.sync_directory(self.directory)
-            self.snapshots.clean()
-            self._fs.make_directory(f"{self.directory}/log")
-            return Opened(
-                self.identity, NO_BASE, [], [Note(f"created data directory {self.directory}")], []
-            )
-        self._check_owner(identity, self.identity)
+        self.identity = replace(self.identity, incarnation=1, directory_id=self._new_id())
+        self._vote.write(self.identity)
+        self._fs.sync_directory(self.directory)
+        self.snapshots.clean()
+        self._fs.make_directory(f"{self.directory}/log")
+        note = Note(f"created data directory {self.directory}")
+        return Opened(self.identity, NO_BASE, [], [note], [])
+
+    def _recover(self, identity: Identity) -> Opened:
+        check_owner(self.directory, identity, self.identity)
         meta = self.snapshots.recover()
         if meta is not None:
-            self._check_snapshot(meta, identity)
+            check_snapshot(self.directory, meta, identity)
         base = meta.base if meta is not None else NO_BASE
         recovered = recover_log(self._fs, self.directory, identity, base, self._log)
-        is_only_voter = _voters(identity, meta, recovered.entries) == {identity.node}
+        is_only_voter = find_voters(identity, meta, recovered.entries) == {identity.node}
         text = (
             f"read {len(recovered.entries)} log entries "
             f"({recovered.size_bytes} bytes in {recovered.segments} segments), "
@@ -247,37 +191,18 @@ class Store:
         self.snapshots.clean()
         tail = recovered.tail
         if tail is not None:
-            uncertain = tail.damage is Damage.UNCERTAIN
-            if uncertain and not is_only_voter:
-                identity = msgspec.structs.replace(identity, uncertain=True)
+            if tail.damage is Damage.UNCERTAIN and not is_only_voter:
+                identity = replace(identity, uncertain=True)
                 self._vote.write(identity)  # before the tail is removed
-            copy = self._log.cut(tail)
-            removed = (
-                f"removed the last {tail.size} bytes of log/{tail.name} ({tail.reason}) "
-                f"and saved a copy as log/{copy}"
-            )
-            if not uncertain:
-                text = f"{removed}. A crash interrupted this write before it was acknowledged"
-                notes.append(Note(text))
-            elif is_only_voter:
-                text = (
-                    f"{removed}. Any acknowledged jobs in the removed data are lost "
-                    "because no other node has a copy"
-                )
-                notes.append(Note(text, is_warning=True))
-            else:
-                text = (
-                    f"{removed}. The removed entries may have been acknowledged. Until this node "
-                    "has caught up, candidates that depend on its vote need additional votes"
-                )
-                notes.append(Note(text, is_warning=True))
+            copy_name = self._log.cut(tail)
+            notes.append(describe_removed_tail(tail, copy_name, is_only_voter))
         self._log.sync_recovered()
         first = identity.first_segment
         entries, retained_term_starts = recovered.entries, recovered.retained_term_starts
         if not recovered.contains_base:
             first = self._log.end_segment()  # R29: the snapshot replaces the log
             entries, retained_term_starts = [], []
-        self.identity = msgspec.structs.replace(
+        self.identity = replace(
             identity,
             incarnation=identity.incarnation + 1,
             segment=self._log.number,
@@ -287,44 +212,12 @@ class Store:
         self._log.drop(first)()
         return Opened(self.identity, base, entries, notes, retained_term_starts)
 
-    def _check_snapshot(self, meta: Meta, identity: Identity) -> None:
-        cluster_id = meta.configuration.cluster_id
-        if meta.cluster != identity.cluster or (
-            identity.cluster_id and cluster_id != identity.cluster_id
-        ):
-            raise StorageError(
-                f"{self.snapshots.directory} has a snapshot from another cluster "
-                f"({meta.cluster!r}, {cluster_id.hex()}). Nothing was changed. "
-                f"Use the data directory of this node"
-            )
-
-    def _check_owner(self, found: Identity, expected: Identity) -> None:
-        # Once the cluster is bootstrapped, its log defines the members, and the configuration file
-        # may be outdated.
-        if (found.node, found.cluster) == (expected.node, expected.cluster) and (
-            found.cluster_id or found.voters == expected.voters
-        ):
-            return
-        raise StorageError(
-            f"{self.directory} belongs to node {found.node} of cluster {found.cluster!r} "
-            f"with the nodes {_list(found.voters)}, but the configuration is for "
-            f"node {expected.node} of {expected.cluster!r} with {_list(expected.voters)}. "
-            f"Nothing was changed. Use the original configuration or another data directory"
-        )
-
     # -- disk space ---------------------------------------------------------------------------
 
     def measure_free_space(self, done: Done) -> None:
         """Measure free disk space, then call `done`. Some writes also measure it."""
-
-        def measured(error: BaseException | None) -> None:
-            if error is not None:
-                self._fail(error)
-            else:
-                done()
-
-        # The writer thread times its work, so it is used only for writes.
-        self._reader.run(self._update_free_bytes, measured)
+        # The writer thread measures disk latency, so it is used only for writes.
+        run_operation(self._reader, self._update_free_bytes, lambda _: done(), self._fail)
 
     def _update_free_bytes(self) -> None:
         # An error here is not fatal: writes will fail if the disk is full.
@@ -345,16 +238,7 @@ class Store:
 
     def fetch_entries(self, first: int, done: Callable[[list[Entry]], None]) -> None:
         """Read entries for a follower, starting at `first`. Replaced entries may be included."""
-        read: list[Entry] = []
-        reader = self._log.reader(first, self._append_bytes)
-
-        def finished(error: BaseException | None) -> None:
-            if error is not None:
-                self._fail(error)
-            else:
-                done(read)
-
-        self._reader.run(lambda: read.extend(reader()), finished)
+        run_operation(self._reader, self._log.reader(first, self._append_bytes), done, self._fail)
 
     def end_segment(self) -> None:
         """Start a new log segment with the next entries, so that `purge` can delete this one."""
@@ -391,7 +275,7 @@ class Store:
             first = self._log.end_segment()
             remove = self._log.drop(first)
             cluster_id = self.identity.cluster_id or meta.configuration.cluster_id
-            identity = self.identity = msgspec.structs.replace(
+            identity = self.identity = replace(
                 self.identity, first_segment=first, snapshot_index=meta.index, cluster_id=cluster_id
             )
 
@@ -413,21 +297,6 @@ class Store:
         """Run the operation that `prepare` returns after all queued writes, then call `done`."""
         self._exclusive_operations.append((prepare, done))
         self._start_next()
-
-    def _start_exclusive(self) -> None:
-        prepare, on_success = self._exclusive_operations.popleft()
-        self._is_busy = True
-        operation = prepare()
-
-        def done(error: BaseException | None) -> None:
-            self._is_busy = False
-            if error is not None:
-                self._fail(error)
-                return
-            on_success()
-            self._start_next()
-
-        self._worker.run(operation, done)
 
     # -- writing ------------------------------------------------------------------------------
 
@@ -453,29 +322,30 @@ class Store:
         self._enqueue(done)
 
     def _change(self, **changes: object) -> None:
-        self.identity = msgspec.structs.replace(self.identity, **changes)
+        self.identity = replace(self.identity, **changes)
         self._is_identity_changed = True
 
     def _enqueue(self, done: Done) -> None:
         self._waiting.append(done)
         if not self._is_busy:
-            self._start()
+            self._write_pending()
 
-    def _start(self) -> None:
+    def _write_pending(self) -> None:
         identity, is_identity_changed = self.identity, self._is_identity_changed
         entries, self._entries = self._entries, []
         waiting, self._waiting = self._waiting, []
         self._is_identity_changed = False
-        self._is_busy = True
         began_s = self._clock.seconds()
-        size_bytes = sum(entry.size_bytes for entry in entries)
+        size_bytes = total_bytes(entries)
         self._unmeasured_bytes += size_bytes
-        is_measured = self._unmeasured_bytes >= self._log.segment_bytes // _MEASURES_PER_SEGMENT
-        if is_measured:
+        should_measure = (
+            self._unmeasured_bytes >= self._log.segment_bytes // _MEASUREMENTS_PER_SEGMENT
+        )
+        if should_measure:
             self._unmeasured_bytes = 0
         write = self._log.prepare(entries) if entries else None
         next_identity = (
-            msgspec.structs.replace(identity, segment=self._log.number)
+            replace(identity, segment=self._log.number)
             if self._log.number != identity.segment
             else None
         )
@@ -488,45 +358,53 @@ class Store:
                 write()
             if next_identity is not None:
                 self._vote.write(next_identity)  # from now on, a missing segment is data loss
-            if is_measured:
+            if should_measure:
                 self._update_free_bytes()
+
+        def written() -> None:
+            if next_identity is not None:
+                self.identity = replace(self.identity, segment=next_identity.segment)
+            if write is not None:
+                self._batch_written(began_s)
+            for callback in waiting:
+                callback()
+
+        is_small = size_bytes <= SMALL_WRITE_BYTES and not (is_identity_changed or next_identity)
+        # Even a small write can block behind snapshot I/O.
+        self._run(write_all, written, is_small and not self.snapshots.is_busy)
+
+    def _run(self, operation: Callable[[], None], on_success: Done, is_small: bool = False) -> None:
+        """Run `operation` in the writer thread, which must be idle, then start the next one."""
 
         def done(error: BaseException | None) -> None:
             self._is_busy = False
             if error is not None:
                 self._fail(error)
                 return
-            if next_identity is not None:
-                self.identity = msgspec.structs.replace(
-                    self.identity, segment=next_identity.segment
-                )
-            if write is not None:
-                self.batches_written += 1
-                self.write_s.observe(self._clock.seconds() - began_s)
-                self._batch_written()
-            for callback in waiting:
-                callback()
+            on_success()
             self._start_next()
 
-        is_small = size_bytes <= SMALL_WRITE_BYTES and not (is_identity_changed or next_identity)
-        # Even a small write can block behind snapshot I/O.
-        self._worker.run(write_all, done, is_small and not self.snapshots.is_busy)
+        self._is_busy = True
+        self._worker.run(operation, done, is_small)
 
     def _start_next(self) -> None:
         if self._is_busy:
             return
         if self._waiting:
-            self._start()
+            self._write_pending()
         elif self._exclusive_operations:
-            self._start_exclusive()
-        elif self._on_idle is not None:
+            prepare, done = self._exclusive_operations.popleft()
+            self._run(prepare(), done)
+        elif self._on_closed is not None:
             self._finish()
 
     # -- sealing ------------------------------------------------------------------------------
 
-    def _batch_written(self) -> None:
+    def _batch_written(self, began_s: float) -> None:
+        self.batches_written += 1
         self._is_last_batch_sealed = False
         self._last_batch_s = self._clock.seconds()
+        self.write_s.observe(self._last_batch_s - began_s)
         if self._seal_call is None and not self._is_closed:
             self._seal_call = self._clock.callLater(SEAL_IDLE_MS / 1000, self._seal_if_idle)
 
@@ -546,16 +424,7 @@ class Store:
 
     def _seal(self) -> None:
         self._is_last_batch_sealed = True
-        self._is_busy = True
-
-        def done(error: BaseException | None) -> None:
-            self._is_busy = False
-            if error is not None:
-                self._fail(error)
-                return
-            self._start_next()
-
-        self._worker.run(self._log.prepare(()), done)
+        self._run(self._log.prepare(()), lambda: None)
 
     # -- closing ------------------------------------------------------------------------------
 
@@ -565,14 +434,14 @@ class Store:
         if self._seal_call is not None:
             self._seal_call.cancel()
             self._seal_call = None
-        self._on_idle = closed
+        self._on_closed = closed
         self._start_next()
 
     def _finish(self) -> None:
         if not self._is_last_batch_sealed:
             self._seal()
             return
-        closed, self._on_idle = self._on_idle, None
+        closed, self._on_closed = self._on_closed, None
         self._log.close()
         self._fs.unlock(f"{self.directory}/lock")
         if closed is not None:

@@ -13,7 +13,7 @@ from zlib import crc32
 import msgspec
 
 from raftd.errors import UNDECODABLE, CorruptionError
-from raftd.storage.filesystem import FileSystem
+from raftd.storage.filesystem import FileSystem, write_and_sync
 
 _MAGIC = b"raftdvot"
 _FORMAT = 1
@@ -129,14 +129,14 @@ class VoteFile:
         disk.
         """
         record = encode_slot(self._sequence, identity)
-        a, b = (
+        is_a_current, is_b_current = (
             self._fs.exists(path) and decode_slot(self._fs.read(path)) == (self._sequence, identity)
             for path in self._paths
         )
-        if not (a and b):
-            self._put(self._paths[0], record)
-        if a:
-            self._put(self._paths[1], record)
+        if not (is_a_current and is_b_current):
+            write_and_sync(self._fs, self._paths[0], 0, record)
+        if is_a_current:
+            write_and_sync(self._fs, self._paths[1], 0, record)
         self._fs.sync_directory(self._directory)
 
     def write(self, identity: Identity) -> None:
@@ -144,12 +144,4 @@ class VoteFile:
         self._sequence += 1
         record = encode_slot(self._sequence, identity)
         for path in self._paths:
-            self._put(path, record)
-
-    def _put(self, path: str, record: bytes) -> None:
-        file = self._fs.open(path)
-        try:
-            file.write(0, record)
-            file.sync()
-        finally:
-            file.close()
+            write_and_sync(self._fs, path, 0, record)

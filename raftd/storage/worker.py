@@ -1,0 +1,38 @@
+"""Blocking disk operations, which run outside the reactor thread."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Protocol, TypeVar
+
+_T = TypeVar("_T")
+
+
+class Worker(Protocol):
+    """Runs blocking functions in a thread."""
+
+    def run(
+        self,
+        job: Callable[[], None],
+        done: Callable[[BaseException | None], None],
+        is_small: bool = False,
+    ) -> None:
+        """Run `job`, then call `done` in the reactor with its exception or None.
+
+        `is_small` indicates that `job` is a single short write, which may run in the reactor thread
+        if the disk is fast.
+        """
+
+
+def run_operation(
+    worker: Worker,
+    operation: Callable[[], _T],
+    on_result: Callable[[_T], None],
+    on_error: Callable[[BaseException], None],
+) -> None:
+    """Run `operation` on `worker`, then pass its result or exception to the matching callback."""
+    results: list[_T] = []
+    worker.run(
+        lambda: results.append(operation()),
+        lambda error: on_result(results[0]) if error is None else on_error(error),
+    )
