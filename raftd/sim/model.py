@@ -20,7 +20,7 @@ from raftd.sim import lease_model as leases
 from raftd.sim import policy_model as policies
 from raftd.sim import schedule_model as schedules
 
-# Tags of payloads, commands and replies (docs/protocol.md).
+# Tags of payloads, commands and replies (`raftd/jobs/commands.py` and `replies.py`).
 BATCH, OPEN_GATEWAY, CLOSE_GATEWAY, SETTINGS, DISK_SPACE, FEATURES, DIRECTORY, TICK = range(1, 9)
 PUT, USE, WATCH, IGNORE, RESERVE, RESERVE_JOB, DELETE, RELEASE, BURY, TOUCH = range(1, 11)
 KICK, KICK_JOB, PAUSE_TUBE, CLOSE_SESSION, DECLARE, RESTORED, PUT_MANY, LEAVE = range(11, 19)
@@ -807,12 +807,17 @@ class Model:
         pri: int,
         ttr_ms: int,
         body: bytes,
+        ttl_ms: int = 0,
+        expires_ms: int = 0,
     ) -> list[Any]:
         if id in self.jobs or id < 1 or id > self.last_id:
             return [NOT_FOUND]
         job = self._new_job(id, tube, pri, ttr_ms, body)
         self.finished.pop(id, None)
+        job["ttl"] = ttl_ms
         policies.start_ttl(self, job)
+        if job["expires"] and expires_ms:
+            job["expires"] = expires_ms
         self._make_ready(job)
         return [INSERTED, id]
 
