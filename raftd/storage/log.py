@@ -325,13 +325,16 @@ class SegmentedLog:
                         found += new_entries
                         size += total_bytes(new_entries)
                         if size >= size_bytes:
-                            return found
+                            break
                 except FileNotFoundError:  # purged by the writer thread in the meantime
                     return []
+                if size >= size_bytes:
+                    break
                 offset = SEGMENT_HEADER_BYTES
-            if not found:
+            # After a damaged batch, reading continues with the next segment and skips entries.
+            if not any(entry.index == first for entry in found):
                 raise CorruptionError(
-                    f"{self._directory}: cannot read entry {first}, which was durable. {ADVICE}"
+                    f"{self._directory}: cannot read entry {first}: the log is damaged. {ADVICE}"
                 )
             return found
 

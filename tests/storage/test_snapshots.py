@@ -284,12 +284,14 @@ def test_entries_for_a_follower_have_a_size_limit():
     assert [index for index, _ in fetched(machine, 5)] == [5, 6, 7, 8]
 
 
-def test_unreadable_durable_entry_ends_the_process():
-    machine = Machine()
+@pytest.mark.parametrize("segment_bytes", [1_000, 1 << 20])
+@pytest.mark.parametrize("append_bytes", [1, 1 << 20])
+def test_unreadable_durable_entry_ends_the_process(segment_bytes, append_bytes):
+    machine = Machine(limits=Limits(segment_bytes=segment_bytes, append_bytes=append_bytes))
     machine.start()
     machine.write([entry(1, data=b"y" * 3_000)])
     machine.write([entry(2)])
-    machine.disk.files[machine.segment()].cached[1_000] ^= 1
+    machine.disk.files[machine.segment(0)].cached[1_000] ^= 1
     assert fetched(machine, 1) == []
     assert "cannot read entry" in str(machine.failures[0])
 
