@@ -340,11 +340,16 @@ class ClientProtocol(HelloProtocol):
             self._submit(request)
 
     def _check_calendar(self, request: w.OperationRequest, plan: operations.Plan) -> None:
-        """Validate the times of a schedule, then submit the operation. Validating a cron expression
-        is slow, so it may have to wait for a later loop iteration."""
+        """Validate the times of a schedule, then submit the operation.
+
+        Validating a cron expression is slow, so it may be deferred to a later loop iteration. The
+        connection pauses until then, because operations must reach the log in id order.
+        """
         self.request_started(_REQUEST_BYTES)
+        self.set_paused(True)
 
         def checked(problem: Any, index: int) -> None:
+            self.set_paused(False)
             if problem:
                 self._reply_to(request.id, _REQUEST_BYTES, w.Failed(Outcome.INVALID, problem), 0)
             elif not self.is_closed:

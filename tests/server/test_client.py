@@ -221,6 +221,13 @@ class ClientListenerTests(SynchronousTestCase):
         self.assertEqual([reply.text for _, reply in responses], ["cron: it is never due"] * 20)
         self.assertEqual(len(set(iterations)), 20)
 
+    def test_later_operation_does_not_overtake_schedule(self) -> None:
+        plan = operations.Plan("t", operations.NewJob(1, 0, 1_000, b""), cron="0 0 1 1 *")
+        schedules = [operations.SetSchedule(name, plan) for name in "abc"]
+        responses = self.client().submit(*schedules, put(b"job"), ms=500)
+        self.assertEqual(sorted(self.machine().schedules.by_name), ["a", "b", "c"], responses)
+        self.assertEqual([id for id, _ in responses], [1, 2, 3, 4])
+
     def test_other_operations_and_reads(self) -> None:
         client = self.client()
         client.submit(put(b"a", b"b", b"c"), operations.Reserve(["mail"], 3))
