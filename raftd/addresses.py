@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ipaddress import IPv6Address
+from ipaddress import IPv4Address, IPv6Address, ip_address
 
 #: With `auto_membership`, a node id modulo this number is the node's slot: its key in `nodes`.
 SLOTS = 100
@@ -41,6 +41,18 @@ def parse_address(text: str) -> tuple[str, int | None]:
     if port and not (port.isascii() and port.isdigit() and 0 < int(port) < 1 << 16):
         raise ValueError("a port must be from 1 to 65535")
     return host, int(port) if port else None
+
+
+def parse_ip(host: str) -> IPv4Address | IPv6Address | None:
+    """Return `host` as an IP address, or None if it is a host name.
+
+    A listener on `::` reports IPv4 clients as `::ffff:a.b.c.d`. This form is converted to IPv4.
+    """
+    try:
+        address = ip_address(host)
+    except ValueError:
+        return None
+    return getattr(address, "ipv4_mapped", None) or address
 
 
 def _is_ipv6(text: str) -> bool:

@@ -5,7 +5,6 @@ Each error is a single line that names the key and the problem.
 
 from __future__ import annotations
 
-import ipaddress
 import os
 import re
 import socket
@@ -17,7 +16,7 @@ from urllib.parse import quote, unquote
 import msgspec
 
 from raftd import limits
-from raftd.addresses import SLOTS, format_address
+from raftd.addresses import SLOTS, format_address, parse_ip
 from raftd.errors import ConfigError, describe_value
 from raftd.yamlfile import fit, read_yaml
 
@@ -298,13 +297,11 @@ def is_this_machine(host: str) -> bool:
 
     Names are not resolved, because the DNS record of a new machine can be missing or stale.
     """
-    try:
-        family = socket.AF_INET6 if ipaddress.ip_address(host).version == 6 else socket.AF_INET
-    except ValueError:
+    if parse_ip(host) is None:
         name, own = f"{host.lower()}.", f"{socket.gethostname().lower()}."
         return name.startswith(own) or own.startswith(name) or is_loopback(host)
     try:
-        with socket.socket(family) as probe:
+        with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as probe:
             probe.bind((host, 0))
     except OSError:
         return False
@@ -405,10 +402,8 @@ def _rename_aliases(raw: object) -> object:
 
 def is_loopback(host: str) -> bool:
     """Return whether the address is reachable only from this machine."""
-    try:
-        return ipaddress.ip_address(host).is_loopback
-    except ValueError:
-        return host.lower() == "localhost"
+    address = parse_ip(host)
+    return address.is_loopback if address else host.lower() == "localhost"
 
 
 #: Maps msgspec type names to the wording used in error messages.

@@ -10,6 +10,7 @@ from typing import Any
 
 from twisted.internet import tcp
 
+from raftd.addresses import parse_ip
 from raftd.limits import PEER_TCP_TIMEOUT_MS
 
 
@@ -33,11 +34,10 @@ def source_key(host: str | None) -> str:
     """
     if host is None:
         return "the Unix socket"
-    try:
-        address = ipaddress.ip_address(host)
-    except ValueError:
-        return host
-    return str(ipaddress.ip_network((address, 64), strict=False)) if address.version == 6 else host
+    address = parse_ip(host)
+    if address and address.version == 6:
+        return str(ipaddress.ip_network((address, 64), strict=False))
+    return host
 
 
 def write_at_once(transport: Any, data: bytes) -> None:

@@ -89,6 +89,14 @@ def test_ipv6_network_counts_as_one_address():
     assert authentication.record_result(False, "2001:db8:0:1::1", Login("token", "")) == 0
 
 
+def test_ipv4_clients_of_dual_stack_listener_are_counted_separately():
+    authentication, login = Authentication(Clock()), Login("token", "")
+    for _ in range(MAX_LOGIN_FAILURES):
+        authentication.record_result(False, "::ffff:10.0.0.1", login)
+    assert authentication.record_result(False, "::ffff:10.0.0.1", login) > 0
+    assert authentication.record_result(False, "::ffff:10.0.0.2", login) == 0
+
+
 def test_token_is_random_and_fits_into_auth_command():
     first, second = new_token(), new_token()
     assert first != second
@@ -103,6 +111,8 @@ def test_token_is_random_and_fits_into_auth_command():
         (None, "app"),
         ("127.0.0.1", "app"),
         ("::1", "app"),
+        ("::ffff:127.0.0.1", "app"),
+        ("::ffff:10.1.2.3", None),
         ("10.1.2.3", None),
         ("queue.example", None),
     ],
