@@ -131,7 +131,7 @@ def _check_node(seed: HostPort, config: Config, node: int) -> None:
         pass  # a host name
     for port in (own.peer, own.line, own.client, own.http, own.health):
         if port is not None:
-            _check_port(own.host, port)
+            _check_port(own.interface, port)
     directory = f"{config.data}/{node}"
     parent = directory
     while not os.path.exists(parent):
