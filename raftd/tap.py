@@ -225,7 +225,7 @@ def makeService(options: Options) -> Any:
 
     from raftd.process import ProcessService
 
-    parent = getattr(options, "parent", None) or {"nodaemon": True}
+    parent = getattr(options, "parent", None) or {}
 
     def cannot_start(error: Exception) -> NoReturn:
         reason = str(error)
@@ -234,7 +234,7 @@ def makeService(options: Options) -> Any:
             address = os.fsdecode(port) if host is None else format_address(host, port)
             reason = f"cannot listen on {address}: {error.socketError}"
             reason += find_port_remedy(options, port)
-        if not parent.get("nodaemon"):
+        if "statusPipe" in parent:  # twistd has detached this process from the terminal
             Logger("raftd").critical("{reason}", reason=reason)
             raise CannotStart(reason)
         pidfile = parent.get("pidfile")

@@ -314,6 +314,12 @@ def assert_start_fails(cwd: Path, expected: str) -> None:
     )
 
 
+def test_missing_tls_file_is_reported_in_one_line(tmp_path):
+    write_config(tmp_path / "c.yaml", tls={"ca": "ca.pem", "certificate": "a.pem", "key": "a.key"})
+    expected = (1, f"raftd: tls: {tmp_path}/ca.pem: No such file or directory\n")
+    assert run_in_both_modes(tmp_path) == [expected, expected]
+
+
 def test_port_in_use_prevents_the_start(tmp_path):
     config = write_config(tmp_path / "c.yaml")
     address = yaml.safe_load(config.read_text())["nodes"][1]
