@@ -52,6 +52,7 @@ def test_empty_nodes_wait_for_cluster_and_replace_lost_members(tmp_path):
         (tmp_path / "unmounted").rename(data / "2")
         start(2, 3)
         assert wait_until_ready() == {"101", "2", "3"}
+        assert "node 101" in raftd("audit", "--by", "automatic membership")
 
         # Commands use the certificate of slot 1, which now stands for node 101. Node 2 has the
         # lowest id, so after its removal it has no peer connections.

@@ -97,6 +97,34 @@ def test_id_is_issued_once_even_if_reply_is_lost():
     assert join(cluster, peers, 2, node=202) != Removed()
 
 
+def read_audit_log(node):
+    return [(record.user, record.what, record.to) for record in node.machine.access.records]
+
+
+def start_and_crash(count, *down):
+    """Like `start`, but all nodes have run, so the cluster has the current feature level."""
+    cluster, _ = start(count)
+    for node in down:
+        cluster.crash(node)
+    assert cluster.run(5_000, lambda: cluster.leader)
+    cluster.run(200)
+    return cluster, SimpleNamespace(node=cluster[cluster.leader], reachable=cluster.processes)
+
+
+def test_replacement_is_recorded_in_audit_log():
+    cluster, peers = start_and_crash(3, 2)
+    for slot in (1, 2, 2):
+        join(cluster, peers, slot)
+    assert isinstance(join(cluster, peers, 4, address=find_address(CONFIG, 1)), Declined)
+    cluster.run(200)
+    for node in (1, 3):
+        assert read_audit_log(cluster[node]) == [
+            ("automatic membership", "remove-member", "node 2"),
+            ("automatic membership", "add-member", "node 102"),
+        ]
+    assert not peers.node.gateway.sessions
+
+
 def test_declined_requests_change_nothing():
     cluster, peers = start(3, 2)
     for slot, changes, text in [
@@ -144,7 +172,7 @@ def test_only_scale_down_removes_members(monkeypatch, count, down, unresolved, e
     monkeypatch.setattr(
         "raftd.server.slots.requests.deferToThreadPool", lambda reactor, pool, *call: execute(*call)
     )
-    cluster, peers = start(count, *down)
+    cluster, peers = start_and_crash(count, *down)
     clock = Clock()
     clock.getThreadPool = lambda: None
     ScaleDown(CONFIG, peers, clock).startService()
@@ -153,6 +181,9 @@ def test_only_scale_down_removes_members(monkeypatch, count, down, unresolved, e
             clock.advance(0.1)
             cluster.run(20)
         assert peers.node.raft.membership.latest.removed == expected
+    assert read_audit_log(peers.node) == [
+        ("automatic membership", "remove-member", f"node {node}") for node in reversed(removed)
+    ]
 
 
 def test_new_node_dials_current_members_while_it_receives_old_configurations():

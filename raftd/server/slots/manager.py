@@ -10,6 +10,7 @@ from raftd.config import Config
 from raftd.raft.messages import AddMember, Configuration, RemoveMember
 from raftd.raft.outcomes import AdminResult
 from raftd.server.peer import PeerTransport
+from raftd.server.slots.changes import change_membership
 from raftd.server.slots.requests import (
     Requester,
     check_request,
@@ -96,7 +97,7 @@ class SlotManager(PollingService):
         if self._is_connected(old):
             reply(Declined(f"node {old} is still running in this slot"))
         else:
-            self._node.administer(RemoveMember(old), finished)
+            change_membership(self._node, RemoveMember(old), finished)
 
     def _add(self, request: JoinRequest, reply: Callable[[JoinReply], None]) -> None:
         """Add a learner. Its id is sent in one reply only, so two nodes never share an id."""
@@ -109,7 +110,7 @@ class SlotManager(PollingService):
         def finished(result: AdminResult) -> None:
             reply(self._admit(node, members, {}) if result.is_done else Declined(result.text))
 
-        self._node.administer(AddMember(node, request.address), finished)
+        change_membership(self._node, AddMember(node, request.address), finished)
 
     async def _check_removal(self) -> None:
         """Check whether this node has been removed, unless it is connected to a leader.

@@ -13,6 +13,7 @@ from raftd.config import Config
 from raftd.raft.messages import RemoveMember
 from raftd.raft.outcomes import AdminResult
 from raftd.server.peer import PeerTransport
+from raftd.server.slots.changes import change_membership
 from raftd.server.slots.requests import (
     is_name_missing,
 )
@@ -63,7 +64,9 @@ class ScaleDown(PollingService):
         self._missing_since_s = {node: self._missing_since_s.get(node, now_s) for node in missing}
         node = next(iter(self._find_candidates()), 0)  # it may have changed during the lookups
         if self.running and now_s - self._missing_since_s.get(node, now_s) >= self._delay_s:
-            self._peers.node.administer(RemoveMember(node), partial(self._removal_finished, node))
+            change_membership(
+                self._peers.node, RemoveMember(node), partial(self._removal_finished, node)
+            )
 
     def _removal_finished(self, node: int, result: AdminResult) -> None:
         if result.is_done:

@@ -1,0 +1,32 @@
+"""Execution and auditing of automatic membership changes."""
+
+from __future__ import annotations
+
+from raftd.jobs.commands import LogIn, Operate
+from raftd.jobs.rights import Login
+from raftd.node.admin import OnResult
+from raftd.node.loop import Node
+from raftd.raft.messages import AdminRequest
+from raftd.raft.outcomes import AdminResult, Outcome
+from raftd.server.access import describe_admin_request
+
+#: The login shown in the audit log. No user can have this name, because it contains a space.
+_LOGIN = Login("node", "automatic membership")
+
+
+def change_membership(node: Node, request: AdminRequest, on_result: OnResult) -> None:
+    """Execute a request, and record it in the audit log unless the cluster refuses it.
+
+    Refused requests are retried indefinitely, so their records would displace all others.
+    """
+
+    def finished(result: AdminResult) -> None:
+        if node.supports_users and (result.is_done or result.outcome is Outcome.UNKNOWN):
+            session = node.open_session(lambda: None)
+            record = Operate(session.number, *describe_admin_request(request))
+            session.submit(LogIn(session.number, _LOGIN), lambda reply, index: None)
+            session.submit(record, lambda reply, index: session.close())
+            node.wake()
+        on_result(result)
+
+    node.administer(request, finished)
