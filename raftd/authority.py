@@ -21,7 +21,6 @@ from cryptography.hazmat.primitives.serialization import (
     Encoding,
     NoEncryption,
     PrivateFormat,
-    load_pem_private_key,
 )
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
@@ -32,8 +31,9 @@ from raftd.server.certificates import (
     identify,
     key_hash,
     key_hash_extension,
-    read_crls,
 )
+from raftd.server.pem import read_certificates as read_certificates
+from raftd.server.pem import read_crls, read_private_key
 
 #: Certificates are backdated by this much to allow for clock skew.
 _CLOCK_TOLERANCE = timedelta(hours=1)
@@ -61,7 +61,7 @@ def new_authority(cluster: str, days: int) -> Signed:
     """Create a certificate authority for a cluster. It cannot sign other authorities."""
     key = ec.generate_private_key(_CURVE)
     # The name is unique, because a cluster has two authorities while one is being replaced.
-    name = _common_name(f"raftd {cluster[:40]} {os.urandom(4).hex()}")
+    name = _common_name(f"raftd {_truncate(cluster, 40)} {os.urandom(4).hex()}")
     end = datetime.now(UTC) + timedelta(days=days)
     builder = _create_builder(name, key.public_key(), end).issuer_name(name)
     builder = builder.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
@@ -196,7 +196,11 @@ def _create_builder(
 
 
 def _common_name(text: str) -> x509.Name:
-    return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, text[:64])])
+    return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, _truncate(text, 64))])
+
+
+def _truncate(text: str, max_bytes: int) -> str:
+    return text.encode()[:max_bytes].decode(errors="ignore")
 
 
 def _key_usage(signs_others: bool) -> x509.KeyUsage:
@@ -216,16 +220,6 @@ def _key_usage(signs_others: bool) -> x509.KeyUsage:
 # -- files ------------------------------------------------------------------------------------
 
 
-def read_certificates(path: Path) -> list[x509.Certificate]:
-    """Read the certificates in a PEM file. Raises RaftdError."""
-    try:
-        return x509.load_pem_x509_certificates(path.read_bytes())
-    except OSError as error:
-        raise RaftdError(f"{path}: {error.strerror}") from None
-    except ValueError:
-        raise RaftdError(f"{path} contains no valid PEM certificates") from None
-
-
 def find_certificates(directory: Path) -> Iterator[tuple[Path, x509.Certificate]]:
     """Yield all certificates in the PEM files of a directory, with their paths."""
     for path in sorted(directory.glob("*.pem")):
@@ -236,7 +230,7 @@ def find_certificates(directory: Path) -> Iterator[tuple[Path, x509.Certificate]
 def read_revocation_lists(directory: Path) -> list[x509.CertificateRevocationList]:
     """Read the revocation lists in crl.pem, if it exists. Raises RaftdError."""
     path = directory / "crl.pem"
-    return read_crls(str(path)) if path.exists() else []
+    return read_crls(path) if path.exists() else []
 
 
 def has_signed(authority: Signed, certificate: x509.Certificate) -> bool:
@@ -250,12 +244,7 @@ def has_signed(authority: Signed, certificate: x509.Certificate) -> bool:
 
 def read_key(path: Path) -> ec.EllipticCurvePrivateKey:
     """Read a private key. Raises RaftdError."""
-    try:
-        key = load_pem_private_key(path.read_bytes(), None)
-    except OSError as error:
-        raise RaftdError(f"{path}: {error.strerror}") from None
-    except (ValueError, TypeError):
-        raise RaftdError(f"{path} is not an unencrypted PEM private key") from None
+    key = read_private_key(path)
     if not isinstance(key, ec.EllipticCurvePrivateKey):
         raise RaftdError(f"{path} is not an elliptic curve key, as created by `raftd tls init`")
     return key

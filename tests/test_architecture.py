@@ -31,7 +31,7 @@ PACKAGES: dict[str, tuple[set[str], bool]] = {
     "raftd.passwords": (set(), False),
     "raftd.signals": (set(), False),
     "raftd.tables": (set(), False),
-    "raftd.authority": ({"raftd.config", "raftd.server.certificates"}, False),
+    "raftd.authority": ({"raftd.config", "raftd.server.certificates", "raftd.server.pem"}, False),
     "raftd.raft": ({"raftd.raft"}, False),
     "raftd.jobs": ({"raftd.jobs"}, False),
     "raftd.wire": (
@@ -108,6 +108,7 @@ PACKAGES: dict[str, tuple[set[str], bool]] = {
             "raftd.yamlfile",
             "raftd.passwords",
             "raftd.server.certificates",
+            "raftd.server.pem",
             "raftd.web.origin",
             "raftd.sim",
             *_NODE,

@@ -19,7 +19,6 @@ from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes, Pub
 from cryptography.hazmat.primitives.serialization import (
     Encoding,
     PublicFormat,
-    load_pem_private_key,
 )
 from OpenSSL import SSL, crypto
 from twisted.internet import ssl
@@ -28,6 +27,8 @@ from twisted.logger import Logger
 from raftd.config import Tls, is_node, node_uri
 from raftd.errors import ConfigError
 from raftd.limits import CERTIFICATE_WARNING_DAYS
+from raftd.server.pem import read_certificates, read_private_key
+from raftd.server.pem import read_crls as read_crls
 
 _HTTP = b"http/1.1"
 #: Ciphers for TLS 1.2 with forward secrecy and authenticated encryption, as in TLS 1.3. Twisted's
@@ -238,9 +239,9 @@ class Certificates:
 
     def _read_all(self) -> _Loaded:
         files = self._files
-        authorities = _certificates(files.ca)
-        own, *intermediates = _certificates(files.certificate)
-        key = _key(files.key)
+        authorities = read_certificates(files.ca)
+        own, *intermediates = read_certificates(files.certificate)
+        key = _read_protected_key(files.key)
         revoked = read_crls(files.crl) if files.crl is not None else []
         if not is_node(self._cluster, self._node, uris_in(own)):
             raise ConfigError(
@@ -317,46 +318,12 @@ class _Loaded(NamedTuple):
     revocations: Revocations
 
 
-def _read(path: str) -> bytes:
-    try:
-        with open(path, "rb") as file:
-            return file.read()
-    except OSError as error:
-        raise ConfigError(f"{path}: {error.strerror}") from None
-
-
-def _certificates(path: str) -> list[x509.Certificate]:
-    try:
-        return x509.load_pem_x509_certificates(_read(path))
-    except ValueError as error:
-        raise ConfigError(f"{path}: must contain PEM certificates: {error}") from None
-
-
-def read_crls(path: str) -> list[x509.CertificateRevocationList]:
-    """Return the revocation lists in a file. Raises ConfigError."""
-    data, mark = _read(path), b"-----BEGIN X509 CRL-----"
-    try:
-        found = [x509.load_pem_x509_crl(mark + part) for part in data.split(mark)[1:]]
-    except ValueError as error:
-        raise ConfigError(f"{path}: must contain PEM revocation lists: {error}") from None
-    if not found:
-        raise ConfigError(f"{path}: must contain PEM revocation lists")
-    return found
-
-
-def _key(path: str) -> PrivateKeyTypes:
-    try:
-        with open(path, "rb") as file:
-            data, status = file.read(), os.fstat(file.fileno())
-    except OSError as error:
-        raise ConfigError(f"{path}: {error.strerror}") from None
+def _read_protected_key(path: str) -> PrivateKeyTypes:
+    key, status = read_private_key(path), os.stat(path)
     # As in PostgreSQL, root can share a key with a group. Kubernetes mounts secrets this way.
     if status.st_mode & (0o037 if status.st_uid == 0 else 0o077):
         raise ConfigError(f"{path}: other users can read or write this key: run chmod 600 {path}")
-    try:
-        return load_pem_private_key(data, None)
-    except (ValueError, TypeError, UnsupportedAlgorithm):
-        raise ConfigError(f"{path}: must contain a PEM private key without a passphrase") from None
+    return key
 
 
 def uris_in(certificate: x509.Certificate) -> list[str]:
