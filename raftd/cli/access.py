@@ -5,27 +5,35 @@ from __future__ import annotations
 import os
 import re
 import shlex
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
+from msgspec.structs import asdict, replace
 
-from raftd.cli.common import (
-    connect_node,
-    fail,
-    handle_errors,
-    node_options,
-    read_secret,
-    send_request,
-)
+from raftd.cli.cluster import Cluster, admin_options, check_reply
+from raftd.cli.common import Callback, read_secret
 from raftd.cli.output import JsonFormat, json_rows, print_rows, with_aliases
+from raftd.errors import CommandRefused
+from raftd.jobs.replies import AccessChanged, AccessRefused
+from raftd.jobs.rights import (
+    ALL_TUBES,
+    AddGrant,
+    AddToken,
+    AddUser,
+    Change,
+    Grant,
+    Password,
+    Quota,
+    RemoveGrant,
+    RemoveToken,
+    RemoveUser,
+    Right,
+    SetPassword,
+    SetQuota,
+)
+from raftd.passwords import MAX_PASSWORD_BYTES, hash_password, hash_token, new_salt, new_token
+from raftd.wire.checks import find_access_problem
+from raftd.wire.client import ChangeAccessRequest, UserInfo, UsersFound, UsersRequest, WhoAmIRequest
 
-if TYPE_CHECKING:
-    from raftd.client.connection import Connection
-    from raftd.jobs.rights import Change, Grant, Quota
-    from raftd.wire.client import UserInfo
-
-_F = TypeVar("_F", bound=Callable[..., Any])
 UNITS_S = {"s": 1, "m": 60, "h": 3_600, "d": 86_400, "w": 7 * 86_400}
 _DEFAULT_TOKEN = "first"
 #: Error messages for `AccessRefused.why`.
@@ -69,31 +77,23 @@ def _parse_tubes(ctx: click.Context, param: click.Parameter, value: str | None) 
     return value or "*"
 
 
-_TUBES_ARGUMENT = click.argument("tubes", required=False, callback=_parse_tubes, metavar="TUBES")
-_RIGHT_NAMES = ["put", "work", "read", "manage", "operate"]
-
-
-def _grant_arguments(command: _F) -> _F:
+def _grant_arguments(command: Callback) -> Callback:
     """Add the arguments that identify a grant."""
     user = click.argument("user")
-    right = click.argument("right", type=click.Choice(_RIGHT_NAMES))
-    return user(right(_TUBES_ARGUMENT(command)))
+    right = click.argument("right", type=click.Choice([right.value for right in Right]))
+    tubes = click.argument("tubes", required=False, callback=_parse_tubes, metavar="TUBES")
+    return user(right(tubes(command)))
 
 
-def _change_access(connection: Connection, *changes: Change) -> None:
-    """Apply all changes atomically. Exit with status 1 if they are rejected."""
-    from raftd.jobs.replies import AccessChanged, AccessRefused
-    from raftd.wire.checks import find_access_problem
-    from raftd.wire.client import ChangeAccessRequest
-
+def _change_access(cluster: Cluster, *changes: Change) -> None:
+    """Apply all changes atomically. Raises CommandRefused if they are rejected."""
     problem = find_access_problem(list(changes))
     if problem:
-        fail(problem)
-    reply: object = send_request(connection, ChangeAccessRequest(1, list(changes)), object)
+        raise CommandRefused(problem)
+    reply: object = cluster.request(ChangeAccessRequest(1, list(changes)), object)
     if isinstance(reply, AccessRefused):
-        fail(_ERRORS[reply.why].format(user=reply.user))
-    if not isinstance(reply, AccessChanged):
-        fail(f"unexpected reply from the node: {type(reply).__name__}")
+        raise CommandRefused(_ERRORS[reply.why].format(user=reply.user))
+    check_reply(reply, AccessChanged)
 
 
 _OUT = click.option(
@@ -104,12 +104,12 @@ _OUT = click.option(
 
 
 def _check_new_file(path: str | None) -> None:
-    """Exit with status 1 if the file exists, because it may contain a valid token.
+    """Raise CommandRefused if the file exists, because it may contain a valid token.
 
     Call this before a request that changes the cluster.
     """
     if path is not None and os.path.lexists(path):
-        fail(f"{path} already exists: choose another name. Nothing was changed")
+        raise CommandRefused(f"{path} already exists: choose another name. Nothing was changed")
 
 
 def _output_token(token: str, path: str | None) -> None:
@@ -131,16 +131,14 @@ def _output_token(token: str, path: str | None) -> None:
     )
 
 
-def _check_operator_remains(connection: Connection, name: str, token: str | None) -> None:
-    """Exit with status 1 if no operator could log in after a credential has been removed.
+def _check_operator_remains(cluster: Cluster, name: str, token: str | None) -> None:
+    """Raise CommandRefused if no operator could log in after a credential has been removed.
 
     The credential is the token `token` of the user `name`, or the whole user if `token` is None.
     Only passwords and non-expiring tokens count. Certificates do not, because the cluster does not
     know which certificates exist.
     """
-    from raftd.jobs.rights import ALL_TUBES, Grant, Right
-
-    for user in _request_users(connection, ""):
+    for user in _request_users(cluster, ""):
         if Grant(Right.OPERATE, ALL_TUBES) not in user.grants:
             continue
         if user.name == name and token is None:
@@ -152,7 +150,7 @@ def _check_operator_remains(connection: Connection, name: str, token: str | None
         ]
         if user.has_password or tokens:
             return
-    fail(
+    raise CommandRefused(
         "this would leave no operator with a password or a non-expiring token: without TLS, the "
         "cluster could no longer be managed. To continue anyway, use --force"
     )
@@ -168,35 +166,28 @@ _FORCE = click.option(
 @click.command(short_help="Create the first administrator and enable authentication.")
 @click.argument("name")
 @_OUT
-@node_options()
-def init(name: str, out: str | None, url: str | None, timeout: float) -> None:
+@admin_options()
+def init(name: str, out: str | None, cluster: Cluster) -> None:
     """Create the user NAME with all rights, enable authentication, and print a token.
 
     Run this command on the same host as a running node. Afterwards, all clients must log in and are
     limited to the rights granted to them. Authentication cannot be disabled later.
     """
-    from raftd.jobs.rights import ALL_TUBES, AddGrant, AddToken, AddUser, Grant, Right
-    from raftd.passwords import hash_token, new_token
-    from raftd.wire.client import UsersFound, WhoAmIRequest
-
-    with handle_errors():
-        _check_new_file(out)
-    with handle_errors(), connect_node(url, timeout) as connection:
-        if send_request(connection, WhoAmIRequest(1), UsersFound).users:
-            fail("the cluster already has users: to add another, run `raftd user add`")
-        token = new_token()
-        grants = [AddGrant(name, Grant(right, ALL_TUBES)) for right in Right]
-        changes: list[Change] = [
-            AddUser(name),
-            AddToken(name, _DEFAULT_TOKEN, hash_token(token)),
-            *grants,
-        ]
-        _change_access(connection, *changes)
-        click.echo(
-            f"User {name} has all rights. Authentication is now required for all clients.",
-            err=True,
-        )
-        _output_token(token, out)
+    _check_new_file(out)
+    if cluster.request(WhoAmIRequest(1), UsersFound).users:
+        raise CommandRefused("the cluster already has users: to add another, run `raftd user add`")
+    token = new_token()
+    grants = [AddGrant(name, Grant(right, ALL_TUBES)) for right in Right]
+    changes: list[Change] = [
+        AddUser(name),
+        AddToken(name, _DEFAULT_TOKEN, hash_token(token)),
+        *grants,
+    ]
+    _change_access(cluster, *changes)
+    click.echo(
+        f"User {name} has all rights. Authentication is now required for all clients.", err=True
+    )
+    _output_token(token, out)
 
 
 @click.group(short_help="Manage users, passwords and quotas.")
@@ -206,78 +197,58 @@ def user() -> None:
 
 @user.command("add", short_help="Add a user.")
 @click.argument("name")
-@node_options()
-def user_add(name: str, url: str | None, timeout: float) -> None:
+@admin_options()
+def user_add(name: str, cluster: Cluster) -> None:
     """Add the user NAME, without any rights. Use `raftd grant` to grant rights.
 
     The user can log in with a token (`raftd token create`), a password (`raftd user passwd`) or a
     client certificate with this name (`raftd tls client NAME`).
     """
-    from raftd.jobs.rights import AddUser
-
-    with handle_errors(), connect_node(url, timeout) as connection:
-        _change_access(connection, AddUser(name))
-        click.echo(
-            f"user {name} has no rights yet; to grant one, run `raftd grant {name} RIGHT TUBES`"
-        )
+    _change_access(cluster, AddUser(name))
+    click.echo(f"user {name} has no rights yet; to grant one, run `raftd grant {name} RIGHT TUBES`")
 
 
 @user.command("remove", short_help="Remove a user.")
 @click.argument("name")
 @_FORCE
-@node_options()
-def user_remove(name: str, force: bool, url: str | None, timeout: float) -> None:
+@admin_options()
+def user_remove(name: str, force: bool, cluster: Cluster) -> None:
     """Remove the user NAME, including tokens and grants, and log out the user's connections."""
-    from raftd.jobs.rights import RemoveUser
-
-    with handle_errors(), connect_node(url, timeout) as connection:
-        if not force:
-            _check_operator_remains(connection, name, None)
-        _change_access(connection, RemoveUser(name))
+    if not force:
+        _check_operator_remains(cluster, name, None)
+    _change_access(cluster, RemoveUser(name))
 
 
 @user.command("list", short_help="List the users.")
 @click.argument("name", required=False)
-@node_options()
+@admin_options()
 @json_rows("array")
-def user_list(
-    name: str | None,
-    url: str | None,
-    timeout: float,
-    form: JsonFormat | None,
-) -> None:
+def user_list(name: str | None, cluster: Cluster, form: JsonFormat | None) -> None:
     """List all users, or the user NAME, with grants, credentials and quotas."""
-    with handle_errors(), connect_node(url, timeout) as connection:
-        _show_users(_request_users(connection, name or ""), form)
+    _show_users(_request_users(cluster, name or ""), form)
 
 
 @user.command("whoami", short_help="Show the current user.")
-@node_options()
+@admin_options()
 @json_rows("array")
-def whoami(url: str | None, timeout: float, form: JsonFormat | None) -> None:
+def whoami(cluster: Cluster, form: JsonFormat | None) -> None:
     """Show the current user's grants, credentials and quota."""
-    from raftd.wire.client import UsersFound, WhoAmIRequest
-
-    with handle_errors(), connect_node(url, timeout) as connection:
-        users = send_request(connection, WhoAmIRequest(1), UsersFound).users
-        if not users and form is None:
-            click.echo("the cluster has no users: all clients have full access")
-        else:
-            _show_users(users, form)
+    users = cluster.request(WhoAmIRequest(1), UsersFound).users
+    if not users and form is None:
+        click.echo("the cluster has no users: all clients have full access")
+    else:
+        _show_users(users, form)
 
 
-def _request_users(connection: Connection, name: str) -> list[UserInfo]:
-    from raftd.wire.client import UsersFound, UsersRequest
+def _request_users(cluster: Cluster, name: str) -> list[UserInfo]:
 
     users: list[UserInfo] = []
     page = UsersFound([], has_more=True)
     while page.has_more:
-        page = send_request(
-            connection, UsersRequest(1, name, users[-1].name if users else ""), UsersFound
-        )
+        page = cluster.request(UsersRequest(1, name, users[-1].name if users else ""), UsersFound)
         users += page.users
     if name and not users:
-        fail(f"user {name} does not exist")
+        raise CommandRefused(f"user {name} does not exist")
     return users
 
 
@@ -317,19 +288,14 @@ def _show_users(users: list[UserInfo], form: JsonFormat | None) -> None:
 
 def _user_fields(user: UserInfo) -> dict[str, object]:
     """Return a user as JSON fields."""
-    from msgspec.structs import asdict
-
     return {
-        "name": user.name,
-        "has_password": user.has_password,
+        **asdict(user),
         "grants": [with_aliases(asdict(grant), {"is_denied": "denied"}) for grant in user.grants],
         "tokens": [
             {
-                "name": token.name,
+                **asdict(token),
                 "age_s": token.age_ms / 1000,
                 "left_s": token.left_ms / 1000 if token.left_ms is not None else None,
-                "age_ms": token.age_ms,
-                "left_ms": token.left_ms,
             }
             for token in user.tokens
         ],
@@ -357,56 +323,46 @@ def _describe_grants(grants: list[Grant], is_denied: bool) -> str:
     help="File whose first line is the password.  [default: prompt for the password]",
 )
 @click.option("--remove", is_flag=True, help="Remove the password.")
-@node_options()
-def user_passwd(
-    name: str,
-    password_file: str | None,
-    remove: bool,
-    url: str | None,
-    timeout: float,
-) -> None:
+@admin_options()
+def user_passwd(name: str, password_file: str | None, remove: bool, cluster: Cluster) -> None:
     """Set the password of the user NAME (8 to 1,024 bytes).
 
     The password stays on this machine: the cluster receives only a hash (scrypt). Clients can use
     passwords only over TLS. For programs, use tokens: they are faster, and can be revoked
     individually.
     """
-    from raftd.jobs.rights import Password, SetPassword
-    from raftd.passwords import MAX_PASSWORD_BYTES, hash_password, new_salt
-
     if remove and password_file is not None:
         raise click.UsageError("--remove and --password-file cannot be combined")
-    with handle_errors():
-        password = None
-        if not remove:
-            text = (
-                read_secret("--password-file", password_file).decode()
-                if password_file is not None
-                else click.prompt("Password", hide_input=True, confirmation_prompt=True)
+    password = None
+    if not remove:
+        text = (
+            read_secret("--password-file", password_file).decode()
+            if password_file is not None
+            else click.prompt("Password", hide_input=True, confirmation_prompt=True)
+        )
+        if not 8 <= len(text.encode(errors="replace")) <= MAX_PASSWORD_BYTES:
+            raise CommandRefused(f"invalid password: must be 8 to {MAX_PASSWORD_BYTES:,} bytes")
+        if text != text.strip() or text != text.encode(errors="replace").decode():
+            raise CommandRefused(
+                "invalid password: must be valid Unicode text without leading or trailing "
+                "spaces, because clients ignore them"
             )
-            if not 8 <= len(text.encode(errors="replace")) <= MAX_PASSWORD_BYTES:
-                fail(f"invalid password: must be 8 to {MAX_PASSWORD_BYTES:,} bytes")
-            if text != text.strip() or text != text.encode(errors="replace").decode():
-                fail(
-                    "invalid password: must be valid Unicode text without leading or trailing "
-                    "spaces, because clients ignore them"
-                )
-            salt = new_salt()
-            password = Password(salt, hash_password(text, salt))
-        with connect_node(url, timeout) as connection:
-            _change_access(connection, SetPassword(name, password))
+        salt = new_salt()
+        password = Password(salt, hash_password(text, salt))
+    _change_access(cluster, SetPassword(name, password))
 
 
 @user.command("quota", short_help="Set or show a user's quota.")
 @click.argument("name")
 @click.option(
     "--jobs",
+    "jobs_per_s",
     type=click.IntRange(0, 0xFFFF_FFFF),
     help="Maximum jobs per second, or 0 for no limit.",
 )
 @click.option(
     "--bytes",
-    "size",
+    "bytes_per_s",
     type=click.IntRange(0, 1 << 40),
     help="Maximum bytes per second, or 0 for no limit.",
 )
@@ -418,40 +374,19 @@ def user_passwd(
 @click.option(
     "--tubes", type=click.IntRange(0, 1 << 20), help="Maximum declared tubes, or 0 for no limit."
 )
-@node_options()
-def user_quota(
-    name: str,
-    jobs: int | None,
-    size: int | None,
-    connections: int | None,
-    tubes: int | None,
-    url: str | None,
-    timeout: float,
-) -> None:
+@admin_options()
+def user_quota(name: str, cluster: Cluster, **limits: int | None) -> None:
     """Set the quota of the user NAME. Without options, show it.
 
     Rates are averaged over a few seconds. Puts and connections that exceed the quota are rejected.
     Omitted limits are left unchanged.
     """
-    from raftd.jobs.rights import Quota, SetQuota
-
-    with handle_errors(), connect_node(url, timeout) as connection:
-        (user,) = _request_users(connection, name)
-        limits = {
-            "jobs_per_s": jobs,
-            "bytes_per_s": size,
-            "connections": connections,
-            "tubes": tubes,
-        }
-        quota = Quota(
-            *(
-                getattr(user.quota, field) if number is None else number
-                for field, number in limits.items()
-            )
-        )
-        if any(number is not None for number in limits.values()):
-            _change_access(connection, SetQuota(name, quota))
-        click.echo(", ".join(_describe_quota(quota)) or "no quota")
+    (user,) = _request_users(cluster, name)
+    changes = {field: number for field, number in limits.items() if number is not None}
+    quota = replace(user.quota, **changes)
+    if changes:
+        _change_access(cluster, SetQuota(name, quota))
+    click.echo(", ".join(_describe_quota(quota)) or "no quota")
 
 
 def _describe_quota(quota: Quota) -> list[str]:
@@ -474,46 +409,31 @@ def token() -> None:
 @click.argument("name", default=_DEFAULT_TOKEN, metavar="[NAME]")
 @_EXPIRES
 @_OUT
-@node_options()
-def token_create(
-    user: str,
-    name: str,
-    expires: int,
-    out: str | None,
-    url: str | None,
-    timeout: float,
-) -> None:
+@admin_options()
+def token_create(user: str, name: str, expires: int, out: str | None, cluster: Cluster) -> None:
     """Create a token for USER and print it. It cannot be shown again: the cluster stores a hash.
 
     The token's NAME defaults to "first".
     """
-    from raftd.jobs.rights import AddToken
-    from raftd.passwords import hash_token, new_token
-
-    with handle_errors():
-        _check_new_file(out)
-    with handle_errors(), connect_node(url, timeout) as connection:
-        new = new_token()
-        _change_access(connection, AddToken(user, name, hash_token(new), expires))
-        _output_token(new, out)
+    _check_new_file(out)
+    new = new_token()
+    _change_access(cluster, AddToken(user, name, hash_token(new), expires))
+    _output_token(new, out)
 
 
 @token.command("revoke", short_help="Revoke a token.")
 @click.argument("user")
 @click.argument("name", default=_DEFAULT_TOKEN, metavar="[NAME]")
 @_FORCE
-@node_options()
-def token_revoke(user: str, name: str, force: bool, url: str | None, timeout: float) -> None:
+@admin_options()
+def token_revoke(user: str, name: str, force: bool, cluster: Cluster) -> None:
     """Revoke the token NAME of USER. Connections that use it are logged out.
 
     NAME defaults to "first".
     """
-    from raftd.jobs.rights import RemoveToken
-
-    with handle_errors(), connect_node(url, timeout) as connection:
-        if not force:
-            _check_operator_remains(connection, user, name)
-        _change_access(connection, RemoveToken(user, name))
+    if not force:
+        _check_operator_remains(cluster, user, name)
+    _change_access(cluster, RemoveToken(user, name))
 
 
 @click.command(short_help="Grant a right to a user.")
@@ -521,15 +441,8 @@ def token_revoke(user: str, name: str, force: bool, url: str | None, timeout: fl
 @click.option(
     "--deny", is_flag=True, help="Deny the right. A denial takes precedence over all grants."
 )
-@node_options()
-def grant(
-    user: str,
-    right: str,
-    tubes: str,
-    deny: bool,
-    url: str | None,
-    timeout: float,
-) -> None:
+@admin_options()
+def grant(user: str, right: str, tubes: str, deny: bool, cluster: Cluster) -> None:
     """Grant USER a right on the tubes that match TUBES.
 
     TUBES is a name or a pattern with one *, which matches any characters.
@@ -542,11 +455,8 @@ def grant(
              set policies and schedules; replay dead letters
     operate  manage users, cluster members, leadership and backups
     """
-    from raftd.jobs.rights import AddGrant, Grant, Right
-
-    with handle_errors(), connect_node(url, timeout) as connection:
-        _change_access(connection, AddGrant(user, Grant(Right(right), tubes, deny)))
-        click.echo(f"{'denied' if deny else 'granted'} {right} to {tubes} for user {user}")
+    _change_access(cluster, AddGrant(user, Grant(Right(right), tubes, deny)))
+    click.echo(f"{'denied' if deny else 'granted'} {right} to {tubes} for user {user}")
 
 
 @click.command(short_help="Revoke a grant.")
@@ -554,20 +464,10 @@ def grant(
 @click.option(
     "--deny", is_flag=True, help="Revoke a denial that was created with `raftd grant --deny`."
 )
-@node_options()
-def revoke(
-    user: str,
-    right: str,
-    tubes: str,
-    deny: bool,
-    url: str | None,
-    timeout: float,
-) -> None:
+@admin_options()
+def revoke(user: str, right: str, tubes: str, deny: bool, cluster: Cluster) -> None:
     """Revoke the grant that exactly matches USER, RIGHT and TUBES.
 
     The change takes effect immediately, even on open connections.
     """
-    from raftd.jobs.rights import Grant, RemoveGrant, Right
-
-    with handle_errors(), connect_node(url, timeout) as connection:
-        _change_access(connection, RemoveGrant(user, Grant(Right(right), tubes, deny)))
+    _change_access(cluster, RemoveGrant(user, Grant(Right(right), tubes, deny)))

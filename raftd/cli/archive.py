@@ -18,9 +18,9 @@ from random import SystemRandom
 import msgspec
 
 from raftd.addresses import format_address
-from raftd.cli.common import fail, send_request
+from raftd.cli.cluster import Cluster
+from raftd.cli.directory import list_nodes
 from raftd.cli.encryption import EncryptedFiles, encrypt, is_encrypted
-from raftd.client.connection import Connection
 from raftd.errors import CommandRefused, CorruptionError, TooOld
 from raftd.jobs.access import Token
 from raftd.jobs.commands import FEATURE_LEVEL
@@ -50,7 +50,7 @@ def check_new(path: str) -> None:
 
 
 def back_up(
-    connection: Connection, path: str, progress: Progress, passphrase: bytes | None = None
+    cluster: Cluster, path: str, progress: Progress, passphrase: bytes | None = None
 ) -> Meta:
     """Write everything that the cluster has acknowledged to a new file.
 
@@ -58,7 +58,7 @@ def back_up(
     which case no file is created.
     """
     check_new(path)
-    reply = send_request(connection, BackupRequest(1), BackupReply)
+    reply = cluster.request(BackupRequest(1), BackupReply)
     free = RealFileSystem().free(os.path.dirname(os.path.abspath(path)))
     if reply.size_bytes > free:
         raise CommandRefused(
@@ -69,9 +69,9 @@ def back_up(
     def chunks() -> Iterator[bytes]:
         done = 0
         while done < reply.size_bytes:
-            data = send_request(connection, ChunkRequest(2, reply.index, done), Chunk).data
+            data = cluster.request(ChunkRequest(2, reply.index, done), Chunk).data
             if not data:
-                fail("the node sent an incomplete backup: run the command again")
+                raise CommandRefused("the node sent an incomplete backup: run the command again")
             done += len(data)
             progress(done, reply.size_bytes)
             yield data
@@ -133,11 +133,7 @@ def check_directory(directory: str) -> None:
     """Raise CommandRefused if this is not a raftd data directory."""
     if any(os.path.exists(f"{directory}/{slot}") for slot in VOTE_FILES):
         return
-    nodes = sorted(
-        name
-        for name in (os.listdir(directory) if os.path.isdir(directory) else [])
-        if name.isdigit()
-    )
+    nodes = list_nodes(directory)
     hint = f"; try {' or '.join(f'{directory}/{node}' for node in nodes)}" if nodes else ""
     raise CommandRefused(f"{directory} is not a raftd data directory{hint}")
 

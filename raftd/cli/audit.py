@@ -2,93 +2,69 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import click
+import msgspec
 
 from raftd.cli.access import UNITS_S
-from raftd.cli.common import (
-    connect_node,
-    handle_errors,
-    node_options,
-    send_request,
-)
+from raftd.cli.cluster import Cluster, admin_options
 from raftd.cli.output import JsonFormat, json_rows, print_rows, with_aliases
-
-if TYPE_CHECKING:
-    from raftd.client.connection import Connection
-    from raftd.wire.client import AuditRecord
+from raftd.wire.client import AuditFound, AuditRecord, AuditRequest
 
 
 @click.command(short_help="Show the audit log.")
 @click.option(
-    "--limit",
-    "-n",
-    default=50,
-    show_default=True,
-    type=click.IntRange(1, 100_000),
-    help="Maximum number of records.",
+    "--limit", "-n", default=50, type=click.IntRange(1, 100_000), help="Maximum number of records."
 )
 @click.option(
     "--by", metavar="USER", help="Show only changes made by this user.  [default: all users]"
 )
-@node_options()
+@admin_options()
 @json_rows("lines")
-def audit(
-    limit: int,
-    by: str | None,
-    url: str | None,
-    timeout: float,
-    form: JsonFormat | None,
-) -> None:
+def audit(limit: int, by: str | None, cluster: Cluster, form: JsonFormat | None) -> None:
     """Show who changed users, grants, members, policies, schedules and tubes, newest first.
 
     The cluster keeps the last 10,000 user, grant and membership changes, and the last 10,000 other
     changes.
     """
-    import msgspec
+    records = _request_records(cluster, limit, by)
+    if form is not None:
+        rows = map(msgspec.structs.asdict, records)
+        print_rows((with_aliases(row, {"index": "entry"}) for row in rows), form)
+        return
+    from rich.console import Console
+    from rich.table import Table
 
-    with handle_errors(), connect_node(url, timeout) as connection:
-        records = _request_records(connection, limit, by)
-        if form is not None:
-            rows = map(msgspec.structs.asdict, records)
-            print_rows((with_aliases(row, {"index": "entry"}) for row in rows), form)
-            return
-        from rich.console import Console
-        from rich.table import Table
+    from raftd.tables import ensure_width
 
-        from raftd.tables import ensure_width
-
-        table = Table(
-            "age",
-            "user",
-            "action",
-            "target",
-            "node",
-            "entry",
-            box=None,
-            pad_edge=False,
-            padding=(0, 2, 0, 0),
+    table = Table(
+        "age",
+        "user",
+        "action",
+        "target",
+        "node",
+        "entry",
+        box=None,
+        pad_edge=False,
+        padding=(0, 2, 0, 0),
+    )
+    for record in records:
+        table.add_row(
+            _format_age(record.ago_ms),
+            record.user or "-",
+            record.what,
+            record.to,
+            str(record.node),
+            str(record.index),
         )
-        for record in records:
-            table.add_row(
-                _format_age(record.ago_ms),
-                record.user or "-",
-                record.what,
-                record.to,
-                str(record.node),
-                str(record.index),
-            )
-        ensure_width(Console()).print(table)
+    ensure_width(Console()).print(table)
 
 
-def _request_records(connection: Connection, limit: int, by: str | None) -> list[AuditRecord]:
-    from raftd.wire.client import AuditFound, AuditRequest
+def _request_records(cluster: Cluster, limit: int, by: str | None) -> list[AuditRecord]:
 
     records: list[AuditRecord] = []
     before, has_more = 0, True
     while has_more and len(records) < limit:
-        page = send_request(connection, AuditRequest(1, before, 1_000), AuditFound)
+        page = cluster.request(AuditRequest(1, before, 1_000), AuditFound)
         records += [record for record in page.records if by in (None, record.user)]
         has_more = page.has_more
         before = page.records[-1].number if page.records else 0

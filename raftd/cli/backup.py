@@ -11,21 +11,17 @@ from typing import TYPE_CHECKING
 import click
 
 from raftd.addresses import format_address
-from raftd.cli.common import (
-    connect_node,
-    directory_options,
-    fail,
-    find_directory,
-    find_secret,
-    handle_errors,
-    node_options,
-    read_secret_file,
-)
+from raftd.cli.cluster import Cluster, admin_options
+from raftd.cli.common import find_secret, is_specified, read_secret_file
+from raftd.cli.directory import directory_options, find_directory
+from raftd.cli.errors import warn
+from raftd.errors import CommandRefused
+from raftd.raft.messages import MemberAddress
+from raftd.textfile import TextFileError
 
 if TYPE_CHECKING:
     from raftd.cli.archive import Progress
     from raftd.config import Config
-    from raftd.raft.messages import MemberAddress
     from raftd.storage.snapshots import Meta
 
 
@@ -44,7 +40,6 @@ def _read_passphrase(path: str | None, backup: str | None = None) -> bytes | Non
     backups, such passphrases remain valid. Files with random bytes are also accepted.
     """
     from raftd.cli.encryption import is_passphrase
-    from raftd.textfile import TextFileError
 
     if path is None:
         return None
@@ -55,10 +50,10 @@ def _read_passphrase(path: str | None, backup: str | None = None) -> bytes | Non
         passphrase = find_secret(option, path, content)
     except TextFileError as error:
         if backup is None:
-            _warn(f"{error}. The bytes of the first line are used as the passphrase")
+            warn(f"{error}. The bytes of the first line are used as the passphrase")
         return line
     if backup is None and passphrase != passphrase.strip():
-        _warn(f"{path}: the leading or trailing whitespace is part of the passphrase")
+        warn(f"{path}: the leading or trailing whitespace is part of the passphrase")
     is_earlier = backup is not None and line != passphrase and is_passphrase(backup, line)
     return line if is_earlier else passphrase
 
@@ -93,7 +88,7 @@ def _progress_bar(label: str) -> Iterator[Progress]:
     metavar="N",
     help="Number of backups to keep in the directory PATH.",
 )
-@node_options(600.0)
+@admin_options(600.0)
 @click.option(
     "--directory",
     "offline",
@@ -102,12 +97,7 @@ def _progress_bar(label: str) -> Iterator[Progress]:
 )
 @_PASSPHRASE
 def backup(
-    path: str,
-    keep: int | None,
-    url: str | None,
-    timeout: float,
-    offline: str | None,
-    passphrase_file: str | None,
+    path: str, keep: int | None, cluster: Cluster, offline: str | None, passphrase_file: str | None
 ) -> None:
     """Write a consistent backup of the whole queue to the new file PATH.
 
@@ -122,29 +112,23 @@ def backup(
     from raftd.cli import archive
     from raftd.cli.retention import add_backup
 
-    if offline is not None and url is not None:
+    if offline is not None and (is_specified("url") or is_specified("config")):
         raise click.UsageError("--directory cannot be combined with --url or --config")
     if keep is None and os.path.isdir(path):
-        fail(f"{path} is a directory: specify a file name, or use --keep")
+        raise CommandRefused(f"{path} is a directory: specify a file name, or use --keep")
 
     def write(file: str) -> Meta:
         passphrase = _read_passphrase(passphrase_file)
         if offline is not None:
-            return archive.back_up_directory(offline.rstrip("/"), file, _warn, passphrase)
-        archive.check_new(file)
-        with connect_node(url, timeout) as connection, _progress_bar("copying") as progress:
-            return archive.back_up(connection, file, progress, passphrase)
+            return archive.back_up_directory(offline.rstrip("/"), file, warn, passphrase)
+        with _progress_bar("copying") as progress:
+            return archive.back_up(cluster, file, progress, passphrase)
 
-    with handle_errors():
-        path, meta = (path, write(path)) if keep is None else add_backup(path, keep, write)
+    path, meta = (path, write(path)) if keep is None else add_backup(path, keep, write)
     click.echo(
         f"{path} contains the state of cluster {meta.cluster!r} at entry {meta.index}. "
         "To create a new cluster from it, run `raftd restore`"
     )
-
-
-def _warn(text: str) -> None:
-    click.echo(f"raftd: WARNING: {text}", err=True)
 
 
 @click.command(short_help="Create a new cluster from a backup.")
@@ -176,27 +160,26 @@ def restore(
     from raftd.cli import archive
     from raftd.config import choose_node, load
 
-    with handle_errors():
-        loaded = load(config, data)
-        id = choose_node(loaded, node)
-        # With automatic membership, this also finds data that the slot has under a later id.
-        target = find_directory(config, node, data) if config else f"{loaded.data}/{id}"
-        passphrase = _read_passphrase(passphrase_file, file)
-        warnings: list[str] = []
-        with _progress_bar("reading") as progress:
-            meta = archive.restore(
-                file,
-                target,
-                id,
-                loaded.cluster,
-                _member_address(loaded, id),
-                progress,
-                passphrase,
-                drop_tokens,
-                warnings.append,
-            )
+    loaded = load(config, data)
+    id = choose_node(loaded, node)
+    # With automatic membership, this also finds data that the slot has under a later id.
+    target = find_directory(config, node, data) if config else f"{loaded.data}/{id}"
+    passphrase = _read_passphrase(passphrase_file, file)
+    warnings: list[str] = []
+    with _progress_bar("reading") as progress:
+        meta = archive.restore(
+            file,
+            target,
+            id,
+            loaded.cluster,
+            _member_address(loaded, id),
+            progress,
+            passphrase,
+            drop_tokens,
+            warnings.append,
+        )
     for line in warnings:
-        _warn(line)
+        warn(line)
     _print_next_steps(loaded, meta, config, data)
 
 
@@ -231,9 +214,8 @@ def recover(
     if new_cluster:
         _create_new_cluster(config, node, data)
         return
-    with handle_errors():
-        for line in recovery.recover(find_directory(config, node, data), accept_tail):
-            click.echo(line)
+    for line in recovery.recover(find_directory(config, node, data), accept_tail):
+        click.echo(line)
 
 
 def _create_new_cluster(config: str | None, node: str | None, data: str | None) -> None:
@@ -242,31 +224,29 @@ def _create_new_cluster(config: str | None, node: str | None, data: str | None) 
     from raftd.config import load
     from raftd.storage.filesystem import RealFileSystem
 
-    with handle_errors():
-        loaded = load(config, data)
-        if node is None or loaded.auto_membership:
-            target = find_directory(config, node, data)
-        else:
-            target = f"{loaded.data}/{node}"
-        check_directory(target)
-        identity, configuration = recovery.read_identity(RealFileSystem(), target)
-        id = identity.node
-        if loaded.find_slot(id) in loaded.nodes:
-            address = _member_address(loaded, id)
-        elif configuration is not None and id in configuration.addresses:
-            address = configuration.addresses[id]  # the node was added with --join
-        else:
-            fail(
-                f"the address of node {id} is unknown: use --config to specify a configuration "
-                "file that contains this node"
-            )
-        kept, meta = recovery.create_new_cluster(target, id, address, _warn)
+    loaded = load(config, data)
+    if node is None or loaded.auto_membership:
+        target = find_directory(config, node, data)
+    else:
+        target = f"{loaded.data}/{node}"
+    check_directory(target)
+    identity, configuration = recovery.read_identity(RealFileSystem(), target)
+    id = identity.node
+    if loaded.find_slot(id) in loaded.nodes:
+        address = _member_address(loaded, id)
+    elif configuration is not None and id in configuration.addresses:
+        address = configuration.addresses[id]  # the node was added with --join
+    else:
+        raise CommandRefused(
+            f"the address of node {id} is unknown: use --config to specify a configuration "
+            "file that contains this node"
+        )
+    kept, meta = recovery.create_new_cluster(target, id, address, warn)
     _print_next_steps(loaded, meta, config, data)
     click.echo(f"The previous directory is now {kept}. Remove it when you no longer need it.")
 
 
 def _member_address(config: Config, node: int) -> MemberAddress:
-    from raftd.raft.messages import MemberAddress
 
     address = config.address(node)
     return MemberAddress(address.host, address.peer, address.client or 0)

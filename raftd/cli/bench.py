@@ -1,17 +1,14 @@
-"""The `raftd bench` and `raftd chaos` commands."""
+"""`raftd bench`: benchmarks that start their own clusters."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
-from raftd.cli.common import handle_errors, is_specified
-
-_F = TypeVar("_F", bound=Callable[..., Any])
+from raftd.cli.common import is_specified
 
 _WORK = (
     "Operations to measure. put: only puts; cycle: put, reserve and delete; handoff: like cycle, "
@@ -28,10 +25,6 @@ _OTHER_SYSTEMS = (
 _FILE = click.Path(dir_okay=False, writable=True, path_type=Path)
 
 
-def _option(*names: str, default: object, help: str, kind: Any) -> Callable[[_F], _F]:
-    return click.option(*names, type=kind, default=default, show_default=True, help=help)
-
-
 _DATA = click.option(
     "--data",
     type=click.Path(exists=True, file_okay=False, path_type=Path),
@@ -41,72 +34,74 @@ _DATA = click.option(
 
 
 @click.group(invoke_without_command=True, short_help="Measure throughput and latency.")
-@_option(
-    "--work", default="both", kind=click.Choice(["put", "cycle", "handoff", "both"]), help=_WORK
+@click.option(
+    "--work", default="both", type=click.Choice(["put", "cycle", "handoff", "both"]), help=_WORK
 )
-@_option(
+@click.option(
     "--connections",
     "-c",
     default=64,
-    kind=click.IntRange(1, 10_000),
+    type=click.IntRange(1, 10_000),
     help="Number of concurrent clients.",
 )
-@_option(
+@click.option(
     "--in-flight",
     "-k",
     default=1,
-    kind=click.IntRange(1, 1_000),
+    type=click.IntRange(1, 1_000),
     help="Number of concurrent requests on each connection.",
 )
-@_option("--size", default=200, kind=click.IntRange(0, 65_535), help="Size of a job body in bytes.")
+@click.option(
+    "--size", default=200, type=click.IntRange(0, 65_535), help="Size of a job body in bytes."
+)
 @click.option(
     "--rate",
     type=click.FloatRange(1),
     help="Number of operations to start per second. Latencies include any delay in starting an "
     "operation.  [default: no limit]",
 )
-@_option("--tubes", default=1, kind=click.IntRange(1, 1_000_000), help="Number of tubes.")
-@_option(
+@click.option("--tubes", default=1, type=click.IntRange(1, 1_000_000), help="Number of tubes.")
+@click.option(
     "--waiting",
     default=0,
-    kind=click.IntRange(0, 10_000_000),
+    type=click.IntRange(0, 10_000_000),
     help="Number of ready jobs in the queue at the start.",
 )
-@_option(
+@click.option(
     "--idle",
     default=0,
-    kind=click.IntRange(0, 50_000),
+    type=click.IntRange(0, 50_000),
     help="Number of additional idle connections.",
 )
-@_option(
+@click.option(
     "--to",
     default="all",
-    kind=click.Choice(["all", "leader", "followers"]),
+    type=click.Choice(["all", "leader", "followers"]),
     help="Nodes that clients connect to. PostgreSQL and Redis clients always use the primary.",
 )
-@_option(
+@click.option(
     "--seconds",
     default=4.0,
-    kind=click.FloatRange(0.1, 600),
+    type=click.FloatRange(0.1, 600),
     help="Duration of a round in seconds, after the warm-up.",
 )
-@_option(
+@click.option(
     "--warm-up",
     default=1.0,
-    kind=click.FloatRange(0, 600),
+    type=click.FloatRange(0, 600),
     help="Duration of the warm-up before each round in seconds.",
 )
-@_option(
+@click.option(
     "--rounds",
     default=3,
-    kind=click.IntRange(1, 100),
+    type=click.IntRange(1, 100),
     help="Number of rounds per workload and server.",
 )
-@_option("--nodes", default=3, kind=click.IntRange(1, 13), help="Number of nodes.")
-@_option(
+@click.option("--nodes", default=3, type=click.IntRange(1, 13), help="Number of nodes.")
+@click.option(
     "--processes",
     default=1,
-    kind=click.IntRange(1, 16),
+    type=click.IntRange(1, 16),
     help="Number of processes that generate the load.",
 )
 @click.option(
@@ -174,8 +169,7 @@ def bench(context: click.Context, /, **arguments: Any) -> None:
         raise click.UsageError(
             f"--tubes, --waiting and --idle cannot be combined with --against {min(unsupported)}"
         )
-    with handle_errors():
-        rates.run(options, Console())
+    rates.run(options, Console())
 
 
 @bench.command("entries", short_help="Measure the largest log entry of each command.")
@@ -191,14 +185,17 @@ def bench_entries() -> None:
 
     from raftd.bench.entries import Size, measure, show
 
-    with handle_errors():
-        is_ok = show(measure(Size(), Console()), Console())
+    is_ok = show(measure(Size(), Console()), Console())
     raise SystemExit(0 if is_ok else 1)
 
 
 @bench.command("capacity", short_help="Measure memory, disk usage and restart time at scale.")
-@_option("--jobs", default=1_000_000, kind=click.IntRange(1, 100_000_000), help="Number of jobs.")
-@_option("--size", default=200, kind=click.IntRange(0, 65_535), help="Size of a job body in bytes.")
+@click.option(
+    "--jobs", default=1_000_000, type=click.IntRange(1, 100_000_000), help="Number of jobs."
+)
+@click.option(
+    "--size", default=200, type=click.IntRange(0, 65_535), help="Size of a job body in bytes."
+)
 @click.option(
     "--churn",
     is_flag=True,
@@ -215,8 +212,7 @@ def bench_capacity(jobs: int, size: int, churn: bool, data: Path | None) -> None
 
     from raftd.bench import capacity
 
-    with handle_errors():
-        capacity.run(jobs, size, churn, data, Console())
+    capacity.run(jobs, size, churn, data, Console())
 
 
 @bench.command("evaluation", short_help="Compare cluster sizes and message sizes.")
@@ -249,13 +245,10 @@ def bench_evaluation(
 
     from raftd.bench import evaluation
 
-    with handle_errors():
-        evaluation.run(
-            evaluation.Options(
-                nodes or evaluation.NODES, messages or evaluation.MESSAGES, data, plot
-            ),
-            Console(),
-        )
+    evaluation.run(
+        evaluation.Options(nodes or evaluation.NODES, messages or evaluation.MESSAGES, data, plot),
+        Console(),
+    )
 
 
 @bench.command("layers", short_help="Measure the CPU time of each layer.")
@@ -271,13 +264,12 @@ def bench_layers(save: bool) -> None:
 
     from raftd.bench.layers import run
 
-    with handle_errors():
-        run(save, Console())
+    run(save, Console())
 
 
 @bench.command("failover", short_help="Measure how long puts wait when the leader fails.")
-@_option(
-    "--times", default=20, kind=click.IntRange(1, 1_000), help="Number of failures of each kind."
+@click.option(
+    "--times", default=20, type=click.IntRange(1, 1_000), help="Number of failures of each kind."
 )
 @click.option("--against", type=click.Choice(["nats"]), multiple=True, help=_AGAINST)
 @_DATA
@@ -290,21 +282,20 @@ def bench_failover(times: int, against: tuple[str, ...], data: Path | None) -> N
 
     from raftd.bench.failover import Options, run
 
-    with handle_errors():
-        run(Options(times, against, data), Console())
+    run(Options(times, against, data), Console())
 
 
 @bench.command("client", short_help="Compare the client protocol with the line protocol.")
-@_option(
+@click.option(
     "--seconds",
     default=3.0,
-    kind=click.FloatRange(0.1, 600),
+    type=click.FloatRange(0.1, 600),
     help="Duration of a round in seconds, after a warm-up of one second.",
 )
-@_option(
+@click.option(
     "--rounds",
     default=3,
-    kind=click.IntRange(1, 100),
+    type=click.IntRange(1, 100),
     help="Number of rounds for each protocol, each with a new cluster.",
 )
 @_DATA
@@ -316,21 +307,20 @@ def bench_client(seconds: float, rounds: int, data: Path | None) -> None:
 
     if not math.isfinite(seconds):
         raise click.UsageError("--seconds must be a finite number")
-    with handle_errors():
-        run(Options(seconds, rounds, data), Console())
+    run(Options(seconds, rounds, data), Console())
 
 
 @bench.command("worker", short_help="Measure the throughput of one Python worker.")
-@_option(
-    "--jobs", default=30_000, kind=click.IntRange(1, 1_000_000), help="Number of jobs per round."
+@click.option(
+    "--jobs", default=30_000, type=click.IntRange(1, 1_000_000), help="Number of jobs per round."
 )
-@_option(
+@click.option(
     "--prefetch",
     default=64,
-    kind=click.IntRange(1, 1_000),
+    type=click.IntRange(1, 1_000),
     help="Number of jobs that the worker reserves at a time.",
 )
-@_option("--rounds", default=3, kind=click.IntRange(1, 100), help="Number of rounds.")
+@click.option("--rounds", default=3, type=click.IntRange(1, 100), help="Number of rounds.")
 @_DATA
 def bench_worker(jobs: int, prefetch: int, rounds: int, data: Path | None) -> None:
     """Delete jobs with the blocking client, with and without waiting for each commit.
@@ -341,28 +331,4 @@ def bench_worker(jobs: int, prefetch: int, rounds: int, data: Path | None) -> No
 
     from raftd.bench.worker import run
 
-    with handle_errors():
-        run(jobs, prefetch, rounds, data, Console())
-
-
-@click.command(short_help="Test real nodes under random faults.")
-@_option(
-    "--minutes", "-m", default=1.0, kind=click.FloatRange(0.05, 1_440), help="Duration in minutes."
-)
-def chaos(minutes: float) -> None:
-    """Kill, pause, partition and slow down three nodes on this machine while clients use them.
-
-    Afterwards, check every reply against the committed log.
-
-    Exit with status 1 if a job was lost, duplicated or out of order, or if there were too few
-    replies to be conclusive.
-    """
-    from rich.console import Console
-
-    from raftd.bench.chaos import run
-
-    if math.isnan(minutes):
-        raise click.BadParameter("must be a number", param_hint="--minutes")
-    with handle_errors():
-        is_ok = run(minutes, Console())
-    raise SystemExit(0 if is_ok else 1)
+    run(jobs, prefetch, rounds, data, Console())

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import click
 
-from raftd.cli.common import data_directory, fail
+from raftd.cli.directory import data_directory
+from raftd.cli.errors import print_error
 from raftd.cli.output import JsonFormat, json_rows, print_rows
+from raftd.errors import CommandRefused
 
 
 @click.group(short_help="Inspect a node's data directory.")
@@ -43,12 +45,7 @@ def log_verify(directory: str) -> None:
     from raftd.cli import log as log_reader
     from raftd.storage.filesystem import RealFileSystem
 
-    is_undamaged = log_reader.verify(
-        RealFileSystem(),
-        directory,
-        click.echo,
-        lambda line: click.echo(f"raftd: {line}", err=True),
-    )
+    is_undamaged = log_reader.verify(RealFileSystem(), directory, click.echo, print_error)
     raise SystemExit(0 if is_undamaged else 1)
 
 
@@ -116,7 +113,7 @@ def job(id: int, directory: str, form: JsonFormat | None) -> None:
 
     events, coverage = history(RealFileSystem(), directory, id)
     if not events:
-        fail(f"the log has no events for job {id}: {coverage}")
+        raise CommandRefused(f"the log has no events for job {id}: {coverage}")
     if form is not None:
         print_rows(map(as_fields, events), form)
         return

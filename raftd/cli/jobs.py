@@ -10,8 +10,11 @@ from datetime import datetime
 from typing import IO, TYPE_CHECKING, Any, BinaryIO, Literal, cast
 
 import click
+from msgspec.structs import asdict
 
-from raftd.cli.common import cluster_options, connect, fail, handle_errors
+from raftd.cli.cluster import Cluster, cluster_options
+from raftd.cli.common import ID, PRIORITY, SECONDS, is_specified
+from raftd.cli.errors import print_error, warn
 from raftd.cli.output import (
     JsonFormat,
     json_object,
@@ -21,19 +24,22 @@ from raftd.cli.output import (
     with_aliases,
 )
 from raftd.cli.times import parse_time
+from raftd.client.connection import printable
+from raftd.client.errors import OutcomeUnknown
+from raftd.errors import CommandRefused, RaftdError
 from raftd.textfile import find_encoding_problem, read_raw_lines
 
 if TYPE_CHECKING:
     from raftd.client import Stats
     from raftd.client.blocking import Client
 
-_ID = click.IntRange(1, (1 << 63) - 1)
-_PRIORITY = click.IntRange(0, (1 << 32) - 1)
-_SECONDS = click.FloatRange(0, 1e9)
 _INPUT = click.Path(exists=True, dir_okay=False, allow_dash=True)
 _TOKEN = click.option(
-    "--token", type=_ID, required=True, help="Token printed by `raftd reserve` for the job."
+    "--token", type=ID, required=True, help="Token printed by `raftd reserve` for the job."
 )
+_PRIORITY = click.option("--priority", type=PRIORITY, help="New priority; 0 is the most urgent.")
+_ERROR = click.option("--error", default="", help="Error message to store with the job.")
+_RESERVATION_FIELDS = ("id", "token", "tube", "priority", "ttr", "attempts", "body")
 #: Additional names of JSON fields, as in `/v1`.
 _ALIASES = {
     "age": "age_s",
@@ -66,15 +72,11 @@ def _print_job(fields: dict[str, Any]) -> None:
 
 def _tube_fields(stats: Stats) -> dict[str, Any]:
     """Return the statistics of a tube as JSON fields."""
-    import msgspec
-
-    return with_aliases(msgspec.structs.asdict(stats), {"tube": "name", **_ALIASES})
+    return with_aliases(asdict(stats), {"tube": "name", **_ALIASES})
 
 
 def _print_body(body: bytes) -> None:
     """Print the body unchanged, or with control characters replaced if the output is a terminal."""
-    from raftd.client.connection import printable
-
     sys.stdout.flush()
     if sys.stdout.isatty():
         lines = body.decode(errors="backslashreplace").removesuffix("\n").split("\n")
@@ -103,7 +105,7 @@ def _print_body(body: bytes) -> None:
     "--skip-blank", is_flag=True, help="Skip lines of --lines that are empty or only whitespace."
 )
 @click.option(
-    "--delay", type=_SECONDS, default=0.0, help="Time in seconds before the job becomes ready."
+    "--delay", type=SECONDS, default=0.0, help="Time in seconds before the job becomes ready."
 )
 @click.option(
     "--run-at",
@@ -114,11 +116,11 @@ def _print_body(body: bytes) -> None:
 )
 @click.option(
     "--ttr",
-    type=_SECONDS,
+    type=SECONDS,
     help="Time to run: seconds until a reservation expires.  [default: set by the tube, or 60]",
 )
 @click.option(
-    "--ttl", type=_SECONDS, help="Time to live: seconds after which a waiting job expires."
+    "--ttl", type=SECONDS, help="Time to live: seconds after which a waiting job expires."
 )
 @click.option(
     "--copy-to",
@@ -128,7 +130,7 @@ def _print_body(body: bytes) -> None:
 )
 @click.option(
     "--priority",
-    type=_PRIORITY,
+    type=PRIORITY,
     help="Priority; 0 is the most urgent.  [default: set by the tube, or 65536]",
 )
 @click.option(
@@ -146,33 +148,28 @@ def _print_body(body: bytes) -> None:
     "--until",
     type=click.Choice(["deleted", "reserved"]),
     default="deleted",
-    show_default=True,
     help="Release the unique key when the job is deleted or reserved.",
 )
 @click.option(
     "--unique-for",
-    type=_SECONDS,
+    type=SECONDS,
     help="Maximum time in seconds that the unique key blocks other jobs.",
 )
-@cluster_options(15.0)
+@cluster_options()
 def put(
     tube: str,
     bodies: tuple[str, ...],
     files: tuple[str, ...],
     lines: str | None,
     skip_blank: bool,
-    delay: float,
     run_at: datetime | None,
-    ttr: float | None,
-    ttl: float | None,
     copy_to: tuple[str, ...],
-    priority: int | None,
     key: str | None,
     unique: str | None,
     until: Literal["deleted", "reserved"],
     unique_for: float | None,
-    url: str | None,
-    timeout: float,
+    cluster: Cluster,
+    **options: Any,
 ) -> None:
     """Put jobs into TUBE and print their ids.
 
@@ -198,23 +195,19 @@ def put(
         raise click.UsageError(
             "no job to put: specify BODY, --file or --lines, or pipe the body to standard input"
         )
-    with handle_errors():
-        options: dict[str, Any] = {"delay": delay, "ttr": ttr, "ttl": ttl, "priority": priority}
-        if lines is not None:
-            with connect(url, timeout) as client:
-                _put_lines(client, tube, lines, skip_blank, options)
-            return
-        jobs = [*map(os.fsencode, bodies), *map(_read_body, files)] or [_read_body("-")]
-        options |= {"key": key, "run_at": run_at}
-        with connect(url, timeout) as client:
-            if unique is not None:
-                job = client.put_unique(
-                    tube, jobs[0], unique, until=until, unique_for=unique_for, **options
-                )
-                click.echo(job.id)
-            else:
-                for id in client.put_many(tube, jobs, copy_to=copy_to, **options):
-                    click.echo(id)
+    if lines is not None:
+        _put_lines(cluster.client, tube, lines, skip_blank, options)
+        return
+    jobs = [*map(os.fsencode, bodies), *map(_read_body, files)] or [_read_body("-")]
+    options |= {"key": key, "run_at": run_at}
+    if unique is not None:
+        job = cluster.client.put_unique(
+            tube, jobs[0], unique, until=until, unique_for=unique_for, **options
+        )
+        click.echo(job.id)
+    else:
+        for id in cluster.client.put_many(tube, jobs, copy_to=copy_to, **options):
+            click.echo(id)
 
 
 def _read_body(path: str) -> bytes:
@@ -225,8 +218,6 @@ def _read_body(path: str) -> bytes:
 def _put_lines(
     client: Client, tube: str, path: str, skip_blank: bool, options: dict[str, Any]
 ) -> None:
-    from raftd.client.errors import OutcomeUnknown
-    from raftd.errors import RaftdError
 
     name = "standard input" if path == "-" else path
     last_put = last_sent = 0  # line numbers
@@ -247,13 +238,12 @@ def _put_lines(
             if isinstance(error, OutcomeUnknown):
                 outcome.append(f"lines {last_put + 1} to {last_sent} may have been put")
             outcome.append("the remaining lines were not put" if outcome else "no line was put")
-            fail("; ".join([str(error), *outcome]))
+            raise RaftdError("; ".join([str(error), *outcome])) from None
     # Scripts rely on one id for each line, so blank lines are not skipped by default.
     if ends_with_blank:
-        click.echo(
-            f"raftd: WARNING: {name} ends with a blank line, and blank lines were put as jobs: "
-            "use --skip-blank to skip them",
-            err=True,
+        warn(
+            f"{name} ends with a blank line, and blank lines were put as jobs: "
+            "use --skip-blank to skip them"
         )
 
 
@@ -262,8 +252,7 @@ def _read_bodies(file: BinaryIO, name: str) -> Iterator[tuple[int, bytes]]:
     problem = ""
     for number, line in enumerate(read_raw_lines(file, name), 1):
         if not problem and (problem := find_encoding_problem(line)):
-            warning = f"{name}: line {number} {problem}; such lines are put as raw bytes"
-            click.echo(f"raftd: WARNING: {warning}", err=True)
+            warn(f"{name}: line {number} {problem}; such lines are put as raw bytes")
         yield number, line
 
 
@@ -325,15 +314,13 @@ class ProgressBar:
 @click.argument("tubes", nargs=-1, metavar="[TUBE]...")
 @click.option(
     "--wait",
-    type=_SECONDS,
+    type=SECONDS,
     help="Maximum time in seconds to wait for a job.  [default: --timeout if it is given and the "
     "output is a terminal, otherwise no limit]",
 )
 @json_object
-@cluster_options(15.0)
-def reserve(
-    tubes: tuple[str, ...], wait: float | None, as_json: bool, url: str | None, timeout: float
-) -> None:
+@cluster_options()
+def reserve(tubes: tuple[str, ...], wait: float | None, as_json: bool, cluster: Cluster) -> None:
     """Reserve a job from any TUBE (by default from the tube `default`) and print its body.
 
     The id and the token are printed to standard error. Use the token to delete, release or bury the
@@ -341,106 +328,77 @@ def reserve(
 
     Exit with status 1 if no job is available.
     """
-    source = click.get_current_context().get_parameter_source("timeout")
-    has_only_timeout = wait is None and source is click.core.ParameterSource.COMMANDLINE
-    with handle_errors():
-        client = connect(url, timeout)
-        try:
-            job = client.reserve(*tubes, timeout=timeout if has_only_timeout else wait)
-            if job is None and has_only_timeout and not sys.stdout.isatty():
-                # Scripts rely on --timeout to limit only the wait for a node.
-                click.echo("raftd: still waiting; use --wait to limit the time", err=True)
-                job = client.reserve(*tubes)
-            if job is None:
-                fail(f"no job is available in {', '.join(tubes or ('default',))}")
-            client.detach()  # keep the reservation; if this fails, the job is not shown
-            if as_json:
-                fields = {
-                    "id": job.id,
-                    "token": job.token,
-                    "tube": job.tube,
-                    "priority": job.priority,
-                    "ttr": job.ttr,
-                    "attempts": job.attempts,
-                    "body": job.body,
-                }
-                _print_job(fields)
-            else:
-                attempts = f", {job.attempts} attempts failed" if job.attempts else ""
-                about = f"job {job.id} of {job.tube}, token {job.token}, {job.ttr:g} s to run"
-                click.echo(about + attempts, err=True)
-                _print_body(job.body)
-        finally:
-            client.close()
+    client = cluster.client
+    has_only_timeout = wait is None and is_specified("timeout")
+    job = client.reserve(*tubes, timeout=cluster.timeout_s if has_only_timeout else wait)
+    if job is None and has_only_timeout and not sys.stdout.isatty():
+        # Scripts rely on --timeout to limit only the wait for a node.
+        print_error("still waiting; use --wait to limit the time")
+        job = client.reserve(*tubes)
+    if job is None:
+        raise CommandRefused(f"no job is available in {', '.join(tubes or ('default',))}")
+    client.detach()  # keep the reservation; if this fails, the job is not shown
+    if as_json:
+        _print_job({name: getattr(job, name) for name in _RESERVATION_FIELDS})
+    else:
+        attempts = f", {job.attempts} attempts failed" if job.attempts else ""
+        summary = f"job {job.id} of {job.tube}, token {job.token}, {job.ttr:g} s to run"
+        click.echo(summary + attempts, err=True)
+        _print_body(job.body)
 
 
 @click.command(short_help="Delete jobs.")
-@click.argument("ids", type=_ID, nargs=-1, required=True, metavar="ID...")
-@click.option("--token", type=_ID, help="Token printed by `raftd reserve` for the job.")
-@cluster_options(15.0)
-def delete(ids: tuple[int, ...], token: int | None, url: str | None, timeout: float) -> None:
+@click.argument("ids", type=ID, nargs=-1, required=True, metavar="ID...")
+@click.option("--token", type=ID, help="Token printed by `raftd reserve` for the job.")
+@cluster_options()
+def delete(ids: tuple[int, ...], token: int | None, cluster: Cluster) -> None:
     """Delete jobs that are not reserved, or one job that was reserved with `raftd reserve`."""
     if token is not None and len(ids) > 1:
         raise click.UsageError(f"--token requires a single ID, not {len(ids)}")
-    with handle_errors(), connect(url, timeout) as client:
-        for id in ids:
-            client.delete(id, token or 0)
+    for id in ids:
+        cluster.client.delete(id, token or 0)
 
 
 @click.command(short_help="Release a reserved job.")
-@click.argument("id", type=_ID)
+@click.argument("id", type=ID)
 @_TOKEN
 @click.option(
-    "--delay", type=_SECONDS, default=0.0, help="Time in seconds before the job becomes ready."
+    "--delay", type=SECONDS, default=0.0, help="Time in seconds before the job becomes ready."
 )
-@click.option("--priority", type=_PRIORITY, help="New priority; 0 is the most urgent.")
-@cluster_options(15.0)
-def release(
-    id: int, token: int, delay: float, priority: int | None, url: str | None, timeout: float
-) -> None:
+@_PRIORITY
+@cluster_options()
+def release(id: int, token: int, delay: float, priority: int | None, cluster: Cluster) -> None:
     """Release a job that was reserved with `raftd reserve`, so that it can be reserved again."""
-    with handle_errors(), connect(url, timeout) as client:
-        client.release(id, token, delay, priority)
+    cluster.client.release(id, token, delay, priority)
 
 
 @click.command(short_help="Bury a reserved job.")
-@click.argument("id", type=_ID)
+@click.argument("id", type=ID)
 @_TOKEN
-@click.option("--error", default="", help="Error message to store with the job.")
-@click.option("--priority", type=_PRIORITY, help="New priority; 0 is the most urgent.")
-@cluster_options(15.0)
-def bury(
-    id: int, token: int, error: str, priority: int | None, url: str | None, timeout: float
-) -> None:
+@_ERROR
+@_PRIORITY
+@cluster_options()
+def bury(id: int, token: int, error: str, priority: int | None, cluster: Cluster) -> None:
     """Bury a job reserved with `raftd reserve`. It stays buried until kicked or deleted."""
-    with handle_errors(), connect(url, timeout) as client:
-        client.bury(id, token, error, priority)
+    cluster.client.bury(id, token, error, priority)
 
 
 @click.command(short_help="Move a reserved job to the dead letter tube.")
-@click.argument("id", type=_ID)
+@click.argument("id", type=ID)
 @_TOKEN
-@click.option("--error", default="", help="Error message to store with the job.")
-@cluster_options(15.0)
-def dead_letter(id: int, token: int, error: str, url: str | None, timeout: float) -> None:
+@_ERROR
+@cluster_options()
+def dead_letter(id: int, token: int, error: str, cluster: Cluster) -> None:
     """Declare a job reserved with `raftd reserve` dead, regardless of its remaining attempts.
 
     The job moves to the dead letter tube, or is buried if the tube's policy does not specify one.
     """
-    with handle_errors(), connect(url, timeout) as client:
-        client.dead_letter(id, token, error)
+    cluster.client.dead_letter(id, token, error)
 
 
 @click.command(short_help="Make buried or delayed jobs ready.")
 @click.argument("tube", required=False)
-@click.option(
-    "--count",
-    "-n",
-    type=click.IntRange(1),
-    default=1,
-    show_default=True,
-    help="Maximum number of jobs.",
-)
+@click.option("--count", "-n", type=click.IntRange(1), default=1, help="Maximum number of jobs.")
 @click.option(
     "--all",
     "kick_all",
@@ -448,16 +406,11 @@ def dead_letter(id: int, token: int, error: str, url: str | None, timeout: float
     help="Kick all buried jobs, or all delayed jobs if no job is buried.",
 )
 @click.option(
-    "--job", "ids", type=_ID, multiple=True, help="Kick the job with this id. Can be repeated."
+    "--job", "ids", type=ID, multiple=True, help="Kick the job with this id. Can be repeated."
 )
-@cluster_options(15.0)
+@cluster_options()
 def kick(
-    tube: str | None,
-    count: int,
-    kick_all: bool,
-    ids: tuple[int, ...],
-    url: str | None,
-    timeout: float,
+    tube: str | None, count: int, kick_all: bool, ids: tuple[int, ...], cluster: Cluster
 ) -> None:
     """Kick the buried jobs in TUBE, or its delayed jobs if none are buried, and print the count.
 
@@ -465,78 +418,74 @@ def kick(
     """
     if (tube is None) == (not ids):
         raise click.UsageError("specify either TUBE or --job")
-    with handle_errors(), connect(url, timeout) as client:
-        for id in ids:
-            client.kick_job(id)
-        if tube is None:
-            return
-        stats = client.stats(tube)
-        if stats is None and tube.isdecimal():
-            fail(f"tube {tube!r} does not exist; to kick a job by id, use: raftd kick --job {tube}")
-        buried = stats.buried if stats is not None else 0
-        if kick_all:
-            count = (stats.buried or stats.delayed) if stats is not None else 0
-        kicked = 0
-        with ProgressBar(count, "kick") as advance:
-            while kicked < count and (
-                moved := client.kick(tube, min(count - kicked, _JOBS_PER_KICK))
-            ):
-                stats = client.stats(tube)
-                if buried and not (stats is not None and stats.buried):
-                    # Other clients have kicked the rest. Another kick would affect delayed jobs.
-                    count = 0
-                kicked += moved
-                advance(moved)
-        click.echo(kicked)
+    for id in ids:
+        cluster.client.kick_job(id)
+    if tube is None:
+        return
+    stats = cluster.client.stats(tube)
+    if stats is None and tube.isdecimal():
+        raise CommandRefused(
+            f"tube {tube!r} does not exist; to kick a job by id, use: raftd kick --job {tube}"
+        )
+    buried = stats.buried if stats is not None else 0
+    if kick_all:
+        count = (stats.buried or stats.delayed) if stats is not None else 0
+    kicked = 0
+    with ProgressBar(count, "kick") as advance:
+        while kicked < count and (
+            moved := cluster.client.kick(tube, min(count - kicked, _JOBS_PER_KICK))
+        ):
+            stats = cluster.client.stats(tube)
+            if buried and not (stats is not None and stats.buried):
+                # Other clients have kicked the rest. Another kick would affect delayed jobs.
+                count = 0
+            kicked += moved
+            advance(moved)
+    click.echo(kicked)
 
 
 # -- peek, tubes, stats -------------------------------------------------------------------------
 
 
 @click.command(short_help="Show a job.")
-@click.argument("id", type=_ID, required=False)
+@click.argument("id", type=ID, required=False)
 @click.option("--tube", "-t", help="Show the next job in this tube.")
 @click.option(
     "--state",
     type=click.Choice(["ready", "delayed", "buried"]),
     default="ready",
-    show_default=True,
     help="State of the job to show with --tube.",
 )
 @json_object
-@cluster_options(15.0)
-def peek(
-    id: int | None, tube: str | None, state: str, as_json: bool, url: str | None, timeout: float
-) -> None:
+@cluster_options()
+def peek(id: int | None, tube: str | None, state: str, as_json: bool, cluster: Cluster) -> None:
     """Show the attributes and body of job ID, or of the next job in a tube.
 
     Exit with status 1 if the job does not exist.
     """
-    import msgspec
-
     if (id is None) == (tube is None):
         raise click.UsageError("specify either ID or --tube")
-    with handle_errors(), connect(url, timeout) as client:
-        job = client.peek(id) if id is not None else client.peek_next(str(tube), state)
-        if job is None:
-            fail(f"job {id} does not exist" if id is not None else f"no {state} job in {tube}")
-        fields = msgspec.structs.asdict(job)
-        if as_json:
-            _print_job(fields)
-            return
-        body = fields.pop("body")
-        if not job.death:
-            for name in ("death", "origin", "death_attempts", "dead_for"):
-                del fields[name]
-        if job.buried_for is None:
-            del fields["buried_for"]
-        _print_fields(fields)
-        click.echo()
-        _print_body(body if body.endswith(b"\n") else body + b"\n")
+    job = cluster.client.peek(id) if id is not None else cluster.client.peek_next(str(tube), state)
+    if job is None:
+        raise CommandRefused(
+            f"job {id} does not exist" if id is not None else f"no {state} job in {tube}"
+        )
+    fields = asdict(job)
+    if as_json:
+        _print_job(fields)
+        return
+    body = fields.pop("body")
+    if not job.death:
+        for name in ("death", "origin", "death_attempts", "dead_for"):
+            del fields[name]
+    if job.buried_for is None:
+        del fields["buried_for"]
+    _print_fields(fields)
+    click.echo()
+    _print_body(body if body.endswith(b"\n") else body + b"\n")
 
 
 def _print_fields(fields: dict[str, Any]) -> None:
-    from raftd.client.connection import printable
 
     width = max(map(len, fields)) + 2
     for name, value in fields.items():
@@ -549,8 +498,8 @@ def _print_fields(fields: dict[str, Any]) -> None:
 
 @click.command(short_help="List the tubes.")
 @json_rows("lines")
-@cluster_options(15.0)
-def tubes(form: JsonFormat | None, url: str | None, timeout: float) -> None:
+@cluster_options()
+def tubes(form: JsonFormat | None, cluster: Cluster) -> None:
     """List the tubes with the number of jobs in each state."""
     from rich import box
     from rich.console import Console
@@ -558,48 +507,44 @@ def tubes(form: JsonFormat | None, url: str | None, timeout: float) -> None:
 
     from raftd.tables import ensure_width
 
-    with handle_errors(), connect(url, timeout) as client:
-        if form is not None:
-            print_rows(map(_tube_fields, client.tubes()), form)
-            return
-        table = Table(box=box.SIMPLE)
-        for name in ("tube", "ready", "reserved", "delayed", "buried", "waiting", "pause left"):
-            table.add_column(name, justify="left" if name == "tube" else "right", no_wrap=True)
-        for stats in client.tubes():
-            counts = (stats.ready, stats.reserved, stats.delayed, stats.buried, stats.waiting)
-            pause = f"{stats.pause_left:.0f} s" if stats.pause_left else ""
-            table.add_row(stats.tube, *(f"{count:,}" for count in counts), pause)
-        ensure_width(Console()).print(table)
+    if form is not None:
+        print_rows(map(_tube_fields, cluster.client.tubes()), form)
+        return
+    table = Table(box=box.SIMPLE)
+    for name in ("tube", "ready", "reserved", "delayed", "buried", "waiting", "pause left"):
+        table.add_column(name, justify="left" if name == "tube" else "right", no_wrap=True)
+    for stats in cluster.client.tubes():
+        counts = (stats.ready, stats.reserved, stats.delayed, stats.buried, stats.waiting)
+        pause = f"{stats.pause_left:.0f} s" if stats.pause_left else ""
+        table.add_row(stats.tube, *(f"{count:,}" for count in counts), pause)
+    ensure_width(Console()).print(table)
 
 
 @click.command(short_help="Show tube statistics.")
 @click.argument("tube", required=False)
 @json_object
-@cluster_options(15.0)
-def stats(tube: str | None, as_json: bool, url: str | None, timeout: float) -> None:
+@cluster_options()
+def stats(tube: str | None, as_json: bool, cluster: Cluster) -> None:
     """Show statistics for TUBE, or totals for all tubes.
 
     Exit with status 1 if the tube does not exist. For node statistics, see `raftd status`.
     """
-    import msgspec
-
-    with handle_errors(), connect(url, timeout) as client:
-        if tube is not None:
-            tube_stats = client.stats(tube)
-            if tube_stats is None:
-                fail(f"tube {tube!r} does not exist")
-            fields = _tube_fields(tube_stats) if as_json else msgspec.structs.asdict(tube_stats)
-        else:
-            fields = {"tubes": 0}
-            for tube_stats in client.tubes():
-                fields["tubes"] += 1
-                for name, value in msgspec.structs.asdict(tube_stats).items():
-                    if name not in ("tube", "pause_left", "policy_version"):
-                        fields[name] = fields.get(name, 0) + value
-        if as_json:
-            print_json(fields)
-        else:
-            _print_fields(fields)
+    if tube is not None:
+        tube_stats = cluster.client.stats(tube)
+        if tube_stats is None:
+            raise CommandRefused(f"tube {tube!r} does not exist")
+        fields = _tube_fields(tube_stats) if as_json else asdict(tube_stats)
+    else:
+        fields = {"tubes": 0}
+        for tube_stats in cluster.client.tubes():
+            fields["tubes"] += 1
+            for name, value in asdict(tube_stats).items():
+                if name not in ("tube", "pause_left", "policy_version"):
+                    fields[name] = fields.get(name, 0) + value
+    if as_json:
+        print_json(fields)
+    else:
+        _print_fields(fields)
 
 
 #: The commands that this module adds to `raftd`.

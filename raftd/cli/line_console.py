@@ -10,14 +10,8 @@ from typing import BinaryIO
 import click
 
 from raftd.addresses import format_address
-from raftd.cli.common import (
-    cluster_options,
-    find_listeners,
-    find_nodes,
-    handle_errors,
-    parse_endpoint,
-    selected_config,
-)
+from raftd.cli.cluster import Cluster, cluster_options, find_listeners
+from raftd.cli.common import parse_endpoint
 from raftd.cli.line_client import LineClient, NotConnected
 from raftd.client.address import HostPort
 from raftd.client.connection import printable
@@ -64,15 +58,15 @@ _PUT_ARGS_BEFORE_SIZE = 3
 LINE_PORT = 11300
 
 
-def find_line_listeners(url: str | None, config: str | None) -> list[HostPort]:
+def find_line_listeners(cluster: Cluster) -> list[HostPort]:
     """Return the line listeners in a configuration file, or of the nodes in a URL.
 
     A URL contains only client ports. The line port is assumed to be the client port minus one, as
     in the configuration files in `conf`. Raises ConfigError.
     """
-    if config is not None:
-        return find_listeners(config, "line")
-    return [(host, port - 1) for host, port in find_nodes(url)[0]]
+    if cluster.config is not None:
+        return find_listeners(cluster.config, "line")
+    return [(host, port - 1) for host, port in cluster.addresses]
 
 
 def format_help(name: str) -> str:
@@ -292,7 +286,7 @@ def _history_file() -> Path:
 @click.command("console", short_help="Send line protocol commands interactively.")
 @click.argument("addresses", nargs=-1, metavar="[HOST:PORT]...")
 @cluster_options(None)
-def line_console(addresses: tuple[str, ...], url: str | None) -> None:
+def line_console(addresses: tuple[str, ...], cluster: Cluster) -> None:
     """Connect to the line listener at HOST:PORT, failing over to the next address if necessary.
 
     By default, connect to the nodes in --config or in --url. For --url, the line port is assumed to
@@ -303,10 +297,8 @@ def line_console(addresses: tuple[str, ...], url: str | None) -> None:
     standard input, as in `echo stats | raftd console`.
     """
     endpoints = [parse_endpoint(address, LINE_PORT, "line") for address in addresses]
-    with handle_errors():
-        endpoints = endpoints or find_line_listeners(url, selected_config())
-        tls = find_nodes(url)[1]
-        if sys.stdin.isatty() and sys.stdout.isatty():
-            run_interactive(endpoints, tls)
-        else:
-            run_piped(endpoints, tls, sys.stdin.buffer)
+    endpoints = endpoints or find_line_listeners(cluster)
+    if sys.stdin.isatty() and sys.stdout.isatty():
+        run_interactive(endpoints, cluster.tls)
+    else:
+        run_piped(endpoints, cluster.tls, sys.stdin.buffer)

@@ -1,22 +1,23 @@
 """The `raftd` command.
 
-Commands import most modules when they run, so that `raftd --help` is fast.
+To keep startup fast, commands import large modules (Rich, YAML, OpenSSL, Twisted and the state
+machine) only when they run.
 """
 
 from __future__ import annotations
 
-import os
 from copy import copy
-from pathlib import Path
 
 import click
 
 import raftd
+from raftd import signals
 from raftd.cli.access import grant, init, revoke, token, user
 from raftd.cli.audit import audit
 from raftd.cli.backup import backup, recover, restore
-from raftd.cli.bench import bench, chaos
-from raftd.cli.common import handle_errors, is_specified
+from raftd.cli.bench import bench
+from raftd.cli.errors import handle_errors
+from raftd.cli.faults import chaos, demo, sim
 from raftd.cli.files import job, log
 from raftd.cli.jobs import COMMANDS as JOB_COMMANDS
 from raftd.cli.line_console import line_console
@@ -28,41 +29,54 @@ from raftd.cli.tube import tube
 from raftd.cli.work import work
 
 
-@click.group(context_settings={"help_option_names": ["-h", "--help"]})
+class _Main(click.Group):
+    """The top-level group, which reports the errors of all commands."""
+
+    def invoke(self, context: click.Context) -> object:
+        with handle_errors():
+            return super().invoke(context)
+
+
+@click.group(
+    cls=_Main,
+    context_settings={"help_option_names": ["-h", "--help"], "show_default": True},
+    commands=[
+        serve,
+        *JOB_COMMANDS,
+        work,
+        line_console,
+        tube,
+        schedule,
+        status,
+        member,
+        leader,
+        log,
+        job,
+        backup,
+        restore,
+        recover,
+        tls,
+        init,
+        user,
+        token,
+        grant,
+        revoke,
+        audit,
+        bench,
+        chaos,
+        demo,
+        sim,
+    ],
+)
 @click.version_option(raftd.__version__, prog_name="raftd")
-def main() -> None:
+@click.pass_context
+def main(context: click.Context) -> None:
     """Use and manage raftd, a replicated job queue.
 
     To start a node, run `raftd serve`.
     """
-
-
-for command in (
-    serve,
-    *JOB_COMMANDS,
-    work,
-    line_console,
-    tube,
-    schedule,
-    status,
-    member,
-    leader,
-    log,
-    job,
-    backup,
-    restore,
-    recover,
-    tls,
-    init,
-    user,
-    token,
-    grant,
-    revoke,
-    audit,
-    bench,
-    chaos,
-):
-    main.add_command(command)
+    if context.invoked_subcommand != "serve":  # a node installs its own signal handlers
+        signals.exit_on_signals()
 
 
 def _add_alias(name: str, command: click.Command) -> None:
@@ -74,125 +88,3 @@ def _add_alias(name: str, command: click.Command) -> None:
 
 _add_alias("transfer", leader.commands["transfer"])
 _add_alias("scale", bench.commands["capacity"])
-
-
-@main.command(short_help="Demonstrate that no job is lost when leaders fail.")
-def demo() -> None:
-    """Start three nodes, put and process jobs, kill the leader twice, and count lost jobs.
-
-    This takes half a minute. Exit with status 0 if every acknowledged job was processed exactly
-    once.
-    """
-    from rich.console import Console
-
-    from raftd.cli.demo import Demo
-
-    with handle_errors():
-        is_ok = Demo(Console()).run()
-    raise SystemExit(0 if is_ok else 1)
-
-
-@main.command(short_help="Test simulated clusters under random faults.")
-@click.option(
-    "--seeds", type=click.IntRange(1), default=100, show_default=True, help="Number of seeds."
-)
-@click.option("--start", type=click.IntRange(0), default=1, show_default=True, help="First seed.")
-@click.option(
-    "--jobs",
-    "-j",
-    type=click.IntRange(1, 256),
-    default=os.cpu_count() or 1,
-    show_default="all processors",
-    help="Number of processes.",
-)
-@click.option(
-    "--seed",
-    type=click.IntRange(0),
-    help="Run a single seed, and print its options and trace hash.",
-)
-@click.option("--trace", is_flag=True, help="Print each event of the seed or plan.")
-@click.option(
-    "--plan",
-    type=click.Path(dir_okay=False, path_type=Path),
-    help="Saved plan to run instead of seeds.",
-)
-@click.option(
-    "--minimise",
-    is_flag=True,
-    help="If the seed or plan fails, reduce it to a minimal plan that still fails.",
-)
-@click.option(
-    "--save",
-    type=click.Path(dir_okay=False, path_type=Path),
-    help="File to save the minimised plan to.",
-)
-@click.option(
-    "--mutants",
-    is_flag=True,
-    help="Run each mutant, a variant of the code with a bug, until one of --seeds detects it.",
-)
-@click.option(
-    "--mutant",
-    metavar="NAME",
-    help="Single mutant to run, with --seeds or --seed.",
-)
-def sim(
-    seeds: int,
-    start: int,
-    jobs: int,
-    seed: int | None,
-    trace: bool,
-    plan: Path | None,
-    minimise: bool,
-    save: Path | None,
-    mutants: bool,
-    mutant: str | None,
-) -> None:
-    """Run clusters with simulated clocks, networks and disks under random faults.
-
-    The run checks all invariants. A seed always produces the same run.
-
-    Exit with status 1 if an invariant was violated or a mutant was not detected.
-    """
-    from rich.console import Console
-
-    from raftd.cli import sim as simulations
-    from raftd.sim.mutants import MUTANTS
-
-    if seed is None and plan is None and (trace or minimise):
-        raise click.UsageError(
-            "--trace and --minimise require a single run: specify --seed or --plan"
-        )
-    if seed is not None and plan is not None:
-        raise click.UsageError("--seed and --plan cannot be combined")
-    if save is not None and not minimise:
-        raise click.UsageError("--save requires --minimise")
-    specified = {name for name in ("seeds", "start", "jobs", "mutants") if is_specified(name)}
-    if (seed is not None or plan is not None) and specified:
-        raise click.UsageError(f"--seed and --plan cannot be combined with --{min(specified)}")
-    if (mutants or mutant is not None) and "start" in specified:
-        raise click.UsageError(
-            "--start cannot be combined with --mutants or --mutant, which start with seed 1"
-        )
-    if mutant is not None and (mutants or plan is not None):
-        raise click.UsageError("--mutant cannot be combined with --mutants or --plan")
-    if mutant is not None and mutant not in MUTANTS:
-        raise click.UsageError(
-            f"mutant {mutant!r} does not exist; see raftd/sim/mutants/ for the names"
-        )
-    console = Console()
-    with handle_errors():
-        if seed is not None:
-            with simulations.apply_mutant(mutant):
-                is_ok = simulations.replay(
-                    simulations.create_plan(seed), trace, minimise, save, console
-                )
-        elif plan is not None:
-            is_ok = simulations.replay(simulations.load_plan(plan), trace, minimise, save, console)
-        elif mutants:
-            is_ok = simulations.run_mutants(simulations.SEED_MUTANTS, seeds, jobs, console)
-        elif mutant is not None:
-            is_ok = simulations.run_mutants([mutant], seeds, jobs, console)
-        else:
-            is_ok = simulations.run_seeds(start, seeds, jobs, console)
-    raise SystemExit(0 if is_ok else 1)

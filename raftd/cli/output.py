@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
-from typing import Any, Literal, TypeVar
+from collections.abc import Iterable, Mapping
+from typing import Any, Literal
 
 import click
+import msgspec
 
-_F = TypeVar("_F", bound=Callable[..., Any])
+from raftd.cli.common import Callback, Decorator
 
 #: Option for commands that print a single object.
 json_object = click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
@@ -21,14 +22,14 @@ _HELP: dict[JsonFormat, str] = {
 }
 
 
-def json_rows(default: JsonFormat) -> Callable[[_F], _F]:
+def json_rows(default: JsonFormat) -> Decorator:
     """Return a decorator that adds `--json`, and `--json-lines` or `--json-array`.
 
     `--json` selects the format `default`, and the second option selects the other format. The
     command receives the format as the argument `form`, which is None if neither is given.
     """
 
-    def decorator(command: _F) -> _F:
+    def decorator(command: Callback) -> Callback:
         for form in sorted(_HELP, key=default.__eq__):  # `--help` shows the last one first
             name = "--json" if form == default else f"--json-{form}"
             command = click.option(name, "form", flag_value=form, help=_HELP[form])(command)
@@ -38,8 +39,6 @@ def json_rows(default: JsonFormat) -> Callable[[_F], _F]:
 
 
 def print_json(value: object, is_indented: bool = False) -> None:
-    import msgspec
-
     text = msgspec.json.encode(value)
     click.echo(msgspec.json.format(text) if is_indented else text)
 

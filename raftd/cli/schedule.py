@@ -2,26 +2,20 @@
 
 from __future__ import annotations
 
-from datetime import datetime
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, BinaryIO
 
 import click
+import msgspec
 
-from raftd.cli.common import cluster_options, connect, fail, handle_errors
+from raftd.cli.cluster import Cluster, cluster_options
+from raftd.cli.common import PRIORITY, version_option
 from raftd.cli.output import JsonFormat, json_object, json_rows, print_json, print_rows
 from raftd.cli.times import format_time, parse_time
+from raftd.errors import CommandRefused
+from raftd.wire.schedule import ScheduleDocument
 
 if TYPE_CHECKING:
     from raftd.client import ScheduleInfo
-    from raftd.client.blocking import Client
-    from raftd.wire.schedule import ScheduleDocument
-
-_VERSION = click.option(
-    "--version",
-    type=click.IntRange(0),
-    help="Expected version of the schedule, or 0 if it must not exist. If the version differs, "
-    "nothing is changed.",
-)
 
 
 @click.group()
@@ -39,6 +33,7 @@ def schedule() -> None:
 @click.option("--zone", help="Time zone of --cron, such as Europe/Berlin.  [default: UTC]")
 @click.option(
     "--every",
+    "every_s",
     type=click.FloatRange(0.1),
     metavar="SECONDS",
     help="Interval in seconds between jobs, instead of --cron.",
@@ -55,14 +50,11 @@ def schedule() -> None:
 )
 @click.option(
     "--ttr",
+    "ttr_s",
     type=click.FloatRange(1),
     help="Time to run: seconds until a reservation expires.  [default: 60]",
 )
-@click.option(
-    "--priority",
-    type=click.IntRange(0, (1 << 32) - 1),
-    help="Priority; 0 is the most urgent.  [default: 65536]",
-)
+@click.option("--priority", type=PRIORITY, help="Priority; 0 is the most urgent.  [default: 65536]")
 @click.option(
     "--catch-up",
     type=click.Choice(["none", "one"]),
@@ -74,24 +66,15 @@ def schedule() -> None:
     help="Whether to put a job while the previous job is ready, delayed or reserved.  "
     "[default: allow]",
 )
-@_VERSION
-@cluster_options(15.0)
+@version_option
+@cluster_options()
 def add(
     name: str,
-    tube: str,
     body: str,
-    cron: str | None,
-    zone: str | None,
-    every: float | None,
-    at: datetime | None,
-    file: Any,
-    ttr: float | None,
-    priority: int | None,
-    catch_up: str | None,
-    overlap: str | None,
+    file: BinaryIO | None,
     version: int | None,
-    url: str | None,
-    timeout: float,
+    cluster: Cluster,
+    **fields: Any,
 ) -> None:
     """Create or replace the schedule NAME, which puts BODY into TUBE.
 
@@ -99,28 +82,16 @@ def add(
     """
     if file is not None and body:
         raise click.UsageError("BODY and --file cannot be combined")
-    fields = {
-        "tube": tube,
-        "cron": cron,
-        "zone": zone,
-        "every_s": every,
-        "at": at,
-        "ttr_s": ttr,
-        "priority": priority,
-        "catch_up": catch_up,
-        "overlap": overlap,
-        **({"base64": file.read()} if file is not None else {"body": body}),
-    }
-    with handle_errors(), connect(url, timeout) as client:
-        client.set_schedule(
-            name, {field: value for field, value in fields.items() if value is not None}, version
-        )
+    fields |= {"body": body} if file is None else {"base64": file.read()}
+    cluster.client.set_schedule(
+        name, {field: value for field, value in fields.items() if value is not None}, version
+    )
 
 
 @schedule.command("list", short_help="List the schedules.")
 @json_rows("lines")
-@cluster_options(15.0)
-def list_schedules(form: JsonFormat | None, url: str | None, timeout: float) -> None:
+@cluster_options()
+def list_schedules(form: JsonFormat | None, cluster: Cluster) -> None:
     """List the schedules by name."""
     from rich import box
     from rich.console import Console
@@ -128,91 +99,83 @@ def list_schedules(form: JsonFormat | None, url: str | None, timeout: float) -> 
 
     from raftd.tables import ensure_width
 
-    with handle_errors(), connect(url, timeout) as client:
-        if form is not None:
-            print_rows(client.schedules(), form)
-            return
-        table = Table(box=box.SIMPLE)
-        for title in ("schedule", "tube", "when", "next", "put", "skipped"):
-            table.add_column(
-                title, justify="right" if title in ("put", "skipped") else "left", no_wrap=True
-            )
-        for info in client.schedules():
-            next_time = "paused" if info.is_paused else format_time(info.next)
-            table.add_row(
-                info.name,
-                info.schedule.tube,
-                _describe_times(info.schedule),
-                next_time,
-                f"{info.put:,}",
-                f"{info.skipped:,}",
-            )
-        ensure_width(Console()).print(table)
+    if form is not None:
+        print_rows(cluster.client.schedules(), form)
+        return
+    table = Table(box=box.SIMPLE)
+    for title in ("schedule", "tube", "when", "next", "put", "skipped"):
+        table.add_column(
+            title, justify="right" if title in ("put", "skipped") else "left", no_wrap=True
+        )
+    for info in cluster.client.schedules():
+        next_time = "paused" if info.is_paused else format_time(info.next)
+        table.add_row(
+            info.name,
+            info.schedule.tube,
+            _describe_times(info.schedule),
+            next_time,
+            f"{info.put:,}",
+            f"{info.skipped:,}",
+        )
+    ensure_width(Console()).print(table)
 
 
 @schedule.command("show", short_help="Show a schedule.")
 @click.argument("name")
 @json_object
-@cluster_options(15.0)
-def show(name: str, as_json: bool, url: str | None, timeout: float) -> None:
+@cluster_options()
+def show(name: str, as_json: bool, cluster: Cluster) -> None:
     """Show the schedule NAME. Exit with status 1 if it does not exist."""
-    import msgspec
-
-    with handle_errors(), connect(url, timeout) as client:
-        info = _find_schedule(client, name)
-        if as_json:
-            print_json(info)
-            return
-        fields = msgspec.to_builtins(info)
-        for field, value in {**fields.pop("schedule"), **fields}.items():
-            click.echo(f"{field.replace('_', ' '):12}{'' if value is None else value}".rstrip())
+    info = _find_schedule(cluster, name)
+    if as_json:
+        print_json(info)
+        return
+    fields = msgspec.to_builtins(info)
+    for field, value in {**fields.pop("schedule"), **fields}.items():
+        click.echo(f"{field.replace('_', ' '):12}{'' if value is None else value}".rstrip())
 
 
 @schedule.command("pause", short_help="Pause a schedule.")
 @click.argument("name")
-@cluster_options(15.0)
-def pause(name: str, url: str | None, timeout: float) -> None:
+@cluster_options()
+def pause(name: str, cluster: Cluster) -> None:
     """Pause the schedule NAME. No jobs are created until you resume it."""
-    with handle_errors(), connect(url, timeout) as client:
-        client.pause_schedule(name)
+    cluster.client.pause_schedule(name)
 
 
 @schedule.command("resume", short_help="Resume a paused schedule.")
 @click.argument("name")
-@cluster_options(15.0)
-def resume(name: str, url: str | None, timeout: float) -> None:
+@cluster_options()
+def resume(name: str, cluster: Cluster) -> None:
     """Resume the schedule NAME from its next scheduled time."""
-    with handle_errors(), connect(url, timeout) as client:
-        client.resume_schedule(name)
+    cluster.client.resume_schedule(name)
 
 
 @schedule.command("run", short_help="Put a schedule's job now.")
 @click.argument("name")
-@cluster_options(15.0)
-def run(name: str, url: str | None, timeout: float) -> None:
+@cluster_options()
+def run(name: str, cluster: Cluster) -> None:
     """Run the schedule NAME immediately, and print the job id."""
-    with handle_errors(), connect(url, timeout) as client:
-        click.echo(client.run_schedule(name))
+    click.echo(cluster.client.run_schedule(name))
 
 
 @schedule.command("remove", short_help="Remove a schedule.")
 @click.argument("name")
-@_VERSION
-@cluster_options(15.0)
-def remove(name: str, version: int | None, url: str | None, timeout: float) -> None:
+@version_option
+@cluster_options()
+def remove(name: str, version: int | None, cluster: Cluster) -> None:
     """Remove the schedule NAME. Jobs already put are not affected.
 
     Exit with status 1 if the schedule does not exist.
     """
-    with handle_errors(), connect(url, timeout) as client:
-        info = _find_schedule(client, name)
-        client.set_schedule(name, None, info.version if version is None else version)
+    info = _find_schedule(cluster, name)
+    cluster.client.set_schedule(name, None, info.version if version is None else version)
 
 
-def _find_schedule(client: Client, name: str) -> ScheduleInfo:
-    info = client.schedule(name)
+def _find_schedule(cluster: Cluster, name: str) -> ScheduleInfo:
+    info = cluster.client.schedule(name)
     if info is None:
-        fail(f"schedule {name!r} does not exist")
+        raise CommandRefused(f"schedule {name!r} does not exist")
     return info
 
 

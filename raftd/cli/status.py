@@ -14,7 +14,7 @@ from rich.table import Table
 from rich.text import Text
 
 from raftd.addresses import format_address
-from raftd.cli.common import find_nodes
+from raftd.cli.cluster import Cluster
 from raftd.cli.output import with_aliases
 from raftd.client.address import HostPort
 from raftd.client.connection import Connection, NoReply, printable
@@ -83,9 +83,14 @@ class Nodes:
     their cluster are also shown. Otherwise, `addresses` replace the nodes in `url`.
     """
 
-    def __init__(self, addresses: list[HostPort], url: str | None, has_config: bool) -> None:
+    def __init__(self, addresses: list[HostPort], cluster: Cluster) -> None:
         """Raises ConfigError."""
-        known, self._tls, self._credentials = find_nodes(url)
+        known, self._tls, self._credentials = (
+            cluster.addresses,
+            cluster.tls,
+            cluster.find_credentials(),
+        )
+        has_config = cluster.config is not None
         self._configured = known if has_config else []
         self._addresses = addresses or ([] if has_config else known)
 

@@ -11,8 +11,7 @@ from urllib.parse import urlencode
 
 import click
 
-from raftd.cli.common import fail, handle_errors
-from raftd.errors import ConfigError, RaftdError
+from raftd.errors import CommandRefused, ConfigError, RaftdError
 from raftd.limits import CERTIFICATE_WARNING_DAYS
 
 if TYPE_CHECKING:
@@ -20,11 +19,7 @@ if TYPE_CHECKING:
     from raftd.config import Config
 
 _DAYS = click.option(
-    "--days",
-    type=click.IntRange(1, 7300),
-    default=365,
-    show_default=True,
-    help="Certificate lifetime in days.",
+    "--days", type=click.IntRange(1, 7300), default=365, help="Certificate lifetime in days."
 )
 _CONFIG = click.option(
     "--config", "-c", type=click.Path(), required=True, help="Cluster configuration file."
@@ -66,28 +61,24 @@ def init(config: str, directory: Path | None, days: int) -> None:
     from raftd.config import load
 
     target = _find_directory(directory, config)
-    with handle_errors():
-        loaded = load(config)
-        authority = new_authority(loaded.cluster, _AUTHORITY_DAYS)
-        issued = {
-            "ca": authority,
-            "operator": new_client(authority, loaded.cluster, "operator", days),
-        }
-        for node in loaded.nodes:
-            hosts = _find_hosts(loaded, node)
-            issued[f"node-{node}"] = new_node(authority, loaded.cluster, node, hosts, days)
-        for name in issued:
-            for file in (target / f"{name}.pem", target / f"{name}.key"):
-                if file.exists():
-                    fail(
-                        f"{file} already exists: to renew certificates, run `raftd tls renew`. "
-                        "Nothing was changed"
-                    )
-        target.mkdir(mode=0o700, parents=True, exist_ok=True)
-        for name, signed in issued.items():
-            save(target, name, signed)
-        write(target / "crl.pem", create_revocation_list(authority, [], None))
-        write(target / "README", _README.encode())
+    loaded = load(config)
+    authority = new_authority(loaded.cluster, _AUTHORITY_DAYS)
+    issued = {"ca": authority, "operator": new_client(authority, loaded.cluster, "operator", days)}
+    for node in loaded.nodes:
+        hosts = _find_hosts(loaded, node)
+        issued[f"node-{node}"] = new_node(authority, loaded.cluster, node, hosts, days)
+    for name in issued:
+        for file in (target / f"{name}.pem", target / f"{name}.key"):
+            if file.exists():
+                raise CommandRefused(
+                    f"{file} already exists: to renew certificates, run `raftd tls renew`. "
+                    "Nothing was changed"
+                )
+    target.mkdir(mode=0o700, parents=True, exist_ok=True)
+    for name, signed in issued.items():
+        save(target, name, signed)
+    write(target / "crl.pem", create_revocation_list(authority, [], None))
+    write(target / "README", _README.encode())
     path = "tls" if directory is None else directory.absolute()
     nodes = ", ".join(map(str, loaded.nodes))
     click.echo(f"Created certificates for the nodes {nodes} in {target}.")
@@ -137,26 +128,27 @@ def renew(config: str, directory: Path | None, days: int, node: tuple[int, ...])
     from raftd.server.certificates import uris_in
 
     directory = _find_directory(directory, config)
-    with handle_errors():
-        loaded = load(config)
-        for id in node:
-            if id not in loaded.nodes:
-                fail(f"--node {id}: the configuration has no such node. Nothing was changed")
-        authority = _read_authority(directory)
-        for id in node or loaded.nodes:
-            name, hosts = f"node-{id}", _find_hosts(loaded, id)
-            key = reusable_key(directory, name)
-            signed = new_node(authority, loaded.cluster, id, hosts, days, key)
-            save(directory, name, signed)
-            note = f"; {name}.key is new: copy both files" if key is None else ""
-            _print_expiry(directory, name, signed, note)
-        for path, certificate in [] if node else [*find_certificates(directory)]:
-            user = find_user(loaded.cluster, uris_in(certificate))
-            key = reusable_key(directory, path.stem) if user else None
-            if key is not None and key.public_key() == certificate.public_key():
-                signed = new_client(authority, loaded.cluster, user, days, key)
-                save(directory, path.stem, signed)
-                _print_expiry(directory, path.stem, signed)
+    loaded = load(config)
+    for id in node:
+        if id not in loaded.nodes:
+            raise CommandRefused(
+                f"--node {id}: the configuration has no such node. Nothing was changed"
+            )
+    authority = _read_authority(directory)
+    for id in node or loaded.nodes:
+        name, hosts = f"node-{id}", _find_hosts(loaded, id)
+        key = reusable_key(directory, name)
+        signed = new_node(authority, loaded.cluster, id, hosts, days, key)
+        save(directory, name, signed)
+        note = f"; {name}.key is new: copy both files" if key is None else ""
+        _print_expiry(directory, name, signed, note)
+    for path, certificate in [] if node else [*find_certificates(directory)]:
+        user = find_user(loaded.cluster, uris_in(certificate))
+        key = reusable_key(directory, path.stem) if user else None
+        if key is not None and key.public_key() == certificate.public_key():
+            signed = new_client(authority, loaded.cluster, user, days, key)
+            save(directory, path.stem, signed)
+            _print_expiry(directory, path.stem, signed)
 
 
 def _find_hosts(config: Config, node: int) -> list[str]:
@@ -190,33 +182,36 @@ def client(user: str, config: str, directory: Path | None, days: int, renew: boo
     from raftd.config import load
 
     directory = _find_directory(directory, config)
-    with handle_errors():
-        if not _NAME.fullmatch(user):
-            fail(
-                f"invalid name {user!r}: must contain only letters, digits, '.', '_' and '-', and "
-                "start with a letter or a digit"
-            )
-        if user in ("ca", "crl") or user.startswith("node-"):
-            fail(f"the name {user!r} is reserved for cluster files. Nothing was changed")
-        key_path = directory / f"{user}.key"
-        if not renew and (key_path.exists() or (directory / f"{user}.pem").exists()):
-            fail(
-                f"{directory}/{user}.pem or {user}.key already exists: to renew the certificate, "
-                "use --renew. Nothing was changed"
-            )
-        if renew and not key_path.exists():
-            fail(f"{key_path} does not exist: to create it, omit --renew. Nothing was changed")
-        authority = _read_authority(directory)
-        key = reusable_key(directory, user) if renew else None
-        if renew and key is None:
-            click.echo(f"{key_path} is new, because the old key was revoked", err=True)
-        save(directory, user, new_client(authority, load(config).cluster, user, days, key))
-        files = {
-            "ca": f"{directory}/ca.pem",
-            "certificate": f"{directory}/{user}.pem",
-            "key": f"{directory}/{user}.key",
-        }
-        click.echo(f"raftds://HOST:PORT?{urlencode(files, safe='/')}")
+    if not _NAME.fullmatch(user):
+        raise CommandRefused(
+            f"invalid name {user!r}: must contain only letters, digits, '.', '_' and '-', and "
+            "start with a letter or a digit"
+        )
+    if user in ("ca", "crl") or user.startswith("node-"):
+        raise CommandRefused(
+            f"the name {user!r} is reserved for cluster files. Nothing was changed"
+        )
+    key_path = directory / f"{user}.key"
+    if not renew and (key_path.exists() or (directory / f"{user}.pem").exists()):
+        raise CommandRefused(
+            f"{directory}/{user}.pem or {user}.key already exists: to renew the certificate, "
+            "use --renew. Nothing was changed"
+        )
+    if renew and not key_path.exists():
+        raise CommandRefused(
+            f"{key_path} does not exist: to create it, omit --renew. Nothing was changed"
+        )
+    authority = _read_authority(directory)
+    key = reusable_key(directory, user) if renew else None
+    if renew and key is None:
+        click.echo(f"{key_path} is new, because the old key was revoked", err=True)
+    save(directory, user, new_client(authority, load(config).cluster, user, days, key))
+    files = {
+        "ca": f"{directory}/ca.pem",
+        "certificate": f"{directory}/{user}.pem",
+        "key": f"{directory}/{user}.key",
+    }
+    click.echo(f"raftds://HOST:PORT?{urlencode(files, safe='/')}")
 
 
 @tls.command(short_help="Revoke certificates and their keys.")
@@ -240,28 +235,31 @@ def revoke(certificates: tuple[Path, ...], config: str, directory: Path | None) 
     )
 
     directory = _find_directory(directory, config)
-    with handle_errors():
-        authority = _read_authority(directory)
-        to_revoke = [read_certificates(path)[0] for path in certificates]
-        for path, certificate in zip(certificates, to_revoke, strict=True):
-            if certificate == authority.certificate:
-                fail(f"{path} is the authority, which cannot be revoked. Nothing was changed")
-            if not has_signed(authority, certificate):
-                fail(f"{path} was not signed by the authority in {directory}. Nothing was changed")
-        crl_path, own = directory / "crl.pem", None
-        if not crl_path.exists():
-            click.echo(
-                f"{crl_path} is a new list: it does not include previously revoked certificates",
-                err=True,
+    authority = _read_authority(directory)
+    to_revoke = [read_certificates(path)[0] for path in certificates]
+    for path, certificate in zip(certificates, to_revoke, strict=True):
+        if certificate == authority.certificate:
+            raise CommandRefused(
+                f"{path} is the authority, which cannot be revoked. Nothing was changed"
             )
-        others = b""
-        for crl in read_revocation_lists(directory):
-            if crl.issuer == authority.certificate.subject:
-                own = crl
-            else:  # the list of an authority that is being replaced
-                others += crl.public_bytes(Encoding.PEM)
-        write(crl_path, create_revocation_list(authority, to_revoke, own) + others)
-        click.echo(f"Copy {crl_path} to each node, to the path of `crl` in its configuration")
+        if not has_signed(authority, certificate):
+            raise CommandRefused(
+                f"{path} was not signed by the authority in {directory}. Nothing was changed"
+            )
+    crl_path, own = directory / "crl.pem", None
+    if not crl_path.exists():
+        click.echo(
+            f"{crl_path} is a new list: it does not include previously revoked certificates",
+            err=True,
+        )
+    others = b""
+    for crl in read_revocation_lists(directory):
+        if crl.issuer == authority.certificate.subject:
+            own = crl
+        else:  # the list of an authority that is being replaced
+            others += crl.public_bytes(Encoding.PEM)
+    write(crl_path, create_revocation_list(authority, to_revoke, own) + others)
+    click.echo(f"Copy {crl_path} to each node, to the path of `crl` in its configuration")
 
 
 @tls.command(short_help="Check node and client certificates.")
@@ -270,7 +268,6 @@ def revoke(certificates: tuple[Path, ...], config: str, directory: Path | None) 
     "--warn",
     type=click.IntRange(0),
     default=CERTIFICATE_WARNING_DAYS,
-    show_default=True,
     help="Fail if a certificate expires within this many days.",
 )
 def check(config: str, warn: int) -> None:
@@ -286,61 +283,58 @@ def check(config: str, warn: int) -> None:
     from raftd.server.certificates import Certificates, Revocations, identify, read_crls, uris_in
 
     is_ok = True
-    with handle_errors():
-        loaded = load(config)
-        if loaded.tls is None:
-            fail(
-                f"{config} has no `tls`: run `raftd tls init` to create certificates, and add the "
-                "settings that it prints"
+    loaded = load(config)
+    if loaded.tls is None:
+        raise CommandRefused(
+            f"{config} has no `tls`: run `raftd tls init` to create certificates, and add the "
+            "settings that it prints"
+        )
+    nodes = [node for node in loaded.nodes if Path(loaded.tls.of(node).key).exists()]
+    if not nodes:
+        raise CommandRefused(f"this machine has no node key: {loaded.tls.key} does not exist")
+    for node in nodes:
+        files = loaded.tls.of(node)
+        try:
+            certificates = Certificates(files, loaded.cluster, node)
+        except ConfigError as error:
+            click.echo(f"node {node}: {error}")
+            is_ok = False
+            continue
+        if certificates.is_revoked:
+            click.echo(f"node {node}: {files.certificate} is revoked: renew it")
+            is_ok = False
+            continue
+        expires = certificates.expires
+        days = (expires - datetime.now(UTC)).days
+        if days < 0:
+            click.echo(
+                f"node {node}: {certificates.expires_first} expired at "
+                f"{expires:%Y-%m-%d %H:%M} UTC: renew it"
             )
-        nodes = [node for node in loaded.nodes if Path(loaded.tls.of(node).key).exists()]
-        if not nodes:
-            fail(f"this machine has no node key: {loaded.tls.key} does not exist")
-        for node in nodes:
-            files = loaded.tls.of(node)
-            try:
-                certificates = Certificates(files, loaded.cluster, node)
-            except ConfigError as error:
-                click.echo(f"node {node}: {error}")
-                is_ok = False
-                continue
-            if certificates.is_revoked:
-                click.echo(f"node {node}: {files.certificate} is revoked: renew it")
-                is_ok = False
-                continue
-            expires = certificates.expires
-            days = (expires - datetime.now(UTC)).days
-            if days < 0:
-                click.echo(
-                    f"node {node}: {certificates.expires_first} expired at "
-                    f"{expires:%Y-%m-%d %H:%M} UTC: renew it"
-                )
-            else:
-                text = f"node {node}: valid until {expires:%Y-%m-%d %H:%M} UTC"
-                if days < warn:
-                    text += f", in {days} days: renew {certificates.expires_first}"
-                click.echo(text)
-            is_ok = is_ok and days >= warn
-        revocations = Revocations([])
-        if loaded.tls.crl is None:
-            click.echo("`tls` has no `crl`: nodes accept revoked certificates")
         else:
-            with suppress(RaftdError):  # already reported for each node
-                revocations = Revocations(read_crls(loaded.tls.crl))
-        own = {Path(loaded.tls.of(node).certificate) for node in nodes}
-        for path, certificate in find_certificates(Path(loaded.tls.ca).parent):
-            expires = certificate.not_valid_after_utc
-            if path in own:
-                continue
-            if identify(certificate) in revocations:
-                click.echo(f"{path} is revoked")
-            elif (expires - datetime.now(UTC)).days < warn and find_user(
-                loaded.cluster, uris_in(certificate)
-            ):
-                click.echo(
-                    f"{path} is valid until {expires:%Y-%m-%d %H:%M} UTC: renew or delete it"
-                )
-                is_ok = False
+            text = f"node {node}: valid until {expires:%Y-%m-%d %H:%M} UTC"
+            if days < warn:
+                text += f", in {days} days: renew {certificates.expires_first}"
+            click.echo(text)
+        is_ok = is_ok and days >= warn
+    revocations = Revocations([])
+    if loaded.tls.crl is None:
+        click.echo("`tls` has no `crl`: nodes accept revoked certificates")
+    else:
+        with suppress(RaftdError):  # already reported for each node
+            revocations = Revocations(read_crls(loaded.tls.crl))
+    own = {Path(loaded.tls.of(node).certificate) for node in nodes}
+    for path, certificate in find_certificates(Path(loaded.tls.ca).parent):
+        expires = certificate.not_valid_after_utc
+        if path in own:
+            continue
+        if identify(certificate) in revocations:
+            click.echo(f"{path} is revoked")
+        elif (expires - datetime.now(UTC)).days < warn and find_user(
+            loaded.cluster, uris_in(certificate)
+        ):
+            click.echo(f"{path} is valid until {expires:%Y-%m-%d %H:%M} UTC: renew or delete it")
+            is_ok = False
     raise SystemExit(0 if is_ok else 1)
 
 

@@ -6,20 +6,24 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, Literal
 
 import click
+import msgspec
 
-from raftd.cli.common import cluster_options, connect, fail, handle_errors
+from raftd.cli.cluster import Cluster, cluster_options
+from raftd.cli.common import version_option
 from raftd.cli.jobs import ProgressBar
+from raftd.errors import CommandRefused, RaftdError
+from raftd.wire.line import is_tube_name
+from raftd.wire.policy import (
+    TUBE_NAME,
+    PolicyDocument,
+    forms_cycle,
+    parse_document,
+    to_document,
+    to_policy,
+)
 
 if TYPE_CHECKING:
     from raftd.client import TubePolicy
-    from raftd.client.blocking import Client
-
-_VERSION = click.option(
-    "--version",
-    type=click.IntRange(0),
-    help="Expected version of the policy, or 0 if it must not exist. If the version differs, "
-    "nothing is changed.",
-)
 
 
 @click.group()
@@ -35,15 +39,10 @@ def tube() -> None:
     is_flag=True,
     help="Change only the specified fields. FIELD= without a value removes a field.",
 )
-@_VERSION
-@cluster_options(15.0)
+@version_option
+@cluster_options()
 def set_policy(
-    tube: str,
-    fields: tuple[str, ...],
-    update: bool,
-    version: int | None,
-    url: str | None,
-    timeout: float,
+    tube: str, fields: tuple[str, ...], update: bool, version: int | None, cluster: Cluster
 ) -> None:
     """Set the policy of TUBE. Omitted fields are reset to their defaults and listed as removed.
 
@@ -51,37 +50,32 @@ def set_policy(
 
     Example: raftd tube set mail max_attempts=5 'backoff=[10, 60, 600]' dead_letter=mail.dead
     """
-    import msgspec
-
-    from raftd.wire.policy import PolicyDocument
     from raftd.yamlfile import to_yaml
 
     changes = _parse_fields(fields, update)
-    with handle_errors(), connect(url, timeout) as client:
-        known = client.policy(tube)
-        before = msgspec.to_builtins(known.policy) if known is not None else {}
-        policy = {**before, **changes} if update else changes
-        if update and version is None:
-            version = known.version if known is not None else 0
-        if update:
-            names = PolicyDocument.__struct_fields__
-            policy = {
-                name: value
-                for name, value in policy.items()
-                if value is not None or name not in names  # an unknown field is an error
-            }
-        client.set_policy(tube, policy, version)
-        new = _find_policy(client, tube)
-        _print_policies([new])
-        after = msgspec.to_builtins(new.policy)
-        for name, value in before.items():
-            if name not in after:
-                click.echo(f"  # removed: {name}: {to_yaml(value)}")
+    known = cluster.client.policy(tube)
+    before = msgspec.to_builtins(known.policy) if known is not None else {}
+    policy = {**before, **changes} if update else changes
+    if update and version is None:
+        version = known.version if known is not None else 0
+    if update:
+        names = PolicyDocument.__struct_fields__
+        policy = {
+            name: value
+            for name, value in policy.items()
+            if value is not None or name not in names  # an unknown field is an error
+        }
+    cluster.client.set_policy(tube, policy, version)
+    new = _find_policy(cluster, tube)
+    _print_policies([new])
+    after = msgspec.to_builtins(new.policy)
+    for name, value in before.items():
+        if name not in after:
+            click.echo(f"  # removed: {name}: {to_yaml(value)}")
 
 
 def _parse_fields(fields: Iterable[str], update: bool) -> dict[str, Any]:
     """Parse arguments of the form FIELD=VALUE. With `update`, a value can be empty."""
-    from raftd.wire.policy import PolicyDocument
     from raftd.yamlfile import fit, parse_yaml
 
     policy: dict[str, Any] = {}
@@ -112,25 +106,23 @@ def _parse_fields(fields: Iterable[str], update: bool) -> dict[str, Any]:
 
 @tube.command("unset", short_help="Remove a tube's policy.")
 @click.argument("tube")
-@_VERSION
-@cluster_options(15.0)
-def unset_policy(tube: str, version: int | None, url: str | None, timeout: float) -> None:
+@version_option
+@cluster_options()
+def unset_policy(tube: str, version: int | None, cluster: Cluster) -> None:
     """Remove the policy of TUBE. Exit with status 1 if the tube has no policy."""
-    with handle_errors(), connect(url, timeout) as client:
-        policy = _find_policy(client, tube)
-        client.set_policy(tube, None, policy.version if version is None else version)
+    policy = _find_policy(cluster, tube)
+    cluster.client.set_policy(tube, None, policy.version if version is None else version)
 
 
 @tube.command("show", short_help="Show policies.")
 @click.argument("tube", required=False)
-@cluster_options(15.0)
-def show_policies(tube: str | None, url: str | None, timeout: float) -> None:
+@cluster_options()
+def show_policies(tube: str | None, cluster: Cluster) -> None:
     """Show the policy of TUBE, or all policies, in the format read by `raftd tube apply`.
 
     Exit with status 1 if TUBE has no policy.
     """
-    with handle_errors(), connect(url, timeout) as client:
-        _print_policies(client.policies() if tube is None else [_find_policy(client, tube)])
+    _print_policies(cluster.client.policies() if tube is None else [_find_policy(cluster, tube)])
 
 
 @tube.command("apply", short_help="Apply policies from a file.")
@@ -143,34 +135,31 @@ def show_policies(tube: str | None, url: str | None, timeout: float) -> None:
     is_flag=True,
     help="Show the changes without applying them. Exit with status 2 if there are any.",
 )
-@cluster_options(15.0)
-def apply_policies(file: str, prune: bool, dry_run: bool, url: str | None, timeout: float) -> None:
+@cluster_options()
+def apply_policies(file: str, prune: bool, dry_run: bool, cluster: Cluster) -> None:
     """Set all policies in the YAML file FILE. If any policy is invalid, nothing is changed.
 
     The file maps each tube to the fields of its policy, or to null to remove the policy. The
     command fails if another client changes one of these policies at the same time.
     """
-    from raftd.wire.policy import to_document, to_policy
-
-    with handle_errors(), connect(url, timeout) as client:
-        documents = _read_policies(file)
-        known = {policy.tube: policy for policy in client.policies()}
-        if prune:
-            documents |= dict.fromkeys(known.keys() - documents.keys())
-        _check_cycles(documents, {name: policy.policy for name, policy in known.items()})
-        changes: dict[str, Any] = {}
-        differences = []
-        for name, document in sorted(documents.items()):
-            before = known[name].policy if name in known else None
-            after = to_document(to_policy(document)) if document is not None else None
-            if before != after:
-                changes[name] = document
-                differences.append(_format_difference(name, before, after))
-        if changes and not dry_run:
-            client.set_policies(
-                changes, {name: known[name].version if name in known else 0 for name in changes}
-            )
-        click.echo("".join(differences), nl=False)
+    documents = _read_policies(file)
+    known = {policy.tube: policy for policy in cluster.client.policies()}
+    if prune:
+        documents |= dict.fromkeys(known.keys() - documents.keys())
+    _check_cycles(documents, {name: policy.policy for name, policy in known.items()})
+    changes: dict[str, Any] = {}
+    differences = []
+    for name, document in sorted(documents.items()):
+        before = known[name].policy if name in known else None
+        after = to_document(to_policy(document)) if document is not None else None
+        if before != after:
+            changes[name] = document
+            differences.append(_format_difference(name, before, after))
+    if changes and not dry_run:
+        cluster.client.set_policies(
+            changes, {name: known[name].version if name in known else 0 for name in changes}
+        )
+    click.echo("".join(differences), nl=False)
     if dry_run and changes:
         raise SystemExit(2)
 
@@ -186,19 +175,12 @@ _SKIP_REASONS = {
 @tube.command("replay", short_help="Replay or delete dead letters and buried jobs.")
 @click.argument("tube")
 @click.option(
-    "--to",
-    metavar="TUBE",
-    help="Destination tube.  [default: the tube in which each job died]",
+    "--to", metavar="TUBE", help="Destination tube.  [default: the tube in which each job died]"
 )
 @click.option("--kick", is_flag=True, help="Make buried jobs ready in TUBE instead of moving them.")
 @click.option("--delete", is_flag=True, help="Delete the jobs instead of moving them.")
 @click.option("--error", default="", help="Select jobs whose last error contains this text.")
-@click.option(
-    "--origin",
-    default="",
-    metavar="TUBE",
-    help="Select jobs that died in this tube.",
-)
+@click.option("--origin", default="", metavar="TUBE", help="Select jobs that died in this tube.")
 @click.option(
     "--older",
     type=click.FloatRange(0),
@@ -213,7 +195,7 @@ _SKIP_REASONS = {
     help="Maximum time in seconds since a job died or was buried.",
 )
 @click.option("--dry-run", is_flag=True, help="Print the number of jobs without changing them.")
-@cluster_options(15.0)
+@cluster_options()
 def replay(
     tube: str,
     to: str | None,
@@ -224,8 +206,7 @@ def replay(
     older: float,
     newer: float | None,
     dry_run: bool,
-    url: str | None,
-    timeout: float,
+    cluster: Cluster,
 ) -> None:
     """Move dead letters and buried jobs from TUBE to their source tubes, and print the count.
 
@@ -237,73 +218,68 @@ def replay(
     action: Literal["move", "kick", "delete"] = "kick" if kick else "delete" if delete else "move"
     if (to is not None) + kick + delete > 1:
         raise click.UsageError("--to, --kick and --delete cannot be combined")
-    with handle_errors(), connect(url, timeout) as client:
-        count, selection = client.count_dead(
-            tube, error=error, origin=origin, older=older, newer=newer
-        )
-        if dry_run:
-            click.echo(count)
-            return
-        done = skipped = 0
-        after: int | None = 0
-        with ProgressBar(count, "replay") as advance:
-            while after is not None:
-                step = client.replay_step(selection, action, to or "", after)
-                done, skipped, after = done + step.done, skipped + step.skipped, step.after
-                advance(step.done + step.skipped)
-        click.echo(done)
+    count, selection = cluster.client.count_dead(
+        tube, error=error, origin=origin, older=older, newer=newer
+    )
+    if dry_run:
+        click.echo(count)
+        return
+    done = skipped = 0
+    after: int | None = 0
+    with ProgressBar(count, "replay") as advance:
+        while after is not None:
+            step = cluster.client.replay_step(selection, action, to or "", after)
+            done, skipped, after = done + step.done, skipped + step.skipped, step.after
+            advance(step.done + step.skipped)
+    click.echo(done)
     if skipped:
-        fail(f"jobs skipped: {skipped}. {_SKIP_REASONS[action]}")
+        raise RaftdError(f"jobs skipped: {skipped}. {_SKIP_REASONS[action]}")
 
 
 @tube.command("clear", short_help="Delete a tube's jobs in a given state.")
 @click.argument("tube")
 @click.argument("state", type=click.Choice(["ready", "delayed", "buried"]))
-@cluster_options(15.0)
-def clear(
-    tube: str, state: Literal["ready", "delayed", "buried"], url: str | None, timeout: float
-) -> None:
+@cluster_options()
+def clear(tube: str, state: Literal["ready", "delayed", "buried"], cluster: Cluster) -> None:
     """Delete all jobs in TUBE that are in the given state, and print the count.
 
     Jobs that are put while the command runs may also be deleted. Reserved jobs are not affected.
     """
-    with handle_errors(), connect(url, timeout) as client:
-        click.echo(client.clear(tube, state))
+    click.echo(cluster.client.clear(tube, state))
 
 
-def _find_policy(client: Client, tube: str) -> TubePolicy:
-    policy = client.policy(tube)
+def _find_policy(cluster: Cluster, tube: str) -> TubePolicy:
+    policy = cluster.client.policy(tube)
     if policy is None:
-        fail(f"tube {tube!r} has no policy")
+        raise CommandRefused(f"tube {tube!r} has no policy")
     return policy
 
 
 def _read_policies(file: str) -> dict[str, Any]:
-    """Read policies by tube. Raises ConfigError. Exits with status 1 if a policy is invalid."""
-    from raftd.wire.line import is_tube_name
-    from raftd.wire.policy import TUBE_NAME, PolicyDocument, parse_document, to_policy
+    """Read policies by tube. Raises ConfigError, or CommandRefused if a policy is invalid."""
     from raftd.yamlfile import fit, read_yaml
 
     tubes = read_yaml(file)
     if not isinstance(tubes, dict) or not tubes:
-        fail(f"{file} has no policies: it must map each tube to the fields of its policy")
+        raise CommandRefused(
+            f"{file} has no policies: it must map each tube to the fields of its policy"
+        )
     documents: dict[str, Any] = {}
     for name, fields in tubes.items():
         policy = fit(fields, PolicyDocument | None)
         if policy is not None and not is_tube_name(name):
-            fail(f"{file}: invalid tube name {name!r}: must be {TUBE_NAME}")
+            raise CommandRefused(f"{file}: invalid tube name {name!r}: must be {TUBE_NAME}")
         try:
             documents[name] = document = parse_document(policy) if policy is not None else None
             if document is not None:
                 to_policy(document)
         except ValueError as error:
-            fail(f"{file}: tube {name!r}: {error}")
+            raise CommandRefused(f"{file}: tube {name!r}: {error}") from None
     return documents
 
 
 def _check_cycles(documents: dict[str, Any], known: dict[str, Any]) -> None:
-    """Exit with status 1 if dead letters would form a cycle."""
-    from raftd.wire.policy import forms_cycle, to_policy
+    """Raise CommandRefused if dead letters would form a cycle."""
 
     def policy_after(name: str) -> Any:
         document = documents[name] if name in documents else known.get(name)
@@ -311,7 +287,7 @@ def _check_cycles(documents: dict[str, Any], known: dict[str, Any]) -> None:
 
     for name in documents:
         if forms_cycle(name, policy_after):
-            fail(
+            raise CommandRefused(
                 f"tube {name!r}: its dead letters would form a cycle or pass through too many "
                 "tubes: change dead_letter"
             )
@@ -319,8 +295,6 @@ def _check_cycles(documents: dict[str, Any], known: dict[str, Any]) -> None:
 
 def _format_policy(document: Any) -> list[str]:
     """Return a policy in YAML, with a line for each field."""
-    import msgspec
-
     from raftd.yamlfile import to_yaml
 
     if document is None:

@@ -7,7 +7,10 @@ from typing import Any
 
 import click
 
-from raftd.cli.common import cluster_options, find_nodes, handle_errors
+from raftd.cli.cluster import Cluster, cluster_options
+from raftd.cli.common import SECONDS
+from raftd.cli.errors import handle_errors
+from raftd.client.errors import Refused
 
 _MAX_PROCESSES = 256
 _MAX_THREADS = 1_000
@@ -27,14 +30,14 @@ _MAX_THREADS = 1_000
     "-t",
     "tubes",
     multiple=True,
-    help="Tube to reserve jobs from. Can be repeated.  [default: default]",
+    default=["default"],
+    help="Tube to reserve jobs from. Can be repeated.",
 )
 @click.option(
     "--threads",
     "-j",
     type=click.IntRange(1, _MAX_THREADS),
     default=1,
-    show_default=True,
     help="Number of jobs to run concurrently.",
 )
 @click.option(
@@ -47,21 +50,18 @@ _MAX_THREADS = 1_000
     "--processes",
     type=click.IntRange(1, _MAX_PROCESSES),
     default=1,
-    show_default=True,
     help="Number of processes, each running --threads jobs.",
 )
 @click.option(
     "--retry-delay",
-    type=click.FloatRange(0, 1e9),
+    type=SECONDS,
     default=1.0,
-    show_default=True,
     help="Time in seconds before a failed job becomes ready.",
 )
 @click.option(
     "--grace",
     type=click.FloatRange(0, 86_400),
     default=25.0,
-    show_default=True,
     help="Time in seconds for running jobs to finish after SIGTERM.",
 )
 @click.option("--traceback", is_flag=True, help="Log the traceback of each failed job.")
@@ -76,7 +76,7 @@ def work(
     retry_delay: float,
     grace: float,
     traceback: bool,
-    url: str | None,
+    cluster: Cluster,
 ) -> None:
     """Call FUNCTION of MODULE for each job in the tubes.
 
@@ -94,7 +94,6 @@ def work(
     Exit with status 0 if no job was interrupted, 1 if jobs were interrupted after --grace, or 128
     plus the signal number after a second signal.
     """
-    from raftd.client.errors import Refused
     from raftd.client.job_calls import check_subscription
     from raftd.work.options import Options
 
@@ -109,28 +108,26 @@ def work(
             f"({threads})"
         )
     try:
-        check_subscription(list(tubes) or ["default"], max_reserved)
+        check_subscription(list(tubes), max_reserved)
     except Refused as error:
         raise click.UsageError(str(error)) from None
-    with handle_errors(exits_on_signals=False):
-        find_nodes(url)  # report unreadable credentials before any worker starts
-    options = Options(
-        url, tubes or ("default",), retry_delay, threads, max_reserved, grace, traceback
-    )
+    cluster.find_credentials()  # report unreadable credentials before any worker starts
+    options = Options(cluster.url, tubes, retry_delay, threads, max_reserved, grace, traceback)
 
-    def run() -> int:
-        with handle_errors(exits_on_signals=processes == 1):
+    def run_child() -> int:
+        # A child process does not return to `main`, so it must report its own errors.
+        with handle_errors():
             try:
                 return _run(options, function, command)
-            except click.UsageError as error:  # in a child process, click does not print it
+            except click.UsageError as error:
                 error.show()
                 return error.exit_code
 
     if processes == 1:
-        raise SystemExit(run())
+        raise SystemExit(_run(options, function, command))
     from raftd.work.processes import Processes
 
-    raise SystemExit(Processes(processes, run).run())
+    raise SystemExit(Processes(processes, run_child).run())
 
 
 def _run(options: Any, name: str | None, command: str | None) -> int:

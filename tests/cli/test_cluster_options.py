@@ -8,7 +8,8 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from raftd.cli.common import cluster_options, find_nodes
+from raftd.cli.cluster import cluster_options
+from raftd.cli.errors import handle_errors
 from raftd.cli.main import main
 from raftd.client.tls import TlsFiles
 
@@ -38,10 +39,10 @@ LOCAL = {
 
 
 @click.command
+@handle_errors()
 @cluster_options(None)
-def show_nodes(url: str | None) -> None:
-    addresses, tls, credentials = find_nodes(url)
-    click.echo(repr((addresses, tls, *credentials.read())))
+def show_nodes(cluster):
+    click.echo(repr((cluster.addresses, cluster.tls, *cluster.find_credentials().read())))
 
 
 def show(*arguments: str, status: int = 0, **environment: str) -> object:

@@ -14,8 +14,7 @@ from click.testing import CliRunner
 
 from raftd import signals
 from raftd.bench.local import LocalCluster, free_ports
-from raftd.cli.jobs import kick as kick_command
-from raftd.cli.jobs import reserve as reserve_command
+from raftd.cli.main import main
 from raftd.client import Client
 from tests import forks
 from tests.cli.test_commands import run
@@ -206,7 +205,7 @@ def test_kick_all_does_not_kick_delayed_jobs_after_another_client_kicked_the_bur
     monkeypatch.setattr(Client, "kick", kick_with_another_client)
     # do not change the signal handlers of the test process
     monkeypatch.setattr(signals, "exit_on_signals", lambda: None)
-    result = CliRunner().invoke(kick_command, [tube, "--all", "--url", url(cluster)])
+    result = CliRunner().invoke(main, ["kick", tube, "--all", "--url", url(cluster)])
     assert result.exit_code == 0
     assert 0 < int(result.stdout) < 1_100  # one log entry kicks a limited number of jobs
     assert (queue.stats(tube).ready, queue.stats(tube).delayed) == (1_100, 500)
@@ -539,7 +538,7 @@ def test_timeout_limits_a_reserve_in_a_terminal(raftd, tube, monkeypatch, capsys
     monkeypatch.setattr("sys.stdout.isatty", lambda: True)
     raftd("put", tube, "late", "--delay", 20)
     with pytest.raises(SystemExit, match="1"):
-        reserve_command([tube, "--timeout", "0.5"])
+        main(["reserve", tube, "--timeout", "0.5"])
     assert "no job is available" in capsys.readouterr().err
 
 

@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 
 from raftd.bench.local import LocalCluster, free_ports, wait_for
+from raftd.cli.cluster import Cluster
 from raftd.cli.line_client import LineClient, ReplyParser
 from raftd.cli.line_console import COMMANDS, find_line_listeners, readable
 from raftd.client import Client
@@ -128,7 +129,7 @@ def test_default_addresses_are_the_nodes_of_the_url(monkeypatch, url, addresses)
     monkeypatch.delenv("RAFTD_URL", raising=False)
     if url is not None:
         monkeypatch.setenv("RAFTD_URL", url)
-    assert find_line_listeners(None, None) == addresses
+    assert find_line_listeners(Cluster()) == addresses
 
 
 def test_pipe_connects_to_a_node_of_the_url():

@@ -9,7 +9,8 @@ import pytest
 from click.testing import CliRunner
 from rich.console import Console
 
-from raftd.cli import member, operators
+from raftd.cli import member
+from raftd.cli.cluster import Cluster
 from raftd.cli.main import main
 from raftd.raft.messages import Configuration
 from raftd.wire.client import Done, Members
@@ -23,7 +24,7 @@ REVOKE = "    raftd tls revoke {0}tls/node-4.pem --config {0}{1}"
 def removing_node(monkeypatch, tmp_path):
     """Simulate a node that removes each member, and write two configuration files."""
     connection = SimpleNamespace(send_request=lambda request: SimpleNamespace(reply=Done()))
-    monkeypatch.setattr(operators, "connect_node", lambda *arguments: nullcontext(connection))
+    monkeypatch.setattr(Cluster, "connect", lambda *arguments: nullcontext(connection))
     monkeypatch.chdir(tmp_path)
     (tmp_path / "plain.yaml").write_text(CONFIG)
     (tmp_path / "secure.yaml").write_text(CONFIG + TLS)

@@ -3,13 +3,11 @@ file name."""
 
 from __future__ import annotations
 
-from contextlib import nullcontext
-
 import pytest
 from click.testing import CliRunner
 
 from raftd import signals
-from raftd.cli import access
+from raftd.cli.cluster import Cluster
 from raftd.cli.common import read_secret
 from raftd.cli.main import main
 from raftd.errors import CommandRefused
@@ -50,7 +48,7 @@ def test_error_contains_the_name_of_an_existing_file(tmp_path):
 )
 def test_password_that_clients_could_not_use_is_rejected(password, problem, tmp_path, monkeypatch):
     monkeypatch.setattr(signals, "exit_on_signals", lambda: None)
-    monkeypatch.setattr(access, "connect_node", lambda *_: pytest.fail("the password was accepted"))
+    monkeypatch.setattr(Cluster, "connect", lambda *_: pytest.fail("the password was accepted"))
     path = tmp_path / "password"
     path.write_bytes(password if isinstance(password, bytes) else password.encode())
     done = CliRunner().invoke(main, ["user", "passwd", "eve", "--password-file", str(path)])
@@ -61,7 +59,6 @@ def test_password_that_clients_could_not_use_is_rejected(password, problem, tmp_
 def test_error_does_not_contain_a_token_given_as_user_name(monkeypatch):
     token = new_token()
     monkeypatch.setattr(signals, "exit_on_signals", lambda: None)
-    monkeypatch.setattr(access, "connect_node", lambda *_: nullcontext())
-    monkeypatch.setattr(access, "send_request", lambda *_: AccessRefused(why="no-user", user=token))
+    monkeypatch.setattr(Cluster, "request", lambda *_: AccessRefused(why="no-user", user=token))
     done = CliRunner().invoke(main, ["token", "revoke", "--force", token])
     assert done.output == "raftd: user raftd-[redacted] does not exist\n"

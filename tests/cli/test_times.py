@@ -10,7 +10,7 @@ import pytest
 from click.testing import CliRunner
 
 from raftd import signals
-from raftd.cli import jobs
+from raftd.cli.cluster import Cluster
 from raftd.cli.log import format_time as format_log_time
 from raftd.cli.main import main
 from raftd.cli.schedule import add
@@ -80,7 +80,7 @@ def test_end_of_the_calendar(monkeypatch):
     monkeypatch.setenv("TZ", "America/New_York")
     time.tzset()
     monkeypatch.setattr(signals, "exit_on_signals", lambda: None)
-    monkeypatch.setattr(jobs, "connect", lambda *_: pytest.fail("the time was accepted"))
+    monkeypatch.setattr(Cluster, "connect", lambda *_: pytest.fail("the time was accepted"))
     done = CliRunner().invoke(main, ["put", "t", "x", "--run-at", "9999-12-31 23:59"])
     assert (done.exit_code, type(done.exception)) == (2, SystemExit)
     assert "invalid time '9999-12-31 23:59'" in done.output

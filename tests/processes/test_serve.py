@@ -16,7 +16,7 @@ import yaml
 
 from raftd import config
 from raftd.bench.local import free_ports, wait_for
-from raftd.cli.common import find_listeners
+from raftd.cli.cluster import find_listeners
 from raftd.errors import ConfigError
 from raftd.server.health import MAX_PROBES
 from tests import forks
@@ -83,7 +83,7 @@ def test_only_root_can_share_key_with_group(tmp_path):
         assert check(tmp_path).returncode == status, (owner, oct(mode))
 
 
-def test_commands_in_first_messages_work(tmp_path):
+def test_commands_suggested_at_startup_work(tmp_path):
     address = configure(tmp_path, 1)[1]
     with serve(tmp_path, 1):
         wait_for(lambda: probe(address, "/readyz") == 200)

@@ -1,4 +1,4 @@
-"""The life of a StatefulSet under load, without any membership command."""
+"""The lifecycle of a StatefulSet under load, without any membership command."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ import pytest
 
 from raftd.addresses import SLOTS
 from raftd.bench.local import wait_for
-from raftd.cli.common import connect_node
+from raftd.cli.cluster import Cluster
 from raftd.client.blocking import Client
 from raftd.limits import PEER_TCP_TIMEOUT_MS
 from raftd.wire.client import MembersRequest
@@ -51,7 +51,7 @@ def produce(url, stopped):
 
 def change_pods(pods, url):
     def find_voters():
-        with connect_node(url, 30) as connection:
+        with Cluster(url).connect(30) as connection:
             members = connection.send_request(MembersRequest(1)).reply
         return set(members.configuration.voters if members.is_settled else ())
 

@@ -1,0 +1,198 @@
+"""The options that select a cluster, and connections to its nodes."""
+
+from __future__ import annotations
+
+import os
+from contextlib import ExitStack
+from functools import cached_property, wraps
+from typing import TYPE_CHECKING, Any, Literal, TypeVar
+from urllib.parse import urlencode
+
+import click
+
+from raftd.addresses import format_address
+from raftd.cli.common import Callback, Decorator, parse_endpoint
+from raftd.client.address import DEFAULT_PORT, HostPort, parse_addresses, url_or_default
+from raftd.client.connection import Connection, connect_to_any
+from raftd.client.credentials import CredentialFiles, parse_credentials
+from raftd.client.tls import parse_tls_files
+from raftd.client.url import SCHEME, SECURE_SCHEME, parse_parameters
+from raftd.errors import ConfigError, RaftdError
+from raftd.wire.client import Failed, Request
+
+if TYPE_CHECKING:
+    from raftd.client.blocking import Client
+
+_TIMEOUT_S = 15.0
+#: Maximum time in seconds to check whether a node is reachable.
+_PROBE_TIMEOUT_S = 3.0
+_T = TypeVar("_T")
+
+
+class Cluster(ExitStack):
+    """The cluster that --url, --config or $RAFTD_URL selects.
+
+    `client` and `connection` connect on first use, and are closed when the context exits. They
+    raise NoReply if no node is reachable.
+    """
+
+    def __init__(
+        self, url: str | None = None, config: str | None = None, timeout_s: float = _TIMEOUT_S
+    ) -> None:
+        """Parse the options. Raises UsageError or ConfigError."""
+        super().__init__()
+        if url is not None and config is not None:
+            raise click.UsageError("--url and --config cannot be combined")
+        try:
+            if config is not None:
+                url = _read_url(config)
+            elif url is not None and "://" not in url and "?" not in url:
+                url = _replace_hosts(url)
+            self.url = url_or_default(url)
+            self.addresses = parse_addresses(self.url)
+            self.tls = parse_tls_files(self.url)
+        except ValueError as error:
+            raise click.BadParameter(str(error)) from None
+        self.config = config
+        self.timeout_s = timeout_s
+
+    def find_credentials(self) -> CredentialFiles:
+        """Return the credentials in the URL or in $RAFTD_TOKEN. Raises ConfigError."""
+        try:
+            return parse_credentials(self.url)
+        except ValueError as error:
+            raise ConfigError(str(error)) from None
+
+    def connect(self, timeout_s: float | None = None) -> Connection:
+        """Open a new connection to the first reachable node. The caller must close it."""
+        return connect_to_any(
+            self.addresses, timeout_s or self.timeout_s, self.tls, self.find_credentials()
+        )
+
+    @cached_property
+    def connection(self) -> Connection:
+        """The connection for administrative requests, which are never retried."""
+        return self.enter_context(self.connect())
+
+    @cached_property
+    def client(self) -> Client:
+        """The client for queue operations, which fails over to other nodes."""
+        from raftd.client.blocking import Client
+
+        # Fail early if no node is reachable: the client would retry until it times out.
+        with self.connect(min(self.timeout_s, _PROBE_TIMEOUT_S)):
+            pass
+        return self.enter_context(Client(self.url, name="raftd command", timeout=self.timeout_s))
+
+    def request(self, request: Request, reply_type: type[_T]) -> _T:
+        """Send an administrative request and return its reply. Raises RaftdError."""
+        return check_reply(self.connection.send_request(request).reply, reply_type)
+
+
+def check_reply(reply: object, reply_type: type[_T]) -> _T:
+    """Return the reply. Raises RaftdError if it reports a failure or has another type."""
+    if isinstance(reply, Failed):
+        raise RaftdError(reply.text)
+    if not isinstance(reply, reply_type):
+        raise RaftdError(f"unexpected reply from the node: {type(reply).__name__}")
+    return reply
+
+
+def cluster_options(timeout_s: float | None = _TIMEOUT_S, *aliases: str) -> Decorator:
+    """Return a decorator that adds --url and --config, and passes the argument `cluster`.
+
+    It also adds --timeout, unless the default `timeout_s` is None. `aliases` are additional names
+    of --url.
+    """
+    url_option = click.option(
+        "--url",
+        "--endpoint",
+        *aliases,
+        "url",
+        metavar="raftd://HOST:PORT,…",
+        help="Client listeners of one or more nodes; raftds:// for TLS. HOST:PORT without a scheme "
+        "replaces only the addresses in $RAFTD_URL.  [default: $RAFTD_URL, or "
+        "raftd://127.0.0.1:11301]",
+    )
+    config_option = click.option(
+        "--config", "-c", type=click.Path(), help="Cluster configuration file, instead of --url."
+    )
+    timeout_option = click.option(
+        "--timeout",
+        type=click.FloatRange(0.1, 3600),
+        default=timeout_s,
+        help="Maximum time in seconds to wait for a node.",
+    )
+
+    def decorator(command: Callback) -> Callback:
+        @wraps(command)
+        def with_cluster(
+            url: str | None, config: str | None, timeout: float = _TIMEOUT_S, **arguments: Any
+        ) -> None:
+            with Cluster(url, config, timeout) as cluster:
+                command(cluster=cluster, **arguments)
+
+        return url_option(
+            config_option(with_cluster if timeout_s is None else timeout_option(with_cluster))
+        )
+
+    return decorator
+
+
+def admin_options(timeout_s: float = _TIMEOUT_S) -> Decorator:
+    """Return `cluster_options` for administrative commands, which also accept --at for --url."""
+    return cluster_options(timeout_s, "--at")
+
+
+def _replace_hosts(hosts: str) -> str:
+    """Return $RAFTD_URL with `hosts` as its client listeners."""
+    if "," not in hosts:
+        hosts = format_address(*parse_endpoint(hosts, DEFAULT_PORT))
+    scheme, separator, rest = url_or_default(None).rpartition("://")
+    _, question_mark, parameters = rest.partition("?")
+    return "".join((scheme, separator, hosts, question_mark, parameters))
+
+
+def find_listeners(config: str, name: Literal["client", "line"]) -> list[HostPort]:
+    """Return the listeners of this kind in a configuration file. Raises ConfigError.
+
+    This machine's listeners come first, because `raftd init` requires a local connection.
+    """
+    from raftd.config import is_this_machine, load
+
+    nodes = sorted(load(config).nodes.values(), key=lambda node: not is_this_machine(node.host))
+    found = [(node.host, port) for node in nodes if (port := getattr(node, name)) is not None]
+    if not found:
+        raise ConfigError(f"{config}: no node has a {name} listener; add `{name}: PORT` to a node")
+    return found
+
+
+def _read_url(path: str) -> str:
+    """Return the URL of the cluster in a configuration file. Raises ConfigError or ValueError.
+
+    The URL includes the certificate of a node whose key is readable on this machine, or else the
+    credentials in $RAFTD_URL.
+    """
+    from raftd.config import TlsMode, load
+
+    hosts = [format_address(*listener) for listener in find_listeners(path, "client")]
+    config = load(path)
+    parameters: dict[str, str] = {}
+    is_secure = config.tls is not None and config.tls.mode is not TlsMode.ACCEPT
+    if config.tls is not None and is_secure:
+        parameters["ca"] = config.tls.ca
+        local = [
+            files for files in map(config.tls.of, config.nodes) if os.access(files.key, os.R_OK)
+        ]
+        if local:
+            parameters |= {"certificate": local[0].certificate, "key": local[0].key}
+    if "key" in parameters:
+        # The client would also send this token, and the node would reject it if it has expired.
+        os.environ.pop("RAFTD_TOKEN", None)
+    else:
+        default = parse_parameters(url_or_default(None))
+        parameters |= {
+            name: default[name] for name in default.keys() - {"ca", "certificate", "key"}
+        }
+    query = f"?{urlencode(parameters, safe='/')}" if parameters else ""
+    return f"{SECURE_SCHEME if is_secure else SCHEME}{','.join(hosts)}{query}"

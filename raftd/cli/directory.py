@@ -1,0 +1,69 @@
+"""The options that select a node's data directory."""
+
+from __future__ import annotations
+
+import os
+from functools import wraps
+from typing import Any
+
+import click
+
+from raftd.cli.common import Callback
+from raftd.errors import ConfigError
+
+
+def directory_options(command: Callback) -> Callback:
+    """Add the options that select a node's data directory, as in `raftd serve`."""
+    config = click.option("--config", "-c", type=click.Path(), help="Cluster configuration file.")
+    node = click.option("--node", "-n", metavar="ID", help="Node id.")
+    data = click.option(
+        "--data",
+        "-d",
+        type=click.Path(),
+        help="Parent of the nodes' data directories.  [default: set by --config, or raftd-data]",
+    )
+    return config(node(data(command)))
+
+
+def data_directory(command: Callback) -> Callback:
+    """Add the options of `directory_options`, and pass the directory as argument `directory`."""
+
+    @wraps(command)
+    def with_directory(
+        *, config: str | None, node: str | None, data: str | None, **arguments: Any
+    ) -> None:
+        command(directory=find_directory(config, node, data), **arguments)
+
+    return directory_options(with_directory)
+
+
+def find_directory(config: str | None, node: str | None, data: str | None) -> str:
+    """Return a node's data directory, DATA/ID. Raises ConfigError.
+
+    Without a configuration, `node` can be omitted if there is only one data directory.
+    """
+    from raftd.config import choose_node, load
+    from raftd.storage.slots import SlotDirectories
+
+    if config is not None:
+        loaded = load(config, data)
+        slot = choose_node(loaded, node)
+        assigned = SlotDirectories(loaded.data, slot).find() if loaded.auto_membership else None
+        return assigned or f"{loaded.data}/{slot}"
+    parent = data or "raftd-data"
+    nodes = list_nodes(parent)
+    if node is None and len(nodes) > 1:
+        raise ConfigError(
+            f"{parent} contains data for several nodes: select {', '.join(nodes)} with --node"
+        )
+    if not nodes:
+        raise ConfigError(f"{parent} contains no raftd data directory: specify --data or --config")
+    chosen = node or nodes[0]
+    if chosen not in nodes:
+        raise ConfigError(f"{parent}/{chosen} is not a raftd data directory")
+    return f"{parent}/{chosen}"
+
+
+def list_nodes(parent: str) -> list[str]:
+    """Return the ids of the nodes that have a data directory in `parent`."""
+    return sorted(filter(str.isdigit, os.listdir(parent))) if os.path.isdir(parent) else []

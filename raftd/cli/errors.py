@@ -1,0 +1,49 @@
+"""Error messages, warnings and exit statuses of all commands."""
+
+from __future__ import annotations
+
+import os
+import signal
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import click
+
+from raftd.client.connection import NotAuthorized, Unreachable, printable
+from raftd.errors import NoReply, RaftdError
+from raftd.passwords import redact_tokens
+
+
+@contextmanager
+def handle_errors() -> Iterator[None]:
+    """Context manager that prints an expected error on one line and exits with status 1.
+
+    Usage errors are left to click, which exits with status 2.
+    """
+    try:
+        yield
+    except BrokenPipeError:  # the reader of standard output, such as `head`, has exited
+        os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
+        raise SystemExit(128 + signal.SIGPIPE) from None
+    except (OSError, RaftdError) as error:
+        print_error(_describe(error))
+        raise SystemExit(1) from None
+
+
+def _describe(error: Exception) -> str:
+    if isinstance(error, Unreachable):
+        return (
+            f"no node is reachable: {error}. Specify the client listeners with --url or $RAFTD_URL"
+        )
+    if isinstance(error, NoReply) and not isinstance(error, NotAuthorized):
+        return f"no reply: {error}"
+    return str(error)
+
+
+def print_error(text: str) -> None:
+    """Print a line to standard error, without tokens or control characters."""
+    click.echo(f"raftd: {printable(redact_tokens(text))}", err=True)
+
+
+def warn(text: str) -> None:
+    print_error(f"WARNING: {text}")
