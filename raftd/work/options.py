@@ -32,6 +32,15 @@ class Options(msgspec.Struct, frozen=True):
     grace_s: float
     log_tracebacks: bool
 
+    def log_start(self) -> None:
+        log.info(
+            "running jobs from %s, up to %d at a time", ", ".join(self.tubes), self.concurrency
+        )
+
+    def log_stop(self, running: int) -> None:
+        if running:
+            log.warning("stopping: %d jobs have %g s to finish", running, self.grace_s)
+
 
 def exit_now(status: int) -> NoReturn:
     """Exit without waiting for running threads and tasks."""

@@ -14,7 +14,7 @@ from raftd.client.errors import LostReservation, describe_error
 from raftd.client.results import JobView
 from raftd.errors import RaftdError
 from raftd.work import Dead, DeadLetter, Retry, Snooze
-from raftd.work.options import log
+from raftd.work.options import Options, log
 
 #: Maximum delay in seconds. The client would reject an infinite delay.
 _MAX_DELAY_S = 1e9
@@ -31,48 +31,66 @@ class Outcome(msgspec.Struct, frozen=True):
     delay_s: float = 0.0
     unless_backoff: bool = False
 
-    def report(self, job: Any, wait: bool) -> Any:
+
+class Attempt:
+    """One run of the worker function for a job."""
+
+    def __init__(self, job: JobView, options: Options) -> None:
+        self._job: Any = job  # a Job or an AsyncJob
+        self._options = options
+        self._started_s = time.monotonic()
+        self._ended_s: float | None = None
+
+    def report(self, error: BaseException | None, wait: bool) -> Any:
         """Report the outcome to the cluster, unless the function has already finished the job.
 
-        For an AsyncJob, return the awaitable request, or None if there is nothing to report. Raises
-        RaftdError.
+        `error` is the exception that the function raised, if any. For an AsyncJob, return the
+        awaitable request, or None if there is nothing to report. Raises RaftdError.
         """
+        self._ended_s, self._error = time.monotonic(), error
+        self._outcome = outcome = _determine_outcome(error, self._options.retry_delay_s)
+        job = self._job
         if not job.is_held:
             if job.lost:
                 raise LostReservation(
                     "the reservation has expired; another worker may have reserved the job"
                 )
             return None
-        match self.result:
+        match outcome.result:
             case "done":
                 return job.delete(wait=wait)
             case "snoozed":
-                return job.snooze(self.delay_s, wait=wait)
+                return job.snooze(outcome.delay_s, wait=wait)
             case "dead-lettered":
-                return job.dead_letter(self.error, wait=wait)
+                return job.dead_letter(outcome.error, wait=wait)
             case "buried":
-                return job.bury(self.error, wait=wait)
-        return job.fail(self.error, self.delay_s, unless_backoff=self.unless_backoff, wait=wait)
-
-    def log_result(
-        self, job: JobView, started_s: float, raised: BaseException | None, log_tracebacks: bool
-    ) -> None:
-        """Log the outcome, with the traceback of a failed job if `log_tracebacks` is set."""
-        level = logging.INFO if self.result in ("done", "snoozed") else logging.WARNING
-        traceback = raised if log_tracebacks and self.result == "failed" else None
-        if log.isEnabledFor(level):
-            log.log(level, format_line(job, started_s, self.result, self.error), exc_info=traceback)
-
-    def log_unreported(self, job: JobView, started_s: float, reason: RaftdError) -> None:
-        """Log why the outcome could not be reported to the cluster."""
-        log.warning(
-            format_line(
-                job,
-                started_s,
-                f"{self.result}, but not reported to the cluster, so the job may run again",
-                reason,
-            )
+                return job.bury(outcome.error, wait=wait)
+        return job.fail(
+            outcome.error, outcome.delay_s, unless_backoff=outcome.unless_backoff, wait=wait
         )
+
+    def log_outcome(self, problem: RaftdError | None = None) -> None:
+        """Log the committed outcome, or the `problem` that prevented its commit."""
+        result = self._outcome.result
+        level = logging.INFO if result in ("done", "snoozed") else logging.WARNING
+        if problem is not None:
+            self.warn(
+                f"{result}, but not reported to the cluster, so the job may run again", problem
+            )
+        elif log.isEnabledFor(level):
+            traceback = self._error if self._options.log_tracebacks and result == "failed" else None
+            log.log(level, self._format(result, self._outcome.error), exc_info=traceback)
+
+    def warn(self, event: str, detail: BaseException | str = "") -> None:
+        log.warning(self._format(event, detail))
+
+    def _format(self, event: str, detail: BaseException | str) -> str:
+        job = self._job
+        attempt = f", attempt {job.attempts + 1}" if job.attempts else ""
+        text = describe_error(detail)
+        reason = f": {printable(text)}" if text else ""
+        elapsed_s = (self._ended_s or time.monotonic()) - self._started_s
+        return f"job {job.id} in tube {job.tube}: {event}, {elapsed_s:.3f} s{attempt}{reason}"
 
 
 def check_result(result: object) -> TypeError | None:
@@ -93,7 +111,7 @@ def _limit_delay_s(seconds: float) -> float:
     return 0.0 if is_nan else min(max(seconds, 0.0), _MAX_DELAY_S)
 
 
-def determine_outcome(error: BaseException | None, retry_delay_s: float) -> Outcome:
+def _determine_outcome(error: BaseException | None, retry_delay_s: float) -> Outcome:
     """Return a job's outcome. `error` is the exception that its function raised, if any.
 
     `retry_delay_s` applies if the error does not specify a delay.
@@ -110,14 +128,3 @@ def determine_outcome(error: BaseException | None, retry_delay_s: float) -> Outc
         case Dead(error=reason):
             return Outcome("buried", reason)
     return Outcome("failed", error, retry_delay_s, unless_backoff=True)
-
-
-def format_line(
-    job: JobView, started_s: float, result: str, detail: BaseException | str = ""
-) -> str:
-    """Format a log message for a job that started at monotonic time `started_s`."""
-    attempt = f", attempt {job.attempts + 1}" if job.attempts else ""
-    text = describe_error(detail)
-    reason = f": {printable(text)}" if text else ""
-    elapsed_s = time.monotonic() - started_s
-    return f"job {job.id} in tube {job.tube}: {result}, {elapsed_s:.3f} s{attempt}{reason}"

@@ -11,8 +11,8 @@ from typing import Any
 
 from raftd.client.asynchronous import AsyncClient, AsyncJob
 from raftd.errors import RaftdError
-from raftd.work.options import REPORT_TIMEOUT_S, Options, exit_now, log
-from raftd.work.outcome import determine_outcome, format_line
+from raftd.work.options import REPORT_TIMEOUT_S, Options, exit_now
+from raftd.work.outcome import Attempt
 from raftd.work.signals import handle_stop_signals
 
 #: Seconds to wait for cancelled tasks after the grace period and a second signal, respectively.
@@ -41,11 +41,7 @@ class Tasks:
         """
         loop = asyncio.get_running_loop()
         handle_stop_signals(lambda number: self._signal(loop, number))
-        log.info(
-            "running jobs from %s, up to %d at a time",
-            ", ".join(self._options.tubes),
-            self._options.concurrency,
-        )
+        self._options.log_start()
         async with AsyncClient(self._options.url, timeout=REPORT_TIMEOUT_S) as client:
             reserving = loop.create_task(self._reserve_jobs(client))
             first_signal = loop.create_task(self._signals.get())
@@ -53,10 +49,7 @@ class Tasks:
             reserving.cancel()
             with suppress(asyncio.CancelledError):
                 await reserving
-            if self._tasks:
-                log.warning(
-                    "stopping: %d jobs have %g s to finish", len(self._tasks), self._options.grace_s
-                )
+            self._options.log_stop(len(self._tasks))
             second_signal = loop.create_task(self._signals.get())
             await self._wait_for_tasks(self._options.grace_s, second_signal)
             status = (
@@ -117,7 +110,7 @@ class Tasks:
         task = asyncio.current_task()
         assert task is not None
         job.on_lost(task.cancel)
-        started_s = time.monotonic()
+        attempt = Attempt(job, self._options)
         error: BaseException | None = None
         try:
             if job.lost:
@@ -128,25 +121,21 @@ class Tasks:
             error = exception
             # The function may have replaced the CancelledError with another exception.
             if task.cancelling():
-                await self._job_cancelled(job, started_s)
+                await self._job_cancelled(job, attempt)
                 return
         finally:
             slots.release()  # the next job does not wait for the commit of this outcome
-        outcome = determine_outcome(error, self._options.retry_delay_s)
         try:
-            request = outcome.report(job, wait=True)
-            if request is not None:
+            if (request := attempt.report(error, wait=True)) is not None:
                 await request
-            outcome.log_result(job, started_s, error, self._options.log_tracebacks)
+            attempt.log_outcome()
         except RaftdError as problem:
-            outcome.log_unreported(job, started_s, problem)
+            attempt.log_outcome(problem)
 
-    async def _job_cancelled(self, job: AsyncJob, started_s: float) -> None:
+    async def _job_cancelled(self, job: AsyncJob, attempt: Attempt) -> None:
         if job.lost:
-            log.warning(
-                format_line(job, started_s, "cancelled because the reservation has expired")
-            )
+            attempt.warn("cancelled because the reservation has expired")
             return
         with suppress(RaftdError):
             await job.release()
-        log.warning(format_line(job, started_s, "released because the worker is stopping"))
+        attempt.warn("released because the worker is stopping")

@@ -10,8 +10,8 @@ from typing import Any
 
 from raftd.client.blocking import Client, Job, Jobs
 from raftd.errors import RaftdError
-from raftd.work.options import REPORT_TIMEOUT_S, Options, log
-from raftd.work.outcome import check_result, determine_outcome, format_line
+from raftd.work.options import REPORT_TIMEOUT_S, Options
+from raftd.work.outcome import Attempt, check_result
 from raftd.work.signals import handle_stop_signals
 
 #: Maximum time in seconds that the main thread blocks, so that it can run signal handlers.
@@ -20,6 +20,12 @@ _CHECK_INTERVAL_S = 1.0
 _FORCED_EXIT_TIMEOUT_S = 0.5
 #: Seconds allowed for closing the client, which waits for the function's calls with `wait=False`.
 _CLOSE_TIMEOUT_S = 3.0
+#: Maximum number of outcomes that wait to be logged. If the log is blocked, the threads then wait.
+_MAX_UNLOGGED = 1_000
+
+#: A signal number, a thread that has ended, the exception that ended a thread, or an attempt and
+#: the result of reporting it.
+_Event = int | threading.Thread | BaseException | tuple[Attempt, RaftdError | None]
 
 
 class Threads:
@@ -34,10 +40,10 @@ class Threads:
         self._options = options
         self._function = function
         self._client = Client(options.url, timeout=REPORT_TIMEOUT_S)
-        #: Monotonic start times of the jobs whose outcome is not committed yet.
-        self._running: dict[Job, float] = {}
-        #: Signal numbers, exceptions raised in threads, or None if the worker may be idle.
-        self._events: SimpleQueue[int | BaseException | None] = SimpleQueue()
+        #: Attempts whose outcome has not been committed and logged yet.
+        self._running: set[Attempt] = set()
+        self._log_slots = threading.Semaphore(_MAX_UNLOGGED)
+        self._events: SimpleQueue[_Event] = SimpleQueue()
         self._threads: set[threading.Thread] = set()
 
     def run(self) -> int:
@@ -46,13 +52,9 @@ class Threads:
         Raises RaftdError if a client operation fails.
         """
         handle_stop_signals(self._events.put)
-        log.info(
-            "running jobs from %s, up to %d at a time",
-            ", ".join(self._options.tubes),
-            self._options.concurrency,
-        )
+        options = self._options
+        options.log_start()
         try:
-            options = self._options
             jobs = self._client.jobs(
                 *options.tubes, prefetch=options.prefetch, concurrency=options.concurrency
             )
@@ -64,21 +66,15 @@ class Threads:
                 thread.start()
             self._wait(float("inf"))
             jobs.stop()
-            if self._running:
-                log.warning(
-                    "stopping: %d jobs have %g s to finish",
-                    len(self._running),
-                    self._options.grace_s,
-                )
-            signal_number = self._wait(time.monotonic() + self._options.grace_s)
-            return self._exit_status(signal_number)
+            options.log_stop(len(self._running))
+            return self._exit_status(self._wait(time.monotonic() + options.grace_s))
         finally:
             closing = threading.Thread(target=self._client.close, daemon=True)
             closing.start()
             closing.join(_FORCED_EXIT_TIMEOUT_S if self._running else _CLOSE_TIMEOUT_S)
 
     def _wait(self, until_s: float) -> int:
-        """Wait until a signal arrives, all work is done, or the deadline `until_s` passes.
+        """Log outcomes until a signal arrives, all work is done, or the deadline `until_s` passes.
 
         Return the signal number, or 0. If a thread failed, re-raise its exception.
         """
@@ -87,16 +83,23 @@ class Threads:
                 event = self._events.get(timeout=min(remaining_s, _CHECK_INTERVAL_S))
             except Empty:
                 continue
-            if isinstance(event, int):
-                return event
-            if event is not None:
-                raise event
+            match event:
+                case int():
+                    return event
+                case BaseException():
+                    raise event
+                case threading.Thread():
+                    self._threads.remove(event)
+                case attempt, problem:
+                    attempt.log_outcome(problem)
+                    self._running.discard(attempt)
+                    self._log_slots.release()
         return 0
 
     def _exit_status(self, signal_number: int) -> int:
         """Log the unfinished jobs that are about to be released, and return the exit status."""
-        for job, started_s in list(self._running.items()):
-            log.warning(format_line(job, started_s, "released because the worker is stopping"))
+        for attempt in list(self._running):
+            attempt.warn("released because the worker is stopping")
         if signal_number:
             return 128 + signal_number
         return 1 if self._running else 0
@@ -108,32 +111,28 @@ class Threads:
         except BaseException as error:  # re-raised by `run`: losing a thread is fatal
             self._events.put(error)
         else:
-            self._threads.discard(threading.current_thread())
-            self._events.put(None)
+            self._events.put(threading.current_thread())
 
     def _run_job(self, job: Job) -> None:
-        started_s = self._running[job] = time.monotonic()
+        attempt = Attempt(job, self._options)
+        self._running.add(attempt)
         error: BaseException | None = None
         try:
             error = check_result(self._function(job))
         except BaseException as exception:
             # sys.exit() in the function must fail the job, not stop the worker.
             error = exception
-        outcome = determine_outcome(error, self._options.retry_delay_s)
 
         def reported(problem: RaftdError | None) -> None:
-            if problem is not None:
-                outcome.log_unreported(job, started_s, problem)
-            self._running.pop(job, None)
-            if not self._threads:
-                self._events.put(None)
+            # The main thread writes the log, because the client's I/O thread must not block.
+            self._events.put((attempt, problem))
 
-        if job.is_held:
+        self._log_slots.acquire()
+        if is_reserved := job.is_held:
             job.on_finished(reported)
-        else:  # the function has finished the job, or the reservation has expired
-            reported(None)
         try:
-            outcome.report(job, wait=False)
-            outcome.log_result(job, started_s, error, self._options.log_tracebacks)
+            attempt.report(error, wait=False)
+            if not is_reserved:  # the function has finished the job
+                reported(None)
         except RaftdError as problem:
             reported(problem)

@@ -702,3 +702,18 @@ def test_background_call_does_not_block_shutdown_during_an_outage(tmp_path, work
         workers.note("go a")
         process.send_signal(signal.SIGTERM)
         assert process.wait(15) == 0
+
+
+def test_job_is_not_logged_as_done_before_its_deletion_is_committed(tmp_path, workers):
+    with LocalCluster(tmp_path, 1) as cluster:
+        cluster.leader()
+        workers._url = url(cluster)
+        with Client(url(cluster)) as queue:
+            queue.put(workers.tube, "wait a")
+        process = workers.start("tasks:work", "--grace", "0.5")
+        workers.wait_for("begun wait a")
+        cluster.kill(1)
+        workers.note("go a")
+        status, log = workers.stop(process)
+        assert status == 1
+        assert ": done" not in log
