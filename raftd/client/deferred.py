@@ -214,14 +214,14 @@ class TwistedJobs:
     def set_prefetch(self, prefetch: int) -> None:
         """Change the number of jobs that are reserved at a time."""
         job_calls.check_subscription(["default"], prefetch)
-        self._client._set_prefetch(self._subscription, prefetch)
+        self._client._invoke(self._client.core.set_prefetch, self._subscription, prefetch)
 
     def set_concurrency(self, concurrency: int) -> None:
         """Declare that only the oldest `concurrency` unfinished jobs are in progress.
 
         Call this if your program queues jobs internally, which hides its actual concurrency."""
         job_calls.check_subscription(["default"], 1, concurrency)
-        self._client._set_concurrency(self._subscription, concurrency)
+        self._client._invoke(self._client.core.set_concurrency, self._subscription, concurrency)
 
     def __aiter__(self) -> Self:
         return self

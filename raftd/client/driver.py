@@ -13,7 +13,7 @@ from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from math import inf
 from random import SystemRandom
-from typing import Any
+from typing import Any, TypeVar, TypeVarTuple
 from weakref import WeakSet
 
 from raftd.client.address import parse_addresses, url_or_default
@@ -23,11 +23,14 @@ from raftd.client.credentials import parse_credentials
 from raftd.client.link import log
 from raftd.client.retry import Retry
 from raftd.client.session import ignore
-from raftd.client.tls import parse_tls_files
+from raftd.client.tls import TlsFiles, parse_tls_files
 from raftd.errors import RaftdError
 from raftd.jobs import operations
 from raftd.jobs import replies as r
 from raftd.wire.client import Members, MembersRequest
+
+T = TypeVar("T")
+Arguments = TypeVarTuple("Arguments")
 
 _drivers: WeakSet[Driver] = WeakSet()
 
@@ -74,6 +77,8 @@ class Driver(ABC):
         )
         self.core.on_outage = log.warning
         self._tls = parse_tls_files(url_or_default(url))
+        if self._tls is not None:
+            self._check_tls(self._tls)
         self._credentials = parse_credentials(url_or_default(url))
         self._timeout_s = timeout
         self._background_calls = 0  # number of pending calls with `wait=False`
@@ -103,11 +108,6 @@ class Driver(ABC):
     def _now_s(self) -> float:
         """The time in seconds, from a monotonic clock."""
 
-    @property
-    def _next_tick_s(self) -> float:
-        """The time of the next `Core.tick`, at least 1 ms from now, so that I/O is not starved."""
-        return max(self.core.next_tick(), self._now_s + 0.001)
-
     @abstractmethod
     def _flush(self) -> None:
         """Send the core's pending output."""
@@ -115,6 +115,17 @@ class Driver(ABC):
     @abstractmethod
     def _fileno(self) -> int:
         """Return the file descriptor of the connection, or -1 if there is no connection."""
+
+    def _check_tls(self, files: TlsFiles) -> None:
+        """Raise ValueError if the files are unusable. Each connection loads them again."""
+        files.context()
+
+    def _invoke(self, method: Callable[[*Arguments, float], T], *arguments: *Arguments) -> T:
+        """Call a method of the core with the current time as last argument, and send the output."""
+        with self._lock:
+            result = method(*arguments, self._now_s)
+            self._flush()
+        return result
 
     def _connect_call(self, timeout: float) -> Call[None]:
         """Return a call that succeeds as soon as the client is connected."""
@@ -196,9 +207,7 @@ class Driver(ABC):
 
     def _take(self, subscription: Subscription) -> Reservation | None:
         """Return the next job that has arrived, or None. Raises the subscription's error."""
-        with self._lock:
-            reservation = self.core.take(subscription, self._now_s)
-            self._flush()
+        reservation = self._invoke(self.core.take, subscription)
         if reservation is None and subscription.error is not None:
             raise subscription.error
         return reservation
@@ -214,21 +223,10 @@ class Driver(ABC):
             subscription.on_arrival = arrived
         call()
 
-    def _set_prefetch(self, subscription: Subscription, prefetch: int) -> None:
-        with self._lock:
-            self.core.set_prefetch(subscription, prefetch, self._now_s)
-            self._flush()
-
-    def _set_concurrency(self, subscription: Subscription, concurrency: int) -> None:
-        with self._lock:
-            self.core.set_concurrency(subscription, concurrency, self._now_s)
-            self._flush()
-
     def _unsubscribe(self, subscription: Subscription) -> None:
         if os.getpid() != self._pid:
             return  # a forked child process does not use its parent's session
         with self._lock:
             if not subscription.is_closed:
-                self.core.unsubscribe(subscription, self._now_s)
-                self._flush()
+                self._invoke(self.core.unsubscribe, subscription)
                 subscription.on_arrival()

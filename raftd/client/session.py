@@ -198,7 +198,7 @@ class Session(ABC):
             for message in self._link.received(data, now_s):
                 if isinstance(message, w.AttachedHello):
                     self._attached(message, now_s)
-                elif not self._reply_received(message.id, message.reply, now_s):
+                elif not self._reply_received(message.id, message.reply, now_s) or self.is_closed:
                     return False
         except (UnknownUser, FrameError) as error:
             self._link.problem = str(error)

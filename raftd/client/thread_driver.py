@@ -48,8 +48,6 @@ class ThreadDriver(Driver):
         cluster: str = "",
     ) -> None:
         super().__init__(url, name=name, timeout=timeout, retry=retry, cluster=cluster)
-        if self._tls is not None:
-            self._tls.context()  # fail early on unusable files; each connection reloads them
         self._lock = threading.RLock()
         self._changed = threading.Condition(self._lock)
         self._wake_in, self._wake_out = socket.socketpair()
@@ -58,7 +56,6 @@ class ThreadDriver(Driver):
         self._wake_at_s = 0.0  # time until which the I/O thread sleeps
         self._is_connecting = False  # includes the TLS handshake
         self._unsent = b""
-        self._stopped = False
         self._thread = threading.Thread(target=self._run, name="raftd client", daemon=True)
         self._thread.start()
 
@@ -71,7 +68,7 @@ class ThreadDriver(Driver):
         """
         key = os.getpid(), url, number
         client: Self | None = _shared.get(key)
-        if client is None or client._stopped:
+        if client is None or client.core.is_closed:
             client = _shared[key] = cls(url)
             atexit.register(client.close)
         return client
@@ -97,7 +94,7 @@ class ThreadDriver(Driver):
             return None
         replies: SimpleQueue[object] = SimpleQueue()
         with self._lock:
-            if self._stopped:
+            if self.core.is_closed:
                 return None
             timeout_s = self._start_close(keeps_jobs, replies.put)
         try:
@@ -111,7 +108,6 @@ class ThreadDriver(Driver):
 
     def _stop(self) -> None:
         with self._lock:
-            self._stopped = True
             self.core.abandon()
             self._changed.notify_all()
         self._wake()
@@ -155,16 +151,14 @@ class ThreadDriver(Driver):
     def _subscribe(self, tubes: list[str], prefetch: int, concurrency: int) -> Subscription:
         self._check_process()
         subscription = Subscription(tubes, prefetch, self._changed.notify_all, concurrency)
-        with self._lock:
-            self.core.subscribe(subscription, self._now_s)
-            self._flush()
+        self._invoke(self.core.subscribe, subscription)
         return subscription
 
     def _next(self, subscription: Subscription) -> Reservation | None:
         """Wait for the next job. Return None if the subscription has ended."""
         self._check_process()
         with self._lock:
-            while not self._stopped and not subscription.is_closed:
+            while not self.core.is_closed and not subscription.is_closed:
                 if (reservation := self._take(subscription)) is not None:
                     return reservation
                 self._changed.wait()
@@ -176,7 +170,7 @@ class ThreadDriver(Driver):
         return self._socket.fileno() if self._socket is not None else -1
 
     def _wake(self) -> None:
-        with suppress(BlockingIOError, OSError):
+        with suppress(OSError):
             self._wake_out.send(b"x")
 
     def _flush(self) -> None:
@@ -207,7 +201,7 @@ class ThreadDriver(Driver):
         poll.register(self._wake_in, select.POLLIN)
         while True:
             with self._lock:
-                if self._stopped:
+                if self.core.is_closed:
                     self._drop("the client is closed")
                     break
                 now_s = self._now_s
@@ -215,10 +209,8 @@ class ThreadDriver(Driver):
                     self._connect(now_s)
                 self._wake_at_s = self.core.next_tick()
                 wait_s = max(0.0, self._wake_at_s - now_s)
-                current, events = self._socket, 0
-                if current is not None:
-                    events = self._events(current)
-                    poll.register(current, events)
+                if (current := self._socket) is not None:
+                    poll.register(current, self._events(current))
             ready = dict(poll.poll(wait_s * 1000 + 1))
             with self._lock:
                 with suppress(BlockingIOError):
@@ -227,7 +219,7 @@ class ThreadDriver(Driver):
                 if current is not None:
                     poll.unregister(current)
                     if current is self._socket and current.fileno() in ready:
-                        self._ready(ready[current.fileno()])
+                        self._socket_ready(ready[current.fileno()])
                 now_s = self._now_s
                 if now_s >= self.core.next_tick() and not self.core.tick(now_s):
                     self._drop("")
@@ -267,7 +259,7 @@ class ThreadDriver(Driver):
             return
         self.core.connected(now_s, self._credentials.read())
 
-    def _is_connected(self, current: socket.socket | SecureSocket, host: str) -> bool:
+    def _continue_connecting(self, current: socket.socket | SecureSocket, host: str) -> bool:
         """Continue connecting and return whether the connection is ready. Raises OSError."""
         if isinstance(current, SecureSocket):
             return current.do_handshake()
@@ -279,12 +271,12 @@ class ThreadDriver(Driver):
         self._socket = secure = SecureSocket(current, self._tls.context(), host)
         return secure.do_handshake()
 
-    def _ready(self, events: int) -> None:
+    def _socket_ready(self, events: int) -> None:
         assert self._socket is not None
         if self._is_connecting:
             host, port = self.core.address
             try:
-                self._is_connecting = not self._is_connected(self._socket, host)
+                self._is_connecting = not self._continue_connecting(self._socket, host)
             except (OSError, ValueError) as error:
                 self._drop(f"{format_address(host, port)}: {why(error)}")
                 return

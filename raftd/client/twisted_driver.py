@@ -12,15 +12,13 @@ from twisted.internet.protocol import ClientFactory, Protocol, connectionDone
 from twisted.python.failure import Failure
 
 from raftd.client.calls import Call
-from raftd.client.driver import Driver
 from raftd.client.errors import Refused
+from raftd.client.loop_driver import CONNECT_TIMEOUT_S, Cancellable, LoopDriver
 from raftd.client.reservations import Reservation, Subscription
 from raftd.client.retry import Retry
 from raftd.client.tls import TlsFiles
 
 T = TypeVar("T")
-
-_CONNECT_TIMEOUT_S = 2
 
 
 def start(coroutine: Coroutine[Any, Any, T]) -> Deferred[T]:
@@ -54,20 +52,18 @@ class TwistedSubscription(Subscription):
 
     def dispatch(self) -> None:
         """Pass jobs that have arrived, or the end of the subscription, to waiting Deferreds."""
-        core = self._driver.core
         while self.waiting:
             if self.is_closed:
                 self.waiting.popleft().callback(None)
             elif self.error is not None:
                 self.waiting.popleft().errback(self.error)
-            elif (reservation := core.take(self, self._driver._now_s)) is not None:
-                self._driver._flush()
+            elif (reservation := self._driver._take(self)) is not None:
                 self.waiting.popleft().callback(reservation)
             else:
                 return
 
 
-class TwistedDriver(Driver, Service):
+class TwistedDriver(LoopDriver, Service):
     """An I/O driver that connects when the service starts."""
 
     def __init__(
@@ -84,11 +80,9 @@ class TwistedDriver(Driver, Service):
         if reactor is None:
             from twisted.internet import reactor  # imported late, as this installs the reactor
         self._reactor: Any = reactor
-        if self._tls is not None:
-            secure(self._tls)  # fail early on unusable files; each connection reloads them
-        self._timer: Any = None
-        self._connection: _Connection | None = None
-        self._connector: Any = None
+
+    def _check_tls(self, files: TlsFiles) -> None:
+        secure(files)
 
     def startService(self) -> None:
         # Twisted does not annotate this method.
@@ -110,13 +104,7 @@ class TwistedDriver(Driver, Service):
         def stop(result: object) -> object:
             # Twisted does not annotate this method.
             super(TwistedDriver, self).stopService()  # type: ignore[no-untyped-call]
-            self.core.abandon()
-            if self._timer is not None and self._timer.active():
-                self._timer.cancel()
-            if self._connection is not None:
-                self._connection.transport.abortConnection()
-            elif self._connector is not None:
-                self._connector.stopConnecting()
+            self._stop()
             return None if isinstance(result, Failure) else result
 
         return ended.addBoth(stop)
@@ -130,8 +118,7 @@ class TwistedDriver(Driver, Service):
         """Send a request and return its result."""
 
         def cancelled(deferred: Deferred[Any]) -> None:
-            self.core.cancel_call(done, self._now_s)
-            self._flush()
+            self._invoke(self.core.cancel_call, done)
 
         deferred: Deferred[Any] = Deferred(cancelled)
 
@@ -146,8 +133,7 @@ class TwistedDriver(Driver, Service):
 
     def _subscribe(self, tubes: list[str], prefetch: int, concurrency: int) -> TwistedSubscription:
         subscription = TwistedSubscription(self, tubes, prefetch, concurrency)
-        self.core.subscribe(subscription, self._now_s)
-        self._flush()
+        self._invoke(self.core.subscribe, subscription)
         return subscription
 
     def _next(self, subscription: TwistedSubscription) -> Deferred[Reservation | None]:
@@ -163,70 +149,18 @@ class TwistedDriver(Driver, Service):
     def _now_s(self) -> float:
         return float(self._reactor.seconds())
 
-    def _fileno(self) -> int:
-        return int(self._connection.transport.fileno()) if self._connection is not None else -1
+    def _schedule_tick(self, delay_s: float) -> Any:
+        return self._reactor.callLater(delay_s, self._tick)
 
-    def _tick(self) -> None:
-        if not self.core.tick(self._now_s):
-            self._drop("")
-        if self.core.wants_connection(self._now_s) and self._connector is None:
-            host, port = self.core.address
-            try:
-                factory = (
-                    _ConnectionFactory(self)
-                    if self._tls is None
-                    else secure(self._tls)(_ConnectionFactory(self), host)
-                )
-            except ValueError as error:
-                self.core.lost(self._now_s, str(error))
-            else:
-                self._connector = self._reactor.connectTCP(
-                    host, port, factory, timeout=_CONNECT_TIMEOUT_S
-                )
-        self._flush()
-        if self.core.is_closed:
-            return
-        self._timer = self._reactor.callLater(self._next_tick_s - self._now_s, self._tick)
-
-    def _schedule_earlier(self) -> None:
-        """Move the timer if the next tick is now due earlier, for example after a disconnect."""
-        is_active = self._timer is not None and self._timer.active()
-        if is_active and self._next_tick_s < self._timer.getTime():
-            self._timer.reset(self._next_tick_s - self._now_s)
-
-    def _connection_made(self, connection: _Connection) -> None:
-        self._connection, self._connector = connection, None
-        self.core.connected(self._now_s, self._credentials.read())
-        self._flush()
-
-    def _failed(self, reason: str) -> None:
-        self._connector = None
-        self.core.lost(self._now_s, reason)
-        self._schedule_earlier()
-
-    def _received(self, connection: _Connection, data: bytes) -> None:
-        if connection is self._connection:
-            if not self.core.received(data, self._now_s):
-                self._drop("")
-            self._flush()
-
-    def _lost(self, connection: _Connection, reason: str) -> None:
-        if connection is self._connection:
-            self._connection = None
-            self.core.lost(self._now_s, reason)
-            self._schedule_earlier()
-
-    def _drop(self, reason: str) -> None:
-        connection, self._connection = self._connection, None
-        if connection is not None:
-            connection.transport.abortConnection()
-        self.core.lost(self._now_s, reason)
-
-    def _flush(self) -> None:
-        data = self.core.output()
-        if data and self._connection is not None:
-            self._connection.transport.write(data)
-        self._schedule_earlier()
+    def _connect(self, host: str, port: int) -> Cancellable | None:
+        attempt = _ConnectionAttempt(self)
+        try:
+            factory = attempt if self._tls is None else secure(self._tls)(attempt, host)
+        except ValueError as error:
+            self._drop(str(error))
+            return None
+        attempt.connector = self._reactor.connectTCP(host, port, factory, CONNECT_TIMEOUT_S)
+        return attempt
 
 
 def secure(files: TlsFiles) -> Callable[[Any, str], Any]:
@@ -299,23 +233,29 @@ class _Connection(Protocol):
 
     def connectionMade(self) -> None:
         self.transport.setTcpNoDelay(True)
+        self.write, self.abort = self.transport.write, self.transport.abortConnection
+        self.fileno = self.transport.fileno
         self._driver._connection_made(self)
 
     def dataReceived(self, data: bytes) -> None:
-        self._driver._received(self, data)
+        self._driver._data_received(self, data)
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
-        self._driver._lost(self, _describe_failure(reason))
+        self._driver._connection_lost(self, _describe_failure(reason))
 
 
-class _ConnectionFactory(ClientFactory):
+class _ConnectionAttempt(ClientFactory):
     noisy = False
+    connector: Any
 
     def __init__(self, driver: TwistedDriver) -> None:
         self._driver = driver
+
+    def cancel(self) -> None:
+        self.connector.stopConnecting()
 
     def buildProtocol(self, addr: object) -> _Connection:
         return _Connection(self._driver)
 
     def clientConnectionFailed(self, connector: object, reason: Failure) -> None:
-        self._driver._failed(reason.getErrorMessage())
+        self._driver._drop(reason.getErrorMessage())
