@@ -14,6 +14,7 @@ from types import TracebackType
 from typing import Any, Self, TypeVar
 
 from raftd.addresses import format_address
+from raftd.client.address import HostPort
 from raftd.client.calls import Call
 from raftd.client.core import END_TIMEOUT_S
 from raftd.client.driver import Driver
@@ -56,6 +57,8 @@ class ThreadDriver(Driver):
         self._wake_at_s = 0.0  # time until which the I/O thread sleeps
         self._is_connecting = False  # includes the TLS handshake
         self._unsent = b""
+        #: Results of name resolution that have not been tried yet.
+        self._untried: dict[HostPort, list[Any]] = {}
         self._thread = threading.Thread(target=self._run, name="raftd client", daemon=True)
         self._thread.start()
 
@@ -200,15 +203,14 @@ class ThreadDriver(Driver):
         poll = select.poll()
         poll.register(self._wake_in, select.POLLIN)
         while True:
+            if self.core.wants_connection(self._now_s):
+                self._connect(*self.core.address)
             with self._lock:
                 if self.core.is_closed:
                     self._drop("the client is closed")
                     break
-                now_s = self._now_s
-                if self.core.wants_connection(now_s):
-                    self._connect(now_s)
                 self._wake_at_s = self.core.next_tick()
-                wait_s = max(0.0, self._wake_at_s - now_s)
+                wait_s = max(0.0, self._wake_at_s - self._now_s)
                 if (current := self._socket) is not None:
                     poll.register(current, self._events(current))
             ready = dict(poll.poll(wait_s * 1000 + 1))
@@ -240,24 +242,27 @@ class ThreadDriver(Driver):
             else select.POLLOUT
         )
 
-    def _connect(self, now_s: float) -> None:
-        host, port = self.core.address
+    def _connect(self, host: str, port: int) -> None:
+        """Start connecting to the next address of a host. The name is resolved without the lock."""
         try:
-            family, kind, protocol, _, address = socket.getaddrinfo(
+            untried = self._untried.get((host, port)) or socket.getaddrinfo(
                 host, port, type=socket.SOCK_STREAM
-            )[0]
-            self._socket = new_socket = socket.socket(family, kind, protocol)
-            new_socket.setblocking(False)
-            new_socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            self._is_connecting = True
-            self._unsent = b""
-            new_socket.connect(address)
-        except BlockingIOError:
-            pass
+            )
+            family, kind, protocol, _, address = untried[0]
+            self._untried[host, port] = untried[1:]
+            with self._lock:
+                if self.core.is_closed:
+                    return
+                self._socket = socket.socket(family, kind, protocol)
+                self._is_connecting = True
+                self._socket.setblocking(False)
+                self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                with suppress(BlockingIOError):
+                    self._socket.connect(address)
+                self.core.connected(self._now_s, self._credentials.read())
         except (OSError, UnicodeError) as error:
-            self._drop(f"{format_address(host, port)}: {getattr(error, 'strerror', None) or error}")
-            return
-        self.core.connected(now_s, self._credentials.read())
+            with self._lock:
+                self._drop(f"{format_address(host, port)}: {why(error)}")
 
     def _continue_connecting(self, current: socket.socket | SecureSocket, host: str) -> bool:
         """Continue connecting and return whether the connection is ready. Raises OSError."""
