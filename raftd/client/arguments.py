@@ -15,7 +15,7 @@ import msgspec
 
 from raftd.client.errors import Refused, describe_error
 from raftd.jobs import operations
-from raftd.limits import MAX_ERROR_LENGTH
+from raftd.limits import MAX_CREDIT, MAX_ERROR_LENGTH
 from raftd.wire.checks import INVALID_TUBE
 from raftd.wire.line import is_tube_name
 
@@ -69,6 +69,14 @@ def whole_number(name: str, value: int) -> int:
 
 def whole_number_or_none(name: str, value: int | None) -> int | None:
     return None if value is None else whole_number(name, value)
+
+
+def count(name: str, value: int, maximum: int = MAX_CREDIT) -> int:
+    """Return a number of jobs from 1 to `maximum`."""
+    value = whole_number(name, value)
+    if not 1 <= value <= maximum:
+        raise Refused(f"{name} {value}: must be from 1 to {maximum:,}")
+    return value
 
 
 def priority(value: int | None) -> int | None:

@@ -257,7 +257,9 @@ class Core(Session):
     # -- subscriptions ------------------------------------------------------------------------
 
     def subscribe(self, subscription: Subscription, now_s: float) -> None:
-        if self.is_attached:
+        if self.is_closed:
+            subscription.client_closed()
+        elif self.is_attached:
             self._subscribe(subscription, now_s)
         else:
             self._unsent_subscriptions.append(subscription)
@@ -390,12 +392,9 @@ class Core(Session):
         """
         subscriptions = [*self._subscriptions.values(), *self._unsent_subscriptions]
         for subscription in subscriptions:
-            subscription.error = Unreachable("the client is closed")
             if keeps_jobs:
                 self.unsubscribe(subscription, now_s)
-            subscription.is_closed = True
-            subscription.ready.clear()
-            subscription.on_arrival()
+            subscription.client_closed()
         self._unsent_subscriptions.clear()
         end = partial(self.ask, operations.End(keeps_jobs), now_s, now_s + timeout_s, done)
         if not self._session:

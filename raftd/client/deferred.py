@@ -213,14 +213,14 @@ class TwistedJobs:
 
     def set_prefetch(self, prefetch: int) -> None:
         """Change the number of jobs that are reserved at a time."""
-        job_calls.check_subscription(["default"], prefetch)
+        prefetch = arguments.count("prefetch", prefetch)
         self._client._invoke(self._client.core.set_prefetch, self._subscription, prefetch)
 
     def set_concurrency(self, concurrency: int) -> None:
         """Declare that only the oldest `concurrency` unfinished jobs are in progress.
 
         Call this if your program queues jobs internally, which hides its actual concurrency."""
-        job_calls.check_subscription(["default"], 1, concurrency)
+        concurrency = arguments.count("concurrency", concurrency)
         self._client._invoke(self._client.core.set_concurrency, self._subscription, concurrency)
 
     def __aiter__(self) -> Self:
@@ -350,13 +350,13 @@ class TwistedClient(TwistedDriver):
         their bodies exceed 1 MiB in total."""
 
         async def run() -> list[TwistedJob]:
-            wanted, max_jobs = arguments.tubes(tubes), arguments.whole_number("count", count)
+            wanted = arguments.tubes(tubes)
+            max_jobs = arguments.count("count", count, job_calls.MAX_RESERVE_COUNT)
             jobs: list[r.Job] = []
             step: Call[list[r.Job]] | None = job_calls.reserve(wanted, max_jobs, timeout)
             try:
                 while step is not None:
-                    given = await self._call(step)
-                    jobs += given
+                    jobs += await self._call(step)
                     step = job_calls.reserve_more(wanted, max_jobs, jobs)
             except BaseException as error:
                 if not jobs or not isinstance(error, RaftdError):
@@ -374,11 +374,8 @@ class TwistedClient(TwistedDriver):
         `concurrency` is the number of jobs that the program processes at the same time. The client
         increases it automatically. If the program crashes, the cluster counts a failed attempt for
         that many jobs, but not for jobs that were only prefetched."""
-        wanted = arguments.tubes(tubes)
-        prefetch = arguments.whole_number("prefetch", prefetch)
-        concurrency = arguments.whole_number("concurrency", concurrency)
-        job_calls.check_subscription(wanted, prefetch, concurrency)
-        return TwistedJobs(self, self._subscribe(wanted, prefetch, concurrency))
+        valid = job_calls.check_subscription(arguments.tubes(tubes), prefetch, concurrency)
+        return TwistedJobs(self, self._subscribe(valid.tubes, valid.credit, valid.concurrency))
 
     @arguments.accepts_job
     def delete(self, id: int, token: int = 0) -> Deferred[None]:

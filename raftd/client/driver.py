@@ -18,9 +18,10 @@ from weakref import WeakSet
 
 from raftd.client.address import parse_addresses, url_or_default
 from raftd.client.calls import Call
-from raftd.client.core import END_TIMEOUT_S, Core, Reservation, Subscription
+from raftd.client.core import END_TIMEOUT_S, Core
 from raftd.client.credentials import parse_credentials
 from raftd.client.link import log
+from raftd.client.reservations import Reservation, Subscription, notify
 from raftd.client.retry import Retry
 from raftd.client.session import ignore
 from raftd.client.tls import TlsFiles, parse_tls_files
@@ -217,7 +218,7 @@ class Driver(ABC):
 
         def arrived() -> None:
             wake_consumers()
-            call()
+            notify(call)
 
         with self._lock:
             subscription.on_arrival = arrived

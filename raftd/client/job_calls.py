@@ -30,7 +30,6 @@ from raftd.client.session import ignore
 from raftd.jobs import operations
 from raftd.jobs import replies as r
 from raftd.limits import (
-    MAX_CREDIT,
     MAX_DELIVERED_BYTES,
     MAX_JOBS_PER_RESERVE,
 )
@@ -40,7 +39,7 @@ PRIORITY = 65_536
 TTR_S = 60.0
 #: Maximum number of jobs per `reserve_many` call. It sends several requests, because a single large
 #: command would delay other clients.
-RESERVED_JOBS = 1_000
+MAX_RESERVE_COUNT = 1_000
 _FINGERPRINT_BYTES = 16
 
 Until = Literal["deleted", "reserved"]
@@ -158,8 +157,6 @@ def _fingerprint(
 
 def reserve(tubes: Sequence[str], count: int, timeout: float | None) -> Call[list[r.Job]]:
     """Return the first step of a reserve. Its result is empty if the timeout expires."""
-    if not 1 <= count <= RESERVED_JOBS:
-        raise Refused(f"count {count}: must be from 1 to {RESERVED_JOBS:,}")
     timeout_ms = None if timeout is None else milliseconds("timeout", timeout)
     operation = operations.Reserve(list(tubes), min(count, MAX_JOBS_PER_RESERVE), timeout_ms)
     return Call(operation, r.Jobs, lambda reply: reply.jobs, wait_s=timeout)
@@ -179,12 +176,15 @@ def reserve_more(
     return reserve(tubes, count - len(jobs), 0)
 
 
-def check_subscription(tubes: list[str], prefetch: int, concurrency: int = 1) -> None:
-    """Raise Refused if the subscription arguments are invalid."""
-    for name, number in (("prefetch", prefetch), ("concurrency", concurrency)):
-        if number < 1:
-            raise Refused(f"{name} {number}: must be from 1 to {MAX_CREDIT}")
-    check(operations.Subscribe(tubes, prefetch, concurrency))
+def check_subscription(
+    tubes: list[str], prefetch: int, concurrency: int = 1
+) -> operations.Subscribe:
+    """Return the validated arguments of a subscription. Raises Refused."""
+    operation = operations.Subscribe(
+        tubes, arguments.count("prefetch", prefetch), arguments.count("concurrency", concurrency)
+    )
+    check(operation)
+    return operation
 
 
 # -- change -------------------------------------------------------------------------------------

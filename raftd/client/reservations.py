@@ -5,9 +5,7 @@ from __future__ import annotations
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator
 
-from raftd.client.errors import (
-    LostReservation,
-)
+from raftd.client.errors import LostReservation, Unreachable
 from raftd.client.link import log
 from raftd.client.session import ignore
 from raftd.errors import RaftdError
@@ -36,6 +34,14 @@ def find_missed(keys: Iterable[operations.Held], reply: object) -> Iterator[oper
             if counts[id]:
                 counts[id] -= 1
                 yield id, token
+
+
+def notify(callback: Callable[..., object], *arguments: object) -> None:
+    """Invoke a callback of the program. An exception is logged and does not stop the client."""
+    try:
+        callback(*arguments)
+    except Exception:
+        log.exception("callback %r failed", callback)
 
 
 class Reservation:
@@ -81,21 +87,15 @@ class Reservation:
 
     def report_loss(self) -> None:
         self.lost = True
-        self._notify(self.on_lost)
+        notify(self.on_lost)
 
     def report_result(self, error: RaftdError | None) -> None:
         """Pass the result of a background call to the program, or log the error."""
         self.has_result, self.error = True, error
         if self.on_finished is not None:
-            self._notify(self.on_finished, error)
+            notify(self.on_finished, error)
         elif error is not None:
             log.warning("could not finish job %d, so it may run again: %s", self.job.id, error)
-
-    def _notify(self, callback: Callable[..., object], *arguments: object) -> None:
-        try:
-            callback(*arguments)
-        except Exception:  # a callback must not stop the client
-            log.exception("a callback of job %d failed", self.job.id)
 
 
 class Subscription:
@@ -134,4 +134,10 @@ class Subscription:
         """End the subscription with an error, and wake its consumers."""
         self.id = 0
         self.error = error
+        self.on_arrival()
+
+    def client_closed(self) -> None:
+        self.is_closed = True
+        self.ready.clear()
+        self.error = Unreachable("the client is closed")
         self.on_arrival()

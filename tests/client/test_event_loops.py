@@ -13,7 +13,7 @@ from collections.abc import Iterator
 import pytest
 
 from raftd.bench.local import LocalCluster
-from raftd.client import AsyncClient, Client, Unreachable
+from raftd.client import AsyncClient, Client, Refused, Unreachable
 from tests.client.test_clients import url
 
 #: Reserve a job, fork a child that keeps running, and print the number of the child.
@@ -157,3 +157,30 @@ def test_tubes_start_after_a_name(cluster):
         queue.put_many("names.a", ["1"])
         queue.put_many("names.b", ["1"])
         assert next(queue.tubes(after="names.a")).tube == "names.b"
+
+
+def test_failing_arrival_callback_does_not_stop_the_client(cluster, caplog):
+    with Client(url(cluster)) as queue:
+        jobs = queue.jobs("callback")
+        jobs.on_arrival([None].pop)  # only the first call succeeds
+        queue.put("callback", "a")
+        jobs.get().delete()
+    assert "IndexError" in caplog.text
+
+
+@pytest.mark.parametrize("name", ["prefetch", "concurrency"])
+def test_invalid_subscription_limits_are_rejected(cluster, name):
+    with Client(url(cluster)) as queue:
+        change = getattr(queue.jobs("limits"), f"set_{name}")
+        for value in (2.5, 0, 10**9):
+            with pytest.raises(Refused, match=name):
+                change(value)
+
+
+def test_subscription_of_a_closed_client_ends(cluster):
+    async def work():
+        async with AsyncClient(url(cluster)) as queue:
+            await queue.connect()
+        return [job async for job in queue.jobs("closed")]
+
+    assert asyncio.run(asyncio.wait_for(work(), 5)) == []
