@@ -10,7 +10,6 @@ from __future__ import annotations
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from threading import Event
 from typing import Any
 from uuid import uuid4
 
@@ -135,25 +134,19 @@ class _Consumer(Consumer):
     def __init__(self, broker: RaftdBroker, queue: str, prefetch: int, timeout_s: float) -> None:
         self._logger = broker.logger
         self._timeout_s = timeout_s
-        self._arrived = Event()
         self._client = acquire_client(broker.url, self)
         self._jobs = self._client.jobs(queue, prefetch=min(prefetch, MAX_CREDIT))
         actors = [actor for actor in list(broker.actors.values()) if actor.queue_name == queue]
         if len({actor.priority for actor in actors}) == 1:  # the worker starts messages in order
             self._jobs.set_concurrency(broker._worker_threads)
-        self._jobs.on_arrival(self._arrived.set)
 
     def __next__(self) -> _Message | None:
         with _convert_errors():
-            job = self._jobs.get_nowait()
-            if job is None:
-                self._arrived.wait(self._timeout_s)
-                self._arrived.clear()
-                job = self._jobs.get_nowait()
-            if job is None:
-                return None
             try:
+                job = self._jobs.get(self._timeout_s)
                 return _Message(job)
+            except TimeoutError:
+                return None
             except DecodeError as error:
                 self._logger.error("buried job %d: not a Dramatiq message", job.id)
                 job.bury(error)

@@ -176,9 +176,12 @@ class AsyncJobs:
         self._client = client
         self._subscription = subscription
 
-    async def get(self) -> AsyncJob:
-        """Wait for the next job. Raises Unreachable after `stop` or if the client is closed."""
-        reservation = await self._client._next(self._subscription)
+    async def get(self, timeout: float | None = None) -> AsyncJob:
+        """Wait for the next job. Raises the built-in TimeoutError after `timeout` seconds.
+
+        Raises Unreachable after `stop` or if the client is closed."""
+        timeout_s = None if timeout is None else milliseconds("timeout", timeout) / 1000
+        reservation = await self._client._next(self._subscription, timeout_s)
         if reservation is None:
             raise Unreachable("the subscription has ended")
         return AsyncJob(self._client, reservation)

@@ -88,13 +88,17 @@ class AsyncDriver(LoopDriver):
         self._invoke(self.core.subscribe, subscription)
         return subscription
 
-    async def _next(self, subscription: AsyncSubscription) -> Reservation | None:
-        """Wait for the next job. Return None if the subscription has ended."""
+    async def _next(
+        self, subscription: AsyncSubscription, timeout_s: float | None = None
+    ) -> Reservation | None:
+        """Wait for the next job. Return None if the subscription has ended. Raises TimeoutError."""
+        deadline_s = None if timeout_s is None else self._now_s + timeout_s
         while not subscription.is_closed:
             if (reservation := self._take(subscription)) is not None:
                 return reservation
             subscription.changed.clear()
-            await subscription.changed.wait()
+            async with asyncio.timeout_at(deadline_s):
+                await subscription.changed.wait()
         return None
 
     # -- the event loop -----------------------------------------------------------------------

@@ -177,9 +177,12 @@ class Jobs:
         self._client = client
         self._subscription = subscription
 
-    def get(self) -> Job:
-        """Wait for the next job. Raises Unreachable after `stop` or if the client is closed."""
-        reservation = self._client._next(self._subscription)
+    def get(self, timeout: float | None = None) -> Job:
+        """Wait for the next job. Raises the built-in TimeoutError after `timeout` seconds.
+
+        Raises Unreachable after `stop` or if the client is closed."""
+        timeout_s = None if timeout is None else milliseconds("timeout", timeout) / 1000
+        reservation = self._client._next(self._subscription, timeout_s)
         if reservation is None:
             raise Unreachable("the subscription has ended")
         return Job(self._client, reservation)

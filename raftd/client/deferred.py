@@ -189,11 +189,14 @@ class TwistedJobs:
         self._client = client
         self._subscription = subscription
 
-    def get(self) -> Deferred[TwistedJob]:
-        """Wait for the next job. Raises Unreachable after `stop` or if the client is closed."""
+    def get(self, timeout: float | None = None) -> Deferred[TwistedJob]:
+        """Wait for the next job. Raises the built-in TimeoutError after `timeout` seconds.
+
+        Raises Unreachable after `stop` or if the client is closed."""
 
         async def run() -> TwistedJob:
-            reservation = await self._client._next(self._subscription)
+            timeout_s = None if timeout is None else milliseconds("timeout", timeout) / 1000
+            reservation = await self._client._next(self._subscription, timeout_s)
             if reservation is None:
                 raise Unreachable("the subscription has ended")
             return TwistedJob(self._client, reservation)

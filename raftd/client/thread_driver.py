@@ -9,6 +9,7 @@ import socket
 import threading
 import time
 from contextlib import suppress
+from math import inf
 from queue import Empty, SimpleQueue
 from types import TracebackType
 from typing import Any, Self, TypeVar
@@ -157,14 +158,19 @@ class ThreadDriver(Driver):
         self._invoke(self.core.subscribe, subscription)
         return subscription
 
-    def _next(self, subscription: Subscription) -> Reservation | None:
-        """Wait for the next job. Return None if the subscription has ended."""
+    def _next(
+        self, subscription: Subscription, timeout_s: float | None = None
+    ) -> Reservation | None:
+        """Wait for the next job. Return None if the subscription has ended. Raises TimeoutError."""
+        deadline_s = inf if timeout_s is None else self._now_s + timeout_s
         self._check_process()
         with self._lock:
             while not self.core.is_closed and not subscription.is_closed:
                 if (reservation := self._take(subscription)) is not None:
                     return reservation
-                self._changed.wait()
+                if (remaining_s := deadline_s - self._now_s) <= 0:
+                    raise TimeoutError
+                self._changed.wait(min(remaining_s, threading.TIMEOUT_MAX))
         return None
 
     # -- the thread ---------------------------------------------------------------------------

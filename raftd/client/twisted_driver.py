@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Coroutine
-from typing import Any, TypeVar
+from typing import Any, NoReturn, TypeVar
 
 from twisted.application.service import Service
 from twisted.internet.defer import CancelledError, Deferred
@@ -38,6 +38,10 @@ def collect(items: AsyncIterator[T]) -> Deferred[list[T]]:
         return [item async for item in items]
 
     return Deferred.fromCoroutine(run())
+
+
+def _raise_timeout(result: object, timeout_s: float) -> NoReturn:
+    raise TimeoutError  # the built-in exception, as in the other clients
 
 
 class TwistedSubscription(Subscription):
@@ -136,11 +140,15 @@ class TwistedDriver(LoopDriver, Service):
         self._invoke(self.core.subscribe, subscription)
         return subscription
 
-    def _next(self, subscription: TwistedSubscription) -> Deferred[Reservation | None]:
-        """Wait for the next job. Return None if the subscription has ended."""
+    def _next(
+        self, subscription: TwistedSubscription, timeout_s: float | None = None
+    ) -> Deferred[Reservation | None]:
+        """Wait for the next job. Return None if the subscription has ended. Raises TimeoutError."""
         next_job: Deferred[Reservation | None] = Deferred(subscription.waiting.remove)
         subscription.waiting.append(next_job)
         subscription.dispatch()
+        if timeout_s is not None:
+            next_job.addTimeout(timeout_s, self._reactor, _raise_timeout)
         return next_job
 
     # -- the reactor --------------------------------------------------------------------------

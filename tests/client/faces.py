@@ -62,6 +62,16 @@ class _Synchronous:
         finally:
             self._wait(found.stop)
 
+    def subscribe(self, tube: str) -> Any:
+        """Return the wrapped result of `jobs`."""
+
+        async def begin() -> Any:
+            return self.inner.jobs(tube)
+
+        is_async = isinstance(self.inner, AsyncClient)
+        jobs = self._wait(begin if is_async else lambda: self.inner.jobs(tube))
+        return _Synchronous(jobs, self._wait)
+
     def tubes(self) -> list[Any]:
         if isinstance(self.inner, AsyncClient):
 

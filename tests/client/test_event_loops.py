@@ -9,11 +9,13 @@ import subprocess
 import sys
 import threading
 from collections.abc import Iterator
+from contextlib import closing
 
 import pytest
 
 from raftd.bench.local import LocalCluster
 from raftd.client import AsyncClient, Client, Refused, Unreachable
+from tests.client.faces import FACES
 from tests.client.test_clients import url
 
 #: Reserve a job, fork a child that keeps running, and print the number of the child.
@@ -184,3 +186,14 @@ def test_subscription_of_a_closed_client_ends(cluster):
         return [job async for job in queue.jobs("closed")]
 
     assert asyncio.run(asyncio.wait_for(work(), 5)) == []
+
+
+@pytest.mark.parametrize("name", FACES)
+def test_subscription_continues_after_a_timeout(cluster, name):
+    with closing(FACES[name](url(cluster))) as queue:
+        jobs = queue.jobs(name) if name == "Client" else queue.subscribe(name)
+        for timeout in (0, 0.05):
+            with pytest.raises(TimeoutError):
+                jobs.get(timeout)
+        queue.put(name, "a")
+        assert jobs.get(10).text == "a"
