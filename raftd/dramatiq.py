@@ -14,7 +14,13 @@ from typing import Any
 from uuid import uuid4
 
 from dramatiq import Broker, Consumer, Message, MessageProxy, Middleware
-from dramatiq.errors import ConnectionClosed, DecodeError, QueueJoinTimeout, QueueNotFound
+from dramatiq.errors import (
+    ConnectionClosed,
+    DecodeError,
+    DramatiqError,
+    QueueJoinTimeout,
+    QueueNotFound,
+)
 
 from raftd.client import Client, Job
 from raftd.client.brokers import TASK_TTR_S, acquire_client, release_client, to_priority
@@ -98,10 +104,11 @@ class RaftdBroker(Broker):
         for queue_name in self.queues:
             self.flush(queue_name)
 
-    def join(self, queue_name: str, *, timeout: int | None = None) -> None:
+    def join(self, queue_name: str, *, timeout: int | None = None, fail_fast: bool = False) -> None:
         """Wait until a queue has no ready, delayed or reserved messages.
 
-        Raises QueueJoinTimeout after `timeout` milliseconds.
+        Raises QueueJoinTimeout after `timeout` milliseconds. With `fail_fast`, as in StubBroker,
+        raises an exception (DramatiqError) if the queue then has a message that failed permanently.
         """
         self._check(queue_name)
         until_s = None if timeout is None else time.monotonic() + timeout / 1000
@@ -109,10 +116,13 @@ class RaftdBroker(Broker):
             with _convert_errors():
                 stats = self.client.stats(queue_name)
             if stats is None or not stats.ready + stats.delayed + stats.reserved:
-                return
+                break
             if until_s is not None and time.monotonic() >= until_s:
                 raise QueueJoinTimeout(queue_name)
             time.sleep(_JOIN_INTERVAL_S)
+        with _convert_errors():
+            if fail_fast and (job := self.client.peek_next(queue_name, "buried")):
+                raise DramatiqError(f"job {job.id} failed: {job.error}")
 
 
 class _Message(MessageProxy):

@@ -53,6 +53,8 @@ def test_rejected_messages_are_buried_with_their_error(broker, worker, raftd):
     dramatiq.actor(work, broker=broker, queue_name="rejected-actor", max_retries=0).send()
     broker.join("rejected-actor", timeout=WAIT_MS)
     assert raftd.peek_next("rejected-actor", "buried").error == "ValueError: no such address"
+    with pytest.raises(dramatiq.DramatiqError, match="no such address"):
+        broker.join("rejected-actor", fail_fast=True)
 
 
 def test_stopped_worker_returns_its_messages(broker, raftd):
