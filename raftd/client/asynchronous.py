@@ -17,6 +17,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from datetime import datetime
+from functools import partial
 from types import TracebackType
 from typing import Self
 
@@ -25,7 +26,7 @@ from msgspec import UNSET
 from raftd.client import arguments, job_calls, schedule_calls, tube_calls
 from raftd.client.arguments import Body, milliseconds
 from raftd.client.asyncio_driver import AsyncDriver, AsyncSubscription
-from raftd.client.calls import Call
+from raftd.client.calls import Call, Page, T
 from raftd.client.errors import OutcomeUnknown, Unreachable
 from raftd.client.job_calls import Until
 from raftd.client.reservations import Reservation, lost_reservation
@@ -429,13 +430,16 @@ class AsyncClient(AsyncDriver):
         """Return the statistics of a tube, or None if it does not exist."""
         return await self._call(tube_calls.stats(tube))
 
-    async def tubes(self, after: str = "", *, only_declared: bool = False) -> AsyncIterator[Stats]:
+    def tubes(self, after: str = "", *, only_declared: bool = False) -> AsyncIterator[Stats]:
         """Return statistics for all tubes in name order, starting after the name `after`."""
+        return self._paginate(partial(tube_calls.tubes, only_declared), after)
+
+    async def _paginate(self, read: Callable[[str], Call[Page[T]]], after: str) -> AsyncIterator[T]:
         last: str | None = after
         while last is not None:
-            found, last = await self._call(tube_calls.tubes(last, only_declared))
-            for tube in found:
-                yield tube
+            items, last = await self._call(read(last))
+            for item in items:
+                yield item
 
     async def set_policy(
         self,
@@ -461,14 +465,9 @@ class AsyncClient(AsyncDriver):
         """Return the policy of a tube, or None if the tube has no policy."""
         return await self._call(tube_calls.policy(tube))
 
-    async def policies(self) -> AsyncIterator[TubePolicy]:
+    def policies(self) -> AsyncIterator[TubePolicy]:
         """Return all policies, sorted by tube name."""
-        after, has_more = "", True
-        while has_more:
-            found, has_more = await self._call(tube_calls.policies(after))
-            for policy in found:
-                yield policy
-            after = found[-1].tube if found else after
+        return self._paginate(tube_calls.policies, "")
 
     async def count_dead(
         self,
@@ -565,14 +564,9 @@ class AsyncClient(AsyncDriver):
         found, _ = await self._call(schedule_calls.schedules(name, ""))
         return found[0] if found else None
 
-    async def schedules(self) -> AsyncIterator[ScheduleInfo]:
+    def schedules(self) -> AsyncIterator[ScheduleInfo]:
         """Return all schedules in name order. Bodies are omitted, and `body_omitted` is True."""
-        after, has_more = "", True
-        while has_more:
-            found, has_more = await self._call(schedule_calls.schedules("", after))
-            for schedule in found:
-                yield schedule
-            after = found[-1].name if found else after
+        return self._paginate(partial(schedule_calls.schedules, ""), "")
 
     async def flush(self) -> None:
         """Wait until all earlier calls have taken effect, including those with `wait=False`."""

@@ -4,17 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import os
-from types import TracebackType
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from raftd.addresses import format_address
-from raftd.client.calls import Call
+from raftd.client.calls import Call, T
 from raftd.client.errors import Unreachable
 from raftd.client.loop_driver import CONNECT_TIMEOUT_S, Cancellable, LoopDriver
 from raftd.client.reservations import Reservation, Subscription
 from raftd.client.tls import why
-
-T = TypeVar("T")
 
 
 class AsyncSubscription(Subscription):
@@ -38,12 +35,7 @@ class AsyncDriver(LoopDriver):
         self._bind_loop()
         return self
 
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    async def __aexit__(self, *exception: object) -> None:
         await self.close()
 
     async def _end(self, keeps_jobs: bool) -> object:

@@ -20,6 +20,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
+from functools import partial
 from types import TracebackType
 from typing import Self
 
@@ -27,7 +28,7 @@ from msgspec import UNSET
 
 from raftd.client import arguments, job_calls, schedule_calls, tube_calls
 from raftd.client.arguments import Body, milliseconds
-from raftd.client.calls import Call
+from raftd.client.calls import Call, Page, T
 from raftd.client.errors import OutcomeUnknown, Unreachable
 from raftd.client.job_calls import Until
 from raftd.client.reservations import Reservation, lost_reservation
@@ -426,10 +427,13 @@ class Client(ThreadDriver):
 
     def tubes(self, after: str = "", *, only_declared: bool = False) -> Iterator[Stats]:
         """Return statistics for all tubes in name order, starting after the name `after`."""
+        return self._paginate(partial(tube_calls.tubes, only_declared), after)
+
+    def _paginate(self, read: Callable[[str], Call[Page[T]]], after: str) -> Iterator[T]:
         last: str | None = after
         while last is not None:
-            found, last = self._call(tube_calls.tubes(last, only_declared))
-            yield from found
+            items, last = self._call(read(last))
+            yield from items
 
     def set_policy(
         self,
@@ -455,11 +459,7 @@ class Client(ThreadDriver):
 
     def policies(self) -> Iterator[TubePolicy]:
         """Return all policies, sorted by tube name."""
-        after, has_more = "", True
-        while has_more:
-            found, has_more = self._call(tube_calls.policies(after))
-            yield from found
-            after = found[-1].tube if found else after
+        return self._paginate(tube_calls.policies, "")
 
     def count_dead(
         self,
@@ -558,11 +558,7 @@ class Client(ThreadDriver):
 
     def schedules(self) -> Iterator[ScheduleInfo]:
         """Return all schedules in name order. Bodies are omitted, and `body_omitted` is True."""
-        after, has_more = "", True
-        while has_more:
-            found, has_more = self._call(schedule_calls.schedules("", after))
-            yield from found
-            after = found[-1].name if found else after
+        return self._paginate(partial(schedule_calls.schedules, ""), "")
 
     def flush(self) -> None:
         """Wait until all earlier calls have taken effect, including those with `wait=False`."""

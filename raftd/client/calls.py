@@ -10,10 +10,7 @@ from typing import Any, Generic, TypeVar
 
 import msgspec
 
-from raftd.client.errors import (
-    Refused,
-    TooLarge,
-)
+from raftd.client.errors import Refused, TooLarge
 from raftd.client.reservations import Reservation
 from raftd.client.session import ignore
 from raftd.errors import RaftdError
@@ -23,8 +20,8 @@ from raftd.wire import client as w
 from raftd.wire.checks import find_problem
 
 T = TypeVar("T")
-#: The items of one reply, and whether there are more.
-Page = tuple[list[T], bool]
+#: The items of one reply, and the name after which the next page starts (None on the last page).
+Page = tuple[list[T], str | None]
 
 
 class Call(msgspec.Struct, Generic[T], frozen=True):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
-from types import TracebackType
 from typing import Self, TypeVar
 
 from raftd.addresses import format_address
@@ -55,45 +54,30 @@ class Connection:
         """`credentials` default to those in $RAFTD_URL or $RAFTD_TOKEN. Raises Unreachable."""
         self._timeout_s = timeout_s
         self._decoder = FrameDecoder()
+        hello_timeout_s = min(timeout_s, _HELLO_TIMEOUT_S)
         try:
-            values = (
-                credentials if credentials is not None else parse_credentials(url_or_default(None))
-            ).read()
-            self._socket = connected(address, min(timeout_s, _HELLO_TIMEOUT_S), tls)
+            values = (credentials or parse_credentials(url_or_default(None))).read()
+            self._socket = connected(address, hello_timeout_s, tls)
         except (OSError, ValueError) as error:
             raise Unreachable(why(error)) from None
+        hello = w.SessionHello("", b"", "", *values) if any(values) else w.ClientHello()
         try:
-            self._send(
-                w.encode_hello(
-                    w.SessionHello("", b"", "", *values) if any(values) else w.ClientHello()
-                )
-            )
-            self._receive(w.decode_node_hello, min(timeout_s, _HELLO_TIMEOUT_S))
-        except (NotAuthorized, Refused):
+            self._send(w.encode_hello(hello))
+            self._receive(w.decode_node_hello, hello_timeout_s)
+        except NoReply as error:
             self._socket.close()
-            raise
-        except TimedOut:
-            self._socket.close()
-            raise Unreachable(
-                f"no hello within {min(timeout_s, _HELLO_TIMEOUT_S):g} s; "
-                "is this the client listener?"
-            ) from None
-        except NoReply as reason:
-            self._socket.close()
-            raise Unreachable(
-                str(reason) if tls is not None else f"{reason} (if it requires TLS, use raftds://)"
-            ) from None
+            if isinstance(error, NotAuthorized | Refused):
+                raise
+            reason = str(error) if tls else f"{error} (if it requires TLS, use raftds://)"
+            if isinstance(error, TimedOut):
+                reason = f"no hello within {hello_timeout_s:g} s; is this the client listener?"
+            raise Unreachable(reason) from None
         self._decoder.greeted()
 
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *exception: object) -> None:
         self._socket.close()
 
     def send_request(self, request: w.Request) -> w.Answer:

@@ -19,11 +19,7 @@ from random import Random
 
 from raftd.client.address import HostPort
 from raftd.client.deletes import DeleteBatch
-from raftd.client.errors import (
-    OutcomeUnknown,
-    Refused,
-    Unreachable,
-)
+from raftd.client.errors import OutcomeUnknown, Refused, Unreachable
 from raftd.client.reservations import Reservation as Reservation
 from raftd.client.reservations import Subscription as Subscription
 from raftd.client.reservations import find_missed, lost_reservation
@@ -32,9 +28,7 @@ from raftd.client.session import Done, Session, ignore
 from raftd.errors import RaftdError
 from raftd.jobs import operations
 from raftd.jobs import replies as r
-from raftd.limits import (
-    MAX_JOBS_PER_OPERATION,
-)
+from raftd.limits import MAX_JOBS_PER_OPERATION
 
 #: Seconds to wait until a node confirms the end of the session.
 END_TIMEOUT_S = 2.0
@@ -158,8 +152,10 @@ class Core(Session):
     def _add_reservation(
         self, job: r.Job, now_s: float, subscription: Subscription | None = None
     ) -> Reservation:
-        reservation = Reservation(job, now_s, subscription)
-        return self.reservations.setdefault(reservation.key, reservation)
+        key = job.id, job.token
+        reservation = Reservation(job, key, subscription, subscription.id if subscription else 0)
+        reservation.schedule_touch(now_s)
+        return self.reservations.setdefault(key, reservation)
 
     def is_held(self, reservation: Reservation) -> bool:
         """Return whether the job is still reserved: it is neither finished nor lost."""

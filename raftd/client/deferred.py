@@ -21,6 +21,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from datetime import datetime
+from functools import partial
 from types import TracebackType
 from typing import Self
 
@@ -29,7 +30,7 @@ from twisted.internet.defer import Deferred
 
 from raftd.client import arguments, job_calls, schedule_calls, tube_calls
 from raftd.client.arguments import Body, milliseconds
-from raftd.client.calls import Call
+from raftd.client.calls import Call, Page, T
 from raftd.client.errors import OutcomeUnknown, Unreachable
 from raftd.client.job_calls import Until
 from raftd.client.reservations import Reservation, lost_reservation
@@ -462,13 +463,16 @@ class TwistedClient(TwistedDriver):
 
     def tubes(self, after: str = "", *, only_declared: bool = False) -> Deferred[list[Stats]]:
         """Return statistics for all tubes in name order, starting after the name `after`."""
+        return self._paginate(partial(tube_calls.tubes, only_declared), after)
 
-        async def run() -> AsyncIterator[Stats]:
+    def _paginate(self, read: Callable[[str], Call[Page[T]]], after: str) -> Deferred[list[T]]:
+
+        async def run() -> AsyncIterator[T]:
             last: str | None = after
             while last is not None:
-                found, last = await self._call(tube_calls.tubes(last, only_declared))
-                for tube in found:
-                    yield tube
+                items, last = await self._call(read(last))
+                for item in items:
+                    yield item
 
         return collect(run())
 
@@ -498,16 +502,7 @@ class TwistedClient(TwistedDriver):
 
     def policies(self) -> Deferred[list[TubePolicy]]:
         """Return all policies, sorted by tube name."""
-
-        async def run() -> AsyncIterator[TubePolicy]:
-            after, has_more = "", True
-            while has_more:
-                found, has_more = await self._call(tube_calls.policies(after))
-                for policy in found:
-                    yield policy
-                after = found[-1].tube if found else after
-
-        return collect(run())
+        return self._paginate(tube_calls.policies, "")
 
     def count_dead(
         self,
@@ -622,16 +617,7 @@ class TwistedClient(TwistedDriver):
 
     def schedules(self) -> Deferred[list[ScheduleInfo]]:
         """Return all schedules in name order. Bodies are omitted, and `body_omitted` is True."""
-
-        async def run() -> AsyncIterator[ScheduleInfo]:
-            after, has_more = "", True
-            while has_more:
-                found, has_more = await self._call(schedule_calls.schedules("", after))
-                for schedule in found:
-                    yield schedule
-                after = found[-1].name if found else after
-
-        return collect(run())
+        return self._paginate(partial(schedule_calls.schedules, ""), "")
 
     def flush(self) -> Deferred[None]:
         """Wait until all earlier calls have taken effect, including those with `wait=False`."""

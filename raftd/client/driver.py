@@ -13,11 +13,11 @@ from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from math import inf
 from random import SystemRandom
-from typing import Any, TypeVar, TypeVarTuple
+from typing import Any, TypeVarTuple
 from weakref import WeakSet
 
 from raftd.client.address import parse_addresses, url_or_default
-from raftd.client.calls import Call
+from raftd.client.calls import Call, T
 from raftd.client.core import END_TIMEOUT_S, Core
 from raftd.client.credentials import parse_credentials
 from raftd.client.link import log
@@ -30,7 +30,6 @@ from raftd.jobs import operations
 from raftd.jobs import replies as r
 from raftd.wire.client import Members, MembersRequest
 
-T = TypeVar("T")
 Arguments = TypeVarTuple("Arguments")
 
 _drivers: WeakSet[Driver] = WeakSet()

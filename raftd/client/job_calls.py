@@ -13,26 +13,13 @@ import msgspec
 from raftd.client import arguments
 from raftd.client.arguments import milliseconds, text, whole_number
 from raftd.client.calls import Call, check
-from raftd.client.errors import (
-    KeyReused,
-    NotFound,
-    Refused,
-    StaleToken,
-    TubeFull,
-)
+from raftd.client.errors import KeyReused, NotFound, Refused, StaleToken, TubeFull
 from raftd.client.reservations import Reservation
-from raftd.client.results import (
-    JobInfo,
-    JobResult,
-    UniquePutResult,
-)
+from raftd.client.results import JobInfo, JobResult, UniquePutResult
 from raftd.client.session import ignore
 from raftd.jobs import operations
 from raftd.jobs import replies as r
-from raftd.limits import (
-    MAX_DELIVERED_BYTES,
-    MAX_JOBS_PER_RESERVE,
-)
+from raftd.limits import MAX_DELIVERED_BYTES, MAX_JOBS_PER_RESERVE
 from raftd.wire import client as w
 
 PRIORITY = 65_536

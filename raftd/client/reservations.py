@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator
 
+import msgspec
+
 from raftd.client.errors import LostReservation, Unreachable
 from raftd.client.link import log
 from raftd.client.session import ignore
@@ -44,43 +46,28 @@ def notify(callback: Callable[..., object], *arguments: object) -> None:
         log.exception("callback %r failed", callback)
 
 
-class Reservation:
+class Reservation(msgspec.Struct, eq=False):
     """A job that this client has reserved."""
 
-    __slots__ = (
-        "can_retry",
-        "error",
-        "has_result",
-        "is_delivered",
-        "job",
-        "key",
-        "lost",
-        "on_finished",
-        "on_lost",
-        "subscription",
-        "subscription_id",
-        "touch_s",
-    )
-
-    def __init__(self, job: r.Job, now_s: float, subscription: Subscription | None) -> None:
-        self.job = job
-        self.key: operations.Held = job.id, job.token
-        #: Whether the reservation ended unexpectedly.
-        self.lost = False
-        #: Whether the program has received the job. Until then, it waits in `Subscription.ready`.
-        self.is_delivered = False
-        #: Whether the last attempt to finish the job was rejected or had an unknown outcome.
-        self.can_retry = False
-        #: Called when the reservation is lost, unless a call for this job raises the error.
-        self.on_lost: Callable[[], object] = ignore
-        #: Whether a call with `wait=False` has completed. `on_finished` receives its `error`.
-        self.has_result = False
-        self.error: RaftdError | None = None
-        self.on_finished: Callable[[RaftdError | None], object] | None = None
-        self.subscription = subscription
-        #: Id of the subscription whose credit the job has used.
-        self.subscription_id = subscription.id if subscription is not None else 0
-        self.schedule_touch(now_s)
+    job: r.Job
+    key: operations.Held
+    subscription: Subscription | None
+    #: The subscription's id when the job arrived. The id changes with the session.
+    subscription_id: int
+    #: Time of the next automatic touch.
+    touch_s: float = 0.0
+    #: Whether the reservation ended unexpectedly.
+    lost: bool = False
+    #: Whether the program has received the job. Until then, it waits in `Subscription.ready`.
+    is_delivered: bool = False
+    #: Whether the last attempt to finish the job was rejected or had an unknown outcome.
+    can_retry: bool = False
+    #: Called when the reservation is lost, unless a call for this job raises the error.
+    on_lost: Callable[[], object] = ignore
+    #: Whether a call with `wait=False` has completed. `on_finished` receives its `error`.
+    has_result: bool = False
+    error: RaftdError | None = None
+    on_finished: Callable[[RaftdError | None], object] | None = None
 
     def schedule_touch(self, now_s: float) -> None:
         self.touch_s = now_s + self.job.ttr_ms / 1000 * _TOUCH_FRACTION

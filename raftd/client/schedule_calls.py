@@ -8,21 +8,12 @@ from functools import partial
 
 from raftd.client.arguments import text, whole_number_or_none
 from raftd.client.calls import Call, Page, check
-from raftd.client.errors import (
-    NotFound,
-    Refused,
-    TubeFull,
-    version_conflict,
-)
-from raftd.client.results import (
-    ScheduleInfo,
-)
+from raftd.client.errors import NotFound, Refused, TubeFull, version_conflict
+from raftd.client.results import ScheduleInfo
 from raftd.client.session import ignore
 from raftd.jobs import operations
 from raftd.jobs import replies as r
-from raftd.limits import (
-    MAX_SCHEDULES,
-)
+from raftd.limits import MAX_SCHEDULES
 from raftd.wire import client as w
 from raftd.wire.schedule import ScheduleDocument, to_plan
 from raftd.wire.schedule import parse_document as parse_schedule
@@ -79,7 +70,10 @@ def schedules(name: str, after: str) -> Call[Page[ScheduleInfo]]:
     return Call(
         lambda id: w.SchedulesRequest(id, name, after),
         w.SchedulesFound,
-        lambda reply: ([_to_info(found, not name) for found in reply.schedules], reply.has_more),
+        lambda reply: (
+            [_to_info(found, not name) for found in reply.schedules],
+            reply.schedules[-1].name if reply.has_more else None,
+        ),
     )
 
 

@@ -14,6 +14,8 @@ from math import inf
 from random import Random
 from typing import Any
 
+import msgspec
+
 from raftd.addresses import format_address
 from raftd.client.address import HostPort
 from raftd.client.credentials import NO_CREDENTIALS, Credentials
@@ -33,11 +35,7 @@ from raftd.jobs import operations
 from raftd.jobs import replies as r
 from raftd.jobs.commands import FEATURE_LEVEL
 from raftd.jobs.levels import downgrade, required_level
-from raftd.limits import (
-    MAX_JOB_BYTES_CEILING,
-    MAX_WAITING_RESERVES,
-    SESSION_TOKEN_BYTES,
-)
+from raftd.limits import MAX_JOB_BYTES_CEILING, MAX_WAITING_RESERVES, SESSION_TOKEN_BYTES
 from raftd.wire import client as w
 
 #: A function that receives the reply, or an error.
@@ -57,19 +55,16 @@ def ignore(result: object = None) -> None:
     """Do nothing. This is the default callback."""
 
 
-class _PendingOperation:
+class _PendingOperation(msgspec.Struct, eq=False):
     """An operation that has not received a reply yet."""
 
-    __slots__ = ("deadline_s", "done", "id", "is_abandoned", "operation", "was_sent")
-
-    def __init__(self, operation: operations.Operation, deadline_s: float, done: Done) -> None:
-        self.operation = operation
-        self.deadline_s = deadline_s
-        self.done = done
-        self.id = 0  # assigned when the operation is sent
-        self.was_sent = False
-        #: Whether the caller has stopped waiting for the reply.
-        self.is_abandoned = False
+    operation: operations.Operation
+    deadline_s: float
+    done: Done
+    id: int = 0  # assigned when the operation is sent
+    was_sent: bool = False
+    #: Whether the caller has stopped waiting for the reply.
+    is_abandoned: bool = False
 
     @property
     def can_wait(self) -> bool:
@@ -84,15 +79,12 @@ class _PendingOperation:
         return isinstance(self.operation, operations.Reserve | operations.Declare)
 
 
-class _PendingRead:
+class _PendingRead(msgspec.Struct):
     """A read request that has not received a reply yet."""
 
-    __slots__ = ("deadline_s", "done", "request")
-
-    def __init__(self, request: w.Request, deadline_s: float, done: Done) -> None:
-        self.request = request
-        self.deadline_s = deadline_s
-        self.done = done
+    request: w.Request
+    deadline_s: float
+    done: Done
 
 
 def _convert_refusal(reply: object) -> object:

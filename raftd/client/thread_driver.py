@@ -11,19 +11,16 @@ import time
 from contextlib import suppress
 from math import inf
 from queue import Empty, SimpleQueue
-from types import TracebackType
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from raftd.addresses import format_address
 from raftd.client.address import HostPort
-from raftd.client.calls import Call
+from raftd.client.calls import Call, T
 from raftd.client.core import END_TIMEOUT_S
 from raftd.client.driver import Driver
 from raftd.client.reservations import Reservation, Subscription
 from raftd.client.retry import Retry
 from raftd.client.tls import SecureSocket, why
-
-T = TypeVar("T")
 
 _RECV_BYTES = 256 << 10
 
@@ -84,12 +81,7 @@ class ThreadDriver(Driver):
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *exception: object) -> None:
         self.close()
 
     def _end(self, keeps_jobs: bool) -> object:

@@ -8,31 +8,15 @@ from functools import partial
 from raftd.client import arguments
 from raftd.client.arguments import milliseconds, text, whole_number, whole_number_or_none
 from raftd.client.calls import Call, Page, check
-from raftd.client.errors import (
-    NotFound,
-    Refused,
-    version_conflict,
-)
-from raftd.client.results import (
-    CountStep,
-    Stats,
-    Step,
-)
+from raftd.client.errors import NotFound, Refused, version_conflict
+from raftd.client.results import CountStep, Stats, Step
 from raftd.client.session import ignore
 from raftd.jobs import operations
 from raftd.jobs import replies as r
 from raftd.jobs.policy import MAX_DEAD_LETTER_CHAIN, PolicyChange
-from raftd.limits import (
-    MAX_POLICIES,
-)
+from raftd.limits import MAX_POLICIES
 from raftd.wire import client as w
-from raftd.wire.policy import (
-    PolicyDocument,
-    TubePolicy,
-    parse_document,
-    to_document,
-    to_policy,
-)
+from raftd.wire.policy import PolicyDocument, TubePolicy, parse_document, to_document, to_policy
 
 Policies = Mapping[str, PolicyDocument | Mapping[str, object] | None]
 
@@ -73,10 +57,10 @@ def stats(tube: str) -> Call[Stats | None]:
     )
 
 
-def tubes(after: str, only_declared: bool) -> Call[tuple[list[Stats], str | None]]:
-    """Return one page of tubes, and `after` for the next page, or None after the last page."""
+def tubes(only_declared: bool, after: str) -> Call[Page[Stats]]:
+    after = text("after", after)
 
-    def convert(reply: w.TubesFound) -> tuple[list[Stats], str | None]:
+    def convert(reply: w.TubesFound) -> Page[Stats]:
         found = [_to_stats(tube) for tube in reply.tubes if tube.is_declared or not only_declared]
         return found, reply.tubes[-1].name if reply.has_more else None
 
@@ -149,7 +133,7 @@ def policies(after: str) -> Call[Page[TubePolicy]]:
     return Call(
         lambda id: w.PoliciesRequest(id, after=after),
         w.PoliciesFound,
-        lambda reply: (_to_policies(reply), reply.has_more),
+        lambda reply: (_to_policies(reply), reply.policies[-1][0] if reply.has_more else None),
     )
 
 

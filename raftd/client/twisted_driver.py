@@ -4,21 +4,19 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Coroutine
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 from twisted.application.service import Service
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.protocol import ClientFactory, Protocol, connectionDone
 from twisted.python.failure import Failure
 
-from raftd.client.calls import Call
+from raftd.client.calls import Call, T
 from raftd.client.errors import Refused
 from raftd.client.loop_driver import CONNECT_TIMEOUT_S, Cancellable, LoopDriver
 from raftd.client.reservations import Reservation, Subscription
 from raftd.client.retry import Retry
 from raftd.client.tls import TlsFiles
-
-T = TypeVar("T")
 
 
 def start(coroutine: Coroutine[Any, Any, T]) -> Deferred[T]:

@@ -101,7 +101,9 @@ def generate_twisted(source: str) -> str:
     ]
     for method in sorted(methods, key=lambda node: -node.lineno):
         lines[method.lineno - 1 : method.end_lineno] = [_with_deferred(method, lines)]
-    return "".join(lines)
+    # Methods that only return the iterator of another method now return its Deferred.
+    pattern = r"(?m)^(    (?:def .*)?\) -> )AsyncIterator\[(\w+)\]"
+    return re.sub(pattern, r"\1Deferred[list[\2]]", "".join(lines))
 
 
 def _with_deferred(method: ast.AsyncFunctionDef, lines: list[str]) -> str:
