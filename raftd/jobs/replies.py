@@ -140,7 +140,11 @@ class TakenOver(_Reply, frozen=True, tag=22):
 
 
 class Job(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A reserved job. `failures` is the number of failed attempts."""
+    """A reserved job.
+
+    `failures` is the number of failed attempts. `reserves` is the number of reservations, including
+    the current one, or 0 if the node is too old to report it.
+    """
 
     id: int
     token: int
@@ -149,6 +153,7 @@ class Job(msgspec.Struct, frozen=True, array_like=True, gc=False):
     pri: int
     ttr_ms: int
     failures: int
+    reserves: int = 0
 
 
 class Jobs(_Reply, frozen=True, tag=23):

@@ -21,7 +21,14 @@ def send_reply(queue: Queue, session: ClientSession, id: int, reply: r.Operation
 
 def describe_job(queue: Queue, job: Job) -> r.Job:
     return r.Job(
-        job.id, job.token, job.tube.name, job.body, job.pri, job.ttr_ms, queue.attempts(job)
+        job.id,
+        job.token,
+        job.tube.name,
+        job.body,
+        job.pri,
+        job.ttr_ms,
+        queue.attempts(job),
+        job.reserves,
     )
 
 

@@ -252,6 +252,7 @@ def _describe_job(job: dict[str, Any]) -> list[Any]:
         job["pri"],
         job["ttr"],
         policies.attempts(job),
+        job["reserves"],
     ]
 
 
