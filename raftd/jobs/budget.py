@@ -70,15 +70,21 @@ class Costs(msgspec.Struct, frozen=True):
 
     def operation_cost(self, operation: o.Operation | c.Command) -> int:
         """Return the cost of an operation, excluding the enclosing command."""
+        # A class pattern that fails is slow, so test for the frequent operations first.
+        if type(operation) is o.Put:
+            copies = len(operation.copy_to)
+            return len(operation.jobs) * (1 + copies) * self.job + copies * self.command
+        if type(operation) is o.Reserve:
+            scan = len(operation.tubes) * self.tube
+            return operation.count * (self.granted + scan) + scan
+        if isinstance(operation, o.JobsOperation):
+            per_job = self.kicked if type(operation) is o.KickJobs else self.command
+            return len(operation.jobs) * per_job
         match operation:
-            case o.Put(jobs=items, copy_to=copy_to):
-                return len(items) * (1 + len(copy_to)) * self.job + len(copy_to) * self.command
             case c.PutMany(jobs=items):
                 return len(items) * self.job
             case o.SetPolicies(changes=changes) | c.SetPolicies(changes=changes):
                 return len(changes) * self.job
-            case o.Reserve(tubes=tubes, count=count):
-                return count * (self.granted + len(tubes) * self.tube) + len(tubes) * self.tube
             case o.Subscribe(tubes=tubes):
                 return 2 * len(tubes) * self.tube
             case o.Flow() | o.Cancel() | o.End():
@@ -87,9 +93,7 @@ class Costs(msgspec.Struct, frozen=True):
                 return MAX_REPLAY_SCAN * self.tube + MAX_REPLAY_JOBS * (self.kicked + self.died)
             case o.Kick() | c.Kick() | c.KickJob():
                 return self.kicked
-            case o.KickJobs(jobs=ids):
-                return len(ids) * self.kicked
-        return len(operation.jobs) * self.command if isinstance(operation, o.JobsOperation) else 0
+        return 0
 
 
 #: Costs since feature level 2. An operation takes many small steps; 40 steps is about 4 µs.

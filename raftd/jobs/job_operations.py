@@ -36,11 +36,9 @@ def put_job(queue: Queue, session: Session, put: c.Put) -> r.Reply:
 
 def put_jobs(queue: Queue, session: AnySession, put: o.Put | c.PutMany) -> r.OperationReply:
     now_ms = queue.now_ms
-    key = queue.access.scope_key(session.login, put.key, now_ms)
-    if key:
-        reply = queue.keys.reply(key, put.fingerprint, now_ms)
-        if reply is not None:
-            return reply
+    key = put.key and queue.access.scope_key(session.login, put.key, now_ms)
+    if key and (reply := queue.keys.reply(key, put.fingerprint, now_ms)):
+        return reply
     if isinstance(put, c.PutMany):
         if put.only_topic and put.tube not in queue.topics:
             return r.NotFound()
@@ -49,7 +47,7 @@ def put_jobs(queue: Queue, session: AnySession, put: o.Put | c.PutMany) -> r.Ope
     if put.only_existing and not (names := tuple(name for name in names if name in queue.tubes)):
         return r.NotFound()
     sizes = [len(job.body) for job in put.jobs]
-    if max(sizes, default=0) > queue.settings.max_job_size:
+    if sizes and max(sizes) > queue.settings.max_job_size:
         return r.JobTooBig()
     if queue.space_is_scarce:
         return r.OutOfMemory()
@@ -77,12 +75,13 @@ def put_jobs(queue: Queue, session: AnySession, put: o.Put | c.PutMany) -> r.Ope
 
 def _insert_jobs(queue: Queue, session: AnySession, tube: Tube, put: o.Put) -> None:
     has_rules = tube.policy is not None or put.unique is not None or put.ttl_ms
-    if has_rules or tube.waiters or any(job.delay_ms > 0 for job in put.jobs):
+    if len(put.jobs) == 1 or has_rules or tube.waiters or any(job.delay_ms > 0 for job in put.jobs):
         for job in put.jobs:
             queues.insert(queue, tube, job, session.key, put.unique, put.ttl_ms)
     else:
         queues.insert_ready(queue, tube, put.jobs, session.key)
-    queue.drop_if_unused(tube)  # if `put.jobs` is empty
+    if not put.jobs:
+        queue.drop_if_unused(tube)
 
 
 def put_back(queue: Queue, session: AnySession, put: c.PutBack) -> r.Reply:
@@ -117,33 +116,41 @@ def delete(
     queue: Queue, session: AnySession, id: int, token: int = 0, result: bytes = b""
 ) -> r.Deleted | Refusal:
     """Delete a job, which need not be reserved if the session can manage its tube."""
-    job = queue.jobs.get(id)
-    if job is None:
-        return r.NotFound()
-    tube = job.tube
-    if job.state is State.RESERVED or token:
-        held = find_reserved_job(queue, session, id, token)
-        if not isinstance(held, Job):
-            can_manage = not token and permissions.has_right(queue, session, Right.MANAGE, tube)
-            return r.NotFound() if can_manage else held  # reserved by a worker
+    job = find_reserved_job(queue, session, id, token)
+    if isinstance(job, Job):
         reservations.end_reservation(queue, job)
-        if tube.policy is not None:
+        if job.tube.policy is not None:
             policy_records.job_finished(queue, job, result)
-    elif permissions.has_right(queue, session, Right.MANAGE, tube):
+    else:
+        job = job if token else _find_queued_job(queue, session, id)
+        if not isinstance(job, Job):
+            return job
         reservations.dequeue(queue, job)
         job.state = State.READY  # the job listener counts a reserved job as completed
-    else:
-        has_expired = job.holder == session.key and permissions.has_right(
-            queue, session, Right.WORK, tube
-        )
-        return r.NotFound() if has_expired else permissions.refuse_job(queue, session, job)
+    tube = job.tube
     queues.remove(queue, job)
     tube.cmd_delete += 1
     queue.on_job_event(JobEventKind.DELETED, job, session.key)
     if tube.policy is not None:
         reservations.reservation_ended(queue, tube)
-    queue.drop_if_unused(tube)
+    if not tube.jobs:
+        queue.drop_if_unused(tube)
     return r.Deleted()
+
+
+def _find_queued_job(queue: Queue, session: AnySession, id: int) -> Job | Refusal:
+    """Return a job that the session may delete without a reservation, or an error reply."""
+    job = queue.jobs.get(id)
+    if job is None:
+        return r.NotFound()
+    is_reserved = job.state is State.RESERVED
+    if permissions.has_right(queue, session, Right.MANAGE, job.tube):
+        return r.NotFound() if is_reserved else job
+    # Workers expect "not found" after their reservation has expired.
+    may_have_expired = is_reserved or job.holder == session.key
+    if may_have_expired and permissions.has_right(queue, session, Right.WORK, job.tube):
+        return r.NotFound()
+    return permissions.refuse_job(queue, session, job)
 
 
 def release(

@@ -435,11 +435,13 @@ class ClientSession(AnySession):
         return self.key[1]
 
     def remove_reservation(self, job: Job) -> None:
-        if self.holds(job):
+        try:
             self.reserved.remove((job.token, job.id))
-            for wait in self.waits.values():
-                if wait.unfinished and wait.unfinished.pop(job.token, None) is not None:
-                    return
+        except KeyError:
+            return
+        for wait in self.waits.values():
+            if wait.unfinished.pop(job.token, False):
+                return
 
     def add_declared(self, tube: Tube) -> None:
         """Keep a temporary tube in use until this session ends."""

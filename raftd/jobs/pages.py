@@ -125,20 +125,23 @@ class SortedPages(Generic[T]):
     def remove(self, item: T) -> None:
         """Remove an item. Raises KeyError if it does not exist."""
         lasts = self._lasts
-        # Most items are removed from the first page.
-        page_index = 0 if lasts and item <= lasts[0] else bisect_left(lasts, item)
-        if page_index == len(lasts):
-            raise KeyError(item)
-        page = self._pages[page_index]
-        index = bisect_left(page, item)
-        if page[index] != item:
-            raise KeyError(item)
+        if lasts and (page := self._pages[0])[0] == item:  # the common case: first in, first out
+            page_index = index = 0
+        else:
+            page_index = bisect_left(lasts, item)
+            if page_index == len(lasts):
+                raise KeyError(item)
+            page = self._pages[page_index]
+            index = bisect_left(page, item)
+            if page[index] != item:
+                raise KeyError(item)
         del page[index]
         self._count -= 1
-        if len(page) >= _SMALL_PAGE or (page and len(lasts) == 1):
-            if index == len(page):
-                lasts[page_index] = page[-1]
-        else:
+        if not page:
+            del self._pages[page_index], lasts[page_index]
+            return
+        lasts[page_index] = page[-1]
+        if len(page) < _SMALL_PAGE and len(lasts) > 1:
             self._merge_small_page(page_index)
 
     def pop_min(self) -> T:
@@ -159,15 +162,8 @@ class SortedPages(Generic[T]):
         self._count = 0
 
     def _merge_small_page(self, page_index: int) -> None:
-        """Remove an empty page, or merge a small one with a neighbor to limit the page count."""
+        """Merge a small page with a neighbor to limit the page count."""
         pages, lasts = self._pages, self._lasts
-        page = pages[page_index]
-        if not page:
-            del pages[page_index], lasts[page_index]
-            return
-        lasts[page_index] = page[-1]
-        if len(pages) == 1:
-            return
         for left in (page_index, page_index - 1):
             if (
                 0 <= left < len(pages) - 1

@@ -41,14 +41,14 @@ def apply_request(queue: Queue, gateway: Gateway, command: SessionRequest) -> No
     reply: r.OperationReply | None = refusal
     if refusal is None or type(operation) is o.End:
         transition, _ = transitions.TRANSITIONS[type(operation)]
-        reply = cast(r.OperationReply | None, transition(queue, session, operation))
+        reply = cast("r.OperationReply | None", transition(queue, session, operation))
     if reply is None:
         return
     session.answers[id] = (
         [(job.id, job.token) for job in reply.jobs] if type(reply) is r.Jobs else reply
     )
     send_reply(queue, session, id, reply)
-    if isinstance(operation, o.Subscribe | o.Flow):
+    if type(operation) in (o.Subscribe, o.Flow):
         wait = session.waits.get(operation.subscription if isinstance(operation, o.Flow) else id)
         if wait is not None and wait.is_subscription:
             subscriptions.activate_wait(queue, wait)

@@ -75,7 +75,7 @@ def _for_each_job(change: Callable[..., r.Reply]) -> Transition:
         for job in operation.jobs:
             held = (job,) if isinstance(job, int) else job
             reply = change(queue, session, *held, *options)
-            if isinstance(reply, Refusal):
+            if type(reply) in (r.NotFound, r.NotAuthorized):
                 missed.append(held[0])
                 is_refused = is_refused or isinstance(reply, r.NotAuthorized)
         if is_refused and len(missed) == len(operation.jobs) and type(operation) is not o.Touch:
@@ -148,13 +148,13 @@ TRANSITIONS: dict[type, tuple[Transition, Check | None]] = {
     c.ChangeAccess: (_change_access, require_operator),
 }
 
+#: Operations for which the gateway budgets the worst case. Their transitions charge the real cost.
+_ESTIMATED = frozenset({o.Flow, o.Cancel, o.End, o.Replay, o.Clear})
+
 
 def charge_operation(queue: Queue, operation: o.Operation) -> None:
-    """Charge an operation the same cost that the gateway budgeted.
-
-    Operations with a worst-case estimate are skipped; their handlers charge the actual cost.
-    """
-    if not isinstance(operation, o.Flow | o.Cancel | o.End | o.Replay | o.Clear):
+    """Charge an operation the cost that the gateway budgeted, unless that is an estimate."""
+    if type(operation) not in _ESTIMATED:
         queue.charge_to_batch(queue.costs.operation_cost(operation))
 
 
@@ -177,5 +177,4 @@ def apply_command(queue: Queue, session: Session, command: c.Command) -> r.Reply
         if type(command) is c.Perform:
             charge_operation(queue, operation)
         row = TRANSITIONS[type(operation)]
-    refusal = check_permission(queue, session, operation) if queue.access.is_enabled else None
-    return refusal or row[0](queue, session, operation)
+    return check_permission(queue, session, operation) or row[0](queue, session, operation)
