@@ -216,41 +216,30 @@ def find_access_problem(changes: list[rights.Change]) -> str:
 
 
 def _check_change(change: rights.Change) -> str:
-    problem = "" if is_user_name(change.user) else INVALID_USER
+    if not is_user_name(change.user):
+        return INVALID_USER
     match change:
         case rights.AddGrant(grant=grant) | rights.RemoveGrant(grant=grant):
             if grant.right is rights.Right.OPERATE and grant.tubes != rights.ALL_TUBES:
-                problem = (
-                    problem or "operate: applies to the whole cluster and requires the pattern *"
+                return "operate: applies to the whole cluster and requires the pattern *"
+            if not is_pattern(grant.tubes):
+                return INVALID_PATTERN
+        case rights.AddToken() | rights.RemoveToken() if not is_user_name(change.token):
+            return f"token: must be {_USER_NAME}"
+        case rights.AddToken():
+            if len(change.digest) != DIGEST_BYTES:
+                return f"digest: must be {DIGEST_BYTES} bytes long"
+            return _check_range("lifetime_ms", change.lifetime_ms, _MAX_ID >> 1)
+        case rights.SetPassword(password=rights.Password(salt, digest)):
+            if len(salt) != SALT_BYTES or len(digest) != DIGEST_BYTES:
+                return (
+                    f"password: requires a {SALT_BYTES}-byte salt and a {DIGEST_BYTES}-byte digest"
                 )
-            problem = problem or ("" if is_pattern(grant.tubes) else INVALID_PATTERN)
-        case rights.AddToken(token=token, digest=digest, lifetime_ms=lifetime_ms):
-            problem = problem or ("" if is_user_name(token) else f"token: must be {_USER_NAME}")
-            problem = problem or (
-                "" if len(digest) == DIGEST_BYTES else f"digest: must be {DIGEST_BYTES} bytes long"
-            )
-            problem = problem or _check_range("lifetime_ms", lifetime_ms, _MAX_ID >> 1)
-        case rights.RemoveToken(token=token):
-            problem = problem or ("" if is_user_name(token) else f"token: must be {_USER_NAME}")
-        case rights.SetPassword(password=password) if password is not None:
-            is_valid = len(password.salt) == SALT_BYTES and len(password.digest) == DIGEST_BYTES
-            problem = problem or (
-                ""
-                if is_valid
-                else f"password: requires a {SALT_BYTES}-byte salt and a {DIGEST_BYTES}-byte digest"
-            )
         case rights.SetQuota(quota=quota):
-            problem = (
-                problem
-                or _check_range("jobs_per_s", quota.jobs_per_s, _U32)
-                or _check_range("bytes_per_s", quota.bytes_per_s, _MAX_MS)
-            )
-            problem = (
-                problem
-                or _check_range("connections", quota.connections, _U32)
-                or _check_range("tubes", quota.tubes, _U32)
-            )
-    return problem
+            for name, limit in msgspec.structs.asdict(quota).items():
+                if problem := _check_range(name, limit, _MAX_MS if name == "bytes_per_s" else _U32):
+                    return problem
+    return ""
 
 
 def is_user_name(name: str) -> bool:

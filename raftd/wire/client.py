@@ -7,7 +7,7 @@ request, and the log index at which the node applied the request.
 from __future__ import annotations
 
 from functools import cache
-from typing import Any, TypeVar
+from typing import TypeVar
 
 import msgspec
 
@@ -19,17 +19,21 @@ from raftd.jobs.rights import Change, Grant, Quota
 from raftd.raft.messages import Configuration
 from raftd.raft.outcomes import Outcome
 from raftd.wire.early import EarlyRequest as EarlyRequest
-from raftd.wire.frames import frame
+from raftd.wire.frames import decode_body, frame
 from raftd.wire.tolerant import drop_unknown_fields
 
 _MAGIC = b"raftd-client"
 VERSION = 1
 #: The feature level assumed if a hello omits it.
 _UNSTATED_LEVEL = 6
-_T = TypeVar("_T")
+_Hello = TypeVar("_Hello", "NodeHello", "AttachedHello")
 
 
-class ClientHello(msgspec.Struct, frozen=True, array_like=True):
+class _Message(msgspec.Struct, frozen=True, array_like=True):
+    """Base class of messages and their parts. Unknown fields are ignored."""
+
+
+class ClientHello(_Message, frozen=True):
     """Hello from a client without a session or credentials.
 
     An empty `cluster` accepts any cluster.
@@ -38,7 +42,7 @@ class ClientHello(msgspec.Struct, frozen=True, array_like=True):
     cluster: str = ""
 
 
-class SessionHello(msgspec.Struct, frozen=True, array_like=True):
+class SessionHello(_Message, frozen=True):
     """Hello from a client with a session or credentials.
 
     `session` is the session token, 16 random bytes. The session is resumed, or created if it does
@@ -58,7 +62,7 @@ class SessionHello(msgspec.Struct, frozen=True, array_like=True):
     level: int = _UNSTATED_LEVEL
 
 
-class AttachedHello(msgspec.Struct, frozen=True, array_like=True):
+class AttachedHello(_Message, frozen=True):
     """Reply to a `SessionHello` after the connection was attached to the session.
 
     `session` is the session number, which changes if the session ended and was recreated. `epoch`
@@ -78,13 +82,13 @@ class AttachedHello(msgspec.Struct, frozen=True, array_like=True):
     level: int = _UNSTATED_LEVEL
 
 
-class NodeHello(msgspec.Struct, frozen=True, array_like=True):
+class NodeHello(_Message, frozen=True):
     cluster: str
     node: int
     max_job_size: int
 
 
-class _Request(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class _Request(_Message, frozen=True, tag=True):
     id: int
 
 
@@ -145,88 +149,78 @@ class ChunkRequest(_Request, frozen=True, tag=14):
     offset: int
 
 
-class OperationRequest(msgspec.Struct, frozen=True, array_like=True, tag=20, gc=False):
+class OperationRequest(_Request, frozen=True, tag=20, gc=False):
     """An operation in the session. Request ids increase within a session.
 
     The client has received the replies to all requests before `answered`, except the requests in
     `waiting`. Unknown fields come from newer clients and are ignored.
     """
 
-    id: int
     answered: int
     waiting: list[int]
     what: Operation
 
 
-class PingRequest(msgspec.Struct, frozen=True, array_like=True, tag=21):
+class PingRequest(_Request, frozen=True, tag=21):
     """Keep the session active. Clients with a session must send data every few seconds."""
 
-    id: int
 
-
-class JobRequest(msgspec.Struct, frozen=True, array_like=True, tag=22):
+class JobRequest(_Request, frozen=True, tag=22):
     """Request a job's state and body. The reply is a `JobFound`."""
 
-    id: int
     job: int
 
 
-class NextRequest(msgspec.Struct, frozen=True, array_like=True, tag=23):
+class NextRequest(_Request, frozen=True, tag=23):
     """Request the next ready, delayed or buried job in the tube. The reply is a `JobFound`."""
 
-    id: int
     tube: str
     state: str = "ready"
 
 
-class TubesRequest(msgspec.Struct, frozen=True, array_like=True, tag=24):
+class TubesRequest(_Request, frozen=True, tag=24):
     """Request up to `limit` tubes after `after`, sorted by name. The reply is a `TubesFound`."""
 
-    id: int
     after: str = ""
     limit: int = 1_000
 
 
-class TubeRequest(msgspec.Struct, frozen=True, array_like=True, tag=25):
+class TubeRequest(_Request, frozen=True, tag=25):
     """Request the state of a tube.
 
     The reply is a `TubesFound`, which is empty if the tube does not exist.
     """
 
-    id: int
     tube: str
 
 
-class HistoryRequest(msgspec.Struct, frozen=True, array_like=True, tag=26):
+class HistoryRequest(_Request, frozen=True, tag=26):
     """Request the node's stored events for a job. The reply is a `History`."""
 
-    id: int
     job: int
 
 
-class PoliciesRequest(msgspec.Struct, frozen=True, array_like=True, tag=27):
+class PoliciesRequest(_Request, frozen=True, tag=27):
     """Request the policy of `tube`, or up to `limit` policies after `after`, sorted by tube.
 
     The reply is a `PoliciesFound`.
     """
 
-    id: int
     tube: str = ""
     after: str = ""
     limit: int = 1_000
 
 
-class ResultRequest(msgspec.Struct, frozen=True, array_like=True, tag=28):
+class ResultRequest(_Request, frozen=True, tag=28):
     """Request the result of a finished job, if its tube retains results.
 
     The reply is a `ResultFound`.
     """
 
-    id: int
     job: int
 
 
-class CountRequest(msgspec.Struct, frozen=True, array_like=True, tag=29):
+class CountRequest(_Request, frozen=True, tag=29):
     """Count dead letters and buried jobs among the next jobs after `after`.
 
     The reply is a `Counted`. In the first request, the selection's `up_to` is 0. The node then
@@ -234,65 +228,58 @@ class CountRequest(msgspec.Struct, frozen=True, array_like=True, tag=29):
     at most `newer_ms` (0: no limit).
     """
 
-    id: int
     which: Selection
     older_ms: int = 0
     newer_ms: int = 0
     after: int = 0
 
 
-class SchedulesRequest(msgspec.Struct, frozen=True, array_like=True, tag=30):
+class SchedulesRequest(_Request, frozen=True, tag=30):
     """Request the schedule `name`, or up to `limit` schedules after `after`, sorted by name.
 
     The reply is a `SchedulesFound`. It contains the job body only if `name` is given.
     """
 
-    id: int
     name: str = ""
     after: str = ""
     limit: int = 100
 
 
-class UsersRequest(msgspec.Struct, frozen=True, array_like=True, tag=31):
+class UsersRequest(_Request, frozen=True, tag=31):
     """Request the user `name`, or up to `limit` users after `after`, sorted by name.
 
     The reply is a `UsersFound`.
     """
 
-    id: int
     name: str = ""
     after: str = ""
     limit: int = 100
 
 
-class AuditRequest(msgspec.Struct, frozen=True, array_like=True, tag=32):
+class AuditRequest(_Request, frozen=True, tag=32):
     """Request up to `limit` audit records before number `before` (0: the newest).
 
     The reply is an `AuditFound`.
     """
 
-    id: int
     before: int = 0
     limit: int = 100
 
 
-class ChangeAccessRequest(msgspec.Struct, frozen=True, array_like=True, tag=34):
+class ChangeAccessRequest(_Request, frozen=True, tag=34):
     """Apply user and permission changes atomically.
 
     The reply is an `AccessChanged` or an `AccessRefused`.
     """
 
-    id: int
     changes: list[Change]
 
 
-class WhoAmIRequest(msgspec.Struct, frozen=True, array_like=True, tag=33):
+class WhoAmIRequest(_Request, frozen=True, tag=33):
     """Request the user that this client is authenticated as.
 
     The reply is a `UsersFound`, which is empty if authentication is disabled.
     """
-
-    id: int
 
 
 Read = (
@@ -327,7 +314,7 @@ Request = (
 )
 
 
-class Status(msgspec.Struct, frozen=True, array_like=True, tag=40):
+class Status(_Message, frozen=True, tag=40):
     """A node's status and its view of the cluster. Sizes are in bytes, times in milliseconds.
 
     `leader` is 0 if it is unknown. `match` is reported only by a leader: the match index of each
@@ -375,7 +362,7 @@ class Status(msgspec.Struct, frozen=True, array_like=True, tag=40):
     is_insecure: bool = False
 
 
-class SnapshotFailures(msgspec.Struct, frozen=True, array_like=True, tag=59):
+class SnapshotFailures(_Message, frozen=True, tag=59):
     """Number of snapshots that this process failed to write, and problems with other nodes.
 
     `failing_ms` is the time since the first failure after the last success, or 0. A node with no
@@ -388,7 +375,7 @@ class SnapshotFailures(msgspec.Struct, frozen=True, array_like=True, tag=59):
     peer_problems: dict[int, str] = {}
 
 
-class Members(msgspec.Struct, frozen=True, array_like=True, tag=43):
+class Members(_Message, frozen=True, tag=43):
     """The cluster membership as known to a node, and the timeouts a joining node should use.
 
     `leader` is 0 if it is unknown. `is_settled` is false while a change is in progress.
@@ -402,7 +389,7 @@ class Members(msgspec.Struct, frozen=True, array_like=True, tag=43):
     heartbeat_ms: int
 
 
-class BackupReply(msgspec.Struct, frozen=True, array_like=True, tag=44):
+class BackupReply(_Message, frozen=True, tag=44):
     """A backup of the state at log entry `index`.
 
     It expires after a minute without a `ChunkRequest`.
@@ -412,11 +399,11 @@ class BackupReply(msgspec.Struct, frozen=True, array_like=True, tag=44):
     size_bytes: int
 
 
-class Chunk(msgspec.Struct, frozen=True, array_like=True, tag=45):
+class Chunk(_Message, frozen=True, tag=45):
     data: bytes
 
 
-class Failed(msgspec.Struct, frozen=True, array_like=True, tag=41):
+class Failed(_Message, frozen=True, tag=41):
     """The request failed. `text` describes the remedy.
 
     With `Outcome.UNKNOWN`, the request may have been applied.
@@ -431,11 +418,11 @@ def is_authorization_failure(failed: Failed) -> bool:
     return failed.outcome is Outcome.NOT_AUTHORIZED
 
 
-class Done(msgspec.Struct, frozen=True, array_like=True, tag=42):
+class Done(_Message, frozen=True, tag=42):
     """The request succeeded and has no other result."""
 
 
-class JobInfo(msgspec.Struct, frozen=True, array_like=True):
+class JobInfo(_Message, frozen=True):
     """State of a job. Times are in milliseconds.
 
     `left_ms` is the remaining delay or time to run. `failures` is the number of failed attempts,
@@ -471,7 +458,7 @@ class JobInfo(msgspec.Struct, frozen=True, array_like=True):
     buried_ms: int | None = None
 
 
-class FinishedInfo(msgspec.Struct, frozen=True, array_like=True):
+class FinishedInfo(_Message, frozen=True):
     """A finished job. Times are in milliseconds."""
 
     id: int
@@ -481,13 +468,13 @@ class FinishedInfo(msgspec.Struct, frozen=True, array_like=True):
     result: bytes
 
 
-class JobFound(msgspec.Struct, frozen=True, array_like=True, tag=46):
+class JobFound(_Message, frozen=True, tag=46):
     """A job, or None if it does not exist."""
 
     job: JobInfo | None
 
 
-class TubeInfo(msgspec.Struct, frozen=True, array_like=True):
+class TubeInfo(_Message, frozen=True):
     """State of a tube. Times are in milliseconds.
 
     `bytes` is the total size of the job bodies. `policy_version` is 0 without a policy.
@@ -510,14 +497,14 @@ class TubeInfo(msgspec.Struct, frozen=True, array_like=True):
     is_temporary: bool = False
 
 
-class TubesFound(msgspec.Struct, frozen=True, array_like=True, tag=47):
+class TubesFound(_Message, frozen=True, tag=47):
     """A page of tubes. If `has_more`, the next page starts after the last tube."""
 
     tubes: list[TubeInfo]
     has_more: bool
 
 
-class JobEvent(msgspec.Struct, frozen=True, array_like=True):
+class JobEvent(_Message, frozen=True):
     """A job event.
 
     `entry` is the index of the log entry, and `time_ms` the log time. `token` is the last
@@ -531,14 +518,14 @@ class JobEvent(msgspec.Struct, frozen=True, array_like=True):
     token: int
 
 
-class History(msgspec.Struct, frozen=True, array_like=True, tag=48):
+class History(_Message, frozen=True, tag=48):
     """A job's events, oldest first. Events before log entry `known_from` may be missing."""
 
     known_from: int
     events: list[JobEvent]
 
 
-class PoliciesFound(msgspec.Struct, frozen=True, array_like=True, tag=49):
+class PoliciesFound(_Message, frozen=True, tag=49):
     """A page of policies: (tube, version, policy).
 
     If `has_more`, the next page starts after the last tube.
@@ -548,7 +535,7 @@ class PoliciesFound(msgspec.Struct, frozen=True, array_like=True, tag=49):
     has_more: bool
 
 
-class ResultFound(msgspec.Struct, frozen=True, array_like=True, tag=50):
+class ResultFound(_Message, frozen=True, tag=50):
     """A finished job, or None if no result is stored.
 
     `finished_ms` is the time since the job finished, and `attempts` the number of earlier failed
@@ -558,7 +545,7 @@ class ResultFound(msgspec.Struct, frozen=True, array_like=True, tag=50):
     job: FinishedInfo | None
 
 
-class Counted(msgspec.Struct, frozen=True, array_like=True, tag=51):
+class Counted(_Message, frozen=True, tag=51):
     """Number of selected jobs.
 
     Unless `is_done`, more jobs must be scanned: repeat the request with this selection (`which`)
@@ -571,7 +558,7 @@ class Counted(msgspec.Struct, frozen=True, array_like=True, tag=51):
     is_done: bool
 
 
-class ScheduleInfo(msgspec.Struct, frozen=True, array_like=True):
+class ScheduleInfo(_Message, frozen=True):
     """State of a schedule.
 
     `next_ms` and `last_ms` are the times of the next and the last occurrence in milliseconds since
@@ -590,14 +577,14 @@ class ScheduleInfo(msgspec.Struct, frozen=True, array_like=True):
     skipped: int
 
 
-class SchedulesFound(msgspec.Struct, frozen=True, array_like=True, tag=52):
+class SchedulesFound(_Message, frozen=True, tag=52):
     """A page of schedules. If `has_more`, the next page starts after the last schedule."""
 
     schedules: list[ScheduleInfo]
     has_more: bool
 
 
-class TokenInfo(msgspec.Struct, frozen=True, array_like=True):
+class TokenInfo(_Message, frozen=True):
     """An API token. Times are in milliseconds; `left_ms` is None if it does not expire."""
 
     name: str
@@ -605,7 +592,7 @@ class TokenInfo(msgspec.Struct, frozen=True, array_like=True):
     left_ms: int | None
 
 
-class UserInfo(msgspec.Struct, frozen=True, array_like=True):
+class UserInfo(_Message, frozen=True):
     """A user, without credentials."""
 
     name: str
@@ -615,14 +602,14 @@ class UserInfo(msgspec.Struct, frozen=True, array_like=True):
     quota: Quota
 
 
-class UsersFound(msgspec.Struct, frozen=True, array_like=True, tag=57):
+class UsersFound(_Message, frozen=True, tag=57):
     """A page of users. If `has_more`, the next page starts after the last user."""
 
     users: list[UserInfo]
     has_more: bool
 
 
-class AuditRecord(msgspec.Struct, frozen=True, array_like=True):
+class AuditRecord(_Message, frozen=True):
     """An audit record: `user` performed the action `what` on the target `to` through `node`.
 
     `number` increases by one with each record. `index` is the index of the log entry, and `ago_ms`
@@ -638,7 +625,7 @@ class AuditRecord(msgspec.Struct, frozen=True, array_like=True):
     to: str
 
 
-class AuditFound(msgspec.Struct, frozen=True, array_like=True, tag=58):
+class AuditFound(_Message, frozen=True, tag=58):
     """A page of audit records, newest first.
 
     If `has_more`, the next page continues with older records.
@@ -670,7 +657,7 @@ NodeReply = (
 )
 
 
-class Answer(msgspec.Struct, frozen=True, array_like=True):
+class Answer(_Message, frozen=True):
     """A reply. `index` is the log index at which the request was applied.
 
     For a `Status`, it is the last log index that the node has applied.
@@ -689,11 +676,6 @@ class Unknown(msgspec.Struct, frozen=True):
 
 
 _encoder = msgspec.msgpack.Encoder()
-_client_hello_decoder = msgspec.msgpack.Decoder(ClientHello)
-_session_hello_decoder = msgspec.msgpack.Decoder(SessionHello)
-_node_hello_decoder = msgspec.msgpack.Decoder(NodeHello)
-_attached_hello_decoder = msgspec.msgpack.Decoder(AttachedHello)
-_head_decoder: msgspec.msgpack.Decoder[list[Any]] = msgspec.msgpack.Decoder(list[Any])
 _request_decoder: msgspec.msgpack.Decoder[Request | EarlyRequest] = msgspec.msgpack.Decoder(
     Request | EarlyRequest
 )
@@ -707,35 +689,30 @@ def encode_hello(hello: ClientHello | SessionHello | NodeHello | AttachedHello) 
 def decode_client_hello(body: bytes) -> ClientHello | SessionHello:
     """Decode a client's hello. Raises FrameError."""
     data = _remove_magic(body)
-    is_short = len(_decode(_head_decoder, data)) <= len(ClientHello.__struct_fields__)
-    return (
-        _decode(_client_hello_decoder, data) if is_short else _decode(_session_hello_decoder, data)
-    )
+    is_short = len(decode_body(data, list)) <= len(ClientHello.__struct_fields__)
+    return decode_body(data, ClientHello) if is_short else decode_body(data, SessionHello)
 
 
-def decode_attached_hello(body: bytes) -> AttachedHello:
-    """Decode the reply to a `SessionHello`.
+def _decode_hello_reply(kind: type[_Hello], body: bytes) -> _Hello:
+    """Decode the reply to a hello.
 
     Raises HelloRefused if the node refuses the client, UnknownUser if authentication failed, and
     FrameError if the reply is invalid.
     """
-    if not body.startswith(_MAGIC):
-        raise _decode_refusal(body)
-    return _decode(_attached_hello_decoder, _remove_magic(body))
-
-
-def _decode_refusal(body: bytes) -> FrameError:
+    if body.startswith(_MAGIC):
+        return decode_body(_remove_magic(body), kind)
     reply = decode_response(body).reply
     if not isinstance(reply, Failed):
-        return FrameError(f"invalid reply to a hello: {type(reply).__name__}")
-    return UnknownUser(reply.text) if is_authorization_failure(reply) else HelloRefused(reply.text)
+        raise FrameError(f"invalid reply to a hello: {type(reply).__name__}")
+    raise UnknownUser(reply.text) if is_authorization_failure(reply) else HelloRefused(reply.text)
+
+
+def decode_attached_hello(body: bytes) -> AttachedHello:
+    return _decode_hello_reply(AttachedHello, body)
 
 
 def decode_node_hello(body: bytes) -> NodeHello:
-    """Decode the reply to a `ClientHello`. Raises the same errors as `decode_attached_hello`."""
-    if not body.startswith(_MAGIC):
-        raise _decode_refusal(body)
-    return _decode(_node_hello_decoder, _remove_magic(body))
+    return _decode_hello_reply(NodeHello, body)
 
 
 def encode_request(request: Request | EarlyRequest) -> bytes:
@@ -752,23 +729,14 @@ def decode_request(body: bytes) -> Request | EarlyRequest | Unknown:
 
 def _decode_unknown(body: bytes, error: Exception) -> Unknown:
     """Return the id of a request that cannot be decoded, and the reason. Raises FrameError."""
-    match _decode(_head_decoder, body):
-        case [int(tag), int(id), *rest]:
-            if (
-                tag == OperationRequest.__struct_config__.tag
-                and len(rest) > 2
-                and isinstance(rest[2], list)
-                and rest[2][:1]
-            ):
-                return Unknown(
-                    id,
-                    f"unsupported operation {rest[2][0]!r:.20} or invalid fields: {error!s:.200}",
-                )
-            return Unknown(
-                id,
-                f"unsupported request {tag} or invalid fields: {error!s:.200}",
-            )
-    raise FrameError(f"invalid frame: {error}") from None
+    match decode_body(body, list):
+        case [int(OperationRequest.__struct_config__.tag), int(id), _, _, [operation, *_], *_]:
+            subject = f"operation {operation!r:.20}"
+        case [int(tag), int(id), *_]:
+            subject = f"request {tag}"
+        case _:
+            raise FrameError(f"invalid frame: {error}") from None
+    return Unknown(id, f"unsupported {subject} or invalid fields: {error!s:.200}")
 
 
 def encode_response(answer: Answer) -> bytes:
@@ -780,8 +748,8 @@ def decode_response(body: bytes) -> Answer:
     try:
         return _answer_decoder.decode(body)
     except UNDECODABLE:
-        known = drop_unknown_fields(_decode(_head_decoder, body), _answer_type())
-        return _decode(_answer_decoder, _encoder.encode(known))
+        known = drop_unknown_fields(decode_body(body, list), _answer_type())
+        return decode_body(_encoder.encode(known), Answer)
 
 
 @cache
@@ -796,10 +764,3 @@ def _remove_magic(body: bytes) -> bytes:
     if version != VERSION:
         raise FrameError(f"unsupported client protocol version {version} (expected {VERSION})")
     return body[len(_MAGIC) + 1 :]
-
-
-def _decode(decoder: msgspec.msgpack.Decoder[_T], body: bytes) -> _T:
-    try:
-        return decoder.decode(body)
-    except UNDECODABLE as error:
-        raise FrameError(f"invalid frame: {error}") from None

@@ -65,7 +65,7 @@ class EarlyFailed(msgspec.Struct, frozen=True, array_like=True, tag=41):
 def to_command(request: EarlyRequest, session: int) -> tuple[c.Command, operations.Operation]:
     """Return the command, and an operation with the same arguments for `checks.find_problem`."""
     match request:
-        case PutRequest(body=body, tube=tube, pri=pri, delay_ms=delay_ms, ttr_ms=ttr_ms):
+        case PutRequest(_, body, tube, pri, delay_ms, ttr_ms):
             put = c.Put(session, pri, delay_ms, ttr_ms, body, tube)
             return put, operations.Put(
                 tube or "default", [operations.NewJob(pri, delay_ms, ttr_ms, body)]

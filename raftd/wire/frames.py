@@ -8,11 +8,15 @@ one struct.
 from __future__ import annotations
 
 import struct
+from typing import TypeVar
 
-from raftd.errors import FrameError
+import msgspec
+
+from raftd.errors import UNDECODABLE, FrameError
 from raftd.limits import MAX_FRAME_BYTES, MAX_HELLO_FRAME_BYTES
 from raftd.wire.buffer import Buffer
 
+_T = TypeVar("_T")
 _LENGTH = struct.Struct(">I")
 #: The first two bytes of a TLS handshake. No valid hello starts with them, because its length would
 #: exceed the limit.
@@ -24,6 +28,14 @@ def frame(body: bytes) -> bytes:
     if len(body) > MAX_FRAME_BYTES:
         raise FrameError(f"frame of {len(body)} bytes exceeds the limit of {MAX_FRAME_BYTES} bytes")
     return _LENGTH.pack(len(body)) + body
+
+
+def decode_body(body: bytes, kind: type[_T], name: str = "frame") -> _T:
+    """Decode MessagePack. Raises FrameError, whose message refers to the data as `name`."""
+    try:
+        return msgspec.msgpack.decode(body, type=kind)
+    except UNDECODABLE as error:
+        raise FrameError(f"invalid {name}: {error}") from None
 
 
 class FrameDecoder:

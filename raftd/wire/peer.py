@@ -13,7 +13,7 @@ import msgspec
 from raftd.errors import UNDECODABLE, FrameError
 from raftd.jobs.commands import GatewayMessage
 from raftd.raft.messages import Admin, AdminReply, Message
-from raftd.wire.frames import frame
+from raftd.wire.frames import decode_body, frame
 
 _MAGIC = b"raftd-peer"
 #: A node refuses connections from nodes with a different protocol version. Messages that were added
@@ -122,7 +122,6 @@ PeerMessage = (
 )
 
 _encoder = msgspec.msgpack.Encoder()
-_hello_decoder = msgspec.msgpack.Decoder(Hello)
 _decoder: msgspec.msgpack.Decoder[PeerMessage] = msgspec.msgpack.Decoder(PeerMessage)
 
 
@@ -139,10 +138,7 @@ def decode_hello(body: bytes) -> Hello:
         raise FrameError(
             f"version {version} of the peer protocol is not supported, only version {VERSION}"
         )
-    try:
-        return _hello_decoder.decode(body[len(_MAGIC) + 1 :])
-    except UNDECODABLE as error:
-        raise FrameError(f"invalid hello: {error}") from None
+    return decode_body(body[len(_MAGIC) + 1 :], Hello, "hello")
 
 
 def encode(message: PeerMessage) -> bytes:

@@ -201,15 +201,13 @@ def to_policy(document: PolicyDocument) -> Policy:
         field: round((getattr(document, name) or 0) * factor)
         for name, (field, factor, _) in _LIMITS.items()
     }
+    if isinstance(backoff, Backoff):
+        limits["backoff_factor"] = round(backoff.factor * THOUSANDTHS)
+        limits["backoff_max_ms"] = _to_ms(backoff.max_s)
+        backoff = [backoff.initial_s]
     policy = Policy(
         **limits,
-        backoff_ms=tuple(map(_to_ms, backoff))
-        if isinstance(backoff, list)
-        else (_to_ms(backoff.initial_s),)
-        if backoff is not None
-        else (),
-        backoff_factor=round(backoff.factor * THOUSANDTHS) if isinstance(backoff, Backoff) else 0,
-        backoff_max_ms=_to_ms(backoff.max_s) if isinstance(backoff, Backoff) else 0,
+        backoff_ms=tuple(map(_to_ms, backoff or ())),
         dead_letter=document.dead_letter or "",
         on_expire=document.on_expire,
         overflow=document.overflow,
@@ -278,11 +276,10 @@ def find_policy_problem(policy: Policy) -> str:
         return "burst: requires rate"
     if policy.overflow != "reject" and not (policy.max_jobs or policy.max_bytes):
         return "overflow: requires max_jobs or max_bytes"
-    if not policy.dead_letter and (
-        policy.on_expire == "dead_letter" or policy.overflow == "dead_letter_oldest"
-    ):
-        field = "on_expire" if policy.on_expire == "dead_letter" else "overflow"
-        return f"{field}: requires dead_letter"
+    if policy.on_expire == "dead_letter" and not policy.dead_letter:
+        return "on_expire: requires dead_letter"
+    if policy.overflow == "dead_letter_oldest" and not policy.dead_letter:
+        return "overflow: requires dead_letter"
     return _find_backoff_problem(policy)
 
 

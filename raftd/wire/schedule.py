@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -19,16 +20,12 @@ _Time = TypeVar("_Time")
 _U32 = 0xFFFF_FFFF
 _DEFAULT_PRIORITY, _DEFAULT_TTR_S = 65_536, 60.0
 
+_NAME = re.compile(r"^[A-Za-z0-9_.][A-Za-z0-9_.\-]*$(?!\n)")
 SCHEDULE_NAME = "A-Z a-z 0-9 . _ - without a leading -"
 
 #: Like a tube name, but without characters that must be escaped in URLs.
 ScheduleName = Annotated[
-    str,
-    Meta(
-        pattern=r"^[A-Za-z0-9_.][A-Za-z0-9_.\-]*$(?!\n)",
-        max_length=MAX_SCHEDULE_NAME_LENGTH,
-        description=SCHEDULE_NAME,
-    ),
+    str, Meta(pattern=_NAME.pattern, max_length=MAX_SCHEDULE_NAME_LENGTH, description=SCHEDULE_NAME)
 ]
 Base64 = Annotated[
     bytes,
@@ -39,7 +36,6 @@ Base64 = Annotated[
         description="Binary data in Base64.",
     ),
 ]
-_NAME_CHARACTERS = frozenset("ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789._-")
 
 
 class ScheduleDocument(Struct, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -134,13 +130,7 @@ def to_plan(document: ScheduleDocument) -> Plan:
         raise ValueError("zone: requires cron")
     if isinstance(document.body, str) and isinstance(document.base64, bytes):
         raise ValueError("body, base64: only one is allowed")
-    body = (
-        document.base64
-        if isinstance(document.base64, bytes)
-        else document.body.encode()
-        if isinstance(document.body, str)
-        else b""
-    )
+    body = document.base64 or (document.body or "").encode()
     return Plan(
         document.tube,
         NewJob(document.priority, 0, round(document.ttr_s * 1000), body),
@@ -175,8 +165,4 @@ def to_document(plan: Plan) -> ScheduleDocument:
 
 
 def is_schedule_name(name: str) -> bool:
-    return (
-        0 < len(name) <= MAX_SCHEDULE_NAME_LENGTH
-        and name[0] != "-"
-        and _NAME_CHARACTERS.issuperset(name)
-    )
+    return len(name) <= MAX_SCHEDULE_NAME_LENGTH and _NAME.match(name) is not None
