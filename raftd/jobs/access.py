@@ -22,9 +22,8 @@ from raftd.limits import (
 )
 
 _US = 1_000_000
-_ALL, _NONE = (
-    Tubes([Grant(Right.READ, tubes) for tubes in names], Right.READ) for names in ([ALL_TUBES], [])
-)
+_ALL = Tubes([Grant(Right.READ, ALL_TUBES)], Right.READ)
+_NONE = Tubes([], Right.READ)
 
 
 class Token(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -132,10 +131,7 @@ class Access:
 
     def has_right(self, login: Login | None, right: Right, tube: str, now_ms: int) -> bool:
         """Return whether the login has `right` on the tube. Assumes authentication is enabled."""
-        name = self.find_user(login, now_ms)
-        if name is None or login is None:
-            return False
-        return login.how == "node" or tube in self._permitted_tubes(name, right)
+        return tube in self.tubes(login, right, now_ms)
 
     def allows(self, login: Login | None, right: Right, tube: str, now_ms: int) -> bool:
         """Return whether the login has `right` on the tube, or authentication is disabled."""
@@ -150,9 +146,8 @@ class Access:
         name = self.find_user(login, now_ms)
         if name is None or login is None:
             return _NONE
-        return _ALL if login.how == "node" else self._permitted_tubes(name, right)
-
-    def _permitted_tubes(self, name: str, right: Right) -> Tubes:
+        if login.how == "node":
+            return _ALL
         found = self._tubes.get((name, right))
         if found is None:
             found = self._tubes[name, right] = Tubes(self.users[name].grants, right)
@@ -185,21 +180,16 @@ class Access:
             user = changed[change.user] if change.user in changed else self.users.get(change.user)
             if user is not None and change.user not in changed:
                 user = user.copy()
-            if isinstance(change, g.AddToken) and (
-                change.digest in self._by_digest or change.digest in digests
-            ):
-                return r.AccessRefused("token-exists", change.user)
             if isinstance(change, g.AddToken):
+                if change.digest in self._by_digest or change.digest in digests:
+                    return r.AccessRefused("token-exists", change.user)
                 digests.add(change.digest)
             new_user = _apply_change(user, change, now_ms, index)
             if isinstance(new_user, str):
                 return r.AccessRefused(new_user, change.user)
             changed[change.user] = new_user
-        if (
-            len(self.users)
-            + sum((user is not None) - (name in self.users) for name, user in changed.items())
-            > MAX_USERS
-        ):
+        added = sum((user is not None) - (name in self.users) for name, user in changed.items())
+        if len(self.users) + added > MAX_USERS:
             return r.AccessRefused("too-many", "")
         has_new_operator = any(
             user is not None and user.is_allowed_everywhere(Right.OPERATE)
@@ -222,8 +212,7 @@ class Access:
 
     def charge_quota(self, login: Login | None, jobs: int, size_bytes: int, now_ms: int) -> bool:
         """Charge jobs and bytes to the user's quota. Return False if it is exhausted."""
-        name = self.find_user(login, now_ms)
-        user = self.users.get(name) if name is not None else None
+        user = self.users.get(self.find_user(login, now_ms) or "")
         if user is None or not (user.quota.jobs_per_s or user.quota.bytes_per_s):
             return True
         now_us, quota = now_ms * 1_000, user.quota
@@ -258,11 +247,8 @@ def _apply_change(
             user.password = password
         case g.SetQuota(quota=quota):
             # Earlier puts do not count towards the new quota.
-            user.quota, user.jobs_us, user.bytes_us = (
-                quota,
-                0,
-                0,
-            )
+            user.quota = quota
+            user.jobs_us = user.bytes_us = 0
         case g.AddGrant(grant=grant):
             if grant not in user.grants:
                 user.grants.append(grant)

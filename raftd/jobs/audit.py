@@ -36,9 +36,9 @@ def record(
     access = queue.access
     logs = (access.records, access.tube_records)
     number = 1 + max((records[-1].number for records in logs if records), default=0)
-    who = find_user(queue, session) if user is None else user
+    user = find_user(queue, session) if user is None else user
     (access.tube_records if log is None else log).append(
-        g.Record(number, queue.applied_index, queue.now_ms, who, node, action, target)
+        g.Record(number, queue.applied_index, queue.now_ms, user, node, action, target)
     )
 
 
@@ -61,16 +61,10 @@ def describe_changes(changes: list[g.Change]) -> Iterator[tuple[str, str]]:
                 yield "remove-user", change.user
             case g.SetPassword(password=password):
                 yield "set-password" if password is not None else "remove-password", change.user
-            case g.AddGrant(grant=grant):
-                yield (
-                    "deny" if grant.is_denied else "grant",
-                    f"{change.user} {grant.right} {grant.tubes}",
-                )
-            case g.RemoveGrant(grant=grant):
-                yield (
-                    "remove-denial" if grant.is_denied else "revoke",
-                    f"{change.user} {grant.right} {grant.tubes}",
-                )
+            case g.AddGrant(user, g.Grant(right, tubes, is_denied)):
+                yield "deny" if is_denied else "grant", f"{user} {right} {tubes}"
+            case g.RemoveGrant(user, g.Grant(right, tubes, is_denied)):
+                yield "remove-denial" if is_denied else "revoke", f"{user} {right} {tubes}"
             case g.AddToken(token=token):
                 yield "create-token", f"{change.user} {token}"
             case g.RemoveToken(token=token):

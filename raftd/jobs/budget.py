@@ -151,15 +151,12 @@ READ_ITEM_STEPS = 12
 SCANNED_STEPS = 2
 
 
-class StepBudget:
+class StepBudget(msgspec.Struct):
     """Remaining budget for one type of work in a loop iteration."""
 
-    __slots__ = ("left", "used")
-
-    def __init__(self) -> None:
-        self.left = 0
-        #: Total since the node started.
-        self.used = 0
+    left: int = 0
+    #: Total since the node started.
+    used: int = 0
 
     def spend(self, steps: int) -> None:
         self.left -= steps
@@ -179,12 +176,9 @@ class LoopBudgets:
         self.begin()
 
     def begin(self) -> None:
-        limits = self._limits
-        self.entries.left, self.reads.left, self.answers.left = (
-            limits.apply_steps,
-            limits.reads_steps,
-            limits.reply_steps,
-        )
+        self.entries.left = self._limits.apply_steps
+        self.reads.left = self._limits.reads_steps
+        self.answers.left = self._limits.reply_steps
 
     @property
     def used(self) -> int:

@@ -225,19 +225,8 @@ def _dump_waiters(tube: Tube, max_items: int) -> Iterator[p.Piece]:
 def _dump_access(queue: Queue, sessions: list[Session], max_items: int) -> Iterator[p.Piece]:
     access = queue.access
     for user in access.users.values():
-        tokens = list(user.tokens.items())
-        yield p.User(
-            (
-                user.name,
-                user.since,
-                user.password,
-                user.grants,
-                tokens,
-                user.quota,
-                user.jobs_us,
-                user.bytes_us,
-            )
-        )
+        row = msgspec.structs.replace(user, tokens=list(user.tokens.items()))
+        yield p.User(msgspec.structs.astuple(row))
     logins: list[Any] = [(session.key, session.login, "") for session in sessions if session.login]
     logins += [
         (session.key, session.login, session.owner)

@@ -87,22 +87,22 @@ class StateMachine(Queue):
                 effects.owners.add(batch.node)
                 if self._apply_batch(batch):
                     effects.gaps.add(batch.node)
-            case c.OpenGateway(node=node, incarnation=incarnation):
+            case c.OpenGateway(node, incarnation):
                 effects.owners.add(node)
                 connections.open_gateway(self, node, incarnation)
-            case c.CloseGateway(node=node, incarnation=incarnation):
+            case c.CloseGateway(node, incarnation):
                 effects.owners.add(node)
                 connections.close_gateway(self, node, incarnation)
             case c.Settings() as settings:
                 self.settings, self.settings_index = settings, self.applied_index
-            case c.DiskSpace(is_scarce=is_scarce):
+            case c.DiskSpace(is_scarce):
                 self.space_is_scarce = is_scarce
-            case c.Features(level=level):
+            case c.Features(level):
                 self.level = max(self.level, level)
             case c.Tick() as tick:
                 self.charge_to_batch(self.costs.command + self.costs.job)
                 occurrences.tick(self, tick)
-            case c.Directory(node=node, directory_id=directory_id):
+            case c.Directory(node, directory_id):
                 self.directories.setdefault(node, directory_id)
 
     def _apply_batch(self, batch: c.Batch) -> bool:

@@ -1,6 +1,6 @@
 """Data structures of the queue: jobs, tubes, sessions and gateways.
 
-They hold data and keep their own counts. The transitions are in `machine.py`.
+The transitions between job states are listed in `transitions.py`.
 
                      put with delay            put
                           │                     │
@@ -24,7 +24,7 @@ from collections.abc import Callable, Mapping
 from enum import IntEnum, StrEnum
 from typing import Literal
 
-import msgspec
+from msgspec import Struct, field
 
 from raftd.jobs.pages import SortedPages
 from raftd.jobs.policy import Death, Policy
@@ -38,6 +38,8 @@ URGENT_PRI = 1024
 _MAX_UNSORTED_RESERVATIONS = 16
 
 
+#: Jobs as sorted (key, job id) pairs.
+JobIndex = SortedPages[tuple[int, int]]
 #: (node id, session number)
 SessionKey = tuple[int, int]
 #: Node number in the key of a client session, which belongs to no node.
@@ -56,7 +58,7 @@ class State(IntEnum):
 BURIALS_PER_MS = 100_000
 
 
-class Job(msgspec.Struct, gc=False):
+class Job(Struct, gc=False):
     """A job.
 
     `deadline_ms` is the log time at which the delay or the time to run expires. For a buried job it
@@ -110,7 +112,7 @@ class Job(msgspec.Struct, gc=False):
         return self.state is State.DELAYED or self.state is State.RESERVED
 
 
-class PolicyRecord(msgspec.Struct, gc=False):
+class PolicyRecord(Struct, gc=False):
     """Per-job state needed only for a tube policy or a unique key.
 
     `ignored_attempts` is the number of failed attempts that no longer count. `expires_ms` is the
@@ -167,16 +169,17 @@ class JobEventKind(StrEnum):
 JobListener = Callable[[JobEventKind, Job, SessionKey | None], None]
 
 
-class Counts:
-    """Number of jobs in each state, across all tubes."""
+class Counts(Struct):
+    """Number of jobs in each state, in the order of beanstalkd's statistics."""
 
-    __slots__ = ("buried", "delayed", "ready", "reserved", "urgent")
+    urgent: int = 0
+    ready: int = 0
+    reserved: int = 0
+    delayed: int = 0
+    buried: int = 0
 
-    def __init__(self) -> None:
-        self.urgent = self.ready = self.reserved = self.delayed = self.buried = 0
 
-
-class Lease(msgspec.Struct, array_like=True, gc=False, forbid_unknown_fields=True):
+class Lease(Struct, array_like=True, gc=False, forbid_unknown_fields=True):
     """State of a tube that is removed when it has been unused for `duration_ms`.
 
     `used_ms` is the log time at which the tube was last used. `timer_ms` is the time at which its
@@ -189,64 +192,37 @@ class Lease(msgspec.Struct, array_like=True, gc=False, forbid_unknown_fields=Tru
     timer_ms: int = 0
 
 
-class Tube:
+class Tube(Struct, eq=False):
     """A named queue. It exists as long as something refers to it."""
 
-    __slots__ = (
-        "buried",
-        "bytes",
-        "cmd_delete",
-        "cmd_pause_tube",
-        "dead",
-        "declaring",
-        "delayed",
-        "is_declared",
-        "jobs",
-        "lease",
-        "limited_until_ms",
-        "name",
-        "next_us",
-        "pause_ms",
-        "pause_until_ms",
-        "policy",
-        "ready",
-        "reserved",
-        "total_jobs",
-        "urgent",
-        "using",
-        "version",
-        "waiters",
-        "watching",
-    )
-
-    def __init__(self, name: str) -> None:
-        self.name = name
-        self.ready: SortedPages[tuple[int, int]] = SortedPages()  # (priority, id)
-        self.delayed: SortedPages[tuple[int, int]] = SortedPages()  # (deadline_ms, id)
-        #: (position in burial order, id)
-        self.buried: SortedPages[tuple[int, int]] = SortedPages()
-        self.waiters: OrderedDict[Session | Wait, None] = OrderedDict()  # in order of arrival
-        self.is_declared = False
-        self.lease: Lease | None = None
-        self.declaring = 0  # number of client sessions that declared it as temporary
-        self.urgent = 0
-        self.reserved = 0
-        self.jobs = 0
-        self.dead = 0  # number of dead jobs
-        self.bytes = 0  # total size of the job bodies
-        self.using = 0
-        self.watching = 0
-        self.pause_ms = 0
-        self.pause_until_ms = 0
-        self.total_jobs = 0
-        self.cmd_delete = 0
-        self.cmd_pause_tube = 0
-        self.policy: Policy | None = None
-        self.version = 0  # policy version
-        #: State of the rate limit: log time in microseconds at which the token bucket is full.
-        self.next_us = 0
-        #: Log time at which the next token is available, or 0 if the tube is not throttled.
-        self.limited_until_ms = 0
+    name: str
+    ready: JobIndex = field(default_factory=SortedPages)  # (priority, id)
+    delayed: JobIndex = field(default_factory=SortedPages)  # (deadline_ms, id)
+    #: (position in burial order, id)
+    buried: JobIndex = field(default_factory=SortedPages)
+    #: In order of arrival.
+    waiters: OrderedDict[Session | Wait, None] = field(default_factory=OrderedDict)
+    is_declared: bool = False
+    lease: Lease | None = None
+    declaring: int = 0  # number of client sessions that declared it as temporary
+    urgent: int = 0
+    reserved: int = 0
+    jobs: int = 0
+    dead: int = 0  # number of dead jobs
+    bytes: int = 0  # total size of the job bodies
+    using: int = 0
+    watching: int = 0
+    pause_ms: int = 0
+    pause_until_ms: int = 0
+    total_jobs: int = 0
+    cmd_delete: int = 0
+    cmd_pause_tube: int = 0
+    policy: Policy | None = None
+    version: int = 0  # policy version
+    #: State of the rate limit: log time in microseconds at which the token bucket is full.
+    next_us: int = 0
+    #: Log time at which the next token is available, or 0 if the tube is not throttled.
+    limited_until_ms: int = 0
 
     @property
     def is_limited(self) -> bool:
@@ -290,7 +266,7 @@ class AnySession:
         #: Whether closing the session releases its jobs without recording a failed attempt.
         self.releases = False
         #: (token, job id), in reservation order.
-        self.reserved: SortedPages[tuple[int, int]] = SortedPages()
+        self.reserved: JobIndex = SortedPages()
 
     def holds(self, job: Job) -> bool:
         """Return whether this session has reserved `job`. False for jobs reserved by token only."""
@@ -341,7 +317,7 @@ class Session(AnySession):
         self.used = used
         self.watched: dict[str, Tube] = {used.name: used}
         #: Sorted (deadline_ms, job id) index, kept only for sessions with many reservations.
-        self.deadlines: SortedPages[tuple[int, int]] | None = None
+        self.deadlines: JobIndex | None = None
         self.waiting = False
         self.wait_until_ms = 0  # 0: no limit
         self.deadline_soon_ms = 0  # 0: no reservations
@@ -454,7 +430,7 @@ class ClientSession(AnySession):
         while answers and next(iter(answers)) < answered:
             id, kept = answers.popitem(last=False)
             if id in waiting and isinstance(kept, list):
-                #: The client lists this reserve as waiting, although it never blocked.
+                # The client lists this reserve as waiting, although it never blocked.
                 self.late_replies[id] = kept
         if self.late_replies:
             for id in [id for id in self.late_replies if id < answered and id not in waiting]:
@@ -466,50 +442,27 @@ class ClientSession(AnySession):
         return len(self.answers) + len(self.late_replies)
 
 
-class Wait:
+class Wait(Struct, eq=False):
     """A client session's blocked reserve or subscription."""
 
-    __slots__ = (
-        "ask",
-        "concurrency",
-        "credit",
-        "is_subscription",
-        "is_suspended",
-        "pushed",
-        "session",
-        "tubes",
-        "unconfirmed",
-        "unconfirmed_bytes",
-        "unfinished",
-        "until_ms",
-    )
-
-    def __init__(
-        self,
-        session: ClientSession,
-        ask: int,
-        tubes: list[Tube],
-        credit: int,
-        is_subscription: bool,
-    ) -> None:
-        self.session = session
-        self.ask = ask
-        self.tubes = tubes
-        self.credit = credit
-        self.is_subscription = is_subscription
-        self.until_ms = 0  # deadline of a reserve request, or 0 if it has none
-        #: Whether the connection was lost and the client has not resumed this wait.
-        self.is_suspended = False
-        self.pushed = 0  # number of delivered jobs
-        #: Unconfirmed deliveries: (job id, token, size in bytes).
-        self.unconfirmed: deque[tuple[int, int, int]] = deque()
-        self.unconfirmed_bytes = 0
-        #: Number of jobs the application processes concurrently. If 0 (unknown), all jobs count as
-        #: in progress.
-        self.concurrency = 0
-        #: Tokens of delivered jobs that are still reserved, in order of delivery, if `concurrency`
-        #: is known. The dict serves as an ordered set.
-        self.unfinished: dict[int, bool] = {}
+    session: ClientSession
+    ask: int
+    tubes: list[Tube]
+    credit: int
+    is_subscription: bool
+    until_ms: int = 0  # deadline of a reserve request, or 0 if it has none
+    #: Whether the connection was lost and the client has not resumed this wait.
+    is_suspended: bool = False
+    pushed: int = 0  # number of delivered jobs
+    #: Unconfirmed deliveries: (job id, token, size in bytes).
+    unconfirmed: deque[tuple[int, int, int]] = field(default_factory=deque)
+    unconfirmed_bytes: int = 0
+    #: Number of jobs the application processes concurrently. If 0 (unknown), all jobs count as
+    #: in progress.
+    concurrency: int = 0
+    #: Tokens of delivered jobs that are still reserved, in order of delivery, if `concurrency`
+    #: is known. The dict serves as an ordered set.
+    unfinished: dict[int, bool] = {}
 
     @property
     def id(self) -> tuple[int, int, int]:
@@ -531,20 +484,17 @@ class Wait:
         )
 
 
-class Gateway:
+class Gateway(Struct, eq=False):
     """A node's gateway. It is kept after closing so that late duplicate batches are rejected."""
 
-    __slots__ = ("attached", "incarnation", "is_open", "node", "seq", "sessions", "waiting")
-
-    def __init__(self, node: int, incarnation: int) -> None:
-        self.node = node
-        self.incarnation = incarnation
-        self.is_open = True
-        self.seq = 0
-        self.waiting = 0  # number of waiting sessions
-        self.sessions: dict[int, Session] = {}
-        #: Client sessions by the number of the attached connection.
-        self.attached: dict[int, ClientSession] = {}
+    node: int
+    incarnation: int
+    is_open: bool = True
+    seq: int = 0
+    waiting: int = 0  # number of waiting sessions
+    sessions: dict[int, Session] = {}
+    #: Client sessions by the number of the attached connection.
+    attached: dict[int, ClientSession] = {}
 
     @property
     def clients(self) -> int:

@@ -7,8 +7,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from msgspec.structs import asdict
+
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.model import Job, State, Tube
+from raftd.jobs.model import Counts, Job, JobIndex, Tube
 from raftd.jobs.queue import DEFAULT_TUBE
 
 #: A query, called with the state, the log time, the node id and the session number.
@@ -22,22 +24,19 @@ def peek(id: int) -> Query:
     return lambda machine, now_ms, node, session: machine.jobs.get(id)
 
 
-def peek_ready(machine: StateMachine, now_ms: int, node: int, session: int) -> Job | None:
-    """Return the next ready job in the current tube."""
-    first = _used(machine, node, session).ready.min()
-    return machine.jobs[first[1]] if first else None
+def _peek_first(select: Callable[[Tube], JobIndex]) -> Query:
+    """Return the first job in one of the current tube's queues, or None."""
+
+    def query(machine: StateMachine, now_ms: int, node: int, session: int) -> Job | None:
+        first = select(_used(machine, node, session)).min()
+        return machine.jobs[first[1]] if first else None
+
+    return query
 
 
-def peek_delayed(machine: StateMachine, now_ms: int, node: int, session: int) -> Job | None:
-    """Return the delayed job in the current tube with the shortest remaining delay."""
-    first = _used(machine, node, session).delayed.min()
-    return machine.jobs[first[1]] if first else None
-
-
-def peek_buried(machine: StateMachine, now_ms: int, node: int, session: int) -> Job | None:
-    """Return the next buried job to be kicked in the current tube."""
-    first = _used(machine, node, session).buried.min()
-    return machine.jobs[first[1]] if first else None
+peek_ready = _peek_first(lambda tube: tube.ready)
+peek_delayed = _peek_first(lambda tube: tube.delayed)
+peek_buried = _peek_first(lambda tube: tube.buried)
 
 
 def list_tubes(machine: StateMachine, now_ms: int, node: int, session: int) -> list[str]:
@@ -76,9 +75,7 @@ def stats_job(id: int) -> Query:
         job = machine.jobs.get(id)
         if job is None:
             return None
-        left_ms = (
-            max(0, job.deadline_ms - now_ms) if job.state in (State.RESERVED, State.DELAYED) else 0
-        )
+        left_ms = max(0, job.deadline_ms - now_ms) if job.has_deadline else 0
         return [
             ("id", job.id),
             ("tube", f'"{job.tube.name}"'),
@@ -106,9 +103,12 @@ def stats_tube(name: str) -> Query:
         tube = machine.tubes.get(name)
         if tube is None:
             return None
+        counts = Counts(
+            tube.urgent, len(tube.ready), tube.reserved, len(tube.delayed), len(tube.buried)
+        )
         return [
             ("name", f'"{tube.name}"'),
-            *_job_counts(tube),
+            *_list_counts(counts),
             ("total-jobs", tube.total_jobs),
             ("current-using", tube.using),
             ("current-watching", tube.watching),
@@ -124,21 +124,8 @@ def stats_tube(name: str) -> Query:
 
 def job_counts(machine: StateMachine) -> Stats:
     """Return the `current-jobs-*` fields for the whole queue."""
-    counts = machine.counts
-    return [
-        ("current-jobs-urgent", counts.urgent),
-        ("current-jobs-ready", counts.ready),
-        ("current-jobs-reserved", counts.reserved),
-        ("current-jobs-delayed", counts.delayed),
-        ("current-jobs-buried", counts.buried),
-    ]
+    return _list_counts(machine.counts)
 
 
-def _job_counts(tube: Tube) -> list[tuple[str, int]]:
-    return [
-        ("current-jobs-urgent", tube.urgent),
-        ("current-jobs-ready", len(tube.ready)),
-        ("current-jobs-reserved", tube.reserved),
-        ("current-jobs-delayed", len(tube.delayed)),
-        ("current-jobs-buried", len(tube.buried)),
-    ]
+def _list_counts(counts: Counts) -> Stats:
+    return [(f"current-jobs-{state}", count) for state, count in asdict(counts).items()]

@@ -241,11 +241,7 @@ class Loader:
                 self._load_watching(session, piece)
             case p.Releases():
                 machine.closing[-1].releases = True
-            case (
-                p.Waiters(tube=tube, ids=ids)
-                | p.AllWaiters(tube=tube, ids=ids)
-                | p.Waiting(tube=tube, ids=ids)
-            ):
+            case p.Waiters(tube, ids) | p.AllWaiters(tube, ids) | p.Waiting(tube, ids):
                 machine.tubes[tube].waiters.update((self._find_waiter(*id), None) for id in ids)
             case p.Logins():
                 for (node, number), login, owner in piece.rows:

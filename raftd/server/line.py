@@ -67,35 +67,17 @@ def _read_job(query: Callable[[int], q.Query]) -> Callable[[PermissionsGetter, i
 #: for the result.
 _READS: dict[str, tuple[Callable[..., q.Query], Callable[[Any], bytes]]] = {
     "peek": (_read_job(q.peek), _found),
-    "peek-ready": (
-        lambda get_permissions: require_used_tube(get_permissions, q.peek_ready),
-        _found,
-    ),
-    "peek-delayed": (
-        lambda get_permissions: require_used_tube(get_permissions, q.peek_delayed),
-        _found,
-    ),
-    "peek-buried": (
-        lambda get_permissions: require_used_tube(get_permissions, q.peek_buried),
-        _found,
-    ),
+    "peek-ready": (partial(require_used_tube, query=q.peek_ready), _found),
+    "peek-delayed": (partial(require_used_tube, query=q.peek_delayed), _found),
+    "peek-buried": (partial(require_used_tube, query=q.peek_buried), _found),
     "stats-job": (_read_job(q.stats_job), encode_stats),
     "stats-tube": (
         lambda get_permissions, tube: require_tube_right(get_permissions, q.stats_tube(tube), tube),
         encode_stats,
     ),
-    "list-tubes": (
-        lambda get_permissions: filter_unreadable(get_permissions, q.list_tubes),
-        encode_list,
-    ),
-    "list-tubes-watched": (
-        lambda get_permissions: allow_all(get_permissions, q.list_tubes_watched),
-        encode_list,
-    ),
-    "list-tube-used": (
-        lambda get_permissions: allow_all(get_permissions, q.list_tube_used),
-        _using,
-    ),
+    "list-tubes": (partial(filter_unreadable, query=q.list_tubes), encode_list),
+    "list-tubes-watched": (partial(allow_all, query=q.list_tubes_watched), encode_list),
+    "list-tube-used": (partial(allow_all, query=q.list_tube_used), _using),
 }
 #: Verbs that do not require a login.
 _WITHOUT_LOGIN = frozenset({"quit", "error"})
