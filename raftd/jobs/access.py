@@ -38,8 +38,8 @@ class User(msgspec.Struct, gc=False):
     """A user.
 
     `since` is the index of the log entry that added the user. It distinguishes users that had the
-    same name at different times. `jobs_us` and `bytes_us` are the log times in microseconds at
-    which the quota is fully replenished.
+    same name at different times. `jobs_refilled_us` and `bytes_refilled_us` are the log times in
+    microseconds at which each quota is fully replenished.
     """
 
     name: str
@@ -48,8 +48,8 @@ class User(msgspec.Struct, gc=False):
     grants: list[Grant] = []
     tokens: dict[str, Token] = {}
     quota: Quota = Quota()
-    jobs_us: int = 0
-    bytes_us: int = 0
+    jobs_refilled_us: int = 0
+    bytes_refilled_us: int = 0
 
     def is_allowed_everywhere(self, right: Right) -> bool:
         """Return whether the user has the permission for all existing and future tubes."""
@@ -216,20 +216,21 @@ class Access:
         if user is None or not (user.quota.jobs_per_s or user.quota.bytes_per_s):
             return True
         now_us, quota = now_ms * 1_000, user.quota
-        jobs_us, bytes_us = max(user.jobs_us, now_us), max(user.bytes_us, now_us)
-        if quota.jobs_per_s:
-            jobs_us += jobs * _US // quota.jobs_per_s
-        if quota.bytes_per_s:
-            bytes_us += size_bytes * _US // quota.bytes_per_s
+        before = user.jobs_refilled_us, user.bytes_refilled_us
+        after = (
+            max(before[0], now_us) + _refill_time_us(jobs, quota.jobs_per_s),
+            max(before[1], now_us) + _refill_time_us(size_bytes, quota.bytes_per_s),
+        )
         # A put larger than the burst size is accepted if the quota is fully replenished.
         latest_us = now_us + QUOTA_BURST_S * _US
-        if any(
-            after > latest_us and before > now_us
-            for before, after in ((user.jobs_us, jobs_us), (user.bytes_us, bytes_us))
-        ):
+        if any(old > now_us and new > latest_us for old, new in zip(before, after, strict=True)):
             return False
-        user.jobs_us, user.bytes_us = jobs_us, bytes_us
+        user.jobs_refilled_us, user.bytes_refilled_us = after
         return True
+
+
+def _refill_time_us(amount: int, per_second: int) -> int:
+    return amount * _US // per_second if per_second else 0
 
 
 def _apply_change(
@@ -248,7 +249,7 @@ def _apply_change(
         case g.SetQuota(quota=quota):
             # Earlier puts do not count towards the new quota.
             user.quota = quota
-            user.jobs_us = user.bytes_us = 0
+            user.jobs_refilled_us = user.bytes_refilled_us = 0
         case g.AddGrant(grant=grant):
             if grant not in user.grants:
                 user.grants.append(grant)

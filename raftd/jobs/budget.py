@@ -1,8 +1,9 @@
 """Limits on the work done per log entry and per iteration of the node's loop.
 
 Work is counted in steps. A step is the cost of accessing one item of a table, about 0.1 µs on a
-small virtual machine. Counting instead of measuring gives the same result on all nodes: the point
-at which an entry stops is part of the replicated state.
+small virtual machine. Unlike a time limit, a step limit stops an entry at the same point on all
+nodes.
+
 - The commands in a batch cost at most `commands` steps, unless there is only one. The gateway that
   creates the batch enforces this.
 - All other work in an entry is limited to `entry - commands` steps: timers, closed sessions, kicked
@@ -96,7 +97,7 @@ class Costs(msgspec.Struct, frozen=True):
         return 0
 
 
-#: Costs since feature level 2. An operation takes many small steps; 40 steps is about 4 µs.
+#: Costs since feature level 2. A cost of 40 steps corresponds to about 4 µs.
 COSTS = Costs(
     entry=50_000,
     commands=20_000,
@@ -135,17 +136,17 @@ COSTS_BEFORE_LEVEL_2 = Costs(
 #: The most frequent commands, which incur only the base cost.
 PLAIN = frozenset({c.Put, c.Delete, c.Release, c.Bury, c.Use, c.Watch, c.Ignore})
 
-#: Locally generated replies: a single line, and a long reply such as `stats`.
+#: Costs of locally generated replies: a single line, and a long reply such as `stats`.
 LINE_STEPS = 100
 LONG_REPLY_STEPS = 600
 
 #: Evaluating a cron expression takes up to 10 ms if it never matches, so allow one per iteration.
 CALENDAR_STEPS = 25_000
 
-#: Closing a client connection after the cluster has closed this node's gateway.
+#: Cost of closing a client connection after the cluster has closed this node's gateway.
 ABANDON_SESSION_STEPS = 300
 
-#: A read with its reply, each item in the reply, and each item that is only scanned.
+#: Costs of a read with its reply, of each item in the reply, and of each item that is only scanned.
 READ_STEPS = 200
 READ_ITEM_STEPS = 12
 SCANNED_STEPS = 2

@@ -59,8 +59,8 @@ class ReserveJob(_Command, frozen=True, tag=6):
 class Delete(_Command, frozen=True, tag=7):
     """Delete a job.
 
-    Here and below, `token` identifies a reservation held by any session. 0 means this session's
-    reservation.
+    In all commands on jobs, `token` identifies a reservation held by any session. A token of 0
+    selects this session's reservation.
     """
 
     id: int
@@ -68,7 +68,7 @@ class Delete(_Command, frozen=True, tag=7):
 
 
 class Release(_Command, frozen=True, tag=8):
-    """Release a job. Here and below, a `pri` of None leaves the priority unchanged."""
+    """Release a job. A `pri` of None leaves the priority unchanged."""
 
     id: int
     pri: int | None
@@ -77,6 +77,8 @@ class Release(_Command, frozen=True, tag=8):
 
 
 class Bury(_Command, frozen=True, tag=9):
+    """Bury a job. A `pri` of None leaves the priority unchanged."""
+
     id: int
     pri: int | None
     token: int = 0

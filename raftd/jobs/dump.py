@@ -69,7 +69,7 @@ def _dump(queue: Queue, piece_bytes: int) -> Iterator[p.Piece]:
         yield from _dump_reserved(closing, max_items)
     for tube in tubes:
         yield from _dump_waiters(tube, max_items)
-    yield from map(p.Unmatched, _batches(queue.undispatched, max_named_items))
+    yield from map(p.Undispatched, _batches(queue.undispatched, max_named_items))
     schedules = queue.schedules
     if schedules.last_version:
         yield p.Schedules(schedules.last_version, [])
@@ -106,7 +106,7 @@ def _dump_jobs(queue: Queue, piece_bytes: int) -> Iterator[p.Piece]:
         _, tube, *row = msgspec.structs.astuple(job)
         # The field is unused, or is a position that differs between nodes.
         if not job.has_deadline:
-            row[_DEADLINE] = job.burial_number if job.state is State.BURIED else 0
+            row[_DEADLINE] = job.burial_position if job.state is State.BURIED else 0
         rows.append((id, numbers[tube.name], *row))
         size_bytes += len(job.body) + _ITEM_BYTES
         if size_bytes >= piece_bytes:
@@ -235,6 +235,6 @@ def _dump_access(queue: Queue, sessions: list[Session], max_items: int) -> Itera
     ]
     yield from map(p.Logins, _batches(logins, max_items))
     yield from map(p.Holders, _batches(sorted(access.holders.items()), max_items))
-    for is_of_tubes, log in ((False, access.records), (True, access.tube_records)):
+    for is_tube_log, log in ((False, access.records), (True, access.tube_records)):
         for records in _batches(log, max_items):
-            yield p.Records(is_of_tubes, records)
+            yield p.Records(is_tube_log, records)

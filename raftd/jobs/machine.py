@@ -256,9 +256,9 @@ def fire(queue: Queue, timer: Timer) -> None:
         queue.timers.remove(timer)
         tube.pause_ms = tube.pause_until_ms = 0
         reservations.dispatch(queue, tube)
-    elif kind is Kind.ASK:
-        _, number, ask = cast(tuple[int, int, int], id)
-        subscriptions.reserve_timed_out(queue, number, ask)
+    elif kind is Kind.CLIENT_WAIT:
+        _, number, request_id = cast(tuple[int, int, int], id)
+        subscriptions.reserve_timed_out(queue, number, request_id)
     elif kind is Kind.DETACHED:
         clients.end_session(queue, queue.clients.sessions[cast(int, id)])
     elif kind is Kind.RATE:

@@ -95,7 +95,7 @@ class Job(Struct, gc=False):
         return self.attempts - (self.state is State.RESERVED)
 
     @property
-    def burial_number(self) -> int:
+    def burial_position(self) -> int:
         """The job's position in burial order, or 0 if the position has no timestamp."""
         return (
             self.deadline_ms if self.deadline_ms >= max(1, self.created_ms) * BURIALS_PER_MS else 0
@@ -104,7 +104,7 @@ class Job(Struct, gc=False):
     @property
     def buried_ms(self) -> int:
         """Log time at which the job was buried, or 0 if that was before feature level 6."""
-        return self.burial_number // BURIALS_PER_MS
+        return self.burial_position // BURIALS_PER_MS
 
     @property
     def has_deadline(self) -> bool:
@@ -116,8 +116,8 @@ class PolicyRecord(Struct, gc=False):
     """Per-job state needed only for a tube policy or a unique key.
 
     `ignored_attempts` is the number of failed attempts that no longer count. `expires_ms` is the
-    expiry time, or 0. `is_over` means that the time to live expired while the job was reserved or
-    buried.
+    expiry time, or 0. `has_expired` means that the time to live expired while the job was reserved
+    or buried.
 
     For a dead job, the record holds the reason (`death`, "" for other jobs), the time, the number
     of failed attempts, and the tube in which the job died (`origin`).
@@ -129,7 +129,7 @@ class PolicyRecord(Struct, gc=False):
 
     ignored_attempts: int = 0
     expires_ms: int = 0
-    is_over: bool = False
+    has_expired: bool = False
     death: Death | Literal[""] = ""
     died_ms: int = 0
     attempts: int = 0
@@ -269,7 +269,7 @@ class AnySession:
         self.reserved: JobIndex = SortedPages()
 
     def holds(self, job: Job) -> bool:
-        """Return whether this session has reserved `job`. False for jobs reserved by token only."""
+        """Return whether this session holds the current reservation of `job`."""
         return (job.token, job.id) in self.reserved
 
     def add_reservation(self, job: Job, jobs: Mapping[int, Job]) -> None:
@@ -287,7 +287,7 @@ class AnySession:
         """Update the deadline of `job`, if this session holds it and tracks deadlines."""
 
     def detach_reservations(self) -> None:
-        """Drop all reservations. Their jobs stay reserved by token."""
+        """Forget all reservations. The jobs stay reserved, and their tokens remain valid."""
         self.reserved = SortedPages()
 
 

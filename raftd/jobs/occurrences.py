@@ -31,13 +31,13 @@ def tick(queue: Queue, tick: Tick) -> None:
         or schedule.next_ms != tick.due_ms
     ):
         return
-    is_new = queue.level >= SCHEDULES_LEVEL
-    is_correction = is_new and not tick.puts and 0 < tick.next_ms < tick.due_ms
+    supports_corrections = queue.level >= SCHEDULES_LEVEL
+    is_correction = supports_corrections and not tick.puts and 0 < tick.next_ms < tick.due_ms
     if 0 < tick.next_ms <= tick.due_ms and not is_correction:
         return
     schedules.drop(schedule)
     if tick.due_ms and not is_correction:
-        if tick.puts or not is_new:
+        if tick.puts or not supports_corrections:
             schedule.last_ms = tick.due_ms
         overlaps = schedule.plan.skips_overlap and _is_unfinished(queue, schedule.last_job)
         if tick.puts and not overlaps and _put(queue, schedule):

@@ -136,7 +136,7 @@ class Delete(_Operation, frozen=True, tag=6):
 
 
 class Release(_Operation, frozen=True, tag=7):
-    """Release jobs. Here and below, a `pri` of None leaves the priority unchanged."""
+    """Release jobs. A `pri` of None leaves the priority unchanged."""
 
     jobs: list[Held]
     delay_ms: int = 0
@@ -168,7 +168,7 @@ class DeadLetter(_Operation, frozen=True, tag=23):
 
 
 class Bury(_Operation, frozen=True, tag=9):
-    """Bury jobs, and store `error` with them."""
+    """Bury jobs, and store `error` with them. A `pri` of None leaves the priority unchanged."""
 
     jobs: list[Held]
     pri: int | None = None

@@ -1,4 +1,4 @@
-"""The pieces of a snapshot, as stored.
+"""The stored format of the records ("pieces") that make up a snapshot.
 
 Counts (jobs by state, users of a tube) and timers are not stored, but derived from the objects.
 """
@@ -85,7 +85,7 @@ class Session(Piece, frozen=True, tag=6):
 
 
 class Reservations(Piece, frozen=True, tag=7):
-    """The preceding session's reservations, possibly a million: (job, token), in order."""
+    """The preceding session's reservations as (job, token) pairs, in order."""
 
     reserved: list[tuple[int, int]]
 
@@ -262,7 +262,7 @@ class Schedules(Piece, frozen=True, tag=27):
     rows: list[ScheduleRow]
 
 
-#: name, since, password, grants, tokens, quota, jobs_us, bytes_us
+#: name, since, password, grants, tokens, quota, jobs_refilled_us, bytes_refilled_us
 UserRow = tuple[str, int, Password | None, list[Grant], list[tuple[str, Token]], Quota, int, int]
 
 
@@ -290,11 +290,11 @@ class Holders(Piece, frozen=True, tag=35):
 class Records(Piece, frozen=True, tag=30):
     """Records from either the user and member log or the tube log. Since feature level 5."""
 
-    is_of_tubes: bool
+    is_tube_log: bool
     rows: list[Record]
 
 
-class Unmatched(Piece, frozen=True, tag=15):
+class Undispatched(Piece, frozen=True, tag=15):
     """Tubes that must be dispatched, in order. Since feature level 2."""
 
     tubes: list[str]
@@ -361,7 +361,7 @@ AnyPiece = (
     | Jobs
     | Buried
     | Gateways
-    | Unmatched
+    | Undispatched
     | Policies
     | PolicyRecords
     | TimesToLive

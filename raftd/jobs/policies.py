@@ -211,7 +211,7 @@ def requeue(
     session: SessionKey | None,
 ) -> None:
     """Return `job` to its tube, or expire it if its time to live elapsed while it was reserved."""
-    if queue.policy_record(job).is_over and policy_records.find_ttl_ms(queue, job):
+    if queue.policy_record(job).has_expired and policy_records.find_ttl_ms(queue, job):
         _report_event(queue, job, event, session)
         _expire(queue, job)
     else:
@@ -243,7 +243,7 @@ def ttl_expired(queue: Queue, job: Job) -> None:
     if not policy_records.find_ttl_ms(queue, job):  # the limit was removed after the job was put
         record.expires_ms = 0
         return
-    record.is_over = True
+    record.has_expired = True
     if job.state in (State.READY, State.DELAYED):
         reservations.dequeue(queue, job)
         _expire(queue, job)

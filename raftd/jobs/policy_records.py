@@ -88,9 +88,9 @@ def start_ttl(queue: Queue, job: Job) -> None:
 def cancel_expiry(queue: Queue, job: Job) -> None:
     record = queue.policies.policy_records.get(job.id)
     if record is not None and record.expires_ms:
-        if not record.is_over:
+        if not record.has_expired:
             queue.timers.remove((record.expires_ms, Kind.EXPIRE, job.id))
-        record.expires_ms, record.is_over = 0, False
+        record.expires_ms, record.has_expired = 0, False
 
 
 # -- job events ---------------------------------------------------------------------------------

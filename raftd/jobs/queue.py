@@ -214,7 +214,7 @@ class Queue:
             or (tube.policy is not None and tube.is_limited)
         )
 
-    def add_topic(self, name: str, owner: str) -> None:
+    def add_declaration(self, name: str, owner: str) -> None:
         """Record that the user `owner` (`Access.identity`, or "") declared a tube."""
         self.topics[name] = owner
         if owner:

@@ -101,7 +101,7 @@ def _process(
     is_selected: Callable[[Job], bool],
     process: Callable[[Job], bool],
 ) -> r.Replayed:
-    """Process the selected jobs in `ids`. A short list means that no more jobs follow.
+    """Process the selected jobs in `ids`. The last step has fewer than `MAX_REPLAY_SCAN` ids.
 
     The gateway budgeted for the worst case; this charges the actual cost.
     """

@@ -202,7 +202,7 @@ class TubeFull(_Reply, frozen=True, tag=31):
 
 
 class PoliciesSet(_Reply, frozen=True, tag=32):
-    """The policies were changed. All have this version."""
+    """The policies were changed. `version` is their new version."""
 
     version: int
 
@@ -233,7 +233,7 @@ class Replayed(_Reply, frozen=True, tag=34):
 
 
 class ScheduleSet(_Reply, frozen=True, tag=35):
-    """The schedule was changed, and has this version."""
+    """The schedule was changed. `version` is its new version."""
 
     version: int
 

@@ -46,24 +46,24 @@ class Grant(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkno
 class Patterns:
     """A set of tube name patterns, compiled for repeated matching."""
 
-    __slots__ = ("_exact", "_others", "_prefixes")
+    __slots__ = ("_exact_names", "_prefix_patterns", "_suffix_patterns")
 
     def __init__(self, patterns: Iterable[str]) -> None:
         split = [pattern.partition("*") for pattern in patterns]
-        self._exact = frozenset(first for first, star, _ in split if not star)
-        self._prefixes = tuple(first for first, star, last in split if star and not last)
-        self._others = [
+        self._exact_names = frozenset(first for first, star, _ in split if not star)
+        self._prefix_patterns = tuple(first for first, star, last in split if star and not last)
+        self._suffix_patterns = [
             (first, last, len(first) + len(last)) for first, star, last in split if star and last
         ]
 
     def matches(self, tube: str) -> bool:
         """Return whether the name matches one of the patterns."""
         return (
-            tube in self._exact
-            or tube.startswith(self._prefixes)
+            tube in self._exact_names
+            or tube.startswith(self._prefix_patterns)
             or any(
                 tube.startswith(first) and tube.endswith(last) and len(tube) >= min_length
-                for first, last, min_length in self._others
+                for first, last, min_length in self._suffix_patterns
             )
         )
 

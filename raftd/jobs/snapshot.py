@@ -1,7 +1,7 @@
 """Snapshots of the queue: its whole state as a sequence of pieces.
 
 `dump` yields pieces of limited size, in an order that depends only on the state: nodes that applied
-the same entries yield the same bytes. `Loader` reads them in the same order, at any pace.
+the same entries yield the same bytes. `Loader` reads them in the same order, incrementally.
 """
 
 from __future__ import annotations
@@ -105,7 +105,7 @@ class Loader:
                 for node, incarnation, is_open, seq in piece.rows:
                     gateway = machine.gateways[node] = Gateway(node, incarnation)
                     gateway.is_open, gateway.seq = is_open, seq
-            case p.Unmatched():
+            case p.Undispatched():
                 machine.undispatched.update((name, machine.tubes[name]) for name in piece.tubes)
             case p.Policies():
                 policies.last_version, policies.died = piece.last_version, piece.died
@@ -129,16 +129,16 @@ class Loader:
             case p.Holders():
                 access.holders.update(piece.rows)
             case p.Records():
-                (access.tube_records if piece.is_of_tubes else access.records).extend(piece.rows)
+                (access.tube_records if piece.is_tube_log else access.records).extend(piece.rows)
             case p.Directories():
                 machine.directories.update(piece.rows)
             case p.Topics():
                 for name in piece.names:
-                    machine.add_topic(name, "")
+                    machine.add_declaration(name, "")
                     machine.tubes[name].is_declared = True
             case p.Owners():
                 for name, owner in piece.rows:
-                    machine.add_topic(name, owner)
+                    machine.add_declaration(name, owner)
             case p.Leases():
                 for name, lease in piece.rows:
                     machine.tubes[name].lease = lease
@@ -181,7 +181,7 @@ class Loader:
         policy_records.add_to_dead_count(self._machine, job.tube, record.death != "")
         if record.unique and not record.death:
             self._machine.policies.unique[job.tube.name, record.unique] = job
-        if record.expires_ms and not record.is_over:
+        if record.expires_ms and not record.has_expired:
             self._machine.timers.add((record.expires_ms, Kind.EXPIRE, job.id))
 
     def _load_job(self, row: p.JobRow) -> None:
@@ -276,15 +276,15 @@ class Loader:
     @property
     def _client(self) -> ClientSession:
         if not isinstance(self._session, ClientSession):
-            raise KeyError("no client")
+            raise KeyError("record has no preceding client session record")
         return self._session
 
-    def _find_waiter(self, node: int, number: int, third: int = 0) -> Session | Wait:
-        """Look up a waiter by id, in any of the formats in `pieces.py`."""
+    def _find_waiter(self, node: int, number: int, suffix: int = 0) -> Session | Wait:
+        """Look up a waiter. `suffix` is a client's request id or a gateway's incarnation."""
         machine = self._machine
         if node == NO_NODE:
-            return machine.clients.sessions[number].waits[third]
-        closed = machine.closed.get((node, number, third))
+            return machine.clients.sessions[number].waits[suffix]
+        closed = machine.closed.get((node, number, suffix))
         return closed or machine.gateways[node].sessions[number]
 
     def _load_client(self, piece: p.Client) -> None:
@@ -311,7 +311,7 @@ class Loader:
         wait.unconfirmed_bytes = sum(size for _, _, size in piece.unconfirmed)
         waits.add_wait(self._machine, wait)
         if wait.until_ms:
-            self._machine.timers.add((wait.until_ms, Kind.ASK, wait.id))
+            self._machine.timers.add((wait.until_ms, Kind.CLIENT_WAIT, wait.id))
 
     def _load_reservations(self, session: AnySession, reserved: list[tuple[int, int]]) -> None:
         jobs = self._machine.jobs

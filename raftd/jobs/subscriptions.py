@@ -39,7 +39,7 @@ def reserve(queue: Queue, session: ClientSession, reserve: o.Reserve) -> r.Jobs 
     waits.join_queues(wait)
     if reserve.timeout_ms is not None:
         wait.until_ms = queue.now_ms + reserve.timeout_ms
-        queue.timers.add((wait.until_ms, Kind.ASK, wait.id))
+        queue.timers.add((wait.until_ms, Kind.CLIENT_WAIT, wait.id))
     return None
 
 

@@ -1,6 +1,6 @@
 """A table of jobs by id, in pages.
 
-A dict grows by copying all items to a larger one: with 700,000 jobs this stalled a node for 200 ms.
+A dict grows by copying all items to a larger one: with 700,000 jobs this stalls a node for 200 ms.
 Growing a page takes microseconds. A page is removed with its last job.
 """
 

@@ -18,7 +18,7 @@ class Kind(IntEnum):
     TTR = 2  # a reservation expires; id: job
     SOON = 3  # a waiting session receives DEADLINE_SOON; id: (node, session, incarnation)
     WAIT = 4  # a reserve times out; id: (node, session, incarnation)
-    ASK = 5  # a client session's reserve times out; id: (0, session, request)
+    CLIENT_WAIT = 5  # a client session's reserve times out; id: (0, session, request)
     DETACHED = 6  # a detached client session expires; id: session number
     RATE = 7  # a rate-limited tube resumes; id: tube name
     EXPIRE = 8  # a job's time to live expires; id: job

@@ -42,7 +42,7 @@ def declare(
         owner = permissions.identity(queue, session) if access.is_enabled else ""
         if owner and not access.can_declare_tube(session.login, queue.now_ms):
             return r.OverQuota()
-        queue.add_topic(name, owner)
+        queue.add_declaration(name, owner)
         audit.record(queue, session, "declare", name)
     tube = queue.tube(name)
     tube.is_declared = True

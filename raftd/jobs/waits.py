@@ -81,7 +81,7 @@ def close_wait(queue: Queue, wait: Wait) -> None:
     del session.waits[wait.ask]
     leave_queues(wait)
     if wait.until_ms:
-        queue.timers.remove((wait.until_ms, Kind.ASK, wait.id))
+        queue.timers.remove((wait.until_ms, Kind.CLIENT_WAIT, wait.id))
     session.watching -= len(wait.tubes)
     queue.watches -= len(wait.tubes)
     for tube in wait.tubes:

@@ -123,9 +123,10 @@ class SimSession:
     # -- requests -----------------------------------------------------------------------------
 
     def do(self, verb: str, numbers: tuple[int, ...]) -> None:
-        _, one, two, three = numbers
-        tube = f"tube{one % self._tubes}"
-        held = list(self.core.reservations.values())
+        """Send a request. The random numbers `x`, `y` and `z` select its arguments."""
+        _, x, y, z = numbers
+        tube = f"tube{x % self._tubes}"
+        reserved = list(self.core.reservations.values())
         if self.is_ended:
             return
         match verb:
@@ -133,62 +134,58 @@ class SimSession:
                 self._puts += 1
                 body = b"session %d job %d" % (self._number, self._puts)
                 new = [
-                    operations.NewJob(
-                        two % 3 * 1_000, _DELAYS_MS[three % 4], _TTRS_MS[two % 4], body
-                    )
-                ] * (1 + three % 3)
+                    operations.NewJob(y % 3 * 1_000, _DELAYS_MS[z % 4], _TTRS_MS[y % 4], body)
+                ] * (1 + z % 3)
                 unique = (
-                    operations.Unique(f"kind {two % 3}", three % 2 == 0, _DELAYS_MS[two % 4])
-                    if one % 5 == 0
+                    operations.Unique(f"kind {y % 3}", z % 2 == 0, _DELAYS_MS[y % 4])
+                    if x % 5 == 0
                     else None
                 )
                 self._request(
                     operations.Put(
                         tube,
                         new[:1] if unique else new,
-                        f"key {one % 30}" if one % 4 == 0 else "",
+                        f"key {x % 30}" if x % 4 == 0 else "",
                         unique=unique,
-                        ttl_ms=_TTRS_MS[one % 4] if two % 7 == 0 else 0,
-                        copy_to=(_REPLIES, "dead")[: 1 + one % 2]
-                        if three % 7 == 0 and not unique
+                        ttl_ms=_TTRS_MS[x % 4] if y % 7 == 0 else 0,
+                        copy_to=(_REPLIES, "dead")[: 1 + x % 2]
+                        if z % 7 == 0 and not unique
                         else (),
-                        only_existing=one % 13 == 0,
+                        only_existing=x % 13 == 0,
                     )
                 )
             case "reserve":
                 self._request(
                     operations.Reserve(
-                        [tube, "tube0" if one % 3 else _REPLIES][: 1 + two % 2],
-                        1 + three % 3,
-                        _WAITS_MS[two % len(_WAITS_MS)],
+                        [tube, "tube0" if x % 3 else _REPLIES][: 1 + y % 2],
+                        1 + z % 3,
+                        _WAITS_MS[y % len(_WAITS_MS)],
                     )
                 )
             case "subscribe" if self._subscription is None:
                 self._subscription = Subscription(
-                    [tube], 1 + two % 4, lambda: None, concurrency=1 + three % 2
+                    [tube], 1 + y % 4, lambda: None, concurrency=1 + z % 2
                 )
                 self.core.subscribe(self._subscription, self._now_s)
-            case "subscribe" if self._subscription is not None and two % 4 == 0:
+            case "subscribe" if self._subscription is not None and y % 4 == 0:
                 self.core.unsubscribe(self._subscription, self._now_s)
                 self._subscription = None
-            case "finish" if held:
-                self._finish(held[one % len(held)], two, three)
+            case "finish" if reserved:
+                self._finish(reserved[x % len(reserved)], y, z)
             case "kick":
-                self._request(operations.Kick(tube, 1 + two % 4))
+                self._request(operations.Kick(tube, 1 + y % 4))
             case "lease":
-                self._request(_choose_lease_operation(two, tube if three % 4 == 0 else _REPLIES))
+                self._request(_choose_lease_operation(y, tube if z % 4 == 0 else _REPLIES))
             case "pause":
-                self._request(operations.Pause(tube, (0, 500)[two % 2]))
+                self._request(operations.Pause(tube, (0, 500)[y % 2]))
             case "policy":
-                policy = POLICIES[two % len(POLICIES)]
-                version = (one % 9) * 2 if three % 3 == 0 else None
+                policy = POLICIES[y % len(POLICIES)]
+                version = (x % 9) * 2 if z % 3 == 0 else None
                 self._request(
                     operations.SetPolicies(
                         [
                             PolicyChange(
-                                "dead"
-                                if one % 5 == 0 and policy in _DEAD_LETTER_POLICIES
-                                else tube,
+                                "dead" if x % 5 == 0 and policy in _DEAD_LETTER_POLICIES else tube,
                                 policy,
                                 version,
                             )
@@ -197,45 +194,43 @@ class SimSession:
                 )
             case "replay":
                 selection = operations.Selection(
-                    (tube, "dead")[two % 2],
-                    "failed" if two % 3 == 0 else "",
+                    (tube, "dead")[y % 2],
+                    "failed" if y % 3 == 0 else "",
                     up_to=self._jobs[-1] if self._jobs else 0,
                 )
                 actions: tuple[operations.Action, ...] = ("move", "move", "kick", "delete")
-                self._request(
-                    operations.Replay(selection, actions[three % 4], tube if one % 2 else "")
-                )
+                self._request(operations.Replay(selection, actions[z % 4], tube if x % 2 else ""))
             case "schedule":
-                self._request(_choose_schedule_operation(one, two, three, tube))
+                self._request(_choose_schedule_operation(x, y, z, tube))
             case "break":
                 self.break_connection()
         self._flush()
 
-    def _finish(self, held: Reservation, two: int, three: int) -> None:
-        if self._subscription is not None and held in self._subscription.ready:
-            self._subscription.ready.remove(held)
+    def _finish(self, reserved: Reservation, y: int, z: int) -> None:
+        if self._subscription is not None and reserved in self._subscription.ready:
+            self._subscription.ready.remove(reserved)
         choices: tuple[operations.JobsOperation, ...] = (
-            operations.Delete([held.key], b"done"),
-            operations.Delete([held.key]),
-            operations.Release([held.key], _DELAYS_MS[three % 4]),
-            operations.Fail(
-                [held.key], _DELAYS_MS[three % 4], "it failed", three % 5 == 0, three % 3 != 0
-            ),
-            self._generate_operation(held, three),
+            operations.Delete([reserved.key], b"done"),
+            operations.Delete([reserved.key]),
+            operations.Release([reserved.key], _DELAYS_MS[z % 4]),
+            operations.Fail([reserved.key], _DELAYS_MS[z % 4], "it failed", z % 5 == 0, z % 3 != 0),
+            self._generate_operation(reserved, z),
         )
         choices = tuple(filter(self._is_supported, choices))
-        operation = choices[two % len(choices)]
-        if operation.jobs == [held.key]:
-            self.core.finish(held, operation, self._now_s, self._now_s + _TIMEOUT_S, _ignore_result)
+        operation = choices[y % len(choices)]
+        if operation.jobs == [reserved.key]:
+            self.core.finish(
+                reserved, operation, self._now_s, self._now_s + _TIMEOUT_S, _ignore_result
+            )
         else:
             self._request(operation)
 
-    def _generate_operation(self, held: Reservation, number: int) -> Any:
+    def _generate_operation(self, reserved: Reservation, number: int) -> Any:
         """Return an operation on the reserved job, or on the newest jobs if it takes no tokens."""
         kind = GENERATED_OPERATIONS[number % len(GENERATED_OPERATIONS)]
         jobs, *options = msgspec.structs.fields(kind)
         return kind(
-            self._jobs[-8:] if jobs.type == list[int] else [held.key],
+            self._jobs[-8:] if jobs.type == list[int] else [reserved.key],
             *(_SAMPLE_VALUES[field.type] for field in options if field.required or number % 2 == 0),
         )
 
@@ -384,20 +379,18 @@ def _choose_lease_operation(number: int, tube: str) -> operations.Operation:
     return choices[number % len(choices)]
 
 
-def _choose_schedule_operation(
-    one: int, two: int, three: int, tube: str
-) -> operations.ScheduleOperation:
-    name = _SCHEDULES[one % len(_SCHEDULES)]
-    if three % 4 == 0:
-        return operations.PauseSchedule(name, two % 2 == 0)
-    if three % 4 == 1:
+def _choose_schedule_operation(x: int, y: int, z: int, tube: str) -> operations.ScheduleOperation:
+    name = _SCHEDULES[x % len(_SCHEDULES)]
+    if z % 4 == 0:
+        return operations.PauseSchedule(name, y % 2 == 0)
+    if z % 4 == 1:
         return operations.RunSchedule(name)
-    job = operations.NewJob(two % 3 * 1_000, 0, 4_000, b"scheduled")
-    every_ms = (300, 700, 2_000)[two % 3]
+    job = operations.NewJob(y % 3 * 1_000, 0, 4_000, b"scheduled")
+    every_ms = (300, 700, 2_000)[y % 3]
     return operations.SetSchedule(
         name,
         operations.Plan(
-            tube, job, every_ms=every_ms, puts_missed=one % 2 == 0, skips_overlap=three % 3 == 0
+            tube, job, every_ms=every_ms, puts_missed=x % 2 == 0, skips_overlap=z % 3 == 0
         ),
     )
 

@@ -127,7 +127,7 @@ def to_plan(document: ScheduleDocument) -> Plan:
     if [document.cron, document.every_s, document.at].count(None) != 2:
         raise ValueError("cron, every_s, at: exactly one is required")
     if document.zone is not None and document.cron is None:
-        raise ValueError("zone: requires cron")
+        raise ValueError("zone: requires cron to be set")
     if isinstance(document.body, str) and isinstance(document.base64, bytes):
         raise ValueError("body, base64: only one is allowed")
     body = document.base64 or (document.body or "").encode()

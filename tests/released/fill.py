@@ -1,4 +1,4 @@
-"""Fill a node with one of everything that its version knows.
+"""Fill a node with an example of each object type that its version supports.
 
 Nothing expires for 100 years. Steps that need the released client run under that version's Python:
 `python fill.py STEP URL BACKUP_COMMAND`.

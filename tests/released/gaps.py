@@ -8,7 +8,7 @@ from tests.released.versions import RECORDED
 
 
 class Gap(NamedTuple):
-    """An item that level 1 had and level 6 had no longer."""
+    """An interface of level 1 that was already missing in level 6."""
 
     kind: str
     item: str
@@ -16,7 +16,7 @@ class Gap(NamedTuple):
     meaning: str
 
     def has(self, kind: str, item: str) -> bool:
-        """Whether `item` is the one of this gap, or begins with it."""
+        """Return whether this gap covers `item`."""
         return kind == self.kind and f"{item} ".startswith((f"{self.item} ", f"{self.item}:"))
 
 
@@ -28,7 +28,7 @@ GAPS = [
 
 
 def find_lost(level: int, kind: str, current: set[str]) -> set[str]:
-    """Return the released items that `current` lacks, without known gaps."""
+    """Return the released items that `current` lacks, excluding known gaps."""
     return {
         item
         for item in read_items(level, kind) - current
@@ -37,7 +37,7 @@ def find_lost(level: int, kind: str, current: set[str]) -> set[str]:
 
 
 def find_closed(kind: str, current: set[str]) -> list[str]:
-    """Return the gaps of which every item is there again."""
+    """Return the gaps whose items have all been restored."""
     missing = read_items(1, kind) - current
     return [
         gap.item

@@ -97,7 +97,7 @@ def _read_frame(stream: Any) -> bytes:
 
 
 def read_output(output: str) -> Any:
-    """Return the output of a command: JSON, a list of it from each line, or lines of text."""
+    """Parse the output of a command as JSON, JSON Lines or lines of text."""
     try:
         return json.loads(output)
     except json.JSONDecodeError:
@@ -106,8 +106,7 @@ def read_output(output: str) -> Any:
 
 
 def find_keys(reply: Any, path: str) -> Iterator[str]:
-    """Yield each key of a JSON document with its place, and the names of types. Bytes are text, or
-    `{"base64": text}`."""
+    """Yield the key paths and type names in a JSON document. Base64 objects count as strings."""
     if isinstance(reply, list):
         for item in reply:
             yield from find_keys(item, f"{path}[]")

@@ -2,9 +2,8 @@
 
     python -m tests.released.structs
 
-adds an example to `recorded/structs.json` for each struct and each field at the end that has none.
-With `--renamed` it also takes over new names of fields. It never accepts a field that moved or is
-gone.
+This command records new structs and appended fields in `recorded/structs.json`. With `--renamed`,
+it also records renamed fields. It never accepts moved or removed fields.
 """
 
 from __future__ import annotations
@@ -33,20 +32,22 @@ _PACKAGES = ("raftd.jobs", "raftd.raft", "raftd.wire", "raftd.storage")
 
 #: Written to snapshots as tuples of their fields (`raftd/jobs/snapshot.py`).
 TUPLES: tuple[type[Any], ...] = (Job, PolicyRecord, Schedule, FinishedJob, KeyUse)
-#: Stored with the names of their fields, which must therefore stay.
+#: Stored with the names of their fields, which therefore must not change.
 NAMED: tuple[type[Any], ...] = (Identity, Meta)
 
 
 class Example(NamedTuple):
-    """A value of each field by its name, in order, and all of them as MessagePack. Of those in
-    `TUPLES` only the order: the example of their piece of a snapshot has the values."""
+    """Example field values in field order, and their MessagePack encoding.
+
+    For the types in `TUPLES`, only the order is recorded.
+    """
 
     fields: dict[str, Any]
     encoded: str
 
 
 def find_structs() -> dict[str, type[Any]]:
-    """Return all structs without names of fields, and those in `TUPLES` and `NAMED`, by name."""
+    """Return all structs that are encoded as arrays, and those in `TUPLES` and `NAMED`, by name."""
     for package in _PACKAGES:
         for module in walk_packages(import_module(package).__path__, f"{package}."):
             import_module(module.name)
@@ -72,7 +73,7 @@ def field_names(kind: type[Any]) -> tuple[str, ...]:
 
 
 def make_example(kind: type[Any]) -> Example:
-    """Return an example with a different value in each field, as far as its type has several."""
+    """Return an example with a different value in each field, where the type allows it."""
     if kind in TUPLES:
         return Example(dict.fromkeys(field_names(kind)), "")
     value = _value(inspect.type_info(kind), count(1))
@@ -123,8 +124,10 @@ def read_examples() -> dict[str, Example]:
 
 
 def find_problem(kind: type[Any], example: Example, accepts_names: bool = False) -> str:
-    """Return the incompatible change of a struct since its example was made, "" without one.
-    `accepts_names`: a field may have another name than in the example."""
+    """Describe an incompatible change since the example was recorded, or return "".
+
+    If `accepts_names` is true, renamed fields are accepted.
+    """
     now, before = field_names(kind), tuple(example.fields)
     for place, name in enumerate(before):
         if now[place : place + 1] == (name,):

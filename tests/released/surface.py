@@ -1,4 +1,4 @@
-"""Lists of everything in a version that programs and scripts can use, with an item on each line.
+"""Lists of the public interfaces of a version, one item per line.
 
     python -m tests.released.surface
 
@@ -27,9 +27,9 @@ from unittest import mock
 import click
 import msgspec.inspect
 
-#: More arguments than that are any number.
-_MANY = 3
-#: Classes of `raftd.client` whose objects only the client makes.
+#: Highest argument count that is listed for a variadic parameter.
+_MAX_ARGUMENTS = 3
+#: Classes of `raftd.client` that applications do not instantiate.
 _RETURNED = (
     *("Job", "AsyncJob", "TwistedJob", "Jobs", "AsyncJobs", "JobInfo", "Stats", "ScheduleInfo"),
     *("Step", "Finished", "OnlyOne", "TubePolicy"),
@@ -47,13 +47,12 @@ def _module(name: str, released: str) -> Any:
 
 
 def collect(known: Mapping[str, Known]) -> dict[str, list[str]]:
-    """Return the items by kind. `known` has the items of other versions, which are tried too: the
-    code need not list an alias."""
+    """Return the items by kind. Items in `known` are also probed, to find hidden aliases."""
     return {kind: sorted(set(find(known.get(kind, ())))) for kind, find in KINDS.items()}
 
 
-def _needs(what: str, required: set[str], known: Known) -> Iterator[str]:
-    """Yield which parts are required, and all known items that include these parts."""
+def _requirements(what: str, required: set[str], known: Known) -> Iterator[str]:
+    """Yield the required parameters, and each known set of parameters that includes them."""
     yield f"{what} needs {', '.join(sorted(required)) or 'nothing'}"
     for item in known:
         if item.startswith(f"{what} needs ") and required <= set(_after_needs(item)):
@@ -85,13 +84,13 @@ def _command(context: click.Context, known: Known) -> Iterator[str]:
                 yield from _command(click.Context(part, context, info_name=name), known)
     arguments = [item for item in command.params if isinstance(item, click.Argument)]
     least = sum(item.required for item in arguments)
-    most = _MANY if any(item.nargs < 0 for item in arguments) else len(arguments)
+    most = _MAX_ARGUMENTS if any(item.nargs < 0 for item in arguments) else len(arguments)
     yield from (f"{path} takes {count} arguments" for count in range(least, most + 1))
     yield from (f"{path} {name}" for name in command.get_help_option_names(context))
     options = [item for item in command.params if isinstance(item, click.Option)]
     required = {option.opts[0]: option.opts for option in options if option.required}
     for names in product(*required.values()):  # an earlier name counts as well
-        yield from _needs(path, {*names}, known)
+        yield from _requirements(path, {*names}, known)
     for option in options:
         choices = getattr(option.type, "choices", ())
         values = choices if choices and all(isinstance(c, str) for c in choices) else ["VALUE"]
@@ -127,12 +126,12 @@ def configuration(known: Known) -> Iterator[str]:
         key, colon, choice = name.partition(": ")
         if any(_is_accepted(key, value) for value in ([choice] if colon else _VALUES)):
             yield name
-    if _serves_others():
+    if _allows_remote_plaintext():
         yield "nodes.ID.host of another machine without tls"
 
 
-def _serves_others() -> bool:
-    """Whether a node that other machines can reach starts without TLS."""
+def _allows_remote_plaintext() -> bool:
+    """Return whether a node can listen on an external address without TLS."""
     import raftd.config
     from raftd.errors import ConfigError
 
@@ -207,9 +206,9 @@ def python(known: Known) -> Iterator[str]:
             yield from _members(value, f"raftd.work.{name}", True)
 
 
-def _members(kind: type[Any], path: str, is_made: bool) -> Iterator[str]:
-    """Yield the members of a class. `is_made`: programs call its constructor."""
-    if is_made:
+def _members(kind: type[Any], path: str, has_constructor: bool) -> Iterator[str]:
+    """Yield the members of a class, including its constructor if `has_constructor` is true."""
+    if has_constructor:
         yield from _signature(kind, path)
     for place, name in enumerate(getattr(kind, "_fields", ())):
         yield f"{path}[{place}] is {name}"
@@ -242,7 +241,7 @@ def _signature(function: Any, path: str, skipped: int = 0) -> Iterator[str]:
     least = sum(item.default is item.empty for item in placed)
     named = [item for item in parameters if item.kind is item.KEYWORD_ONLY]
     if all(item.default is not item.empty for item in named):
-        for count in range(least, max(len(placed), _MANY if is_any else 0) + 1):
+        for count in range(least, max(len(placed), _MAX_ARGUMENTS if is_any else 0) + 1):
             yield f"{path}({', '.join('?' * count)})"
     for item in (*placed, *named):
         yield f"{path}({item.name}=?)"  # a required parameter may become optional
@@ -267,16 +266,18 @@ def http(known: Known) -> Iterator[str]:
             yield call
             given = [item for item in operation["parameters"] if item["in"] != "path"]
             yield from (f"{call} takes {item['in']} {item['name']}" for item in given)
-            yield from _needs(call, {item["name"] for item in given if item["required"]}, known)
+            yield from _requirements(
+                call, {item["name"] for item in given if item["required"]}, known
+            )
             body = operation.get("requestBody", {"content": {}})["content"]
             for kind, content in body.items():
                 yield f"{call} takes {kind}"
-                yield from _taken(content["schema"], schemas, f"{call} takes ", known)
+                yield from _request_fields(content["schema"], schemas, f"{call} takes ", known)
             for status, reply in operation["responses"].items():
                 if status.startswith("2"):  # `problems` has the others
                     yield f"{call} gives {status}"
                     for content in reply.get("content", {}).values():
-                        for field in _given(content["schema"], schemas):
+                        for field in _reply_fields(content["schema"], schemas):
                             yield f"{call} gives {field}"
 
 
@@ -288,39 +289,45 @@ def _specification() -> dict[str, Any]:
         return document
 
 
-def _parts(schema: dict[str, Any], schemas: dict[str, Any]) -> Iterator[tuple[str, dict[str, Any]]]:
-    """Return the schema without references and alternatives, each with "[]" if it is of items."""
+def _resolve_schema(
+    schema: dict[str, Any], schemas: dict[str, Any]
+) -> Iterator[tuple[str, dict[str, Any]]]:
+    """Resolve references and unions. Schemas of array items are paired with "[]"."""
     if "$ref" in schema:
         schema = schemas[schema["$ref"].rsplit("/", 1)[1]]
     for part in schema.get("anyOf", ()):
-        yield from _parts(part, schemas)
+        yield from _resolve_schema(part, schemas)
     if isinstance(schema.get("items"), dict):
-        yield from ((f"[]{place}", part) for place, part in _parts(schema["items"], schemas))
+        yield from (
+            (f"[]{place}", part) for place, part in _resolve_schema(schema["items"], schemas)
+        )
     if "anyOf" not in schema:
         yield "", schema
 
 
-def _taken(schema: dict[str, Any], schemas: Any, path: str, known: Known) -> Iterator[str]:
+def _request_fields(schema: dict[str, Any], schemas: Any, path: str, known: Known) -> Iterator[str]:
     """Yield the fields of a request, which of them are required, and their choices."""
-    for place, part in _parts(schema, schemas):
+    for place, part in _resolve_schema(schema, schemas):
         here = f"{path}{place}"
         yield from (f"{here}: {json.dumps(choice)}" for choice in part.get("enum", ()))
         if "properties" in part:
-            yield from _needs(f"{here}{{}}", {*part.get("required", ())}, known)
+            yield from _requirements(f"{here}{{}}", {*part.get("required", ())}, known)
         for name, field in part.get("properties", {}).items():
             dot = "" if here.endswith(" ") else "."
             yield f"{here}{dot}{name}"
-            yield from _taken(field, schemas, f"{here}{dot}{name}", known)
+            yield from _request_fields(field, schemas, f"{here}{dot}{name}", known)
 
 
-def _given(schema: dict[str, Any], schemas: Any, path: str = "") -> Iterator[str]:
+def _reply_fields(schema: dict[str, Any], schemas: Any, path: str = "") -> Iterator[str]:
     """Yield the fields of a reply with their types."""
-    for place, part in _parts(schema, schemas):
+    for place, part in _resolve_schema(schema, schemas):
         for name, field in part.get("properties", {}).items():
             here = f"{path}{place}.{name}".lstrip(".")
-            kinds = {of.get("type") or "text" for at, of in _parts(field, schemas) if not at}
+            kinds = {
+                of.get("type") or "text" for at, of in _resolve_schema(field, schemas) if not at
+            }
             yield f"{here}: {' or '.join(sorted(kinds))}"
-            yield from _given(field, schemas, here)
+            yield from _reply_fields(field, schemas, here)
 
 
 def problems() -> Iterator[str]:

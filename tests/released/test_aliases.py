@@ -19,7 +19,7 @@ def changed(name):
 
 
 @pytest.mark.parametrize("alias", ALIASES)
-def test_a_key_has_its_earlier_name(alias):
+def test_a_key_accepts_its_old_name(alias):
     name = ALIASES[alias]
     value = changed(name)
     expected = check({**CONFIG, name: value})
@@ -29,7 +29,7 @@ def test_a_key_has_its_earlier_name(alias):
 
 
 @pytest.mark.parametrize("alias", ALIASES)
-def test_a_key_and_its_earlier_name_cannot_differ(alias):
+def test_a_key_and_its_old_name_cannot_differ(alias):
     with pytest.raises(ConfigError, match=f"^{ALIASES[alias]} .*{alias}"):
         check({**CONFIG, alias: changed(ALIASES[alias]), ALIASES[alias]: 0})
 
@@ -43,7 +43,7 @@ def test_an_error_has_the_current_name(alias):
 @pytest.mark.parametrize(
     ("alias", "command"), [("transfer", "leader transfer"), ("scale", "bench capacity")]
 )
-def test_a_command_has_its_earlier_name(alias, command):
+def test_a_command_accepts_its_old_name(alias, command):
     earlier, current = (
         CliRunner().invoke(main, [*name.split(), "--help"]).output for name in (alias, command)
     )
@@ -51,6 +51,6 @@ def test_a_command_has_its_earlier_name(alias, command):
     assert f"  {alias} " not in CliRunner().invoke(main, ["--help"]).output
 
 
-def test_endpoint_has_its_earlier_name():
+def test_endpoint_accepts_its_old_name():
     done = CliRunner().invoke(main, ["member", "list", "--at", "host:0"])
     assert "invalid address 'host:0'" in done.output

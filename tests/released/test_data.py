@@ -178,7 +178,7 @@ def version(request, tmp_path, monkeypatch):
 
 
 @pytest_twisted.ensureDeferred
-async def test_a_data_directory_opens_whole(version):
+async def test_a_data_directory_opens_with_all_data(version):
     files = [
         request for request in version.replies if request.startswith(("raftd log", "raftd job"))
     ]
@@ -193,7 +193,7 @@ async def test_a_data_directory_opens_whole(version):
     assert not found, "\n".join(found)
 
 
-def test_a_snapshot_is_loaded_whole(version):
+def test_a_snapshot_is_loaded_with_all_data(version):
     """Its idempotency keys and sessions end soon after a start, so a node cannot show them."""
     (path,) = (version.directory / "data/1/snap").iterdir()
     machine = load(SnapshotReader(RealFileSystem(), str(path)).pieces())
@@ -209,7 +209,7 @@ def test_a_snapshot_is_loaded_whole(version):
     ("version", "name"), [(1, "backup"), (6, "backup"), (6, "encrypted")], indirect=["version"]
 )
 @pytest_twisted.ensureDeferred
-async def test_a_backup_is_restored_whole(version, name):
+async def test_a_backup_is_restored_with_all_data(version, name):
     backup = version.directory / f"{name}.raftd"
     passphrase = PASSPHRASE.encode() if name == "encrypted" else None
     shutil.rmtree(version.directory / "data")

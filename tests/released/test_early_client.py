@@ -64,7 +64,7 @@ def test_a_reserve_waits(client, listeners):
     assert client.send() == [[6, 1, b"a", 1]]
 
 
-def test_a_failure_is_a_text(client, listeners):
+def test_a_failure_contains_only_a_message(client, listeners):
     wrong = [[1, 1, b"x", "-bad"], [1, 2, b"x", "", -1], [2, 3, ""], [5, 4, -1]]
     for tag, text in client.send(*wrong):
         assert (tag, "must be" in text) == (41, True)
@@ -75,7 +75,7 @@ def test_a_failure_is_a_text(client, listeners):
     ]
 
 
-def test_a_client_without_a_login_is_told_so(client, listeners):
+def test_a_client_without_a_login_is_rejected(client, listeners):
     """A client of level 1 cannot log in."""
     make_users(listeners, "token")
     ((tag, text),) = client.send([1, 1, b"x"])

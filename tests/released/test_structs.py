@@ -1,4 +1,4 @@
-"""Fields without names keep their order: in the log, in snapshots and between nodes and clients."""
+"""Positional fields keep their order in the log, in snapshots and in messages."""
 
 from __future__ import annotations
 
@@ -92,7 +92,7 @@ class Renamed(msgspec.Struct, array_like=True, tag=1):
         (Renamed, "field 'second' at place 2 is 'other' now"),
     ],
 )
-def test_what_counts_as_a_change(changed, problem):
+def test_incompatible_changes_are_detected(changed, problem):
     example = Example({"first": 1, "second": 2}, msgspec.msgpack.encode(Before(1, 2)).hex())
     found = find_problem(changed, example)
     assert found.startswith(problem) if problem else not found
@@ -155,7 +155,7 @@ def test_rows_of_a_snapshot():
     check_fields("_Policies", machine.policies, last_version=31, died=32, expired=33, dropped=34)
     check_fields("_Gateways", machine.gateways[3], incarnation=61, is_open=True, seq=62)
     user = machine.access.users["root"]
-    check_fields("_User", user, since=71, jobs_us=77, bytes_us=78)
+    check_fields("_User", user, since=71, jobs_refilled_us=77, bytes_refilled_us=78)
     assert [*user.tokens] == ["ci"]
     assert machine.topics == {"mail": "root"}
     for (name, piece), written in zip(PIECES.items(), dump(machine), strict=True):

@@ -17,19 +17,19 @@ def current():
 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("level", RELEASED)
-def test_everything_that_was_released_is_there(current, level, kind):
+def test_released_interfaces_still_exist(current, level, kind):
     lost = find_lost(level, kind, current[kind])
     assert not lost, f"{kind} of level {level}: {'; '.join(sorted(lost))}"
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_known_gaps_that_are_closed_leave_the_list(current, kind):
+def test_fixed_gaps_are_removed_from_the_list(current, kind):
     closed = find_closed(kind, current[kind])
     assert not closed, f"remove from recorded/gaps.txt, it works again: {'; '.join(closed)}"
 
 
 def test_known_gaps_are_shown(capsys):
-    """No gap is new: level 6 had the same ones."""
+    """Every known gap already existed in level 6."""
     with capsys.disabled():
         print(f"\nKNOWN GAPS ({len(GAPS)}, tests/released/recorded/gaps.txt):")
         for gap in GAPS:

@@ -105,7 +105,7 @@ def _time_to_live_of_reserved_jobs_ignored(original: Any) -> Any:
     def ttl_expired(machine: Any, job: Any) -> None:
         original(machine, job)
         if job.id in machine.jobs and job.id in machine.policies.policy_records:
-            machine.policies.policy_records[job.id].is_over = False
+            machine.policies.policy_records[job.id].has_expired = False
 
     return ttl_expired
 
