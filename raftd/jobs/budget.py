@@ -19,6 +19,8 @@ the worst cases, and `raftd bench entries` measures their duration.
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+
 import msgspec
 
 from raftd.jobs import commands as c
@@ -152,7 +154,8 @@ READ_ITEM_STEPS = 12
 SCANNED_STEPS = 2
 
 
-class StepBudget(msgspec.Struct):
+@dataclass(slots=True)
+class StepBudget:
     """Remaining budget for one type of work in a loop iteration."""
 
     left: int = 0

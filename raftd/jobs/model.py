@@ -21,10 +21,11 @@ from __future__ import annotations
 
 from collections import OrderedDict, deque
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
 from enum import IntEnum, StrEnum
 from typing import Literal
 
-from msgspec import Struct, field
+from msgspec import Struct
 
 from raftd.jobs.pages import SortedPages
 from raftd.jobs.policy import Death, Policy
@@ -169,7 +170,8 @@ class JobEventKind(StrEnum):
 JobListener = Callable[[JobEventKind, Job, SessionKey | None], None]
 
 
-class Counts(Struct):
+@dataclass(slots=True)
+class Counts:
     """Number of jobs in each state, in the order of beanstalkd's statistics."""
 
     urgent: int = 0
@@ -192,7 +194,8 @@ class Lease(Struct, array_like=True, gc=False, forbid_unknown_fields=True):
     timer_ms: int = 0
 
 
-class Tube(Struct, eq=False):
+@dataclass(slots=True, eq=False, repr=False)
+class Tube:
     """A named queue. It exists as long as something refers to it."""
 
     name: str
@@ -442,7 +445,8 @@ class ClientSession(AnySession):
         return len(self.answers) + len(self.late_replies)
 
 
-class Wait(Struct, eq=False):
+@dataclass(slots=True, eq=False, repr=False)
+class Wait:
     """A client session's blocked reserve or subscription."""
 
     session: ClientSession
@@ -462,7 +466,7 @@ class Wait(Struct, eq=False):
     concurrency: int = 0
     #: Tokens of delivered jobs that are still reserved, in order of delivery, if `concurrency`
     #: is known. The dict serves as an ordered set.
-    unfinished: dict[int, bool] = {}
+    unfinished: dict[int, bool] = field(default_factory=dict)
 
     @property
     def id(self) -> tuple[int, int, int]:
@@ -484,7 +488,8 @@ class Wait(Struct, eq=False):
         )
 
 
-class Gateway(Struct, eq=False):
+@dataclass(slots=True, eq=False, repr=False)
+class Gateway:
     """A node's gateway. It is kept after closing so that late duplicate batches are rejected."""
 
     node: int
@@ -492,9 +497,9 @@ class Gateway(Struct, eq=False):
     is_open: bool = True
     seq: int = 0
     waiting: int = 0  # number of waiting sessions
-    sessions: dict[int, Session] = {}
+    sessions: dict[int, Session] = field(default_factory=dict)
     #: Client sessions by the number of the attached connection.
-    attached: dict[int, ClientSession] = {}
+    attached: dict[int, ClientSession] = field(default_factory=dict)
 
     @property
     def clients(self) -> int:

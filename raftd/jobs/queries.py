@@ -6,8 +6,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-
-from msgspec.structs import asdict
+from dataclasses import asdict
 
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import Counts, Job, JobIndex, Tube
