@@ -115,13 +115,18 @@ class Declare(_Command, frozen=True, tag=15):
 
 
 class PutBack(_Command, frozen=True, tag=16):
-    """Restore a deleted job when the reply could not be sent to the client in time."""
+    """Restore a deleted job when the reply could not be sent to the client in time.
+
+    `ttl_ms` is the job's own time to live, and `expires_ms` is its original expiry in log time.
+    """
 
     id: int
     tube: str
     pri: int
     ttr_ms: int
     body: bytes
+    ttl_ms: Annotated[int, Since(7)] = 0
+    expires_ms: Annotated[int, Since(7)] = 0
 
 
 class PutMany(_Command, frozen=True, tag=17):

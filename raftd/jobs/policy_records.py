@@ -77,11 +77,14 @@ def find_ttl_ms(queue: Queue, job: Job) -> int:
     return min(own_ms, tube_ms) or own_ms or tube_ms
 
 
-def start_ttl(queue: Queue, job: Job) -> None:
-    """Start the time to live of a job that was put, moved or kicked."""
+def start_ttl(queue: Queue, job: Job, expires_ms: int = 0) -> None:
+    """Start the time to live of a job that was put, moved, kicked or restored.
+
+    A restored job keeps its original expiry time, `expires_ms`.
+    """
     if ttl_ms := find_ttl_ms(queue, job):
         record = _get_or_create(queue, job)
-        record.expires_ms = queue.now_ms + ttl_ms
+        record.expires_ms = expires_ms or queue.now_ms + ttl_ms
         queue.timers.add((record.expires_ms, Kind.EXPIRE, job.id))
 
 

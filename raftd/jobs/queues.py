@@ -123,7 +123,9 @@ def restore(queue: Queue, put: c.PutBack, session: SessionKey) -> None:
     queue.jobs[put.id] = job
     tube.jobs += 1
     tube.bytes += len(put.body)
-    policy_records.start_ttl(queue, job)
+    if put.ttl_ms:
+        queue.policies.ttls[job.id] = put.ttl_ms
+    policy_records.start_ttl(queue, job, put.expires_ms)
     make_ready(queue, job, JobEventKind.RESTORED, session)
 
 

@@ -114,7 +114,7 @@ commands = st.one_of(
         sessions,
         any_operation.filter(lambda what: isinstance(what, operations.ConnectionOperation)),
     ),
-    st.builds(c.PutBack, sessions, ids, tubes, pris, ttrs, st.just(b"back")),
+    st.builds(c.PutBack, sessions, ids, tubes, pris, ttrs, st.just(b"back"), delays, delays),
     st.builds(c.Attach, connections, st.sampled_from([b"one", b"two"])),
     st.builds(c.Attach, connections, st.sampled_from([b"one", b"two"])),
     st.builds(c.Detach, connections),
