@@ -63,7 +63,7 @@ class Options(usage.Options):
         #: Voters of the cluster that this node joins, or None to use the nodes in the
         #: configuration.
         self.voters: tuple[int, ...] | None = None
-        #: Messages to log after the start.
+        #: Messages to log after startup.
         self.notes: list[str] = []
         #: Function that compares the configuration file with the running configuration, or None if
         #: there is no file.
@@ -89,28 +89,27 @@ class Options(usage.Options):
             )
         if twistd.get("logger"):
             return
-        from raftd.server.jsonlog import choose
+        from raftd.server.jsonlog import configure_twistd
 
-        twistd["logger"] = choose(twistd, is_json)
+        configure_twistd(twistd, is_json)
 
     def _load_configuration(self) -> None:
-        options = {name: self[name] for name in _NODE_OPTIONS if self[name] is not None}
-        if self["insecure"]:
-            options["insecure"] = "true"
-        if options and (self["join"] is None or self["config"] is not None):
+        options = {name: self[name] for name in DEFAULT_NODE if self[name] is not None}
+        has_file = self["config"] is not None
+        if self["join"] is not None and not has_file:
+            self._configure_joining_node(options)
+        elif options or self["insecure"]:
             raise ConfigError(
-                f"--{next(iter(options))} requires --join, and cannot be combined with --config: "
-                "set it in the configuration file instead"
+                f"--{next(iter(options), 'insecure')} requires --join, and cannot be combined with "
+                "--config: set it in the configuration file instead"
             )
-        if self["join"] is None or self["config"] is not None:
+        else:
             self.config = load(self["config"], self["data"])
             self.node = choose_node(self.config, self["node"])
-            if self["config"] is not None:
+            if has_file:
                 # twistd's --rundir changes the directory later
                 path, has_data = os.path.abspath(self["config"]), self["data"] is not None
                 self.find_changes = partial(find_changes, self.config, self.node, path, has_data)
-        else:
-            self.config, self.node = _configure_node(self["node"], options, self["data"])
         check_exposure(self.config, self.node)
         seed = _parse_host_port(self["join"]) if self["join"] is not None else None
         if seed is not None and self.config.auto_membership is not None:
@@ -118,13 +117,29 @@ class Options(usage.Options):
         if self["check"]:
             self._check()
         if seed is not None:
-            from raftd.server.join import join  # slow, and rarely needed
+            from raftd.server.join import join  # slow to import, and rarely needed
 
-            has_file = self["config"] is not None
             self.config, self.voters, note = join(seed, self.config, self.node, has_file)
             self.notes.append(f"--join: {note}")
         elif not glob("[0-9]*", root_dir=self.config.data):  # the first start
             self._suggest_commands()
+
+    def _configure_joining_node(self, options: dict[str, str]) -> None:
+        """Create a configuration with only this node. Raises ConfigError."""
+        node = self["node"] or ""
+        if not (node.isascii() and node.isdigit() and int(node)):
+            raise ConfigError(
+                "--join requires --node ID, a positive number that the cluster has never used"
+            )
+        self.node = int(node)
+        address = DEFAULT_NODE | options
+        for name, value in options.items():
+            if name in LISTENERS:
+                if not (value.isascii() and value.isdigit()):
+                    raise ConfigError(f"--{name} {value}: must be a port number")
+                address[name] = int(value)
+        raw = DEFAULT | {"nodes": {self.node: address}, "insecure": bool(self["insecure"])}
+        self.config = resolve_paths(check(raw), os.getcwd(), self["data"])
 
     def _check(self) -> NoReturn:
         """Validate the host names and certificates, then exit. Raises ConfigError."""
@@ -146,36 +161,11 @@ class Options(usage.Options):
         ]
 
 
-_NODE_OPTIONS = ("host", "line", "client", "peer", "http")
 #: Example configuration in an error message: the default node with different ports.
 _EXAMPLE_WITH_OTHER_PORTS = (
     "{cluster: raftd, data: raftd-data, nodes: {1: {host: 127.0.0.1, line: 11310, client: 11311, "
     "peer: 11312, http: 11313}}}"
 )
-
-
-def _configure_node(
-    node: str | None, options: dict[str, str], data: str | None
-) -> tuple[Config, int]:
-    """Return a configuration with only this node, and its id. Raises ConfigError."""
-    if node is None or not node.isascii() or not node.isdigit() or not int(node):
-        raise ConfigError(
-            "--join requires --node ID, a positive number that the cluster has never used"
-        )
-    for name, value in options.items():
-        if name not in ("host", "insecure") and not (value.isascii() and value.isdigit()):
-            raise ConfigError(f"--{name} {value}: must be a port number")
-    ports = {
-        name: value if name == "host" else int(value)
-        for name, value in options.items()
-        if name != "insecure"
-    }
-    raw = {
-        **DEFAULT,
-        "nodes": {int(node): {**DEFAULT_NODE, **ports}},
-        "insecure": "insecure" in options,
-    }
-    return resolve_paths(check(raw), os.getcwd(), data), int(node)
 
 
 def _parse_host_port(value: str) -> tuple[str, int]:

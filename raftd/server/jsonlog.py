@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from datetime import UTC, datetime
 from functools import partial
 from typing import Any, cast
@@ -66,7 +66,8 @@ def as_text(event: LogEvent) -> str | None:
     return "\n\t".join(_split_lines(event, text)) + "\n" if text else None
 
 
-def as_line(event: LogEvent) -> str:
+def as_json(event: LogEvent) -> str:
+    """Return the event as one line of JSON."""
     level = event.get("log_level")
     line: dict[str, object] = {
         "time": datetime.fromtimestamp(event.get("log_time", 0), UTC)
@@ -93,7 +94,7 @@ def as_line(event: LogEvent) -> str:
 
 def _as_journal_lines(is_json: bool, event: LogEvent) -> str:
     """Return the event with its priority before each line. The journal adds the time."""
-    lines = as_line(event).splitlines() if is_json else _message_lines(event)
+    lines = as_json(event).splitlines() if is_json else _message_lines(event)
     priority = _PRIORITIES[event["log_level"].name]
     return "".join(f"<{priority}>{line}\n" for line in lines)
 
@@ -108,36 +109,34 @@ def make_observer(stream: Any, is_json: bool) -> FileLogObserver:
     """Return an observer that writes to a standard stream or a log file."""
     if not isinstance(stream, LogFile) and is_journal(stream):
         return FileLogObserver(stream, partial(_as_journal_lines, is_json))
-    return FileLogObserver(stream, as_line if is_json else as_text)
+    return FileLogObserver(stream, as_json if is_json else as_text)
 
 
-_options: Mapping[str, Any] = {}
+#: The observer factory for twistd, whose `--logger` option accepts only an importable name.
+twistd_logger: Callable[[], object]
 
 
-def choose(options: Mapping[str, Any], is_json: bool) -> str:
-    """Configure the log format of `twistd`. Return the value for its `--logger` option: the name of
-    the function that creates the observer."""
-    global _options
-    _options = options
+def configure_twistd(options: dict[str, Any], is_json: bool) -> None:
+    """Make twistd use the observers of this module."""
+    global twistd_logger
+    twistd_logger = partial(_make_twistd_observer, options, is_json)
+    options["logger"] = f"{__name__}.twistd_logger"
+
+
+def _make_twistd_observer(options: dict[str, Any], is_json: bool) -> object:
     if options.get("syslog"):
-        return f"{__name__}.{make_syslog_observer.__name__}"
-    return f"{__name__}.{(make_json_observer if is_json else make_text_observer).__name__}"
-
-
-def make_json_observer() -> FileLogObserver:
-    return make_observer(_open_log(), is_json=True)
-
-
-def make_text_observer() -> FileLogObserver:
-    if _options.get("logfile") == "-" and not _options.get("nodaemon"):
+        return _make_syslog_observer(options["prefix"])
+    is_daemon = not options.get("nodaemon")
+    path = options.get("logfile") or ("twistd.log" if is_daemon else "-")
+    if path == "-" and is_daemon:
         sys.exit("a daemon cannot log to standard output; use --logfile FILE or --nodaemon")
-    return make_observer(_open_log(), is_json=False)
+    return make_observer(sys.stdout if path == "-" else LogFile.fromFullPath(path), is_json)
 
 
-def make_syslog_observer() -> Callable[[LogEvent], None]:
+def _make_syslog_observer(prefix: str) -> Callable[[LogEvent], None]:
     from twisted.python.syslog import SyslogObserver
 
-    syslog = LegacyLogObserverWrapper(cast(Any, SyslogObserver(_options["prefix"]).emit))
+    syslog = LegacyLogObserverWrapper(cast(Any, SyslogObserver(prefix).emit))
 
     def emit(event: LogEvent) -> None:
         if lines := _message_lines(event):
@@ -145,11 +144,3 @@ def make_syslog_observer() -> Callable[[LogEvent], None]:
 
     directlyProvides(emit, ILogObserver)
     return emit
-
-
-def _open_log() -> Any:
-    """Open the log file specified by the `twistd` options."""
-    name = _options.get("logfile")
-    if name == "-" or (not name and _options.get("nodaemon")):
-        return sys.stdout
-    return LogFile.fromFullPath(name or "twistd.log")

@@ -13,7 +13,7 @@ import pytest
 from raftd.bench.local import free_ports, wait_for
 from tests import forks
 from tests.processes.harness import ProcessCluster
-from tests.processes.test_faces import run_twistd, try_connect, write_config
+from tests.processes.test_twistd import run_twistd, try_connect, write_config
 
 
 def open_events(

@@ -18,7 +18,7 @@ import pytest
 
 from raftd.bench.local import free_ports, wait_for
 from tests.processes.harness import LineClient, ProcessCluster
-from tests.processes.test_faces import try_connect
+from tests.processes.test_twistd import try_connect
 
 BEANSTALKD = shutil.which("beanstalkd")
 START = int(os.environ.get("ORACLE_START", "1"))

@@ -13,7 +13,7 @@ from twisted.python.syslog import SyslogObserver
 
 from raftd.bench.local import LocalCluster, wait_for
 from raftd.passwords import new_token
-from raftd.server.jsonlog import as_line, as_text
+from raftd.server.jsonlog import as_json, as_text
 from raftd.tap import Options
 
 NAME = "\x1b[31meve\x9b\x7f\r\n\u202e\udce4ü"
@@ -38,7 +38,7 @@ def test_text_has_no_control_characters(event):
 
 
 def test_json_has_escaped_message_and_exact_values(event):
-    line = as_line(event)
+    line = as_json(event)
     assert line.removesuffix("\n").isprintable()
     assert json.loads(line)["message"] == f"user {ESCAPED} has logged in"
     assert json.loads(line)["user"] == NAME
@@ -50,7 +50,7 @@ def test_lines_of_traceback_are_escaped_and_indented():
     assert first.endswith("[raftd#critical] it failed")
     assert len(others) > 1
     assert all(line.startswith("\t") and line[1:].isprintable() for line in others)
-    traceback = json.loads(as_line(event))["traceback"].split("\n")
+    traceback = json.loads(as_json(event))["traceback"].split("\n")
     assert len(traceback) > 1
     assert all(map(str.isprintable, traceback))
 
@@ -77,7 +77,7 @@ def test_log_of_node_has_no_control_characters(tmp_path):
         assert "\x1b" not in cluster.log(1)
 
 
-@pytest.mark.parametrize("format_event", [as_text, as_line])
+@pytest.mark.parametrize("format_event", [as_text, as_json])
 @pytest.mark.parametrize("prefix", ["", "\n"])
 def test_token_given_as_user_name_is_redacted(format_event, prefix):
     token, host = new_token(), "raftd-" + "a" * 43

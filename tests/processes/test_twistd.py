@@ -1,5 +1,4 @@
-"""`twistd raftd` as a user starts it: in the foreground, as a daemon, and with errors that prevent
-a start."""
+"""`twistd raftd` in the foreground and as a daemon, and its startup errors."""
 
 from __future__ import annotations
 
@@ -190,7 +189,7 @@ def test_listen_address_can_differ_from_the_host(tmp_path):
         node.kill()
 
 
-def test_sigusr1_drains_a_node_until_the_next_one(tmp_path):
+def test_sigusr1_toggles_drain_mode(tmp_path):
     with ProcessCluster(tmp_path, 1) as cluster:
         client = cluster.client(1)
         assert client.put(b"x") == 1
@@ -255,7 +254,7 @@ INVALID = {
 
 
 @pytest.mark.parametrize("name", INVALID)
-def test_invalid_configuration_ends_with_one_line_and_writes_nothing(tmp_path, name):
+def test_invalid_configuration_causes_a_one_line_error_and_writes_nothing(tmp_path, name):
     text, expected = INVALID[name]
     if text is not None:
         (tmp_path / "c.yaml").write_text(text)
@@ -269,7 +268,7 @@ def test_invalid_configuration_ends_with_one_line_and_writes_nothing(tmp_path, n
 
 
 @pytest.mark.parametrize("node", ["9", "x", "-1"])
-def test_unknown_node_id_ends_with_one_line(tmp_path, node):
+def test_unknown_node_id_causes_a_one_line_error(tmp_path, node):
     write_config(tmp_path / "c.yaml")
     result = run_twistd("-n", "raftd", "--config", "c.yaml", f"--node={node}", cwd=tmp_path)
     assert (result.returncode, result.stderr) == (
@@ -320,7 +319,16 @@ def test_missing_tls_file_is_reported_in_one_line(tmp_path):
     assert run_in_both_modes(tmp_path) == [expected, expected]
 
 
-def test_port_in_use_prevents_the_start(tmp_path):
+@pytest.mark.parametrize("log_format", ["text", "json"])
+def test_daemon_cannot_log_to_standard_output(tmp_path, log_format):
+    write_config(tmp_path / "c.yaml", data="c.yaml")  # invalid, so no daemon can be left running
+    options = ("--config", "c.yaml", "--log-format", log_format)
+    result = run_twistd("--logfile=-", "raftd", *options, cwd=tmp_path)
+    assert result.returncode == 1
+    assert "a daemon cannot log to standard output" in result.stderr
+
+
+def test_port_in_use_prevents_startup(tmp_path):
     config = write_config(tmp_path / "c.yaml")
     address = yaml.safe_load(config.read_text())["nodes"][1]
     with socket.socket() as other:
@@ -345,7 +353,7 @@ def test_message_about_a_default_port_has_a_configuration_with_other_ports(tmp_p
     assert (ports.line, ports.client, ports.peer, ports.http) == (11310, 11311, 11312, 11313)
 
 
-def test_data_directory_in_use_prevents_the_start(tmp_path):
+def test_data_directory_in_use_prevents_startup(tmp_path):
     with ProcessCluster(tmp_path, 1) as cluster:
         cluster.client(1).put(b"x")
         write_config(tmp_path / "c.yaml", cluster="test")  # other ports, the same data
@@ -353,7 +361,7 @@ def test_data_directory_in_use_prevents_the_start(tmp_path):
         assert cluster.client(1).put(b"y") == 2
 
 
-def test_corrupted_log_prevents_the_start_and_names_file_and_offset(tmp_path):
+def test_corrupted_log_prevents_startup_and_names_file_and_offset(tmp_path):
     with ProcessCluster(tmp_path, 1) as cluster:
         client = cluster.client(1)
         client.put(b"one")
@@ -373,7 +381,7 @@ def test_corrupted_log_prevents_the_start_and_names_file_and_offset(tmp_path):
     } == contents
 
 
-def test_data_directory_of_another_cluster_prevents_the_start(tmp_path):
+def test_data_directory_of_another_cluster_prevents_startup(tmp_path):
     with ProcessCluster(tmp_path, 3) as cluster:
         cluster.leader()
         for node in cluster.nodes:  # a running node could write during the comparison
@@ -386,7 +394,7 @@ def test_data_directory_of_another_cluster_prevents_the_start(tmp_path):
         )
 
 
-def test_data_directory_that_cannot_be_created_prevents_the_start(tmp_path):
+def test_data_directory_that_cannot_be_created_prevents_startup(tmp_path):
     (tmp_path / "data").write_text("a file, not a directory")
     write_config(tmp_path / "c.yaml")
     assert_start_fails(tmp_path, "Not a directory")
