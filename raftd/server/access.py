@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Container
 from typing import NamedTuple
 
-import msgspec
+from msgspec.structs import replace
 
 from raftd.addresses import SLOTS
 from raftd.jobs.commands import LogIn
@@ -140,7 +140,7 @@ PermissionsGetter = Callable[[], Permissions]
 def hide_unreadable_dead_letter(policy: Policy, readable: Container[str]) -> Policy:
     """Return the policy with its dead letter tube omitted if the client cannot read it."""
     is_visible = not policy.dead_letter or policy.dead_letter in readable
-    return policy if is_visible else msgspec.structs.replace(policy, dead_letter="")
+    return policy if is_visible else replace(policy, dead_letter="")
 
 
 def keep_hidden_dead_letter(permissions: Permissions, change: PolicyChange) -> PolicyChange:
@@ -156,8 +156,8 @@ def keep_hidden_dead_letter(permissions: Permissions, change: PolicyChange) -> P
         return change
     if permissions.can_read(before):
         return change
-    policy = msgspec.structs.replace(change.policy, dead_letter=before)
-    return msgspec.structs.replace(change, policy=policy)
+    policy = replace(change.policy, dead_letter=before)
+    return replace(change, policy=policy)
 
 
 def hide_unreadable_origin(permissions: Permissions, replay: Replay) -> Replay:
@@ -169,7 +169,7 @@ def hide_unreadable_origin(permissions: Permissions, replay: Replay) -> Replay:
     if not which.origin or permissions.can_read(which.origin):
         return replay
     # before_ms=1 matches no jobs
-    return msgspec.structs.replace(replay, which=msgspec.structs.replace(which, before_ms=1))
+    return replace(replay, which=replace(which, before_ms=1))
 
 
 def can_read_everything(node: Node, login: Login | None) -> bool:
@@ -184,7 +184,7 @@ def check_operator(get_permissions: PermissionsGetter, joining: int = 0) -> Quer
     allowed to add it.
     """
 
-    def query(machine: StateMachine, now_ms: int, node: int, number: int) -> bool:
+    def query(machine: StateMachine, *_: int) -> bool:
         permissions = get_permissions()
         is_joining = joining != 0 and permissions.joining == joining
         return not machine.access.is_enabled or permissions.is_operator or is_joining
@@ -201,11 +201,7 @@ def describe_admin_request(request: AdminRequest, is_refused: bool = False) -> t
 
 def is_login_valid(get_permissions: PermissionsGetter) -> Query:
     """Return a query that checks whether the client's login is valid."""
-
-    def query(machine: StateMachine, now_ms: int, node: int, number: int) -> bool:
-        return get_permissions().is_valid
-
-    return query
+    return lambda *_: get_permissions().is_valid
 
 
 def submit_login(
@@ -237,26 +233,15 @@ def count_checked(machine: StateMachine, items: int) -> int:
 
 
 def allow_all(get_permissions: PermissionsGetter, query: Query) -> Query:
-    """Restrict `query`, which only returns session data, to clients with a valid login."""
-
-    def checked(machine: StateMachine, now_ms: int, node: int, number: int) -> object:
-        return (
-            query(machine, now_ms, node, number) if get_permissions().is_valid else NotAuthorized()
-        )
-
-    return checked
+    """Restrict `query` to clients with a valid login."""
+    return lambda *args: query(*args) if get_permissions().is_valid else NotAuthorized()
 
 
 def require_tube_right(
     get_permissions: PermissionsGetter, query: Query, tube: str, right: Right = Right.READ
 ) -> Query:
     """Restrict `query` to clients that have the right on the tube."""
-
-    def checked(machine: StateMachine, now_ms: int, node: int, number: int) -> object:
-        is_allowed = get_permissions().allows(right, tube)
-        return query(machine, now_ms, node, number) if is_allowed else NotAuthorized()
-
-    return checked
+    return lambda *args: query(*args) if get_permissions().allows(right, tube) else NotAuthorized()
 
 
 def require_used_tube(get_permissions: PermissionsGetter, query: Query) -> Query:
@@ -275,27 +260,21 @@ def hide_unreadable_job(get_permissions: PermissionsGetter, query: Query, id: in
     """Restrict `query` to clients that can read the job's tube. For other clients, the job appears
     not to exist."""
 
-    def checked(machine: StateMachine, now_ms: int, node: int, number: int) -> object:
-        permissions = get_permissions()
-        if not permissions.is_valid:
-            return NotAuthorized()
+    def checked(machine: StateMachine, *args: int) -> object:
         job = machine.jobs.get(id)
-        is_visible = job is None or permissions.can_read(job.tube.name)
-        return query(machine, now_ms, node, number) if is_visible else None
+        is_visible = job is None or get_permissions().can_read(job.tube.name)
+        return query(machine, *args) if is_visible else None
 
-    return checked
+    return allow_all(get_permissions, checked)
 
 
 def filter_unreadable(get_permissions: PermissionsGetter, query: Query) -> Query:
     """Remove tubes that the client cannot read from the list of names that `query` returns."""
 
-    def checked(machine: StateMachine, now_ms: int, node: int, number: int) -> object:
-        permissions = get_permissions()
-        if not permissions.is_valid:
-            return NotAuthorized()
-        names = query(machine, now_ms, node, number)
+    def checked(machine: StateMachine, *args: int) -> object:
+        names = query(machine, *args)
         assert isinstance(names, list)
-        readable = permissions.readable
+        readable = get_permissions().readable
         return [name for name in names if name in readable] if machine.access.is_enabled else names
 
-    return checked
+    return allow_all(get_permissions, checked)

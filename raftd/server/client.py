@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable
-from enum import Enum, auto
+from collections.abc import Callable
 from functools import partial
-from typing import Any, cast
+from typing import Any, cast, get_args
 
 from twisted.internet.defer import Deferred
 from twisted.internet.protocol import connectionDone
@@ -25,13 +24,14 @@ from raftd.limits import (
 from raftd.node.client_session import ClientSession
 from raftd.node.loop import Node
 from raftd.node.occurrences import find_time_problem
-from raftd.node.session import scan_nothing, size_of
+from raftd.node.session import Done, scan_nothing, size_of
 from raftd.raft.outcomes import Outcome, Refused
 from raftd.server.access import (
+    Permissions,
     is_login_valid,
     submit_login,
 )
-from raftd.server.client_admin import administer, create_backup, describe_members
+from raftd.server.client_admin import ClusterRequest, administer, create_backup, describe_members
 from raftd.server.client_hello import LOGIN_FAILED, HelloProtocol
 from raftd.server.client_operations import DRAINING, describe, find_rejection, max_bytes, prepare
 from raftd.server.client_reads import READS, make_query
@@ -68,7 +68,8 @@ def _to_early_reply(reply: object) -> Any:
     return reply
 
 
-_Message = w.ClientHello | w.SessionHello | w.Request | EarlyRequest | w.Unknown
+_Request = w.Request | EarlyRequest | w.Unknown
+_Message = w.ClientHello | w.SessionHello | _Request
 
 
 class ClientProtocol(HelloProtocol):
@@ -87,13 +88,13 @@ class ClientProtocol(HelloProtocol):
         self._waiting_reserves: set[int] = set()  # ids of pending reserves with a timeout
         #: Descriptions of the newest requests for the log, in a cluster with users.
         self._descriptions: dict[int, str] = {}
-        self._silence_timer: Any = None
+        self._idle_timer: Any = None
         self._has_received_data = False
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         super().connectionLost(reason)
-        if self._silence_timer is not None and self._silence_timer.active():
-            self._silence_timer.cancel()
+        if self._idle_timer is not None and self._idle_timer.active():
+            self._idle_timer.cancel()
         if self._client is not None:
             self._client.close()
             self.node.wake()
@@ -108,16 +109,17 @@ class ClientProtocol(HelloProtocol):
             if body is None:
                 return False
             message = w.decode_request(body) if self._greeted else w.decode_client_hello(body)
-            if self.node.machine.level >= c.FEATURE_LEVEL or not self._awaits_level(message):
+            if self.node.machine.level >= c.FEATURE_LEVEL or not self._defer_until_supported(
+                message
+            ):
                 self._process(message)
         except FrameError as error:
             self._refuse(str(error))
             return False
         return True
 
-    def _awaits_level(self, message: _Message) -> bool:
-        """Defer a request until cluster support for it has been determined. Return whether the
-        request was deferred.
+    def _defer_until_supported(self, message: _Message) -> bool:
+        """Defer a request until the feature level is known. Return whether it was deferred.
 
         The nodes of a new cluster do not yet know each other's versions.
         """
@@ -143,78 +145,75 @@ class ClientProtocol(HelloProtocol):
         else:
             self._handle(message)
 
-    def _handle(self, request: w.Request | EarlyRequest | w.Unknown) -> None:
-        size = _REQUEST_BYTES
-        if self.node.has_users and not self._is_allowed(request):
+    def _handle(self, request: _Request) -> None:
+        id, node = request.id, self.node
+        if node.has_users and not _is_allowed(self.permissions(), request):
             self.refused(type(request).__name__)
-            reply = (
-                _to_early_reply(_NOT_AUTHORIZED)
-                if isinstance(request, EarlyRequest)
-                else _NOT_AUTHORIZED
-            )
-            self._reply_now(request.id, reply)
-            return
-        read = READS.get(type(request))
-        if read is not None:
-            size += self.node.max_job_size  # the maximum size of the reply
-            self.request_started(size)
-            query = make_query(cast("w.Read", request), self.node.job_events, self.permissions)
-            scanned = scan_nothing if getattr(request, "tube", "") else read.scanned
-            self.session.read(query, partial(self._reply_to_read, request, size), scanned)
-            self.node.wake()
+            is_early = isinstance(request, EarlyRequest)
+            self._reply_now(id, _to_early_reply(_NOT_AUTHORIZED) if is_early else _NOT_AUTHORIZED)
             return
         match request:
             case w.OperationRequest():
                 self._handle_operation(request)
+            case _ if type(request) in READS:
+                self._handle_read(cast("w.Read", request))
             case w.ChangeAccessRequest():
                 self._change_access(request)
             case w.PingRequest():
-                self.send(
-                    w.encode_response(
-                        w.Answer(request.id, self.node.machine.applied_index, w.Done())
-                    )
-                )
-            case w.Unknown(id=id, text=text):
+                self._reply_now(id, w.Done(), node.machine.applied_index)
+            case w.Unknown(text=text):
                 self._reply_now(id, w.Failed(Outcome.INVALID, text))
             case w.StatusRequest():
-                self.request_started(size)
-                self.session.local(
-                    self._status, partial(self._reply_to, request.id, size), LONG_REPLY_STEPS
-                )
+                status = partial(overview, node, self._counters)
+                self.session.local(status, self._start_request(id), LONG_REPLY_STEPS)
             case w.SnapshotsRequest():
-                compaction = self.node.compaction
                 failures = w.SnapshotFailures(
-                    compaction.failures,
-                    int(compaction.failing_s * 1_000),
+                    node.compaction.failures,
+                    int(node.compaction.failing_s * 1_000),
                     self._counters.find_peer_problems(),
                 )
-                self._reply_now(request.id, failures)
+                self._reply_now(id, failures)
             case w.MembersRequest():
-                self.request_started(size)
-                self.session.local(
-                    partial(describe_members, self.node), partial(self._reply_to, request.id, size)
-                )
+                self.session.local(partial(describe_members, node), self._start_request(id))
             case w.BackupRequest():
-                Deferred.fromCoroutine(self._reply(request.id, size, create_backup(self)))
+                Deferred.fromCoroutine(create_backup(self)).addCallback(self._start_request(id), 0)
             case w.ChunkRequest(index=index, offset=offset):
-                size += self.node.config.limits.snapshot_chunk_bytes
-                self.request_started(size)
-                if not self.node.copy(
-                    index, offset, lambda data: self._send_reply(request.id, size, w.Chunk(data))
-                ):
-                    text = f"this node has no backup of entry {index}; request another"
-                    self._send_reply(request.id, size, w.Failed(Outcome.NO_SNAPSHOT, text))
-            case (
-                w.TransferRequest()
-                | w.AddMemberRequest()
-                | w.PromoteMemberRequest()
-                | w.RemoveMemberRequest()
-            ):
-                Deferred.fromCoroutine(
-                    self._reply(request.id, size, administer(self, self._clock, request))
+                done = self._start_request(
+                    id, _REQUEST_BYTES + node.config.limits.snapshot_chunk_bytes
                 )
+                if not node.copy(index, offset, lambda data: done(w.Chunk(data), 0)):
+                    text = f"the snapshot at index {index} is not available; start a new backup"
+                    done(w.Failed(Outcome.NO_SNAPSHOT, text), 0)
+            case _ if isinstance(request, ClusterRequest):
+                reply = Deferred.fromCoroutine(administer(self, self._clock, request))
+                reply.addCallback(self._start_request(id), 0)
             case _:
                 self._handle_early(cast(EarlyRequest, request))
+
+    def _start_request(self, id: int, size: int = _REQUEST_BYTES) -> Done:
+        """Count a request of `size` bytes as in flight. Return a function that sends its reply."""
+        self.request_started(size)
+
+        def done(reply: Any, index: int) -> None:
+            if isinstance(reply, r.NotAuthorized):
+                reply = _NOT_AUTHORIZED
+            answer = w.Answer(id, index or self.node.machine.applied_index, reply)
+            self.answer(w.encode_response(answer), size)
+
+        return done
+
+    def _handle_read(self, request: w.Read) -> None:
+        done = self._start_request(request.id, _REQUEST_BYTES + self.node.max_job_size)
+
+        def answered(reply: object, index: int) -> None:
+            if isinstance(reply, r.NotAuthorized):
+                self.refused(type(request).__name__)
+            done(downgrade(reply, self._level), index)
+
+        query = make_query(request, self.node.job_events, self.permissions)
+        scanned = scan_nothing if getattr(request, "tube", "") else READS[type(request)].scanned
+        self.session.read(query, answered, scanned)
+        self.node.wake()
 
     def _handle_early(self, request: EarlyRequest) -> None:
         """Execute a feature level 1 request as a command in this connection's session."""
@@ -222,13 +221,13 @@ class ClientProtocol(HelloProtocol):
         size = size_of(command)
         if isinstance(command, c.Reserve):
             size += self.node.max_job_size  # the maximum size of the reply
+        done = self._start_request(request.id, size)
 
         def answered(reply: object, index: int) -> None:
             if isinstance(reply, r.NotAuthorized):
                 self.refused(type(request).__name__)
-            self._reply_to(request.id, size, _to_early_reply(reply), index)
+            done(_to_early_reply(reply), index)
 
-        self.request_started(size)
         if text := find_problem(arguments):
             self.session.local(lambda: w.Failed(Outcome.INVALID, text), answered)
         elif isinstance(command, c.Put) and len(command.body) > self.node.max_job_size:
@@ -240,22 +239,6 @@ class ClientProtocol(HelloProtocol):
             self.session.submit(command, answered)
         self.node.wake()
 
-    def _is_allowed(self, request: w.Request | EarlyRequest | w.Unknown) -> bool:
-        """Return whether the user has the permission that `REQUIRED_PERMISSIONS` specifies. The
-        state machine checks the permissions for tubes, jobs and changes."""
-        permissions = self.permissions()
-        if (joining := permissions.joining) and (
-            isinstance(request, w.MembersRequest)
-            or (isinstance(request, w.AddMemberRequest) and request.node == joining)
-        ):
-            return True
-        match REQUIRED_PERMISSIONS.get(type(request), Need.USER):
-            case Need.OVERVIEW:
-                return permissions.can_read_all
-            case Need.OPERATE:
-                return permissions.is_operator
-        return permissions.user is not None
-
     def _change_access(self, request: w.ChangeAccessRequest) -> None:
         text = find_access_problem(request.changes)
         if not self.node.supports_users:
@@ -265,18 +248,10 @@ class ClientProtocol(HelloProtocol):
         if text:
             self._reply_now(request.id, w.Failed(Outcome.INVALID, text))
             return
-        self.request_started(_REQUEST_BYTES)
+        done = self._start_request(request.id)
         submit_login(self.session, self.permissions, self._reject_unauthenticated)
-        self.session.submit(
-            c.ChangeAccess(self.session.number, request.changes),
-            partial(self._reply_to, request.id, _REQUEST_BYTES),
-        )
+        self.session.submit(c.ChangeAccess(self.session.number, request.changes), done)
         self.node.wake()
-
-    async def _reply(self, id: int, size: int, reply: Awaitable[object]) -> None:
-        """Send the result of a coroutine as the reply."""
-        self.request_started(size)
-        self._reply_to(id, size, await reply, 0)
 
     # -- the session --------------------------------------------------------------------------
 
@@ -285,7 +260,7 @@ class ClientProtocol(HelloProtocol):
         self._stop_waiting_for_hello()
         self._name = hello.client[:UNTRUSTED_TEXT_CHARACTERS]
         self.set_paused(True)
-        self._silence_timer = self._clock.callLater(IDLE_TIMEOUT_S, self._check_silence)
+        self._idle_timer = self._clock.callLater(IDLE_TIMEOUT_S, self._check_idle)
         login = self.session.login if self.node.supports_users else None
         if login is not None and login.how == "node":  # the state machine does not know the members
             is_valid = wait_for(self.session.read, is_login_valid(self.permissions))
@@ -299,23 +274,20 @@ class ClientProtocol(HelloProtocol):
 
     def _attached(self, attached: r.Attached) -> None:
         self._applied_id = attached.last_id
-        config, machine = self.node.config, self.node.machine
-        self._accept_hello()
-        session = (attached.session, attached.epoch, attached.last_id)
-        timeouts = (machine.settings.session_timeout_ms, int(IDLE_TIMEOUT_S * 1000))
-        self.send(
-            w.encode_hello(
-                w.AttachedHello(
-                    config.cluster,
-                    config.node,
-                    self.node.max_job_size,
-                    *session,
-                    *timeouts,
-                    config.level,
-                )
+        config = self.node.config
+        self._accept_hello(
+            w.AttachedHello(
+                config.cluster,
+                config.node,
+                self.node.max_job_size,
+                attached.session,
+                attached.epoch,
+                attached.last_id,
+                self.node.machine.settings.session_timeout_ms,
+                int(IDLE_TIMEOUT_S * 1000),
+                config.level,
             )
         )
-        self.set_paused(False)
 
     def _handle_operation(self, request: w.OperationRequest) -> None:
         id, operation, level = request.id, request.what, self.node.machine.level
@@ -345,13 +317,13 @@ class ClientProtocol(HelloProtocol):
         Validating a cron expression is slow, so it may be deferred to a later loop iteration. The
         connection pauses until then, because operations must reach the log in id order.
         """
-        self.request_started(_REQUEST_BYTES)
+        done = self._start_request(request.id)
         self.set_paused(True)
 
         def checked(problem: Any, index: int) -> None:
             self.set_paused(False)
             if problem:
-                self._reply_to(request.id, _REQUEST_BYTES, w.Failed(Outcome.INVALID, problem), 0)
+                done(w.Failed(Outcome.INVALID, problem), 0)
             elif not self.is_closed:
                 self.request_withdrawn(_REQUEST_BYTES)
                 self._submit(request)
@@ -380,10 +352,6 @@ class ClientProtocol(HelloProtocol):
                 del self._descriptions[next(iter(self._descriptions))]
         self._client.ask(id, request.answered, request.waiting, operation, id <= self._applied_id)
         self.node.wake()
-
-    def _reply_now(self, id: int, reply: w.NodeReply | r.OperationReply) -> None:
-        """Reply to a request that is not counted as in flight."""
-        self.send(w.encode_response(w.Answer(id, 0, reply)))
 
     @property
     def _is_local(self) -> bool:
@@ -417,10 +385,10 @@ class ClientProtocol(HelloProtocol):
             self._waiting_reserves.discard(id)
             self.send(data)
 
-    def _check_silence(self) -> None:
+    def _check_idle(self) -> None:
         if self._has_received_data or self._is_queued or not self._is_reading:
             self._has_received_data = False
-            self._silence_timer = self._clock.callLater(IDLE_TIMEOUT_S, self._check_silence)
+            self._idle_timer = self._clock.callLater(IDLE_TIMEOUT_S, self._check_idle)
         elif not self.is_closed:
             self._log.info(
                 "closed the connection from client {name!r}: no data for {seconds:g} s",
@@ -429,66 +397,58 @@ class ClientProtocol(HelloProtocol):
             )
             self.abort()
 
-    # -- the node -----------------------------------------------------------------------------
 
-    def _send_reply(self, id: int, size: int, reply: w.NodeReply) -> None:
-        """Send a reply if the connection is still open."""
-        if not self.is_closed:
-            self._reply_to(id, size, reply, 0)
-
-    def _status(self) -> w.Status:
-        return overview(self.node, self._counters)
-
-    def _reply_to_read(
-        self, request: w.Request | EarlyRequest | w.Unknown, size: int, reply: object, index: int
-    ) -> None:
-        if isinstance(reply, r.NotAuthorized):
-            self.refused(type(request).__name__)
-        self._reply_to(request.id, size, downgrade(reply, self._level), index)
-
-    def _reply_to(self, id: int, size: int, reply: object, index: int) -> None:
-        if isinstance(reply, r.NotAuthorized):
-            reply = _NOT_AUTHORIZED
-        answer = w.Answer(id, index or self.node.machine.applied_index, cast("w.NodeReply", reply))
-        self.answer(w.encode_response(answer), size)
+def _has_user(permissions: Permissions) -> bool:
+    return permissions.user is not None
 
 
-class Need(Enum):
-    """The permission that a request needs in a cluster with users."""
-
-    USER = auto()  # a valid login; the state machine checks further permissions
-    OVERVIEW = auto()  # the right to read all tubes, or to operate the cluster
-    OPERATE = auto()
-
-
-#: The required permission by request type.
-REQUIRED_PERMISSIONS: dict[type, Need] = {
-    w.OperationRequest: Need.USER,
-    w.PingRequest: Need.USER,
-    w.Unknown: Need.USER,
-    w.JobRequest: Need.USER,
-    w.NextRequest: Need.USER,
-    w.TubesRequest: Need.USER,
-    w.TubeRequest: Need.USER,
-    w.HistoryRequest: Need.USER,
-    w.PoliciesRequest: Need.USER,
-    w.CountRequest: Need.USER,
-    w.SchedulesRequest: Need.USER,
-    w.ResultRequest: Need.USER,
-    w.WhoAmIRequest: Need.USER,
-    w.StatusRequest: Need.OVERVIEW,
-    w.SnapshotsRequest: Need.OVERVIEW,
-    w.MembersRequest: Need.USER,
-    w.UsersRequest: Need.OPERATE,
-    w.AuditRequest: Need.OPERATE,
-    w.ChangeAccessRequest: Need.OPERATE,
-    w.BackupRequest: Need.OPERATE,
-    w.ChunkRequest: Need.OPERATE,
-    w.TransferRequest: Need.OPERATE,
-    w.AddMemberRequest: Need.OPERATE,
-    w.PromoteMemberRequest: Need.OPERATE,
-    w.RemoveMemberRequest: Need.OPERATE,
+#: The permission check for each request type, in a cluster with users. Permissions for individual
+#: tubes and jobs are checked when the request is executed.
+REQUIRED_PERMISSIONS: dict[type, Callable[[Permissions], bool]] = {
+    **dict.fromkeys(
+        (
+            w.OperationRequest,
+            w.PingRequest,
+            w.Unknown,
+            w.JobRequest,
+            w.NextRequest,
+            w.TubesRequest,
+            w.TubeRequest,
+            w.HistoryRequest,
+            w.PoliciesRequest,
+            w.CountRequest,
+            w.SchedulesRequest,
+            w.ResultRequest,
+            w.WhoAmIRequest,
+            w.MembersRequest,
+        ),
+        _has_user,
+    ),
+    **dict.fromkeys(
+        (w.StatusRequest, w.SnapshotsRequest), lambda permissions: permissions.can_read_all
+    ),
+    **dict.fromkeys(
+        (
+            w.UsersRequest,
+            w.AuditRequest,
+            w.ChangeAccessRequest,
+            w.BackupRequest,
+            w.ChunkRequest,
+            *get_args(ClusterRequest),
+        ),
+        lambda permissions: permissions.is_operator,
+    ),
 }
+
+
+def _is_allowed(permissions: Permissions, request: _Request) -> bool:
+    """Return whether a request is allowed. A joining node can list the members and add itself."""
+    if (joining := permissions.joining) and (
+        isinstance(request, w.MembersRequest)
+        or (isinstance(request, w.AddMemberRequest) and request.node == joining)
+    ):
+        return True
+    return REQUIRED_PERMISSIONS.get(type(request), _has_user)(permissions)
 
 
 def _needed_level(message: _Message) -> int:

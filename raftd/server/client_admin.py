@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any
 
 from twisted.internet.defer import Deferred, TimeoutError
@@ -29,63 +31,81 @@ from raftd.server.protocol import ClientConnection
 from raftd.server.waiting import back_up, wait_for
 from raftd.wire import client as w
 
-_AdminRequest = (
+ClusterRequest = (
     w.TransferRequest | w.AddMemberRequest | w.PromoteMemberRequest | w.RemoveMemberRequest
 )
 
 
-def _admin_request(request: _AdminRequest) -> AdminRequest:
+def _admin_request(request: ClusterRequest) -> AdminRequest:
     match request:
-        case w.TransferRequest(node=node):
-            return TransferLeadership(node)
-        case w.AddMemberRequest(node=node, host=host, peer=peer, client=client):
-            return AddMember(node, MemberAddress(host, peer, client))
-        case w.PromoteMemberRequest(node=node):
-            return PromoteMember(node)
-        case w.RemoveMemberRequest(node=node):
-            return RemoveMember(node)
+        case w.TransferRequest():
+            return TransferLeadership(request.node)
+        case w.AddMemberRequest():
+            return AddMember(
+                request.node, MemberAddress(request.host, request.peer, request.client)
+            )
+        case w.PromoteMemberRequest():
+            return PromoteMember(request.node)
+        case w.RemoveMemberRequest():
+            return RemoveMember(request.node)
 
 
-async def administer(connection: ClientConnection, clock: Any, request: _AdminRequest) -> object:
-    """Record an admin request in the audit log, then execute it. Return the reply."""
-    admin_request = _admin_request(request)
+class _RecordRejected(Exception):
+    """The state machine rejected an audit record. The argument is its reply."""
+
+
+async def execute_audited(
+    node: Node, request: AdminRequest, record: Callable[[str, str], Awaitable[object]]
+) -> AdminResult:
+    """Record an admin request in the audit log, then execute it. A refusal adds a second record.
+
+    `record` submits an action and its target. It must raise an exception if that fails.
+    """
+    action, target = describe_admin_request(request)
+    if node.supports_users:  # older feature levels have no audit log
+        await record(action, target)
+    result: AdminResult = await wait_for(node.administer, request)
+    if node.supports_users and not result.is_done and result.outcome is not Outcome.UNKNOWN:
+        await record(f"{action}-refused", target)
+    return result
+
+
+async def administer(connection: ClientConnection, clock: Any, request: ClusterRequest) -> object:
+    """Authorize and execute an admin request. Return the reply."""
     joining = request.node if isinstance(request, w.AddMemberRequest) else 0
-    allowed = wait_for(connection.session.read, check_operator(connection.permissions, joining))
-    connection.node.wake()
     try:
-        if not await allowed.addTimeout(HELLO_TIMEOUT_S, clock):
+        if not await _is_operator(connection, joining).addTimeout(HELLO_TIMEOUT_S, clock):
             return r.NotAuthorized()
+        record = partial(_record, connection)
+        result = await execute_audited(connection.node, _admin_request(request), record)
     except TimeoutError:
         return w.Failed(Outcome.NO_LEADER, "no leader is known; try again after the election")
-    if connection.node.supports_users:  # otherwise the cluster cannot have users yet
-        reply = await _record(connection, describe_admin_request(admin_request))
-        if not isinstance(reply, r.MayOperate):
-            return reply
-    result: AdminResult = await wait_for(connection.node.administer, admin_request)
-    if result.is_done:
-        return w.Done()
-    if connection.node.supports_users and result.outcome is not Outcome.UNKNOWN:
-        await _record(connection, describe_admin_request(admin_request, is_refused=True))
-    return w.Failed(result.outcome, result.text)
+    except _RecordRejected as rejected:
+        return rejected.args[0]
+    return w.Done() if result.is_done else w.Failed(result.outcome, result.text)
 
 
-def _record(connection: ClientConnection, action: tuple[str, str]) -> Deferred[object]:
-    """Add an action to the audit log. Return the reply."""
-    if (login := connection.session.login) is not None:
-        connection.session.submit(
-            c.LogIn(connection.session.number, login), lambda reply, index: None
-        )
-    done = wait_for(connection.session.submit, c.Operate(connection.session.number, *action))
+def _is_operator(connection: ClientConnection, joining: int = 0) -> Deferred[bool]:
+    """Run `check_operator` as a linearizable read."""
+    allowed = wait_for(connection.session.read, check_operator(connection.permissions, joining))
     connection.node.wake()
-    return done
+    return allowed
+
+
+async def _record(connection: ClientConnection, action: str, target: str) -> None:
+    session = connection.session
+    if session.login is not None:
+        session.submit(c.LogIn(session.number, session.login), lambda reply, index: None)
+    done = wait_for(session.submit, c.Operate(session.number, action, target))
+    connection.node.wake()
+    if not isinstance(reply := await done, r.MayOperate):
+        raise _RecordRejected(reply)
 
 
 async def create_backup(connection: ClientConnection) -> object:
     """Write a backup and return the reply."""
     # The read ensures that this node has applied all acknowledged changes.
-    allowed = wait_for(connection.session.read, check_operator(connection.permissions))
-    connection.node.wake()
-    if not await allowed:
+    if not await _is_operator(connection):
         return r.NotAuthorized()
     snapshot, problem = await back_up(connection.node)
     if snapshot is None:
@@ -94,10 +114,11 @@ async def create_backup(connection: ClientConnection) -> object:
 
 
 def describe_members(node: Node) -> w.Members:
+    """Return the latest membership known to this node, and its consensus timings."""
     raft = node.raft
-    is_settled = (
+    is_committed = (
         raft.membership.index <= raft.log.commit_index and not raft.membership.latest.outgoing
     )
     config = node.config
     timings = (config.election_timeout_ms, config.heartbeat_ms)
-    return w.Members(config.cluster, raft.leader, is_settled, raft.membership.latest, *timings)
+    return w.Members(config.cluster, raft.leader, is_committed, raft.membership.latest, *timings)

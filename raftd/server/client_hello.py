@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from abc import abstractmethod
 from collections.abc import Callable
 from typing import Any
 
@@ -12,6 +13,7 @@ from twisted.python.failure import Failure
 
 from raftd.addresses import format_address
 from raftd.errors import FrameError
+from raftd.jobs import replies as r
 from raftd.jobs.rights import Login
 from raftd.limits import (
     HELLO_TIMEOUT_S,
@@ -48,15 +50,15 @@ class HelloProtocol(ClientConnection):
 
     def connectionMade(self) -> None:
         super().connectionMade()
-        self._hello_timeout = self._clock.callLater(HELLO_TIMEOUT_S, self._hello_timed_out)
+        self._wait_for_hello()
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         super().connectionLost(reason)
         self._stop_waiting_for_hello()
 
+    @abstractmethod
     async def _attach(self, hello: w.SessionHello) -> None:
         """Attach the connection to the client's session, and reply to the hello."""
-        raise NotImplementedError
 
     async def _greet(self, hello: w.ClientHello | w.SessionHello) -> None:
         """Log the client in and reply to its hello. No request is read before the reply."""
@@ -73,11 +75,7 @@ class HelloProtocol(ClientConnection):
                 await self._attach(hello)
             elif self._acquire_connection():
                 config = self.node.config
-                self._accept_hello()
-                self.send(
-                    w.encode_hello(w.NodeHello(config.cluster, config.node, self.node.max_job_size))
-                )
-                self.set_paused(False)
+                self._accept_hello(w.NodeHello(config.cluster, config.node, self.node.max_job_size))
         except CancelledError:  # the connection was closed
             pass
         except FrameError as error:
@@ -111,13 +109,13 @@ class HelloProtocol(ClientConnection):
         elif not is_secure(self.transport):
             raise FrameError("passwords are only accepted over TLS (raftds://)")
         else:
-            self._stop_waiting_for_hello()
-            self._hello_timeout = self._clock.callLater(
-                PASSWORD_TIMEOUT_S + HELLO_TIMEOUT_S, self._hello_timed_out
-            )
+            self._wait_for_hello(PASSWORD_TIMEOUT_S + HELLO_TIMEOUT_S)
             login = await self._wait_for(
                 self.authentication.by_password,
-                *(self.node.machine, hello.user, hello.password, self.host),
+                self.node.machine,
+                hello.user,
+                hello.password,
+                self.host,
                 lambda: not self.is_closed,
             )
             if login is None:
@@ -134,8 +132,7 @@ class HelloProtocol(ClientConnection):
         return login
 
     async def _wait_for(self, start: Callable[..., object], *args: Any) -> Any:
-        """Call `waiting.wait_for`. Raises CancelledError if the connection is closed while it
-        waits."""
+        """Await a callback. Raises CancelledError if the connection has closed in the meantime."""
         result = await wait_for(start, *args)
         if self.is_closed:
             raise CancelledError
@@ -183,7 +180,7 @@ class HelloProtocol(ClientConnection):
         """
         self._reject_unauthenticated()
 
-    def _accept_hello(self) -> None:
+    def _accept_hello(self, reply: w.NodeHello | w.AttachedHello) -> None:
         self._greeted = True
         self._stop_waiting_for_hello()
         # The largest requests are puts. Accept slightly larger frames, so that the client receives
@@ -191,6 +188,16 @@ class HelloProtocol(ClientConnection):
         self._decoder.greeted(
             2 * max(self.node.max_job_size, MAX_PUT_BYTES) + MAX_HELLO_FRAME_BYTES
         )
+        self.send(w.encode_hello(reply))
+        self.set_paused(False)
+
+    def _reply_now(self, id: int, reply: w.NodeReply | r.OperationReply, index: int = 0) -> None:
+        """Reply to a request that is not counted as in flight."""
+        self.send(w.encode_response(w.Answer(id, index, reply)))
+
+    def _wait_for_hello(self, timeout_s: float = HELLO_TIMEOUT_S) -> None:
+        self._stop_waiting_for_hello()
+        self._hello_timeout = self._clock.callLater(timeout_s, self._hello_timed_out)
 
     def _stop_waiting_for_hello(self) -> None:
         if self._hello_timeout is not None and self._hello_timeout.active():
@@ -198,7 +205,7 @@ class HelloProtocol(ClientConnection):
 
     def _hello_timed_out(self) -> None:
         if self._is_queued:  # the hello may have been received but not handled
-            self._hello_timeout = self._clock.callLater(HELLO_TIMEOUT_S, self._hello_timed_out)
+            self._wait_for_hello()
         elif self._is_paused:
             self._refuse(
                 f"the cluster did not check the login within {HELLO_TIMEOUT_S:g} s; try again",
@@ -225,5 +232,5 @@ class HelloProtocol(ClientConnection):
                 self._limiter.refusals[self.listener, counted_as] += 1
             if self._limiter.can_log(self.host):
                 self._log.info("refused the client at {who}: {reason}", who=who, reason=reason)
-            self.send(w.encode_response(w.Answer(0, 0, w.Failed(outcome, reason))))
+            self._reply_now(0, w.Failed(outcome, reason))
             self.finish()

@@ -56,10 +56,10 @@ class _Read(NamedTuple):
 
 
 def make_query(read: w.Read, events: JobEventBuffer, get_permissions: PermissionsGetter) -> Query:
-    """Return the query for a read request, limited to what the client can read."""
+    """Return the query for a read request, restricted by the client's permissions."""
     find, tube = READS[type(read)].find, _find_required_tube(read)
 
-    def query(machine: StateMachine, now_ms: int, node: int, session: int) -> object:
+    def query(machine: StateMachine, now_ms: int, *_: int) -> object:
         permissions = get_permissions()
         if tube and not permissions.can_read(tube):
             return NotAuthorized()
@@ -79,8 +79,17 @@ def select_page(names: Iterable[str], after: str, limit: int) -> tuple[list[str]
     return found[:limit], len(found) > limit
 
 
-def _limit(limit: int, max_records: int) -> int:
-    return min(max(1, limit), max_records)
+def _limit(limit: int, maximum: int) -> int:
+    return min(max(1, limit), maximum)
+
+
+def _select_readable(
+    view: _View, tubes: Iterable[str], read: w.TubesRequest | w.PoliciesRequest
+) -> tuple[list[str], bool]:
+    """Return the requested page of readable tubes, and whether there are more."""
+    readable = view.permissions.readable
+    names = (name for name in tubes if name in readable)
+    return select_page(names, read.after, _limit(read.limit, MAX_TUBES_LISTED))
 
 
 def _find_job(view: _View, read: w.JobRequest) -> w.JobFound:
@@ -135,20 +144,18 @@ def describe_job(
 
 def _find_tube(view: _View, read: w.TubeRequest) -> w.TubesFound:
     tube = view.machine.tubes.get(read.tube)
-    return w.TubesFound([_tube(tube, view.now_ms)] if tube is not None else [], has_more=False)
+    return w.TubesFound(
+        [_describe_tube(tube, view.now_ms)] if tube is not None else [], has_more=False
+    )
 
 
 def _find_tubes(view: _View, read: w.TubesRequest) -> w.TubesFound:
-    tubes, readable = view.machine.tubes, view.permissions.readable
-    names, more = select_page(
-        (name for name in tubes if name in readable),
-        read.after,
-        _limit(read.limit, MAX_TUBES_LISTED),
-    )
-    return w.TubesFound([_tube(tubes[name], view.now_ms) for name in names], more)
+    tubes = view.machine.tubes
+    names, more = _select_readable(view, tubes, read)
+    return w.TubesFound([_describe_tube(tubes[name], view.now_ms) for name in names], more)
 
 
-def _tube(tube: Tube, now_ms: int) -> w.TubeInfo:
+def _describe_tube(tube: Tube, now_ms: int) -> w.TubeInfo:
     return w.TubeInfo(
         tube.name,
         len(tube.ready),
@@ -164,6 +171,7 @@ def _tube(tube: Tube, now_ms: int) -> w.TubeInfo:
         tube.is_declared,
         tube.bytes,
         tube.version,
+        tube.is_temporary,
     )
 
 
@@ -229,11 +237,7 @@ def _find_policies(view: _View, read: w.PoliciesRequest) -> w.PoliciesFound:
     if read.tube:
         names, more = [read.tube] if read.tube in known else [], False
     else:
-        names, more = select_page(
-            (name for name in known if name in readable),
-            read.after,
-            _limit(read.limit, MAX_TUBES_LISTED),
-        )
+        names, more = _select_readable(view, known, read)
     found = [
         (name, known[name].version, hide_unreadable_dead_letter(policy, readable))
         for name in names
@@ -249,10 +253,10 @@ def users(machine: StateMachine, now_ms: int, name: str, after: str, limit: int)
         names, more = [name] if name in known else [], False
     else:
         names, more = select_page(known, after, _limit(limit, MAX_USERS_LISTED))
-    return w.UsersFound([_user(known[user_name], now_ms) for user_name in names], more)
+    return w.UsersFound([_describe_user(known[user_name], now_ms) for user_name in names], more)
 
 
-def _user(user: User, now_ms: int) -> w.UserInfo:
+def _describe_user(user: User, now_ms: int) -> w.UserInfo:
     tokens = [
         w.TokenInfo(
             name,
@@ -282,8 +286,8 @@ def records_kept(machine: StateMachine) -> int:
 def audit(machine: StateMachine, now_ms: int, before: int, max_records: int) -> w.AuditFound:
     """Return up to `max_records` records before number `before`, newest first. If `before` is 0,
     start from the newest record."""
-    rings = (reversed(machine.access.records), reversed(machine.access.tube_records))
-    merged = merge(*rings, key=lambda record: record.number, reverse=True)
+    logs = (reversed(machine.access.records), reversed(machine.access.tube_records))
+    merged = merge(*logs, key=lambda record: record.number, reverse=True)
     newest = (record for record in merged if not before or record.number < before)
     found = list(islice(newest, max_records + 1))
     entries = [
