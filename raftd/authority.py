@@ -26,14 +26,14 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from raftd.config import node_uri, user_uri
 from raftd.errors import RaftdError
-from raftd.server.certificates import (
+from raftd.server.pem import read_certificates as read_certificates
+from raftd.server.pem import read_crls, read_private_key
+from raftd.server.revocations import (
     Revocations,
     identify,
     key_hash,
     key_hash_extension,
 )
-from raftd.server.pem import read_certificates as read_certificates
-from raftd.server.pem import read_crls, read_private_key
 
 #: Certificates are backdated by this much to allow for clock skew.
 _CLOCK_TOLERANCE = timedelta(hours=1)
@@ -53,6 +53,10 @@ class Signed(NamedTuple):
         return self.certificate.public_bytes(Encoding.PEM)
 
     @property
+    def key_identifier(self) -> x509.AuthorityKeyIdentifier:
+        return x509.AuthorityKeyIdentifier.from_issuer_public_key(self.key.public_key())
+
+    @property
     def key_pem(self) -> bytes:
         return self.key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
 
@@ -63,9 +67,7 @@ def new_authority(cluster: str, days: int) -> Signed:
     # The name is unique, because a cluster has two authorities while one is being replaced.
     name = _common_name(f"raftd {_truncate(cluster, 40)} {os.urandom(4).hex()}")
     end = datetime.now(UTC) + timedelta(days=days)
-    builder = _create_builder(name, key.public_key(), end).issuer_name(name)
-    builder = builder.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
-    builder = builder.add_extension(_key_usage(signs_others=True), critical=True)
+    builder = _create_builder(name, key, end, is_authority=True).issuer_name(name)
     return Signed(builder.sign(key, hashes.SHA256()), key)
 
 
@@ -116,18 +118,11 @@ def new_client(
 def create_revocation_list(
     authority: Signed,
     certificates: Iterable[x509.Certificate],
-    before: x509.CertificateRevocationList | None,
+    previous: x509.CertificateRevocationList | None,
 ) -> bytes:
     """Return a PEM revocation list that adds `certificates` to the previous list."""
     now = datetime.now(UTC)
-    builder = x509.CertificateRevocationListBuilder().issuer_name(authority.certificate.subject)
-    builder = builder.last_update(now - _CLOCK_TOLERANCE).next_update(now + _CRL_VALIDITY)
-    builder = builder.add_extension(
-        x509.AuthorityKeyIdentifier.from_issuer_public_key(authority.key.public_key()),
-        critical=False,
-    )
-    builder = builder.add_extension(x509.CRLNumber(int(now.timestamp())), critical=False)
-    entries = {entry.serial_number: entry for entry in before or ()}
+    entries = {entry.serial_number: entry for entry in previous or ()}
     for certificate in certificates:
         number = certificate.serial_number
         known = entries.get(number)
@@ -136,9 +131,18 @@ def create_revocation_list(
         entries[number] = entry.add_extension(
             key_hash_extension(certificate.public_key()), critical=False
         ).build()
-    for known in entries.values():
-        builder = builder.add_revoked_certificate(known)
-    return builder.sign(authority.key, hashes.SHA256()).public_bytes(Encoding.PEM)
+    builder = x509.CertificateRevocationListBuilder()
+    for revoked in entries.values():
+        builder = builder.add_revoked_certificate(revoked)
+    return (
+        builder.issuer_name(authority.certificate.subject)
+        .last_update(now - _CLOCK_TOLERANCE)
+        .next_update(now + _CRL_VALIDITY)
+        .add_extension(authority.key_identifier, critical=False)
+        .add_extension(x509.CRLNumber(int(now.timestamp())), critical=False)
+        .sign(authority.key, hashes.SHA256())
+        .public_bytes(Encoding.PEM)
+    )
 
 
 def _sign(
@@ -150,25 +154,19 @@ def _sign(
     key: ec.EllipticCurvePrivateKey | None,
 ) -> Signed:
     key = key or ec.generate_private_key(_CURVE)
-    now, last = datetime.now(UTC), authority.certificate.not_valid_after_utc
-    if last <= now:
+    now, expires = datetime.now(UTC), authority.certificate.not_valid_after_utc
+    if expires <= now:
         raise RaftdError(
-            f"the authority expired at {last:%Y-%m-%d %H:%M} UTC: create a new one "
+            f"the authority expired at {expires:%Y-%m-%d %H:%M} UTC: create a new one "
             "(docs/security.md)"
         )
-    end = min(now + timedelta(days=days), last)
-    builder = _create_builder(_common_name(subject), key.public_key(), end).issuer_name(
-        authority.certificate.subject
-    )
-    builder = builder.add_extension(
-        x509.BasicConstraints(ca=False, path_length=None), critical=True
-    )
-    builder = builder.add_extension(_key_usage(signs_others=False), critical=True)
-    builder = builder.add_extension(x509.ExtendedKeyUsage(uses), critical=False)
-    builder = builder.add_extension(x509.SubjectAlternativeName(names), critical=False)
-    builder = builder.add_extension(
-        x509.AuthorityKeyIdentifier.from_issuer_public_key(authority.key.public_key()),
-        critical=False,
+    end = min(now + timedelta(days=days), expires)
+    builder = (
+        _create_builder(_common_name(subject), key, end, is_authority=False)
+        .issuer_name(authority.certificate.subject)
+        .add_extension(x509.ExtendedKeyUsage(uses), critical=False)
+        .add_extension(x509.SubjectAlternativeName(names), critical=False)
+        .add_extension(authority.key_identifier, critical=False)
     )
     return Signed(builder.sign(authority.key, hashes.SHA256()), key)
 
@@ -182,17 +180,21 @@ def _encode_host(host: str) -> str:
 
 
 def _create_builder(
-    subject: x509.Name, key: ec.EllipticCurvePublicKey, end: datetime
+    subject: x509.Name, key: ec.EllipticCurvePrivateKey, end: datetime, is_authority: bool
 ) -> x509.CertificateBuilder:
     """Return a builder for a certificate that is valid until `end`."""
-    builder = (
+    constraints = x509.BasicConstraints(ca=is_authority, path_length=0 if is_authority else None)
+    return (
         x509.CertificateBuilder()
         .subject_name(subject)
-        .public_key(key)
+        .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
+        .not_valid_before(datetime.now(UTC) - _CLOCK_TOLERANCE)
+        .not_valid_after(end)
+        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
+        .add_extension(constraints, critical=True)
+        .add_extension(_key_usage(is_authority), critical=True)
     )
-    builder = builder.not_valid_before(datetime.now(UTC) - _CLOCK_TOLERANCE).not_valid_after(end)
-    return builder.add_extension(x509.SubjectKeyIdentifier.from_public_key(key), critical=False)
 
 
 def _common_name(text: str) -> x509.Name:
@@ -203,11 +205,11 @@ def _truncate(text: str, max_bytes: int) -> str:
     return text.encode()[:max_bytes].decode(errors="ignore")
 
 
-def _key_usage(signs_others: bool) -> x509.KeyUsage:
+def _key_usage(is_authority: bool) -> x509.KeyUsage:
     return x509.KeyUsage(
-        digital_signature=not signs_others,
-        key_cert_sign=signs_others,
-        crl_sign=signs_others,
+        digital_signature=not is_authority,
+        key_cert_sign=is_authority,
+        crl_sign=is_authority,
         content_commitment=False,
         key_encipherment=False,
         data_encipherment=False,

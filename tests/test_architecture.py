@@ -31,7 +31,7 @@ PACKAGES: dict[str, tuple[set[str], bool]] = {
     "raftd.passwords": (set(), False),
     "raftd.signals": (set(), False),
     "raftd.tables": (set(), False),
-    "raftd.authority": ({"raftd.config", "raftd.server.certificates", "raftd.server.pem"}, False),
+    "raftd.authority": ({"raftd.config", "raftd.server.pem", "raftd.server.revocations"}, False),
     "raftd.raft": ({"raftd.raft"}, False),
     "raftd.jobs": ({"raftd.jobs"}, False),
     "raftd.wire": (
@@ -109,6 +109,7 @@ PACKAGES: dict[str, tuple[set[str], bool]] = {
             "raftd.passwords",
             "raftd.server.certificates",
             "raftd.server.pem",
+            "raftd.server.revocations",
             "raftd.web.origin",
             "raftd.sim",
             *_NODE,

@@ -6,20 +6,14 @@ cluster and its id (`URI:raftd://CLUSTER/node/ID`). Host names are not checked.
 
 from __future__ import annotations
 
-import hashlib
 import os
-from collections.abc import Iterable
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
-from typing import Any, NamedTuple, cast
+from typing import Any, cast
 from weakref import WeakKeyDictionary
 
 from cryptography import x509
-from cryptography.exceptions import UnsupportedAlgorithm
-from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes, PublicKeyTypes
-from cryptography.hazmat.primitives.serialization import (
-    Encoding,
-    PublicFormat,
-)
+from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
 from OpenSSL import SSL, crypto
 from twisted.internet import ssl
 from twisted.logger import Logger
@@ -29,16 +23,14 @@ from raftd.errors import ConfigError
 from raftd.limits import CERTIFICATE_WARNING_DAYS
 from raftd.server.pem import read_certificates, read_private_key
 from raftd.server.pem import read_crls as read_crls
+from raftd.server.revocations import CertificateId
+from raftd.server.revocations import Revocations as Revocations
+from raftd.server.revocations import identify as identify
 
 _HTTP = b"http/1.1"
 #: Ciphers for TLS 1.2 with forward secrecy and authenticated encryption, as in TLS 1.3. Twisted's
 #: default also includes CBC ciphers.
 _CIPHERS = ssl.AcceptableCiphers.fromOpenSSLCipherString("ECDHE+AESGCM:ECDHE+CHACHA20")
-#: The CRL entry extension that contains the `key_hash` of the revoked certificate. All certificates
-#: with this key are revoked, including earlier and later ones, because a renewal can keep a stolen
-#: key.
-KEY_HASH = x509.ObjectIdentifier("2.25.231334653074918533759245277220032054866")
-_KEY_HASH_TAG = b"\x04\x20"  # an OCTET STRING of 32 bytes
 _REVOKED = 23
 #: Messages for OpenSSL verification errors.
 _REASONS = {
@@ -56,64 +48,15 @@ _REASONS = {
 }
 
 
-class CertificateId(NamedTuple):
-    """The fields that identify a certificate in a revocation list. `issuer` is DER-encoded."""
-
-    issuer: bytes
-    serial: int
-    key_hash: bytes
-
-
-def identify(certificate: x509.Certificate) -> CertificateId:
-    """Return the properties that identify this certificate in a revocation list."""
-    try:
-        digest = key_hash(certificate.public_key())
-    except (ValueError, UnsupportedAlgorithm):
-        digest = b""
-    return CertificateId(certificate.issuer.public_bytes(), certificate.serial_number, digest)
-
-
-def key_hash(key: PublicKeyTypes) -> bytes:
-    """Return the SHA-256 of a public key."""
-    return hashlib.sha256(
-        key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
-    ).digest()
-
-
-def key_hash_extension(key: PublicKeyTypes) -> x509.UnrecognizedExtension:
-    """Return the `KEY_HASH` extension for a certificate's CRL entry."""
-    return x509.UnrecognizedExtension(KEY_HASH, _KEY_HASH_TAG + key_hash(key))
-
-
-class Revocations:
-    """The certificates in revocation lists, and all other certificates with the same keys."""
-
-    def __init__(self, lists: Iterable[x509.CertificateRevocationList]) -> None:
-        self._serials: set[tuple[bytes, int]] = set()
-        self._key_hashes: set[bytes] = set()
-        for crl in lists:
-            issuer = crl.issuer.public_bytes()
-            for entry in crl:
-                self._serials.add((issuer, entry.serial_number))
-                try:
-                    found = entry.extensions.get_extension_for_oid(KEY_HASH).value
-                except (x509.ExtensionNotFound, ValueError):
-                    continue  # the entry was not created by raftd
-                if isinstance(found, x509.UnrecognizedExtension):
-                    self._key_hashes.add(found.value.removeprefix(_KEY_HASH_TAG))
-
-    def __contains__(self, certificate: CertificateId) -> bool:
-        issuer, serial, digest = certificate
-        return digest in self._key_hashes or (issuer, serial) in self._serials
-
-    def includes_key(self, key: PublicKeyTypes) -> bool:
-        """Return whether a certificate with this key has been revoked."""
-        return key_hash(key) in self._key_hashes
-
-
 class Certificates:
     """A node's TLS contexts. Raises ConfigError if the files are invalid."""
 
+    #: The earliest expiry time among the certificates and revocation lists.
+    expires: datetime
+    #: The path of the file that expires first.
+    expires_first: str
+    #: Whether this node's certificate is revoked. Other nodes then refuse its connections.
+    is_revoked: bool
     _log = Logger("raftd")
 
     def __init__(self, files: Tls, cluster: str, node: int) -> None:
@@ -121,7 +64,7 @@ class Certificates:
         self._cluster = cluster
         self._node = node
         self._file_stats = self._stat_files()
-        self._loaded = self._load()
+        self._load()
         self._next_warning = datetime.now(UTC)
         #: The certificates of connected clients and peers, by `tls.SecureTransport`.
         self._peers: WeakKeyDictionary[Any, CertificateId] = WeakKeyDictionary()
@@ -131,32 +74,21 @@ class Certificates:
         this every `CERTIFICATE_CHECK_S`."""
         self.reload()
         now = datetime.now(UTC)
-        if self.is_revoked and now >= self._next_warning:
-            self._next_warning = now + timedelta(days=1)
+        expires_soon = self.expires - now < timedelta(days=CERTIFICATE_WARNING_DAYS)
+        if now < self._next_warning or not (self.is_revoked or expires_soon):
+            return
+        self._next_warning = now + timedelta(days=1)
+        if self.is_revoked:
             self._log.warn(
                 "this node's certificate is revoked, so other nodes refuse it; renew it "
                 "(docs/security.md)"
             )
-        if (
-            self.expires - now < timedelta(days=CERTIFICATE_WARNING_DAYS)
-            and now >= self._next_warning
-        ):
-            self._next_warning = now + timedelta(days=1)
+        else:
             self._log.warn(
                 "{file} expires at {expires}; renew it (docs/security.md)",
                 file=self.expires_first,
                 expires=f"{self.expires:%Y-%m-%d %H:%M} UTC",
             )
-
-    @property
-    def expires(self) -> datetime:
-        """The earliest expiry time among this node's certificates and revocation lists."""
-        return self._loaded.expires
-
-    @property
-    def expires_first(self) -> str:
-        """The file with the certificate or revocation list that expires first."""
-        return self._loaded.expires_first
 
     @property
     def left_s(self) -> float:
@@ -171,7 +103,7 @@ class Certificates:
             return
         self._file_stats = file_stats
         try:
-            self._loaded = self._load()
+            self._load()
         except ConfigError as error:
             self._log.error(
                 "cannot load the changed certificates, still using the old ones: {error}",
@@ -188,7 +120,7 @@ class Certificates:
         revoked = [
             transport
             for transport, certificate in self._peers.items()
-            if certificate in self._loaded.revocations and transport.connected
+            if certificate in self._revocations and transport.connected
         ]
         for transport in revoked:
             transport.abortConnection()
@@ -197,65 +129,51 @@ class Certificates:
                 "closed {count} connections: their certificates are revoked", count=len(revoked)
             )
 
-    @property
-    def is_revoked(self) -> bool:
-        """Whether this node's certificate is revoked. Other nodes then refuse it."""
-        return self._loaded.id in self._loaded.revocations
-
     def peer_context(self) -> SSL.Context:
         """Return the context for both sides of connections between nodes."""
-        return self._loaded.peers
+        return self._peer_context
 
     def client_context(self) -> SSL.Context:
         """Return the context for connections from clients."""
-        return self._loaded.clients
+        return self._client_context
 
-    def _file_names(self) -> list[str]:
+    def _stat_files(self) -> dict[str, tuple[int, ...]]:
+        """Return metadata that changes whenever a file is modified. Missing files are omitted."""
         files = self._files
-        return [
-            name for name in (files.ca, files.certificate, files.key, files.crl) if name is not None
-        ]
+        stats: dict[str, tuple[int, ...]] = {}
+        for path in filter(None, (files.ca, files.certificate, files.key, files.crl)):
+            with suppress(OSError):
+                stat = os.stat(path)
+                stats[path] = stat.st_mtime_ns, stat.st_ctime_ns, stat.st_size, stat.st_ino
+        return stats
 
-    def _stat_files(self) -> list[tuple[int, ...]]:
-        """Return file metadata that changes whenever a file is modified."""
-        file_stats: list[tuple[int, ...]] = []
-        for name in self._file_names():
-            try:
-                found = os.stat(name)
-                file_stats.append(
-                    (found.st_mtime_ns, found.st_ctime_ns, found.st_size, found.st_ino)
-                )
-            except OSError:
-                file_stats.append(())
-        return file_stats
-
-    def _load(self) -> _Loaded:
+    def _load(self) -> None:
         try:
-            return self._read_all()
+            self._read_all()
         except ConfigError:
             raise
-        except Exception as error:  # OpenSSL and cryptography raise many types
+        except Exception as error:  # OpenSSL and cryptography have no common base exception
             raise ConfigError(f"{self._files.certificate}: invalid certificate: {error}") from None
 
-    def _read_all(self) -> _Loaded:
+    def _read_all(self) -> None:
         files = self._files
         authorities = read_certificates(files.ca)
-        own, *intermediates = read_certificates(files.certificate)
+        leaf, *intermediates = read_certificates(files.certificate)
         key = _read_protected_key(files.key)
         revoked = read_crls(files.crl) if files.crl is not None else []
-        if not is_node(self._cluster, self._node, uris_in(own)):
+        if not is_node(self._cluster, self._node, uris_in(leaf)):
             raise ConfigError(
                 f"{files.certificate}: not a certificate of this node: must contain "
                 f"URI:{node_uri(self._cluster, self._node)}"
             )
-        if key.public_key() != own.public_key():
+        if key.public_key() != leaf.public_key():
             raise ConfigError(
                 f"{files.key}: private key does not match the certificate {files.certificate}"
             )
 
         def context(requires_certificates: bool) -> SSL.Context:
             ssl_context = ssl.CertificateOptions(acceptableCiphers=_CIPHERS).getContext()
-            ssl_context.use_certificate(own)
+            ssl_context.use_certificate(leaf)
             ssl_context.use_privatekey(cast(Any, key))
             for certificate in intermediates:
                 ssl_context.add_extra_chain_cert(certificate)
@@ -273,49 +191,37 @@ class Certificates:
                 store.set_flags(crypto.X509StoreFlags.CRL_CHECK)
             ssl_context.set_verify(
                 SSL.VERIFY_PEER | (SSL.VERIFY_FAIL_IF_NO_PEER_CERT if requires_certificates else 0),
-                self._verified,
+                self._verify,
             )
             return ssl_context
 
         expirations = [
             (certificate.not_valid_after_utc, files.certificate)
-            for certificate in (own, *intermediates)
+            for certificate in (leaf, *intermediates)
         ]
         expirations += [(authority.not_valid_after_utc, files.ca) for authority in authorities]
         expirations += [
             (crl.next_update_utc, str(files.crl)) for crl in revoked if crl.next_update_utc
         ]
-        expires, expires_first = min(expirations)
-        return _Loaded(
-            context(True),
-            context(files.verify_clients),
-            expires,
-            expires_first,
-            identify(own),
-            Revocations(revoked),
-        )
+        revocations = Revocations(revoked)
+        is_revoked = identify(leaf) in revocations
+        # Assign the attributes last, so that an error leaves the previous certificates in use.
+        self._peer_context, self._client_context = context(True), context(files.verify_clients)
+        self._revocations, self.is_revoked = revocations, is_revoked
+        self.expires, self.expires_first = min(expirations)
 
-    def _verified(
+    def _verify(
         self, connection: SSL.Connection, certificate: crypto.X509, number: int, depth: int, ok: int
     ) -> bool:
         """Return whether both OpenSSL and this node trust a remote certificate."""
         transport = connection.get_app_data()  # a `tls.SecureTransport`
         if ok and depth == 0:
             self._peers[transport] = identify(certificate.to_cryptography())
-            if self._peers[transport] in self._loaded.revocations:
+            if self._peers[transport] in self._revocations:
                 number, ok = _REVOKED, False
-        if not ok and not transport.distrust:
-            transport.distrust = _REASONS.get(number, f"X.509 error {number}")
+        if not ok and not transport.verify_error:
+            transport.verify_error = _REASONS.get(number, f"X.509 error {number}")
         return bool(ok)
-
-
-class _Loaded(NamedTuple):
-    peers: SSL.Context
-    clients: SSL.Context
-    expires: datetime
-    expires_first: str
-    id: CertificateId
-    revocations: Revocations
 
 
 def _read_protected_key(path: str) -> PrivateKeyTypes:

@@ -45,15 +45,15 @@ def find_remote_name(transport: Any) -> str:
 class SecureTransport(TLSMemoryBIOProtocol):
     """A connection with TLS.
 
-    `distrust` is the reason why the remote certificate is not trusted, or "".
+    `verify_error` is the reason why the remote certificate is not trusted, or "".
     """
 
     is_secure = True  # used by `sockets.py`
-    distrust = ""
+    verify_error = ""
 
 
 @implementer(interfaces.IOpenSSLServerConnectionCreator, interfaces.IOpenSSLClientConnectionCreator)
-class _Creator:
+class _ConnectionCreator:
     """Creates connections with the current context, which changes with the certificates."""
 
     def __init__(self, context: Callable[[], SSL.Context]) -> None:
@@ -77,7 +77,7 @@ class _TlsFactory(TLSMemoryBIOFactory):
     noisy = False
 
     def __init__(self, context: Callable[[], SSL.Context], is_client: bool, factory: Any) -> None:
-        super().__init__(cast(Any, _Creator(context)), is_client, factory)
+        super().__init__(cast(Any, _ConnectionCreator(context)), is_client, factory)
 
 
 @implementer(interfaces.IHandshakeListener)
@@ -89,22 +89,19 @@ class _ServerHandshake(Protocol):
     def __init__(self, listener: SecureListener, address: object) -> None:
         self._listener = listener
         self._address = address
-        self._is_done = False
 
     def handshakeCompleted(self) -> None:
-        self._is_done = True
         self._listener.connection_finished(self.transport.transport)
         protocol = self._listener.factory.buildProtocol(self._address)
+        self.transport.wrappedProtocol = protocol or Protocol()  # a refusal is not a TLS failure
         if protocol is None:
             self.transport.abortConnection()
-            return
-        self.transport.wrappedProtocol = protocol
-        protocol.makeConnection(self.transport)
+        else:
+            protocol.makeConnection(self.transport)
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         self._listener.connection_finished(self.transport.transport)
-        if not self._is_done:
-            self._listener.failed(self._address, why(reason, self.transport))
+        self._listener.failed(self._address, why(reason, self.transport))
 
 
 class _HandshakeFactory(Factory):
@@ -117,7 +114,7 @@ class _HandshakeFactory(Factory):
         return _ServerHandshake(self._listener, addr)
 
 
-_DISTRUSTED = "it does not trust this node's certificate: "
+_UNTRUSTED = "it does not trust this node's certificate: "
 #: Maps OpenSSL errors to user-facing messages.
 _MESSAGES = {
     "peer did not return a certificate": "it has no certificate",
@@ -125,10 +122,10 @@ _MESSAGES = {
     "http request": "it uses plain text",
     "unsupported protocol": "its TLS version is too old",
     "no shared cipher": "it supports none of the required ciphers",
-    "tlsv1 alert unknown ca": f"{_DISTRUSTED}it is signed by another authority",
-    "sslv3 alert bad certificate": f"{_DISTRUSTED}the host name does not match",
-    "sslv3 alert certificate expired": f"{_DISTRUSTED}it has expired",
-    "sslv3 alert certificate revoked": f"{_DISTRUSTED}it is revoked",
+    "tlsv1 alert unknown ca": f"{_UNTRUSTED}it is signed by another authority",
+    "sslv3 alert bad certificate": f"{_UNTRUSTED}the host name does not match",
+    "sslv3 alert certificate expired": f"{_UNTRUSTED}it has expired",
+    "sslv3 alert certificate revoked": f"{_UNTRUSTED}it is revoked",
     "tlsv13 alert certificate required": "it requires a certificate from this node",
 }
 # Newer versions of OpenSSL use a different prefix.
@@ -137,9 +134,9 @@ _MESSAGES |= {name.replace("sslv3", "ssl/tls"): text for name, text in _MESSAGES
 
 def why(reason: Failure, transport: Any = None) -> str:
     """Return the reason why a TLS connection was lost."""
-    distrust = getattr(transport, "distrust", "")
-    if distrust:
-        return f"its certificate is not trusted: {distrust}"
+    verify_error = getattr(transport, "verify_error", "")
+    if verify_error:
+        return f"its certificate is not trusted: {verify_error}"
     if not isinstance(reason.value, SSL.Error):
         return str(reason.getErrorMessage())
     parts = (
@@ -151,7 +148,7 @@ def why(reason: Failure, transport: Any = None) -> str:
     )
 
 
-class _FirstByte(Protocol):
+class _TlsDetector(Protocol):
     """The protocol of a new connection. It detects TLS from the first byte."""
 
     transport: Any
@@ -177,9 +174,9 @@ class _FirstByte(Protocol):
     def dataReceived(self, data: bytes) -> None:
         factory = self._listener.factory_for(data[:1], self.address, self.transport)
         if factory is not None:
-            self.become(factory, data)
+            self.hand_off(factory, data)
 
-    def become(self, factory: Any, data: bytes = b"") -> None:
+    def hand_off(self, factory: Any, data: bytes = b"") -> None:
         """Pass the connection to a protocol built by `factory`."""
         self.is_handed_off = True
         protocol = factory.buildProtocol(self.address)
@@ -219,13 +216,13 @@ class SecureListener(Factory):
         self._limiter = limiter
         self._tls = _TlsFactory(context, False, _HandshakeFactory(self))
         #: Connections that are still handshaking, with their timeouts, oldest first.
-        self._unauthenticated: OrderedDict[Any, Any] = OrderedDict()
+        self._timeouts: OrderedDict[Any, Any] = OrderedDict()
         self._is_for_peers = name == "peer"
         self._max_handshakes = MAX_PEER_HANDSHAKES if self._is_for_peers else MAX_HANDSHAKES
-        #: The same connections, and aborted connections that still have a descriptor.
-        self._connections: dict[Any, _FirstByte] = {}
+        #: Connections that are handshaking, or that were aborted but still have a descriptor.
+        self._connections: dict[Any, _TlsDetector] = {}
 
-    def buildProtocol(self, addr: object) -> _FirstByte | None:
+    def buildProtocol(self, addr: object) -> _TlsDetector | None:
         """Return None if there are too many connections."""
         if self._is_for_peers:
             has_room = len(self._connections) < 2 * MAX_PEER_HANDSHAKES
@@ -234,46 +231,45 @@ class SecureListener(Factory):
         if not has_room:
             self._limiter.refusals[self.name, "too-many-connections"] += 1
             return None
-        return _FirstByte(self, addr)
+        return _TlsDetector(self, addr)
 
-    def connection_opened(self, protocol: _FirstByte) -> None:
+    def connection_opened(self, protocol: _TlsDetector) -> None:
         connection = protocol.transport
         self._connections[connection] = protocol
         if not self._is_for_peers:
             self._limiter.await_login(protocol)
-        self._unauthenticated[connection] = self._clock.callLater(
+        self._timeouts[connection] = self._clock.callLater(
             HELLO_TIMEOUT_S, self._timed_out, protocol
         )
-        if len(self._unauthenticated) > self._max_handshakes:
-            oldest = next(iter(self._unauthenticated))
-            self._forget(oldest)
+        if len(self._timeouts) > self._max_handshakes:
+            oldest = next(iter(self._timeouts))
+            self._cancel_timeout(oldest)
             self._abort(self._connections[oldest], "too many TLS handshakes are incomplete")
 
-    def _timed_out(self, protocol: _FirstByte) -> None:
+    def _timed_out(self, protocol: _TlsDetector) -> None:
         """Handle a handshake timeout by closing the connection. If plain text is allowed, keep a
         client that has sent nothing: it may be an idle line protocol client."""
         connection = protocol.transport
         if self._mode is TlsMode.ACCEPT and not protocol.is_handed_off:
             self.connection_finished(connection)
-            protocol.become(self.factory)
+            protocol.hand_off(self.factory)
         else:
             self._abort(protocol, f"no TLS handshake within {HELLO_TIMEOUT_S:g} s")
 
-    def _abort(self, protocol: _FirstByte, reason: str) -> None:
+    def _abort(self, protocol: _TlsDetector, reason: str) -> None:
         """Close a connection before its handshake completes."""
         if not protocol.is_handed_off:  # otherwise `_ServerHandshake` reports the failure
             self.failed(protocol.address, reason)
         protocol.abort()
 
-    def _forget(self, connection: Any) -> None:
-        timeout = self._unauthenticated.pop(connection, None)
+    def _cancel_timeout(self, connection: Any) -> None:
+        timeout = self._timeouts.pop(connection, None)
         if timeout is not None and timeout.active():
             timeout.cancel()
 
     def connection_finished(self, connection: Any) -> None:
-        """Cancel the timeout once a connection closes, completes TLS or is accepted as plain
-        text."""
-        self._forget(connection)
+        """Stop tracking a connection that has closed or was passed to the listener's protocol."""
+        self._cancel_timeout(connection)
         if connection in self._connections:
             protocol = self._connections.pop(connection)
             if not self._is_for_peers:
@@ -287,7 +283,7 @@ class SecureListener(Factory):
         if self._mode is TlsMode.ACCEPT:
             self.connection_finished(connection)
             return self.factory
-        self._forget(connection)
+        self._cancel_timeout(connection)
         self.failed(address, "it uses plain text, but this listener requires TLS")
         if self.name == "http":
             connection.write(
@@ -334,13 +330,13 @@ class SecureEndpoint:
         self._is_secure = False
 
     def connect(self, protocol_factory: Any) -> Deferred[Any]:
-        before, has_worked = self._is_secure, self._successes() > self._succeeded
+        was_secure, has_worked = self._is_secure, self._successes() > self._succeeded
         self._succeeded = self._successes()
         self._is_secure = self._mode is TlsMode.REQUIRED or has_worked or not self._is_secure
         connected: Deferred[Any]
 
         def unreachable(failure: Failure) -> Failure:
-            self._is_secure = before  # unrelated to TLS: use the same mode for the next attempt
+            self._is_secure = was_secure  # the failure is unrelated to TLS, so retry the same mode
             return failure
 
         if not self._is_secure:
