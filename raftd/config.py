@@ -64,8 +64,8 @@ def _uri_prefixes(cluster: str) -> list[str]:
     names therefore go in the path.
     """
     name = quote(cluster, safe="")
-    older = f"raftd://{name}"
-    return [older] if _DOMAIN.fullmatch(cluster) else [f"raftd:///{name}", older]
+    legacy = f"raftd://{name}"
+    return [legacy] if _DOMAIN.fullmatch(cluster) else [f"raftd:///{name}", legacy]
 
 
 def node_uri(cluster: str, node: int) -> str:
@@ -274,7 +274,7 @@ def resolve_paths(config: Config, base: str, data: str | None = None) -> Config:
 
 
 def choose_node(config: Config, node: str | None) -> int:
-    """Return the key in `nodes` for --node, by default this machine's. Raises ConfigError."""
+    """Return the key in `nodes` that --node selects, or that of this host. Raises ConfigError."""
     known = ", ".join(map(str, sorted(config.nodes)))
     if node == "auto" and config.auto_membership is None:
         raise ConfigError("--node auto requires `auto_membership: {}` in the configuration file")

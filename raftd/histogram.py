@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Sequence
+from itertools import accumulate
 
 #: Bucket bounds for latencies, in seconds.
 LATENCIES = (
@@ -27,14 +28,14 @@ LATENCIES = (
 COUNTS = (1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 1_024, 2_048, 4_096)
 
 
-def quantile(bounds: Sequence[float], counts: Sequence[int], share: float) -> float:
-    """Return the quantile `share` of the values in a histogram, or NaN if it is empty.
+def quantile(bounds: Sequence[float], counts: Sequence[int], fraction: float) -> float:
+    """Return the quantile `fraction` of the values in a histogram, or NaN if it is empty.
 
-    `share` is between 0 and 1, and `counts` has the format of `Histogram.counts`. The result is
+    `fraction` is between 0 and 1, and `counts` has the format of `Histogram.counts`. The result is
     interpolated within its bucket, like `histogram_quantile` in Prometheus. It cannot exceed the
     highest bound.
     """
-    rank = share * sum(counts)
+    rank = fraction * sum(counts)
     lower = 0.0
     for bound, count in zip(bounds, counts, strict=False):
         if count and rank <= count:
@@ -64,9 +65,5 @@ class Histogram:
 
         The bounds are formatted for the Prometheus `le` label.
         """
-        buckets = []
-        total = 0
-        for bound, count in zip((*self.bounds, float("inf")), self.counts, strict=True):
-            total += count
-            buckets.append(("+Inf" if bound == float("inf") else f"{bound:g}", float(total)))
-        return buckets
+        labels = [*(f"{bound:g}" for bound in self.bounds), "+Inf"]
+        return list(zip(labels, accumulate(self.counts), strict=True))

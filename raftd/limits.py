@@ -149,7 +149,7 @@ MAX_DELIVERED_BYTES = 1 << 20
 #: a frame and in a batch.
 MAX_PUT_BYTES = 1 << 20
 
-#: Maximum size in bytes of the copies that one put creates in further tubes. The log stores each
+#: Maximum size in bytes of the copies that one put creates in additional tubes. The log stores each
 #: body once, but snapshots and deliveries contain every copy.
 MAX_COPIED_BYTES = 16 << 20
 
@@ -299,8 +299,7 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True):
     #: number of commands, see `jobs/budget.py`.
     batch_bytes: int = 512 << 10
 
-    # a loop iteration of the node: about ten milliseconds in total, a fifth of the heartbeat
-    # interval
+    # loop iterations (about ten milliseconds each, a fifth of the heartbeat interval)
     #: Budgets for entries, reads and replies in a loop iteration, in steps (`jobs/budget.py`). Work
     #: that starts within its budget runs to completion.
     apply_steps: int = 50_000

@@ -191,8 +191,7 @@ class RaftdService(service.MultiService):
             Cleanup(directories, node.raft, self._reactor).setServiceParent(self)
         super().startService()
         repeat(self._reactor, CLOCK_CHECK_S, node.compare_clocks).setServiceParent(self)
-        self._collector = CycleCollector(self._reactor, lambda: node.machine.items)
-        self._collector.setServiceParent(self)
+        CycleCollector(self._reactor, lambda: node.machine.items).setServiceParent(self)
         if isinstance(self._reactor, IterationReactor):
             self._reactor.pauses = self._counters.pauses = Pauses(
                 lambda: self._reactor.seconds() - self._snapshot_writer.forked_s,
@@ -213,7 +212,7 @@ class RaftdService(service.MultiService):
         self._reactor.callLater(REMOVAL_GRACE_S, self._reactor.stop)
 
     def _reschedule_tick(self, delay_s: float) -> None:
-        """Schedule the next tick after this many seconds."""
+        """Schedule the next tick in `delay_s` seconds."""
         if self._ticks is not None and self._ticks.running:
             self._ticks.interval = delay_s
             self._ticks.reset()
@@ -221,9 +220,8 @@ class RaftdService(service.MultiService):
     def _tick(self, node: Node) -> None:
         assert self._ticks is not None
         self._ticks.interval = node.tick() * TICK_MS / 1000
-        self._ticks.starttime = (
-            self._reactor.seconds()
-        )  # from now, not at multiples of the interval since the start
+        # Measure the interval from now. LoopingCall would align it to the original start time.
+        self._ticks.starttime = self._reactor.seconds()
 
     def _tick_failed(self, failure: Failure) -> None:
         self._fatal(failure.value or failure)
@@ -256,9 +254,9 @@ class RaftdService(service.MultiService):
         ]
         if address.line_socket is not None:
             listeners.append(f"line {address.line_socket}")
-        where = ", ".join(listeners)
+        addresses = ", ".join(listeners)
         return (
-            f"node {self.node_id} of cluster {self.config.cluster!r} listens on {where}; its "
+            f"node {self.node_id} of cluster {self.config.cluster!r} listens on {addresses}; its "
             f"data is in {self._store.directory}"
         )
 
@@ -287,29 +285,17 @@ class RaftdService(service.MultiService):
                 await wait_for(self.node.prepare_shutdown).addTimeout(
                     TRANSFER_TIMEOUT_S, self._reactor
                 )
-        await self._stop()
-
-    def _stop(self) -> defer.Deferred[None]:
-        stopped: defer.Deferred[None] = defer.Deferred()
         if self._ticks is not None and self._ticks.running:
             self._ticks.stop()
         self._web.site.stop()
         self._peers.abort_all()  # a graceful close would wait for peers that do not read
         services = defer.maybeDeferred(super().stopService)
         if self.node is None:
-            return services
-        timeout = self._reactor.callLater(STOP_TIMEOUT_S, stopped.callback, None)
-
-        def closed() -> None:
-            if timeout.active():
-                timeout.cancel()
-                stopped.callback(None)
-
-        def store_closed() -> None:
-            services.addBoth(lambda result: closed())
-
-        self.node.stop(store_closed)
-        return stopped
+            await services
+            return
+        stopped = wait_for(self.node.stop).addCallback(lambda _: wait_for(services.addBoth))
+        with suppress(defer.TimeoutError):
+            await stopped.addTimeout(STOP_TIMEOUT_S, self._reactor)
 
     def _fatal(self, cause: BaseException) -> None:
         """Log the cause and exit, because continuing could break a guarantee (R17, R35)."""

@@ -11,7 +11,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-_NUMBERS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _RETRY_DELAY_S = 0.01
 #: Number of active `held` contexts, and the last signal that arrived while one was active.
 _delay_depth = 0
@@ -21,18 +21,18 @@ _delayed_signal: int | None = None
 def exit_on_signals() -> None:
     """Raise SystemExit in the main thread when one of the signals arrives."""
 
-    def end(number: int, frame: object) -> None:
+    def handle(number: int, frame: object) -> None:
         global _delayed_signal
         if _delay_depth:
             _delayed_signal = number
             return
         # Cleaning up is fast, and a second Ctrl-C must not interrupt it.
-        for ignored in _NUMBERS:
+        for ignored in _SIGNALS:
             signal.signal(ignored, signal.SIG_IGN)
         raise SystemExit(128 + number)
 
-    for number in _NUMBERS:
-        signal.signal(number, end)
+    for number in _SIGNALS:
+        signal.signal(number, handle)
     sys.unraisablehook = _raise_again
 
 
@@ -46,10 +46,10 @@ def _raise_again(unraisable: sys.UnraisableHookArgs) -> None:
         return
     status = unraisable.exc_value.code
 
-    def end(number: int, frame: object) -> None:
+    def handle(number: int, frame: object) -> None:
         raise SystemExit(status)
 
-    signal.signal(signal.SIGALRM, end)
+    signal.signal(signal.SIGALRM, handle)
     signal.setitimer(signal.ITIMER_REAL, _RETRY_DELAY_S)
 
 

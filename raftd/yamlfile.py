@@ -82,9 +82,9 @@ def _compose(text: str) -> Any:
         raise ValueError(f"an escape sequence is out of range: {_ESCAPE_ADVICE}") from None
 
 
-def _construct(node: Any, known: dict[Any, object]) -> object:
-    """Return the value of a YAML node. `known` caches earlier nodes, for aliases."""
-    if node not in known:
+def _construct(node: Any, cache: dict[Any, object]) -> object:
+    """Return the value of a YAML node. `cache` holds earlier nodes, for aliases."""
+    if node not in cache:
         line = node.start_mark.line + 1
         if isinstance(node, yaml.ScalarNode):
             _check_characters(node)
@@ -92,12 +92,12 @@ def _construct(node: Any, known: dict[Any, object]) -> object:
             if node.tag not in {_NO_TAG, f"{_TAG}str", *_PLAIN_TAGS}:
                 raise ValueError(f"unknown tag {node.tag!r}, near line {line}")
             is_plain = is_plain or node.tag in _PLAIN_TAGS
-            known[node] = UnquotedScalar(node.value) if is_plain else node.value
+            cache[node] = UnquotedScalar(node.value) if is_plain else node.value
         elif isinstance(node, yaml.SequenceNode):
-            known[node] = [_construct(item, known) for item in node.value]
+            cache[node] = [_construct(item, cache) for item in node.value]
         else:
-            known[node] = _construct_mapping(node, known, line)
-    return known[node]
+            cache[node] = _construct_mapping(node, cache, line)
+    return cache[node]
 
 
 def _check_characters(node: Any) -> None:
@@ -107,7 +107,7 @@ def _check_characters(node: Any) -> None:
         raise ValueError(f"invalid character {match[0]!r}, near line {line}: {_ESCAPE_ADVICE}")
 
 
-def _construct_mapping(node: Any, known: dict[Any, object], line: int) -> dict[str, object]:
+def _construct_mapping(node: Any, cache: dict[Any, object], line: int) -> dict[str, object]:
     """Return the value of a mapping node. All keys are text, without conversion."""
     mapping: dict[str, object] = {}
     for key, value in node.value:
@@ -118,7 +118,7 @@ def _construct_mapping(node: Any, known: dict[Any, object], line: int) -> dict[s
             raise ValueError(f"merge keys (<<) are not supported, near line {line}")
         if key.value in mapping:
             raise ValueError(f"duplicate key {key.value!r}, near line {key.start_mark.line + 1}")
-        mapping[key.value] = _construct(value, known)
+        mapping[key.value] = _construct(value, cache)
     return mapping
 
 
@@ -143,12 +143,9 @@ def _convert_to_type(value: object, kind: inspect.Type) -> object:
             }
         if isinstance(value, dict) and isinstance(item, inspect.DictType):
             has_numbers = isinstance(item.key_type, inspect.IntType)
-            return {
-                resolve(name) if has_numbers and isinstance(name, str) else name: _convert_to_type(
-                    part, item.value_type
-                )
-                for name, part in value.items()
-            }
+            keys = [resolve(key) if has_numbers and isinstance(key, str) else key for key in value]
+            parts = [_convert_to_type(part, item.value_type) for part in value.values()]
+            return dict(zip(keys, parts, strict=True))
         if isinstance(value, list) and isinstance(item, (inspect.ListType, inspect.VarTupleType)):
             return [_convert_to_type(part, item.item_type) for part in value]
     return value

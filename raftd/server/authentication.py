@@ -57,8 +57,8 @@ class Authentication:
     def log_in(self, node: Node, login: Login, connection: Connection) -> bool:
         """Count the connection against its user's quota. Return False if the quota is exceeded.
 
-        Connections with a login that this node does not know are accepted but not counted, because
-        the node may be lagging.
+        A connection with an unknown login is accepted but not counted, because this node may be
+        lagging.
         """
         self.log_out(connection)
         permissions = Permissions(node, login)

@@ -34,7 +34,7 @@ _NICE = 5  # give priority to serving clients
 _REPORT_BYTES = 4_096
 
 
-class _Report(FileDescriptor):
+class _ChildPipe(FileDescriptor):
     """The read end of the pipe from the child, used to detect when the child exits."""
 
     def __init__(self, reactor: Any, descriptor: int, on_exit: Callable[[bytes], None]) -> None:
@@ -100,36 +100,36 @@ class ForkSnapshotWriter:
     def write(self, path: str, parts: Callable[[], Iterator[bytes]], done: Done) -> None:
         """Write `parts` to a file as specified by `SnapshotWriter`, then call `done`."""
         parent = os.getpid()
-        started_s, worked_s = time.monotonic(), time.thread_time()
+        started_s, started_cpu_s = time.monotonic(), time.thread_time()
         try:
-            report, report_to = os.pipe()
+            read_fd, write_fd = os.pipe()
         except OSError as error:  # out of descriptors
             self._reactor.callLater(0, done, error)
             return
         try:
             child = os.fork()
         except OSError as error:  # out of memory
-            os.close(report)
-            os.close(report_to)
+            os.close(read_fd)
+            os.close(write_fd)
             self._reactor.callLater(0, done, error)
             return
         if child == 0:
-            self._run_child(parent, report_to, path, parts)
+            self._run_child(parent, write_fd, path, parts)
         forked_s = time.monotonic() - started_s
         self.forked_s += forked_s
-        self.forked_work_s += time.thread_time() - worked_s
-        os.close(report_to)
+        self.forked_work_s += time.thread_time() - started_cpu_s
+        os.close(write_fd)
 
         is_terminated = False
         stall_timer: Any = None
 
         def on_exit(output: bytes) -> None:
-            _, status = os.waitpid(child, 0)
+            status = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
             if is_terminated:
                 return
             stall_timer.cancel()
             took_s = time.monotonic() - started_s
-            if os.waitstatus_to_exitcode(status) == 0:
+            if status == 0:
                 self._log.info(
                     "wrote a snapshot in {seconds} s; the fork took {fork} ms, and the child "
                     "used {own} of additional memory",
@@ -139,17 +139,14 @@ class ForkSnapshotWriter:
                 )
                 done(None)
             else:
-                reason = (
-                    output.decode("utf-8", "replace")
-                    or f"exit status {os.waitstatus_to_exitcode(status)}"
-                )
+                reason = output.decode("utf-8", "replace") or f"exit status {status}"
                 done(OSError(f"the child process failed: {reason}"))
 
-        def poll(before: int) -> None:
+        def check_progress(previous_size: int) -> None:
             nonlocal is_terminated, stall_timer
             size = _size(path)
-            if size > before:
-                stall_timer = self._reactor.callLater(self._stall_s, poll, size)
+            if size > previous_size:
+                stall_timer = self._reactor.callLater(self._stall_s, check_progress, size)
                 return
             is_terminated = True
             os.kill(child, signal.SIGKILL)  # not reaped yet, so the id is still valid
@@ -159,11 +156,11 @@ class ForkSnapshotWriter:
                 )
             )
 
-        stall_timer = self._reactor.callLater(self._stall_s, poll, -1)
-        _Report(self._reactor, report, on_exit)
+        stall_timer = self._reactor.callLater(self._stall_s, check_progress, -1)
+        _ChildPipe(self._reactor, read_fd, on_exit)
 
     def _run_child(
-        self, parent: int, report_to: int, path: str, parts: Callable[[], Iterator[bytes]]
+        self, parent: int, write_fd: int, path: str, parts: Callable[[], Iterator[bytes]]
     ) -> NoReturn:
         try:
             signal.set_wakeup_fd(-1)
@@ -183,22 +180,19 @@ class ForkSnapshotWriter:
             for descriptor in range(3):
                 os.dup2(null, descriptor)
             soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-            os.closerange(3, report_to)
-            os.closerange(
-                report_to + 1, MAX_DESCRIPTORS if soft == resource.RLIM_INFINITY else soft
-            )
+            os.closerange(3, write_fd)
+            os.closerange(write_fd + 1, MAX_DESCRIPTORS if soft == resource.RLIM_INFINITY else soft)
             if self._lowers_priority:
                 os.nice(_NICE)
             descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
             with open(descriptor, "wb", buffering=1 << 20) as file:
-                for part in parts():
-                    file.write(part)
+                file.writelines(parts())
                 file.flush()
                 os.fsync(file.fileno())
-            os.write(report_to, _find_private_memory().encode())
+            os.write(write_fd, _find_private_memory().encode())
             os._exit(0)
-        except BaseException as error:
-            os.write(report_to, str(error).encode()[:_REPORT_BYTES])
+        except BaseException as error:  # the child cannot log, so the parent reports all errors
+            os.write(write_fd, str(error).encode()[:_REPORT_BYTES])
         finally:
             os._exit(1)
 

@@ -79,7 +79,7 @@ class _Probe(Protocol):
 
 
 class HealthFactory(Factory):
-    """Serves /healthz and /readyz. `find_reason` takes `needs_leader` of `find_unready_reason`."""
+    """Serves /healthz and /readyz. `find_reason(needs_leader)` is as in `find_unready_reason`."""
 
     protocol: Any = _Probe
     noisy = False

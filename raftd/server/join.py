@@ -2,20 +2,19 @@
 
 Before it starts, the new node requests the list of members from any member, and asks to be added.
 An id can only be used once, so everything that could prevent startup is checked first. When the
-node is restarted with the same options, it only checks that the cluster is the same. It can start
-without a reply, because its log contains the members.
+node is restarted with the same options, it only checks that the cluster is the same. It also starts
+if the member is unreachable, because its log contains the membership.
 """
 
 from __future__ import annotations
 
-import ipaddress
 import os
 import socket
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
-import msgspec
+from msgspec.structs import replace
 
-from raftd.addresses import format_address
+from raftd.addresses import format_address, parse_ip
 from raftd.client.address import HostPort
 from raftd.client.connection import Connection, NoReply
 from raftd.client.credentials import CredentialFiles
@@ -25,7 +24,9 @@ from raftd.errors import ConfigError, RaftdError
 from raftd.raft.messages import Configuration
 from raftd.storage.filesystem import RealFileSystem
 from raftd.storage.vote import Identity, VoteFile
-from raftd.wire.client import AddMemberRequest, Done, Failed, Members, MembersRequest
+from raftd.wire.client import AddMemberRequest, Done, Failed, Members, MembersRequest, Request
+
+_T = TypeVar("_T")
 
 _TIMEOUT_S = 15.0
 _CHECK_TIMEOUT_S = 2.0
@@ -49,14 +50,14 @@ def join(seed: HostPort, config: Config, node: int, has_file: bool) -> Joined:
     `config` contains the new node's listeners. If `has_file` is false, the cluster's timeouts are
     used. This function blocks. Raises ConfigError if the node cannot join.
     """
-    own, tls = config.address(node), _tls_files(config, node)
+    own = config.address(node)
     try:
         identity = VoteFile(RealFileSystem(), f"{config.data}/{node}").read()
         if identity is not None and identity.cluster_id:
-            return _rejoin(seed, config, identity, has_file, tls)
+            return _rejoin(seed, config, identity, has_file)
         _check_node(seed, config, node)
-        with Connection(seed, _TIMEOUT_S, tls, _find_credentials(tls)) as connection:
-            members = _members(connection)
+        with _connect(seed, config, node, _TIMEOUT_S) as connection:
+            members = _request(connection, MembersRequest(1), Members)
             _become_member(connection, members.configuration, node, own)
     except NoReply as reason:
         raise ConfigError(f"--join {format_address(*seed)}: no reply: {reason}") from None
@@ -68,7 +69,7 @@ def join(seed: HostPort, config: Config, node: int, has_file: bool) -> Joined:
         if other != node
     }
     config = _with_timings(
-        msgspec.structs.replace(config, cluster=members.cluster, nodes={**known, node: own}),
+        replace(config, cluster=members.cluster, nodes={**known, node: own}),
         members,
         has_file,
     )
@@ -77,23 +78,22 @@ def join(seed: HostPort, config: Config, node: int, has_file: bool) -> Joined:
     return Joined(config, voters, f"joined cluster {members.cluster!r} at {format_address(*seed)}")
 
 
-def _tls_files(config: Config, node: int) -> TlsFiles | None:
-    """Return the certificate files of the new node, or None without TLS."""
+def _connect(seed: HostPort, config: Config, node: int, timeout_s: float) -> Connection:
+    """Connect with the node's certificate if TLS is required, otherwise with $RAFTD_TOKEN."""
     if config.tls is None or config.tls.mode is TlsMode.ACCEPT:
-        return None
+        return Connection(seed, timeout_s)
     files = config.tls.of(node)
-    return TlsFiles(files.ca, files.certificate, files.key)
+    tls = TlsFiles(files.ca, files.certificate, files.key)
+    return Connection(seed, timeout_s, tls, CredentialFiles())
 
 
-def _rejoin(
-    seed: HostPort, config: Config, identity: Identity, has_file: bool, tls: TlsFiles | None
-) -> Joined:
+def _rejoin(seed: HostPort, config: Config, identity: Identity, has_file: bool) -> Joined:
     """Return the configuration of a node that has already joined. Raises ConfigError if `seed`
     replies and belongs to a different cluster."""
     note = f"this data directory already belongs to cluster {identity.cluster!r}"
     try:
-        with Connection(seed, _CHECK_TIMEOUT_S, tls, _find_credentials(tls)) as connection:
-            members = _members(connection)
+        with _connect(seed, config, identity.node, _CHECK_TIMEOUT_S) as connection:
+            members = _request(connection, MembersRequest(1), Members)
     except NoReply:
         pass
     else:
@@ -104,13 +104,13 @@ def _rejoin(
             )
         config = _with_timings(config, members, has_file)
         note = f"already a member of cluster {identity.cluster!r}"
-    return Joined(msgspec.structs.replace(config, cluster=identity.cluster), identity.voters, note)
+    return Joined(replace(config, cluster=identity.cluster), identity.voters, note)
 
 
 def _with_timings(config: Config, members: Members, has_file: bool) -> Config:
     if has_file:
         return config
-    return msgspec.structs.replace(
+    return replace(
         config, election_timeout_ms=members.election_timeout_ms, heartbeat_ms=members.heartbeat_ms
     )
 
@@ -122,18 +122,14 @@ def _check_node(seed: HostPort, config: Config, node: int) -> None:
         raise ConfigError(
             f"other nodes cannot reach this node at {own.host}; set --host to its address"
         )
-    try:
-        if ipaddress.ip_address(own.host).is_unspecified:
-            raise ConfigError(
-                f"--host {own.host} is not an address at which other nodes can reach this node"
-            )
-    except ValueError:
-        pass  # a host name
+    if (address := parse_ip(own.host)) and address.is_unspecified:
+        raise ConfigError(
+            f"--host {own.host} is not an address at which other nodes can reach this node"
+        )
     for port in (own.peer, own.line, own.client, own.http, own.health):
         if port is not None:
             _check_port(own.interface, port)
-    directory = f"{config.data}/{node}"
-    parent = directory
+    parent = directory = f"{config.data}/{node}"
     while not os.path.exists(parent):
         parent = os.path.dirname(parent)
     if not os.path.isdir(parent) or not os.access(parent, os.W_OK | os.X_OK):
@@ -156,17 +152,11 @@ def _check_port(host: str, port: int) -> None:
         ) from None
 
 
-def _find_credentials(tls: TlsFiles | None) -> CredentialFiles | None:
-    """Return empty credentials if the node's certificate is used, otherwise None, so that
-    $RAFTD_TOKEN is used."""
-    return CredentialFiles() if tls is not None else None
-
-
-def _members(connection: Connection) -> Members:
-    reply = connection.send_request(MembersRequest(1)).reply
+def _request(connection: Connection, request: Request, reply_type: type[_T]) -> _T:
+    reply = connection.send_request(request).reply
     if isinstance(reply, Failed):
         raise ConfigError(reply.text)
-    if not isinstance(reply, Members):
+    if not isinstance(reply, reply_type):
         raise ConfigError("unexpected reply from the node")
     return reply
 
@@ -185,10 +175,4 @@ def _become_member(
                 f"(and run `raftd member remove {node}` if it never ran)"
             )
         return
-    reply = connection.send_request(
-        AddMemberRequest(2, node, own.host, own.peer, own.client or 0)
-    ).reply
-    if isinstance(reply, Failed):
-        raise ConfigError(reply.text)
-    if not isinstance(reply, Done):
-        raise ConfigError("unexpected reply from the node")
+    _request(connection, AddMemberRequest(2, node, own.host, own.peer, own.client or 0), Done)

@@ -30,9 +30,9 @@ CLIENT_BUDGET_MS = 10
 #: Descriptors that clients cannot use. They are reserved for the log, listeners and peer
 #: connections. A node that cannot open its next log segment must stop.
 RESERVED_DESCRIPTORS = 256
-#: One in RESERVED_SHARE connections is reserved for authenticated clients.
+#: A fraction of 1/RESERVED_SHARE of the connections is reserved for authenticated clients.
 RESERVED_SHARE = 4
-#: The maximum number of closing connections that are not counted. They still use descriptors.
+#: The maximum number of closing connections above the limit. They still use descriptors.
 MAX_CLOSING_CONNECTIONS = 64
 #: Seconds between checks for unauthenticated connections that have timed out.
 _LOGIN_CHECK_S = 1.0
@@ -60,16 +60,16 @@ class RefusalLog:
         source = source_key(host)
         if source not in self._periods and len(self._periods) >= MAX_REFUSAL_SOURCES:
             source = "other addresses"
-        begin_s, lines = self._periods.get(source, (float(self._clock.seconds()), 0))
-        self._periods[source] = begin_s, lines + 1
+        start_s, lines = self._periods.get(source, (float(self._clock.seconds()), 0))
+        self._periods[source] = start_s, lines + 1
         return lines < MAX_REFUSAL_LINES
 
     def end_periods(self) -> None:
         """Log the number of omitted messages for each period that has ended."""
-        over_s = self._clock.seconds() - REFUSAL_LOG_PERIOD_S
+        cutoff_s = self._clock.seconds() - REFUSAL_LOG_PERIOD_S
         while self._periods:
-            source, (begin_s, lines) = next(iter(self._periods.items()))
-            if begin_s > over_s:
+            source, (start_s, lines) = next(iter(self._periods.items()))
+            if start_s > cutoff_s:
                 break
             del self._periods[source]
             if lines > MAX_REFUSAL_LINES:
@@ -132,10 +132,10 @@ class ConnectionLimiter:
         self.connections = 0
         self._by_host: Counter[str] = Counter()
         #: The address in the last log message about too many connections.
-        self._crowded_host: str | None = None
+        self._last_refused_host: str | None = None
         self._is_full = False  # whether reaching the limit has been logged
         self._waiting: OrderedDict[LimitedConnection, None] = OrderedDict()
-        self._unread: OrderedDict[LimitedConnection, None] = OrderedDict()
+        self._paused: OrderedDict[LimitedConnection, None] = OrderedDict()
         #: Unauthenticated connections with the time of their start or last request, oldest first.
         self._unauthenticated: OrderedDict[UnauthenticatedConnection, float] = OrderedDict()
         self._login_check_timer: Any = None
@@ -189,8 +189,8 @@ class ConnectionLimiter:
                 most=self.max_connections,
                 reserved=RESERVED_DESCRIPTORS,
             )
-        elif host is not None and self._crowded_host != host and self.can_log(host):
-            self._crowded_host = host
+        elif host is not None and self._last_refused_host != host and self.can_log(host):
+            self._last_refused_host = host
             self._log.warn(
                 "refusing clients from {host}: {count} are connected, the maximum for one address",
                 count=self._by_host[host],
@@ -236,14 +236,8 @@ class ConnectionLimiter:
         if self.connections >= self.max_connections + MAX_CLOSING_CONNECTIONS:
             return False
         while True:
-            oldest = next(
-                (
-                    connection
-                    for connection in self._unauthenticated
-                    if host in (None, connection.host)
-                ),
-                None,
-            )
+            candidates = (item for item in self._unauthenticated if host in (None, item.host))
+            oldest = next(candidates, None)
             if oldest is None or not oldest.is_login_required:
                 return False
             if self._close_unauthenticated(oldest, "too-many-connections"):
@@ -296,8 +290,9 @@ class ConnectionLimiter:
             self._call_soon(self._resume_waiting)
 
     def forget(self, connection: LimitedConnection) -> None:
+        """Stop tracking a closed connection."""
         self._waiting.pop(connection, None)
-        self._unread.pop(connection, None)
+        self._paused.pop(connection, None)
 
     def _resume_waiting(self) -> None:
         """Resume waiting connections before new data is read. Connections with more requests go to
@@ -315,23 +310,23 @@ class ConnectionLimiter:
         """Record whether the connection is being read. If not, only `check_hangups` detects that
         the client has disconnected."""
         if is_read:
-            self._unread.pop(connection, None)
+            self._paused.pop(connection, None)
         else:
-            self._unread[connection] = None
+            self._paused[connection] = None
 
     def check_hangups(self) -> None:
         """Detect disconnects on paused connections. Call this every HANGUP_CHECK_S."""
         self.refusal_log.end_periods()
         poll = select.poll()
         by_descriptor: dict[int, LimitedConnection] = {}
-        for connection in self._unread:
+        for connection in self._paused:
             descriptor = (
                 connection.transport.fileno() if hasattr(connection.transport, "fileno") else -1
             )
             if descriptor >= 0:
                 by_descriptor[descriptor] = connection
                 poll.register(descriptor, select.POLLRDHUP)
-        for descriptor, event in poll.poll(0) if by_descriptor else ():
+        for descriptor, event in poll.poll(0):
             by_descriptor[descriptor].hung_up(bool(event & (select.POLLHUP | select.POLLERR)))
 
     # -- log ----------------------------------------------------------------------------------

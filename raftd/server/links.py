@@ -7,7 +7,7 @@ from functools import partial
 from typing import Any
 
 from twisted.application import service
-from twisted.internet import defer, task
+from twisted.internet import defer
 from twisted.logger import Logger
 
 from raftd.addresses import format_address
@@ -15,6 +15,7 @@ from raftd.node.config import NodeConfig
 from raftd.raft.messages import Configuration, MemberAddress
 from raftd.server.network import Network
 from raftd.server.peer import PeerService, PeerTransport, dial
+from raftd.server.timers import PollingService
 
 #: Seconds between log messages while no leader is known.
 NO_LEADER_REMINDER_S = 10.0
@@ -22,7 +23,7 @@ NO_LEADER_REMINDER_S = 10.0
 REMOVAL_GRACE_S = 0.5
 
 
-def majority_text(voter_sets: Iterable[Collection[int]]) -> str:
+def describe_majority(voter_sets: Iterable[Collection[int]]) -> str:
     """Describe the majority required in each voter set, for log messages."""
     return " and ".join(f"{len(voters) // 2 + 1} of {sorted(voters)}" for voters in voter_sets)
 
@@ -43,20 +44,13 @@ class Links(service.MultiService):
         self._network = network
         self._reactor = reactor
         self._diallers: dict[int, tuple[MemberAddress, PeerService]] = {}
-        self._reminder = task.LoopingCall(self._log_no_leader)
-        self._reminder.clock = reactor
+        PollingService(reactor, NO_LEADER_REMINDER_S, self._log_no_leader).setServiceParent(self)
 
     def startService(self) -> None:
         super().startService()
         configuration = self._peers.node.raft.membership.latest
         self.dial_members(configuration)
         self._check_own_address(configuration)
-        self._reminder.start(NO_LEADER_REMINDER_S, now=False)
-
-    def stopService(self) -> Any:
-        if self._reminder.running:
-            self._reminder.stop()
-        return super().stopService()
 
     def dial_members(self, configuration: Configuration) -> None:
         """Connect to the members with lower ids; the others connect to this node. Addresses come
@@ -85,7 +79,7 @@ class Links(service.MultiService):
                 self._diallers[peer] = (address, dialler)
 
     def _stop_dialling(self, dialler: PeerService) -> None:
-        if dialler.parent is not None:  # this node may have since stopped
+        if dialler.parent is not None:  # this node may have stopped in the meantime
             defer.maybeDeferred(dialler.disownServiceParent)
 
     def _check_own_address(self, configuration: Configuration) -> None:
@@ -99,11 +93,12 @@ class Links(service.MultiService):
                 own=format_address(own.host, own.peer),
             )
 
-    def _log_no_leader(self) -> None:
+    async def _log_no_leader(self) -> None:
         """Log why this node cannot serve commands."""
-        if self._peers.node.raft.leader:
+        raft = self._peers.node.raft
+        if raft.leader:
             return
-        nodes = sorted(self._peers.node.raft.voters)
+        nodes = sorted(raft.voters)
         missing = [
             node for node in nodes if node != self._node_id and node not in self._peers.reachable
         ]
@@ -112,7 +107,7 @@ class Links(service.MultiService):
             "{needed} are required{reasons}",
             nodes=nodes,
             missing=missing or "none",
-            needed=majority_text(self._peers.node.raft.membership.voter_sets),
+            needed=describe_majority(raft.membership.voter_sets),
             reasons="".join(
                 f". Node {node}: {problem}" for node, problem in self.find_problems().items()
             ),

@@ -53,18 +53,18 @@ class Failures:
 
     def succeeded(self, source: str, user: str) -> None:
         """Reset a user's failure count at an address. Other users' failures still count."""
-        own, _ = self._find(user)
+        user_count, _ = self._find(user)
         self._counts.pop(user, None)
         count, last_s = self._find(source)
-        if count > own:
-            self._counts[source] = count - own, last_s
+        if count > user_count:
+            self._counts[source] = count - user_count, last_s
         else:
             self._counts.pop(source, None)
 
 
 def _delay_s(failures: int) -> float:
-    over = failures - MAX_LOGIN_FAILURES
-    return min(LOGIN_MAX_DELAY_S, _FIRST_WAIT_S * 2.0 ** min(over - 1, 16)) if over > 0 else 0.0
+    excess = failures - MAX_LOGIN_FAILURES
+    return min(LOGIN_MAX_DELAY_S, _FIRST_WAIT_S * 2.0 ** min(excess - 1, 16)) if excess > 0 else 0.0
 
 
 def failure_keys(source: str, user: str) -> tuple[str, str]:

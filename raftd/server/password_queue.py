@@ -43,6 +43,10 @@ class _Attempt(NamedTuple):
     done: LoginCallback
     since_s: float
 
+    @property
+    def keys(self) -> tuple[str, str]:
+        return failure_keys(self.source, self.user)
+
 
 class PasswordQueue:
     """A queue of password checks. `failures` determines their order and delays."""
@@ -91,7 +95,7 @@ class PasswordQueue:
             done(Login("password", user, digest))
         elif self._has_room(source):
             self._passwords.setdefault(source, deque()).append(attempt)
-            self._next_password()
+            self._hash_next()
         else:
             done(None)
 
@@ -105,7 +109,7 @@ class PasswordQueue:
         A different password removes the stored digest. Otherwise an attacker at the same address
         could guess many passwords without the slow hash.
         """
-        key = failure_keys(attempt.source, attempt.user)[1]
+        key = attempt.keys[1]
         fast_hash, digest = self._digests.pop(key, (b"", b""))
         if fast_hash != self._fast_hash(attempt) or self._failures.count(key):
             return None
@@ -113,10 +117,7 @@ class PasswordQueue:
         return digest
 
     def _store_digest(self, attempt: _Attempt, digest: bytes) -> None:
-        self._digests[failure_keys(attempt.source, attempt.user)[1]] = (
-            self._fast_hash(attempt),
-            digest,
-        )
+        self._digests[attempt.keys[1]] = self._fast_hash(attempt), digest
         if len(self._digests) > MAX_LOGIN_RECORDS:
             self._digests.popitem(last=False)
 
@@ -132,25 +133,22 @@ class PasswordQueue:
             self._report_login(attempt.done, None)
         return True
 
-    def _next_password(self) -> None:
+    def _hash_next(self) -> None:
         """Hash the password of the next allowed attempt, unless a password is being hashed."""
         if self._next_check_timer is not None and self._next_check_timer.active():
             self._next_check_timer.cancel()
-        self._next_check_timer = None
         self._drop_stale_attempts()
         if self._is_hashing or not self._passwords:
             return
         waits_s = {
-            source: self._failures.wait_s(*failure_keys(source, queue[0].user))
+            source: self._failures.wait_s(*queue[0].keys)
             for source, queue in self._passwords.items()
         }
         allowed = [source for source, wait_s in waits_s.items() if wait_s <= 0]
         if not allowed:
-            self._next_check_timer = self._clock.callLater(
-                min(waits_s.values()), self._next_password
-            )
+            self._next_check_timer = self._clock.callLater(min(waits_s.values()), self._hash_next)
             return
-        # Prefer the newest address, because older attempts are more likely to time out
+        # Prefer the newest address, because older attempts are more likely to time out.
         source = min(reversed(allowed), key=self._failures.count)
         attempt = self._passwords[source].popleft()
         self._passwords.move_to_end(source, last=False)
@@ -167,22 +165,15 @@ class PasswordQueue:
         """
         oldest_s = self._clock.seconds() - PASSWORD_TIMEOUT_S
         for source, queue in list(self._passwords.items()):
-            expired = [
-                attempt
-                for attempt in queue
-                if attempt.since_s < oldest_s and attempt.is_connected()
-            ]
-            remaining = [
-                attempt
-                for attempt in queue
-                if attempt.since_s >= oldest_s and attempt.is_connected()
-            ]
+            connected = [attempt for attempt in queue if attempt.is_connected()]
+            expired = [attempt for attempt in connected if attempt.since_s < oldest_s]
+            remaining = connected[len(expired) :]  # the queue is ordered by age
             if remaining:
                 self._passwords[source] = deque(remaining)
             else:
                 del self._passwords[source]
             for attempt in expired:
-                self._failures.failed(*failure_keys(source, attempt.user))
+                self._failures.failed(*attempt.keys)
                 self._report_login(attempt.done, None)
 
     def _hash(self, attempt: _Attempt) -> None:
@@ -191,14 +182,14 @@ class PasswordQueue:
             self._pool.start()
             self._clock.addSystemEventTrigger("during", "shutdown", self._pool.stop)
 
-        Deferred.fromCoroutine(self._hash_in(self._pool, attempt))
+        Deferred.fromCoroutine(self._hash_in_thread(self._pool, attempt))
 
-    async def _hash_in(self, pool: ThreadPool, attempt: _Attempt) -> None:
+    async def _hash_in_thread(self, pool: ThreadPool, attempt: _Attempt) -> None:
         try:
             digest = await deferToThreadPool(
                 self._clock, pool, hash_password, attempt.password, attempt.salt
             )
-        except Exception as error:
+        except Exception as error:  # an unhandled error would block the queue permanently
             self._log.error("cannot check a password: {error}", error=error)
             digest = None
         self._hashed(attempt, digest)
@@ -210,7 +201,7 @@ class PasswordQueue:
         else:
             self._store_digest(attempt, digest)
             self._report_login(attempt.done, Login("password", attempt.user, digest))
-        self._next_password()
+        self._hash_next()
 
     def _report_login(self, done: LoginCallback, login: Login | None) -> None:
         try:

@@ -15,7 +15,7 @@ from raftd.server.stats import Counters
 Listener = Callable[[str, dict[str, object]], None]
 
 
-def _list(nodes: tuple[int, ...]) -> str:
+def _format_ids(nodes: tuple[int, ...]) -> str:
     return ", ".join(map(str, nodes))
 
 
@@ -28,16 +28,14 @@ class EventReporter:
         self,
         node: int,
         counters: Counters,
-        members: Callable[[Configuration], None],
-        removed: Callable[[], None],
+        on_members_changed: Callable[[Configuration], None],
+        on_removed: Callable[[], None],
     ) -> None:
-        """`members` is called with every new configuration. `removed` is called when this node has
-        been removed from the cluster."""
         self.listeners: list[Listener] = []
         self._node = node
         self._counters = counters
-        self._members = members
-        self.was_removed = removed
+        self._on_members_changed = on_members_changed
+        self.was_removed = on_removed
 
     def _report(self, event: str, text: str, is_warning: bool = False, **fields: object) -> None:
         fields = {"node": self._node, **fields}
@@ -68,15 +66,15 @@ class EventReporter:
         self._report("note", note.text, note.is_warning, note=note.text)
 
     def members_changed(self, configuration: Configuration) -> None:
-        self._members(configuration)
+        self._on_members_changed(configuration)
         voters, outgoing, learners = (
             configuration.voters,
             configuration.outgoing,
             configuration.learners,
         )
-        joint = f" (old voters: {_list(outgoing)})" if outgoing else ""
-        more = f", learners: {_list(learners)}" if learners else ""
-        text = f"members: voters {_list(voters)}{joint}{more}"
+        joint = f" (old voters: {_format_ids(outgoing)})" if outgoing else ""
+        more = f", learners: {_format_ids(learners)}" if learners else ""
+        text = f"members: voters {_format_ids(voters)}{joint}{more}"
         self._report(
             "members", text, voters=list(voters), outgoing=list(outgoing), learners=list(learners)
         )
@@ -85,7 +83,7 @@ class EventReporter:
         text = (
             "the cluster released the jobs of this node's clients, because this node did not "
             "respond within the session timeout; "
-            f"closed their connections and continuing as incarnation {incarnation}"
+            f"closed their connections and restarted the gateway as incarnation {incarnation}"
         )
         self._report("gateway-closed", text, True, incarnation=incarnation)
 

@@ -113,8 +113,7 @@ def tune(transport: Any) -> None:
 
 
 def tune_peer(transport: Any) -> None:
-    """Configure a peer socket. Dead peers are detected even while data is in
-    flight."""
+    """Configure a peer socket. Dead peers are detected even while data is in flight."""
     tune(transport)
     if hasattr(transport, "setTcpKeepAlive") and hasattr(socket, "TCP_USER_TIMEOUT"):
         (transport.transport if is_secure(transport) else transport).getHandle().setsockopt(

@@ -49,7 +49,7 @@ _COMMANDS = (
 
 
 class Counters:
-    """Per-process counters."""
+    """Per-process counters and state for `stats`, status replies and metrics."""
 
     def __init__(self) -> None:
         self.commands: Counter[str] = Counter()
@@ -89,8 +89,8 @@ def stats(node: Node, counters: Counters) -> Stats:
     machine = node.machine
     usage = resource.getrusage(resource.RUSAGE_SELF)
     system = platform.uname()
-    own = machine.gateways.get(node.config.node)
-    waiting = own.waiting if own else 0
+    gateway = machine.gateways.get(node.config.node)
+    waiting = gateway.waiting if gateway else 0
     return [
         *job_counts(machine),
         *((f"cmd-{name}", counters.commands[name]) for name in _COMMANDS),

@@ -19,7 +19,7 @@ from raftd import config
 from raftd.bench.local import free_ports
 from raftd.errors import ConfigError
 from raftd.limits import LIMITS, Limits
-from raftd.server.links import majority_text
+from raftd.server.links import describe_majority
 from raftd.service import STOP_TIMEOUT_S, RaftdService
 from raftd.web.metrics import Metrics
 from raftd.web.origin import has_foreign_name
@@ -156,7 +156,7 @@ async def test_log_has_reasons_for_missing_connections(tmp_path):
     try:
         assert await until(lambda: service._peers.find_problem(1))
         with capturedLogs() as events:
-            service._links._log_no_leader()
+            await service._links._log_no_leader()
         (line,) = map(formatEvent, events)
         assert "cannot reach [1, 3] of the nodes [1, 2, 3]" in line
         assert "Node 1: Connection was refused by other side" in line
@@ -296,9 +296,9 @@ async def test_paused_client_receives_large_jobs_completely(tmp_path):
 
 
 def test_joint_configuration_requires_majority_of_old_and_new_voters():
-    assert majority_text([frozenset({1, 2, 3})]) == "2 of [1, 2, 3]"
+    assert describe_majority([frozenset({1, 2, 3})]) == "2 of [1, 2, 3]"
     assert (
-        majority_text([frozenset({1, 2, 3, 4}), frozenset({1, 2, 3})])
+        describe_majority([frozenset({1, 2, 3, 4}), frozenset({1, 2, 3})])
         == "3 of [1, 2, 3, 4] and 2 of [1, 2, 3]"
     )
 

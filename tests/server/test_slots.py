@@ -21,7 +21,7 @@ from raftd.server.network import find_address, is_certified
 from raftd.server.peer import PeerTransport
 from raftd.server.slots.cleanup import Cleanup
 from raftd.server.slots.manager import SlotManager
-from raftd.server.slots.newcomer import decide
+from raftd.server.slots.newcomer import find_admission
 from raftd.server.slots.scale_down import ScaleDown
 from raftd.sim.cluster import SimCluster
 from raftd.storage.filesystem import RealFileSystem
@@ -54,9 +54,11 @@ def test_invalid_settings_are_rejected(changes, text):
 
 
 def test_only_empty_node_in_lowest_slot_bootstraps():
-    assert decide(1, EMPTY, REPLIES) == Admitted(1, (1, 2, 3), {2: b"directory", 3: b"directory"})
-    assert decide(2, EMPTY, {1: EMPTY, 3: EMPTY}) is None
-    assert decide(1, Declined("removed"), REPLIES) is None
+    assert find_admission(1, EMPTY, REPLIES) == Admitted(
+        1, (1, 2, 3), {2: b"directory", 3: b"directory"}
+    )
+    assert find_admission(2, EMPTY, {1: EMPTY, 3: EMPTY}) is None
+    assert find_admission(1, Declined("removed"), REPLIES) is None
 
 
 @pytest.mark.parametrize(
@@ -64,7 +66,7 @@ def test_only_empty_node_in_lowest_slot_bootstraps():
     [{3: None}, {3: Declined("timeout")}, {5: Declined("timeout")}, {2: Empty(b"", (2,))}],
 )
 def test_no_bootstrap_if_another_cluster_can_exist(changes):
-    assert decide(1, EMPTY, REPLIES | changes) is None
+    assert find_admission(1, EMPTY, REPLIES | changes) is None
 
 
 def start(count, *down):

@@ -1,4 +1,4 @@
-"""A member's part in automatic membership: it issues ids, and detects its own removal."""
+"""Assignment of ids to joining nodes, and detection of this node's removal."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from raftd.wire.join import (
 )
 from raftd.wire.peer import Refusal, RefusalCode
 
-#: Seconds between checks whether a node without a leader was removed.
+#: Interval in seconds at which a node without a leader checks whether it has been removed.
 REMOVAL_CHECK_S = 2.0
 
 

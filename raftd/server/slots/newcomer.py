@@ -35,10 +35,10 @@ from raftd.wire.join import (
 RETRY_S = 0.5
 
 
-def decide(slot: int, own: JoinReply, replies: Replies) -> Admitted | None:
+def find_admission(slot: int, own_reply: JoinReply, replies: Replies) -> Admitted | None:
     """Return the admission for the node in `slot`, or None if the node must wait.
 
-    `own` is the reply that this node sends to join requests.
+    `own_reply` is the reply that this node sends to join requests.
 
     Only the lowest slot bootstraps a cluster, and only if every other slot is known to be empty or
     absent. It records the data directory ids of the initial voters, so that a node with a different
@@ -47,17 +47,17 @@ def decide(slot: int, own: JoinReply, replies: Replies) -> Admitted | None:
     admissions = [reply for reply in replies.values() if isinstance(reply, Admitted)]
     if admissions:
         return max(admissions, key=lambda admission: admission.node)
-    if not isinstance(own, Empty) or slot != own.voters[0]:
+    if not isinstance(own_reply, Empty) or slot != own_reply.voters[0]:
         return None
     directories = {}
     for other, reply in replies.items():
-        if reply is None and other not in own.voters:
+        if reply is None and other not in own_reply.voters:
             continue
-        if not isinstance(reply, Empty) or reply.voters != own.voters:
+        if not isinstance(reply, Empty) or reply.voters != own_reply.voters:
             return None
-        if other in own.voters:
+        if other in own_reply.voters:
             directories[other] = reply.directory_id
-    return Admitted(slot, own.voters, directories)
+    return Admitted(slot, own_reply.voters, directories)
 
 
 def _describe(reply: JoinReply | None) -> str:
@@ -89,14 +89,14 @@ class Newcomer(MultiService):
         self._directories = directories
         self._on_admitted = on_admitted
         self._requester = Requester(config, slot, self.network, reactor)
-        self._logged = ""
+        self._last_logged = ""
         self.network.listen("peer", JoinFactory(lambda: JoinProtocol(reactor, self._reply)))
         self.network.setServiceParent(self)
         PollingService(reactor, RETRY_S, self._poll).setServiceParent(self)
 
     def startService(self) -> None:
         self._identity = self._directories.prepare()
-        self._own: JoinReply = (
+        self._own_reply: JoinReply = (
             Declined("it has the data of a removed node")
             if self._directories.find_removed()
             else Empty(self._identity.directory_id, self._config.initial_voters)
@@ -106,7 +106,7 @@ class Newcomer(MultiService):
     def _reply(self, transport: Any, request: object) -> None:
         # A connection can outlive this service, and the node is then no longer empty.
         if self.running and isinstance(request, JoinRequest):
-            reply = check_request(self._config, self._slot, transport, request) or self._own
+            reply = check_request(self._config, self._slot, transport, request) or self._own_reply
             transport.write(encode_join(reply))
         transport.loseConnection()
 
@@ -114,15 +114,15 @@ class Newcomer(MultiService):
         replies = await self._requester.request_all(self._identity)
         if not self.running:
             return
-        if admitted := decide(self._slot, self._own, replies):
+        if admitted := find_admission(self._slot, self._own_reply, replies):
             fields = msgspec.structs.asdict(admitted)
             await self._on_admitted(
                 msgspec.structs.replace(self._identity, cluster=self._config.cluster, **fields)
             )
             return
         text = ". ".join(f"Slot {slot}: {_describe(reply)}" for slot, reply in replies.items())
-        if text != self._logged:
-            self._logged = text
+        if text != self._last_logged:
+            self._last_logged = text
             self._log.info(
                 "waiting for an id from the leader. To create a new cluster, start all initial "
                 "nodes with empty data directories. {replies}",

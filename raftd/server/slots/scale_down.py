@@ -19,7 +19,7 @@ from raftd.server.slots.requests import (
 )
 from raftd.server.timers import PollingService
 
-#: Number of lookups within `remove_after_ms`, all of which must find the name missing.
+#: Number of DNS lookups within `remove_after_ms`. All must report that the name does not exist.
 _LOOKUPS = 12
 
 
