@@ -43,7 +43,7 @@ def put(
 
 
 def job(id: int, token: int, body: bytes, failures: int = 0) -> Job:
-    return Job(id, token, "mail", body, 10, 60_000, failures)
+    return Job(id, token, "mail", body, 10, 60_000, failures, failures + 1)
 
 
 class Client:
@@ -362,7 +362,7 @@ class ClientListenerTests(SynchronousTestCase):
         again = self.client(self.other, first=10)
         responses = again.submit(operations.Flow(2, 0))
         self.assertEqual(
-            responses, [(10, Flowing()), (2, Pushed(2, Job(1, 2, "mail", b"a", 10, 1_000, 1)))]
+            responses, [(10, Flowing()), (2, Pushed(2, Job(1, 2, "mail", b"a", 10, 1_000, 1, 2)))]
         )
 
     def test_repeated_put_succeeds_on_draining_node(self) -> None:
