@@ -462,8 +462,12 @@ class Channel(http.HTTPChannel):
             self._request_timeout_call = self.callLater(REQUEST_TIMEOUT_S, self._too_slow)
 
     def lineReceived(self, line: bytes) -> None:
-        if not self._is_refused:  # the rest of a packet can follow the rejected data
+        if self._is_refused:  # the rest of a packet can follow the rejected data
+            return
+        try:
             super().lineReceived(line)
+        except ValueError:  # Content-Length has too many digits for `int`
+            self._respondToBadRequestAndDisconnect()
 
     def rawDataReceived(self, data: bytes) -> None:
         """Drop requests that arrive before the reply to the current request, and close the

@@ -49,6 +49,7 @@ def test_known_file_is_not_sent_again(http, prefix):
     [
         (("GARBAGE",), 400),
         (("POST /v1/reserve HTTP/1.1", "Host: a", "Content-Length: 99999999"), 413),
+        (("POST /v1/reserve HTTP/1.1", "Host: a", "Content-Length: " + "9" * 5_000), 400),
         (("GET /healthz HTTP/1.1",), 400),
         (("GET /healthz HTTP/1.1", "Host: a", "Host: b"), 400),
         (("GET /healthz HTTP/1.0",), 200),
