@@ -32,7 +32,6 @@ USED = [
     ("raftd.server.sockets", "twisted.protocols.tls:TLSMemoryBIOProtocol", ("_appSendBuffer",)),
     ("raftd.server.tls", "twisted.protocols.tls:TLSMemoryBIOProtocol", ("wrappedProtocol",)),
     ("raftd.server.peer", "twisted.application.internet:ClientService", ("_log",)),
-    ("raftd.web.site", "twisted.web.http:_GenericHTTPChannelProtocol", ("_channel",)),
     (
         "raftd.web.site",
         "twisted.web.http:HTTPChannel",

@@ -57,7 +57,7 @@ class Callers:
             # The page uses this call to find out whether the user must sign in.
             call.login = self._authentication.by_certificate(call.transport)
         else:
-            login = call.known_logins.get(authorization or "")
+            login = call.channel.known_logins.get(authorization or "")
             if login is None or Permissions(self._node, login).user is None:
                 login = await self._log_in(call, authorization)
             call.login = login
@@ -82,9 +82,9 @@ class Callers:
                     call, "The credentials have expired or were revoked. Sign in again."
                 )
             return
-        if session not in call.known_logins:
+        if session not in call.channel.known_logins:
             _log_in_connection(call, session.login)
-        call.known_logins[session] = call.login = session.login
+        call.channel.known_logins[session] = call.login = session.login
         call.session = session
 
     def _has_certificate(self, call: Call, session: BrowserSession) -> bool:
@@ -94,7 +94,7 @@ class Callers:
         """
         login = session.login
         return (
-            session in call.known_logins
+            session in call.channel.known_logins
             or login.how not in ("certificate", "node")
             or login == self._authentication.by_certificate(call.transport)
         )
@@ -107,7 +107,7 @@ class Callers:
         if is_valid and Permissions(self._node, login).user is None:
             is_valid = await self._confirm(call, login)
         delay_s = (
-            self._authentication.record_result(is_valid, call.host, login)
+            self._authentication.record_result(is_valid, call.channel.host, login)
             if login.how in ("token", "password")
             else 0.0
         )
@@ -120,7 +120,7 @@ class Callers:
         if not call.is_open:  # a login on a closed connection would never be removed
             raise CancelledError
         _log_in_connection(call, login)
-        call.known_logins[authorization or ""] = login
+        call.channel.known_logins[authorization or ""] = login
         return login
 
     async def _find_login(self, call: Call, authorization: str | None) -> Login:
@@ -145,7 +145,7 @@ class Callers:
             raise _require_login(call, "Passwords are only accepted over TLS.")
         login = await wait_for(
             self._authentication.by_password,
-            *(self._node.machine, user, password, call.host, lambda: call.is_open),
+            *(self._node.machine, user, password, call.channel.host, lambda: call.is_open),
         )
         if login is None:
             raise Rejected("too-many-passwords", headers={"Retry-After": "1"})
@@ -161,7 +161,7 @@ class Callers:
 
 def _log_in_connection(call: Call, login: Login) -> None:
     """Log the connection in. Raises Rejected if the connection quota is exceeded."""
-    if not call.log_in(login):
+    if not call.channel.log_in(login):
         call.login = login
         call.log_refusal("over-quota", "connection quota exceeded")
         raise Rejected(

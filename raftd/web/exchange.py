@@ -91,6 +91,8 @@ class Exchange:
         self._is_undone = no_effect_on_timeout
         self._deadline: Any = clock.callLater(within_s, self._give_up)
         self._waiting: Deferred[Any] | None = None
+        #: The replies to all commands of the latest `submit`.
+        self.replies: list[Any] = []
         self.session = pool.take(call.login, self._lost) if pool else node.open_session(self._lost)
         self.session.login = call.login
         self._is_login_submitted = call.login is None
@@ -131,12 +133,8 @@ class Exchange:
         """Return the caller's current permissions."""
         return Permissions(self._node, self.session.login)
 
-    async def submit(self, *commands: c.Command) -> Any:
-        """Run the commands. Return the reply to the last one."""
-        return (await self.submit_all(*commands))[-1]
-
-    async def submit_all(self, *commands: c.Command) -> list[Any]:
-        """Run the commands. Return their replies. Raises Rejected."""
+    def submit(self, *commands: c.Command) -> Deferred[Any]:
+        """Run the commands. Return the reply to the last one. Raises Rejected."""
         if (
             not self._is_login_submitted
             and self.session.login is not None
@@ -144,7 +142,7 @@ class Exchange:
         ):
             self._is_login_submitted = True
             submit_login(self.session, self.permissions, self._login_refused)
-        replies: list[Any] = []
+        replies = self.replies = []
         done = self._start_wait()
 
         def replied(reply: Any, index: int) -> None:
@@ -155,8 +153,7 @@ class Exchange:
         for command in commands:
             self.session.submit(command, replied)
         self._node.wake()
-        await done
-        return replies
+        return done
 
     async def read(
         self,
@@ -187,10 +184,10 @@ class Exchange:
         self._node.wake()
         return await done
 
-    async def wait(self, done: Deferred[_T]) -> _T:
+    def wait(self, done: Deferred[_T]) -> Deferred[_T]:
         """Wait for `done` until the deadline."""
         self._waiting = done
-        return await done
+        return done
 
     def _start_wait(self) -> Deferred[Any]:
         if self.session.state is State.CLOSED:

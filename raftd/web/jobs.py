@@ -101,7 +101,8 @@ class JobApi(QueueApi):
                 fitting = max(1, (MAX_REPLY_BYTES - size) // self._node.max_job_size)
                 count = 1 if timeout_ms else min(options.count - len(found), fitting)
                 commands += [c.Reserve(number, timeout_ms)] * count
-                for reply in (await exchange.submit_all(*commands))[-count:]:
+                await exchange.submit(*commands)
+                for reply in exchange.replies[-count:]:
                     is_more = is_more and isinstance(reply, r.Reserved)
                     job = self._node.machine.jobs.get(getattr(reply, "id", 0))
                     if job is not None and job.token == reply.token:
@@ -155,13 +156,16 @@ class JobApi(QueueApi):
             raise self._explain(request, otherwise, *rights)
 
     async def _perform(
-        self, request: RoutedCall, operation: Callable[..., operations.JobsOperation], **fields: Any
+        self,
+        request: RoutedCall,
+        operation: operations.JobsOperation,
+        otherwise: str = "stale-token",
+        rights: tuple[Right, ...] = (Right.WORK,),
     ) -> None:
-        """Run an operation on the reserved job in the path. Raises Rejected if it fails."""
-        held = request.parts["id"], request.body.token
-        missed: r.Missed = await self._command(request, c.Perform, operation([held], **fields))
-        if missed.jobs:
-            raise self._explain(request, "stale-token", Right.WORK)
+        """Run an operation on the job in the path. Raises Rejected if the job is not changed."""
+        reply = await self._command(request, c.Perform, operation)
+        if isinstance(reply, r.NotFound) or (isinstance(reply, r.Missed) and reply.jobs):
+            raise self._explain(request, otherwise, *rights)
 
     def _explain(self, request: RoutedCall, otherwise: str, *rights: Right) -> Rejected:
         """Return the error for a call that has not changed the job in the path.
@@ -205,19 +209,20 @@ class JobApi(QueueApi):
     async def _fail(self, request: RoutedCall) -> None:
         """Record a failed attempt. The job is retried unless it has no attempts left."""
         retry: Retry = request.body
-        await self._perform(
-            request,
-            operations.Fail,
+        operation = operations.Fail(
+            [(request.parts["id"], retry.token)],
             delay_ms=s.ms(retry.delay_s or 0),
             error=retry.error[:MAX_ERROR_LENGTH],
             default_backoff=retry.delay_s is None,
         )
+        await self._perform(request, operation)
 
     @route("POST", "/v1/jobs/{id}/dead-letter", body=Failure, problems=_PERFORM_PROBLEMS)
     async def _dead_letter(self, request: RoutedCall) -> None:
         """Move a job to the dead letter tube now, or bury it if the policy does not name one."""
         error = request.body.error[:MAX_ERROR_LENGTH]
-        await self._perform(request, operations.DeadLetter, error=error)
+        reservation = request.parts["id"], request.body.token
+        await self._perform(request, operations.DeadLetter([reservation], error=error))
 
     @route("POST", "/v1/jobs/{id}/bury", body=Bury, problems=_RESERVATION_PROBLEMS)
     async def _bury(self, request: RoutedCall) -> None:

@@ -16,6 +16,8 @@ import idna
 
 from raftd.addresses import parse_address
 
+#: A request that has none of these headers passes all checks in this module.
+BROWSER_HEADERS = frozenset({"sec-fetch-site", "origin", "referer", "accept-language"})
 #: Accepted values of Sec-Fetch-Site: same-origin requests, and URLs entered by the user.
 _ALLOWED_FETCH_SITES = ("same-origin", "none")
 _HOST = re.compile(r"[a-z0-9_.:%-]+")
@@ -45,7 +47,6 @@ def is_cross_site(method: str, header: Callable[[str], str | None], names: Conta
         header("Origin"),
         header("Referer"),
     )
-    is_browser = _is_browser(method, header)
     if has_foreign_name(method, header, names):
         return True
     if site is not None and site not in _ALLOWED_FETCH_SITES:
@@ -56,7 +57,7 @@ def is_cross_site(method: str, header: Callable[[str], str | None], names: Conta
         return False
     if referer is not None:
         return _host_of(referer) != host
-    return is_browser
+    return _is_browser(method, header)
 
 
 def has_foreign_name(

@@ -7,11 +7,13 @@ from time import time
 from typing import Annotated, Any
 
 import msgspec
+from msgspec import UNSET
 
 from raftd.jobs import commands as c
 from raftd.jobs import operations
 from raftd.jobs import replies as r
 from raftd.jobs.machine import StateMachine
+from raftd.jobs.policy import NO_POLICY, Policy
 from raftd.jobs.rights import Right
 from raftd.limits import (
     MAX_HTTP_BODY_BYTES,
@@ -50,12 +52,10 @@ _PUT_LINKS: dict[str, dict[str, Any]] = {
 class _RawJob(msgspec.Struct, kw_only=True):
     """The headers of a job with a raw body."""
 
-    priority: s.Priority | msgspec.UnsetType = msgspec.field(
-        default=msgspec.UNSET, name="Raftd-Priority"
-    )
+    priority: s.Priority | msgspec.UnsetType = msgspec.field(default=UNSET, name="Raftd-Priority")
     delay_s: s.Delay = msgspec.field(default=0, name="Raftd-Delay")
-    ttr_s: s.TimeToRun | msgspec.UnsetType = msgspec.field(default=msgspec.UNSET, name="Raftd-TTR")
-    ttl_s: s.TimeToLive | msgspec.UnsetType = msgspec.field(default=msgspec.UNSET, name="Raftd-TTL")
+    ttr_s: s.TimeToRun | msgspec.UnsetType = msgspec.field(default=UNSET, name="Raftd-TTR")
+    ttl_s: s.TimeToLive | msgspec.UnsetType = msgspec.field(default=UNSET, name="Raftd-TTL")
 
 
 class _Copies(msgspec.Struct, forbid_unknown_fields=True):
@@ -83,9 +83,10 @@ class PutApi(QueueApi):
     )
     async def _put(self, request: RoutedCall) -> s.Stored | None:
         """Put one or more jobs atomically, and copy them to any tubes listed in `copy_to`."""
-        put = self._parse_put(request)
+        given = _read_jobs(request)
+        put = self._parse_put(request, given)
         if put.key:
-            put = msgspec.structs.replace(put, fingerprint=_fingerprint(put, request.body))
+            put = msgspec.structs.replace(put, fingerprint=_fingerprint(put, given))
         if self._counters.draining:
             reply = await self._find_repeated(request, put)
         else:
@@ -128,63 +129,52 @@ class PutApi(QueueApi):
             raise Rejected("draining")
         return reply
 
-    def _parse_put(self, request: RoutedCall) -> operations.Put:
+    def _parse_put(self, request: RoutedCall, given: list[s.NewJob]) -> operations.Put:
         """Return the operation for a request, without its fingerprint. Raises BadRequest."""
         tube: str = request.parts["tube"]
-        unique: operations.Unique | None = None
         raw_key = request.call.header("Idempotency-Key")
         key = convert(raw_key, Key, "Idempotency-Key") if raw_key is not None else ""
-        if isinstance(request.body, bytes):
-            headers = {
-                name: value
-                for name in _RAW_HEADERS
-                if (value := request.call.header(name)) is not None
-            }
-            raw = convert(headers, _RawJob, f"headers of {RAW}")
-            jobs = [self._new_job(tube, raw.priority, s.ms(raw.delay_s), raw.ttr_s, request.body)]
-            ttl_s = raw.ttl_s
-        else:
-            given_jobs = request.body if isinstance(request.body, list) else [request.body]
-            jobs = [
-                self._new_job(tube, job.priority, _delay_ms(job), job.ttr_s, _body(job))
-                for job in given_jobs
-            ]
-            ttl_s, unique = given_jobs[0].ttl_s, _unique(given_jobs[0])
-            if len(given_jobs) > 1:
-                _check_list(given_jobs)
+        known_tube = self._node.machine.policies.tubes.get(tube)
+        policy = known_tube.policy if known_tube is not None else None
+        jobs = [_new_job(job, policy or NO_POLICY) for job in given]
+        if len(given) > 1:
+            _check_list(given)
         _check_sizes(jobs, self._node.max_job_size)
         copy_to = tuple(request.query.copy_to)
         put = operations.Put(
-            tube, jobs, key, unique=unique, ttl_ms=s.ms(ttl_s or 0), copy_to=copy_to
+            tube,
+            jobs,
+            key,
+            unique=_unique(given[0]),
+            ttl_ms=s.ms(given[0].ttl_s or 0),
+            copy_to=copy_to,
         )
         if copy_to and (problem := find_problem(put)):
             raise BadRequest(problem, "bad-job")
         return put
 
-    def _new_job(
-        self,
-        tube: str,
-        priority: int | msgspec.UnsetType,
-        delay_ms: int,
-        ttr_s: float | msgspec.UnsetType,
-        body: bytes,
-    ) -> c.NewJob:
-        """Return a job with the tube's defaults applied, as known to this node."""
-        known_tube = self._node.machine.policies.tubes.get(tube)
-        policy = known_tube.policy if known_tube is not None else None
-        if isinstance(priority, msgspec.UnsetType):
-            priority = (
-                policy.default_pri
-                if policy is not None and policy.default_pri is not None
-                else s.PRIORITY
-            )
-        default_ttr_ms = policy.default_ttr_ms if policy is not None else 0
-        ttr_ms = (
-            (default_ttr_ms or s.ms(s.TIME_TO_RUN_S))
-            if isinstance(ttr_s, msgspec.UnsetType)
-            else s.ms(ttr_s)
-        )
-        return c.NewJob(priority, delay_ms, ttr_ms, body)
+
+def _read_jobs(request: RoutedCall) -> list[s.NewJob]:
+    """Return the jobs in a JSON body, or the job in a raw body. Raises BadRequest."""
+    if not isinstance(request.body, bytes):
+        return request.body if isinstance(request.body, list) else [request.body]
+    headers = {
+        name: value for name in _RAW_HEADERS if (value := request.call.header(name)) is not None
+    }
+    options = convert(headers, _RawJob, f"headers of {RAW}")
+    return [s.NewJob(base64=request.body, **msgspec.structs.asdict(options))]
+
+
+def _new_job(job: s.NewJob, policy: Policy) -> c.NewJob:
+    """Return the job with the policy's defaults applied. Raises BadRequest."""
+    priority = policy.default_pri if job.priority is UNSET else job.priority
+    ttr_ms = policy.default_ttr_ms if job.ttr_s is UNSET else s.ms(job.ttr_s)
+    return c.NewJob(
+        s.DEFAULT_PRIORITY if priority is None else priority,
+        _delay_ms(job),
+        ttr_ms or s.DEFAULT_TTR_MS,
+        _body(job),
+    )
 
 
 def _to_command(session: int, put: operations.Put) -> c.Command:
@@ -219,27 +209,27 @@ def _check_sizes(jobs: list[c.NewJob], max_job_size: int) -> None:
 
 
 def _body(job: s.NewJob) -> bytes:
-    if isinstance(job.body, str) == isinstance(job.base64, bytes):
-        raise BadRequest("body: a job requires either `body` or `base64`")
-    body = job.body.encode() if isinstance(job.body, str) else job.base64
-    assert isinstance(body, bytes)
-    return body
+    if job.body is not UNSET and job.base64 is UNSET:
+        return job.body.encode()
+    if job.body is UNSET and job.base64 is not UNSET:
+        return job.base64
+    raise BadRequest("body: a job requires either `body` or `base64`")
 
 
-def _fingerprint(put: operations.Put, body: bytes | s.NewJob | list[s.NewJob]) -> bytes:
+def _fingerprint(put: operations.Put, given: list[s.NewJob]) -> bytes:
     """Return a digest that is the same for each retry of a put."""
     jobs = list(put.jobs)
-    for index, given in enumerate(body if isinstance(body, list) else [body]):
-        if isinstance(given, s.NewJob) and not isinstance(given.run_at, msgspec.UnsetType):
+    for index, job in enumerate(given):
+        if job.run_at is not UNSET:
             # The delay shrinks between retries.
-            jobs[index] = msgspec.structs.replace(jobs[index], delay_ms=given.run_at.timestamp())
+            jobs[index] = msgspec.structs.replace(jobs[index], delay_ms=job.run_at.timestamp())
     # Without these options, the digest must equal that of older nodes.
     options = (put.ttl_ms, put.copy_to) if put.ttl_ms or put.copy_to else ()
     return sha256(msgspec.msgpack.encode((put.tube, jobs, *options))).digest()[:_FINGERPRINT_BYTES]
 
 
 def _delay_ms(job: s.NewJob) -> int:
-    if isinstance(job.run_at, msgspec.UnsetType):
+    if job.run_at is UNSET:
         return s.ms(job.delay_s)
     if job.delay_s:
         raise BadRequest("A job can have `delay_s` or `run_at`, not both.", "bad-job")
@@ -248,6 +238,6 @@ def _delay_ms(job: s.NewJob) -> int:
 
 def _unique(job: s.NewJob) -> operations.Unique | None:
     unique = job.unique
-    if isinstance(unique, msgspec.UnsetType):
+    if unique is UNSET:
         return None
     return operations.Unique(unique.key, unique.until == "reserved", s.ms(unique.for_s or 0))

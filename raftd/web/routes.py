@@ -74,6 +74,7 @@ class Route(msgspec.Struct, frozen=True, kw_only=True):
     also: tuple[int, ...] = ()  # additional success status codes
     query: type[msgspec.Struct] = Nothing
     body: Any = None
+    decoder: msgspec.json.Decoder[Any] = msgspec.json.Decoder()  # for `body`
     body_is_optional: bool = False
     raw: type[msgspec.Struct] | None = None
     key: Any = None  # the type of its Idempotency-Key
@@ -145,6 +146,7 @@ def route(
             needs=needs,
             answer=answer if answer is not NoneType else None,
             status=rest.pop("status", 200 if has_body else 204),
+            decoder=msgspec.json.Decoder(rest.get("body")),
             summary=(function.__doc__ or "").splitlines()[0],
             name=function.__name__.strip("_"),
             **rest,
@@ -164,24 +166,21 @@ def collect_routes(owner: object) -> list[Route]:
     ]
 
 
-class RoutedCall:
-    """A validated call with its route."""
+class RoutedCall(msgspec.Struct):
+    """A call with its validated path parameters, query parameters and body."""
 
-    def __init__(
-        self, node: Node, call: Call, parts: dict[str, Any], query: Any, body: Any, needs: Needs
-    ) -> None:
-        self._node = node
-        self.call = call
-        self.needs = needs
-        self.parts = parts
-        self.query = query
-        #: The decoded body, or bytes if it was raw.
-        self.body = body
+    node: Node
+    call: Call
+    parts: dict[str, Any]
+    query: Any
+    #: The decoded body, or bytes if it was raw.
+    body: Any
+    needs: Needs
 
     @property
     def permissions(self) -> Permissions:
         """The caller's current permissions."""
-        return Permissions(self._node, self.call.login)
+        return Permissions(self.node, self.call.login)
 
 
 class BadRequest(Rejected):
@@ -200,32 +199,37 @@ class Router:
         self._prefix = routes[0].path.split("/")[1]
         self._dashboard = dashboard
         self._node = node
-        self._decoders = {
-            (route.method, route.path): msgspec.json.Decoder(route.body)
-            for route in routes
-            if route.body is not None
-        }
 
     async def handles(self, call: Call) -> bool:
         """Dispatch the request to its route. Return whether it was handled."""
         if call.parts[0] != self._prefix:
             return False
-        routes, parts = self._tree.find(call.parts)
+        routes, raw_parts = self._tree.find(call.parts)
+        route = self._select_route(call, routes)
+        parts = {name: _convert_part(name, value) for name, value in raw_parts.items()}
+        query, body = read_query(call.query, route.query), _read_body(call, route)
+        reply = await route.handler(RoutedCall(self._node, call, parts, query, body, route.needs))
+        if reply is not None:
+            call.reply_json(route.status, reply)
+        elif route.answer is None:
+            call.reply(route.status, b"")
+        return True
+
+    def _select_route(self, call: Call, routes: dict[str, Route]) -> Route:
+        """Return the route for the call's method if the caller can use it. Raises Rejected."""
         method = "GET" if call.method == "HEAD" else call.method
         route = routes.get(method)
         if not routes:
-            call.problem("no-such-path")
-        elif route is None:
-            call.problem("no-such-method", headers={"Allow": ", ".join(sorted(routes))})
-        elif method != "GET" and call.is_cross_site:
-            call.problem("cross-site")
-        elif method != "GET" and self._is_read_only(call) and not route.is_of_session:
-            call.problem("read-only")
-        elif not self._is_allowed(call, route.needs):
-            call.problem("not-authorized")
-        else:
-            await self._serve(call, route, parts)
-        return True
+            raise Rejected("no-such-path")
+        if route is None:
+            raise Rejected("no-such-method", headers={"Allow": ", ".join(sorted(routes))})
+        if method != "GET" and call.is_cross_site:
+            raise Rejected("cross-site")
+        if method != "GET" and self._is_read_only(call) and not route.is_of_session:
+            raise Rejected("read-only")
+        if self._node.has_users and not self._is_allowed(call, route.needs):
+            raise Rejected("not-authorized")
+        return route
 
     def _is_read_only(self, call: Call) -> bool:
         """Return whether the call belongs to a read-only dashboard session."""
@@ -235,51 +239,42 @@ class Router:
 
     def _is_allowed(self, call: Call, needs: Needs) -> bool:
         """Return whether the caller has the permission, as far as this node knows."""
-        if not self._node.has_users or needs is Needs.NOTHING:
-            return True
         permissions = Permissions(self._node, call.login)
         if needs is Needs.OVERVIEW:
             return permissions.can_read_all
         if needs is Needs.OPERATE:
             return permissions.is_operator
-        return permissions.user is not None
+        return needs is Needs.NOTHING or permissions.user is not None
 
-    async def _serve(self, call: Call, route: Route, raw_parts: dict[str, str]) -> None:
-        parts = {name: _convert_part(name, value) for name, value in raw_parts.items()}
-        query = read_query(call.query, route.query)
-        body = self._body(call, route)
-        found = await route.handler(RoutedCall(self._node, call, parts, query, body, route.needs))
-        if found is not None:
-            call.reply_json(route.status, found)
-        elif route.answer is None:
-            call.reply(route.status, b"")
 
-    def _body(self, call: Call, route: Route) -> Any:
-        if route.body is None:
-            if call.body:
-                raise BadRequest("this call does not accept a body")
-            return None
-        kind = (call.header("Content-Type") or "").partition(";")[0].strip().lower()
-        if route.raw is not None and kind == RAW:
-            return call.body
-        if not call.body and not kind and route.body_is_optional:
-            return self._decoders[route.method, route.path].decode(b"{}")
-        if kind != JSON:
-            supported = f"{JSON} or {RAW}" if route.raw is not None else JSON
-            raise BadRequest(f"Content-Type: expected {supported}", "unsupported-media-type")
-        try:
-            return self._decode(to_utf8(call.body), route)
-        except (*UNDECODABLE, RecursionError) as error:
-            raise BadRequest(f"body: {describe_error(error)}") from None
+def _read_body(call: Call, route: Route) -> Any:
+    """Return the decoded body. Raises BadRequest."""
+    if route.body is None:
+        if call.body:
+            raise BadRequest("this call does not accept a body")
+        return None
+    kind = (call.header("Content-Type") or "").partition(";")[0].strip().lower()
+    if route.raw is not None and kind == RAW:
+        return call.body
+    if not call.body and not kind and route.body_is_optional:
+        return route.decoder.decode(b"{}")
+    if kind != JSON:
+        supported = f"{JSON} or {RAW}" if route.raw is not None else JSON
+        raise BadRequest(f"Content-Type: expected {supported}", "unsupported-media-type")
+    try:
+        return _decode(to_utf8(call.body), route)
+    except UNDECODABLE as error:
+        raise BadRequest(f"body: {describe_error(error)}") from None
 
-    def _decode(self, body: bytes, route: Route) -> Any:
-        try:
-            return self._decoders[route.method, route.path].decode(body)
-        except msgspec.ValidationError:
-            if len(body) > WHOLE_NUMBER_BYTES:
-                raise
-            # JSON has only one type of number, and some languages write integers as 3.0.
-            return msgspec.convert(_convert_whole_floats(msgspec.json.decode(body)), route.body)
+
+def _decode(body: bytes, route: Route) -> Any:
+    try:
+        return route.decoder.decode(body)
+    except msgspec.ValidationError:
+        if len(body) > WHOLE_NUMBER_BYTES:
+            raise
+        # JSON has only one type of number, and some languages write integers as 3.0.
+        return msgspec.convert(_convert_whole_floats(msgspec.json.decode(body)), route.body)
 
 
 @lru_cache(maxsize=256)
@@ -291,7 +286,7 @@ def _convert_part(name: str, value: str) -> Any:
 def to_utf8(body: bytes) -> bytes:
     """Convert a JSON body to UTF-8 without a byte order mark. Windows programs may send UTF-16.
     Raises UnicodeDecodeError."""
-    encoding = json.detect_encoding(body)
+    encoding = "utf-8" if body.startswith(b'{"') else json.detect_encoding(body)
     return body if encoding == "utf-8" else body.decode(encoding).encode()
 
 
@@ -312,9 +307,9 @@ def _find_list_fields(kind: type) -> set[str]:
 
 
 def read_query(text: str, kind: type[msgspec.Struct]) -> Any:
-    """Return the parameters of the query string. Raises BadRequest."""
+    """Return the parameters of the query string, all of which are optional. Raises BadRequest."""
     if not text:
-        return convert({}, kind, "parameters")
+        return kind()
     try:
         pairs = parse_qsl(
             text,

@@ -65,7 +65,7 @@ TimeToLive = Annotated[
         "takes precedence. All jobs in a request must have the same value.",
     ),
 ]
-PRIORITY, TIME_TO_RUN_S = 65_536, 60
+DEFAULT_PRIORITY, DEFAULT_TTR_MS = 65_536, 60_000
 MAX_DELAY_S = _U32
 _LAST_MS = 253_402_300_799_000
 

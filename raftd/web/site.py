@@ -1,4 +1,4 @@
-"""The HTTP server: twisted.web with limits on connections, sizes and the duration of requests.
+"""The HTTP server: twisted.web's parser with limits on connections, sizes and durations.
 
 Each complete request is passed to the handler as a `Call`. The handler replies to it once,
 immediately or later.
@@ -8,18 +8,18 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
-from io import BytesIO
 from typing import Any, cast
 from urllib.parse import unquote
 
 import msgspec
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.interfaces import IAddress
-from twisted.internet.protocol import connectionDone
+from twisted.internet.protocol import ServerFactory, connectionDone
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 from twisted.web import http
 from twisted.web.http import NO_BODY_CODES
+from twisted.web.http_headers import Headers
 
 from raftd.jobs.rights import Login
 from raftd.limits import MAX_HTTP_BODY_BYTES
@@ -31,7 +31,7 @@ from raftd.server.sockets import unsent, write_at_once
 from raftd.server.stats import Counters
 from raftd.web import problems
 from raftd.web.heads import encode_head
-from raftd.web.origin import has_foreign_name, is_cross_site
+from raftd.web.origin import BROWSER_HEADERS, has_foreign_name, is_cross_site
 from raftd.web.sessions import BrowserSession
 
 #: Seconds between checks for a fully sent reply.
@@ -51,24 +51,32 @@ HTTP_BODY_SLACK = 64 << 10
 JSON = "application/json"
 #: The placeholder for a request target without a path, such as `*` or `host:80`.
 NO_PATH = "*"
+_HTTP_1_1 = b"HTTP/1.1"
 
 
 class Call:
     """A request. `parts` are the percent-decoded parts of the path."""
 
-    def __init__(self, request: _Request) -> None:
-        self.method: str = request.method.decode("ascii", "replace")
-        self.parts = _split_path(request.path)
+    def __init__(
+        self, channel: Channel, method: bytes, target: bytes, headers: Headers, body: bytes
+    ) -> None:
+        path, _, query = target.partition(b"?")
+        self.method = method.decode("ascii", "replace")
+        self.parts = _split_path(path)
         #: The raw query string.
-        self.query: str = request.uri.partition(b"?")[2].decode("ascii", "replace")
-        self.body: bytes = request.content.read() if request.content is not None else b""
+        self.query = query.decode("ascii", "replace")
+        self.body = body
+        self.channel = channel
+        #: The transport of the connection, which provides the client certificate.
+        self.transport = channel.transport
+        #: Whether the client is still waiting for a reply.
+        self.is_open = True
         self._headers = {
             name.decode().lower(): values[0].decode("latin-1")
-            for name, values in request.requestHeaders.getAllRawHeaders()
+            for name, values in headers.getAllRawHeaders()
         }
+        self._may_be_browser = not BROWSER_HEADERS.isdisjoint(self._headers)
         self._is_delivery_checked = False
-        self._channel: Channel = request.channel
-        self._request: _Request | None = request
         #: The caller's login, if any (`callers.py`).
         self.login: Login | None = None
         #: The browser session, if the login comes from its cookie.
@@ -77,13 +85,6 @@ class Call:
         self.on_disconnect: Callable[[], None] = _nothing
         #: Called if the login ends while the call waits or its reply is streamed.
         self.on_login_ended: Callable[[], None] = _nothing
-        self._channel.site.open_calls.add(self)
-        self._channel.call = self
-
-    @property
-    def is_open(self) -> bool:
-        """Whether the client is still waiting for a reply."""
-        return self._request is not None
 
     def header(self, name: str) -> str | None:
         """Return the first header with this name. It can contain any bytes."""
@@ -92,40 +93,33 @@ class Call:
     @property
     def is_cross_site(self) -> bool:
         """Whether this is a cross-site request."""
-        return is_cross_site(self.method, self.header, self._channel.site.names)
+        return self._may_be_browser and is_cross_site(
+            self.method, self.header, self.channel.site.names
+        )
 
     @property
     def has_foreign_name(self) -> bool:
         """Whether a browser used an unrecognized host name."""
-        return has_foreign_name(self.method, self.header, self._channel.site.names)
-
-    def client_disconnected(self) -> None:
-        """Call `on_disconnect`, unless the reply has started."""
-        if self._take_request() is not None:
-            self.on_disconnect()
-
-    def _take_request(self) -> _Request | None:
-        """Take the unanswered request, or return None if it was already taken."""
-        request, self._request = self._request, None
-        self._channel.site.open_calls.discard(self)
-        return request
+        return self._may_be_browser and has_foreign_name(
+            self.method, self.header, self.channel.site.names
+        )
 
     def reply(
         self, status: int, body: bytes, kind: str = JSON, headers: Mapping[str, str] | None = None
     ) -> None:
         """Reply once. Do nothing if the client has disconnected."""
-        request = self._take_request()
-        if request is None:
+        if not self.is_open:
             return
-        data = request.begin_reply(status, kind, len(body), headers)
+        self.is_open = False
+        data = self.channel.begin_reply(status, kind, len(body), headers or {})
         if self.method != "HEAD" and status not in NO_BODY_CODES:
             data += body
         if self._is_delivery_checked:
             # The reactor reads before it writes, so it detects an earlier disconnect first.
-            self._channel.transport.write(data)
+            self.transport.write(data)
         else:
-            write_at_once(self._channel.transport, data)
-        request.finish()
+            write_at_once(self.transport, data)
+        self.channel.finish_reply()
 
     def reply_json(
         self, status: int, value: object, headers: Mapping[str, str] | None = None
@@ -133,32 +127,19 @@ class Call:
         """Reply with a line of JSON."""
         self.reply(status, msgspec.json.encode(value) + b"\n", headers=headers)
 
-    @property
-    def host(self) -> str | None:
-        """The source address."""
-        return self._channel.host
-
-    @property
-    def transport(self) -> Any:
-        """The transport of the connection, which provides the client certificate."""
-        return self._channel.transport
-
-    @property
-    def known_logins(self) -> dict[str | BrowserSession, Login]:
-        """Cached logins for this connection, keyed by Authorization header or browser session."""
-        return self._channel.known_logins
-
-    def log_in(self, login: Login) -> bool:
-        """Log the connection in. Return False if this exceeds the user's connection quota.
-
-        This removes earlier logins, because a proxy can send requests from several users over one
-        connection.
-        """
-        return self._channel.log_in(login)
-
     def log_refusal(self, reason: str, detail: str = "") -> None:
         """Log and count a rejected call."""
-        self._channel.site.log_refusal(self, reason, detail)
+        site, host = self.channel.site, self.channel.host
+        site.limiter.refusals["http", reason] += 1
+        if site.limiter.can_log(host):
+            user = Permissions(site.node, self.login).user
+            request = f"{self.method} /{'/'.join(self.parts)}"
+            _log.info(
+                "not authorized: {client} at {host}: {request!r}",
+                client=f"user {user}" if user else detail or "an unknown user",
+                host=host,
+                request=f"{request} ({detail})" if user and detail else request,
+            )
 
     def problem(
         self, name: str, detail: str = "", headers: Mapping[str, str] | None = None
@@ -175,7 +156,7 @@ class Call:
 
     def fail(self) -> None:
         """Log the current exception and reply with 500."""
-        if self._channel.site.limiter.can_log(self.host):
+        if self.channel.site.limiter.can_log(self.channel.host):
             _log.failure("internal error: returned HTTP 500; the node continues")
         self.problem("internal")
 
@@ -186,7 +167,7 @@ class Call:
         connection is closed if the client reads nothing for too long.
         """
         self._is_delivery_checked = True
-        self._channel.when_sent(on_sent)
+        self.channel.when_sent(on_sent)
 
     def stream(
         self, kind: str, producer: Any, headers: Mapping[str, str] | None = None
@@ -196,15 +177,19 @@ class Call:
         `producer` (an IPushProducer) is paused while the client is reading too slowly, and stopped
         when the client disconnects.
         """
-        request = self._take_request()
-        if request is None:
+        if not self.is_open:
             return None
-        self.transport.write(request.begin_reply(200, kind, None, headers))
-        if self.method == "HEAD":
-            request.finish()
+        self.is_open = False
+        channel, fields, has_body = self.channel, dict(headers or ()), self.method != "HEAD"
+        is_chunked = has_body and "Content-Length" not in fields and channel.version == _HTTP_1_1
+        if is_chunked:
+            fields["Transfer-Encoding"] = "chunked"
+        self.transport.write(channel.begin_reply(200, kind, None, fields))
+        if not has_body:
+            channel.finish_reply()
             return None
-        request.registerProducer(producer, True)
-        return Stream(request)
+        channel.registerProducer(producer, True)
+        return Stream(channel, is_chunked)
 
 
 def _nothing() -> None:
@@ -225,23 +210,27 @@ def _split_path(target: bytes) -> list[str]:
 class Stream:
     """A streamed reply."""
 
-    def __init__(self, request: _Request) -> None:
-        self._request = request
+    def __init__(self, channel: Channel, is_chunked: bool) -> None:
+        self._channel = channel
+        self._is_chunked = is_chunked
 
     def write(self, data: bytes) -> None:
-        self._request.write(data)
+        if data:  # an empty chunk would end the reply
+            self._channel.writeSequence(http.toChunk(data) if self._is_chunked else [data])
 
     @property
     def unsent(self) -> int:
         """The number of bytes that the client has not received."""
-        return unsent(self._request.channel.transport)
+        return unsent(self._channel.transport)
 
     def finish(self) -> None:
-        self._request.unregisterProducer()
-        self._request.finish()
+        if self._is_chunked:
+            self._channel.writeSequence(http.toChunk(b""))
+        self._channel.unregisterProducer()
+        self._channel.finish_reply()
 
     def abort(self) -> None:
-        self._request.channel.transport.abortConnection()
+        self._channel.abort()
 
 
 #: A function that replies to a call, immediately or later.
@@ -261,120 +250,126 @@ async def respond(call: Call, handler: Handler) -> None:
         call.fail()
 
 
-class _Request(http.Request):
-    channel: Any
-    content: Any
-    path: bytes
+class _Request:
+    """Receives a request from twisted.web's parser, and limits the size of its body.
 
-    def __init__(self, channel: Any, queued: object = False) -> None:
-        super().__init__(channel, queued, parsePOSTFormSubmission=False)
+    This replaces `http.Request`, which parses cookies and forms, and stores large bodies in
+    temporary files whose descriptors the connection limit does not account for.
+    """
+
+    responseHeaders = Headers()  # written by the parser, but never sent
+
+    def __init__(self, channel: Channel, queued: object) -> None:
+        self.requestHeaders = Headers()
+        self._channel = channel
+        self._body = bytearray()
+        self._max_bytes = max(
+            MAX_HTTP_BODY_BYTES, channel.site.node.max_job_size * 2 + HTTP_BODY_SLACK
+        )
+
+    def parseCookies(self) -> None:
+        """Do nothing: `BrowserSessions` finds the only cookie that is used."""
 
     def gotLength(self, length: int | None) -> None:
-        self._max_bytes: int = self.channel.max_body_bytes()
         if length is not None and length > self._max_bytes:
-            self._too_large()
-        # Above 100 kB, Twisted would use a temporary file, whose descriptor the connection limit
-        # does not account for.
-        self.content = BytesIO()
+            self._channel.refuse("too-large", f"the body is larger than {self._max_bytes} bytes")
 
     def handleContentChunk(self, data: bytes) -> None:
-        self._arrived += len(data)
-        self.channel.site.arriving_bytes += len(data)
-        if self._arrived > self._max_bytes:
-            self._too_large()
-        elif self.channel.site.arriving_bytes > MAX_BUFFERED_BODY_BYTES:
-            self._refuse(
-                "overloaded",
-                "too many incomplete requests; try again",
-            )
-        else:
-            super().handleContentChunk(data)
+        channel = self._channel
+        self._body += data
+        channel.site.arriving_bytes += len(data)
+        self.gotLength(len(self._body))
+        if channel.site.arriving_bytes > MAX_BUFFERED_BODY_BYTES:
+            channel.refuse("overloaded", "too many incomplete requests; try again")
+        if channel.is_refused:
+            self._release_body()
 
-    def _too_large(self) -> None:
-        """Reject the request and ignore the rest of its body."""
-        self._refuse("too-large", f"the body is larger than {self._max_bytes} bytes")
-
-    def _refuse(self, problem: str, detail: str) -> None:
-        if not self._refused:
-            self._refused = True
-            self._release_body_bytes()
-            self.channel.refuse(problem, detail)
-
-    def _release_body_bytes(self) -> None:
-        """Release the body's buffer quota."""
-        self.channel.site.arriving_bytes -= self._arrived
-        self._arrived = 0
-
-    _refused = False
-    _arrived = 0
-
-    def process(self) -> None:
-        """Handle the complete request. Under load, wait for a later reactor iteration, so that
-        heartbeats are not delayed."""
-        limiter = self.channel.site.limiter
-        if self._refused:
-            return
-        self._release_body_bytes()
-        if limiter.has_time(self.channel.site.clock.seconds()):
-            self._serve()
-        else:
-            limiter.wait(self)
-
-    def begin_reply(
-        self, status: int, kind: str, length: int | None, headers: Mapping[str, str] | None
-    ) -> bytes:
-        """Return the head of the reply, which the caller must send. See `encode_head`."""
-        self.channel.site.counters.http_answers[status] += 1
-        self.startedWriting = True  # prevents twisted.web from sending its own head
-        fields = dict(headers or ())
-        if not self.channel.persistent:
-            fields["Connection"] = "close"
-        has_length = length is not None or "Content-Length" in fields
-        if not has_length and self.clientproto == b"HTTP/1.1" and self.method != b"HEAD":
-            self.chunked = True
-            fields["Transfer-Encoding"] = "chunked"
-        return encode_head(self.clientproto, status, kind, length, fields)
-
-    def resume(self) -> None:
-        """See `LimitedConnection.resume`."""
-        self._serve()
-
-    def hung_up(self, is_gone: bool) -> None:
-        """Do nothing: HTTP reads are never paused, so the transport detects disconnects."""
+    def requestReceived(self, method: bytes, target: bytes, version: bytes) -> None:
+        call = Call(self._channel, method, target, self.requestHeaders, bytes(self._body))
+        self._release_body()
+        hosts = len(self.requestHeaders.getRawHeaders(b"Host", ()))
+        if hosts > 1 or (not hosts and version == _HTTP_1_1):
+            self._channel.refuse("bad-request", "the request must have one Host header")
+        self._channel.call_received(call, version)
 
     def connectionLost(self, reason: Failure) -> None:
-        if self.channel is not None:
-            self.channel.site.limiter.forget(self)
-            self._release_body_bytes()
-        super().connectionLost(reason)
+        self._release_body()
 
-    def _serve(self) -> None:
-        hosts = len(self.requestHeaders.getRawHeaders(b"Host", ()))
-        if hosts > 1 or (not hosts and self.clientproto == b"HTTP/1.1"):
-            Call(self).problem("bad-request", "the request must have one Host header")
-        else:
-            Deferred.fromCoroutine(respond(Call(self), self.channel.site.handler))
+    def _release_body(self) -> None:
+        self._channel.site.arriving_bytes -= len(self._body)
+        self._body.clear()
 
 
 class Channel(http.HTTPChannel):
-    """An HTTP connection."""
+    """An HTTP connection from the address `host`."""
 
     requestFactory = cast(Any, _Request)
     maxHeaders = 100
     listener = "http"
     transport: Any
-    site: Site
-    host: str | None = None
-    _request_timeout_call: Any = None
+    callLater: Any
 
-    def __init__(self) -> None:
+    def __init__(self, site: Site, host: str | None) -> None:
         super().__init__()
+        self.site = site
+        self.host = host
+        self.callLater = site.clock.callLater
+        self.timeOut = HTTP_IDLE_S
+        #: Cached logins, keyed by Authorization header or browser session.
         self.known_logins: dict[str | BrowserSession, Login] = {}
-        #: The newest request.
+        #: The newest request and its HTTP version.
         self.call: Call | None = None
+        self.version = _HTTP_1_1
+        self.is_refused = False
+        self._request_timeout_call: Any = None
+        self._is_receiving = False  # whether a request is incomplete
+        self._is_lost = False
+        self._was_all_sent = False  # whether all replies had been sent when the connection was lost
+        self._dropped = 0  # bytes that arrived before the reply to the current request
+
+    def call_received(self, call: Call, version: bytes) -> None:
+        """Handle a complete request. Under load, wait for a later reactor iteration, so that
+        heartbeats are not delayed."""
+        if self.is_refused:
+            return
+        self._cancel_request_timeout()
+        self.call, self.version = call, version
+        limiter = self.site.limiter
+        limiter.renew(self)
+        if limiter.has_time(self.site.clock.seconds()):
+            self.resume()
+        else:
+            limiter.wait(self)
+
+    def resume(self) -> None:
+        """See `LimitedConnection.resume`."""
+        assert self.call is not None
+        Deferred.fromCoroutine(respond(self.call, self.site.handler))
+
+    def hung_up(self, is_gone: bool) -> None:
+        """Do nothing: reads continue during a request, so the transport detects disconnects."""
+
+    def begin_reply(
+        self, status: int, kind: str, length: int | None, headers: Mapping[str, str]
+    ) -> bytes:
+        """Return the head of the reply, which the caller must send. See `encode_head`."""
+        self.site.counters.http_answers[status] += 1
+        if not self.persistent:
+            headers = {**headers, "Connection": "close"}
+        return encode_head(self.version, status, kind, length, headers)
+
+    def finish_reply(self) -> None:
+        """Read the next request, or close the connection if it is not persistent."""
+        self.requestDone(self.requests[0])
+        if self._waitingForTransport:  # wait until the client has read the reply
+            cast(Any, self._networkProducer).pauseProducing()
 
     def log_in(self, login: Login) -> bool:
-        """See `Call.log_in`."""
+        """Log the connection in. Return False if this exceeds the user's connection quota.
+
+        This removes earlier logins, because a proxy can send requests from several users over one
+        connection.
+        """
         self.known_logins.clear()
         is_accepted = self.site.authentication.log_in(self.site.node, login, self)
         if is_accepted:
@@ -385,24 +380,21 @@ class Channel(http.HTTPChannel):
 
     def connectionMade(self) -> None:
         super().connectionMade()
-        self._peer_address, self._own_address = self.transport.getPeer(), self.transport.getHost()
+        self.site.channels.add(self)
         self.site.limiter.await_login(self)
 
     def setTimeout(self, period: float | None) -> Any:
         """Keep the idle timer running during requests, because replacing it is expensive."""
-        return super().setTimeout(None if self._is_lost else HTTP_IDLE_S)
+        return super().setTimeout(period) if period or self._is_lost else self.timeOut
+
+    def resetTimeout(self) -> None:
+        """Do nothing when data arrives: each reply restarts the idle timer."""
 
     def timeoutConnection(self) -> None:
-        if not self._handlingRequest:  # otherwise the reply restarts the timer
+        if self._is_receiving or self._handlingRequest:
+            self.setTimeout(HTTP_IDLE_S)
+        else:
             super().timeoutConnection()
-
-    def getPeer(self) -> Any:
-        """Return the cached address, because twisted.web reads it for each request."""
-        return self._peer_address
-
-    def getHost(self) -> Any:
-        """Return the cached address, which saves a system call for each request."""
-        return self._own_address
 
     @property
     def is_login_required(self) -> bool:
@@ -424,15 +416,6 @@ class Channel(http.HTTPChannel):
         if self.call is not None:
             self.call.on_login_ended()
 
-    _is_receiving = False  # whether a request is incomplete
-    _is_lost = False
-    _was_all_sent = False  # whether all replies had been sent when the connection was lost
-    _is_refused = False
-    _dropped = 0  # bytes that arrived before the reply to the current request
-
-    def max_body_bytes(self) -> int:
-        return max(MAX_HTTP_BODY_BYTES, self.site.node.max_job_size * 2 + HTTP_BODY_SLACK)
-
     def when_sent(self, on_sent: Callable[[bool], None]) -> None:
         """See `Call.when_sent`. The first check is in the next iteration, because a disconnect may
         not have been detected yet."""
@@ -452,7 +435,7 @@ class Channel(http.HTTPChannel):
             self.callLater(SENT_CHECK_S, partial(self._check_sent, on_sent, now, idle_s))
 
     def dataReceived(self, data: bytes) -> None:
-        if self._is_refused:
+        if self.is_refused:
             return  # ignore the rest of the request until the connection is closed
         if not self._handlingRequest and data.strip():
             self._is_receiving = True
@@ -462,7 +445,7 @@ class Channel(http.HTTPChannel):
             self._request_timeout_call = self.callLater(REQUEST_TIMEOUT_S, self._too_slow)
 
     def lineReceived(self, line: bytes) -> None:
-        if self._is_refused:  # the rest of a packet can follow the rejected data
+        if self.is_refused:  # the rest of a packet can follow the rejected data
             return
         try:
             super().lineReceived(line)
@@ -475,7 +458,7 @@ class Channel(http.HTTPChannel):
 
         Keep reading in order to detect a disconnect.
         """
-        if self._is_refused:
+        if self.is_refused:
             return
         if not self._handlingRequest:
             super().rawDataReceived(data)
@@ -485,11 +468,6 @@ class Channel(http.HTTPChannel):
         if self._dropped > MAX_HTTP_BODY_BYTES:
             self.transport.abortConnection()
 
-    def requestDone(self, request: Any) -> None:
-        super().requestDone(request)
-        if self._waitingForTransport:  # wait until the client has read the reply
-            cast(Any, self._networkProducer).pauseProducing()
-
     def lineLengthExceeded(self, line: bytes) -> None:
         self.refuse("bad-request", "request line or header too long")
 
@@ -497,13 +475,8 @@ class Channel(http.HTTPChannel):
         self.refuse("bad-request", "invalid HTTP request")
 
     def _send100Continue(self) -> None:
-        if not self._is_refused:
+        if not self.is_refused:
             super()._send100Continue()
-
-    def allContentReceived(self) -> None:
-        self._cancel_request_timeout()
-        self.site.limiter.renew(self)
-        super().allContentReceived()
 
     def _cancel_request_timeout(self) -> None:
         self._is_receiving = False
@@ -512,21 +485,16 @@ class Channel(http.HTTPChannel):
         self._request_timeout_call = None
 
     def _too_slow(self) -> None:
-        self._request_timeout_call = None
         self.refuse("too-slow", f"the request did not arrive within {REQUEST_TIMEOUT_S:g} s")
 
     def refuse(self, problem: str, detail: str) -> None:
-        """Reject an incomplete request and close the connection."""
-        if self._is_refused:
+        """Reject the request, ignore further data and close the connection."""
+        if self.is_refused:
             return
-        self._is_refused = True
+        self.is_refused = True
         self._cancel_request_timeout()
-        status = problems.PROBLEMS[problem].status
-        body = problems.encode(problem, detail)
-        head = encode_head(
-            b"HTTP/1.1", status, problems.CONTENT_TYPE, len(body), {"Connection": "close"}
-        )
-        self.site.counters.http_answers[status] += 1
+        status, body = problems.PROBLEMS[problem].status, problems.encode(problem, detail)
+        head = self.begin_reply(status, problems.CONTENT_TYPE, len(body), {"Connection": "close"})
         self.transport.write(head + body)
         self.callLater(HTTP_LINGER_S, self.transport.loseConnection)
 
@@ -536,22 +504,26 @@ class Channel(http.HTTPChannel):
         self._cancel_request_timeout()
         self.site.authentication.log_out(self)
         self.site.limiter.logged_in(self)
+        self.site.limiter.forget(self)
+        self.site.channels.discard(self)
         super().connectionLost(reason)
+        self.stopProducing()
+        # Break the reference cycles, because they may never be collected (`collector.py`).
+        self.unregisterProducer()
+        self.requests.clear()
         call, self.call = self.call, None
-        if call is not None:
-            call.client_disconnected()
+        if call is not None and call.is_open:
+            call.is_open = False
+            call.on_disconnect()
         self.site.limiter.release(self.host)
 
 
-class Site(http.HTTPFactory):
+class Site(ServerFactory):
     """The HTTP listener. `handler` receives every call. `node` must be set before the reactor
     runs."""
 
     noisy = False
-    protocol = cast(Any, Channel)
     node: Node
-
-    _log = Logger("raftd.http")
 
     def __init__(
         self,
@@ -563,46 +535,26 @@ class Site(http.HTTPFactory):
         names: frozenset[str],
     ) -> None:
         """`names` are the cluster's host names, normalized by `origin.host_name`."""
-        super().__init__(timeout=HTTP_IDLE_S, reactor=clock)
         self.clock = clock
         self.counters = counters
         self.limiter = limiter
         self.authentication = authentication
         self.handler = handler
         self.names = names
-        self.open_calls: set[Call] = set()
+        self.channels: set[Channel] = set()
         #: The total size of incomplete request bodies.
         self.arriving_bytes = 0
 
-    def log_refusal(self, call: Call, reason: str, detail: str) -> None:
-        """See `Call.log_refusal`."""
-        self.limiter.refusals["http", reason] += 1
-        user = Permissions(self.node, call.login).user
-        if self.limiter.can_log(call.host):
-            who = f"user {user}" if user else detail or "an unknown user"
-            what = f"{call.method} /{'/'.join(call.parts)}"
-            if user and detail:
-                what += f" ({detail})"
-            self._log.info(
-                "not authorized: {who} at {host}: {what!r}", who=who, host=call.host, what=what
-            )
-
     def stop(self) -> None:
         """Reply to all open calls with the problem `stopping`."""
-        for call in list(self.open_calls):
-            call.problem("stopping")
+        for channel in list(self.channels):
+            self.limiter.forget(channel)
+            if channel.call is not None:
+                channel.call.problem("stopping")
 
     def buildProtocol(self, addr: IAddress | None) -> Any:
         host = getattr(addr, "host", None)
         if not self.limiter.admit(host):
             self.limiter.refusals["http", "too-many-connections"] += 1
             return None
-        channel: Any = super().buildProtocol(addr)
-        # twisted.web wraps the channel for protocol negotiation
-        inner = getattr(channel, "_channel", channel)
-        channel.site = inner.site = self
-        inner.host = host
-        return channel
-
-    def log(self, request: Any) -> None:
-        """Do not write an access log. Use a proxy if you need one."""
+        return Channel(self, host)

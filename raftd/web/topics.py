@@ -31,6 +31,7 @@ from raftd.server.stats import Counters
 from raftd.web.exchange import Exchange, SessionPool
 from raftd.web.problems import Rejected
 from raftd.web.routes import Needs, RouteTree, collect_routes, describe_error, route, to_utf8
+from raftd.web.shapes import DEFAULT_PRIORITY, DEFAULT_TTR_MS
 from raftd.web.site import Call
 from raftd.wire.policy import TubeName
 
@@ -39,8 +40,6 @@ TOPIC_TIMEOUT_S = 0.85
 _REASON_CHARACTERS = 200
 _TOO_LARGE = "the message exceeds max_job_size"
 
-_PRI = 65_536
-_TTR_MS = 60_000
 _FAILURE_BODY = {"success": False}
 _T = TypeVar("_T")
 
@@ -193,7 +192,7 @@ class Topics:
             raise _Failed(400, _TOO_LARGE)
         if self._counters.draining:
             raise _Failed(503)
-        jobs = [c.NewJob(_PRI, 0, _TTR_MS, body)]
+        jobs = [c.NewJob(DEFAULT_PRIORITY, 0, DEFAULT_TTR_MS, body)]
         with self._begin(call, self._pool) as exchange:
             reply = await exchange.submit(
                 c.PutMany(exchange.number, new_message.topic, jobs, only_topic=True)

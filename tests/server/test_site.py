@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import gc
+import weakref
+
 import pytest
 from msgspec.structs import replace
 
@@ -154,3 +157,39 @@ def test_connection_is_not_idle_while_it_waits_for_a_reply(http, monkeypatch):
     assert not connection.is_closed
     http.site.clock.advance(1)
     assert connection.is_closed
+
+
+def test_request_that_starts_just_before_the_idle_timeout_is_served(http):
+    connection = http.connect()
+    http.site.clock.advance(HTTP_IDLE_S - 1)
+    connection.send(b"GET /healthz HTTP/1.1\r\n")
+    http.site.clock.advance(2)
+    assert connection.send(b"Host: a\r\n\r\n").startswith(b"HTTP/1.1 200")
+    assert not connection.is_closed
+
+
+@pytest.mark.parametrize(
+    "headers",
+    [
+        ["Origin: http://b"],
+        ["Referer: http://b/"],
+        ["Sec-Fetch-Site: cross-site"],
+        ["User-Agent: Mozilla/5.0", "Accept-Language: en"],
+    ],
+)
+def test_each_browser_header_reveals_a_cross_site_request(http, headers):
+    assert send(http, "GET /v1/backup HTTP/1.1", "Host: a", *headers)[0] == 403
+
+
+@pytest.mark.parametrize("path", ["/v1/stats", "/events"])
+def test_closed_connection_is_in_no_reference_cycle(http, path):
+    gc.disable()
+    try:
+        connection = http.connect()
+        assert http.get(path, connection=connection) == 200
+        connection.hang_up()
+        channel = weakref.ref(connection.protocol)
+        del connection
+        assert channel() is None
+    finally:
+        gc.enable()
