@@ -77,10 +77,8 @@ class WebApplication(service.MultiService):
             lambda: node.machine, node.job_events, node.gateway.commit_s, node.write_s
         )
         repeat(clock, SAMPLE_INTERVAL_S, self._sample, history).setServiceParent(self)
-        table, sessions = (
-            TubeTable(clock, history),
-            BrowserSessions(clock, self._config.cluster, node.config.node),
-        )
+        table = TubeTable(clock, history)
+        sessions = BrowserSessions(clock, self._config.cluster, node.config.node)
         self._callers = Callers(node, clock, self.site.authentication, sessions)
         self._apis = (
             v1(node, clock, counters, table, sessions, dashboard).handles,
@@ -123,9 +121,9 @@ class WebApplication(service.MultiService):
             call.reply_json(404, {"success": False})
 
     def _http_address(self, node: int) -> str | None:
-        place = self._config.nodes.get(self._config.find_slot(node))
+        address = self._config.nodes.get(self._config.find_slot(node))
         return (
-            format_address(place.host, place.http)
-            if place is not None and place.http is not None
+            format_address(address.host, address.http)
+            if address is not None and address.http is not None
             else None
         )

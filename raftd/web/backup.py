@@ -11,7 +11,7 @@ from raftd.node.loop import Node
 from raftd.raft.messages import Snapshot
 from raftd.server.access import check_operator
 from raftd.server.waiting import back_up
-from raftd.web.exchange import Exchange
+from raftd.web.base import QueueApi
 from raftd.web.problems import Rejected
 from raftd.web.routes import RAW, Needs, RoutedCall, route
 from raftd.web.site import Stream
@@ -20,10 +20,8 @@ from raftd.web.site import Stream
 SNAPSHOT_TIMEOUT_S = 60.0
 
 
-class BackupApi:
-    def __init__(self, node: Node, clock: Any) -> None:
-        self._node = node
-        self._clock = clock
+class BackupApi(QueueApi):
+    """The backup endpoint."""
 
     @route("GET", "/v1/backup", Needs.OPERATE, answer=bytes, kind=RAW, problems=("no-snapshot",))
     async def _back_up(self, request: RoutedCall) -> None:
@@ -31,25 +29,23 @@ class BackupApi:
         call = request.call
         if call.is_cross_site:  # a link on another site could start a download of all data
             raise Rejected("cross-site")
-        with Exchange(
-            self._node, self._clock, call, SNAPSHOT_TIMEOUT_S, no_effect_on_timeout=True
-        ) as exchange:
+        with self._exchange(request, SNAPSHOT_TIMEOUT_S) as exchange:
             if not await exchange.read(check_operator(exchange.permissions)):
                 raise Rejected("not-authorized")
             snapshot, problem = await exchange.wait(back_up(self._node))
         if snapshot is None:
             raise Rejected("no-snapshot", problem)
-        copy = _Copy(self._node, self._clock, snapshot)
+        download = _Download(self._node, self._clock, snapshot)
         headers = {
             "Content-Length": str(snapshot.size_bytes),
             "Content-Disposition": f'attachment; filename="raftd-{snapshot.index}.backup"',
         }
-        copy.begin(call.stream(RAW, copy, headers))
-        call.on_login_ended = copy.abort
+        download.begin(call.stream(RAW, download, headers))
+        call.on_login_ended = download.abort
 
 
 @implementer(IPushProducer)
-class _Copy:
+class _Download:
     """A producer that sends a snapshot in chunks, as fast as the client reads it."""
 
     def __init__(self, node: Node, clock: Any, snapshot: Snapshot) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import Annotated, Any
+from typing import Any
 
 import msgspec
 
@@ -11,35 +11,35 @@ from raftd.jobs import commands as c
 from raftd.jobs import replies as r
 from raftd.jobs.levels import required_level
 from raftd.jobs.machine import StateMachine
+from raftd.limits import HTTP_REPLY_TIMEOUT_S
 from raftd.node.loop import Node
 from raftd.node.session import scan_nothing
 from raftd.server.client_reads import select_page
 from raftd.server.stats import Counters
 from raftd.server.waiting import wait_for
+from raftd.web import shapes as s
 from raftd.web.exchange import Exchange, SessionPool
 from raftd.web.problems import Rejected
 from raftd.web.routes import Needs, RoutedCall
 
 
-class Page(msgspec.Struct, forbid_unknown_fields=True):
+class Page(s.Input):
     after: str = ""
-    limit: Annotated[int, msgspec.Meta(ge=1, le=1_000)] = 100
+    limit: s.PageSize = 100
 
     def select(self, names: Iterable[str]) -> tuple[list[str], bool]:
         """Return the names on this page, and whether there are more."""
         return select_page(names, self.after, self.limit)
 
 
-class Version(msgspec.Struct, forbid_unknown_fields=True):
+class Version(s.Input):
     """The expected current version, or 0 to create only. A mismatch is an error."""
 
-    version: Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)] | msgspec.UnsetType = (
-        msgspec.UNSET
-    )
+    version: s.NonNegative | msgspec.UnsetType = msgspec.UNSET
 
     @property
-    def wanted(self) -> int | None:
-        return None if isinstance(self.version, msgspec.UnsetType) else self.version
+    def expected(self) -> int | None:
+        return None if self.version is msgspec.UNSET else self.version
 
 
 class QueueApi:
@@ -50,6 +50,10 @@ class QueueApi:
         self._clock = clock
         self._counters = counters
         self._pool = SessionPool(node, clock)
+
+    def _exchange(self, request: RoutedCall, within_s: float = HTTP_REPLY_TIMEOUT_S) -> Exchange:
+        """Return an exchange for work that has no effect after a timeout."""
+        return Exchange(self._node, self._clock, request.call, within_s, no_effect_on_timeout=True)
 
     async def _require(self, level: int) -> None:
         """Raise Rejected if a node does not support this feature level.
@@ -94,5 +98,5 @@ class QueueApi:
                 return r.NotAuthorized()
             return query(machine, now_ms)
 
-        with Exchange(self._node, self._clock, request.call, no_effect_on_timeout=True) as exchange:
+        with self._exchange(request) as exchange:
             return await exchange.read(checked, scanned)

@@ -16,7 +16,7 @@ from raftd.server.sockets import is_secure
 from raftd.server.waiting import wait_for
 from raftd.web.dashboard import is_page
 from raftd.web.exchange import Exchange
-from raftd.web.problems import Rejected
+from raftd.web.problems import RETRY_SOON, Rejected
 from raftd.web.sessions import CSRF_HEADER, BrowserSession, BrowserSessions
 from raftd.web.site import Call
 
@@ -148,7 +148,7 @@ class Callers:
             *(self._node.machine, user, password, call.channel.host, lambda: call.is_open),
         )
         if login is None:
-            raise Rejected("too-many-passwords", headers={"Retry-After": "1"})
+            raise Rejected("too-many-passwords", headers=RETRY_SOON)
         return login
 
     async def _confirm(self, call: Call, login: Login) -> bool:

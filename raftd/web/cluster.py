@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from typing import Any, Literal
 
-import msgspec
-
 from raftd.jobs import commands as c
 from raftd.limits import HTTP_REPLY_TIMEOUT_S
 from raftd.node.loop import Node
@@ -20,9 +18,11 @@ from raftd.raft.messages import (
 )
 from raftd.raft.outcomes import AdminResult, Outcome
 from raftd.server.access import check_operator, describe_admin_request
+from raftd.server.client_admin import describe_members
+from raftd.server.stats import Counters
 from raftd.server.waiting import wait_for
 from raftd.web import shapes as s
-from raftd.web.exchange import Exchange
+from raftd.web.base import QueueApi
 from raftd.web.problems import Rejected
 from raftd.web.routes import Needs, RoutedCall, route
 
@@ -31,8 +31,8 @@ _PROBLEMS = ("refused", "outcome-unknown")
 
 def cluster_view(node: Node) -> s.Cluster:
     """Return the cluster as known to this node."""
-    raft = node.raft
-    latest = raft.membership.latest
+    cluster = describe_members(node)
+    latest = cluster.configuration
     members = []
     for member, state in latest.states.items():
         address = latest.addresses.get(member)
@@ -42,21 +42,20 @@ def cluster_view(node: Node) -> s.Cluster:
             else (None, None, None)
         )
         members.append(s.MemberView(member, state, *listeners))
-    is_settled = raft.membership.index <= raft.log.commit_index and not latest.outgoing
     role = str(node.status()["role"])
     return s.Cluster(
-        node.config.cluster,
+        cluster.cluster,
         node.config.node,
         role,
-        raft.term,
-        raft.leader,
-        is_settled,
+        node.raft.term,
+        cluster.leader,
+        cluster.is_settled,
         members,
         sorted(latest.removed),
     )
 
 
-class _Span(msgspec.Struct, forbid_unknown_fields=True):
+class _Span(s.Input):
     """The time range: 15 minutes, 3 hours or 1 day."""
 
     span: Literal["15m", "3h", "1d"] = "15m"
@@ -65,11 +64,12 @@ class _Span(msgspec.Struct, forbid_unknown_fields=True):
 _SPANS = ("15m", "3h", "1d")
 
 
-class ClusterApi:
-    def __init__(self, node: Node, clock: Any, history: History) -> None:
-        self._node = node
+class ClusterApi(QueueApi):
+    """Cluster endpoints."""
+
+    def __init__(self, node: Node, clock: Any, counters: Counters, history: History) -> None:
+        super().__init__(node, clock, counters)
         self._history = history
-        self._clock = clock
 
     @route("GET", "/v1/cluster")
     async def _show(self, request: RoutedCall) -> s.Cluster:
@@ -109,9 +109,6 @@ class ClusterApi:
                 action = describe_admin_request(admin_request, is_refused=True)
                 await exchange.submit(c.Operate(exchange.number, *action))
         raise Rejected("refused", result.text)
-
-    def _exchange(self, request: RoutedCall) -> Exchange:
-        return Exchange(self._node, self._clock, request.call, no_effect_on_timeout=True)
 
     @route("POST", "/v1/cluster/transfer", Needs.OPERATE, body=s.Transfer, problems=_PROBLEMS)
     async def _transfer(self, request: RoutedCall) -> s.Cluster:

@@ -49,13 +49,9 @@ def is_page(parts: list[str]) -> bool:
 def others_of(config: Config) -> list[str]:
     """Return every configured node's dashboard origin. A page switches to another node if its node
     fails."""
-    schemes = (
-        ["http"]
-        if config.tls is None
-        else ["https"]
-        if config.tls.mode is TlsMode.REQUIRED
-        else ["https", "http"]
-    )
+    schemes = ["https"] if config.tls is not None else []
+    if config.tls is None or config.tls.mode is not TlsMode.REQUIRED:
+        schemes.append("http")
     addresses = [
         format_address(host_name(address.host), address.http)
         for address in config.nodes.values()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any, Self, TypeVar
 
 from twisted.internet.defer import CancelledError, Deferred
 
@@ -16,18 +16,14 @@ from raftd.limits import HTTP_REPLY_TIMEOUT_S
 from raftd.node.loop import Node
 from raftd.node.session import Session, State, scan_nothing
 from raftd.server.access import Permissions, submit_login
-from raftd.web.problems import Rejected
-from raftd.web.site import Call
+from raftd.web.problems import RETRY_SOON, Rejected
+from raftd.web.site import Call, do_nothing
 
 #: The maximum time in seconds that an idle session stays open.
 IDLE_SESSION_S = 0.05
 
 _T = TypeVar("_T")
-_RETRY = {"Retry-After": "1"}
-
-
-def _nothing() -> None:
-    pass
+_REFUSALS = (r.NotAuthorized, r.OverQuota)
 
 
 class SessionPool:
@@ -55,7 +51,7 @@ class SessionPool:
         """Keep a session that has no pending requests, reservations or selected tubes."""
         if not self._idle:
             self._clock.callLater(IDLE_SESSION_S, self._close_idle)
-        session.on_lost = _nothing
+        session.on_lost = do_nothing
         self._idle.setdefault(session.login, []).append(session)
 
     def _close_idle(self) -> None:
@@ -88,8 +84,8 @@ class Exchange:
         self._pool = pool
         self._node = node
         self._call = call
-        self._is_undone = no_effect_on_timeout
-        self._deadline: Any = clock.callLater(within_s, self._give_up)
+        self._no_effect_on_timeout = no_effect_on_timeout
+        self._deadline: Any = clock.callLater(within_s, self._deadline_passed)
         self._waiting: Deferred[Any] | None = None
         #: The replies to all commands of the latest `submit`.
         self.replies: list[Any] = []
@@ -98,7 +94,7 @@ class Exchange:
         self._is_login_submitted = call.login is None
         call.on_disconnect = self.cancel
 
-    def __enter__(self) -> Exchange:
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(self, error: type[BaseException] | None, *details: object) -> None:
@@ -112,7 +108,7 @@ class Exchange:
         # Break the reference cycle of exchange, call and connection, because it may never be
         # collected (`collector.py`).
         self._waiting = None
-        self._call.on_disconnect = self._call.on_login_ended = _nothing
+        self._call.on_disconnect = self._call.on_login_ended = do_nothing
 
     @property
     def number(self) -> int:
@@ -135,11 +131,7 @@ class Exchange:
 
     def submit(self, *commands: c.Command) -> Deferred[Any]:
         """Run the commands. Return the reply to the last one. Raises Rejected."""
-        if (
-            not self._is_login_submitted
-            and self.session.login is not None
-            and self._node.supports_users
-        ):
+        if not self._is_login_submitted and self._node.supports_users:
             self._is_login_submitted = True
             submit_login(self.session, self.permissions, self._login_refused)
         replies = self.replies = []
@@ -201,7 +193,7 @@ class Exchange:
         if isinstance(result, r.NotAuthorized):
             result = Rejected("not-authorized")
         elif isinstance(result, r.OverQuota):
-            result = Rejected("over-quota", headers=_RETRY)
+            result = Rejected("over-quota", headers=RETRY_SOON)
         if isinstance(result, Rejected):
             done.errback(result)
         else:
@@ -220,8 +212,8 @@ class Exchange:
     def reply_timeout(self, may_be_submitted: bool) -> None:
         """Reply with a timeout error. `may_be_submitted` indicates whether a command may have been
         sent to the cluster."""
-        is_unknown = may_be_submitted and not self._is_undone
-        self._call.problem("outcome-unknown" if is_unknown else "not-committed", headers=_RETRY)
+        is_unknown = may_be_submitted and not self._no_effect_on_timeout
+        self._call.problem("outcome-unknown" if is_unknown else "not-committed", headers=RETRY_SOON)
 
     def cancel(self) -> None:
         """Cancel the coroutine when its reply is no longer needed. Commands that have not been sent
@@ -229,7 +221,7 @@ class Exchange:
         if self._waiting is not None:
             self._waiting.cancel()
 
-    def _give_up(self) -> None:
+    def _deadline_passed(self) -> None:
         was_sent = self.session.state is State.REPLICATED and (
             # A reused session was replicated by an earlier call.
             self._pool is None or self.session.unanswered > len(self.session.queued)
@@ -241,6 +233,3 @@ class Exchange:
         """Reply that the outcome is unknown after the cluster closes this node's gateway."""
         self.reply_timeout(True)
         Exchange.cancel(self)
-
-
-_REFUSALS = (r.NotAuthorized, r.OverQuota)

@@ -28,7 +28,6 @@ from raftd.limits import (
 from raftd.server.waiting import wait_for
 from raftd.web import shapes as s
 from raftd.web.base import QueueApi
-from raftd.web.exchange import Exchange
 from raftd.web.problems import Rejected
 from raftd.web.routes import RoutedCall, route
 
@@ -48,11 +47,11 @@ _RESERVE_LINKS: dict[str, dict[str, Any]] = {
 }
 
 
-class _WithToken(msgspec.Struct, forbid_unknown_fields=True):
+class _WithToken(s.Input):
     token: s.Token | msgspec.UnsetType = msgspec.UNSET
 
 
-class Held(msgspec.Struct, forbid_unknown_fields=True):
+class Held(s.Input):
     token: s.Token
 
 
@@ -84,18 +83,15 @@ class JobApi(QueueApi):
     async def _reserve(self, request: RoutedCall) -> None:
         """Reserve jobs, optionally waiting until one is available."""
         options: s.Reserve = request.body
-        within_s = options.timeout_s + HTTP_REPLY_TIMEOUT_S
-        with Exchange(
-            self._node, self._clock, request.call, within_s, no_effect_on_timeout=True
-        ) as exchange:
+        with self._exchange(request, options.timeout_s + HTTP_REPLY_TIMEOUT_S) as exchange:
             exchange.end_with_login()
             number = exchange.number
             commands: list[c.Command] = [c.Watch(number, tube) for tube in options.tubes]
             if DEFAULT_TUBE not in options.tubes:
                 commands.append(c.Ignore(number, DEFAULT_TUBE))
             found: list[s.Reservation] = []
-            size, timeout_ms, is_more = 0, s.ms(options.timeout_s), True
-            while is_more and len(found) < options.count and size < MAX_REPLY_BYTES:
+            size, timeout_ms, has_more = 0, s.ms(options.timeout_s), True
+            while has_more and len(found) < options.count and size < MAX_REPLY_BYTES:
                 # Reserve one job with a timeout, or as many maximum-size jobs as fit in a reply.
                 # The size of the reply is limited, because it may be buffered for a slow client.
                 fitting = max(1, (MAX_REPLY_BYTES - size) // self._node.max_job_size)
@@ -103,7 +99,7 @@ class JobApi(QueueApi):
                 commands += [c.Reserve(number, timeout_ms)] * count
                 await exchange.submit(*commands)
                 for reply in exchange.replies[-count:]:
-                    is_more = is_more and isinstance(reply, r.Reserved)
+                    has_more = has_more and isinstance(reply, r.Reserved)
                     job = self._node.machine.jobs.get(getattr(reply, "id", 0))
                     if job is not None and job.token == reply.token:
                         found.append(s.reservation(job))

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import re
+from collections import defaultdict
+from collections.abc import Iterator
 from typing import Any
 
 import msgspec
@@ -9,10 +12,10 @@ import msgspec
 import raftd
 from raftd.limits import MAX_IDEMPOTENCY_KEYS
 from raftd.web import problems
-from raftd.web.routes import RAW, Needs, Route
-from raftd.web.shapes import MORE_SCHEMA
+from raftd.web.routes import RAW, Needs, Nothing, Route
+from raftd.web.shapes import MORE_SCHEMA, PARTS
 from raftd.web.site import JSON
-from raftd.web.stream import EVENT_STREAM
+from raftd.web.sse import EVENT_STREAM
 
 #: Problem types common to all calls, calls with a body, writes, and authenticated calls.
 _COMMON_PROBLEMS = (
@@ -40,7 +43,6 @@ _SECURITY = {
     "password": {"type": "http", "scheme": "basic"},
     "certificate": {"type": "mutualTLS"},
 }
-_EVENTS = EVENT_STREAM.partition(";")[0]
 _REF = "#/components/schemas/{name}"
 #: The reply of `/topic` and `/message` to a failed request.
 _FAILURE = {
@@ -54,18 +56,46 @@ _LEADER_HEADER = {
     "description": "The leader's HTTP address, if `topics_leader_only` is set.",
     "schema": {"type": "string"},
 }
+_REPLAYED_HEADER = {
+    "description": "`true` if the request is a retry.",
+    "schema": {"type": "string"},
+}
+_KEY_DESCRIPTION = (
+    "A repeated request with the same key has no effect and returns the original reply. "
+    f"Keys are kept for an hour, up to {MAX_IDEMPOTENCY_KEYS:,} keys."
+)
+_Object = dict[str, Any]
+
+
+class _Schemas:
+    """The schemas of a document. msgspec generates them together, so that they share components."""
+
+    def __init__(self) -> None:
+        self._kinds: list[Any] = []
+        self._schemas: list[_Object] = []
+
+    def add(self, kind: Any) -> _Object:
+        """Return the schema of a type. It is empty until `generate` is called."""
+        self._kinds.append(kind)
+        self._schemas.append({})
+        return self._schemas[-1]
+
+    def generate(self) -> _Object:
+        """Fill in all schemas. Return the components that they refer to."""
+        generated, components = msgspec.json.schema_components(self._kinds, ref_template=_REF)
+        for schema, content in zip(self._schemas, generated, strict=True):
+            schema.update(content)
+        for name, more in MORE_SCHEMA.items():
+            components[name].update(more)
+        return components
 
 
 def specification(routes: list[Route]) -> bytes:
     """Return the document as JSON."""
-    kinds = _kinds(routes)
-    schemas, components = msgspec.json.schema_components(kinds, ref_template=_REF)
-    for name, more in MORE_SCHEMA.items():
-        components[name].update(more)
-    schema_of = dict(zip(map(repr, kinds), schemas, strict=True))
-    paths: dict[str, dict[str, Any]] = {}
+    schemas = _Schemas()
+    paths: dict[str, _Object] = {}
     for route in routes:
-        paths.setdefault(route.path, {})[route.method.lower()] = _operation(route, schema_of)
+        paths.setdefault(route.path, {})[route.method.lower()] = _operation(route, schemas)
     return msgspec.json.encode(
         {
             "openapi": "3.1.0",
@@ -76,117 +106,84 @@ def specification(routes: list[Route]) -> bytes:
                 "Changes are durable on a majority of nodes before the reply is sent.",
             },
             "paths": paths,
-            "components": {"schemas": components, "securitySchemes": _SECURITY},
+            "components": {"schemas": schemas.generate(), "securitySchemes": _SECURITY},
         }
     )
 
 
-def _kinds(routes: list[Route]) -> list[Any]:
-    kinds: dict[str, Any] = {repr(problems.Problem): problems.Problem}
-    for route in routes:
-        fields = [
-            item.type
-            for kind in (route.query, route.raw)
-            if kind is not None
-            for item in msgspec.structs.fields(kind)
-        ]
-        for kind in (
-            *(route.answer, route.body, route.key),
-            *(*route.parts.values(), *fields, *route.events.values()),
-        ):
-            if kind is not None:
-                kinds[repr(kind)] = kind
-    return list(kinds.values())
-
-
-def _operation(route: Route, schema_of: dict[str, Any]) -> dict[str, Any]:
-    parameters: list[dict[str, Any]] = [
-        {"name": name, "in": "path", "required": True, "schema": schema_of[repr(kind)]}
-        for name, kind in route.parts.items()
-    ]
-    parameters += [
-        _parameter(item, "query", schema_of) for item in msgspec.structs.fields(route.query)
-    ]
-    if route.raw is not None:
-        parameters += [
-            _parameter(item, "header", schema_of) for item in msgspec.structs.fields(route.raw)
-        ]
-    if route.key is not None:
-        description = (
-            "A repeated request with the same key has no effect and returns the original reply. "
-            f"Keys are kept for an hour, up to {MAX_IDEMPOTENCY_KEYS:,} keys."
-        )
-        schema = schema_of[repr(route.key)]
-        parameters.append(
-            {
-                "name": "Idempotency-Key",
-                "in": "header",
-                "required": False,
-                "schema": schema,
-                "description": description,
-            }
-        )
-    operation: dict[str, Any] = {
+def _operation(route: Route, schemas: _Schemas) -> _Object:
+    operation: _Object = {
         "operationId": route.name,
         "summary": route.summary,
-        "parameters": parameters,
-        "responses": {},
+        "parameters": list(_parameters(route, schemas)),
+        "responses": _successes(route, schemas) | _errors(route, schemas),
     }
     if route.needs is not Needs.NOTHING:
         operation["security"] = [{}, *({name: []} for name in _SECURITY)]
     if route.body is not None:
-        content = {JSON: {"schema": schema_of[repr(route.body)]}}
+        content = {JSON: {"schema": schemas.add(route.body)}}
         if route.raw is not None:
             content[RAW] = {"schema": {}}
         operation["requestBody"] = {"required": not route.body_is_optional, "content": content}
-    responses = operation["responses"]
-    responses[str(route.status)] = {"description": "Done."}
-    if route.answer is not None:
-        responses[str(route.status)]["content"] = {
-            route.kind: {"schema": schema_of[repr(route.answer)] if route.kind == JSON else {}}
-        }
-    if route.events:
-        responses[str(route.status)]["content"] = {_EVENTS: _events(route, schema_of)}
-    for status in route.also:
-        responses[str(status)] = dict(responses[str(route.status)])
+    return operation
+
+
+def _parameters(route: Route, schemas: _Schemas) -> Iterator[_Object]:
+    def describe(name: str, place: str, kind: Any) -> _Object:
+        return {"name": name, "in": place, "required": place == "path", "schema": schemas.add(kind)}
+
+    for name in re.findall(r"{(\w+)}", route.path):
+        yield describe(name, "path", PARTS[name])
+    for place, struct in ("query", route.query), ("header", route.raw or Nothing):
+        for field in msgspec.structs.fields(struct):
+            yield describe(field.encode_name, place, field.type)
     if route.key is not None:
-        replayed = {
-            "description": "true if the request is a retry.",
-            "schema": {"type": "string"},
-        }
-        responses[str(route.status)]["headers"] = {"Idempotency-Replayed": replayed}
+        yield describe("Idempotency-Key", "header", route.key) | {"description": _KEY_DESCRIPTION}
+
+
+def _successes(route: Route, schemas: _Schemas) -> dict[int, _Object]:
+    response: _Object = {"description": "Success."}
+    if route.answer is not None:
+        schema = schemas.add(route.answer) if route.kind == JSON else {}
+        response["content"] = {route.kind: {"schema": schema}}
+    if route.events:
+        response["content"] = {EVENT_STREAM: _events(route, schemas)}
+    others = dict.fromkeys(route.also, response.copy())
+    if route.key is not None:
+        response["headers"] = {"Idempotency-Replayed": _REPLAYED_HEADER}
     if route.links:
-        responses[str(route.status)]["links"] = {
+        response["links"] = {
             name: {"operationId": name, **link} for name, link in route.links.items()
         }
+    return {route.status: response, **others}
+
+
+def _errors(route: Route, schemas: _Schemas) -> dict[int, _Object]:
     names = [*_COMMON_PROBLEMS, *route.problems]
     if not route.failures:
         names += _BODY_PROBLEMS if route.body is not None else ()
         names += _WRITE_PROBLEMS if route.method != "GET" else ()
     names += _AUTH_PROBLEMS if route.needs is not Needs.NOTHING else ()
-    for name in sorted(set(names), key=list(problems.PROBLEMS).index):
-        kind = problems.PROBLEMS[name]
-        response = responses.setdefault(
-            str(kind.status),
-            {
-                "description": "",
-                "content": {problems.CONTENT_TYPE: {"schema": schema_of[repr(problems.Problem)]}},
-            },
-        )
-        response["description"] = (
-            f"{response['description']} {kind.title} (`{problems.PATH}#{name}`).".strip()
-        )
+    titles = defaultdict(list)
+    for name, kind in problems.PROBLEMS.items():
+        if name in names:
+            titles[kind.status].append(f"{kind.title} (`{problems.PATH}#{name}`).")
+    content = {"schema": schemas.add(problems.Problem)}
+    responses: dict[int, _Object] = {
+        status: {"description": " ".join(texts), "content": {problems.CONTENT_TYPE: content}}
+        for status, texts in titles.items()
+    }
     for status in route.failures:
         response = responses.setdefault(
-            str(status), {"description": "Nothing was changed.", "content": {}}
+            status, {"description": "Nothing was changed.", "content": {}}
         )
         response["content"][JSON] = {"schema": _FAILURE}
         if status == _NOT_LEADER:
             response["headers"] = {"X-Raft-Leader": _LEADER_HEADER}
-    return operation
+    return responses
 
 
-def _events(route: Route, schema_of: dict[str, Any]) -> dict[str, Any]:
+def _events(route: Route, schemas: _Schemas) -> _Object:
     """Return the content of an event stream, with a schema for each type of event."""
     kinds = [
         {
@@ -197,7 +194,7 @@ def _events(route: Route, schema_of: dict[str, Any]) -> dict[str, Any]:
                 "data": {
                     "type": "string",
                     "contentMediaType": JSON,
-                    "contentSchema": schema_of[repr(kind)],
+                    "contentSchema": schemas.add(kind),
                 },
             },
             "required": ["event", "data"],
@@ -205,12 +202,3 @@ def _events(route: Route, schema_of: dict[str, Any]) -> dict[str, Any]:
         for name, kind in route.events.items()
     ]
     return {"schema": {"anyOf": kinds}}
-
-
-def _parameter(item: Any, where: str, schema_of: dict[str, Any]) -> dict[str, Any]:
-    return {
-        "name": item.encode_name,
-        "in": where,
-        "required": item.required,
-        "schema": schema_of[repr(item.type)],
-    }

@@ -21,30 +21,19 @@ from raftd.web.routes import BadRequest, Needs, RoutedCall, route
 from raftd.wire.policy import PolicyDocument, TubeName, TubePolicy, to_document, to_policy
 
 _POLICY_PROBLEMS = ("bad-policy", "policy-changed", "older-node", "outcome-unknown")
+#: The end of the year 9999.
+_MAX_TIME_MS = 253_402_300_799_000
+
+_Timestamp = Annotated[str, msgspec.Meta(extra_json_schema={"format": "date-time"})]
 
 
-_Moment = Annotated[str, msgspec.Meta(extra_json_schema={"format": "date-time"})]
-
-
-class _Dead(msgspec.Struct, forbid_unknown_fields=True):
+class _DeadQuery(s.Input):
     error: Annotated[str, msgspec.Meta(max_length=MAX_SEARCH_LENGTH)] = ""
     origin: TubeName | None = None
-    from_: _Moment | None = msgspec.field(default=None, name="from")
-    before: _Moment | None = None
-    up_to: Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)] = 0
-    after: Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)] = 0
-
-
-def _parse_time_ms(given: str | None, name: str) -> int:
-    """Return the time in milliseconds, or 0 if it is not given. Raises BadRequest."""
-    try:
-        return (
-            s.to_log_time_ms(msgspec.convert(given, Annotated[datetime, msgspec.Meta(tz=True)]))
-            if given is not None
-            else 0
-        )
-    except msgspec.ValidationError as error:
-        raise BadRequest(f"{name}: {error}") from None
+    from_: _Timestamp | None = msgspec.field(default=None, name="from")
+    before: _Timestamp | None = None
+    up_to: s.NonNegative = 0
+    after: s.NonNegative = 0
 
 
 class PolicyApi(QueueApi):
@@ -104,14 +93,16 @@ class PolicyApi(QueueApi):
 
     async def _change_policy(self, request: RoutedCall, policy: Policy | None) -> int:
         """Set or remove the policy. Return its version. Raises Rejected."""
-        change = PolicyChange(request.parts["tube"], policy, request.query.wanted)
+        change = PolicyChange(request.parts["tube"], policy, request.query.expected)
         change = keep_hidden_dead_letter(request.permissions, change)
         match await self._command(request, c.SetPolicies, [change]):
             case r.PoliciesSet(version=version):
                 return version
             case r.PolicyRefused(why="conflict", version=version):
-                has = f"The current version is {version}." if version else "The tube has no policy."
-                raise Rejected("policy-changed", has)
+                detail = (
+                    f"The current version is {version}." if version else "The tube has no policy."
+                )
+                raise Rejected("policy-changed", detail)
             case r.PolicyRefused(why="circle"):
                 raise Rejected(
                     "bad-policy",
@@ -119,15 +110,11 @@ class PolicyApi(QueueApi):
                 )
         raise Rejected("bad-policy", f"maximum number of policies reached ({MAX_POLICIES:,})")
 
-    @route("GET", "/v1/tubes/{tube}/dead", Needs.READ, query=_Dead)
+    @route("GET", "/v1/tubes/{tube}/dead", Needs.READ, query=_DeadQuery)
     async def _count_dead(self, request: RoutedCall) -> s.DeadCount:
         """Count dead letters and buried jobs."""
-        filters: _Dead = request.query
-        from_ms, before_ms = (
-            _parse_time_ms(filters.from_, "from"),
-            _parse_time_ms(filters.before, "before"),
-        )
-        selection = _selection(request, filters, from_ms, before_ms)
+        filters: _DeadQuery = request.query
+        selection = _selection(request, filters)
 
         def query(machine: StateMachine, now_ms: int) -> s.DeadCount:
             # Exclude jobs that die or are buried later. Their timestamps are at least the current
@@ -156,11 +143,7 @@ class PolicyApi(QueueApi):
     async def _replay(self, request: RoutedCall) -> s.Replayed:
         """Move, kick or delete one batch of dead letters and buried jobs."""
         filters: s.Replay = request.body
-        from_ms, before_ms = (
-            s.to_log_time_ms(date) if date is not None else 0
-            for date in (filters.from_, filters.before)
-        )
-        selection = _selection(request, filters, from_ms, before_ms)
+        selection = _selection(request, filters)
         operation = hide_unreadable_origin(
             request.permissions,
             operations.Replay(selection, filters.action, filters.to or "", filters.after),
@@ -182,14 +165,23 @@ class PolicyApi(QueueApi):
         return s.Replayed(reply.done, reply.skipped, reply.after, not reply.is_done)
 
 
-def _selection(
-    request: RoutedCall, filters: _Dead | s.Replay, from_ms: int, before_ms: int
-) -> operations.Selection:
+def _selection(request: RoutedCall, filters: _DeadQuery | s.Replay) -> operations.Selection:
     return operations.Selection(
         request.parts["tube"],
         filters.error,
         filters.origin or "",
-        from_ms,
-        before_ms,
+        _to_time_ms(filters.from_, "from"),
+        _to_time_ms(filters.before, "before"),
         filters.up_to,
     )
+
+
+def _to_time_ms(given: str | datetime | None, name: str) -> int:
+    """Return a log time, clamped to the valid range, or 0 for None. Raises BadRequest."""
+    if given is None:
+        return 0
+    try:
+        date = msgspec.convert(given, Annotated[datetime, msgspec.Meta(tz=True)])
+    except msgspec.ValidationError as error:
+        raise BadRequest(f"{name}: {error}") from None
+    return min(max(1, s.ms(date.timestamp())), _MAX_TIME_MS)

@@ -10,6 +10,8 @@ import msgspec
 CONTENT_TYPE = "application/problem+json"
 #: The path that lists and explains all problems.
 PATH = "/v1/problems"
+#: The headers of a temporary problem.
+RETRY_SOON = {"Retry-After": "1"}
 
 
 class Rejected(Exception):

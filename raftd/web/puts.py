@@ -21,7 +21,7 @@ from raftd.limits import (
 )
 from raftd.web import shapes as s
 from raftd.web.base import QueueApi
-from raftd.web.problems import Rejected
+from raftd.web.problems import RETRY_SOON, Rejected
 from raftd.web.routes import RAW, BadRequest, RoutedCall, convert, route
 from raftd.wire.checks import find_problem
 from raftd.wire.policy import TubeName
@@ -58,8 +58,8 @@ class _RawJob(msgspec.Struct, kw_only=True):
     ttl_s: s.TimeToLive | msgspec.UnsetType = msgspec.field(default=UNSET, name="Raftd-TTL")
 
 
-class _Copies(msgspec.Struct, forbid_unknown_fields=True):
-    copy_to: list[TubeName] = []
+class _Copies(s.Input):
+    copy_to: list[TubeName] = msgspec.field(default_factory=list)
 
 
 _RAW_HEADERS = [item.encode_name for item in msgspec.structs.fields(_RawJob)]
@@ -106,7 +106,7 @@ class PutApi(QueueApi):
             case r.KeyReused():
                 raise Rejected("key-reused")
             case r.TubeFull():
-                raise Rejected("tube-full", headers={"Retry-After": "1"})
+                raise Rejected("tube-full", headers=RETRY_SOON)
             case r.JobTooBig():
                 raise Rejected("job-too-large")
         raise Rejected("overloaded")

@@ -42,10 +42,6 @@ class Nothing(msgspec.Struct, forbid_unknown_fields=True):
     """No parameters."""
 
 
-async def _no_handler(request: RoutedCall) -> None:
-    raise AssertionError("route has no handler")
-
-
 class Needs(Enum):
     """The permission that a call needs in a cluster with users."""
 
@@ -74,7 +70,7 @@ class Route(msgspec.Struct, frozen=True, kw_only=True):
     also: tuple[int, ...] = ()  # additional success status codes
     query: type[msgspec.Struct] = Nothing
     body: Any = None
-    decoder: msgspec.json.Decoder[Any] = msgspec.json.Decoder()  # for `body`
+    decoder: msgspec.json.Decoder[Any]  # for `body`
     body_is_optional: bool = False
     raw: type[msgspec.Struct] | None = None
     key: Any = None  # the type of its Idempotency-Key
@@ -84,18 +80,9 @@ class Route(msgspec.Struct, frozen=True, kw_only=True):
     failures: tuple[int, ...] = ()  # status codes with the body `{"success": false}`
     events: dict[str, Any] = {}  # payload types of server-sent events, by name
     links: dict[str, dict[str, Any]] = {}  # OpenAPI links: calls that can use the reply, by name
-    summary: str = ""
-    name: str = ""
-    handler: Callable[..., Any] = _no_handler
-
-    @property
-    def parts(self) -> dict[str, Any]:
-        """The types of the path parameters."""
-        return {
-            name: PARTS[name]
-            for part in self.path.split("/")
-            if part.startswith("{") and (name := part.strip("{}"))
-        }
+    summary: str
+    name: str
+    handler: Callable[..., Any]
 
 
 class RouteTree:
@@ -149,6 +136,7 @@ def route(
             decoder=msgspec.json.Decoder(rest.get("body")),
             summary=(function.__doc__ or "").splitlines()[0],
             name=function.__name__.strip("_"),
+            handler=function,
             **rest,
         )
         return function

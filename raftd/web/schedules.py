@@ -16,7 +16,7 @@ from raftd.server.access import count_checked
 from raftd.web import shapes as s
 from raftd.web.base import Page, QueueApi, Version
 from raftd.web.exchange import Exchange
-from raftd.web.problems import Rejected
+from raftd.web.problems import RETRY_SOON, Rejected
 from raftd.web.routes import RoutedCall, route
 from raftd.wire.schedule import ScheduleDocument, to_plan
 
@@ -78,7 +78,7 @@ class ScheduleApi(QueueApi):
         with Exchange(self._node, self._clock, request.call) as exchange:
             if problem := await exchange.compute(lambda: find_time_problem(plan), CALENDAR_STEPS):
                 raise Rejected("bad-schedule", problem)
-        operation = operations.SetSchedule(request.parts["name"], plan, request.query.wanted)
+        operation = operations.SetSchedule(request.parts["name"], plan, request.query.expected)
         return await self._change(request, operation)
 
     @route(
@@ -90,7 +90,7 @@ class ScheduleApi(QueueApi):
     async def _remove_schedule(self, request: RoutedCall) -> None:
         """Remove a schedule. Existing jobs are not affected."""
         name = request.parts["name"]
-        await self._submit(request, operations.SetSchedule(name, None, request.query.wanted))
+        await self._submit(request, operations.SetSchedule(name, None, request.query.expected))
 
     @route(
         "POST",
@@ -132,14 +132,14 @@ class ScheduleApi(QueueApi):
             case r.NotFound():
                 raise Rejected("no-schedule")
             case r.TubeFull():
-                raise Rejected("tube-full", headers={"Retry-After": "1"})
+                raise Rejected("tube-full", headers=RETRY_SOON)
             case r.ScheduleRefused(why="conflict", version=version):
-                has = (
+                detail = (
                     f"The current version is {version}."
                     if version
                     else "The schedule does not exist."
                 )
-                raise Rejected("schedule-changed", has)
+                raise Rejected("schedule-changed", detail)
             case r.ScheduleRefused():
                 raise Rejected(
                     "bad-schedule", f"maximum number of schedules reached ({MAX_SCHEDULES:,})"

@@ -75,9 +75,8 @@ class BrowserSessions:
         self._clock = clock
         # The name must be unique, because all servers on a host receive the same cookies.
         self._name = f"raftd-{sha256(cluster.encode()).hexdigest()[:8]}-{node}"
-        self._sessions: OrderedDict[str, BrowserSession] = (
-            OrderedDict()
-        )  # least recently used first
+        #: Sessions by id, least recently used first.
+        self._sessions: OrderedDict[str, BrowserSession] = OrderedDict()
 
     def _cookie_name(self, is_secure: bool) -> str:
         """Return the name of the cookie. Browsers accept the prefix `__Host-` only over TLS, and

@@ -37,6 +37,8 @@ _U32 = 0xFFFF_FFFF
 #: it.
 EventId = Annotated[str, Meta(extra_json_schema={"pattern": r"^([0-9]{1,18}\.[0-9]{1,9})?$(?!\n)"})]
 JobId = Annotated[int, Meta(ge=1, le=(1 << 63) - 1)]
+NonNegative = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
+PageSize = Annotated[int, Meta(ge=1, le=1_000)]
 NodeId = Annotated[int, Meta(ge=1, le=(1 << 31) - 1)]
 Token = Annotated[
     int,
@@ -67,7 +69,6 @@ TimeToLive = Annotated[
 ]
 DEFAULT_PRIORITY, DEFAULT_TTR_MS = 65_536, 60_000
 MAX_DELAY_S = _U32
-_LAST_MS = 253_402_300_799_000
 
 #: The types of path parameters.
 PARTS = {"tube": TubeName, "name": ScheduleName, "id": JobId, "node": NodeId, "topic": TubeName}
@@ -75,11 +76,6 @@ PARTS = {"tube": TubeName, "name": ScheduleName, "id": JobId, "node": NodeId, "t
 
 def ms(seconds: float) -> int:
     return round(seconds * 1000)
-
-
-def to_log_time_ms(date: datetime) -> int:
-    """Convert a date to log time in milliseconds, clamped to the valid range."""
-    return min(max(1, ms(date.timestamp())), _LAST_MS)
 
 
 def format_time(time_ms: int) -> str:
@@ -90,14 +86,14 @@ def format_time(time_ms: int) -> str:
     )
 
 
-class _Given(Struct, forbid_unknown_fields=True):
-    """A request body. Unknown fields are rejected."""
+class Input(Struct, forbid_unknown_fields=True):
+    """A request body or query string. Unknown fields are rejected."""
 
 
 # -- requests ---------------------------------------------------------------------------------
 
 
-class Unique(_Given):
+class Unique(Input):
     """A unique key: a tube accepts only one job with this key at a time."""
 
     key: Annotated[str, Meta(min_length=1, max_length=MAX_UNIQUE_KEY_LENGTH)]
@@ -123,7 +119,7 @@ class Unique(_Given):
     ) = None
 
 
-class NewJob(_Given):
+class NewJob(Input):
     """A job to put, with either `body` or `base64`. The default priority and time to run come from
     the tube policy, falling back to 65536 and 60 s."""
 
@@ -149,7 +145,7 @@ NewJobs = NewJob | Annotated[list[NewJob], Meta(min_length=1, max_length=MAX_JOB
 MORE_SCHEMA = {"NewJob": {"oneOf": [{"required": ["body"]}, {"required": ["base64"]}]}}
 
 
-class Reserve(_Given):
+class Reserve(Input):
     """The tubes to reserve jobs from, the maximum number of jobs, and how long to wait for the
     first. The job with the highest priority in any of the tubes comes first."""
 
@@ -177,18 +173,18 @@ class Reserve(_Given):
     ] = 0
 
 
-class Pause(_Given):
+class Pause(Input):
     seconds: Annotated[float, Meta(ge=0, le=_U32, description="0 resumes the tube.")]
 
 
-class Kick(_Given):
+class Kick(Input):
     """A request to kick up to `count` jobs. `state` restricts it to buried or delayed jobs."""
 
     count: Annotated[int, Meta(ge=1, le=MAX_KICKED_JOBS)] = 1
     state: Literal["buried", "delayed"] | None = None
 
 
-class Selected(_Given):
+class Selected(Input):
     """A selection of the dead letters and buried jobs of a tube. `error`: a substring of the last
     error. `origin`: the source tube. `from`, `before`: when the job died or was buried. `up_to`:
     the maximum id."""
@@ -197,7 +193,7 @@ class Selected(_Given):
     origin: TubeName | None = None
     from_: Annotated[datetime, Meta(tz=True)] | None = field(default=None, name="from")
     before: Annotated[datetime, Meta(tz=True)] | None = None
-    up_to: Annotated[int, Meta(ge=0, le=(1 << 63) - 1)] = 0
+    up_to: NonNegative = 0
 
 
 class Replay(Selected):
@@ -209,29 +205,29 @@ class Replay(Selected):
 
     action: Literal["move", "kick", "delete"] = "move"
     to: TubeName | None = None
-    after: Annotated[int, Meta(ge=0, le=(1 << 63) - 1)] = 0
+    after: NonNegative = 0
 
 
-class Clear(_Given):
+class Clear(Input):
     """One step in clearing a tube: deletes jobs in `state` with ids greater than `after`."""
 
     state: Literal["ready", "delayed", "buried"]
-    after: Annotated[int, Meta(ge=0, le=(1 << 63) - 1)] = 0
+    after: NonNegative = 0
 
 
-class PauseSchedule(_Given):
+class PauseSchedule(Input):
     paused: bool = True
 
 
-class Transfer(_Given):
+class Transfer(Input):
     node: NodeId
 
 
-class NewSession(_Given):
+class NewSession(Input):
     is_read_only: Annotated[bool, Meta(description="The session rejects changes.")] = False
 
 
-class NewMember(_Given):
+class NewMember(Input):
     node: NodeId
     host: Annotated[str, Meta(min_length=1, max_length=253, pattern=r"^[!-~]+$(?!\n)")]
     peer: Annotated[int, Meta(ge=1, le=65_535, description="Port of the peer listener.")]
@@ -666,32 +662,6 @@ def reservation(job: Job) -> Reservation:
         job.token,
         format_time(job.deadline_ms),
         **rest,
-    )
-
-
-def tube_view(
-    tube: Tube, now_ms: int, oldest_s: float | None, in_per_s: float, out_per_s: float
-) -> TubeView:
-    return TubeView(
-        tube.name,
-        tube.is_declared,
-        tube.urgent,
-        len(tube.ready),
-        tube.reserved,
-        len(tube.delayed),
-        len(tube.buried),
-        tube.total_jobs,
-        tube.cmd_delete,
-        tube.using,
-        tube.watching,
-        len(tube.waiters),
-        max(0, tube.pause_until_ms - now_ms) / 1000,
-        tube.bytes,
-        tube.version,
-        tube.dead,
-        oldest_s,
-        in_per_s,
-        out_per_s,
     )
 
 

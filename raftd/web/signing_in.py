@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from raftd.config import Dashboard
 from raftd.node.loop import Node
-from raftd.server.access import Permissions
 from raftd.server.sockets import is_secure
 from raftd.web import shapes as s
 from raftd.web.problems import Rejected
@@ -28,7 +27,7 @@ class SessionApi:
         """Serialize the login. `secret` is only sent in the reply to the sign-in.
         Otherwise other servers on this host, which receive the cookie, could request it."""
         node, call, session = self._node, request.call, request.call.session
-        permissions = Permissions(node, call.login)
+        permissions = request.permissions
         name = permissions.user if node.has_users else None
         user = node.machine.access.users.get(name or "")
         is_known = name is not None or not node.has_users
@@ -62,13 +61,12 @@ class SessionApi:
         call = request.call
         if call.login is None or not self._node.has_users:
             raise Rejected("no-users")
-        if (
-            call.session is not None
-        ):  # a session must not extend itself, or get more permissions than it started with
+        # A session must not extend its own lifetime or gain permissions.
+        if call.session is not None:
             raise BadRequest("Authorization: a token or a password is required to sign in")
-        before = self._sessions.find(call.header("Cookie"), is_secure(call.transport))
-        if before is not None:
-            self._sessions.end(before)
+        previous = self._sessions.find(call.header("Cookie"), is_secure(call.transport))
+        if previous is not None:
+            self._sessions.end(previous)
         session = call.session = self._sessions.begin(
             call.login, request.permissions.identity, request.body.is_read_only
         )

@@ -82,9 +82,9 @@ class Call:
         #: The browser session, if the login comes from its cookie.
         self.session: BrowserSession | None = None
         #: Called once if the client disconnects before the reply.
-        self.on_disconnect: Callable[[], None] = _nothing
+        self.on_disconnect: Callable[[], None] = do_nothing
         #: Called if the login ends while the call waits or its reply is streamed.
-        self.on_login_ended: Callable[[], None] = _nothing
+        self.on_login_ended: Callable[[], None] = do_nothing
 
     def header(self, name: str) -> str | None:
         """Return the first header with this name. It can contain any bytes."""
@@ -192,7 +192,7 @@ class Call:
         return Stream(channel, is_chunked)
 
 
-def _nothing() -> None:
+def do_nothing() -> None:
     pass
 
 

@@ -8,23 +8,18 @@ longer has the events.
 from __future__ import annotations
 
 import re
-from collections import deque
 from typing import Any, Literal
 
 import msgspec
 from twisted.internet import task
-from twisted.internet.interfaces import IPushProducer
-from zope.interface import implementer
 
-from raftd.jobs.rights import Login
 from raftd.node.job_events import JobEvent
 from raftd.node.loop import Node
-from raftd.server.access import Permissions
 from raftd.server.reporter import EventReporter
 from raftd.web import shapes as s
 from raftd.web.routes import BadRequest, read_query, route
-from raftd.web.sessions import BrowserSession
-from raftd.web.site import Call, Stream
+from raftd.web.site import Call
+from raftd.web.sse import Subscriber, check_stream_request, encode_event
 from raftd.wire.policy import TubeName
 
 #: The maximum number of streams.
@@ -36,19 +31,20 @@ EVENTS_PER_ITERATION = 4_000
 EVENT_HEARTBEAT_S = 10.0
 
 #: Events sent only to users who can read all tubes.
-_FOR_OVERVIEW = frozenset({"note", "gateway-closed", "gateway-silent"})
+_RESTRICTED_EVENTS = frozenset({"note", "gateway-closed", "gateway-silent"})
 
-EVENT_STREAM = "text/event-stream; charset=utf-8"
 _EVENT_ID = re.compile(r"([0-9]{1,18})\.([0-9]{1,9})")
-_Place = tuple[int, int]
+_EventId = tuple[int, int]
 _Role = Literal["leader", "follower", "candidate", "pre-candidate"]
 
 
-class EventQuery(msgspec.Struct, forbid_unknown_fields=True):
+class EventQuery(s.Input):
     """Filters. The default is all events."""
 
-    tube: list[TubeName] = []
-    kind: list[Literal["job", "role", "members", "note", "gateway-closed", "gateway-silent"]] = []
+    tube: list[TubeName] = msgspec.field(default_factory=list)
+    kind: list[Literal["job", "role", "members", "note", "gateway-closed", "gateway-silent"]] = (
+        msgspec.field(default_factory=list)
+    )
     last_event_id: s.EventId = ""
 
 
@@ -108,22 +104,20 @@ class Events:
         self._node = node
         self._clock = clock
         self._listeners: dict[EventListener, None] = {}
-        self._pending: deque[EventListener] = deque()  # streams with unsent events
-        self._is_scheduled = False
-        self._encoded: dict[
-            int, bytes
-        ] = {}  # encoded recent events by position, shared by all streams
-        self._wait()
+        self._pending: dict[EventListener, None] = {}  # streams with unsent events
+        #: Encoded recent events by position, shared by all streams.
+        self._encoded: dict[int, bytes] = {}
+        node.job_events.on_next_event = self._events_added
         reporter.listeners.append(self._send_to_all)
-        self._heartbeat = task.LoopingCall(self._poll)
+        self._heartbeat = task.LoopingCall(self._send_heartbeats)
         self._heartbeat.clock = clock
         self._heartbeat.start(EVENT_HEARTBEAT_S, now=False)
 
     def handles(self, call: Call) -> bool:
         if call.parts != ["events"]:
             return False
-        if can_begin(call, len(self._listeners) >= MAX_EVENT_STREAMS):
-            self._stream_events(call)
+        check_stream_request(call, len(self._listeners) >= MAX_EVENT_STREAMS)
+        self._stream_events(call)
         return True
 
     @route(
@@ -153,25 +147,13 @@ class Events:
         listener = EventListener(self, self._node, filters, position, after or (0, 0), call)
         if after is not None and after[0] > self._node.machine.applied_index:
             self._check_position(listener)
-        stream = call.stream(EVENT_STREAM, listener)
-        if stream is None:
+        if not listener.start(call):
             return
-        listener.stream = stream
         call.on_login_ended = listener.end
         self._listeners[listener] = None
-        stream.write(b"retry: 1000\n\n")
-        raft = self._node.raft
-        role = str(self._node.status()["role"])
-        listener.send(
-            "role",
-            {
-                "node": self._node.config.node,
-                "role": role,
-                "term": raft.term,
-                "leader": raft.leader,
-                "reason": "",
-            },
-        )
+        status: Any = self._node.status()
+        role = RoleEvent(status["node"], status["role"], status["term"], status["leader"], "")
+        listener.send("role", role)
         if after is not None and recent.misses(after):
             listener.send_gap(recent.known_from)
         self.resume(listener)
@@ -186,27 +168,22 @@ class Events:
 
         def position_checked(result: object, index: int) -> None:
             session.close()
-            if listener in self._listeners:
-                listener.restart_if_ahead(self._node)
+            if listener.is_open:
+                listener.restart_if_ahead()
 
         session.read(lambda machine, now_ms, node, number: None, position_checked)
         self._node.wake()
 
-    def forget(self, listener: EventListener) -> bool:
-        """Remove a stream. Return whether it was open."""
-        was_open = listener in self._listeners
-        self._listeners.pop(listener, None)
-        return was_open
+    def forget(self, listener: EventListener) -> None:
+        del self._listeners[listener]
 
     def resume(self, listener: EventListener) -> None:
         """Schedule pending events for a stream that can receive data."""
-        self._pending.append(listener)
-        self._schedule_pump()
+        if not self._pending:
+            self._clock.callLater(0, self._pump)
+        self._pending[listener] = None
 
     # -- events -------------------------------------------------------------------------------
-
-    def _wait(self) -> None:
-        self._node.job_events.on_next_event = self._events_added
 
     def _events_added(self) -> None:
         """Send new job events at the end of the loop iteration, because one iteration can add many
@@ -214,36 +191,25 @@ class Events:
         self._node.call_at_iteration_end(self._iteration_ended)
 
     def _iteration_ended(self) -> None:
-        self._wait()
-        if self._listeners:
-            self._pending.extend(self._listeners)
-            self._schedule_pump()
-
-    def _schedule_pump(self) -> None:
-        if not self._is_scheduled:
-            self._is_scheduled = True
-            self._clock.callLater(0, self._pump)
+        self._node.job_events.on_next_event = self._events_added
+        for listener in self._listeners:
+            self.resume(listener)
 
     def _pump(self) -> None:
         """Send a limited number of events. Clients with unsent events continue in the next
         iteration."""
-        self._is_scheduled = False
-        waiting = list(dict.fromkeys(self._pending))
-        self._pending.clear()
-        share = max(1, EVENTS_PER_ITERATION // max(1, len(waiting)))
+        waiting, self._pending = self._pending, {}
         for listener in waiting:
-            if listener in self._listeners and listener.send_events(self._node, share):
-                self._pending.append(listener)
-        if self._pending:
-            self._schedule_pump()
+            if listener.is_open and listener.send_events(EVENTS_PER_ITERATION // len(waiting) or 1):
+                self.resume(listener)
 
     def _send_to_all(self, event: str, fields: dict[str, object]) -> None:
         for listener in list(self._listeners):
             listener.send(event, fields)
 
-    def _poll(self) -> None:
+    def _send_heartbeats(self) -> None:
         for listener in list(self._listeners):
-            listener.send_heartbeat(self._node)
+            listener.send_heartbeat()
 
     def encoded(self, position: int) -> bytes:
         data = self._encoded.get(position)
@@ -256,11 +222,8 @@ class Events:
         return data
 
 
-@implementer(IPushProducer)
-class EventListener:
+class EventListener(Subscriber):
     """One client's event stream."""
-
-    stream: Stream
 
     def __init__(
         self,
@@ -268,36 +231,33 @@ class EventListener:
         node: Node,
         filters: EventQuery,
         position: int,
-        after: _Place,
+        after: _EventId,
         call: Call,
     ) -> None:
+        super().__init__(node, call, events.forget)
         self._events = events
-        self._node = node
-        self._login = call.login
-        self._session = call.session
         self._tubes = frozenset(filters.tube)
         self._kinds = frozenset(filters.kind)
         self._position = position
         self._after = after
-        self._is_paused = False
         self._unsent = 0  # at the last check
 
-    def send(self, event: str, fields: dict[str, object]) -> None:
+    def send(self, event: str, fields: object) -> None:
         """Send a node event. It is dropped if the client is reading too slowly."""
-        if self._is_over(self._node):
+        if self._end_if_logged_out():
             return
-        is_allowed = event not in _FOR_OVERVIEW or Permissions(self._node, self._login).can_read_all
+        is_allowed = event not in _RESTRICTED_EVENTS or self.permissions.can_read_all
         if not self._is_paused and (not self._kinds or event in self._kinds) and is_allowed:
             self.stream.write(encode_event(event, fields))
 
     def send_gap(self, known_from: int) -> None:
         """Report that events before the log entry `known_from` are not available."""
-        self.stream.write(encode_event("gap", {"known_from": known_from}))
+        self.stream.write(encode_event("gap", GapEvent(known_from)))
 
-    def send_events(self, node: Node, max_events: int) -> bool:
+    def send_events(self, max_events: int) -> bool:
         """Send up to `max_events` job events. Return whether there are more."""
-        recent = node.job_events
-        if self._is_over(node):
+        recent = self._node.job_events
+        if self._end_if_logged_out():
             return False
         if self._is_paused or (self._kinds and "job" not in self._kinds):
             return False
@@ -308,113 +268,59 @@ class EventListener:
         data = b"".join(
             self._events.encoded(position)
             for position in range(self._position, until)
-            if self._wants(recent[position])
+            if self._matches(recent[position])
         )
         self._position = until
         if data:
             self.stream.write(data)
         return until < recent.end
 
-    def _is_over(self, node: Node) -> bool:
-        """Return whether the login has ended. If so, end the stream."""
-        if is_login_active(node, self._login, self._session):
-            return False
-        self.end()
-        return True
+    def _end_if_logged_out(self) -> bool:
+        """End the stream if the login is no longer valid. Return whether the stream has ended."""
+        if not self.is_logged_in:
+            self.end()
+        return not self.is_open
 
-    def end(self) -> None:
-        """End the stream."""
-        if self._events.forget(self):
-            self.stream.finish()
-
-    def _wants(self, event: JobEvent) -> bool:
+    def _matches(self, event: JobEvent) -> bool:
         # The client may already have received these events from a node that is further ahead.
         return (
             event.place > self._after
             and (not self._tubes or event.tube in self._tubes)
-            and self._can_read(event.tube)
+            and (not self._node.has_users or self.permissions.can_read(event.tube))
         )
 
-    def _can_read(self, tube: str) -> bool:
-        return not self._node.has_users or Permissions(self._node, self._login).can_read(tube)
-
-    def restart_if_ahead(self, node: Node) -> None:
+    def restart_if_ahead(self) -> None:
         """Restart at the current position if the client's last event is not in this log."""
+        node = self._node
         if self._after[0] > node.machine.applied_index:
             self._after = (0, 0)
             self._position = node.job_events.end
             self.send_gap(node.machine.applied_index + 1)
 
-    def send_heartbeat(self, node: Node) -> None:
+    def send_heartbeat(self) -> None:
         """Send the current position, so that both sides detect a lost connection. Close the stream
         if the client has read nothing since the last heartbeat."""
         unsent = self.stream.unsent
-        if self._is_over(node):
+        if self._end_if_logged_out():
             return
         if self._is_paused and unsent >= self._unsent > 0:
             self.stream.abort()
         elif not self._is_paused:
-            last = (
-                node.job_events[self._position - 1]
-                if node.job_events.begin < self._position
-                else None
-            )
-            is_new = last is not None and last.place > self._after
-            self.stream.write(
-                f"id: {last.entry}.{last.number}\n\n".encode()
-                if last is not None and is_new
-                else b":\n\n"
-            )
+            recent = self._node.job_events
+            last = recent[self._position - 1].place if recent.begin < self._position else (0, 0)
+            self.stream.write(b"id: %d.%d\n\n" % last if last > self._after else b":\n\n")
         self._unsent = unsent
 
-    def pauseProducing(self) -> None:
-        """Pause output until the client catches up."""
-        self._is_paused = True
-
     def resumeProducing(self) -> None:
-        self._is_paused = False
+        super().resumeProducing()
         self._unsent = 0
         self._events.resume(self)
 
-    def stopProducing(self) -> None:
-        """Stop after a client disconnect."""
-        self._events.forget(self)
 
-
-def can_begin(call: Call, is_full: bool) -> bool:
-    """Return whether the call can start a stream. If not, reply with an error. `is_full` means that
-    the maximum number of streams is open."""
-    if call.method not in ("GET", "HEAD"):
-        call.problem("no-such-method", headers={"Allow": "GET, HEAD"})
-    elif call.is_cross_site and (call.header("Origin") or call.header("Sec-Fetch-Site")):
-        call.problem(
-            "cross-site"
-        )  # another site could not read the stream, but would use up a slot
-    elif is_full:
-        call.problem("too-many-streams")
-    else:
-        return True
-    return False
-
-
-def is_login_active(node: Node, login: Login | None, session: BrowserSession | None) -> bool:
-    """Return whether the login and the browser session, if any, are still valid."""
-    if not node.has_users:
-        return True
-    if session is not None:
-        return session.is_valid(node)
-    return Permissions(node, login).user is not None
-
-
-def _parse_event_id(text: str | None) -> _Place | None:
+def _parse_event_id(text: str | None) -> _EventId | None:
     if not text:
         return None
     found = _EVENT_ID.fullmatch(text)
     if found is None:
         raise BadRequest("Last-Event-ID: must be the id of an event, such as 12.3")
     return int(found[1]), int(found[2])
-
-
-def encode_event(name: str, fields: object, id: str = "") -> bytes:
-    head = f"id: {id}\n" if id else ""
-    return f"{head}event: {name}\ndata: ".encode() + msgspec.json.encode(fields) + b"\n\n"

@@ -7,6 +7,7 @@ summaries are computed while no page is open.
 
 from __future__ import annotations
 
+import math
 import time
 from collections import deque
 from collections.abc import Callable, Iterable
@@ -15,10 +16,7 @@ from typing import Annotated, Any
 
 import msgspec
 from twisted.internet import task
-from twisted.internet.interfaces import IPushProducer
-from zope.interface import implementer
 
-from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import Tube
 from raftd.node.loop import Node
 from raftd.node.series import SAMPLE_INTERVAL_S
@@ -26,10 +24,10 @@ from raftd.server.access import Permissions
 from raftd.server.reporter import EventReporter
 from raftd.web import shapes as s
 from raftd.web.cluster import cluster_view
-from raftd.web.routes import BadRequest, read_query
-from raftd.web.site import Call, Stream
-from raftd.web.stream import EVENT_STREAM, can_begin, encode_event, is_login_active
-from raftd.web.tables import TubePage, TubeTable, check_cursor
+from raftd.web.routes import read_query, route
+from raftd.web.site import Call
+from raftd.web.sse import Subscriber, check_stream_request, encode_event
+from raftd.web.tables import Rows, TubePage, TubeTable, parse_cursor
 from raftd.web.workers import WorkerView, list_workers
 from raftd.wire.peer import PeerStatusReply
 from raftd.wire.policy import TubeName
@@ -55,7 +53,7 @@ FIRST_REPLY_S = 1.0
 STALL_TIMEOUT_S = 30.0
 
 
-class SummaryQuery(TubePage, forbid_unknown_fields=True):
+class SummaryQuery(TubePage):
     """The visible part of the queue: a list of tubes as in `/v1/tubes`, or one `tube`."""
 
     limit: Annotated[int, msgspec.Meta(ge=0, le=200)] = 50
@@ -134,6 +132,10 @@ class SummaryView(msgspec.Struct):
     tube: TubeRow | None
 
 
+class OverEvent(msgspec.Struct):
+    """The login has expired or was revoked."""
+
+
 class Summary:
     """All summary streams of this node. `http_address` returns a node's HTTP address."""
 
@@ -162,54 +164,47 @@ class Summary:
     def handles(self, call: Call) -> bool:
         if call.parts != ["summary"]:
             return False
-        if can_begin(
-            call,
-            len(self._viewers) >= MAX_SUMMARY_STREAMS
-            or self._count_user_streams(call) >= MAX_STREAMS_PER_USER,
-        ):
-            self._begin(call)
+        check_stream_request(call, self._is_full(Permissions(self._node, call.login).user))
+        self._stream_summary(call)
         return True
 
-    def _begin(self, call: Call) -> None:
-        try:
-            view = read_query(call.query, SummaryQuery)
-            check_cursor(view)
-        except BadRequest as error:
-            call.problem(error.problem, str(error))
+    @route(
+        "GET",
+        "/summary",
+        query=SummaryQuery,
+        events={"summary": SummaryView, "over": OverEvent},
+        problems=("bad-place", "cross-site", "too-many-streams"),
+    )
+    def _stream_summary(self, call: Call) -> None:
+        """Stream dashboard data."""
+        view = read_query(call.query, SummaryQuery)
+        parse_cursor(view)
+        viewer = Viewer(self, self._node, call, view)
+        if not viewer.start(call):
             return
-        viewer = Viewer(self, call, view)
-        stream = call.stream(EVENT_STREAM, viewer)
-        if stream is None:
-            return
-        viewer.stream = stream
         self._viewers[viewer] = None
-        stream.write(b"retry: 1000\n\n")
         if not self._check_loop.running:
             self._reported_state = None
             self._polling_since_s = self._clock.seconds()
             self._check_loop.start(_CHECK_S)
-        elif viewer not in self._due:
+        else:
             self._schedule_update([viewer])
 
-    def _count_user_streams(self, call: Call) -> int:
-        """Return this user's stream count, or 0 if authentication is disabled."""
-        name = Permissions(self._node, call.login).user
-        return (
-            sum(Permissions(self._node, viewer.login).user == name for viewer in self._viewers)
-            if name is not None
-            else 0
-        )
+    def _is_full(self, user: str | None) -> bool:
+        """Return whether the node or the user has the maximum number of streams."""
+        users = [viewer.permissions.user for viewer in self._viewers]
+        is_user_full = user is not None and users.count(user) >= MAX_STREAMS_PER_USER
+        return is_user_full or len(users) >= MAX_SUMMARY_STREAMS
 
     def forget(self, viewer: Viewer) -> None:
-        self._viewers.pop(viewer, None)
+        del self._viewers[viewer]
         if not self._viewers and self._check_loop.running:
             self._check_loop.stop()
 
     def _event_reported(self, event: str, fields: dict[str, object]) -> None:
         if event == "role":
-            reported = {name: fields[name] for name in ("role", "term", "leader", "reason")}
             self._roles.append(
-                msgspec.convert({"time": s.format_time(s.ms(time.time())), **reported}, RoleView)
+                msgspec.convert({**fields, "time": s.format_time(s.ms(time.time()))}, RoleView)
             )
             self._schedule_update(self._viewers)
 
@@ -238,56 +233,63 @@ class Summary:
         viewer = self._due.popleft()
         if self._due:
             self._clock.callLater(0, self._update_next)
-        if viewer in self._viewers and viewer.view.limit:
+        if viewer.is_open and viewer.view.limit:
             self._table.refresh(self._node.machine, viewer.view.sort, partial(self._update, viewer))
         else:
             self._update(viewer)
 
     def _update(self, viewer: Viewer) -> None:
         wait_s = viewer.not_before_s - self._clock.seconds()
-        if viewer not in self._viewers or viewer.is_delayed:
+        if not viewer.is_open or viewer.is_delayed:
             return
         if wait_s > 0:
             viewer.is_delayed = True
             self._clock.callLater(wait_s, self._update_delayed, viewer)
         else:
-            viewer.send(self._node, self._clock.seconds())
+            viewer.send(self._clock.seconds())
 
     def _update_delayed(self, viewer: Viewer) -> None:
         viewer.is_delayed = False
-        if viewer in self._viewers:
-            viewer.send(self._node, self._clock.seconds())
+        if viewer.is_open:
+            viewer.send(self._clock.seconds())
 
     # -- contents -------------------------------------------------------------------------------
 
     def describe(self, viewer: Viewer) -> SummaryView:
         """Return the summary for a page, limited to what its user can read."""
         node, machine, view = self._node, self._node.machine, viewer.view
-        permissions = Permissions(node, viewer.login)
+        permissions = viewer.permissions
         now_ms, can_read_all = permissions.now_ms, permissions.can_read_all
         is_new = viewer.samples != self._table.history.samples
         viewer.samples = self._table.history.samples
-        row = partial(self._row, machine, is_new, now_ms)
-        tubes: list[Tube] = []
-        after, more = "", False
+
+        def describe_tube(tube: Tube) -> TubeRow:
+            points = self._table.history.points(tube.name) if is_new else None
+            return TubeRow(self._table.view(machine, tube, now_ms), points)
+
+        page = Rows([], "")
         if view.limit:
             readable = permissions.readable if machine.access.is_enabled else None
-            tubes, after, more = self._table.recent_page(machine, view, readable)
-        own = machine.tubes.get(view.tube or "")
-        if own is not None and not permissions.can_read(own.name):
-            own = None
-        nodes = self._nodes()
+            page = self._table.recent_page(machine, view, readable)
+        selected, tube = None, machine.tubes.get(view.tube or "")
+        if tube is not None and permissions.can_read(tube.name):
+            selected = describe_tube(tube)
+            selected.workers, selected.worker_list = list_workers(
+                machine, node.job_events, tube, with_users=permissions.is_operator
+            )
+        cluster = cluster_view(node)
+        nodes = self._nodes(cluster)
         rates = {
-            name: value if value == value else None
+            name: None if math.isnan(value) else value
             for name, value in self._table.history.newest.items()
         }
         return SummaryView(
             now=s.format_time(now_ms),
-            node=node.config.node,
-            role=str(node.status()["role"]),
-            term=node.raft.term,
-            leader=node.raft.leader,
-            cluster=cluster_view(node) if can_read_all else None,
+            node=cluster.node,
+            role=cluster.role,
+            term=cluster.term,
+            leader=cluster.leader,
+            cluster=cluster if can_read_all else None,
             auto_membership=node.config.has_slots,
             nodes=nodes if can_read_all else [],
             roles=list(self._roles) if can_read_all else [],
@@ -295,23 +297,13 @@ class Summary:
             queue=self._totals() if can_read_all else None,
             rates=rates if can_read_all else {},
             sample_s=SAMPLE_INTERVAL_S,
-            tubes=[row(tube) for tube in tubes],
-            after=after,
-            more=more,
-            tube=self._single_row(row(own), own, permissions) if own is not None else None,
+            tubes=[describe_tube(tube) for tube in page.tubes],
+            after=page.after,
+            more=page.more,
+            tube=selected,
         )
 
-    def _row(self, machine: StateMachine, is_new: bool, now_ms: int, tube: Tube) -> TubeRow:
-        view = self._table.view(machine, tube, now_ms)
-        return TubeRow(view, self._table.history.points(tube.name) if is_new else None)
-
-    def _single_row(self, row: TubeRow, tube: Tube, permissions: Permissions) -> TubeRow:
-        row.workers, row.worker_list = list_workers(
-            self._node.machine, self._node.job_events, tube, with_users=permissions.is_operator
-        )
-        return row
-
-    def _nodes(self) -> list[NodeRow]:
+    def _nodes(self, cluster: s.Cluster) -> list[NodeRow]:
         node, raft = self._node, self._node.raft
         statuses: dict[int, PeerStatusReply] = {}
         if node.statuses.own is not None:
@@ -321,65 +313,50 @@ class Summary:
                 statuses[member] = received.status
         is_polled = self._clock.seconds() - self._polling_since_s >= FIRST_REPLY_S
         leader = statuses.get(raft.leader)
-        rows = []
-        for member_view in cluster_view(node).members:
-            status = statuses.get(member_view.node)
-            matches = leader.match.get(member_view.node) if leader is not None else None
-            reported = msgspec.structs.asdict(status) if status is not None else None
-            http = (
-                (status.http if status is not None else "")
-                or self._http_address(member_view.node)
-                or ""
+
+        def describe_member(member: s.MemberView) -> NodeRow:
+            status = statuses.get(member.node)
+            return NodeRow(
+                member.node,
+                member.state,
+                member.host,
+                http=(status and status.http) or self._http_address(member.node) or "",
+                is_self=member.node == cluster.node,
+                is_heard=bool(status) if status or is_polled else None,
+                match_index=leader.match.get(member.node) if leader else None,
+                status=msgspec.structs.asdict(status) if status else None,
             )
-            rows.append(
-                NodeRow(
-                    member_view.node,
-                    member_view.state,
-                    member_view.host,
-                    http,
-                    member_view.node == node.config.node,
-                    True if reported is not None else False if is_polled else None,
-                    matches,
-                    reported,
-                )
-            )
-        return rows
+
+        return [describe_member(member) for member in cluster.members]
 
     def _totals(self) -> Totals:
         machine, counts = self._node.machine, self._node.machine.counts
         return Totals(
             *(counts.urgent, counts.ready, counts.reserved, counts.delayed, counts.buried),
-            *(
-                machine.policies.dead,
-                machine.total_jobs,
-                len(machine.tubes),
-                len(machine.schedules.by_name),
-                machine.space_is_scarce,
-            ),
+            machine.policies.dead,
+            machine.total_jobs,
+            len(machine.tubes),
+            len(machine.schedules.by_name),
+            machine.space_is_scarce,
         )
 
 
-@implementer(IPushProducer)
-class Viewer:
+class Viewer(Subscriber):
     """One page's summary stream."""
 
-    stream: Stream
-
-    def __init__(self, summary: Summary, call: Call, view: SummaryQuery) -> None:
+    def __init__(self, summary: Summary, node: Node, call: Call, view: SummaryQuery) -> None:
+        super().__init__(node, call, summary.forget)
         self.view = view
-        self.login = call.login
         #: The number of samples at the last summary.
         self.samples = -1
-        self._session = call.session
         self._summary = summary
-        self._is_paused = False
         self._updated_s = 0.0
         #: The earliest time of the next summary, which limits the cost of the page, and whether a
         #: summary is scheduled for that time.
         self.not_before_s = 0.0
         self.is_delayed = False
 
-    def send(self, node: Node, clock_s: float) -> None:
+    def send(self, clock_s: float) -> None:
         """Send a summary, unless the client is reading too slowly. If the login has ended, send
         `over` and close the stream."""
         if self._is_paused:
@@ -387,22 +364,10 @@ class Viewer:
                 self.stream.abort()
             return
         self._updated_s = clock_s
-        if not is_login_active(node, self.login, self._session):
+        if not self.is_logged_in:
             self.stream.write(encode_event("over", {}))
-            self._summary.forget(self)
-            self.stream.finish()
+            self.end()
         else:
             began_s = time.perf_counter()
             self.stream.write(encode_event("summary", self._summary.describe(self)))
             self.not_before_s = clock_s + (time.perf_counter() - began_s) / PAGE_SHARE
-
-    def pauseProducing(self) -> None:
-        """Pause output until the client catches up."""
-        self._is_paused = True
-
-    def resumeProducing(self) -> None:
-        self._is_paused = False
-
-    def stopProducing(self) -> None:
-        """Stop after a client disconnect."""
-        self._summary.forget(self)

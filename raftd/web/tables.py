@@ -26,7 +26,7 @@ from raftd.web.routes import BadRequest
 #: The maximum age of a sorted list in seconds. Lists are kept longer if sorting would otherwise
 #: take more than 1 % of the time.
 SORT_CACHE_S = 1.0
-_ORDER_SHARE = 0.01
+_MAX_SORT_SHARE = 0.01
 #: The maximum number of priorities to search for the oldest ready job of a tube.
 MAX_PRIORITIES_SCANNED = 32
 #: The number of tubes that are sorted in one reactor iteration (about 2 ms).
@@ -50,7 +50,7 @@ Having = Literal["ready", "reserved", "delayed", "buried", "dead", "waiting", "p
 _Cursor = Annotated[str, msgspec.Meta(max_length=250)]
 
 
-class TubePage(msgspec.Struct, forbid_unknown_fields=True):
+class TubePage(s.Input):
     """A page of a list. `sort`: the order is descending, except for `name`. `contains`: a substring
     of the name. `having`: only tubes that have a job in this state, have a waiting client, or are
     paused."""
@@ -59,17 +59,21 @@ class TubePage(msgspec.Struct, forbid_unknown_fields=True):
     contains: Annotated[str, msgspec.Meta(max_length=200)] = ""
     having: Having | None = None
     after: _Cursor = ""
-    limit: Annotated[int, msgspec.Meta(ge=1, le=1_000)] = 100
+    limit: s.PageSize = 100
 
 
 class Rows(NamedTuple):
     tubes: list[Tube]
+    #: The cursor for the next page, or "" if this is the last page.
     after: str
-    more: bool
+
+    @property
+    def more(self) -> bool:
+        return bool(self.after)
 
 
-_Pair = tuple[float, str]
-_SortedRun = list[_Pair]  # sorted
+_SortKey = tuple[float, str]
+_SortedRun = list[_SortKey]
 _Order = list[_SortedRun]
 
 TUBE_VALUES: dict[str, Callable[[Tube], float]] = {
@@ -92,16 +96,16 @@ class TubeTable:
         self._orders: dict[str, tuple[float, _Order]] = {}  # each with its expiry time
         self._waiting: dict[str, list[Callable[[], None]]] = {}  # callbacks for sorts in progress
 
-    def refresh(self, machine: StateMachine, sort: str, then: Callable[[], None]) -> None:
-        """Call `then` once the sorted tube list is current. A stale list is rebuilt over several
+    def refresh(self, machine: StateMachine, sort: str, on_sorted: Callable[[], None]) -> None:
+        """Call `on_sorted` once the sorted list is current. A stale list is rebuilt over several
         reactor iterations."""
         valid_until_s, _ = self._orders.get(sort, (0.0, []))
         if time.monotonic() < valid_until_s:
-            then()
+            on_sorted()
         elif sort in self._waiting:
-            self._waiting[sort].append(then)
+            self._waiting[sort].append(on_sorted)
         else:
-            self._waiting[sort] = [then]
+            self._waiting[sort] = [on_sorted]
             self._sort_next(sort, self._sorted_runs(machine, sort), [], 0.0)
 
     def _sort_next(
@@ -116,9 +120,12 @@ class TubeTable:
         if run is not None and len(run) == TUBES_PER_SORT_RUN:
             self._clock.callLater(0, self._sort_next, sort, runs, order, spent_s)
             return
-        self._orders[sort] = (time.monotonic() + max(SORT_CACHE_S, spent_s / _ORDER_SHARE), order)
-        for then in self._waiting.pop(sort):
-            then()
+        self._orders[sort] = (
+            time.monotonic() + max(SORT_CACHE_S, spent_s / _MAX_SORT_SHARE),
+            order,
+        )
+        for on_sorted in self._waiting.pop(sort):
+            on_sorted()
 
     def _sorted_runs(self, machine: StateMachine, sort: str) -> Iterator[_SortedRun]:
         tubes = iter(list(machine.tubes.values()))
@@ -128,55 +135,41 @@ class TubeTable:
         ):
             yield run
 
-    def page(
-        self, machine: StateMachine, page_query: TubePage, readable: Container[str] | None
-    ) -> Rows:
+    def page(self, machine: StateMachine, query: TubePage, readable: Container[str] | None) -> Rows:
         """Return one page of tubes. The cached order is used unless sorting by name.
 
         `readable` contains the tubes that the user can read, or is None for all tubes.
         """
-        if page_query.sort != "name":
-            return self.recent_page(machine, page_query, readable)
+        if query.sort != "name":
+            return self.recent_page(machine, query, readable)
         matching = (
             name
             for name in machine.tubes
-            if name > page_query.after and _matches(machine, page_query, readable, name)
+            if name > query.after and _matches(machine, query, readable, name)
         )
-        names = nsmallest(page_query.limit + 1, matching)
-        return _rows(
-            machine,
-            names,
-            page_query.limit,
-            names[page_query.limit - 1] if len(names) > page_query.limit else "",
-        )
+        return _rows(machine, query, [(0, name) for name in nsmallest(query.limit + 1, matching)])
 
     def recent_page(
-        self, machine: StateMachine, page_query: TubePage, readable: Container[str] | None
+        self, machine: StateMachine, query: TubePage, readable: Container[str] | None
     ) -> Rows:
         """Like `page`, but always use the cached order, which may omit new tubes."""
-        _, order = self._orders.get(page_query.sort) or (
+        _, order = self._orders.get(query.sort) or (
             0.0,
-            list(self._sorted_runs(machine, page_query.sort)),
+            list(self._sorted_runs(machine, query.sort)),
         )
-        position = _parse_cursor(page_query) if page_query.after else None
-        remaining: list[Iterable[_Pair]] = [
-            islice(run, bisect_right(run, position) if position is not None else 0, None)
-            for run in order
+        position = parse_cursor(query)
+        remaining: list[Iterable[_SortKey]] = [
+            islice(run, bisect_right(run, position), None) for run in order
         ]
         # Filter before merging, because few tubes may match.
-        if page_query.contains or page_query.having is not None or readable is not None:
+        if query.contains or query.having is not None or readable is not None:
             remaining = [
-                [pair for pair in rest if _matches(machine, page_query, readable, pair[1])]
+                [pair for pair in rest if _matches(machine, query, readable, pair[1])]
                 for rest in remaining
             ]
         # The cached order may contain removed tubes.
         existing = (pair for pair in merge(*remaining) if pair[1] in machine.tubes)
-        found = list(islice(existing, page_query.limit + 1))
-        after = ""
-        if len(found) > page_query.limit:
-            value, name = found[page_query.limit - 1]
-            after = name if page_query.sort == "name" else f"{value!r}/{name}"
-        return _rows(machine, [name for _, name in found], page_query.limit, after)
+        return _rows(machine, query, list(islice(existing, query.limit + 1)))
 
     def _value(self, machine: StateMachine, tube: Tube, sort: str) -> float:
         match sort:
@@ -193,7 +186,26 @@ class TubeTable:
         """Serialize a tube."""
         oldest = find_oldest_ready(machine, tube)
         age_s = max(0, now_ms - oldest.created_ms) / 1000 if oldest is not None else None
-        return s.tube_view(tube, now_ms, age_s, *self.history.rates(tube.name))
+        return s.TubeView(
+            tube.name,
+            tube.is_declared,
+            tube.urgent,
+            len(tube.ready),
+            tube.reserved,
+            len(tube.delayed),
+            len(tube.buried),
+            tube.total_jobs,
+            tube.cmd_delete,
+            tube.using,
+            tube.watching,
+            len(tube.waiters),
+            max(0, tube.pause_until_ms - now_ms) / 1000,
+            tube.bytes,
+            tube.version,
+            tube.dead,
+            age_s,
+            *self.history.rates(tube.name),
+        )
 
 
 def find_oldest_ready(machine: StateMachine, tube: Tube) -> Job | None:
@@ -212,42 +224,41 @@ def find_oldest_ready(machine: StateMachine, tube: Tube) -> Job | None:
 
 
 def _matches(
-    machine: StateMachine, page_query: TubePage, readable: Container[str] | None, name: str
+    machine: StateMachine, query: TubePage, readable: Container[str] | None, name: str
 ) -> bool:
-    if page_query.contains not in name or (readable is not None and name not in readable):
+    if query.contains not in name or (readable is not None and name not in readable):
         return False
     tube = machine.tubes.get(name)
-    return tube is not None and (
-        page_query.having is None or _has(tube, page_query.having, machine.now_ms)
-    )
+    return tube is not None and (query.having is None or _has(tube, query.having, machine.now_ms))
 
 
 def _has(tube: Tube, having: str, now_ms: int) -> bool:
     return tube.pause_until_ms > now_ms if having == "paused" else TUBE_VALUES[having](tube) > 0
 
 
-def check_cursor(page_query: TubePage) -> None:
-    """Validate the page cursor. Raises BadRequest."""
-    if page_query.after:
-        _parse_cursor(page_query)
-
-
-def _parse_cursor(page_query: TubePage) -> tuple[float, str]:
+def parse_cursor(query: TubePage) -> _SortKey:
     """Return the sort key of the last tube on the previous page. Raises BadRequest."""
-    if page_query.sort == "name":
-        return 0.0, page_query.after
-    value, _, name = page_query.after.partition("/")
+    if not query.after:
+        return -math.inf, ""
+    if query.sort == "name":
+        return 0.0, query.after
+    value, _, name = query.after.partition("/")
     try:
         position = float(value)
     except ValueError:
         position = math.nan
     if not math.isfinite(position):
         raise BadRequest(
-            f"after: invalid cursor {page_query.after!r} for sort order {page_query.sort}",
+            f"after: invalid cursor {query.after!r} for sort order {query.sort}",
             "bad-place",
         )
     return position, name
 
 
-def _rows(machine: StateMachine, names: list[str], limit: int, after: str) -> Rows:
-    return Rows([machine.tubes[name] for name in names[:limit]], after, len(names) > limit)
+def _rows(machine: StateMachine, query: TubePage, keys: list[_SortKey]) -> Rows:
+    """Return the page for these sort keys. A key beyond the limit indicates another page."""
+    after = ""
+    if len(keys) > query.limit:
+        value, name = keys[query.limit - 1]
+        after = name if query.sort == "name" else f"{value!r}/{name}"
+    return Rows([machine.tubes[name] for _, name in keys[: query.limit]], after)

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import base64
 from collections.abc import Callable
-from typing import Annotated, Any, Literal, TypeVar, cast
+from typing import Annotated, Any, Literal, TypeVar
 
 import msgspec
 
@@ -92,8 +92,6 @@ class NodeStatus(msgspec.Struct):
 
 
 _SUCCESS_BODY = Success(True)
-_topic_decoder = msgspec.json.Decoder(NewTopic)
-_message_decoder = msgspec.json.Decoder(_AnyMessage)
 
 
 class _Failed(Exception):
@@ -106,9 +104,9 @@ class _Failed(Exception):
         self.headers = {"X-Raftd-Error": ascii(reason[:_REASON_CHARACTERS])[1:-1]} if reason else {}
 
 
-def _decode(decoder: msgspec.json.Decoder[_T], call: Call) -> _T:
+def _decode(kind: type[_T], call: Call) -> _T:
     try:
-        return decoder.decode(to_utf8(call.body))
+        return msgspec.json.decode(to_utf8(call.body), type=kind)
     except UNDECODABLE as error:
         raise _Failed(400, f"body: {describe_error(error)}") from None
 
@@ -139,17 +137,14 @@ class Topics:
             return False
         is_status = call.parts == ["status"]
         method = "GET" if call.method == "HEAD" and is_status else call.method
+        is_change = method == "PUT" or call.parts[0] == "message"  # reading removes a message
         if method not in found:
             call.reply_json(405, _FAILURE_BODY, {"Allow": ", ".join(found)})
-        elif (
-            method == "PUT" or call.parts[0] == "message"
-        ) and call.is_cross_site:  # reading a message removes it
+        elif is_change and call.is_cross_site:
             call.reply_json(403, _FAILURE_BODY)
         elif self._leader_only and not is_status and not self._node.raft.is_leader:
-            where = self._leader_address(self._node.raft.leader)
-            call.reply_json(
-                400, _FAILURE_BODY, {"X-Raft-Leader": where} if where is not None else None
-            )
+            address = self._leader_address(self._node.raft.leader)
+            call.reply_json(400, _FAILURE_BODY, {"X-Raft-Leader": address} if address else None)
         else:
             try:
                 call.reply_json(200, await found[method].handler(call, *parts.values()))
@@ -163,13 +158,13 @@ class Topics:
         if not can_read_everything(self._node, call.login):
             raise Rejected("not-authorized")
         status: Any = self._node.status()
-        role = str(status["role"]).capitalize()
-        return NodeStatus(cast(Any, role), status["term"], status["leader"], status["node"])
+        role = status["role"].capitalize()
+        return NodeStatus(role, status["term"], status["leader"], status["node"])
 
     @route("PUT", "/topic", body=NewTopic, failures=(400, 403, 503))
     async def _create_topic(self, call: Call) -> Success:
         """Create a topic."""
-        name = _decode(_topic_decoder, call).topic
+        name = _decode(NewTopic, call).topic
         with self._begin(call) as exchange:
             reply: r.Declared = await exchange.submit(c.Declare(exchange.number, name))
         if not reply.is_new:
@@ -181,12 +176,12 @@ class Topics:
         """List the topics."""
         with self._begin(call) as exchange:
             query = filter_unreadable(exchange.permissions, queries.list_topics)
-            return TopicList(True, await exchange.read(query, _all_topics))
+            return TopicList(True, await exchange.read(query, _count_scanned_topics))
 
     @route("PUT", "/message", body=NewMessage, failures=(400, 403, 404, 503))
     async def _put_message(self, call: Call) -> Success:
         """Put a message into a topic."""
-        new_message = _decode(_message_decoder, call)
+        new_message = _decode(_AnyMessage, call)
         body = new_message.message.encode()
         if len(body) > self._node.max_job_size:
             raise _Failed(400, _TOO_LARGE)
@@ -241,7 +236,7 @@ class Topics:
         return _TopicExchange(self._node, self._clock, call, TOPIC_TIMEOUT_S, pool=pool)
 
 
-def _all_topics(machine: StateMachine) -> int:
+def _count_scanned_topics(machine: StateMachine) -> int:
     """Return the cost of scanning all topics, including those that the reply omits."""
     return count_checked(machine, len(machine.topics)) if machine.access.is_enabled else 0
 
@@ -258,9 +253,6 @@ class _TopicExchange(Exchange):
 
     #: Whether the delete command has been submitted.
     is_deleting = False
-
-    def __enter__(self) -> _TopicExchange:
-        return self
 
     def reply_timeout(self, may_be_submitted: bool) -> None:
         self._call.reply_json(503, _FAILURE_BODY)

@@ -26,7 +26,7 @@ from raftd.web.base import QueueApi
 from raftd.web.exchange import Exchange
 from raftd.web.problems import Rejected
 from raftd.web.routes import Needs, RoutedCall, route
-from raftd.web.tables import TubePage, TubeTable, check_cursor
+from raftd.web.tables import TubePage, TubeTable, parse_cursor
 
 _TUBE_LINKS: dict[str, dict[str, Any]] = {
     name: {"parameters": {"tube": "$request.path.tube"}}
@@ -34,14 +34,14 @@ _TUBE_LINKS: dict[str, dict[str, Any]] = {
 }
 
 
-class _Which(msgspec.Struct, forbid_unknown_fields=True):
+class _PeekQuery(s.Input):
     state: Literal["ready", "delayed", "buried"] = "ready"
 
 
-class _JobPage(msgspec.Struct, forbid_unknown_fields=True):
+class _JobPage(s.Input):
     state: Literal["ready", "reserved", "delayed", "buried"] = "ready"
     after: Annotated[str, msgspec.Meta(pattern=r"^([0-9]{1,20}\.[0-9]{1,20})?$(?!\n)")] = ""
-    limit: Annotated[int, msgspec.Meta(ge=1, le=1_000)] = 100
+    limit: s.PageSize = 100
 
     @property
     def position(self) -> tuple[int, int]:
@@ -62,7 +62,7 @@ def _queue(tube: Tube, state: str) -> Any:
     return {"ready": tube.ready, "delayed": tube.delayed, "buried": tube.buried}[state]
 
 
-def _page_of(machine: StateMachine, tube: Tube, page: _JobPage) -> tuple[list[int], str]:
+def _select_jobs(machine: StateMachine, tube: Tube, page: _JobPage) -> tuple[list[int], str]:
     """Return the ids of the jobs on the page, and the cursor for the next page, or "" if this is
     the last page.
 
@@ -95,7 +95,7 @@ class TubeApi(QueueApi):
     async def _list_tubes(self, request: RoutedCall) -> s.TubeList:
         """List tubes, sorted by name or by a value such as the number of jobs."""
         page: TubePage = request.query
-        check_cursor(page)
+        parse_cursor(page)
         if page.sort != "name":
             await wait_for(self._table.refresh, self._node.machine, page.sort)
 
@@ -189,7 +189,7 @@ class TubeApi(QueueApi):
         "GET",
         "/v1/tubes/{tube}/next",
         Needs.READ,
-        query=_Which,
+        query=_PeekQuery,
         problems=("no-such-tube", "no-such-job"),
     )
     async def _peek(self, request: RoutedCall) -> s.JobView:
@@ -210,7 +210,7 @@ class TubeApi(QueueApi):
         page: _JobPage = request.query
 
         def query(machine: StateMachine, now_ms: int) -> s.JobList:
-            ids, after = _page_of(machine, _find_tube(machine, request.parts["tube"]), page)
+            ids, after = _select_jobs(machine, _find_tube(machine, request.parts["tube"]), page)
             readable = request.permissions.readable
             views = [
                 s.job_view(machine, machine.jobs[id], now_ms, readable, with_body=False)

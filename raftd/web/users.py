@@ -24,13 +24,13 @@ from raftd.web.routes import Needs, RoutedCall, route
 from raftd.wire import client as w
 
 
-class _Page(msgspec.Struct, forbid_unknown_fields=True):
+class _Page(s.Input):
     after: Annotated[str, msgspec.Meta(max_length=250)] = ""
     limit: Annotated[int, msgspec.Meta(ge=1, le=MAX_USERS_LISTED)] = MAX_USERS_LISTED
 
 
-class _Before(msgspec.Struct, forbid_unknown_fields=True):
-    before: Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)] = 0
+class _Before(s.Input):
+    before: s.NonNegative = 0
     limit: Annotated[int, msgspec.Meta(ge=1, le=MAX_RECORDS_LISTED)] = 100
 
 

@@ -16,13 +16,12 @@ from raftd.web.jobs import JobApi
 from raftd.web.openapi import specification
 from raftd.web.policies import PolicyApi
 from raftd.web.puts import PutApi
-from raftd.web.routes import Needs, Route, RoutedCall, Router, collect_routes, route
+from raftd.web.routes import Needs, RoutedCall, Router, collect_routes, route
 from raftd.web.schedules import ScheduleApi
 from raftd.web.sessions import BrowserSessions
 from raftd.web.signing_in import SessionApi
-from raftd.web.site import JSON
 from raftd.web.stream import Events
-from raftd.web.summary import SummaryQuery, SummaryView
+from raftd.web.summary import Summary
 from raftd.web.tables import TubeTable
 from raftd.web.topics import Topics
 from raftd.web.tubes import TubeApi
@@ -40,49 +39,25 @@ class ProblemList(msgspec.Struct):
     problems: list[ProblemView]
 
 
-class OverEvent(msgspec.Struct):
-    """The login has expired or was revoked."""
-
-
 #: Calls outside `/v1` that are part of the specification.
-OTHER_ROUTES = [
-    *collect_routes(Topics),
-    *collect_routes(Events),
-    Route(
-        method="GET",
-        path="/summary",
-        answer=None,
-        needs=Needs.USER,
-        query=SummaryQuery,
-        events={"summary": SummaryView, "over": OverEvent},
-        problems=("bad-place", "cross-site", "too-many-streams"),
-        summary="Stream dashboard data.",
-        name="stream_summary",
-    ),
-]
+OTHER_ROUTES = [*collect_routes(Topics), *collect_routes(Events), *collect_routes(Summary)]
 
 
 class _About:
     """Endpoints that describe the API."""
 
-    def __init__(self) -> None:
-        self.document = b""
-        self._problems = ProblemList(
-            [
-                ProblemView(f"{problems.PATH}#{name}", kind.status, kind.title, kind.advice)
-                for name, kind in problems.PROBLEMS.items()
-            ]
-        )
+    document = b""
 
     @route("GET", problems.PATH, Needs.NOTHING)
     async def _problems_explained(self, request: RoutedCall) -> ProblemList:
         """Explain all problem types."""
-        return self._problems
+        kinds = problems.PROBLEMS.items()
+        return ProblemList([ProblemView(f"{problems.PATH}#{name}", *kind) for name, kind in kinds])
 
     @route("GET", "/v1/openapi.json", Needs.NOTHING, answer=dict[str, Any])
     async def _specification(self, request: RoutedCall) -> None:
         """Return this specification."""
-        request.call.reply(200, self.document, JSON)
+        request.call.reply(200, self.document)
 
 
 def v1(
@@ -101,8 +76,8 @@ def v1(
         JobApi(node, clock, counters),
         PolicyApi(node, clock, counters),
         ScheduleApi(node, clock, counters),
-        ClusterApi(node, clock, table.history),
-        BackupApi(node, clock),
+        ClusterApi(node, clock, counters, table.history),
+        BackupApi(node, clock, counters),
         UsersApi(node, clock, counters),
         SessionApi(node, sessions, dashboard),
         about,

@@ -34,7 +34,7 @@ from raftd.web.tables import SORT_CACHE_S, TubePage, TubeTable
 from raftd.web.workers import MAX_LISTED_WORKERS, WORKER_ACTIVE_MS, list_workers
 from tests.node.test_loop import Client, follower, started
 from tests.node.test_series import Queue
-from tests.server.calls import FakeCall, FakeStream
+from tests.server.calls import FakeCall, FakeStream, begin
 
 
 class Page:
@@ -61,7 +61,11 @@ class Page:
     def request(self, path: str, method: str = "GET", login: Login | None = None) -> FakeCall:
         call = FakeCall(method, path, None, {})
         call.login = login
-        assert self.summary.handles(call)
+
+        async def handle(call):
+            assert self.summary.handles(call)
+
+        begin(call, handle)
         return call
 
     def open(self, path: str = "/summary", **more: Any) -> FakeStream:
