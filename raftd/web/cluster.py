@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Any, Literal
+from typing import Annotated, Any, Literal
+
+from msgspec import Meta, Struct
 
 from raftd.jobs import commands as c
 from raftd.limits import HTTP_REPLY_TIMEOUT_S
@@ -29,7 +31,65 @@ from raftd.web.routes import Needs, RoutedCall, route
 _PROBLEMS = ("refused", "outcome-unknown")
 
 
-def cluster_view(node: Node) -> s.Cluster:
+class Transfer(s.Input):
+    node: s.NodeId
+
+
+class NewMember(s.Input):
+    node: s.NodeId
+    host: Annotated[str, Meta(min_length=1, max_length=253, pattern=r"^[!-~]+$(?!\n)")]
+    peer: Annotated[int, Meta(ge=1, le=65_535, description="Port of the peer listener.")]
+    client: Annotated[
+        int, Meta(ge=0, le=65_535, description="Port of the client listener, 0 for none.")
+    ] = 0
+
+
+class MemberView(Struct):
+    node: int
+    state: str
+    host: str | None
+    peer: int | None
+    client: int | None
+
+
+class Cluster(Struct):
+    """The cluster, as known to this node. `leader`: 0 if unknown. `is_settled`: no membership
+    change is in progress."""
+
+    cluster: str
+    node: int
+    role: str
+    term: int
+    leader: int
+    is_settled: bool
+    members: list[MemberView]
+    removed: list[int]
+
+
+class SeriesView(Struct):
+    """Measurements from this node, oldest first, with one value every `step_s` seconds, null if
+    unknown.
+
+    Rates per second: new jobs (`put`), reservations (`taken`), removed jobs (`gone`), expired
+    reservations (`timed_out`). The other series are job counts by state, and commit and fsync
+    latencies in seconds.
+    """
+
+    step_s: int
+    put: list[float | None]
+    taken: list[float | None]
+    gone: list[float | None]
+    timed_out: list[float | None]
+    ready: list[float | None]
+    reserved: list[float | None]
+    delayed: list[float | None]
+    buried: list[float | None]
+    commit_p50_s: list[float | None]
+    commit_p99_s: list[float | None]
+    fsync_p99_s: list[float | None]
+
+
+def cluster_view(node: Node) -> Cluster:
     """Return the cluster as known to this node."""
     cluster = describe_members(node)
     latest = cluster.configuration
@@ -41,9 +101,9 @@ def cluster_view(node: Node) -> s.Cluster:
             if address is not None
             else (None, None, None)
         )
-        members.append(s.MemberView(member, state, *listeners))
+        members.append(MemberView(member, state, *listeners))
     role = str(node.status()["role"])
-    return s.Cluster(
+    return Cluster(
         cluster.cluster,
         node.config.node,
         role,
@@ -72,17 +132,17 @@ class ClusterApi(QueueApi):
         self._history = history
 
     @route("GET", "/v1/cluster")
-    async def _show(self, request: RoutedCall) -> s.Cluster:
+    async def _show(self, request: RoutedCall) -> Cluster:
         """Show the cluster."""
         return cluster_view(self._node)
 
     @route("GET", "/v1/series", Needs.OVERVIEW, query=_Span)
-    async def _show_series(self, request: RoutedCall) -> s.SeriesView:
+    async def _show_series(self, request: RoutedCall) -> SeriesView:
         """Show rates, counts and latencies over time."""
         series = self._history.series[_SPANS.index(request.query.span)]
-        return s.SeriesView(series.step_s, **{name: series.points(name) for name in FIELDS})
+        return SeriesView(series.step_s, **{name: series.points(name) for name in FIELDS})
 
-    async def _administer(self, request: RoutedCall, admin_request: AdminRequest) -> s.Cluster:
+    async def _administer(self, request: RoutedCall, admin_request: AdminRequest) -> Cluster:
         """Record an admin request in the audit log, then execute it. Return the cluster."""
         with self._exchange(request) as exchange:
             if not await exchange.read(check_operator(exchange.permissions)):
@@ -110,24 +170,24 @@ class ClusterApi(QueueApi):
                 await exchange.submit(c.Operate(exchange.number, *action))
         raise Rejected("refused", result.text)
 
-    @route("POST", "/v1/cluster/transfer", Needs.OPERATE, body=s.Transfer, problems=_PROBLEMS)
-    async def _transfer(self, request: RoutedCall) -> s.Cluster:
+    @route("POST", "/v1/cluster/transfer", Needs.OPERATE, body=Transfer, problems=_PROBLEMS)
+    async def _transfer(self, request: RoutedCall) -> Cluster:
         """Transfer leadership to another node."""
         return await self._administer(request, TransferLeadership(request.body.node))
 
-    @route("POST", "/v1/cluster/members", Needs.OPERATE, body=s.NewMember, problems=_PROBLEMS)
-    async def _add(self, request: RoutedCall) -> s.Cluster:
+    @route("POST", "/v1/cluster/members", Needs.OPERATE, body=NewMember, problems=_PROBLEMS)
+    async def _add(self, request: RoutedCall) -> Cluster:
         """Add a member as a learner."""
         new = request.body
         address = MemberAddress(new.host, new.peer, new.client)
         return await self._administer(request, AddMember(new.node, address))
 
     @route("POST", "/v1/cluster/members/{node}/promote", Needs.OPERATE, problems=_PROBLEMS)
-    async def _promote(self, request: RoutedCall) -> s.Cluster:
+    async def _promote(self, request: RoutedCall) -> Cluster:
         """Promote a caught-up learner to voter."""
         return await self._administer(request, PromoteMember(request.parts["node"]))
 
     @route("DELETE", "/v1/cluster/members/{node}", Needs.OPERATE, problems=_PROBLEMS)
-    async def _remove(self, request: RoutedCall) -> s.Cluster:
+    async def _remove(self, request: RoutedCall) -> Cluster:
         """Remove a member permanently."""
         return await self._administer(request, RemoveMember(request.parts["node"]))

@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from itertools import islice
-from typing import Any
+from typing import Annotated, Any
 
-import msgspec
+from msgspec import UNSET, Meta, Struct, UnsetType, field
 
 from raftd.jobs import commands as c
 from raftd.jobs import operations
@@ -30,9 +30,17 @@ from raftd.web import shapes as s
 from raftd.web.base import QueueApi
 from raftd.web.problems import Rejected
 from raftd.web.routes import RoutedCall, route
+from raftd.wire.policy import TubeName
+from raftd.wire.schedule import Base64
 
 #: The maximum number of events in the history of a job.
 MAX_HISTORY_EVENTS = 1_000
+#: The maximum time in seconds that a call waits for jobs. Proxies and clients often give up after a
+#: minute.
+MAX_RESERVE_WAIT_S = 55
+#: The maximum number of tubes in a reserve call. Each tube requires a command.
+MAX_RESERVE_TUBES = 100
+
 
 _RESERVATION_PROBLEMS = ("no-such-job", "stale-token", "outcome-unknown")
 _PERFORM_PROBLEMS = (*_RESERVATION_PROBLEMS, "older-node")
@@ -48,7 +56,7 @@ _RESERVE_LINKS: dict[str, dict[str, Any]] = {
 
 
 class _WithToken(s.Input):
-    token: s.Token | msgspec.UnsetType = msgspec.UNSET
+    token: s.Token | UnsetType = UNSET
 
 
 class Held(s.Input):
@@ -76,20 +84,107 @@ class Retry(Failure):
     delay_s: s.Delay | None = None
 
 
+class Reserve(s.Input):
+    """The tubes to reserve jobs from, the maximum number of jobs, and how long to wait for the
+    first. The job with the highest priority in any of the tubes comes first."""
+
+    tubes: Annotated[list[TubeName], Meta(min_length=1, max_length=MAX_RESERVE_TUBES)] = field(
+        default_factory=lambda: ["default"]
+    )
+    count: Annotated[
+        int,
+        Meta(
+            ge=1,
+            le=1_000,
+            description=(
+                "Maximum number of jobs. Fewer are returned if no others are ready, or "
+                "if they exceed 4 MiB in total."
+            ),
+        ),
+    ] = 1
+    timeout_s: Annotated[
+        float,
+        Meta(
+            ge=0,
+            le=MAX_RESERVE_WAIT_S,
+            description="Maximum time in seconds to wait for the first job.",
+        ),
+    ] = 0
+
+
+class Result(Struct):
+    """The result of a finished job. `attempts`: the number of failed attempts."""
+
+    id: s.JobId
+    tube: str
+    attempts: int
+    finished: str
+    body: str | UnsetType = UNSET
+    base64: Base64 | UnsetType = UNSET
+
+
+class Reservation(Struct):
+    """A job that is reserved until `deadline`. Pass its token to delete, release, bury or touch
+    it."""
+
+    id: s.JobId
+    tube: str
+    priority: int
+    ttr_s: float
+    token: s.Token
+    deadline: str
+    body: str | UnsetType = UNSET
+    base64: Base64 | UnsetType = UNSET
+
+
+class Reservations(Struct):
+    """The reserved jobs. The list is empty after a timeout."""
+
+    jobs: list[Reservation]
+
+
+class Touched(Struct):
+    deadline: str
+
+
+class History(Struct):
+    """The newest 1,000 events of a job on this node. Events before the log entry `known_from` are
+    unknown."""
+
+    job: s.JobId
+    known_from: int
+    events: list[s.JobEvent]
+    now: s.JobView | None
+
+
+def _reservation_view(job: Job) -> Reservation:
+    """Serialize a reserved job."""
+    rest = s.body_fields(job.body)
+    return Reservation(
+        job.id,
+        job.tube.name,
+        job.pri,
+        job.ttr_ms / 1000,
+        job.token,
+        s.format_time(job.deadline_ms),
+        **rest,
+    )
+
+
 class JobApi(QueueApi):
     """Job endpoints."""
 
-    @route("POST", "/v1/reserve", answer=s.Reservations, body=s.Reserve, links=_RESERVE_LINKS)
+    @route("POST", "/v1/reserve", answer=Reservations, body=Reserve, links=_RESERVE_LINKS)
     async def _reserve(self, request: RoutedCall) -> None:
         """Reserve jobs, optionally waiting until one is available."""
-        options: s.Reserve = request.body
+        options: Reserve = request.body
         with self._exchange(request, options.timeout_s + HTTP_REPLY_TIMEOUT_S) as exchange:
             exchange.end_with_login()
             number = exchange.number
             commands: list[c.Command] = [c.Watch(number, tube) for tube in options.tubes]
             if DEFAULT_TUBE not in options.tubes:
                 commands.append(c.Ignore(number, DEFAULT_TUBE))
-            found: list[s.Reservation] = []
+            found: list[Reservation] = []
             size, timeout_ms, has_more = 0, s.ms(options.timeout_s), True
             while has_more and len(found) < options.count and size < MAX_REPLY_BYTES:
                 # Reserve one job with a timeout, or as many maximum-size jobs as fit in a reply.
@@ -102,12 +197,12 @@ class JobApi(QueueApi):
                     has_more = has_more and isinstance(reply, r.Reserved)
                     job = self._node.machine.jobs.get(getattr(reply, "id", 0))
                     if job is not None and job.token == reply.token:
-                        found.append(s.reservation(job))
+                        found.append(_reservation_view(job))
                         size += len(job.body)
                 commands, timeout_ms = [], 0
             exchange.cancel_deadline()
             sent = wait_for(request.call.when_sent)
-            request.call.reply_json(200, s.Reservations(found))
+            request.call.reply_json(200, Reservations(found))
             if await sent:
                 exchange.session.leave()  # keep the reservations after the session ends
 
@@ -124,15 +219,15 @@ class JobApi(QueueApi):
         return await self._read(request, query)
 
     @route("GET", "/v1/jobs/{id}/result", problems=("no-result",))
-    async def _result(self, request: RoutedCall) -> s.Result:
+    async def _result(self, request: RoutedCall) -> Result:
         """Show the result of a finished job, if the tube policy retains results."""
         id = request.parts["id"]
 
-        def query(machine: StateMachine, now_ms: int) -> s.Result:
+        def query(machine: StateMachine, now_ms: int) -> Result:
             found = machine.policies.finished.find(id, now_ms)
             if found is None or not request.permissions.can_read(found.tube):
                 raise Rejected("no-result")
-            return s.Result(
+            return Result(
                 id, *found[:2], s.format_time(found.finished_ms), **s.body_fields(found.result)
             )
 
@@ -226,13 +321,13 @@ class JobApi(QueueApi):
         await self._change_job(request, c.Bury, request.body.priority, request.body.token)
 
     @route("POST", "/v1/jobs/{id}/touch", body=Held, problems=_RESERVATION_PROBLEMS)
-    async def _touch(self, request: RoutedCall) -> s.Touched:
+    async def _touch(self, request: RoutedCall) -> Touched:
         """Touch a job to restart its time to run."""
         await self._change_job(request, c.Touch, request.body.token)
         job = self._node.machine.jobs.get(request.parts["id"])
         if job is None:  # deleted concurrently
             raise Rejected("no-such-job")
-        return s.Touched(s.format_time(job.deadline_ms))
+        return Touched(s.format_time(job.deadline_ms))
 
     @route(
         "POST", "/v1/jobs/{id}/kick", problems=("no-such-job", "not-kickable", "outcome-unknown")
@@ -242,11 +337,11 @@ class JobApi(QueueApi):
         await self._change_job(request, c.KickJob, otherwise="not-kickable", rights=(Right.MANAGE,))
 
     @route("GET", "/v1/jobs/{id}/history", problems=("no-such-job",))
-    async def _history(self, request: RoutedCall) -> s.History:
+    async def _history(self, request: RoutedCall) -> History:
         """Show the history of a job."""
         id, recent = request.parts["id"], self._node.job_events
 
-        def query(machine: StateMachine, now_ms: int) -> s.History:
+        def query(machine: StateMachine, now_ms: int) -> History:
             job: Job | None = machine.jobs.get(id)
             if job is not None and not request.permissions.can_read(job.tube.name):
                 job = None
@@ -270,7 +365,7 @@ class JobApi(QueueApi):
                 if job is not None
                 else None
             )
-            return s.History(id, known_from, events, now)
+            return History(id, known_from, events, now)
 
         # Skipping another job's event costs a quarter of a step.
         return await self._read(

@@ -13,7 +13,7 @@ import raftd
 from raftd.limits import MAX_IDEMPOTENCY_KEYS
 from raftd.web import problems
 from raftd.web.routes import RAW, Needs, Nothing, Route
-from raftd.web.shapes import MORE_SCHEMA, PARTS
+from raftd.web.shapes import PARTS
 from raftd.web.site import JSON
 from raftd.web.sse import EVENT_STREAM
 
@@ -51,6 +51,8 @@ _FAILURE = {
     "required": ["success"],
     "additionalProperties": False,
 }
+#: Additional JSON Schema for some types, by name.
+_EXTRA_SCHEMAS = {"NewJob": {"oneOf": [{"required": ["body"]}, {"required": ["base64"]}]}}
 _NOT_LEADER = 400
 _LEADER_HEADER = {
     "description": "The leader's HTTP address, if `topics_leader_only` is set.",
@@ -85,7 +87,7 @@ class _Schemas:
         generated, components = msgspec.json.schema_components(self._kinds, ref_template=_REF)
         for schema, content in zip(self._schemas, generated, strict=True):
             schema.update(content)
-        for name, more in MORE_SCHEMA.items():
+        for name, more in _EXTRA_SCHEMAS.items():
             components[name].update(more)
         return components
 

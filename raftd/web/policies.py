@@ -2,18 +2,26 @@
 
 from __future__ import annotations
 
+from collections.abc import Container
 from datetime import datetime
-from typing import Annotated
+from typing import Annotated, Literal
 
 import msgspec
+from msgspec import Meta, Struct, field
 
 from raftd.jobs import commands as c
 from raftd.jobs import operations, replay
 from raftd.jobs import replies as r
 from raftd.jobs.machine import StateMachine
+from raftd.jobs.model import Tube
 from raftd.jobs.policy import Policy, PolicyChange
 from raftd.limits import MAX_COUNTED_JOBS, MAX_POLICIES, MAX_SEARCH_LENGTH
-from raftd.server.access import count_checked, hide_unreadable_origin, keep_hidden_dead_letter
+from raftd.server.access import (
+    count_checked,
+    hide_unreadable_dead_letter,
+    hide_unreadable_origin,
+    keep_hidden_dead_letter,
+)
 from raftd.web import shapes as s
 from raftd.web.base import Page, QueueApi, Version
 from raftd.web.problems import Rejected
@@ -24,30 +32,102 @@ _POLICY_PROBLEMS = ("bad-policy", "policy-changed", "older-node", "outcome-unkno
 #: The end of the year 9999.
 _MAX_TIME_MS = 253_402_300_799_000
 
-_Timestamp = Annotated[str, msgspec.Meta(extra_json_schema={"format": "date-time"})]
+_Timestamp = Annotated[str, Meta(extra_json_schema={"format": "date-time"})]
 
 
 class _DeadQuery(s.Input):
-    error: Annotated[str, msgspec.Meta(max_length=MAX_SEARCH_LENGTH)] = ""
+    error: Annotated[str, Meta(max_length=MAX_SEARCH_LENGTH)] = ""
     origin: TubeName | None = None
-    from_: _Timestamp | None = msgspec.field(default=None, name="from")
+    from_: _Timestamp | None = field(default=None, name="from")
     before: _Timestamp | None = None
     up_to: s.NonNegative = 0
     after: s.NonNegative = 0
+
+
+class _Filters(s.Input):
+    """A selection of the dead letters and buried jobs of a tube. `error`: a substring of the last
+    error. `origin`: the source tube. `from`, `before`: when the job died or was buried. `up_to`:
+    the maximum id."""
+
+    error: Annotated[str, Meta(max_length=MAX_SEARCH_LENGTH)] = ""
+    origin: TubeName | None = None
+    from_: Annotated[datetime, Meta(tz=True)] | None = field(default=None, name="from")
+    before: Annotated[datetime, Meta(tz=True)] | None = None
+    up_to: s.NonNegative = 0
+
+
+class Replay(_Filters):
+    """One step of a replay of dead letters and buried jobs with ids greater than `after`.
+
+    `move`: move them to the tube `to`, or each to its source tube. `kick`: kick the buried jobs.
+    `delete`: delete them.
+    """
+
+    action: Literal["move", "kick", "delete"] = "move"
+    to: TubeName | None = None
+    after: s.NonNegative = 0
+
+
+class Clear(s.Input):
+    """One step in clearing a tube: deletes jobs in `state` with ids greater than `after`."""
+
+    state: Literal["ready", "delayed", "buried"]
+    after: s.NonNegative = 0
+
+
+class PolicyList(Struct):
+    """Policies, sorted by tube. `more`: more results exist; pass the last tube as `after`."""
+
+    policies: list[TubePolicy]
+    more: bool
+
+
+class DeadCount(Struct):
+    """The number of selected jobs, and how many of them are `buried`.
+
+    `before` and `up_to` exclude later jobs from the selection; pass them to a replay. `more`: the
+    count is not complete; repeat the call with `before`, `up_to` and `after`, and sum the counts.
+    """
+
+    count: int
+    buried: int
+    before: str
+    up_to: int
+    after: int
+    more: bool
+
+
+class Replayed(Struct):
+    """The result of one step. `skipped`: the number of selected jobs that could not be moved,
+    because the target tube is full or the job has no source tube. `more`: the replay is not
+    complete; repeat the call with this `after`."""
+
+    done: int
+    skipped: int
+    after: int
+    more: bool
+
+
+def _policy_view(tube: Tube, readable: Container[str]) -> TubePolicy:
+    """Serialize the policy of `tube`. `readable` contains the tubes that the caller can
+    read."""
+    assert tube.policy is not None
+    policy = to_document(hide_unreadable_dead_letter(tube.policy, readable))
+    return TubePolicy(tube.name, tube.version, policy)
 
 
 class PolicyApi(QueueApi):
     """Policy and replay endpoints."""
 
     @route("GET", "/v1/policies", query=Page)
-    async def _list_policies(self, request: RoutedCall) -> s.PolicyList:
+    async def _list_policies(self, request: RoutedCall) -> PolicyList:
         """List policies, sorted by tube."""
         page = request.query
 
-        def query(machine: StateMachine, now_ms: int) -> s.PolicyList:
+        def query(machine: StateMachine, now_ms: int) -> PolicyList:
             known, readable = machine.policies.tubes, request.permissions.readable
             names, more = page.select(name for name in known if name in readable)
-            return s.PolicyList([s.policy_view(known[name], readable) for name in names], more)
+            return PolicyList([_policy_view(known[name], readable) for name in names], more)
 
         return await self._read(
             request, query, lambda machine: count_checked(machine, len(machine.policies.tubes))
@@ -61,7 +141,7 @@ class PolicyApi(QueueApi):
             tube = machine.policies.tubes.get(request.parts["tube"])
             if tube is None:
                 raise Rejected("no-policy")
-            return s.policy_view(tube, request.permissions.readable)
+            return _policy_view(tube, request.permissions.readable)
 
         return await self._read(request, query)
 
@@ -111,12 +191,12 @@ class PolicyApi(QueueApi):
         raise Rejected("bad-policy", f"maximum number of policies reached ({MAX_POLICIES:,})")
 
     @route("GET", "/v1/tubes/{tube}/dead", Needs.READ, query=_DeadQuery)
-    async def _count_dead(self, request: RoutedCall) -> s.DeadCount:
+    async def _count_dead(self, request: RoutedCall) -> DeadCount:
         """Count dead letters and buried jobs."""
         filters: _DeadQuery = request.query
         selection = _selection(request, filters)
 
-        def query(machine: StateMachine, now_ms: int) -> s.DeadCount:
+        def query(machine: StateMachine, now_ms: int) -> DeadCount:
             # Exclude jobs that die or are buried later. Their timestamps are at least the current
             # log time.
             before = min(selection.before_ms or now_ms, max(1, machine.now_ms))
@@ -125,9 +205,9 @@ class PolicyApi(QueueApi):
             )
             end = s.format_time(limited.before_ms), limited.up_to
             if selection.origin and not request.permissions.can_read(selection.origin):
-                return s.DeadCount(0, 0, *end, 0, False)
+                return DeadCount(0, 0, *end, 0, False)
             found = replay.count(machine, limited, filters.after, MAX_COUNTED_JOBS)
-            return s.DeadCount(found.done, found.skipped, *end, found.after, not found.is_done)
+            return DeadCount(found.done, found.skipped, *end, found.after, not found.is_done)
 
         return await self._read(
             request, query, lambda machine: min(len(machine.jobs), MAX_COUNTED_JOBS)
@@ -136,36 +216,36 @@ class PolicyApi(QueueApi):
     @route(
         "POST",
         "/v1/tubes/{tube}/replay",
-        body=s.Replay,
+        body=Replay,
         body_is_optional=True,
         problems=("older-node", "outcome-unknown"),
     )
-    async def _replay(self, request: RoutedCall) -> s.Replayed:
+    async def _replay(self, request: RoutedCall) -> Replayed:
         """Move, kick or delete one batch of dead letters and buried jobs."""
-        filters: s.Replay = request.body
+        filters: Replay = request.body
         selection = _selection(request, filters)
         operation = hide_unreadable_origin(
             request.permissions,
             operations.Replay(selection, filters.action, filters.to or "", filters.after),
         )
         reply = await self._command(request, c.Replay, operation)
-        return s.Replayed(reply.done, reply.skipped, reply.after, not reply.is_done)
+        return Replayed(reply.done, reply.skipped, reply.after, not reply.is_done)
 
     @route(
         "POST",
         "/v1/tubes/{tube}/clear",
-        body=s.Clear,
+        body=Clear,
         problems=("older-node", "outcome-unknown"),
     )
-    async def _clear(self, request: RoutedCall) -> s.Replayed:
+    async def _clear(self, request: RoutedCall) -> Replayed:
         """Delete one batch of a tube's jobs in a given state."""
-        body: s.Clear = request.body
+        body: Clear = request.body
         operation = operations.Clear(request.parts["tube"], body.state, after=body.after)
         reply = await self._command(request, c.Perform, operation)
-        return s.Replayed(reply.done, reply.skipped, reply.after, not reply.is_done)
+        return Replayed(reply.done, reply.skipped, reply.after, not reply.is_done)
 
 
-def _selection(request: RoutedCall, filters: _DeadQuery | s.Replay) -> operations.Selection:
+def _selection(request: RoutedCall, filters: _DeadQuery | Replay) -> operations.Selection:
     return operations.Selection(
         request.parts["tube"],
         filters.error,
@@ -181,7 +261,7 @@ def _to_time_ms(given: str | datetime | None, name: str) -> int:
     if given is None:
         return 0
     try:
-        date = msgspec.convert(given, Annotated[datetime, msgspec.Meta(tz=True)])
+        date = msgspec.convert(given, Annotated[datetime, Meta(tz=True)])
     except msgspec.ValidationError as error:
         raise BadRequest(f"{name}: {error}") from None
     return min(max(1, s.ms(date.timestamp())), _MAX_TIME_MS)

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from datetime import datetime
 from hashlib import sha256
 from time import time
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 import msgspec
-from msgspec import UNSET
+from msgspec import UNSET, Meta, Struct, UnsetType, field
 
 from raftd.jobs import commands as c
 from raftd.jobs import operations
@@ -17,7 +18,9 @@ from raftd.jobs.policy import NO_POLICY, Policy
 from raftd.jobs.rights import Right
 from raftd.limits import (
     MAX_HTTP_BODY_BYTES,
+    MAX_JOBS_PER_PUT,
     MAX_KEY_LENGTH,
+    MAX_UNIQUE_KEY_LENGTH,
 )
 from raftd.web import shapes as s
 from raftd.web.base import QueueApi
@@ -25,10 +28,9 @@ from raftd.web.problems import RETRY_SOON, Rejected
 from raftd.web.routes import RAW, BadRequest, RoutedCall, convert, route
 from raftd.wire.checks import find_problem
 from raftd.wire.policy import TubeName
+from raftd.wire.schedule import Base64
 
-Key = Annotated[
-    str, msgspec.Meta(min_length=1, max_length=MAX_KEY_LENGTH, pattern=r"^[!-~]+$(?!\n)")
-]
+Key = Annotated[str, Meta(min_length=1, max_length=MAX_KEY_LENGTH, pattern=r"^[!-~]+$(?!\n)")]
 _PUT_PROBLEMS = (
     "bad-job",
     "older-node",
@@ -49,17 +51,66 @@ _PUT_LINKS: dict[str, dict[str, Any]] = {
 }
 
 
-class _RawJob(msgspec.Struct, kw_only=True):
+class Unique(s.Input):
+    """A unique key: a tube accepts only one job with this key at a time."""
+
+    key: Annotated[str, Meta(min_length=1, max_length=MAX_UNIQUE_KEY_LENGTH)]
+    until: Annotated[
+        Literal["deleted", "reserved"],
+        Meta(
+            description=(
+                "When the key is released: when the job is `deleted` or dead, or when "
+                "it is first `reserved`."
+            )
+        ),
+    ] = "deleted"
+    for_s: (
+        Annotated[
+            float,
+            Meta(
+                ge=0.001,
+                le=s.MAX_U32,
+                description="Maximum time in seconds that the key blocks other jobs.",
+            ),
+        ]
+        | None
+    ) = None
+
+
+class NewJob(s.Input):
+    """A job to put, with either `body` or `base64`. The default priority and time to run come from
+    the tube policy, falling back to 65536 and 60 s."""
+
+    body: str | UnsetType = UNSET
+    base64: Base64 | UnsetType = UNSET
+    priority: s.Priority | UnsetType = UNSET
+    delay_s: s.Delay = 0
+    run_at: (
+        Annotated[
+            datetime,
+            Meta(tz=True, description="Time at which the job becomes ready, instead of a delay."),
+        ]
+        | UnsetType
+    ) = UNSET
+    ttr_s: s.TimeToRun | UnsetType = UNSET
+    ttl_s: s.TimeToLive | UnsetType = UNSET
+    unique: Unique | UnsetType = UNSET
+
+
+NewJobs = NewJob | Annotated[list[NewJob], Meta(min_length=1, max_length=MAX_JOBS_PER_PUT)]
+
+
+class _RawJob(Struct, kw_only=True):
     """The headers of a job with a raw body."""
 
-    priority: s.Priority | msgspec.UnsetType = msgspec.field(default=UNSET, name="Raftd-Priority")
-    delay_s: s.Delay = msgspec.field(default=0, name="Raftd-Delay")
-    ttr_s: s.TimeToRun | msgspec.UnsetType = msgspec.field(default=UNSET, name="Raftd-TTR")
-    ttl_s: s.TimeToLive | msgspec.UnsetType = msgspec.field(default=UNSET, name="Raftd-TTL")
+    priority: s.Priority | UnsetType = field(default=UNSET, name="Raftd-Priority")
+    delay_s: s.Delay = field(default=0, name="Raftd-Delay")
+    ttr_s: s.TimeToRun | UnsetType = field(default=UNSET, name="Raftd-TTR")
+    ttl_s: s.TimeToLive | UnsetType = field(default=UNSET, name="Raftd-TTL")
 
 
 class _Copies(s.Input):
-    copy_to: list[TubeName] = msgspec.field(default_factory=list)
+    copy_to: list[TubeName] = field(default_factory=list)
 
 
 _RAW_HEADERS = [item.encode_name for item in msgspec.structs.fields(_RawJob)]
@@ -74,7 +125,7 @@ class PutApi(QueueApi):
         answer=s.Stored,
         status=201,
         also=(200,),
-        body=s.NewJobs,
+        body=NewJobs,
         query=_Copies,
         raw=_RawJob,
         key=Key,
@@ -129,7 +180,7 @@ class PutApi(QueueApi):
             raise Rejected("draining")
         return reply
 
-    def _parse_put(self, request: RoutedCall, given: list[s.NewJob]) -> operations.Put:
+    def _parse_put(self, request: RoutedCall, given: list[NewJob]) -> operations.Put:
         """Return the operation for a request, without its fingerprint. Raises BadRequest."""
         tube: str = request.parts["tube"]
         raw_key = request.call.header("Idempotency-Key")
@@ -154,7 +205,7 @@ class PutApi(QueueApi):
         return put
 
 
-def _read_jobs(request: RoutedCall) -> list[s.NewJob]:
+def _read_jobs(request: RoutedCall) -> list[NewJob]:
     """Return the jobs in a JSON body, or the job in a raw body. Raises BadRequest."""
     if not isinstance(request.body, bytes):
         return request.body if isinstance(request.body, list) else [request.body]
@@ -162,10 +213,10 @@ def _read_jobs(request: RoutedCall) -> list[s.NewJob]:
         name: value for name in _RAW_HEADERS if (value := request.call.header(name)) is not None
     }
     options = convert(headers, _RawJob, f"headers of {RAW}")
-    return [s.NewJob(base64=request.body, **msgspec.structs.asdict(options))]
+    return [NewJob(base64=request.body, **msgspec.structs.asdict(options))]
 
 
-def _new_job(job: s.NewJob, policy: Policy) -> c.NewJob:
+def _new_job(job: NewJob, policy: Policy) -> c.NewJob:
     """Return the job with the policy's defaults applied. Raises BadRequest."""
     priority = policy.default_pri if job.priority is UNSET else job.priority
     ttr_ms = policy.default_ttr_ms if job.ttr_s is UNSET else s.ms(job.ttr_s)
@@ -189,7 +240,7 @@ def _to_command(session: int, put: operations.Put) -> c.Command:
     return c.Put(session, job.pri, job.delay_ms, job.ttr_ms, job.body, put.tube)
 
 
-def _check_list(jobs: list[s.NewJob]) -> None:
+def _check_list(jobs: list[NewJob]) -> None:
     """Raise BadRequest if the jobs cannot be combined in one operation."""
     if any(job.unique for job in jobs):
         raise BadRequest("A job with `unique` must be the only one in its request.", "bad-job")
@@ -208,7 +259,7 @@ def _check_sizes(jobs: list[c.NewJob], max_job_size: int) -> None:
         raise BadRequest(f"The jobs exceed {max_total} bytes in total.", "too-large")
 
 
-def _body(job: s.NewJob) -> bytes:
+def _body(job: NewJob) -> bytes:
     if job.body is not UNSET and job.base64 is UNSET:
         return job.body.encode()
     if job.body is UNSET and job.base64 is not UNSET:
@@ -216,7 +267,7 @@ def _body(job: s.NewJob) -> bytes:
     raise BadRequest("body: a job requires either `body` or `base64`")
 
 
-def _fingerprint(put: operations.Put, given: list[s.NewJob]) -> bytes:
+def _fingerprint(put: operations.Put, given: list[NewJob]) -> bytes:
     """Return a digest that is the same for each retry of a put."""
     jobs = list(put.jobs)
     for index, job in enumerate(given):
@@ -228,15 +279,15 @@ def _fingerprint(put: operations.Put, given: list[s.NewJob]) -> bytes:
     return sha256(msgspec.msgpack.encode((put.tube, jobs, *options))).digest()[:_FINGERPRINT_BYTES]
 
 
-def _delay_ms(job: s.NewJob) -> int:
+def _delay_ms(job: NewJob) -> int:
     if job.run_at is UNSET:
         return s.ms(job.delay_s)
     if job.delay_s:
         raise BadRequest("A job can have `delay_s` or `run_at`, not both.", "bad-job")
-    return s.ms(min(max(0.0, job.run_at.timestamp() - time()), s.MAX_DELAY_S))
+    return s.ms(min(max(0.0, job.run_at.timestamp() - time()), s.MAX_U32))
 
 
-def _unique(job: s.NewJob) -> operations.Unique | None:
+def _unique(job: NewJob) -> operations.Unique | None:
     unique = job.unique
     if unique is UNSET:
         return None

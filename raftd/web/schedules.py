@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from typing import Any
 
+from msgspec import Struct
+from msgspec.structs import astuple
+
 from raftd.jobs import commands as c
 from raftd.jobs import operations
 from raftd.jobs import replies as r
 from raftd.jobs.budget import CALENDAR_STEPS
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.schedules import without_body
+from raftd.jobs.schedules import Schedule, without_body
 from raftd.limits import MAX_SCHEDULES
 from raftd.node.occurrences import find_time_problem
 from raftd.server.access import count_checked
@@ -18,38 +21,58 @@ from raftd.web.base import Page, QueueApi, Version
 from raftd.web.exchange import Exchange
 from raftd.web.problems import RETRY_SOON, Rejected
 from raftd.web.routes import RoutedCall, route
-from raftd.wire.schedule import ScheduleDocument, to_plan
+from raftd.wire.client import ScheduleInfo
+from raftd.wire.schedule import ScheduleDocument, ScheduleState, to_plan
+
+
+class PauseSchedule(s.Input):
+    paused: bool = True
+
+
+class ScheduleView(ScheduleState[str], frozen=True):
+    __doc__ = ScheduleState.__doc__
+
+
+class ScheduleList(Struct):
+    """Schedules, sorted by name. `more`: more results exist; pass the last name as `after`."""
+
+    schedules: list[ScheduleView]
+    more: bool
+
+
+def _schedule_view(schedule: Schedule, body_omitted: bool = False) -> ScheduleView:
+    return ScheduleView.from_schedule(ScheduleInfo(*astuple(schedule)), s.format_time, body_omitted)
 
 
 class ScheduleApi(QueueApi):
     """Schedule endpoints."""
 
     @route("GET", "/v1/schedules", query=Page)
-    async def _list_schedules(self, request: RoutedCall) -> s.ScheduleList:
+    async def _list_schedules(self, request: RoutedCall) -> ScheduleList:
         """List schedules, sorted by name, without bodies."""
         page = request.query
 
-        def query(machine: StateMachine, now_ms: int) -> s.ScheduleList:
+        def query(machine: StateMachine, now_ms: int) -> ScheduleList:
             known, readable = machine.schedules.by_name, request.permissions.readable
             names, more = page.select(
                 name for name, schedule in known.items() if schedule.plan.tube in readable
             )
-            views = [s.schedule_view(without_body(known[name]), True) for name in names]
-            return s.ScheduleList(views, more)
+            views = [_schedule_view(without_body(known[name]), True) for name in names]
+            return ScheduleList(views, more)
 
         return await self._read(
             request, query, lambda machine: count_checked(machine, len(machine.schedules.by_name))
         )
 
     @route("GET", "/v1/schedules/{name}", problems=("no-schedule",))
-    async def _show_schedule(self, request: RoutedCall) -> s.ScheduleView:
+    async def _show_schedule(self, request: RoutedCall) -> ScheduleView:
         """Show a schedule."""
 
-        def query(machine: StateMachine, now_ms: int) -> s.ScheduleView:
+        def query(machine: StateMachine, now_ms: int) -> ScheduleView:
             schedule = machine.schedules.by_name.get(request.parts["name"])
             if schedule is None or not request.permissions.can_read(schedule.plan.tube):
                 raise Rejected("no-schedule")
-            return s.schedule_view(schedule)
+            return _schedule_view(schedule)
 
         return await self._read(request, query)
 
@@ -67,7 +90,7 @@ class ScheduleApi(QueueApi):
             "outcome-unknown",
         ),
     )
-    async def _set_schedule(self, request: RoutedCall) -> s.ScheduleView:
+    async def _set_schedule(self, request: RoutedCall) -> ScheduleView:
         """Create or replace a schedule."""
         try:
             plan = to_plan(request.body)
@@ -95,11 +118,11 @@ class ScheduleApi(QueueApi):
     @route(
         "POST",
         "/v1/schedules/{name}/pause",
-        body=s.PauseSchedule,
+        body=PauseSchedule,
         body_is_optional=True,
         problems=("no-schedule", "older-node", "outcome-unknown"),
     )
-    async def _pause_schedule(self, request: RoutedCall) -> s.ScheduleView:
+    async def _pause_schedule(self, request: RoutedCall) -> ScheduleView:
         """Pause or resume a schedule."""
         operation = operations.PauseSchedule(request.parts["name"], request.body.paused)
         return await self._change(request, operation)
@@ -117,13 +140,13 @@ class ScheduleApi(QueueApi):
 
     async def _change(
         self, request: RoutedCall, operation: operations.ScheduleOperation
-    ) -> s.ScheduleView:
+    ) -> ScheduleView:
         """Run an operation and return the changed schedule. Raises Rejected."""
         await self._submit(request, operation)
         schedule = self._node.machine.schedules.by_name.get(request.parts["name"])
         if schedule is None:  # removed concurrently
             raise Rejected("no-schedule")
-        return s.schedule_view(schedule)
+        return _schedule_view(schedule)
 
     async def _submit(self, request: RoutedCall, operation: operations.ScheduleOperation) -> Any:
         """Run an operation and return the reply. Raises Rejected."""

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+from typing import Annotated
+
+from msgspec import Meta, Struct
+
 from raftd.config import Dashboard
 from raftd.node.loop import Node
 from raftd.server.sockets import is_secure
@@ -12,6 +16,31 @@ from raftd.web.sessions import BrowserSessions
 from raftd.web.users import grant_view
 
 
+class NewSession(s.Input):
+    is_read_only: Annotated[bool, Meta(description="The session rejects changes.")] = False
+
+
+class SessionView(Struct):
+    """The caller's login.
+
+    `user`: null without a login. `sees_all`: can read every tube, or operate the cluster.
+    `operates`: can operate the cluster. `is_read_only`: the session rejects changes. `secret`:
+    required for changes, in the Raftd-Page header; only the reply to POST contains it.
+    """
+
+    cluster: str
+    node: int
+    has_users: bool
+    user: str | None
+    sees_all: bool
+    operates: bool
+    grants: list[s.GrantView]
+    is_read_only: bool
+    takes_passwords: bool
+    is_browser: bool
+    secret: str
+
+
 class SessionApi:
     def __init__(self, node: Node, sessions: BrowserSessions, dashboard: Dashboard) -> None:
         self._node = node
@@ -19,11 +48,11 @@ class SessionApi:
         self._dashboard = dashboard
 
     @route("GET", "/v1/session", Needs.NOTHING)
-    async def _show_session(self, request: RoutedCall) -> s.SessionView:
+    async def _show_session(self, request: RoutedCall) -> SessionView:
         """Show the caller's login and permissions."""
         return self._view(request)
 
-    def _view(self, request: RoutedCall, secret: str = "") -> s.SessionView:
+    def _view(self, request: RoutedCall, secret: str = "") -> SessionView:
         """Serialize the login. `secret` is only sent in the reply to the sign-in.
         Otherwise other servers on this host, which receive the cookie, could request it."""
         node, call, session = self._node, request.call, request.call.session
@@ -31,7 +60,7 @@ class SessionApi:
         name = permissions.user if node.has_users else None
         user = node.machine.access.users.get(name or "")
         is_known = name is not None or not node.has_users
-        return s.SessionView(
+        return SessionView(
             cluster=node.config.cluster,
             node=node.config.node,
             has_users=node.has_users,
@@ -49,9 +78,9 @@ class SessionApi:
     @route(
         "POST",
         "/v1/session",
-        answer=s.SessionView,
+        answer=SessionView,
         status=201,
-        body=s.NewSession,
+        body=NewSession,
         body_is_optional=True,
         is_of_session=True,
         problems=("no-users",),

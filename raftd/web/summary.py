@@ -23,7 +23,7 @@ from raftd.node.series import SAMPLE_INTERVAL_S
 from raftd.server.access import Permissions
 from raftd.server.reporter import EventReporter
 from raftd.web import shapes as s
-from raftd.web.cluster import cluster_view
+from raftd.web.cluster import Cluster, MemberView, cluster_view
 from raftd.web.routes import read_query, route
 from raftd.web.site import Call
 from raftd.web.sse import Subscriber, check_stream_request, encode_event
@@ -118,7 +118,7 @@ class SummaryView(msgspec.Struct):
     role: str
     term: int
     leader: int
-    cluster: s.Cluster | None
+    cluster: Cluster | None
     auto_membership: bool
     nodes: list[NodeRow]
     roles: list[RoleView]
@@ -303,7 +303,7 @@ class Summary:
             tube=selected,
         )
 
-    def _nodes(self, cluster: s.Cluster) -> list[NodeRow]:
+    def _nodes(self, cluster: Cluster) -> list[NodeRow]:
         node, raft = self._node, self._node.raft
         statuses: dict[int, PeerStatusReply] = {}
         if node.statuses.own is not None:
@@ -314,7 +314,7 @@ class Summary:
         is_polled = self._clock.seconds() - self._polling_since_s >= FIRST_REPLY_S
         leader = statuses.get(raft.leader)
 
-        def describe_member(member: s.MemberView) -> NodeRow:
+        def describe_member(member: MemberView) -> NodeRow:
             status = statuses.get(member.node)
             return NodeRow(
                 member.node,

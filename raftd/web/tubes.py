@@ -5,7 +5,7 @@ from __future__ import annotations
 from itertools import islice
 from typing import Annotated, Any, Literal
 
-import msgspec
+from msgspec import Meta, Struct
 
 from raftd.jobs import commands as c
 from raftd.jobs import operations
@@ -16,6 +16,7 @@ from raftd.jobs.rights import Right
 from raftd.limits import (
     MAX_COUNTED_JOBS,
     MAX_JOBS_PER_OPERATION,
+    MAX_KICKED_JOBS,
 )
 from raftd.node.loop import Node
 from raftd.server.access import count_checked
@@ -40,7 +41,7 @@ class _PeekQuery(s.Input):
 
 class _JobPage(s.Input):
     state: Literal["ready", "reserved", "delayed", "buried"] = "ready"
-    after: Annotated[str, msgspec.Meta(pattern=r"^([0-9]{1,20}\.[0-9]{1,20})?$(?!\n)")] = ""
+    after: Annotated[str, Meta(pattern=r"^([0-9]{1,20}\.[0-9]{1,20})?$(?!\n)")] = ""
     limit: s.PageSize = 100
 
     @property
@@ -48,6 +49,62 @@ class _JobPage(s.Input):
         """The last item of the previous page: a position in a queue, or a job id."""
         first, _, id = self.after.partition(".")
         return int(first or 0), int(id or 0)
+
+
+class Pause(s.Input):
+    seconds: Annotated[float, Meta(ge=0, le=s.MAX_U32, description="0 resumes the tube.")]
+
+
+class Kick(s.Input):
+    """A request to kick up to `count` jobs. `state` restricts it to buried or delayed jobs."""
+
+    count: Annotated[int, Meta(ge=1, le=MAX_KICKED_JOBS)] = 1
+    state: Literal["buried", "delayed"] | None = None
+
+
+class Kicked(Struct):
+    kicked: int
+
+
+class TubeList(Struct):
+    """Tubes. `more`: more results exist; pass this `after`. (In a list sorted by name, it is the
+    last name.)"""
+
+    tubes: list[s.TubeView]
+    more: bool
+    after: str
+
+
+class JobList(Struct):
+    """Jobs. `more`: more results exist; pass this `after`."""
+
+    jobs: list[s.JobView]
+    after: str
+    more: bool
+
+
+class QueueStats(Struct):
+    """Statistics for this node and its copy of the queue."""
+
+    urgent: int
+    ready: int
+    reserved: int
+    delayed: int
+    buried: int
+    total_jobs: int
+    job_timeouts: int
+    tubes: int
+    max_job_size: int
+    keys: int
+    node: int
+    role: str
+    term: int
+    leader: int
+    commit_index: int
+    applied_index: int
+    uptime_s: int
+    version: str
+    is_draining: bool
 
 
 def _find_tube(machine: StateMachine, name: str) -> Tube:
@@ -92,19 +149,19 @@ class TubeApi(QueueApi):
         self._table = table
 
     @route("GET", "/v1/tubes", query=TubePage, problems=("bad-place",))
-    async def _list_tubes(self, request: RoutedCall) -> s.TubeList:
+    async def _list_tubes(self, request: RoutedCall) -> TubeList:
         """List tubes, sorted by name or by a value such as the number of jobs."""
         page: TubePage = request.query
         parse_cursor(page)
         if page.sort != "name":
             await wait_for(self._table.refresh, self._node.machine, page.sort)
 
-        def query(machine: StateMachine, now_ms: int) -> s.TubeList:
+        def query(machine: StateMachine, now_ms: int) -> TubeList:
             rows = self._table.page(
                 machine, page, request.permissions.readable if machine.access.is_enabled else None
             )
             views = [self._table.view(machine, tube, now_ms) for tube in rows.tubes]
-            return s.TubeList(views, rows.more, rows.after)
+            return TubeList(views, rows.more, rows.after)
 
         return await self._read(
             request,
@@ -146,7 +203,7 @@ class TubeApi(QueueApi):
             raise Rejected("not-declared" if is_known else "no-such-tube")
 
     @route(
-        "POST", "/v1/tubes/{tube}/pause", body=s.Pause, problems=("no-such-tube", "outcome-unknown")
+        "POST", "/v1/tubes/{tube}/pause", body=Pause, problems=("no-such-tube", "outcome-unknown")
     )
     async def _pause(self, request: RoutedCall) -> s.TubeView:
         """Pause a tube: its jobs cannot be reserved."""
@@ -159,11 +216,11 @@ class TubeApi(QueueApi):
     @route(
         "POST",
         "/v1/tubes/{tube}/kick",
-        body=s.Kick,
+        body=Kick,
         body_is_optional=True,
         problems=("no-such-tube", "older-node", "outcome-unknown"),
     )
-    async def _kick(self, request: RoutedCall) -> s.Kicked:
+    async def _kick(self, request: RoutedCall) -> Kicked:
         """Kick buried jobs, or delayed jobs if none are buried."""
         name, state = request.parts["tube"], request.body.state
         limit = min(request.body.count, MAX_JOBS_PER_OPERATION)
@@ -181,9 +238,9 @@ class TubeApi(QueueApi):
             number = exchange.number
             if state:
                 missed = await exchange.submit(c.Perform(number, operations.KickJobs(ids)))
-                return s.Kicked(len(ids) - len(missed.jobs))
+                return Kicked(len(ids) - len(missed.jobs))
             reply = await exchange.submit(c.Use(number, name), c.Kick(number, request.body.count))
-        return s.Kicked(reply.count or 0)
+        return Kicked(reply.count or 0)
 
     @route(
         "GET",
@@ -205,29 +262,29 @@ class TubeApi(QueueApi):
         return await self._read(request, query)
 
     @route("GET", "/v1/tubes/{tube}/jobs", Needs.READ, query=_JobPage, problems=("no-such-tube",))
-    async def _list_jobs(self, request: RoutedCall) -> s.JobList:
+    async def _list_jobs(self, request: RoutedCall) -> JobList:
         """List a tube's jobs in a given state, without bodies."""
         page: _JobPage = request.query
 
-        def query(machine: StateMachine, now_ms: int) -> s.JobList:
+        def query(machine: StateMachine, now_ms: int) -> JobList:
             ids, after = _select_jobs(machine, _find_tube(machine, request.parts["tube"]), page)
             readable = request.permissions.readable
             views = [
                 s.job_view(machine, machine.jobs[id], now_ms, readable, with_body=False)
                 for id in ids
             ]
-            return s.JobList(views, after, bool(after))
+            return JobList(views, after, bool(after))
 
         scanned = MAX_COUNTED_JOBS if page.state == "reserved" else page.limit
         return await self._read(request, query, lambda machine: scanned)
 
     @route("GET", "/v1/stats", Needs.OVERVIEW)
-    async def _stats(self, request: RoutedCall) -> s.QueueStats:
+    async def _stats(self, request: RoutedCall) -> QueueStats:
         """Show queue and node statistics."""
         node, machine, counters = self._node, self._node.machine, self._counters
         counts = machine.counts
         status = node.status()
-        return s.QueueStats(
+        return QueueStats(
             *(counts.urgent, counts.ready, counts.reserved, counts.delayed, counts.buried),
             *(machine.total_jobs, machine.job_timeouts, len(machine.tubes), node.max_job_size),
             *(len(machine.keys.used), node.config.node, str(status["role"]), node.raft.term),

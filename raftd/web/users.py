@@ -8,6 +8,7 @@ from __future__ import annotations
 from typing import Annotated
 
 import msgspec
+from msgspec import Meta, Struct
 
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.rights import Grant
@@ -25,13 +26,40 @@ from raftd.wire import client as w
 
 
 class _Page(s.Input):
-    after: Annotated[str, msgspec.Meta(max_length=250)] = ""
-    limit: Annotated[int, msgspec.Meta(ge=1, le=MAX_USERS_LISTED)] = MAX_USERS_LISTED
+    after: Annotated[str, Meta(max_length=250)] = ""
+    limit: Annotated[int, Meta(ge=1, le=MAX_USERS_LISTED)] = MAX_USERS_LISTED
 
 
 class _Before(s.Input):
     before: s.NonNegative = 0
-    limit: Annotated[int, msgspec.Meta(ge=1, le=MAX_RECORDS_LISTED)] = 100
+    limit: Annotated[int, Meta(ge=1, le=MAX_RECORDS_LISTED)] = 100
+
+
+class UserList(Struct):
+    """Users, sorted by name. `more`: more results exist; pass the last name as `after`."""
+
+    users: list[s.UserView]
+    more: bool
+
+
+class RecordView(Struct):
+    """An audit record: the action, its target, the user ("" without authentication), the node that
+    received the request, and the log entry. Numbers are consecutive."""
+
+    number: int
+    entry: int
+    time: str
+    user: str
+    node: int
+    what: str
+    to: str
+
+
+class RecordList(Struct):
+    """Records, newest first. `more`: more results exist; pass the last number as `before`."""
+
+    records: list[RecordView]
+    more: bool
 
 
 def grant_view(grant: Grant) -> s.GrantView:
@@ -58,25 +86,25 @@ def _user_view(user: w.UserInfo) -> s.UserView:
 
 class UsersApi(QueueApi):
     @route("GET", "/v1/users", Needs.OPERATE, query=_Page)
-    async def _list_users(self, request: RoutedCall) -> s.UserList:
+    async def _list_users(self, request: RoutedCall) -> UserList:
         """List users and their permissions."""
         page: _Page = request.query
 
-        def query(machine: StateMachine, now_ms: int) -> s.UserList:
+        def query(machine: StateMachine, now_ms: int) -> UserList:
             found = users(machine, now_ms, "", page.after, page.limit)
-            return s.UserList([_user_view(user) for user in found.users], found.has_more)
+            return UserList([_user_view(user) for user in found.users], found.has_more)
 
         return await self._read(request, query, lambda machine: len(machine.access.users))
 
     @route("GET", "/v1/audit", Needs.OPERATE, query=_Before)
-    async def _list_records(self, request: RoutedCall) -> s.RecordList:
+    async def _list_records(self, request: RoutedCall) -> RecordList:
         """List the audit log, newest first."""
         page: _Before = request.query
 
-        def query(machine: StateMachine, now_ms: int) -> s.RecordList:
+        def query(machine: StateMachine, now_ms: int) -> RecordList:
             found = audit(machine, now_ms, page.before, page.limit)
             records = [
-                s.RecordView(
+                RecordView(
                     record.number,
                     record.index,
                     s.format_time(now_ms - record.ago_ms),
@@ -87,6 +115,6 @@ class UsersApi(QueueApi):
                 )
                 for record in found.records
             ]
-            return s.RecordList(records, found.has_more)
+            return RecordList(records, found.has_more)
 
         return await self._read(request, query, records_kept)
