@@ -221,15 +221,17 @@ class Topics:
             reply = await exchange.submit(*commands, c.Reserve(number, 0))
             if not isinstance(reply, r.Reserved):
                 raise _Failed(404)
-            job = self._node.machine.jobs.get(reply.id)
+            machine = self._node.machine
+            job = machine.jobs.get(reply.id)
             if job is None:  # deleted in the same log entry, with the token
                 raise _Failed(503)
-            back = c.PutBack(number, job.id, name, job.pri, job.ttr_ms, job.body)
+            expiry = machine.policies.ttls.get(job.id, 0), machine.policy_record(job).expires_ms
+            restore = c.PutBack(number, job.id, name, job.pri, job.ttr_ms, job.body, *expiry)
             exchange.is_deleting = True
             if not isinstance(await exchange.submit(c.Delete(number, reply.id)), r.Deleted):
                 raise _Failed(503)  # the reservation has expired
             if not call.is_open:  # the client has not received the message
-                await exchange.submit(back)
+                await exchange.submit(restore)
             return _as_message(reply.body)
 
     def _begin(self, call: Call, pool: SessionPool | None = None) -> _TopicExchange:

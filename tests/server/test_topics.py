@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftd.jobs import commands as c
+from raftd.jobs import operations
 from raftd.raft.messages import AppendEntries
 from raftd.server.stats import Counters
 from raftd.sim.cluster import SimCluster
@@ -52,18 +53,8 @@ def command_types(forward: object) -> set[type]:
     )
 
 
-@pytest.mark.parametrize("pri", [5, 65_536])
-def test_message_deleted_after_timeout_is_restored_in_order(pri):
-    """The message keeps its priority and time to run, which may come from another listener."""
-    cluster, listener = (
-        create_listener("second") if pri == 5 else create_listener("first", "second")
-    )
-    if pri == 5:
-        other = Client(cluster, follower(cluster))
-        other.submit(c.Put(other.session.number, pri, 0, 7_000, b"first", "t"))
-        assert cluster.run(1_000, lambda: bool(other.results))
-        other.session.close()
-        cluster.run(100)
+def time_out_deletion(cluster: SimCluster, listener: Listener) -> None:
+    """Read the first of two messages so slowly that it is deleted and then restored."""
     node = listener.node.config.node
     deleted = []
 
@@ -81,8 +72,23 @@ def test_message_deleted_after_timeout_is_restored_in_order(pri):
     # The message is deleted on a majority of the nodes.
     assert [job.body for job in cluster[cluster.leader].machine.jobs.values()] == [b"second"]
     cluster.network.interfere = None
+    assert cluster.run(5_000, lambda: not listener.node.gateway.sessions)
+
+
+@pytest.mark.parametrize("pri", [5, 65_536])
+def test_message_deleted_after_timeout_is_restored_in_order(pri):
+    """The message keeps its priority and time to run, which may come from another listener."""
+    cluster, listener = (
+        create_listener("second") if pri == 5 else create_listener("first", "second")
+    )
+    if pri == 5:
+        other = Client(cluster, follower(cluster))
+        other.submit(c.Put(other.session.number, pri, 0, 7_000, b"first", "t"))
+        assert cluster.run(1_000, lambda: bool(other.results))
+        other.session.close()
+        cluster.run(100)
+    time_out_deletion(cluster, listener)
     jobs = cluster[cluster.leader].machine.jobs
-    assert cluster.run(5_000, lambda: len(jobs) == 2)
     assert next((job.pri, job.ttr_ms) for job in jobs.values() if job.body == b"first") == (
         pri,
         7_000 if pri == 5 else 60_000,
@@ -93,6 +99,22 @@ def test_message_deleted_after_timeout_is_restored_in_order(pri):
     ]
     cluster.run(200)
     assert not listener.node.gateway.sessions
+
+
+@pytest.mark.parametrize("ttl_ms", [500, 10_000])
+def test_restored_message_expires_at_its_original_time(ttl_ms):
+    cluster, listener = create_listener("second")
+    other = Client(cluster, follower(cluster))
+    put = operations.Put("t", [c.NewJob(5, 0, 60_000, b"first")], ttl_ms=ttl_ms)
+    other.submit(c.Perform(other.session.number, put))
+    assert cluster.run(1_000, lambda: bool(other.results))
+    other.session.close()
+    machine = listener.node.machine
+    expires_ms = machine.jobs[2].created_ms + ttl_ms
+    time_out_deletion(cluster, listener)
+    restored_ms = machine.now_ms
+    assert cluster.run(20_000, lambda: machine.policies.expired == 1)
+    assert 0 <= machine.now_ms - max(expires_ms, restored_ms) < 200
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
