@@ -17,12 +17,13 @@ from typing import Any
 import msgspec
 
 from raftd.jobs.commands import CLIENTS_LEVEL
+from raftd.node.schedules import MISSED_AFTER_MS
 from raftd.raft.messages import EntryKind, TransferLeadership
 from raftd.raft.progress import State
 from raftd.raft.quorum import has_majority
 from raftd.sim import history
 from raftd.sim.checks import Violation
-from raftd.sim.clock_faults import waiting_schedules
+from raftd.sim.checks.states import compare_states
 from raftd.sim.model import Model
 from raftd.sim.process import Process
 from raftd.sim.simulation import Simulation
@@ -49,6 +50,21 @@ _BURST_TIMEOUT_MS = 60_000
 _WORKERS = 2
 _PIPELINE = 12
 _DISRUPTIVE_VERBS = ("disconnect", "leave", "half close", "reserve without timeout", "read at once")
+
+
+def _find_stalled_schedules(leader: Process) -> list[str]:
+    """Return the schedules whose next occurrence is too far ahead of the leader's wall clock.
+
+    The limit is two intervals (the previous job may have been put early) plus MISSED_AFTER_MS (the
+    leader ignores smaller clock changes).
+    """
+    wall_ms = leader.world.wall_s(leader.node_id) * 1_000
+    return [
+        schedule.name
+        for schedule in leader.node.machine.schedules.by_name.values()
+        if not schedule.is_paused
+        and schedule.next_ms > wall_ms + 2 * schedule.plan.every_ms + MISSED_AFTER_MS
+    ]
 
 
 class ConvergenceCheck:
@@ -323,7 +339,7 @@ class ConvergenceCheck:
 
     def _follow_clock(self) -> bool:
         leader = self._leader()
-        return leader is not None and not waiting_schedules(leader)
+        return leader is not None and not _find_stalled_schedules(leader)
 
     def _find_waiting_calls(self) -> list[str]:
         """Describe the unanswered calls.
@@ -413,7 +429,7 @@ class ConvergenceCheck:
     def check_final_state(self) -> None:
         """Check the final state and the client history. Raises Violation."""
         checks = self._sim.checks
-        checks.compare_states()
+        compare_states(checks)
         batches = checks.model.batches
         if len(set(batches)) != len(batches):
             raise Violation("I15: a batch took effect twice")

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from raftd.sim.process import Process
+from raftd.sim.scheduler import US_PER_MS
 
-_US_PER_MS = 1_000
 #: Tolerance for log time in milliseconds. Estimates are inexact, and nodes persist their clock
 #: readings only after log time has drifted from them by one second.
 _SLACK_MS = 2_000
@@ -28,7 +28,7 @@ class LogTimeCheck:
         """Check a new leader's log time. Return a description of the problem, or "" if none."""
         now_us = leader.world.scheduler.now_us
         log_ms = leader.node.raft.clock_ms() or 0
-        ahead_ms = round(log_ms - self._log_ms - (now_us - self._at_us) / _US_PER_MS)
+        ahead_ms = round(log_ms - self._log_ms - (now_us - self._at_us) / US_PER_MS)
         is_first = not self._log_ms
         if is_first or ahead_ms > 0:
             self._log_ms, self._at_us = log_ms, now_us
@@ -37,7 +37,7 @@ class LogTimeCheck:
             node for node in voters if node not in running or not _knows_log_time(running[node])
         ]
         self._is_behind_allowed |= bool(without_log_time) and not is_first
-        slack_ms = _SLACK_MS + _MAX_DRIFT * now_us / _US_PER_MS
+        slack_ms = _SLACK_MS + _MAX_DRIFT * now_us / US_PER_MS
         quorum = len(voters) // 2 + 1
         if not is_first and ahead_ms > slack_ms and len(without_log_time) <= quorum // 2:
             return f"log time of node {leader.node_id} is {ahead_ms} ms ahead of elapsed time"

@@ -11,6 +11,7 @@ from heapq import heappop, heappush
 from typing import Any
 
 US = 1_000_000
+US_PER_MS = 1_000
 
 
 class Call:

@@ -12,11 +12,10 @@ import msgspec
 
 from raftd.sim.checks import Violation
 from raftd.sim.convergence import ConvergenceCheck
-from raftd.sim.faults import Faults
+from raftd.sim.faults import inject
+from raftd.sim.scheduler import US_PER_MS
 from raftd.sim.simulation import Simulation
 from raftd.sim.swarm import FAULT_MS, Event, Options
-
-_MS = 1_000
 
 
 class Outcome(msgspec.Struct):
@@ -43,7 +42,6 @@ class SeedRun:
 
     def __init__(self, options: Options, events: list[Event], keep_trace: bool = False) -> None:
         self._simulation = Simulation(options, keep_trace)
-        self._faults = Faults(self._simulation)
         self._options = options
         self._events = events
 
@@ -68,7 +66,7 @@ class SeedRun:
             self._options.seed,
             violation,
             simulation.trace_hash(),
-            simulation.scheduler.now_us // _MS,
+            simulation.scheduler.now_us // US_PER_MS,
             simulation.scheduler.steps,
             len(calls),
             sum(call.replied_at is None for call in calls),
@@ -82,7 +80,7 @@ class SeedRun:
         for node in simulation.nodes:
             simulation.start(node)
         for event in self._events:
-            simulation.scheduler.after(event.at_ms * _MS, self._run_event, event)
+            simulation.scheduler.after(event.at_ms * US_PER_MS, self._run_event, event)
         simulation.run_for(FAULT_MS)
         check = ConvergenceCheck(simulation)
         check.heal()
@@ -104,4 +102,4 @@ class SeedRun:
                 event.kind.removeprefix("session "), event.numbers
             )
         elif not self._simulation.healed:
-            self._faults.do(event)
+            inject(self._simulation, event)

@@ -17,19 +17,21 @@ from raftd.node.wall_clock import BootClock
 from raftd.raft.ready import Persist
 from raftd.sim import history
 from raftd.sim.checks import Checks, Violation
+from raftd.sim.checks.durability import check_message, write_completed
+from raftd.sim.checks.states import compare_states
+from raftd.sim.checks.steps import check_step
 from raftd.sim.clients import SimClient
 from raftd.sim.damage import Damage
 from raftd.sim.disk import Disk, Interrupted
 from raftd.sim.log_time import LogTimeCheck
 from raftd.sim.network import Network
 from raftd.sim.process import Process, World
-from raftd.sim.scheduler import Scheduler
+from raftd.sim.scheduler import US_PER_MS, Scheduler
 from raftd.sim.sessions import SimSession
 from raftd.sim.swarm import BUDGETS, Options
 from raftd.wire.peer import PeerMessage
 
 _WALL_S = 1_700_000_000.0
-_MS = 1_000
 _COMPARE_STEPS = 2_000
 _SLOW_FACTOR = 50
 
@@ -99,14 +101,14 @@ class Simulation(World):
     # -- time ---------------------------------------------------------------------------------
 
     def run_for(self, ms: int) -> None:
-        end_us = self.scheduler.now_us + ms * _MS
+        end_us = self.scheduler.now_us + ms * US_PER_MS
         while self.scheduler.step(end_us):
             if self.scheduler.steps % _COMPARE_STEPS == 0:
-                self.checks.compare_states()
+                compare_states(self.checks)
 
     def wait(self, ms: int, until: Callable[[], bool], describe: Callable[[], str]) -> None:
         """Run until `until` returns True. Raises Violation after `ms` milliseconds."""
-        end_us = self.scheduler.now_us + ms * _MS
+        end_us = self.scheduler.now_us + ms * US_PER_MS
         while not until():
             if self.scheduler.now_us >= end_us:
                 raise Violation(f"liveness: {describe()}")
@@ -161,13 +163,13 @@ class Simulation(World):
     # -- World --------------------------------------------------------------------------------
 
     def stepped(self, process: Process) -> None:
-        self.checks.stepped(process)
+        check_step(self.checks, process)
 
     def leaving(self, sender: int, to: int, message: PeerMessage) -> None:
-        self.checks.leaving(self.running[sender], to, message)
+        check_message(self.checks, self.running[sender], to, message)
 
     def durable(self, process: Process, persist: Persist) -> None:
-        self.checks.durable(process.node_id, persist)
+        write_completed(self.checks, process.node_id, persist)
 
     def disk_us(self, node: int) -> int:
         min_us, max_us = self.options.disk_us
@@ -269,14 +271,14 @@ class Simulation(World):
         """Stop a removed process after a short time."""
         self.count_event("(node ended because it was removed)")
         self.removed.add(process.node_id)
-        self.scheduler.after(100 * _MS, self._end_removed, process)
+        self.scheduler.after(100 * US_PER_MS, self._end_removed, process)
 
     def _end_removed(self, process: Process) -> None:
         if process.alive:
             self.end(process, power=False)
 
     def start_later(self, node: int, ms: int) -> None:
-        self.scheduler.after(ms * _MS, self.start, node)
+        self.scheduler.after(ms * US_PER_MS, self.start, node)
 
     def end(self, process: Process, power: bool) -> None:
         """Kill a process. With `power`, its disk loses some or all of the unsynced data."""

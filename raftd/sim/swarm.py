@@ -61,7 +61,7 @@ SEPARATELY_SEEDED_FAULTS: dict[str, float] = {
     "clock at a restart": 0.1,  # all nodes restart with temporarily wrong clocks
     "clock of the leader": 0.2,  # the leader's wall clock is wrong for a while
 }
-SHAPES = ("one node", "halves", "majorities ring", "bridge")
+SHAPES = ("isolation", "halves", "majorities ring", "bridge")
 
 
 class Event(msgspec.Struct, frozen=True):

@@ -1,0 +1,58 @@
+"""Check the invariants in `docs/rules.md` during a simulation.
+
+The checker independently tracks each node's durable data, the committed entries, and their effects
+according to the model. Most checks run after every process step. Full state comparisons are
+expensive, so they run less often.
+"""
+
+from __future__ import annotations
+
+from raftd.sim.checks.durability import check_recovery
+from raftd.sim.checks.leaders import watch_messages
+from raftd.sim.checks.logs import init_from_snapshot
+from raftd.sim.checks.records import ProcessRecord, RunRecord, Violation, require
+from raftd.sim.checks.states import check_restored_state, watch_apply, watch_snapshots
+from raftd.sim.process import Process
+
+__all__ = ["Checks", "Violation"]
+
+
+class Checks(RunRecord):
+    """The invariant checker for one run."""
+
+    def started(self, process: Process) -> None:
+        """Check the state that a process loaded at startup, and start monitoring the process."""
+        self.nodes[process.node_id].configuration_index = 0
+        record = self.processes[process] = ProcessRecord()
+        init_from_snapshot(self, record, process.node_id, process.opened.base)
+        if process.opened.base.index:
+            check_restored_state(self, process)
+        check_recovery(self, process, record)
+        watch_apply(self, process)
+        watch_messages(self, process)
+        watch_snapshots(self, process)
+
+    def ended(self, process: Process) -> None:
+        record = self.processes.pop(process, None)
+        if record is not None:
+            self.nodes[process.node_id].configuration_index = record.configurations[-1].entry_index
+
+    def answered(self, index: int, is_read: bool, acknowledged_index: int) -> None:
+        """Check the index of a reply to a client.
+
+        `acknowledged_index` is the highest acknowledged index at the time of the request.
+        """
+        if is_read:
+            self.new_reads += 1
+            require(
+                index >= acknowledged_index,
+                "I13",
+                f"stale read at index {index}: entry {acknowledged_index} was already acknowledged",
+            )
+        else:
+            require(
+                index <= len(self.committed),
+                "I14",
+                f"entry {index} is acknowledged but not committed",
+            )
+            self.acknowledged = max(self.acknowledged, index)

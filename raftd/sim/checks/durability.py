@@ -1,0 +1,243 @@
+"""Checks that nodes acknowledge only durable state, and recover it after a restart."""
+
+from __future__ import annotations
+
+from raftd.errors import CorruptionError
+from raftd.jobs.commands import (
+    Forward,
+)
+from raftd.raft.messages import (
+    AppendEntriesReply,
+    RequestVote,
+    RequestVoteReply,
+)
+from raftd.raft.ready import NO_BASE, Persist
+from raftd.sim.checks.logs import entry_appended
+from raftd.sim.checks.records import (
+    NodeRecord,
+    ProcessRecord,
+    RunRecord,
+    Violation,
+    extend_hash,
+    require,
+)
+from raftd.sim.process import Process
+from raftd.storage.inspect import find_snapshots
+from raftd.storage.log import SegmentedLog
+from raftd.storage.recovery import recover_log
+from raftd.storage.vote import Identity, VoteFile
+from raftd.wire.peer import PeerMessage
+
+#: Number of acknowledgements between disk checks, which are expensive.
+_DISK_CHECK_INTERVAL = 50
+
+
+def check_recovery(run: RunRecord, process: Process, record: ProcessRecord) -> None:
+    """Check that a restarted node has recovered everything that it acknowledged.
+
+    Entries may be missing only if the node reports an uncertain log tail.
+    """
+    node, opened = run.nodes[process.node_id], process.opened
+    require(
+        opened.identity.term >= node.durable_term,
+        "I9",
+        f"node {process.node_id} has lost term {node.durable_term}",
+    )
+    for entry in opened.entries:
+        entry_appended(run, record, entry)
+    voted = node.voted.get(opened.identity.term, 0)
+    require(
+        voted in (0, opened.identity.voted_for),
+        "I2",
+        f"node {process.node_id} has lost its vote for node {voted}",
+    )
+    incarnation = opened.identity.incarnation
+    require(
+        incarnation > node.incarnation,
+        "I9",
+        f"node {process.node_id} reuses incarnation {incarnation}",
+    )
+    node.incarnation = incarnation
+    if node.acknowledged_index:
+        expected_hash = node.durable[node.acknowledged_index - 1][1]
+        # A snapshot at or after this index contains all committed entries. Uncommitted entries
+        # may have been replaced.
+        kept = opened.base.index >= node.acknowledged_index or record.prefix_hashes[
+            node.acknowledged_index - 1 : node.acknowledged_index
+        ] == [expected_hash]
+        if (
+            not kept
+            and opened.identity.uncertain
+            and (node.uncertain_entry is None or node.uncertain_entry[0] <= node.acknowledged_index)
+        ):
+            node.uncertain_entry = (node.acknowledged_index, expected_hash)
+        require(
+            kept or opened.identity.uncertain,
+            "I8",
+            f"node {process.node_id} has lost acknowledged entry {node.acknowledged_index}",
+        )
+    node.durable = [
+        (entry.term, prefix_hash)
+        for entry, prefix_hash in zip(record.entries, record.prefix_hashes, strict=True)
+    ]
+    node.acknowledged_index = min(node.acknowledged_index, len(node.durable))
+    node.durable_term = opened.identity.term
+    node.durable_vote = (opened.identity.term, opened.identity.voted_for)
+
+
+def check_recovered_tail(
+    run: RunRecord, process: Process, node: NodeRecord, index: int, prefix_hash: int
+) -> None:
+    """Check that a node has recovered a possibly lost entry, if that entry was committed."""
+    node.uncertain_entry = None
+    if run.committed_hashes[index - 1 : index] == [prefix_hash]:
+        is_durable = [durable for _, durable in node.durable[index - 1 : index]]
+        require(
+            is_durable == [prefix_hash],
+            "I7",
+            f"node {process.node_id} has not recovered committed entry {index}",
+        )
+
+
+def check_message(run: RunRecord, process: Process, to: int, message: PeerMessage) -> None:
+    """Check that an outgoing message acknowledges only durable state (I8)."""
+    node = run.nodes[process.node_id]
+    if isinstance(message, AppendEntriesReply | Forward):
+        _check_incarnation(run, process.node_id, message.incarnation)
+    if type(message) is AppendEntriesReply:
+        if message.success and message.index:
+            record = run.processes[process]
+            if message.term < process.node.raft.term:
+                # The entries that this message acknowledges may have been replaced since it was
+                # created.
+                require(
+                    len(node.durable) >= message.index,
+                    "I8",
+                    f"node {process.node_id} acknowledges entry {message.index} too early",
+                )
+            elif len(record.prefix_hashes) >= message.index:
+                entry_id = record.entry_id(message.index)
+                require(
+                    node.durable[message.index - 1 : message.index] == [entry_id],
+                    "I8",
+                    f"node {process.node_id} acknowledges non-durable entry {message.index}",
+                )
+                run.acknowledgements += 1
+                if run.acknowledgements % _DISK_CHECK_INTERVAL == 0:
+                    _check_log_file(run, process, message.index)
+        require(
+            node.durable_term >= message.term or not message.success,
+            "I8",
+            f"node {process.node_id} acknowledges an entry in a term that is not durable",
+        )
+    elif type(message) is RequestVote:
+        _check_vote(
+            run, process.node_id, message.term, process.node_id, process.node.raft.uncertain
+        )
+    elif type(message) is RequestVoteReply and message.granted:
+        _check_vote(run, process.node_id, message.term, to, process.node.raft.uncertain)
+        # Use the estimate in the message: the node's own estimate may have advanced while the
+        # vote was being written to disk.
+        run.log_time_estimates[message.term, to, process.node_id] = message.clock_ms
+
+
+def _check_incarnation(run: RunRecord, node: int, incarnation: int) -> None:
+    """Check that an incarnation is durable before any message contains it.
+
+    Otherwise the next process could reuse the number.
+    """
+    node_record = run.nodes[node]
+    if incarnation <= node_record.incarnation:
+        return
+    found = VoteFile(run.disks[node].after_power_loss(), f"data/{node}").read()
+    known = found.incarnation if found is not None else 0
+    require(
+        known >= incarnation,
+        "I8",
+        f"node {node} uses incarnation {incarnation}, but {known} is on disk",
+    )
+    node_record.incarnation = incarnation
+
+
+def _check_vote(run: RunRecord, voter: int, term: int, candidate: int, uncertain: bool) -> None:
+    """Check that a vote is durable, and is the voter's only vote in its term."""
+    node = run.nodes[voter]
+    run.votes.setdefault((term, candidate), {})[voter] = uncertain
+    require(
+        node.voted.setdefault(term, candidate) == candidate,
+        "I2",
+        f"node {voter} voted for two nodes in term {term}",
+    )
+    _check_vote_file(run, voter, term, candidate)
+    # A later durable term also suffices, because it prevents another vote in this term.
+    durable = node.durable_vote == (term, candidate) or node.durable_term > term
+    require(
+        durable,
+        "I8",
+        f"node {voter} voted for node {candidate} in term {term} before the vote was durable",
+    )
+
+
+def _check_vote_file(run: RunRecord, voter: int, term: int, candidate: int) -> None:
+    """Inspect the simulated disk to verify that a vote would survive a power failure."""
+    found = VoteFile(run.disks[voter].after_power_loss(), f"data/{voter}").read()
+    on_disk = (found.term, found.voted_for) if found is not None else (0, 0)
+    is_valid = on_disk == (term, candidate) or on_disk[0] > term
+    require(
+        is_valid,
+        "I8",
+        f"node {voter} voted for node {candidate} in term {term}, "
+        f"but its vote file contains {on_disk}",
+    )
+
+
+def _check_log_file(run: RunRecord, process: Process, index: int) -> None:
+    """Inspect the simulated disk to verify that an entry would survive a power failure."""
+    node, record = process.node_id, run.processes[process]
+    disk, directory = run.disks[node].after_power_loss(), f"data/{node}"
+    identity = VoteFile(disk, directory).read() or Identity()
+    base = NO_BASE
+    for snapshot in find_snapshots(disk, directory, verify=False):
+        if snapshot.meta is None:
+            raise Violation(f"I8: node {node} has an unreadable snapshot: {snapshot.problem}")
+        base = snapshot.meta.base
+    try:
+        log = SegmentedLog(disk, f"{directory}/log", bytes)
+        on_disk = recover_log(disk, directory, identity, base, log)
+    except CorruptionError as error:
+        raise Violation(
+            f"I8: node {node} acknowledges entry {index}, "
+            f"but could not start after a power failure: {error}"
+        ) from None
+    position = index - on_disk.base.index - 1
+    is_durable = position < 0 or (
+        on_disk.contains_base
+        and on_disk.entries[position : position + 1] == record.entries[index - 1 : index]
+    )
+    require(
+        is_durable,
+        "I8",
+        f"node {node} acknowledges entry {index}, "
+        f"but only {on_disk.last_index} entries are on disk",
+    )
+
+
+def write_completed(run: RunRecord, node_id: int, persist: Persist) -> None:
+    """Record a write that storage has reported as durable."""
+    node = run.nodes[node_id]
+    if persist.hard_state is not None:
+        state = persist.hard_state
+        require(
+            state.term >= node.durable_term,
+            "I9",
+            f"node {node_id} reverts to term {state.term}",
+        )
+        node.durable_term = state.term
+        node.durable_vote = (state.term, state.voted_for)
+    if persist.entries:
+        first = persist.entries[0].index
+        del node.durable[first - 1 :]
+        before = node.durable[-1][1] if node.durable else 0
+        for entry in persist.entries:
+            before = extend_hash(before, entry)
+            node.durable.append((entry.term, before))

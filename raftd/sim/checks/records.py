@@ -1,0 +1,178 @@
+"""The state that the checker records independently of the nodes.
+
+The *prefix hash* of an entry is a checksum of the log up to and including that entry. Two logs with
+the same prefix hash at an index are identical up to that index.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import NamedTuple
+from zlib import crc32
+
+import msgspec
+
+from raftd.jobs.budget import Costs
+from raftd.raft.messages import (
+    Configuration,
+    Entry,
+)
+from raftd.sim.disk import Disk
+from raftd.sim.model import Model
+from raftd.sim.process import Process
+
+#: Maximum factor by which an election timeout can grow.
+_MAX_TIMEOUT_FACTOR = 8
+
+
+class Violation(AssertionError):
+    """An invariant violation. The message starts with the invariant's number."""
+
+
+def require(is_valid: bool, invariant: str, text: str) -> None:
+    if not is_valid:
+        raise Violation(f"{invariant}: {text}")
+
+
+def extend_hash(before: int, entry: Entry) -> int:
+    head = b"%d %d %d %d" % (entry.term, entry.index, entry.time_ms, entry.kind)
+    return crc32(entry.data, crc32(head, before))
+
+
+class LoggedConfiguration(NamedTuple):
+    """A configuration and the index of its entry."""
+
+    entry_index: int
+    configuration: Configuration
+
+    @property
+    def voter_sets(self) -> list[tuple[int, ...]]:
+        configuration = self.configuration
+        return [voters for voters in (configuration.voters, configuration.outgoing) if voters]
+
+
+class NodeRecord:
+    """Recorded state of a node, preserved across restarts."""
+
+    def __init__(self) -> None:
+        #: Term and prefix hash of each entry reported as durable.
+        self.durable: list[tuple[int, int]] = []
+        self.durable_term = 0
+        #: The candidate that this node voted for, by term.
+        self.voted: dict[int, int] = {}
+        self.durable_vote = (0, 0)
+        #: Index up to which the log was durable and has not been replaced since.
+        self.acknowledged_index = 0
+        #: Index and prefix hash of an acknowledged entry that the node may have lost.
+        self.uncertain_entry: tuple[int, int] | None = None
+        #: The highest incarnation seen in the node's messages.
+        self.incarnation = 0
+        #: Index of the latest configuration in the log when the node last exited.
+        self.configuration_index = 0
+
+
+class ProcessRecord:
+    """Recorded state of a process."""
+
+    def __init__(self) -> None:
+        self.entries: list[Entry] = []
+        self.prefix_hashes: list[int] = []
+        #: Term in which this process is leader, and the tick at which it was elected.
+        self.leader_since: tuple[int, int] | None = None
+        self.commit_index = 0
+        self.applied_index = 0
+        #: Total number of steps.
+        self.total_steps = 0
+        #: Steps spent on single-request entries since the last loop iteration.
+        self.request_steps = 0
+        #: Term and voter of each vote received before the election.
+        self.votes: set[tuple[int, int]] = set()
+        #: Term, incarnation and match index of each peer, while this process is leader.
+        self.matches: dict[int, tuple[int, int, int]] = {}
+        self.configurations: list[LoggedConfiguration] = []
+        #: Index of the newest configuration, and the tick at which this leader appended it.
+        self.configured_at = (-1, 0)
+        #: Term, tick and index of the newest configuration at the last check.
+        self.last_majority_check = (0, 0, 0)
+
+    def entry_id(self, index: int) -> tuple[int, int]:
+        """Return the term and the prefix hash of an entry."""
+        return self.entries[index - 1].term, self.prefix_hashes[index - 1]
+
+
+class RunRecord:
+    """Recorded state of the whole cluster during one run."""
+
+    def __init__(
+        self, disks: dict[int, Disk], voters: Collection[int], election_ticks: int, costs: Costs
+    ) -> None:
+        self.committed: list[Entry] = []
+        self.costs = costs
+        self.model = Model(msgspec.structs.asdict(costs))
+        #: The highest index acknowledged to a client.
+        self.acknowledged = 0
+        #: Upper bound on the election timeout, including any extension for slow votes.
+        self.max_election_ticks = _MAX_TIMEOUT_FACTOR * election_ticks
+        self.disks = disks
+        #: Committed configurations.
+        self.configurations = [LoggedConfiguration(0, Configuration(b"", tuple(voters)))]
+        self.nodes = {node: NodeRecord() for node in disks}
+        self.acknowledgements = 0
+        #: Votes by term and candidate: for each voter, whether its log tail is uncertain.
+        self.votes: dict[tuple[int, int], dict[int, bool]] = {}
+        self.processes: dict[Process, ProcessRecord] = {}
+        #: Leader of each term.
+        self.leaders: dict[int, int] = {}
+        #: Prefix hash of each committed entry.
+        self.committed_hashes: list[int] = []
+        #: Log time in each vote, by term, candidate and voter.
+        self.log_time_estimates: dict[tuple[int, int, int], int | None] = {}
+        #: The most advanced starting log time of any leader, and the simulated time in µs at which
+        #: it was observed.
+        self.highest_log_time = (0.0, 0)
+        #: Term of the leader that committed each entry.
+        self.commit_terms: list[int] = []
+        #: Prefix hash by index and term.
+        self.hashes_by_position: dict[tuple[int, int], int] = {}
+        #: The model's replies for each entry.
+        self.expected_replies: list[list[bytes]] = []
+        #: The model's step count for each entry.
+        self.expected_steps: list[int] = []
+        #: Number of reads completed since the last process step.
+        self.new_reads = 0
+        #: Digest of the state in each snapshot, by index.
+        self.digests: dict[int, str] = {}
+
+    @property
+    def configuration(self) -> Configuration:
+        """The newest committed configuration."""
+        return self.configurations[-1].configuration
+
+    @property
+    def voter_sets(self) -> list[tuple[int, ...]]:
+        """The sets of voters. A quorum needs a majority of each."""
+        return self.configurations[-1].voter_sets
+
+    @property
+    def members(self) -> set[int]:
+        """All members, including learners and, in a joint configuration, the old voters."""
+        return {
+            *self.configuration.voters,
+            *self.configuration.outgoing,
+            *self.configuration.learners,
+        }
+
+    @property
+    def is_changing(self) -> bool:
+        """Whether a membership change is in progress.
+
+        This is the case if the committed configuration is joint, or if any log contains an
+        uncommitted configuration, even on a node that is down.
+        """
+        newest = (
+            max(record.configurations[-1].entry_index for record in self.processes.values())
+            if self.processes
+            else 0
+        )
+        newest = max(newest, *(node.configuration_index for node in self.nodes.values()))
+        return newest > len(self.committed) or bool(self.configuration.outgoing)

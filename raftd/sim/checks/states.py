@@ -1,0 +1,260 @@
+"""Checks on state machines: applied entries, snapshots and agreement with the model."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import msgspec
+
+from raftd.jobs import operations
+from raftd.jobs.commands import (
+    Batch,
+    Payload,
+    Put,
+    PutMany,
+    PutUnique,
+    SessionRequest,
+    decode_payload,
+)
+from raftd.jobs.machine import Effects, StateMachine
+from raftd.jobs.snapshot import load
+from raftd.raft.messages import (
+    Configuration,
+    Snapshot,
+)
+from raftd.raft.ready import Base
+from raftd.sim.checks.logs import init_from_snapshot
+from raftd.sim.checks.records import (
+    RunRecord,
+    Violation,
+    require,
+)
+from raftd.sim.checks.steps import check_step
+from raftd.sim.compare import Description, describe_machine, describe_model, difference
+from raftd.sim.disk import Disk
+from raftd.sim.process import Process
+from raftd.storage.snapshots import SnapshotReader
+
+#: An entry can overrun its budget by one operation, which costs at most this many commands and tube
+#: visits.
+_MAX_OPERATION_COMMANDS = 4
+_MAX_OPERATION_TUBES = 4 * 12
+
+
+def watch_apply(run: RunRecord, process: Process) -> None:
+    """Check the order, cost and replies of each entry that the process applies."""
+    machine = process.node.machine
+    apply: Callable[[int, int, bytes], Effects] = machine.apply
+    record = run.processes[process]
+
+    def checked(index: int, time_ms: int, data: bytes) -> Effects:
+        check_step(run, process)
+        require(
+            index == record.applied_index + 1,
+            "I6",
+            f"node {process.node_id} applies entry {index} after {record.applied_index}",
+        )
+        require(
+            index <= len(run.committed)
+            and record.prefix_hashes[index - 1] == run.committed_hashes[index - 1],
+            "I6",
+            f"node {process.node_id} applies an uncommitted version of entry {index}",
+        )
+        record.applied_index = index
+        steps = machine.steps
+        effects = apply(index, time_ms, data)
+        steps = machine.steps - steps
+        max_steps = (
+            run.costs.entry
+            + _MAX_OPERATION_COMMANDS * run.costs.command
+            + _MAX_OPERATION_TUBES * run.costs.tube
+        )
+        if steps > max_steps:
+            extra_steps = _steps_beyond_budget(run, decode_payload(data) if data else None)
+            record.request_steps += extra_steps
+            max_steps += extra_steps
+        require(
+            machine.level < 2 or steps <= max_steps,
+            "cost",
+            f"entry {index} takes {steps} steps on node {process.node_id}",
+        )
+        expected_steps = run.expected_steps[index - 1]
+        require(
+            steps == expected_steps,
+            "cost",
+            f"entry {index} counts {steps} steps on node {process.node_id}, not {expected_steps}",
+        )
+        replies = [msgspec.msgpack.encode(reply) for reply in effects.answers]
+        if replies != run.expected_replies[index - 1]:
+            actual = [msgspec.msgpack.decode(reply) for reply in replies]
+            expected = [msgspec.msgpack.decode(reply) for reply in run.expected_replies[index - 1]]
+            raise Violation(
+                f"I20: the replies to entry {index} on node {process.node_id} are {actual}, "
+                f"not {expected}"
+            )
+        return effects
+
+    machine.apply = checked  # type: ignore[method-assign]
+
+
+def _steps_beyond_budget(run: RunRecord, payload: Payload | None) -> int:
+    """Return the number of steps by which an entry may exceed its budget.
+
+    An expensive request gets a batch to itself and may exceed the budget. In addition, each put
+    into a full tube can evict a job, which can in turn evict one from the dead letter tube.
+    """
+    if not isinstance(payload, Batch):
+        return 0
+    requested = [
+        command.what for command in payload.commands if isinstance(command, SessionRequest)
+    ]
+    request_steps = (
+        run.costs.operation_cost(requested[0])
+        if len(payload.commands) == len(requested) == 1
+        else 0
+    )
+    puts = sum(isinstance(command, Put | PutUnique) for command in payload.commands)
+    puts += sum(
+        len(command.jobs) * (1 + len(getattr(command, "copy_to", ())))
+        for command in [*payload.commands, *requested]
+        if isinstance(command, PutMany | operations.Put)
+    )
+    return request_steps + 2 * puts * run.costs.died
+
+
+def watch_snapshots(run: RunRecord, process: Process) -> None:
+    """Check that all snapshots restore the state from which they were taken (I11)."""
+    compaction, raft = process.node.compaction, process.node.raft
+    node, record = process.node_id, run.processes[process]
+    take, replace, installed = compaction.take, compaction.replace_state, raft.installed
+
+    def checked_take(machine: StateMachine, is_due: bool) -> None:
+        digest = machine.digest()
+        require(
+            run.digests.setdefault(machine.applied_index, digest) == digest,
+            "I12",
+            f"node {node} takes a snapshot of a different state",
+        )
+        process.world.count_event("(snapshot written)")
+        take(machine, is_due)
+
+    def checked_installed(snapshot: Snapshot, base: Base, configuration: Configuration) -> None:
+        require(
+            base.index > record.commit_index,
+            "R29",
+            f"node {node} installs snapshot {base.index}, but has committed {record.commit_index}",
+        )
+        kept = (
+            record.prefix_hashes[base.index - 1 : base.index]
+            == run.committed_hashes[base.index - 1 : base.index]
+        )
+        require(
+            not kept,
+            "R29",
+            f"node {node} discards a log that matches snapshot {base.index}",
+        )
+        installed(snapshot, base, configuration)
+        init_from_snapshot(run, record, node, base)
+        run.nodes[node].durable = [
+            (entry.term, prefix_hash)
+            for entry, prefix_hash in zip(record.entries, record.prefix_hashes, strict=True)
+        ]
+        run.nodes[node].acknowledged_index = base.index
+        process.world.count_event("(snapshot of the leader installed)")
+
+    def checked_replace(machine: StateMachine) -> None:
+        replace(machine)
+        watch_apply(run, process)
+        check_restored_state(run, process)
+
+    compaction.take = checked_take  # type: ignore[method-assign]
+    compaction.replace_state = checked_replace
+    raft.installed = checked_installed  # type: ignore[method-assign]
+
+
+def check_restored_state(run: RunRecord, process: Process) -> None:
+    """Check that a loaded snapshot has the state from which it was taken (I11)."""
+    machine = process.node.machine
+    digest = run.digests.get(machine.applied_index)
+    require(
+        machine.digest() == digest,
+        "I11",
+        f"node {process.node_id} restores a different state at entry {machine.applied_index}",
+    )
+
+
+def check_backup(run: RunRecord, index: int, data: bytes) -> None:
+    """Check that a backup is complete and contains the state at its index (I11)."""
+    disk = Disk(512)
+    disk.open("backup").write(0, data)
+    reader = SnapshotReader(disk, "backup")
+    machine = load(reader.pieces(), max(process.node.config.level for process in run.processes))
+    known = run.digests.get(index)
+    is_valid = reader.meta.index == machine.applied_index == index and known in (
+        None,
+        machine.digest(),
+    )
+    require(is_valid, "I11", f"a backup of entry {index} contains a different state")
+
+
+def compare_states(run: RunRecord) -> None:
+    """Check that nodes with the same applied index have the same state (I12).
+
+    Nodes that have applied all committed entries must also match the model (I17 to I24).
+    """
+    digests: dict[int, tuple[str, int]] = {}
+    model: list[Description] = []
+    for process in run.processes:
+        if not process.alive:
+            continue
+        machine = process.node.machine
+        digest = machine.digest()
+        other = digests.setdefault(machine.applied_index, (digest, process.node_id))
+        require(
+            other[0] == digest,
+            "I12",
+            f"nodes {other[1]} and {process.node_id} have different states "
+            f"at entry {machine.applied_index}",
+        )
+        if machine.applied_index == len(run.committed):
+            model = model or describe_model(run.model)
+            _compare_with_model(machine, model, process.node_id)
+    _compare_job_events(
+        run,
+    )
+
+
+def _compare_job_events(run: RunRecord) -> None:
+    """Check that all nodes have stored the same job events (I12).
+
+    This lets a client resume its event stream on another node.
+    """
+    alive = [process for process in run.processes if process.alive]
+    if not alive:
+        return
+    last = min(process.node.machine.applied_index for process in alive)
+    first = max(process.node.job_events.known_from for process in alive)
+    events = [
+        [
+            recent[position]
+            for position in range(recent.after((first, 0)), recent.after((last + 1, 0)))
+        ]
+        for recent in (process.node.job_events for process in alive)
+    ]
+    for process, actual in zip(alive, events, strict=True):
+        node, other = process.node_id, alive[0].node_id
+        require(
+            actual == events[0],
+            "I12",
+            f"nodes {other} and {node} have different job events for entries {first} to {last}",
+        )
+
+
+def _compare_with_model(machine: StateMachine, model: list[Description], node: int) -> None:
+    for machine_part, model_part in zip(describe_machine(machine), model, strict=True):
+        if machine_part != model_part:
+            difference_at, actual, expected = difference(machine_part, model_part)
+            raise Violation(
+                f"I17 to I24: node {node} at entry {machine.applied_index} has "
+                f"{difference_at} {actual}, not {expected}"
+            )
