@@ -9,6 +9,9 @@
 | `load.py`, `loaders/` | load generators |
 | `background.py` | background load during a measurement |
 | `rounds.py`, `report.py` | results |
+| `layers.py` | CPU time of each layer |
+| `failover.py` | outage after a leader failure |
+| `evaluation.py` | sequential requests for several cluster sizes |
 | `capacity.py` | cost of large queues |
 | `entries.py` | log entries that are slowest to apply |
 | `protocols.py` | comparison of the client protocol with the line protocol |

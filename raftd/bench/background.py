@@ -10,8 +10,7 @@ from raftd.bench.loaders.beanstalkd import BeanstalkdConnection
 from raftd.bench.local import LocalError
 from raftd.bench.servers.base import Server
 
-#: Maximum number of puts in flight. Any more could fill the socket buffers and block the
-#: connection.
+#: Maximum number of puts in flight. This keeps the socket buffers from filling up.
 _PUTS_IN_FLIGHT = 500
 _TUBE = "bench-waiting"
 _TIMEOUT_S = 30.0

@@ -27,7 +27,7 @@ _IN_FLIGHT = 100
 _JOBS_PER_ROUND = 10_000
 _POLL_S = 0.25
 _TIMEOUT_S = 600.0
-_FORK = re.compile(
+_SNAPSHOT_MESSAGE = re.compile(
     r"wrote a snapshot in ([\d.]+) s; the fork took ([\d.]+) ms, and the child used (\d+) MB"
 )
 
@@ -141,7 +141,8 @@ class CapacityBenchmark:
             self._wait_until_caught_up(initial_nodes)
             self._add_usage_rows(initial_nodes, initial_memory, monitor)
             self._add_row(
-                "longest pause without forks, longest work", self._format_pauses(initial_nodes)
+                "longest pause (excluding forks), longest loop iteration",
+                self._format_pauses(initial_nodes),
             )
             monitor.stop()
             for node in initial_nodes:
@@ -157,7 +158,8 @@ class CapacityBenchmark:
             if self._status(cluster.nodes[-1]).log_first_index > 1:
                 self._add_row("  from a snapshot", "yes")
             self._add_row(
-                "longest pause and work after the restart", self._format_pauses(cluster.nodes)
+                "longest pause and loop iteration after the restart",
+                self._format_pauses(cluster.nodes),
             )
             cluster.check()
         finally:
@@ -193,8 +195,8 @@ class CapacityBenchmark:
                 errors.append(error)
 
         job_counts = [
-            self._jobs // len(nodes) + (place < self._jobs % len(nodes))
-            for place in range(len(nodes))
+            self._jobs // len(nodes) + (position < self._jobs % len(nodes))
+            for position in range(len(nodes))
         ]
         threads = [
             threading.Thread(target=put_jobs, args=pair, daemon=True)
@@ -222,11 +224,14 @@ class CapacityBenchmark:
 
         Both are measured from node startup.
         """
-        longest, work = 0.0, 0.0
+        pause_ms, iteration_ms = 0.0, 0.0
         for node in nodes:
             status = self._status(node)
-            longest, work = max(longest, status.longest_pause_ms), max(work, status.longest_work_ms)
-        return f"{longest:.0f} ms, {work:.0f} ms"
+            pause_ms, iteration_ms = (
+                max(pause_ms, status.longest_pause_ms),
+                max(iteration_ms, status.longest_work_ms),
+            )
+        return f"{pause_ms:.0f} ms, {iteration_ms:.0f} ms"
 
     def _wait_until_caught_up(self, nodes: list[int]) -> None:
         max_index = max(self._applied_index(node) for node in nodes)
@@ -243,14 +248,14 @@ class CapacityBenchmark:
             self._add_row("peak memory per node", f"{monitor.max_memory_bytes / 1e6:,.0f} MB")
             self._add_row("peak disk usage per node", f"{monitor.max_disk_bytes / 1e6:,.0f} MB")
         else:
-            job_sizes = [
+            bytes_per_job = [
                 (measure_memory(self._cluster.running[node].process.pid) - initial_memory[node])
                 / self._jobs
                 for node in nodes
             ]
             self._add_row(
                 "memory of each node, bytes per job",
-                ", ".join(f"{size:,.0f}" for size in job_sizes),
+                ", ".join(f"{size:,.0f}" for size in bytes_per_job),
             )
             self._add_row(
                 "disk usage of each node",
@@ -259,7 +264,9 @@ class CapacityBenchmark:
                     for node in nodes
                 ),
             )
-        forks = [fork for node in nodes for fork in _FORK.findall(self._cluster.log(node))]
+        forks = [
+            fork for node in nodes for fork in _SNAPSHOT_MESSAGE.findall(self._cluster.log(node))
+        ]
         if forks:
             self._add_row("snapshots", f"{len(forks)}")
             self._add_row("  longest fork", f"{max(float(fork[1]) for fork in forks):.1f} ms")
@@ -286,5 +293,5 @@ class CapacityBenchmark:
 
 def run(jobs: int, size: int, churn: bool, data: Path | None, console: Console) -> None:
     """Run `raftd bench capacity`, storing data under `data`. Raises LocalError."""
-    with tempfile.TemporaryDirectory(prefix="raftd-scale-", dir=data) as directory:
+    with tempfile.TemporaryDirectory(prefix="raftd-capacity-", dir=data) as directory:
         CapacityBenchmark(jobs, size, churn, console, Path(directory)).run()

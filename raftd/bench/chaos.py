@@ -57,7 +57,7 @@ _PUT_PAUSE_S = 0.001  # mean interval between a producer's puts
 _ITERATION_S = 0.02
 _STATUS_INTERVAL_S = 0.1
 _START_TIMEOUT_S = 20.0
-_SETTLE_TIMEOUT_S = 30.0
+_RECOVERY_TIMEOUT_S = 30.0
 #: The proxy has its own loopback address so that it can use the same ports as the nodes.
 _PROXY_HOST = "127.0.0.2"
 #: Exit statuses at or above this value indicate termination by a signal.
@@ -133,10 +133,10 @@ class Chaos:
 
     def _run(self) -> bool:
         try:
-            commit = self._run_cluster()
+            commit_index = self._run_cluster()
         finally:
             self._write_history()
-        return self._check(commit)
+        return self._check(commit_index)
 
     def _run_cluster(self) -> int:
         """Run the workload while injecting faults. Return the final commit index."""
@@ -153,8 +153,8 @@ class Chaos:
             self._python_clients.start(addresses, _PRODUCERS, _WORKERS)
             self._policies.start(addresses)
             self._inject_faults()
-            self._settle()
-            commit = max((status.commit_index for status in self._statuses()), default=0)
+            self._check_recovery()
+            commit_index = max((status.commit_index for status in self._statuses()), default=0)
             for monitor in self._monitors.values():
                 monitor.close()
             for node, local in sorted(self._cluster.running.items()):
@@ -168,7 +168,7 @@ class Chaos:
                     self._problems.append(
                         f"bug: node {node} exited with status {local.process.returncode}"
                     )
-        return commit
+        return commit_index
 
     def _restart_monitors(self) -> None:
         """Replace all status monitors, to discard earlier replies."""
@@ -200,7 +200,7 @@ class Chaos:
         deadline = time.monotonic() + seconds
         while not condition():
             if time.monotonic() > deadline:
-                raise LocalError(f"timed out after {seconds:g} s: {description}")
+                raise LocalError(f"timed out after {seconds:g} s waiting for {description}")
             self._iterate()
 
     def _call_later(self, seconds: float, call: Callable[..., object], *args: object) -> None:
@@ -318,18 +318,18 @@ class Chaos:
 
     def _cut_one_way(self, node: int, other: int, seconds: float) -> None:
         self._count("partition: one direction")
-        third = {
+        extra_links = {
             (node, peer)
             for peer in self._cluster.nodes
             if peer not in (node, other) and self._random.random() < 0.5
         }
-        self._cut({(node, other), *third}, seconds)
+        self._cut({(node, other), *extra_links}, seconds)
 
     def _slow_down(self, node: int, other: int, seconds: float) -> None:
         self._count("slow links")
-        slowest = self._random.choice((0.02, 0.1, 0.5))
+        max_delay_s = self._random.choice((0.02, 0.1, 0.5))
         pairs = {(node, peer) for peer in self._cluster.nodes if peer != node} | {(other, node)}
-        self._cluster.proxy.slow_down(pairs, seconds, (slowest / 4, slowest))
+        self._cluster.proxy.slow_down(pairs, seconds, (max_delay_s / 4, max_delay_s))
 
     def _break_connections(self, node: int, other: int, seconds: float) -> None:
         self._count("connection broken within a frame")
@@ -337,7 +337,7 @@ class Chaos:
 
     # -- recovery -----------------------------------------------------------------------------
 
-    def _settle(self) -> None:
+    def _check_recovery(self) -> None:
         """Clear all faults, then check that all requests complete and the nodes converge."""
         self._wait_for(lambda: not self._down_nodes, _MAX_FAULT_S + 1, "the end of the last fault")
         self._cluster.proxy.heal()
@@ -348,17 +348,17 @@ class Chaos:
         try:
             self._wait_for(
                 lambda: all(client.is_done for client in self._clients),
-                _SETTLE_TIMEOUT_S,
+                _RECOVERY_TIMEOUT_S,
                 "a reply to every client after the last fault",
             )
             self._wait_for(
                 lambda: self._python_clients.is_done,
-                _SETTLE_TIMEOUT_S,
+                _RECOVERY_TIMEOUT_S,
                 "completion of all Python client jobs after the last fault",
             )
             self._wait_for(
                 lambda: self._policies.is_done,
-                _SETTLE_TIMEOUT_S,
+                _RECOVERY_TIMEOUT_S,
                 "completion of every job in tubes with policies after the last fault",
             )
             self._python_clients.close()
@@ -379,7 +379,7 @@ class Chaos:
                 final_client.start()
             self._wait_for(
                 lambda: all(final_client.is_done for final_client in final_clients),
-                _SETTLE_TIMEOUT_S,
+                _RECOVERY_TIMEOUT_S,
                 "a put through every node after the last fault",
             )
             for client in self._clients:
@@ -387,8 +387,8 @@ class Chaos:
             self._restart_monitors()
             self._wait_for(
                 self._nodes_agree,
-                _SETTLE_TIMEOUT_S,
-                "one leader, and all nodes at the same log index, after the last fault",
+                _RECOVERY_TIMEOUT_S,
+                "all nodes to agree on the leader and the log index after the last fault",
             )
         except LocalError as error:
             self._cluster.check()  # if a node has exited, report that instead
@@ -421,10 +421,10 @@ class Chaos:
     def _write_history(self) -> None:
         (self._directory / "history.json").write_bytes(msgspec.json.encode(self._calls))
 
-    def _check(self, commit: int) -> bool:
+    def _check(self, commit_index: int) -> bool:
         verdict, entries, hashes = history.Verdict([]), 0, {}
         try:
-            logs = {node: self._committed(node, commit) for node in self._cluster.nodes}
+            logs = {node: self._read_committed(node, commit_index) for node in self._cluster.nodes}
             hashes = {node: _hash(log) for node, log in logs.items()}
             log = max(logs.values(), key=len)
             entries = len(log)
@@ -449,7 +449,7 @@ class Chaos:
         self._show(verdict, problems, entries, ", ".join(sorted(set(hashes.values()))))
         return not problems and verdict.is_conclusive
 
-    def _committed(self, node: int, commit: int) -> list[Entry]:
+    def _read_committed(self, node: int, commit_index: int) -> list[Entry]:
         """Read the committed entries from a node's disk."""
         directory = self._directory / "data" / str(node)
         identity = VoteFile(RealFileSystem(), str(directory)).read()
@@ -458,7 +458,9 @@ class Chaos:
                 "the run was too long: the check needs the complete log, but it was compacted"
             )
         return (
-            SegmentedLog(RealFileSystem(), str(directory / "log"), bytes).recover().entries[:commit]
+            SegmentedLog(RealFileSystem(), str(directory / "log"), bytes)
+            .recover()
+            .entries[:commit_index]
         )
 
     def _show(

@@ -130,14 +130,14 @@ class ClientWorkload:
         self._errors: list[BaseException] = []
         self._lock = threading.Lock()
         self._stop_putting = threading.Event()
-        self._put: dict[str, int] = {}  # acknowledged jobs: body to id
+        self._acknowledged: dict[str, int] = {}  # acknowledged jobs: body to id
         self._possibly_put: set[str] = set()
         self._not_put: set[str] = set()
         self._reserved: dict[str, int] = {}  # body to id
         self._duplicated: set[str] = set()
         self._completed: Counter[str] = Counter()
         self._possibly_completed: set[str] = set()
-        self._surviving: set[Held] = set()  # reservations of workers whose node was killed
+        self._must_survive: set[Held] = set()  # reservations held through a killed node
         self._stop_working = asyncio.Event()
         self._producers: list[_Producer] = []
         self._workers: list[_Worker] = []
@@ -172,7 +172,7 @@ class ClientWorkload:
         async def record() -> None:
             for worker in self._workers:
                 if not worker.last_error and worker.core.address == address:
-                    self._surviving.update(worker.core.reservations)
+                    self._must_survive.update(worker.core.reservations)
 
         if not self._errors:
             asyncio.run_coroutine_threadsafe(record(), self._loop).result(_JOIN_TIMEOUT_S)
@@ -186,7 +186,7 @@ class ClientWorkload:
         if self._errors:
             return True
         with self._lock:
-            missing = self._put.keys() - self._completed.keys() - self._possibly_completed
+            missing = self._acknowledged.keys() - self._completed.keys() - self._possibly_completed
         return not missing and not any(thread.is_alive() for thread in self._producer_threads)
 
     def close(self) -> None:
@@ -211,44 +211,50 @@ class ClientWorkload:
     @property
     def problems(self) -> list[str]:
         """Descriptions of all violations."""
-        found = [
+        problems = [
             f"bug: a client failed with {type(error).__name__}: {error}" for error in self._errors
         ]
-        found += [
+        problems += [
             f"lost: {body}"
-            for body in sorted(self._put.keys() - self._completed.keys() - self._possibly_completed)
+            for body in sorted(
+                self._acknowledged.keys() - self._completed.keys() - self._possibly_completed
+            )
         ]
-        found += [
+        problems += [
             f"duplicated: {body}"
             for body in sorted(
                 self._duplicated | {body for body, times in self._completed.items() if times > 1}
             )
         ]
-        found += [
-            f"phantom: {body} was reserved, but its put was reported as not done"
+        problems += [
+            f"phantom: {body} was reserved, but its put was reported as failed"
             for body in sorted(self._not_put & self._reserved.keys())
         ]
-        found += [
+        problems += [
             f"phantom: {body} was never put"
-            for body in sorted(self._reserved.keys() - self._put.keys() - self._possibly_put)
+            for body in sorted(
+                self._reserved.keys() - self._acknowledged.keys() - self._possibly_put
+            )
         ]
-        return found
+        return problems
 
     def summary(self) -> dict[str, int]:
         """Return the result counters, keyed by description."""
         return {
-            "jobs put by Python clients": len(self._put),
-            "jobs completed by Python clients": len(self._put.keys() & self._completed.keys()),
-            "jobs possibly completed": len(
-                self._put.keys() & self._possibly_completed - self._completed.keys()
+            "jobs put by Python clients": len(self._acknowledged),
+            "jobs completed by Python clients": len(
+                self._acknowledged.keys() & self._completed.keys()
             ),
-            "jobs possibly put": len(self._possibly_put - self._put.keys()),
+            "jobs possibly completed": len(
+                self._acknowledged.keys() & self._possibly_completed - self._completed.keys()
+            ),
+            "jobs possibly put": len(self._possibly_put - self._acknowledged.keys()),
             "duplicated": len(self._duplicated)
             + sum(times > 1 for times in self._completed.values()),
             **self.counts,
         }
 
-    # -- the clients --------------------------------------------------------------------------
+    # -- clients ------------------------------------------------------------------------------
 
     def _run_thread(self, run: Any, *args: Any) -> None:
         try:
@@ -268,12 +274,15 @@ class ClientWorkload:
                 else:
                     self._put_jobs(
                         client,
-                        [f"{name} of {_JOBS_PER_PUT}, {place}" for place in range(_JOBS_PER_PUT)],
+                        [
+                            f"{name} of {_JOBS_PER_PUT}, {position}"
+                            for position in range(_JOBS_PER_PUT)
+                        ],
                         None,
                     )
                 self._stop_putting.wait(random.expovariate(1 / self._pause_s))
                 while (
-                    len(self._put) - len(self._completed) > _BACKLOG
+                    len(self._acknowledged) - len(self._completed) > _BACKLOG
                     and not self._stop_putting.is_set()
                 ):
                     # Long queues slow down the final check.
@@ -297,7 +306,7 @@ class ClientWorkload:
                     (self._not_put if is_certain else self._possibly_put).update(bodies)
                 return
             with self._lock:
-                self._put.update(zip(bodies, ids, strict=True))
+                self._acknowledged.update(zip(bodies, ids, strict=True))
             return
 
     def _run_loop(self) -> None:
@@ -354,7 +363,7 @@ class ClientWorkload:
         except RaftdError as error:
             self._errors.append(error)
             return
-        if (job.id, job.token) in self._surviving:
+        if (job.id, job.token) in self._must_survive:
             self.counts["reservations kept after a node failure"] += 1
         if not fails:
             with self._lock:

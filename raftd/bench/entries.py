@@ -32,8 +32,8 @@ _BODY = b"x" * 200
 _LONG_TTR_MS = 1 << 40
 _TTR_MS = 60_000
 #: Number of waiting sessions, and number of tubes watched by each.
-_WAITING = 300
-_WATCHED = 1_000
+_WAITING_SESSIONS = 300
+_WATCHED_TUBES = 1_000
 _MAX_ENTRY_MS = 10.0
 
 
@@ -45,7 +45,7 @@ class Size(msgspec.Struct, frozen=True):
     sessions: int = 10_000
 
 
-class LongestEntry(msgspec.Struct):
+class SlowestEntry(msgspec.Struct):
     """The slowest entry of a given kind, with its CPU time in milliseconds.
 
     `entries` is the number of measured entries, including those that complete deferred work.
@@ -70,7 +70,7 @@ class Queue:
         self.apply(c.Features(c.FEATURE_LEVEL))
         for node in (1, 2, 3):
             self.open(node, 1)
-        self._tube = count()
+        self.counter = count()
         self._fill()
 
     def apply(self, payload: c.Payload | None = None) -> float:
@@ -101,21 +101,21 @@ class Queue:
             self.batch(batch, node)
             self.apply_pending()
 
-    def apply_pending(self) -> Iterable[float]:
-        """Apply entries until no deferred work remains. Return their CPU times in seconds."""
-        seconds = []
+    def apply_pending(self) -> list[tuple[int, float]]:
+        """Apply entries until no deferred work remains. Return (0, CPU seconds) for each."""
+        measurements = []
         while (due_ms := self.machine.next_due_ms()) is not None and due_ms <= self.now_ms:
-            seconds.append(self.apply())
-        return seconds
+            measurements.append((0, self.apply()))
+        return measurements
 
-    def name(self, number: int) -> str:
+    def tube_name(self, number: int) -> str:
         return f"tube{number % self.size.tubes}"
 
     # -- worst-case state ---------------------------------------------------------------------
 
     def _fill(self) -> None:
         jobs, tubes, sessions = self.size.jobs, self.size.tubes, self.size.sessions
-        self.apply_all(c.Declare(1, self.name(number)) for number in range(tubes))
+        self.apply_all(c.Declare(1, self.tube_name(number)) for number in range(tubes))
         self.apply_all(
             c.Put(
                 1,
@@ -123,7 +123,7 @@ class Queue:
                 0 if number % 10 < 6 else 3_600_000 + number * 104_729 % jobs,
                 _LONG_TTR_MS,
                 _BODY,
-                self.name(number),
+                self.tube_name(number),
             )
             for number in range(jobs)
         )
@@ -138,20 +138,24 @@ class Queue:
             for number in range(jobs // 10)
         )
         self.apply_all(
-            c.Watch(4 + number, self.name(number * 31 + place))
+            c.Watch(4 + number, self.tube_name(number * 31 + position))
             for number in range(sessions)
-            for place in range(3)
+            for position in range(3)
         )
         self.apply_all(
             (
-                c.Watch(number, f"wide{place}")
-                for number in range(1, _WAITING + 1)
-                for place in range(_WATCHED)
+                c.Watch(number, f"wide{position}")
+                for number in range(1, _WAITING_SESSIONS + 1)
+                for position in range(_WATCHED_TUBES)
             ),
             node=2,
         )
-        self.apply_all((c.Ignore(number, "default") for number in range(1, _WAITING + 1)), node=2)
-        self.apply_all((c.Reserve(number, None) for number in range(1, _WAITING + 1)), node=2)
+        self.apply_all(
+            (c.Ignore(number, "default") for number in range(1, _WAITING_SESSIONS + 1)), node=2
+        )
+        self.apply_all(
+            (c.Reserve(number, None) for number in range(1, _WAITING_SESSIONS + 1)), node=2
+        )
 
     def jobs(
         self, state: State, max_count: int, holder: tuple[int, int] | None = None
@@ -185,13 +189,13 @@ class Queue:
 
 #: Applies entries of one kind, yielding (command count, CPU seconds) for each.
 EntryBenchmark = Callable[[Queue], Iterator[tuple[int, float]]]
-KINDS: dict[str, EntryBenchmark] = {}
+BENCHMARKS: dict[str, EntryBenchmark] = {}
 
 
 def _register(name: str) -> Callable[[EntryBenchmark], EntryBenchmark]:
-    def register(kind: EntryBenchmark) -> EntryBenchmark:
-        KINDS[name] = kind
-        return kind
+    def register(benchmark: EntryBenchmark) -> EntryBenchmark:
+        BENCHMARKS[name] = benchmark
+        return benchmark
 
     return register
 
@@ -203,111 +207,129 @@ def _register_commands(
     watched: int = 1,
     times: int = 5,
 ) -> None:
-    def kind(queue: Queue) -> Iterator[tuple[int, float]]:
+    def benchmark(queue: Queue) -> Iterator[tuple[int, float]]:
         for _ in range(times):
             commands = queue.largest_batch(make(queue), watched)
             if commands:
                 yield len(commands), queue.batch(commands, node)
-                for seconds in queue.apply_pending():
-                    yield 0, seconds
+                yield from queue.apply_pending()
 
-    KINDS[name] = kind
+    BENCHMARKS[name] = benchmark
 
 
 _COMMANDS = 1_000
 _register_commands(
     "put",
-    lambda q: (
-        c.Put(5, 500, 0, 60_000, _BODY, q.name(next(q._tube) * 37)) for _ in range(_COMMANDS)
+    lambda queue: (
+        c.Put(5, 500, 0, 60_000, _BODY, queue.tube_name(next(queue.counter) * 37))
+        for _ in range(_COMMANDS)
     ),
 )
 _register_commands(
     "put, delayed",
-    lambda q: (
-        c.Put(5, 500, 3_700_000 + n * 7_919, 60_000, _BODY, q.name(next(q._tube) * 37))
+    lambda queue: (
+        c.Put(
+            5, 500, 3_700_000 + n * 7_919, 60_000, _BODY, queue.tube_name(next(queue.counter) * 37)
+        )
         for n in range(_COMMANDS)
     ),
 )
 _register_commands(
     "put of 1,000 jobs",
-    lambda q: [
-        c.PutMany(5, q.name(next(q._tube)), [c.NewJob(5, 0, 60_000, _BODY)] * MAX_JOBS_PER_PUT)
+    lambda queue: [
+        c.PutMany(
+            5,
+            queue.tube_name(next(queue.counter)),
+            [c.NewJob(5, 0, 60_000, _BODY)] * MAX_JOBS_PER_PUT,
+        )
     ],
 )
-_register_commands("use", lambda q: (c.Use(5, f"new{next(q._tube)}") for _ in range(_COMMANDS)))
 _register_commands(
-    "watch", lambda q: (c.Watch(5 + n, f"new{next(q._tube)}") for n in range(_COMMANDS))
+    "use", lambda queue: (c.Use(5, f"new{next(queue.counter)}") for _ in range(_COMMANDS))
 )
-_register_commands("ignore", lambda q: (c.Ignore(5 + n, "default") for n in range(_COMMANDS)))
-_register_commands("reserve", lambda q: (c.Reserve(5 + n, 0) for n in range(_COMMANDS)), watched=4)
+_register_commands(
+    "watch", lambda queue: (c.Watch(5 + n, f"new{next(queue.counter)}") for n in range(_COMMANDS))
+)
+_register_commands("ignore", lambda queue: (c.Ignore(5 + n, "default") for n in range(_COMMANDS)))
+_register_commands(
+    "reserve", lambda queue: (c.Reserve(5 + n, 0) for n in range(_COMMANDS)), watched=4
+)
 _register_commands(
     "reserve without a ready job, 100,000 jobs reserved",
-    lambda q: [c.Reserve(_use_busiest_session(q), 0)] * _COMMANDS,
+    lambda queue: [c.Reserve(_prepare_largest_session(queue), 0)] * _COMMANDS,
 )
 _register_commands(
-    "reserve-job", lambda q: (c.ReserveJob(5, id) for id in q.jobs(State.READY, _COMMANDS))
+    "reserve-job", lambda queue: (c.ReserveJob(5, id) for id in queue.jobs(State.READY, _COMMANDS))
 )
 _register_commands(
-    "delete, ready", lambda q: (c.Delete(5, id) for id in q.jobs(State.READY, _COMMANDS))
+    "delete, ready", lambda queue: (c.Delete(5, id) for id in queue.jobs(State.READY, _COMMANDS))
 )
 _register_commands(
-    "delete, delayed", lambda q: (c.Delete(5, id) for id in q.jobs(State.DELAYED, _COMMANDS))
+    "delete, delayed",
+    lambda queue: (c.Delete(5, id) for id in queue.jobs(State.DELAYED, _COMMANDS)),
 )
 _register_commands(
-    "delete, buried", lambda q: (c.Delete(5, id) for id in q.jobs(State.BURIED, _COMMANDS))
+    "delete, buried", lambda queue: (c.Delete(5, id) for id in queue.jobs(State.BURIED, _COMMANDS))
 )
 _register_commands(
     "delete, reserved",
-    lambda q: (c.Delete(2, id) for id in q.jobs(State.RESERVED, _COMMANDS, (1, 2))),
+    lambda queue: (c.Delete(2, id) for id in queue.jobs(State.RESERVED, _COMMANDS, (1, 2))),
 )
 _register_commands(
     "release",
-    lambda q: (c.Release(2, id, 3, 0) for id in q.jobs(State.RESERVED, _COMMANDS, (1, 2))),
+    lambda queue: (c.Release(2, id, 3, 0) for id in queue.jobs(State.RESERVED, _COMMANDS, (1, 2))),
 )
 _register_commands(
     "release with a delay",
-    lambda q: (c.Release(2, id, 3, 3_800_000) for id in q.jobs(State.RESERVED, _COMMANDS, (1, 2))),
-)
-_register_commands(
-    "bury", lambda q: (c.Bury(2, id, 3) for id in q.jobs(State.RESERVED, _COMMANDS, (1, 2)))
-)
-_register_commands(
-    "touch", lambda q: (c.Touch(2, id) for id in q.jobs(State.RESERVED, _COMMANDS, (1, 2)))
-)
-_register_commands(
-    "kick, buried",
-    lambda q: (
-        command
-        for n in range(_COMMANDS)
-        for command in (c.Use(6, q.name(next(q._tube) * 7)), c.Kick(6, 1_000_000))
+    lambda queue: (
+        c.Release(2, id, 3, 3_800_000) for id in queue.jobs(State.RESERVED, _COMMANDS, (1, 2))
     ),
 )
 _register_commands(
-    "kick, delayed", lambda q: [c.Use(6, "delayed"), *[c.Kick(6, 1_000_000)] * _COMMANDS]
+    "bury", lambda queue: (c.Bury(2, id, 3) for id in queue.jobs(State.RESERVED, _COMMANDS, (1, 2)))
+)
+_register_commands(
+    "touch", lambda queue: (c.Touch(2, id) for id in queue.jobs(State.RESERVED, _COMMANDS, (1, 2)))
+)
+_register_commands(
+    "kick, buried",
+    lambda queue: (
+        command
+        for n in range(_COMMANDS)
+        for command in (c.Use(6, queue.tube_name(next(queue.counter) * 7)), c.Kick(6, 1_000_000))
+    ),
+)
+_register_commands(
+    "kick, delayed", lambda queue: [c.Use(6, "delayed"), *[c.Kick(6, 1_000_000)] * _COMMANDS]
 )
 _register_commands(
     "kick-job",
-    lambda q: (
+    lambda queue: (
         c.KickJob(5, id)
-        for id in q.jobs(State.BURIED, _COMMANDS // 2) + q.jobs(State.DELAYED, _COMMANDS // 2)
+        for id in queue.jobs(State.BURIED, _COMMANDS // 2)
+        + queue.jobs(State.DELAYED, _COMMANDS // 2)
     ),
 )
 _register_commands(
     "pause-tube",
-    lambda q: (c.PauseTube(5, q.name(next(q._tube) * 7), 5_000_000) for _ in range(_COMMANDS)),
+    lambda queue: (
+        c.PauseTube(5, queue.tube_name(next(queue.counter) * 7), 5_000_000)
+        for _ in range(_COMMANDS)
+    ),
 )
 _register_commands(
-    "declare", lambda q: (c.Declare(5, f"topic{next(q._tube)}") for _ in range(_COMMANDS))
+    "declare", lambda queue: (c.Declare(5, f"topic{next(queue.counter)}") for _ in range(_COMMANDS))
 )
 _register_commands(
-    "undeclare", lambda q: (c.Undeclare(5, name) for name in list(q.machine.topics)[-_COMMANDS:])
+    "undeclare",
+    lambda queue: (c.Undeclare(5, name) for name in list(queue.machine.topics)[-_COMMANDS:]),
 )
 
 
-def _use_busiest_session(queue: Queue) -> int:
+def _prepare_largest_session(queue: Queue) -> int:
     """Make the session with the most reservations watch only an empty tube; return its number."""
-    if "nothing" not in queue.machine.tubes:
-        queue.batch([c.Watch(2, "nothing"), c.Ignore(2, "default")])
+    if "empty" not in queue.machine.tubes:
+        queue.batch([c.Watch(2, "empty"), c.Ignore(2, "default")])
     return 2
 
 
@@ -318,15 +340,14 @@ def _put_for_waiting(queue: Queue) -> Iterator[tuple[int, float]]:
     ]
     commands = queue.largest_batch(puts)
     yield len(commands), queue.batch(commands)
-    for seconds in queue.apply_pending():
-        yield 0, seconds
+    yield from queue.apply_pending()
 
 
 @_register("reserve that waits, 1,000 tubes watched")
 def _wait(queue: Queue) -> Iterator[tuple[int, float]]:
     sessions = [
         number
-        for number in range(1, _WAITING + 1)
+        for number in range(1, _WAITING_SESSIONS + 1)
         if not queue.machine.gateways[2].sessions[number].waiting
     ]
     queue.apply_all(
@@ -337,10 +358,12 @@ def _wait(queue: Queue) -> Iterator[tuple[int, float]]:
         ),
         node=2,
     )
-    for name in [f"wide{number}" for number in range(_WATCHED)]:
+    for name in [f"wide{number}" for number in range(_WATCHED_TUBES)]:
         queue.apply_all((c.Delete(5, id) for _, id in list(queue.machine.tubes[name].ready)))
     while sessions:
-        commands = queue.largest_batch((c.Reserve(number, 60_000) for number in sessions), _WATCHED)
+        commands = queue.largest_batch(
+            (c.Reserve(number, 60_000) for number in sessions), _WATCHED_TUBES
+        )
         del sessions[: len(commands)]
         yield len(commands), queue.batch(commands, node=2)
 
@@ -348,9 +371,8 @@ def _wait(queue: Queue) -> Iterator[tuple[int, float]]:
 @_register("reserve that times out, 1,000 tubes watched")
 def _time_out(queue: Queue) -> Iterator[tuple[int, float]]:
     queue.now_ms += 60_000
-    for seconds in queue.apply_pending():
-        yield 0, seconds
-    queue.apply_all((c.Reserve(number, None) for number in range(1, _WAITING + 1)), node=2)
+    yield from queue.apply_pending()
+    queue.apply_all((c.Reserve(number, None) for number in range(1, _WAITING_SESSIONS + 1)), node=2)
 
 
 @_register("end of a pause, 10,000 waiting sessions")
@@ -370,44 +392,40 @@ def _pause_ends(queue: Queue) -> Iterator[tuple[int, float]]:
     queue.apply_all(c.Put(5, 1, 0, _LONG_TTR_MS, _BODY, "paused") for _ in range(sessions))
     queue.apply_all((c.Reserve(number, None) for number in range(1, sessions + 1)), node=3)
     yield 1, queue.batch([c.PauseTube(5, "paused", 0)])
-    for seconds in queue.apply_pending():
-        yield 0, seconds
+    yield from queue.apply_pending()
 
 
 @_register("closing a session that watches 1,000 tubes")
 def _close_session(queue: Queue) -> Iterator[tuple[int, float]]:
-    commands = queue.largest_batch(c.CloseSession(number) for number in range(1, _WAITING // 2))
+    commands = queue.largest_batch(
+        c.CloseSession(number) for number in range(1, _WAITING_SESSIONS // 2)
+    )
     yield len(commands), queue.batch(commands, node=2)
-    for seconds in queue.apply_pending():
-        yield 0, seconds
+    yield from queue.apply_pending()
 
 
 @_register("closing a session with 100,000 reserved jobs")
 def _close_holder(queue: Queue) -> Iterator[tuple[int, float]]:
     yield 1, queue.batch([c.CloseSession(2)])
-    for seconds in queue.apply_pending():
-        yield 0, seconds
+    yield from queue.apply_pending()
 
 
 @_register("closing a gateway whose sessions watch 1,000 tubes")
 def _close_gateway(queue: Queue) -> Iterator[tuple[int, float]]:
     yield 0, queue.apply(c.CloseGateway(2, 1))
-    for seconds in queue.apply_pending():
-        yield 0, seconds
+    yield from queue.apply_pending()
 
 
 @_register("reopening a gateway with 10,000 sessions")
 def _open_gateway(queue: Queue) -> Iterator[tuple[int, float]]:
     yield 0, queue.open(1, 2)
-    for seconds in queue.apply_pending():
-        yield 0, seconds
+    yield from queue.apply_pending()
 
 
 @_register("all delays expiring at once")
-def _delays(queue: Queue) -> Iterator[tuple[int, float]]:
+def _expire_delays(queue: Queue) -> Iterator[tuple[int, float]]:
     queue.now_ms += 10_000_000
-    for seconds in queue.apply_pending():
-        yield 0, seconds
+    yield from queue.apply_pending()
 
 
 def _put_all(queue: Queue, tube: str, policy: Policy) -> None:
@@ -423,16 +441,14 @@ def _put_all(queue: Queue, tube: str, policy: Policy) -> None:
 def _expire(queue: Queue) -> Iterator[tuple[int, float]]:
     _put_all(queue, "expire", Policy(ttl_ms=_TTR_MS))
     queue.now_ms += _TTR_MS
-    for seconds in queue.apply_pending():
-        yield 0, seconds
+    yield from queue.apply_pending()
 
 
 @_register("dead-lettering of all jobs at the same time")
-def _die(queue: Queue) -> Iterator[tuple[int, float]]:
+def _dead_letter_all(queue: Queue) -> Iterator[tuple[int, float]]:
     _put_all(queue, "die", Policy(ttl_ms=_TTR_MS, on_expire="dead_letter", dead_letter="dead"))
     queue.now_ms += _TTR_MS
-    for seconds in queue.apply_pending():
-        yield 0, seconds
+    yield from queue.apply_pending()
 
 
 @_register("replay of dead letters, one request each")
@@ -444,7 +460,8 @@ def _replay(queue: Queue) -> Iterator[tuple[int, float]]:
             queue.batch(
                 [
                     c.Replay(
-                        5, operations.Replay(operations.Selection("dead"), "move", "again", after)
+                        5,
+                        operations.Replay(operations.Selection("dead"), "move", "replayed", after),
                     )
                 ]
             ),
@@ -454,7 +471,7 @@ def _replay(queue: Queue) -> Iterator[tuple[int, float]]:
         after = reply.after
 
 
-@_register("put of 1,000 jobs that drop 1,000 jobs")
+@_register("put of 1,000 jobs that evicts 1,000 jobs")
 def _drop_oldest(queue: Queue) -> Iterator[tuple[int, float]]:
     max_jobs = queue.size.jobs // 100
     queue.apply_all(
@@ -463,8 +480,10 @@ def _drop_oldest(queue: Queue) -> Iterator[tuple[int, float]]:
                 5,
                 [
                     PolicyChange(
-                        "pushed",
-                        Policy(max_jobs=max_jobs, overflow="dead_letter_oldest", dead_letter="out"),
+                        "limited",
+                        Policy(
+                            max_jobs=max_jobs, overflow="dead_letter_oldest", dead_letter="evicted"
+                        ),
                     )
                 ],
             )
@@ -477,7 +496,7 @@ def _drop_oldest(queue: Queue) -> Iterator[tuple[int, float]]:
                 [
                     c.PutMany(
                         5,
-                        "pushed",
+                        "limited",
                         [c.NewJob(5, 0, _LONG_TTR_MS, b"x")] * min(max_jobs, MAX_JOBS_PER_PUT),
                     )
                 ]
@@ -489,40 +508,40 @@ def _drop_oldest(queue: Queue) -> Iterator[tuple[int, float]]:
 def _set_policies(queue: Queue) -> Iterator[tuple[int, float]]:
     for number in range(8):
         changes = [
-            PolicyChange(f"policy{place}", Policy(max_attempts=1 + number, dead_letter="dead"))
-            for place in range(_COMMANDS)
+            PolicyChange(f"policy{position}", Policy(max_attempts=1 + number, dead_letter="dead"))
+            for position in range(_COMMANDS)
         ]
         yield 1, queue.batch([c.SetPolicies(5, changes)])
 
 
-def measure(size: Size, console: Console) -> list[LongestEntry]:
+def measure(size: Size, console: Console) -> list[SlowestEntry]:
     """Return the slowest entry of each kind in a queue of this size."""
     first, second, _ = gc.get_threshold()
     gc.set_threshold(first, second, 1 << 30)  # as on a node (`server/collector.py`)
     with console.status("filling the queue …"):
         queue = Queue(size)
     gc.freeze()
-    found = []
-    for name, kind in KINDS.items():
+    results = []
+    for name, benchmark in BENCHMARKS.items():
         gc.freeze()  # exclude objects left over from earlier measurements
         with console.status(f"{name} …"):
-            measured = list(kind(queue))
+            measured = list(benchmark(queue))
         if measured:
             commands = max(commands for commands, _ in measured)
-            found.append(
-                LongestEntry(
+            results.append(
+                SlowestEntry(
                     name, commands, max(seconds for _, seconds in measured) * 1000, len(measured)
                 )
             )
-    return found
+    return results
 
 
-def show(found: list[LongestEntry], console: Console) -> bool:
+def show(results: list[SlowestEntry], console: Console) -> bool:
     """Print the results. Return whether every entry took at most ten milliseconds."""
     table = Table(box=box.SIMPLE)
     for heading in ("entry", "commands", "entries", "max ms"):
         table.add_column(heading, justify="left" if heading == "entry" else "right")
-    for entry in found:
+    for entry in results:
         style = "red" if entry.ms > _MAX_ENTRY_MS else ""
         table.add_row(
             entry.name,
@@ -531,7 +550,7 @@ def show(found: list[LongestEntry], console: Console) -> bool:
             f"[{style}]{entry.ms:.1f}" if style else f"{entry.ms:.1f}",
         )
     console.print(table)
-    return all(entry.ms <= _MAX_ENTRY_MS for entry in found)
+    return all(entry.ms <= _MAX_ENTRY_MS for entry in results)
 
 
-assert MAX_WATCHED_TUBES > _WATCHED
+assert MAX_WATCHED_TUBES > _WATCHED_TUBES

@@ -1,4 +1,4 @@
-"""`raftd bench evaluation`: the benchmark commonly published for small Raft queues.
+"""`raftd bench evaluation`: sequential puts and deletes for several cluster sizes.
 
 One client puts messages, then reserves and deletes them, with one request in flight. The benchmark
 repeats this for several cluster and message sizes on one machine. After the puts, it checks that
@@ -91,7 +91,7 @@ def _count_ready(address: tuple[str, int]) -> int:
 def run(options: Options, console: Console) -> None:
     """Run the benchmark and report the results. Raises LocalError, OSError or LoadError."""
     # Fail early if matplotlib is not installed.
-    draw = pyplot() if options.plot is not None else None
+    plt = pyplot() if options.plot is not None else None
     points = []
     for nodes in options.nodes:
         with RaftdServer(options.data, nodes) as server:
@@ -127,9 +127,9 @@ def run(options: Options, console: Console) -> None:
             *per_message,
         )
     console.print(table)
-    if options.plot is None or draw is None:
+    if options.plot is None or plt is None:
         return
-    figure, panes = draw.subplots(2, len(SIZES), figsize=(9, 5), squeeze=False, sharex=True)
+    figure, panes = plt.subplots(2, len(SIZES), figsize=(9, 5), squeeze=False, sharex=True)
     for column, size in enumerate(SIZES):
         for pane, field in zip(
             (panes[0][column], panes[1][column]), ("put_s", "consume_s"), strict=True

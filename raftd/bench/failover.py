@@ -64,7 +64,7 @@ class Options(msgspec.Struct, frozen=True):
 
 
 class _Clients:
-    """One client thread per node. `reply_times` records when each reply arrived."""
+    """Client threads, one per node. `reply_times` records when each reply arrived."""
 
     def __init__(self, server: Server) -> None:
         self._server = server
@@ -87,12 +87,12 @@ class _Clients:
 
     def _run(self, number: int) -> None:
         addresses = self._server.addresses
-        for place in itertools.count(number):
+        for position in itertools.count(number):
             if self._stopped.is_set():
                 return
             with suppress(OSError, LoadError):
                 connection = CONNECTIONS[self._server.protocol](
-                    addresses[place % len(addresses)], _TUBE, _BODY
+                    addresses[position % len(addresses)], _TUBE, _BODY
                 )
                 try:
                     self._put(connection)
@@ -210,9 +210,8 @@ def measure(server: Server, fault: Fault, times: int, report: Callable[[str], No
         for number in range(1, times + 1):
             server.processes()  # waits for a leader
             began = time.monotonic()
-            clients.measure_outage_s(
-                began, began + _STEADY_S
-            )  # wait until puts succeed continuously
+            # Wait until puts succeed continuously.
+            clients.measure_outage_s(began, began + _STEADY_S)
             began = time.monotonic()
             repair = _inject_fault(server, fault)
             try:

@@ -1,8 +1,8 @@
 """`raftd bench layers`: CPU time per operation for each layer in isolation.
 
-The result is the best of several runs, in µs and in *additions*: the number of additions that a
-plain loop performs in that time. The baseline is stored in additions, a less machine-dependent
-unit.
+The result is the best of several runs. It is reported in µs, and as the number of additions that a
+plain Python loop performs in the same time. The baseline is stored as a number of additions, which
+depends less on the machine.
 """
 
 from __future__ import annotations
@@ -199,13 +199,13 @@ def _encode_records() -> int:
 
 
 LAYERS: dict[str, Layer] = {
-    "parser, a put": _run_parser,
-    "session and gateway, a put": _run_gateway,
-    "codec, a put": _run_codec,
-    "state machine, a put": _apply_puts,
-    "state machine, a cycle": _apply_cycles,
-    "raft, an entry on three cores": _run_raft,
-    "log records, an entry": _encode_records,
+    "parser, per put": _run_parser,
+    "session and gateway, per put": _run_gateway,
+    "codec, per put": _run_codec,
+    "state machine, per put": _apply_puts,
+    "state machine, per cycle": _apply_cycles,
+    "raft, per entry on three nodes": _run_raft,
+    "log records, per entry": _encode_records,
 }
 
 
@@ -248,7 +248,7 @@ def run(save: bool, console: Console) -> None:
         else {}
     )
     table = Table(
-        caption="Processor time per operation, in µs and in additions of a plain loop.",
+        caption="CPU time per operation, in µs and relative to one addition in a Python loop.",
         box=box.SIMPLE,
     )
     table.add_column("layer", no_wrap=True)

@@ -160,7 +160,7 @@ class _Load:
             self._handoff_start_times_ns if self._spec.work == "handoff" else client.start_times_ns
         ).extend([at_ns] * count)
 
-    def ready(self, client: _Client) -> None:
+    def receive(self, client: _Client) -> None:
         """Read from a connection, record completed operations and start the next ones."""
         connection = client.connection
         connection.receive()
@@ -180,14 +180,14 @@ class _Load:
                 self._complete(self._handoff_start_times_ns, deletes, self._producers[0])
                 self._producers.rotate(-1)
 
-    def _complete(self, start_times_ns: deque[int], count: int, starter: _Client) -> None:
+    def _complete(self, start_times_ns: deque[int], count: int, next_client: _Client) -> None:
         if not count:
             return
         if count > len(start_times_ns):
             raise LoadError("received more replies than requests")
         now = self._now_ns()
         if self._spec.rate is None:  # do this first to keep the server busy
-            self._start(starter, count, now)
+            self._start(next_client, count, now)
         for _ in range(count):
             self.latencies[(now - start_times_ns.popleft()) // _UNIT_NS] += 1
 
@@ -212,8 +212,8 @@ def run(
     on_connected()
     load.begin()
     began = now = now_ns()
-    counting_from = began + int(spec.warm_up_s * _NS)
-    end = counting_from + int(spec.seconds * _NS)
+    measure_start = began + int(spec.warm_up_s * _NS)
+    end = measure_start + int(spec.seconds * _NS)
     period_ns = _NS / spec.rate if spec.rate is not None else 0.0
     started = warm_up_operations = 0
     is_warm = False
@@ -232,18 +232,18 @@ def run(
         if not events and spec.rate is None:
             raise LoadError(f"no reply within {REPLY_TIMEOUT_S:g} s")
         for number, _ in events:
-            load.ready(load.clients[number])
+            load.receive(load.clients[number])
         now = now_ns()
-        if not is_warm and now >= counting_from:
+        if not is_warm and now >= measure_start:
             is_warm = True
             on_warm()
             warm_up_operations = load.latencies.total()
             load.latencies.clear()
-            counting_from, cpu_s = now, time.process_time()
-    if not is_warm or now <= counting_from:
-        raise LoadError("no reply during the whole measurement")
+            measure_start, cpu_s = now, time.process_time()
+    if not is_warm or now <= measure_start:
+        raise LoadError("no replies were received during the measurement")
     result = Result(
-        (now - counting_from) / _NS,
+        (now - measure_start) / _NS,
         dict(load.latencies),
         time.process_time() - cpu_s,
         load.unanswered,

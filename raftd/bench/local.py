@@ -69,7 +69,7 @@ def wait_for(
         result = condition()
         if result:
             return result
-        time.sleep(_POLL_S)  # there is no event to wait on
+        time.sleep(_POLL_S)
     raise LocalError(f"timed out after {timeout_s:g} s: {what}")
 
 

@@ -58,7 +58,9 @@ def _measure(server: Server, row: Row, options: LoadOptions) -> Round:
         for generator in generators:
             generator.read_line()  # warmed up
         before, counts = [cpu_time_s(pid) for pid in pids], server.counts()
-        results = [msgspec.json.decode(each.read_line(), type=Result) for each in generators]
+        results = [
+            msgspec.json.decode(generator.read_line(), type=Result) for generator in generators
+        ]
         cpu_s = [cpu_time_s(pid) - start_s for pid, start_s in zip(pids, before, strict=True)]
         counts = server.counts().since(counts)
         check_job_count(server, specs[0], results)

@@ -29,19 +29,26 @@ from raftd.client import (
 from raftd.client.address import HostPort
 from raftd.sim.history import Call
 
-_TUBE, _SHORT, _BEATS, _DEAD = "ends", "ends.short", "ends.beats", "ends.dead"
+_TUBE = "policies"
+_EXPIRING_TUBE = "policies.expiring"
+_SCHEDULED_TUBE = "policies.scheduled"
+_DEAD_LETTER_TUBE = "policies.dead"
 _MAX_ATTEMPTS = 3
 _POLICIES = {
     _TUBE: {
         "max_attempts": _MAX_ATTEMPTS,
         "backoff": [0.05, 0.2],
-        "dead_letter": _DEAD,
+        "dead_letter": _DEAD_LETTER_TUBE,
         "concurrency": 8,
     },
-    _SHORT: {"ttl_s": 1, "on_expire": "dead_letter", "dead_letter": _DEAD},
-    _BEATS: {"max_attempts": _MAX_ATTEMPTS, "dead_letter": _DEAD, "retain_s": 60},
+    _EXPIRING_TUBE: {"ttl_s": 1, "on_expire": "dead_letter", "dead_letter": _DEAD_LETTER_TUBE},
+    _SCHEDULED_TUBE: {
+        "max_attempts": _MAX_ATTEMPTS,
+        "dead_letter": _DEAD_LETTER_TUBE,
+        "retain_s": 60,
+    },
 }
-_SCHEDULE = "beat"
+_SCHEDULE = "periodic"
 _INTERVAL_MS = 1_000
 _TIMEOUT_S = 6.0
 _TTR_S = 4.0
@@ -71,13 +78,11 @@ class PolicyWorkload:
         self.counts: Counter[str] = Counter()
         self.problems: list[str] = []
         self.is_done = False
-        self._policies_set, self._stop_putting, self._stop_working = (
-            threading.Event(),
-            threading.Event(),
-            threading.Event(),
-        )
+        self._policies_set = threading.Event()
+        self._stop_putting = threading.Event()
+        self._stop_working = threading.Event()
         self._lock = threading.Lock()
-        self._put: set[int] = set()
+        self._acknowledged: set[int] = set()
         self._completed: Counter[int] = Counter()
         self._possibly_completed: set[int] = set()
         self._first_schedule: ScheduleInfo | None = None  # state after the first put
@@ -89,12 +94,12 @@ class PolicyWorkload:
     def start(self, addresses: list[HostPort]) -> None:
         url = "raftd://" + ",".join(format_address(*address) for address in addresses)
         names = [
-            f"{role} {number} of ends"
+            f"policy {role} {number}"
             for role, count in (("producer", _PRODUCERS), ("worker", _WORKERS))
             for number in range(count)
         ]
         self._clients = [_RecordingClient(url, name=name, timeout=_TIMEOUT_S) for name in names]
-        runs: list[Callable[[], None]] = [self._manage]
+        runs: list[Callable[[], None]] = [self._set_up_and_check]
         runs += [partial(self._produce, number) for number in range(_PRODUCERS)]
         runs += [partial(self._run_worker, client) for client in self._clients[_PRODUCERS:]]
         self._threads = [
@@ -125,9 +130,9 @@ class PolicyWorkload:
 
     def summary(self) -> dict[str, int]:
         """Return the result counters, keyed by description."""
-        return {"jobs put into tubes with policies": len(self._put), **self.counts}
+        return {"jobs put into tubes with policies": len(self._acknowledged), **self.counts}
 
-    # -- the clients --------------------------------------------------------------------------
+    # -- clients ------------------------------------------------------------------------------
 
     def _run_thread(self, run: Callable[[], None]) -> None:
         try:
@@ -146,13 +151,14 @@ class PolicyWorkload:
                 if self._stop_working.is_set():
                     raise
 
-    def _manage(self) -> None:
+    def _set_up_and_check(self) -> None:
         """Set the policies and the schedule. After the last put, check the results."""
         client = self._clients[0]
         self._retry(lambda: client.set_policies(_POLICIES))
         self._retry(
             lambda: client.set_schedule(
-                _SCHEDULE, {"tube": _BEATS, "body": "beat", "every_s": _INTERVAL_MS / 1000}
+                _SCHEDULE,
+                {"tube": _SCHEDULED_TUBE, "body": "periodic", "every_s": _INTERVAL_MS / 1000},
             )
         )
         self._policies_set.set()
@@ -172,28 +178,28 @@ class PolicyWorkload:
         self._policies_set.wait()
         while not self._stop_putting.is_set():
             count += 1
-            name = f"ends {number} {count}"
+            name = f"policy producer {number} job {count}"
             if count % 10 == 0:
-                self._put_one(lambda key: client.put(_SHORT, key, delay=3, key=key), name)
+                self._put_one(lambda key: client.put(_EXPIRING_TUBE, key, delay=3, key=key), name)
             elif count % 10 == 5:
                 self._put_one(
-                    partial(self._put_unique, client, f"kind {random.randrange(3)}"), name
+                    partial(self._put_unique, client, f"unique key {random.randrange(3)}"), name
                 )
             else:
                 self._put_one(lambda key: client.put(_TUBE, key, ttr=_TTR_S, key=key), name)
             self._stop_putting.wait(random.expovariate(1 / _PUT_PAUSE_S))
 
-    def _put_unique(self, client: Client, kind: str, key: str) -> int:
-        return client.put_unique(_TUBE, key, kind, ttr=_TTR_S, key=key).id
+    def _put_unique(self, client: Client, unique_key: str, key: str) -> int:
+        return client.put_unique(_TUBE, key, unique_key, ttr=_TTR_S, key=key).id
 
     def _put_one(self, put: Callable[[str], int], key: str) -> None:
         id = self._retry(lambda: put(key))
         with self._lock:
-            self._put.add(id)
+            self._acknowledged.add(id)
 
     def _run_worker(self, client: Client) -> None:
         random = Random(client.core.token)
-        for job in client.jobs(_TUBE, _SHORT, _BEATS, prefetch=_PREFETCH):
+        for job in client.jobs(_TUBE, _EXPIRING_TUBE, _SCHEDULED_TUBE, prefetch=_PREFETCH):
             if job.attempts >= _MAX_ATTEMPTS:
                 self.problems.append(
                     f"attempts: job {job.id} was reserved after {job.attempts} failed attempts"
@@ -207,14 +213,14 @@ class PolicyWorkload:
             else:
                 job.delete("done")
         except LostReservation:
-            self.counts["of these, reservations lost"] += 1
+            self.counts["  reservations lost"] += 1
             return
         except _UNKNOWN_OUTCOME_ERRORS as error:
             if not fails and not isinstance(error, Unreachable):
                 with self._lock:
                     self._possibly_completed.add(job.id)
             return
-        if not fails and job.tube != _BEATS:
+        if not fails and job.tube != _SCHEDULED_TUBE:
             with self._lock:
                 self._completed[job.id] += 1
 
@@ -222,32 +228,30 @@ class PolicyWorkload:
 
     def _check_jobs(self, client: Client) -> None:
         """Wait until each job is completed or dead-lettered, and record violations."""
-        open_ids = set(self._put)
-        while open_ids and not self._stop_working.is_set():
-            for id in sorted(open_ids):
+        unfinished_ids = set(self._acknowledged)
+        while unfinished_ids and not self._stop_working.is_set():
+            for id in sorted(unfinished_ids):
                 job: JobInfo | None = self._retry(partial(client.peek, id))
                 with self._lock:
-                    is_completed, is_possibly_completed = (
-                        bool(self._completed[id]),
-                        id in self._possibly_completed,
-                    )
+                    is_completed = bool(self._completed[id])
+                    is_possibly_completed = id in self._possibly_completed
                 if job is None and (is_completed or is_possibly_completed):
-                    self.counts["of these, completed"] += 1
-                elif job is not None and job.tube == _DEAD and not is_completed:
-                    self.counts[f"of these, dead: {job.death}"] += 1
+                    self.counts["  completed"] += 1
+                elif job is not None and job.tube == _DEAD_LETTER_TUBE and not is_completed:
+                    self.counts[f"  dead: {job.death}"] += 1
                     if job.death == "attempts" and job.death_attempts != _MAX_ATTEMPTS:
                         self.problems.append(
                             f"attempts: job {id} is dead after {job.death_attempts} attempts"
                         )
-                elif job is not None and job.tube == _DEAD:
+                elif job is not None and job.tube == _DEAD_LETTER_TUBE:
                     self.problems.append(f"duplicated: job {id} is both completed and dead")
                 else:
                     continue  # still unfinished, or the worker has not recorded the result yet
-                open_ids.discard(id)
+                unfinished_ids.discard(id)
             self._stop_working.wait(_CHECK_INTERVAL_S)
         self.problems += [
             f"lost: job {id} in a tube with a policy is neither completed nor dead"
-            for id in sorted(open_ids)
+            for id in sorted(unfinished_ids)
         ]
         self.problems += [
             f"duplicated: job {id} was completed twice"
@@ -257,13 +261,13 @@ class PolicyWorkload:
 
     def _check_schedule(self, client: Client) -> None:
         schedule = self._retry(lambda: client.schedule(_SCHEDULE))
-        beats = self._retry(lambda: client.stats(_BEATS))
+        stats = self._retry(lambda: client.stats(_SCHEDULED_TUBE))
         expected = schedule.put
         if self._first_schedule is not None and self._first_schedule.last is not None:
             expected = self._first_schedule.put + round(
                 (schedule.last - self._first_schedule.last).total_seconds() * 1000 / _INTERVAL_MS
             )
-        if not schedule.put == expected == beats.total_jobs or schedule.skipped:
-            actual = f"{schedule.put} puts, {schedule.skipped} skipped, {beats.total_jobs} jobs"
+        if not schedule.put == expected == stats.total_jobs or schedule.skipped:
+            actual = f"{schedule.put} puts, {schedule.skipped} skipped, {stats.total_jobs} jobs"
             self.problems.append(f"schedule: expected {expected} occurrences, found {actual}")
-        self.counts["occurrences of a schedule, each put once"] = schedule.put
+        self.counts["jobs put by the schedule"] = schedule.put

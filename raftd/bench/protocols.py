@@ -18,7 +18,7 @@ from raftd.bench.load import Protocol
 from raftd.bench.loaders.raftd import BATCH
 from raftd.bench.machine import show_python
 from raftd.bench.measurement import LoadOptions, measure
-from raftd.bench.rounds import Measured, Row
+from raftd.bench.rounds import Row, ServerResults
 from raftd.bench.servers.raftd import RaftdServer
 from raftd.client.blocking import Client
 from raftd.tables import ensure_width
@@ -89,7 +89,7 @@ def run(options: Options, console: Console) -> None:
     load = LoadOptions(seconds=options.seconds)
     jobs = int((load.warm_up + load.seconds) * _JOBS_PER_SECOND)
     for pair in PAIRS:
-        results = {protocol: Measured() for protocol in pair}
+        results = {protocol: ServerResults() for protocol in pair}
         for round_number in range(1, options.rounds + 1):
             for protocol, row in pair.items():
                 preloaded = jobs if row.work == "work" else 0
@@ -99,7 +99,7 @@ def run(options: Options, console: Console) -> None:
                 line = f"{row.title:26} round {round_number}  {_NAMES[protocol]:16} {rate}"
                 console.print(line, highlight=False, soft_wrap=True)
         cells = [
-            (pair[protocol].title, f"{result.rate:,.0f}", f"{result.all_us or 0:.1f}")
+            (pair[protocol].title, f"{result.rate:,.0f}", f"{result.total_us or 0:.1f}")
             for protocol, result in results.items()
         ]
         ratio = results["raftd"].rate / results["beanstalkd"].rate

@@ -31,7 +31,7 @@ class Link:
         self._cut_until_s = 0.0
         self._keep_frames = False
         self._proxy = proxy
-        self._delayed: deque[tuple[_Side, bytes]] = deque()
+        self._buffered: deque[tuple[_Side, bytes]] = deque()
         self._in_transit: deque[tuple[float, _Side, bytes]] = deque()  # with the arrival time
 
     @property
@@ -41,11 +41,9 @@ class Link:
     def cut(self, seconds: float, keep_frames: bool) -> None:
         """Stop forwarding for `seconds`. If cuts overlap, the latest end time applies."""
         clock = self._proxy.reactor
-        self._cut_until_s, self._keep_frames = (
-            max(self._cut_until_s, clock.seconds() + seconds),
-            keep_frames,
-        )
-        clock.callLater(seconds, self._send_kept_frames)
+        self._cut_until_s = max(self._cut_until_s, clock.seconds() + seconds)
+        self._keep_frames = keep_frames
+        clock.callLater(seconds, self._flush)
 
     def slow_down(self, seconds: float, delay_s: tuple[float, float]) -> None:
         """Delay each frame by a random time in the range `delay_s`, for `seconds`."""
@@ -54,13 +52,13 @@ class Link:
     def heal(self) -> None:
         """Clear all cuts and delays."""
         self._cut_until_s = self._slow_until_s = 0.0
-        self._send_kept_frames()
+        self._flush()
 
-    def _send_kept_frames(self) -> None:
+    def _flush(self) -> None:
         """Forward any buffered frames, unless the link is still cut."""
         if not self.is_cut:
-            kept, self._delayed = self._delayed, deque()
-            for to, data in kept:
+            buffered, self._buffered = self._buffered, deque()
+            for to, data in buffered:
                 self.forward(to, data)
 
     def forward(self, to: _Side, data: bytes) -> None:
@@ -69,9 +67,9 @@ class Link:
         if self.is_cut:
             counts["frames kept" if self._keep_frames else "frames lost"] += 1
             if self._keep_frames:
-                self._delayed.append((to, data))
+                self._buffered.append((to, data))
             return
-        self._send_kept_frames()  # earlier frames first
+        self._flush()  # earlier frames first
         counts["frames forwarded"] += 1
         now_s = clock.seconds()
         earliest_s = self._in_transit[-1][0] if self._in_transit else now_s

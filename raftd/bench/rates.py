@@ -19,7 +19,7 @@ from raftd.bench import machine, report
 from raftd.bench.background import BackgroundLoad
 from raftd.bench.load import Work
 from raftd.bench.measurement import LoadOptions, measure
-from raftd.bench.rounds import Measured, Row
+from raftd.bench.rounds import Row, ServerResults
 from raftd.bench.servers import COMPARISON_SERVERS
 from raftd.bench.servers.base import NotInstalled, Server
 from raftd.bench.servers.raftd import RaftdServer
@@ -58,14 +58,15 @@ def run(options: Options, console: Console) -> None:
     """Start the servers, measure them alternately and print the results. Raises LocalError."""
     if options.plot is not None:
         report.pyplot()  # if matplotlib is not installed, fail before the measurement
-    measured: dict[tuple[Row, str], Measured] = {}
+    measured: dict[tuple[Row, str], ServerResults] = {}
     missing: set[str] = set()
     with ExitStack() as stack:
-        top = Path(options.data or gettempdir()).resolve()
+        directory = Path(options.data or gettempdir()).resolve()
         machine.show_python(console)
-        sync_s = machine.sync_time_s(top)
+        sync_s = machine.sync_time_s(directory)
         console.print(
-            f"data in {top}: {machine.SYNC_BYTES} bytes with fdatasync take {sync_s * 1e3:.2f} ms",
+            f"data in {directory}: writing {machine.SYNC_BYTES} bytes with fdatasync "
+            f"takes {sync_s * 1e3:.2f} ms",
             highlight=False,
             soft_wrap=True,
         )
@@ -87,7 +88,7 @@ def run(options: Options, console: Console) -> None:
                         position = f"round {round_number} of {options.rounds}"
                         progress.update(task, description=f"{row.title}, {position}: {server.name}")
                         result = measured.setdefault(
-                            (row, server.name), Measured(server.durability)
+                            (row, server.name), ServerResults(server.durability)
                         )
                         result.add(measure(server, row, options))
                         console.print(

@@ -142,8 +142,8 @@ class RecordedClient:
         self._subscription: Call | None = None
         self._received = 0  # number of the last pushed job
         self._last_id = 0
-        self._finishing = False
-        self._done = False
+        self._is_finishing = False
+        self._is_closed = False
 
     def start(self) -> None:
         self._connect()
@@ -151,21 +151,21 @@ class RecordedClient:
 
     def finish(self) -> None:
         """Stop sending requests. `is_done` becomes true after the last reply."""
-        self._finishing = True
+        self._is_finishing = True
 
     @property
     def is_done(self) -> bool:
-        return self._finishing and not self._pending
+        return self._is_finishing and not self._pending
 
     def close(self) -> None:
-        self._done = True
+        self._is_closed = True
         if self._connection is not None:
             self._connection.transport.abortConnection()
 
-    # -- the connection -----------------------------------------------------------------------
+    # -- connection ---------------------------------------------------------------------------
 
     def _connect(self) -> None:
-        if self._done:
+        if self._is_closed:
             return
 
         def retry() -> None:
@@ -174,7 +174,7 @@ class RecordedClient:
         def build() -> RecordedConnection:
             self._connection = connection = RecordedConnection(
                 lambda session: self._attached(connection, session),
-                self._answered,
+                self._reply_received,
                 lambda: self._lost(connection),
                 self._token,
             )
@@ -193,8 +193,8 @@ class RecordedClient:
         elif self._session:
             self.resumed += 1
         self._session = session
-        for id, call in self._pending.items():
-            connection.send(self._request(id, call))
+        for id in self._pending:
+            connection.send(self._build_request(id))
         if self._subscription is not None:
             self._submit(connection, operations.Flow(self._subscription.command[2], self._received))
         self._send_next(connection)
@@ -204,18 +204,18 @@ class RecordedClient:
             return
         self._connection = None
         self._is_attached = False
-        if not self._done:
+        if not self._is_closed:
             self._reactor.callLater(_RECONNECT_S, self._connect)
 
     def _check_timeouts(self) -> None:
         """Close the connection if the node does not attach the session or reply in time."""
-        if self._done:
+        if self._is_closed:
             return
         now_s = time.monotonic()
         oldest = next(iter(self._pending.values()), None)
         if (
             self._connection is not None
-            and not self._finishing
+            and not self._is_finishing
             and now_s - self._connected_s > _REPLY_TIMEOUT_S
         ):
             is_late = (
@@ -229,10 +229,10 @@ class RecordedClient:
     # -- requests -----------------------------------------------------------------------------
 
     def _send_next(self, connection: RecordedConnection) -> None:
-        if connection is not self._connection or self._finishing:
+        if connection is not self._connection or self._is_finishing:
             return
         if len(self._pending) < self._pipeline:
-            self._submit(connection, self._choose())
+            self._submit(connection, self._choose_operation())
             if self._random.random() < _DISCONNECT_RATE:
                 self._random.choice(
                     (connection.transport.loseConnection, connection.transport.abortConnection)
@@ -251,12 +251,12 @@ class RecordedClient:
         self._operations[self._last_id] = operation
         self.calls.append(call)
         self._pending[self._last_id] = call
-        connection.send(self._request(self._last_id, call))
+        connection.send(self._build_request(self._last_id))
 
-    def _request(self, id: int, call: Call) -> w.OperationRequest:
+    def _build_request(self, id: int) -> w.OperationRequest:
         return w.OperationRequest(id, min(self._pending, default=id), [], self._operations[id])
 
-    def _choose(self) -> operations.Operation:
+    def _choose_operation(self) -> operations.Operation:
         random = self._random
         choice = random.random()
         delay_ms = random.choice(_DELAYS_MS)
@@ -285,21 +285,21 @@ class RecordedClient:
             return operations.Flow(
                 self._subscription.command[2], self._received, random.randrange(1, 4)
             )
-        held = [
+        reservations = [
             self._reserved.pop(random.randrange(len(self._reserved)))
             for _ in range(min(len(self._reserved), random.randrange(1, 4)))
         ]
         if choice < 0.92:
-            return operations.Delete(held)
+            return operations.Delete(reservations)
         return random.choice(
             (
-                operations.Release(held, delay_ms),
-                operations.Fail(held, delay_ms, "simulated failure"),
-                operations.Release(held),
+                operations.Release(reservations, delay_ms),
+                operations.Fail(reservations, delay_ms, "simulated failure"),
+                operations.Release(reservations),
             )
         )
 
-    def _answered(self, answer: w.Answer) -> None:
+    def _reply_received(self, answer: w.Answer) -> None:
         reply = answer.reply
         if isinstance(reply, r.TakenOver):
             return
@@ -347,7 +347,7 @@ class SinglePutClient(RecordedClient):
         super()._send_next(connection)
         self.finish()
 
-    def _choose(self) -> operations.Operation:
+    def _choose_operation(self) -> operations.Operation:
         return operations.Put(
             "default", [operations.NewJob(1, 0, _TTRS_MS[-1], b"final job %d" % self._number)]
         )
@@ -367,34 +367,34 @@ class StatusMonitor:
         self._address = address
         self._interval_s = interval_s
         self._connection: RecordedConnection | None = None
-        self._done = False
+        self._is_closed = False
         self._connect()
 
     def _connect(self) -> None:
-        if self._done:
+        if self._is_closed:
             return
 
         def build() -> RecordedConnection:
-            self._connection = RecordedConnection(self._send_next, self._answered, self._lost)
+            self._connection = RecordedConnection(self._send_next, self._reply_received, self._lost)
             return self._connection
 
         self._reactor.connectTCP(*self._address, _ConnectionFactory(build, self._lost), timeout=1)
 
     def _lost(self) -> None:
         self.status = self._connection = None
-        if not self._done:
+        if not self._is_closed:
             self._reactor.callLater(_RECONNECT_S, self._connect)
 
     def _send_next(self, session: int = 0) -> None:
         if self._connection is not None:
             self._connection.send(w.StatusRequest(1))
 
-    def _answered(self, answer: w.Answer) -> None:
+    def _reply_received(self, answer: w.Answer) -> None:
         if isinstance(answer.reply, w.Status):
             self.status = answer.reply
         self._reactor.callLater(self._interval_s, self._send_next)
 
     def close(self) -> None:
-        self._done = True
+        self._is_closed = True
         if self._connection is not None:
             self._connection.transport.abortConnection()

@@ -15,7 +15,7 @@ from rich.table import Table
 from raftd.bench.load import Work
 from raftd.bench.local import LocalError
 from raftd.bench.machine import describe_python
-from raftd.bench.rounds import Measured, Row
+from raftd.bench.rounds import Row, ServerResults
 
 QUANTILES = (0.5, 0.99, 0.999, 1.0)
 
@@ -42,33 +42,37 @@ _COSTS_CAPTION = (
 )
 
 
-def _number(value: float | None, form: str) -> str:
+def _format_number(value: float | None, form: str) -> str:
     return "–" if value is None else format(value, form)
 
 
-def show(measured: dict[tuple[Row, str], Measured], console: Console) -> None:
+def show(measured: dict[tuple[Row, str], ServerResults], console: Console) -> None:
     """Print the results in two tables: performance and resource usage."""
     quantiles = [f"p{100 * fraction:g} ms" if fraction < 1 else "max ms" for fraction in QUANTILES]
     rates, costs = (
-        _table(_RATES_CAPTION, "ops/s", "ratio", *quantiles),
-        _table(_COSTS_CAPTION, "leader", "follower", "all", "load", "KB", "fsyncs", "iterations"),
+        _create_table(_RATES_CAPTION, "ops/s", "ratio", *quantiles),
+        _create_table(
+            _COSTS_CAPTION, "leader", "follower", "all", "load", "KB", "fsyncs", "iterations"
+        ),
     )
-    raftd_results: dict[Row, Measured] = {}  # raftd is the first server of each row
+    raftd_results: dict[Row, ServerResults] = {}  # raftd is the first server of each row
     for (row, name), result in measured.items():
         raftd_result = raftd_results.setdefault(row, result)
         ratio = (
             raftd_result.rate / result.rate if result is not raftd_result and result.rate else None
         )
         latencies = (f"{result.quantile_s(fraction) * 1e3:.2f}" for fraction in QUANTILES)
-        rates.add_row(row.title, name, f"{result.rate:,.0f}", _number(ratio, ".2f"), *latencies)
+        rates.add_row(
+            row.title, name, f"{result.rate:,.0f}", _format_number(ratio, ".2f"), *latencies
+        )
         per_operation = (
-            _number(result.leader_us, ".1f"),
-            _number(result.follower_us, ".1f"),
-            _number(result.all_us, ".1f"),
-            f"{result.busiest:.0%}",
-            _number((result.each(result.counts.written_bytes) or 0) / 1024, ".2f"),
-            _number(result.each(result.counts.fsyncs), ".3f"),
-            _number(result.each(result.counts.loop_iterations), ".3f"),
+            _format_number(result.leader_us, ".1f"),
+            _format_number(result.follower_us, ".1f"),
+            _format_number(result.total_us, ".1f"),
+            f"{result.generator_cpu:.0%}",
+            _format_number((result.per_operation(result.counts.written_bytes) or 0) / 1024, ".2f"),
+            _format_number(result.per_operation(result.counts.fsyncs), ".3f"),
+            _format_number(result.per_operation(result.counts.loop_iterations), ".3f"),
         )
         costs.add_row(row.title, name, *per_operation)
     _print_table(rates, console)
@@ -82,7 +86,7 @@ def show(measured: dict[tuple[Row, str], Measured], console: Console) -> None:
             )
 
 
-def show_summary(measured: dict[tuple[Row, str], Measured], console: Console) -> None:
+def show_summary(measured: dict[tuple[Row, str], ServerResults], console: Console) -> None:
     """Print each server's durability, and its throughput with one column per workload."""
     rows = list(dict.fromkeys(row for row, _ in measured))
     durabilities = {name: result.durability for (_, name), result in measured.items()}
@@ -111,7 +115,7 @@ def _print_table(table: Table, console: Console) -> None:
     console.print(table, crop=False)
 
 
-def _table(caption: str, *headings: str) -> Table:
+def _create_table(caption: str, *headings: str) -> Table:
     table = Table(caption=caption, box=box.SIMPLE)
     table.add_column("", no_wrap=True)
     table.add_column("server", no_wrap=True)
@@ -121,7 +125,7 @@ def _table(caption: str, *headings: str) -> Table:
 
 
 def write_json(
-    measured: dict[tuple[Row, str], Measured], options: object, sync_s: float, path: Path
+    measured: dict[tuple[Row, str], ServerResults], options: object, sync_s: float, path: Path
 ) -> None:
     """Write the options and all results to a JSON file. Raises LocalError.
 
@@ -137,7 +141,7 @@ def write_json(
                 f"{100 * fraction:g}": result.quantile_s(fraction) * 1e3 for fraction in QUANTILES
             },
             "cpu_us": result.cpu_us,
-            "load": result.busiest,
+            "load": result.generator_cpu,
             "operations": result.operations,
             "counts": result.counts,
             "unanswered": result.unanswered,
@@ -168,7 +172,7 @@ def pyplot() -> Any:
     return pyplot
 
 
-def plot(measured: dict[tuple[Row, str], Measured], path: Path) -> None:
+def plot(measured: dict[tuple[Row, str], ServerResults], path: Path) -> None:
     """Plot the throughput as bars, with a group for each row. Raises LocalError."""
     rows = list(dict.fromkeys(row for row, _ in measured))
     names = list(dict.fromkeys(name for _, name in measured))
@@ -176,10 +180,10 @@ def plot(measured: dict[tuple[Row, str], Measured], path: Path) -> None:
         1, len(rows), figsize=(2.2 * len(rows) + 1, 3.2), squeeze=False
     )
     for pane, row in zip(panes[0], rows, strict=True):
-        for place, name in enumerate(names):
+        for position, name in enumerate(names):
             result = measured.get((row, name))
             if result is not None:
-                pane.bar(place, result.rate, color=f"C{place}", label=name)
+                pane.bar(position, result.rate, color=f"C{position}", label=name)
         pane.set_title(row.title, fontsize=8)
         pane.set_xticks([])
         pane.tick_params(labelsize=7)

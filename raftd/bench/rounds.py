@@ -32,13 +32,13 @@ class Counts(msgspec.Struct, frozen=True):
             else None,
         )
 
-    def plus(self, more: Counts) -> Counts:
-        """Return the sums. Values that are None in `more` remain unknown."""
+    def plus(self, other: Counts) -> Counts:
+        """Return the sums. Values that are None in `other` remain unknown."""
         return Counts(
-            self.written_bytes + more.written_bytes,
-            (self.fsyncs or 0) + more.fsyncs if more.fsyncs is not None else None,
-            (self.loop_iterations or 0) + more.loop_iterations
-            if more.loop_iterations is not None
+            self.written_bytes + other.written_bytes,
+            (self.fsyncs or 0) + other.fsyncs if other.fsyncs is not None else None,
+            (self.loop_iterations or 0) + other.loop_iterations
+            if other.loop_iterations is not None
             else None,
         )
 
@@ -66,15 +66,15 @@ class Row(msgspec.Struct, frozen=True):
 class Round(msgspec.Struct, frozen=True):
     """Measurements of one server in one round.
 
-    `busiest` is the busiest load generator's CPU usage, as a fraction of a core. `cpu_s` lists each
-    server process's CPU time, leader first; it is empty if the leader changed. `counts` is summed
-    over all server processes, and `unanswered` is the number of operations still in flight at the
-    end.
+    `generator_cpu` is the highest CPU usage of any load generator, as a fraction of a core. `cpu_s`
+    lists each server process's CPU time, leader first; it is empty if the leader changed. `counts`
+    is summed over all server processes. `unanswered` is the number of operations that were still in
+    flight at the end.
     """
 
     latencies: Counter[int]
     seconds: float
-    busiest: float
+    generator_cpu: float
     cpu_s: list[float]
     counts: Counts = Counts(0)
     unanswered: int = 0
@@ -84,7 +84,7 @@ class Round(msgspec.Struct, frozen=True):
         return sum(self.latencies.values())
 
 
-class Measured(msgspec.Struct):
+class ServerResults(msgspec.Struct):
     """Results for one server in one row.
 
     For each round, `rates` holds the throughput and `cpu_us` holds each process's CPU time per
@@ -95,7 +95,7 @@ class Measured(msgspec.Struct):
     durability: str = ""
     rates: list[float] = []
     latencies: Counter[int] = msgspec.field(default_factory=Counter)
-    busiest: float = 0.0
+    generator_cpu: float = 0.0
     cpu_us: list[list[float]] = []
     counts: Counts = Counts(0)
     unanswered: int = 0
@@ -131,11 +131,11 @@ class Measured(msgspec.Struct):
         return statistics.median(others) if others else None
 
     @property
-    def all_us(self) -> float | None:
+    def total_us(self) -> float | None:
         """Median total CPU time across all processes, or None if unknown."""
         return statistics.median(sum(cpu) for cpu in self.cpu_us) if self.cpu_us else None
 
-    def each(self, count: int | None) -> float | None:
+    def per_operation(self, count: int | None) -> float | None:
         """Return `count` per operation, or None if it is unknown."""
         return count / self.operations if count is not None and self.operations else None
 
@@ -143,7 +143,7 @@ class Measured(msgspec.Struct):
         """Add one round's measurements."""
         self.rates.append(measurements.operations / measurements.seconds)
         self.latencies.update(measurements.latencies)
-        self.busiest = max(self.busiest, measurements.busiest)
+        self.generator_cpu = max(self.generator_cpu, measurements.generator_cpu)
         self.counts = self.counts.plus(measurements.counts)
         self.unanswered = max(self.unanswered, measurements.unanswered)
         if measurements.cpu_s and measurements.operations:

@@ -90,7 +90,7 @@ class Workload:
         self.finish_putting()
         deadline = time.monotonic() + timeout_s
         while time.monotonic() < deadline and self.missing() and not self.errors:
-            time.sleep(_POLL_S)  # there is no completion event to wait on
+            time.sleep(_POLL_S)
         self._stop_working.set()
         self._join(self._workers)
         if self.errors:
@@ -122,7 +122,7 @@ class Workload:
             times = sorted(at for at in self.acknowledged.values() if since <= at <= until)
         return max(later - earlier for earlier, later in itertools.pairwise([since, *times, until]))
 
-    # -- the threads --------------------------------------------------------------------------
+    # -- threads ------------------------------------------------------------------------------
 
     def _client(self, number: int) -> Client:
         """Return a client that connects to one of the nodes first and discovers the others."""

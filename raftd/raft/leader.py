@@ -94,10 +94,10 @@ class Leader:
         if raft.elapsed_ticks >= raft.election_ticks:
             raft.elapsed_ticks = 0
             active = self.replication.take_active_peers()
-            if not has_majority(raft.membership.voter_sets, active | {raft.node}):
+            if not has_majority(raft.membership.voter_sets, active | {raft.node}):  # R7
                 raft.become(
                     Role.FOLLOWER, 0, "no contact with a majority within the election timeout"
-                )  # R7
+                )
                 return
         self._heartbeat_elapsed_ticks += ticks
         # Check the clock too: a busy reactor skips ticks, but must not skip heartbeats.

@@ -146,11 +146,11 @@ def add_learner(configuration: Configuration, node: int, address: MemberAddress)
             Outcome.INVALID,
             f"invalid node address {address.host!a}:{address.peer} (client port {address.client})",
         )
-    if node in configuration.removed:
+    if node in configuration.removed:  # R28
         raise Refused(
             Outcome.ID_USED_BEFORE,
             f"node {node} has been removed from the cluster, and its id cannot be used again",
-        )  # R28
+        )
     if node in configuration.voters or node in configuration.learners:
         raise Refused(Outcome.ALREADY_MEMBER, f"node {node} is already a member")
     others = {

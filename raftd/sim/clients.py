@@ -43,6 +43,7 @@ _QUERIES: dict[str, Callable[..., queries.Query]] = {
 
 
 def _flood(session: Session) -> None:
+    """Submit many requests that the node handles locally."""
     for _ in range(40):
         session.local(lambda: None, lambda result, index: None, LONG_REPLY_STEPS)
 
@@ -75,7 +76,11 @@ class ClientWorld(Protocol):
 
 
 class SimClient:
-    """A simulated client. All its choices are derived from `Event.numbers`."""
+    """A simulated client.
+
+    All its choices are derived from the four random `Event.numbers`. They select the node, the
+    target (a tube or job), a variant of the request, and details such as delays.
+    """
 
     def __init__(
         self,
@@ -131,16 +136,24 @@ class SimClient:
         if connection is None or len(self.pending) >= self._pipeline:
             return
         if verb == "peek":
-            self._read(connection, ["peek", self._job(numbers[1])])
+            self._read(connection, ["peek", self._choose_job(numbers[1])])
         elif verb == "read":
             self._read(connection, self._choose_query(numbers))
-        elif verb == "flood":  # many requests that the node handles locally
+        elif verb == "flood":
             connection.send_request(_flood)
         elif verb == "expensive":
             for command in self._expensive_commands(connection.session.number, numbers):
                 self._submit(connection, command)
         else:
-            self._submit(connection, self._command(verb, connection.session.number, numbers))
+            self._submit(connection, self._build_command(verb, connection.session.number, numbers))
+
+    def put(self, variant: int = 0) -> None:
+        """Put a job with a long time to run. `variant` selects its priority and size."""
+        self.do("put", (0, 0, variant, 3))
+
+    def peek_newest(self) -> None:
+        """Read the most recently acknowledged job."""
+        self.do("peek", (0, 0, 0, 0))
 
     def disconnect(self) -> None:
         """Close the connection, leaving pending requests unanswered."""
@@ -200,73 +213,77 @@ class SimClient:
 
     # -- requests -----------------------------------------------------------------------------
 
-    def _job(self, number: int) -> int:
+    def _choose_job(self, number: int) -> int:
         return (
             self._known_jobs[-1 - number % min(len(self._known_jobs), 30)]
             if self._known_jobs
             else 1
         )
 
-    def _command(self, verb: str, session: int, numbers: tuple[int, ...]) -> c.Command:
-        _, one, two, three = numbers
-        tube = f"tube{one % self._tubes}"
+    def _build_command(self, verb: str, session: int, numbers: tuple[int, ...]) -> c.Command:
+        _, target, variant, detail = numbers
+        tube = f"tube{target % self._tubes}"
         job, token = (
-            self._reservations[one % len(self._reservations)]
-            if self._reservations and two % 4
-            else (self._job(one), 0)
+            self._reservations[target % len(self._reservations)]
+            if self._reservations and variant % 4
+            else (self._choose_job(target), 0)
         )
-        token = token if three % 2 else 0
+        token = token if detail % 2 else 0
         match verb:
             case "put":
                 return self._put(session, numbers, 0)
             case "put delayed":
-                return self._put(session, numbers, _DELAYS_MS[three % len(_DELAYS_MS)])
+                return self._put(session, numbers, _DELAYS_MS[detail % len(_DELAYS_MS)])
             case "reserve":
-                return c.Reserve(session, _WAITS_MS[one % len(_WAITS_MS)])
+                return c.Reserve(session, _WAITS_MS[target % len(_WAITS_MS)])
             case "reserve without timeout":
                 return c.Reserve(session, None)
             case "declare":
-                return c.Declare(session, f"topic{two % 5}")
+                return c.Declare(session, f"topic{variant % 5}")
             case "undeclare":
-                return c.Undeclare(session, f"topic{two % 5}")
+                return c.Undeclare(session, f"topic{variant % 5}")
             case "put with key":
-                return self._put_once(session, one % 40, two % 10)
+                return self._put_with_key(session, target % 40, variant % 10)
             case "put back":
-                return c.PutBack(session, self._job(one), tube, three % 3, 1_500, b"put back")
+                return c.PutBack(
+                    session, self._choose_job(target), tube, detail % 3, 1_500, b"put back"
+                )
             case "reserve-job":
-                return c.ReserveJob(session, self._job(one))
+                return c.ReserveJob(session, self._choose_job(target))
             case "delete":
                 return c.Delete(session, job, token)
             case "release":
                 return c.Release(
-                    session, job, two % 3, _DELAYS_MS[three % 4] if three % 3 else 0, token
+                    session, job, variant % 3, _DELAYS_MS[detail % 4] if detail % 3 else 0, token
                 )
             case "bury":
-                return c.Bury(session, job, two % 3, token)
+                return c.Bury(session, job, variant % 3, token)
             case "touch":
                 return c.Touch(session, job, token)
             case "kick":
-                return c.Kick(session, 1 + one % 5)
+                return c.Kick(session, 1 + target % 5)
             case "kick-job":
-                return c.KickJob(session, self._job(one))
+                return c.KickJob(session, self._choose_job(target))
             case "use":
                 return c.Use(session, tube)
             case "watch":
                 return c.Watch(session, tube)
             case "ignore":
-                return c.Ignore(session, ("default", tube)[two % 2])
+                return c.Ignore(session, ("default", tube)[variant % 2])
             case "pause":
-                return c.PauseTube(session, ("default", tube)[two % 2], (0, 500, 2_000)[three % 3])
+                return c.PauseTube(
+                    session, ("default", tube)[variant % 2], (0, 500, 2_000)[detail % 3]
+                )
         raise AssertionError(f"unknown client verb {verb!r}")
 
     def _put(self, session: int, numbers: tuple[int, ...], delay_ms: int) -> c.Put:
-        _, one, two, three = numbers
+        _, target, variant, detail = numbers
         body = b"client %d job %d" % (self._number, self._request_count)
-        if one % 20 == 0:
-            body += bytes(700 + two % 3_000)  # include whole sectors of zeros
-        return c.Put(session, two % 3 * 1_000, delay_ms, _TTRS_MS[three % len(_TTRS_MS)], body)
+        if target % 20 == 0:
+            body += bytes(700 + variant % 3_000)  # include whole sectors of zeros
+        return c.Put(session, variant % 3 * 1_000, delay_ms, _TTRS_MS[detail % len(_TTRS_MS)], body)
 
-    def _put_once(self, session: int, number: int, conflict: int) -> c.PutMany:
+    def _put_with_key(self, session: int, number: int, conflict: int) -> c.PutMany:
         """Return a put with an idempotency key. The key may already belong to other jobs."""
         jobs = [
             c.NewJob(
@@ -309,9 +326,9 @@ class SimClient:
 
     def _choose_query(self, numbers: tuple[int, ...]) -> list[Any]:
         """Return a random query."""
-        _, one, two, three = numbers
-        tube = f"tube{one % self._tubes}" if three % 3 else "default"
-        job = self._job(one)
+        _, target, variant, detail = numbers
+        tube = f"tube{target % self._tubes}" if detail % 3 else "default"
+        job = self._choose_job(target)
         choices: list[list[Any]] = [["stats-tube", tube]] * 6 + [["stats-job", job]] * 2
         choices += [
             ["peek-ready"],
@@ -322,18 +339,18 @@ class SimClient:
             ["list-tube-used"],
         ]
         choices += [["list-topics"], ["peek", job]]
-        return choices[two % len(choices)]
+        return choices[variant % len(choices)]
 
     def _expensive_commands(self, session: int, numbers: tuple[int, ...]) -> list[c.Command]:
         """Return a burst of commands that are expensive for their size.
 
-        Each of these patterns once blocked a node or slowed it down.
+        Without work budgets, these patterns would block a node or slow it down.
         """
-        _, one, two, three = numbers
-        count = 8 + three % 24
-        tube = f"tube{one % self._tubes}"
+        _, target, variant, detail = numbers
+        count = 8 + detail % 24
+        tube = f"tube{target % self._tubes}"
         jobs = self._known_jobs[-count:]
-        match two % 6:
+        match variant % 6:
             case 0:  # remove and add jobs at the same priority
                 return [
                     command
@@ -353,16 +370,16 @@ class SimClient:
                     *[c.Reserve(session, 0)] * 8,
                 ]
             case 3:
-                puts = [self._put(session, numbers, 1_000 + place) for place in range(count)]
+                puts = [self._put(session, numbers, 1_000 + position) for position in range(count)]
                 return [*puts, *[c.Delete(session, id) for id in jobs]]
             case 4:  # wait on many tubes
                 return [
-                    *[c.Watch(session, f"tube{place}") for place in range(8)],
+                    *[c.Watch(session, f"tube{position}") for position in range(8)],
                     c.Reserve(session, 300),
                 ]
             case _:
-                tubes = [f"tube{place}" for place in range(self._tubes)]
-                new_jobs = [c.NewJob(one % 3, 0, 1_500, b"one of many") for _ in range(count)]
+                tubes = [f"tube{position}" for position in range(self._tubes)]
+                new_jobs = [c.NewJob(target % 3, 0, 1_500, b"one of many") for _ in range(count)]
                 put_all: list[c.Command] = [
                     command
                     for tube in tubes
@@ -404,7 +421,7 @@ class SimClient:
     def _make_callback(
         self, connection: _Connection, call: Call, describe: Callable[[object], object]
     ) -> Callable[[object, int], None]:
-        known = self._world.checks.acknowledged
+        acknowledged_index = self._world.checks.acknowledged
 
         def done(reply: object, index: int) -> None:
             if not connection.process.alive:
@@ -426,7 +443,7 @@ class SimClient:
                 detail=f"{call.command} -> {call.reply}",
             )
             if index:
-                self._world.checks.answered(index, call.is_read, known)
+                self._world.checks.answered(index, call.is_read, acknowledged_index)
             if isinstance(reply, r.Inserted):
                 self._known_jobs.append(reply.id)
             elif isinstance(reply, r.InsertedMany):

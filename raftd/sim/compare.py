@@ -17,20 +17,19 @@ from raftd.sim.client_model import unfinished
 from raftd.sim.model import Model
 
 _STATES = ("ready", "delayed", "reserved", "buried")
-_COUNTED = ("reserves", "timeouts", "releases", "buries", "kicks")
+_JOB_COUNTERS = ("reserves", "timeouts", "releases", "buries", "kicks")
 _URGENT_PRI = 1024
 _WAIT_FIELDS = (
-    *(
-        "request_id",
-        "tubes",
-        "credit",
-        "subscription",
-        "suspended",
-        "until",
-        "pushed",
-        "unconfirmed",
-    ),
-    *("concurrency", "overdue"),
+    "request_id",
+    "tubes",
+    "credit",
+    "subscription",
+    "suspended",
+    "until",
+    "pushed",
+    "unconfirmed",
+    "concurrency",
+    "overdue",
 )
 
 Description = dict[Any, Any]
@@ -51,7 +50,7 @@ def describe_machine(machine: StateMachine) -> list[Description]:
             if job.state is State.RESERVED and _has_holder(machine, job)
             else None,
             "token": job.token,
-            "counts": [getattr(job, name) for name in _COUNTED],
+            "counts": [getattr(job, name) for name in _JOB_COUNTERS],
             "policy record": list(
                 msgspec.structs.astuple(
                     machine.policies.policy_records.get(job.id, NO_POLICY_RECORD)
@@ -88,7 +87,7 @@ def describe_machine(machine: StateMachine) -> list[Description]:
             "used": session.used.name,
             "watched": list(session.watched),
             "waits until": (session.wait_until_ms or None) if session.waiting else "not waiting",
-            "holds": [id for _, id in session.reserved],
+            "reserved jobs": [id for _, id in session.reserved],
             "nearest deadline": session.first_deadline_ms(machine.jobs),
         }
         for row in machine.gateways.values()
@@ -100,11 +99,15 @@ def describe_machine(machine: StateMachine) -> list[Description]:
     clients = {
         session.number: {
             "token, epoch, name": [session.token, session.epoch, session.name],
-            "at, until, last": [session.attached_to, session.until_ms or None, session.last_id],
+            "connection, deadline, last request": [
+                session.attached_to,
+                session.until_ms or None,
+                session.last_id,
+            ],
             "declared": set(session.declared),
             "answers": sorted(session.answers),
-            "unconfirmed_reserves": {ask: list(jobs) for ask, jobs in session.late_replies.items()},
-            "holds": [id for _, id in session.reserved],
+            "unconfirmed_reserves": {id: list(jobs) for id, jobs in session.late_replies.items()},
+            "reserved jobs": [id for _, id in session.reserved],
             "waits": [
                 [
                     *(
@@ -123,8 +126,8 @@ def describe_machine(machine: StateMachine) -> list[Description]:
         for session in machine.clients.sessions.values()
     }
     counts = machine.counts
-    once = {
-        "space is scarce, level": [machine.space_is_scarce, machine.level],
+    global_values = {
+        "disk space is low, level": [machine.space_is_scarce, machine.level],
         "temporary": {tube.name for tube in machine.tubes.values() if tube.is_temporary},
         "topics": list(machine.topics),
         "directories": machine.directories,
@@ -176,7 +179,7 @@ def describe_machine(machine: StateMachine) -> list[Description]:
         },
         "unique keys": sorted((key, job.id) for key, job in machine.policies.unique.items()),
         "dead": {tube.name: tube.dead for tube in machine.tubes.values() if tube.dead},
-        "all dead": machine.policies.dead,
+        "total dead": machine.policies.dead,
         "died, expired, dropped": [
             machine.policies.died,
             machine.policies.expired,
@@ -184,7 +187,7 @@ def describe_machine(machine: StateMachine) -> list[Description]:
         ],
         "timers": list(machine.timers),
     }
-    return [jobs, tubes, sessions, gateways, once, clients]
+    return [jobs, tubes, sessions, gateways, global_values, clients]
 
 
 def _has_holder(machine: StateMachine, job: Job) -> bool:
@@ -201,7 +204,7 @@ def describe_model(model: Model) -> list[Description]:
             "deadline": job["deadline"] if job["state"] in ("delayed", "reserved") else None,
             "buried since": job["buried since"] if job["state"] == "buried" else None,
             "holder": job["holder"] if job["state"] == "reserved" else None,
-            "counts": [job[name] for name in _COUNTED],
+            "counts": [job[name] for name in _JOB_COUNTERS],
             "policy record": policies.policy_record(job),
             "attempts": policies.attempts(job),
         }
@@ -212,7 +215,7 @@ def describe_model(model: Model) -> list[Description]:
             "used": session["used"],
             "watched": session["watched"],
             "waits until": session["wait"][1] if session["wait"] else "not waiting",
-            "holds": [job["id"] for job in model.reserved_by(key)],
+            "reserved jobs": [job["id"] for job in model.reserved_by(key)],
             "nearest deadline": min(
                 (job["deadline"] for job in model.reserved_by(key)), default=None
             ),
@@ -220,8 +223,8 @@ def describe_model(model: Model) -> list[Description]:
         for key, session in model.sessions.items()
     }
     gateways = dict(model.gateways)
-    once = {
-        "space is scarce, level": [model.is_disk_space_low, model.level],
+    global_values = {
+        "disk space is low, level": [model.is_disk_space_low, model.level],
         "temporary": model.temporary,
         "topics": model.topics,
         "directories": model.directories,
@@ -263,18 +266,22 @@ def describe_model(model: Model) -> list[Description]:
             if job["unique"] and not job["dead_reason"]
         ),
         "dead": dict(Counter(job["tube"] for job in model.jobs.values() if job["dead_reason"])),
-        "all dead": sum(job["dead_reason"] != "" for job in model.jobs.values()),
+        "total dead": sum(job["dead_reason"] != "" for job in model.jobs.values()),
         "died, expired, dropped": list(model.ended.values()),
         "timers": model.timers(),
     }
     clients = {
         number: {
             "token, epoch, name": [client["token"], client["epoch"], client["name"]],
-            "at, until, last": [client["connection"], client["until"], client["last"]],
+            "connection, deadline, last request": [
+                client["connection"],
+                client["until"],
+                client["last"],
+            ],
             "declared": client["declared"],
             "answers": sorted(client["answers"]),
             "unconfirmed_reserves": client["unconfirmed_reserves"],
-            "holds": [job["id"] for job in model.reserved_by((0, number))],
+            "reserved jobs": [job["id"] for job in model.reserved_by((0, number))],
             "waits": [
                 [
                     *(wait[name] for name in _WAIT_FIELDS),
@@ -290,7 +297,7 @@ def describe_model(model: Model) -> list[Description]:
         {name: _describe_tube(model, name) for name in model.tubes()},
         sessions,
         gateways,
-        once,
+        global_values,
         clients,
     ]
 
@@ -326,7 +333,7 @@ def _urgent(model: Model, tube: str | None) -> int:
 def difference(actual: Description, model: Description) -> tuple[object, object, object]:
     """Return the first difference: its key, the actual value and the expected value."""
     for key in [*actual, *model]:
-        own, expected = actual.get(key), model.get(key)
-        if own != expected:
-            return key, own, expected
-    raise ValueError("no difference")
+        value, expected = actual.get(key), model.get(key)
+        if value != expected:
+            return key, value, expected
+    raise ValueError("the descriptions are equal")

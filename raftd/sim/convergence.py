@@ -24,7 +24,7 @@ from raftd.raft.quorum import has_majority
 from raftd.sim import history
 from raftd.sim.checks import Violation
 from raftd.sim.checks.states import compare_states
-from raftd.sim.model import Model
+from raftd.sim.model import RESERVE, Model
 from raftd.sim.process import Process
 from raftd.sim.simulation import Simulation
 from raftd.wire.peer import PeerMessage
@@ -35,11 +35,12 @@ _DIAL_MS = 1_000
 #: Deadline multiplier if a node has an uncertain log tail. The vote may then have to be unanimous,
 #: which can take several elections.
 _UNANIMOUS_FACTOR = 3
-_START_MS = 3_000
-_IDLE_MS = 20_000
-_SERVE_MS = 3_000
+_START_TIMEOUT_MS = 3_000
+_IDLE_TIMEOUT_MS = 20_000
+_SERVE_TIMEOUT_MS = 3_000
+#: Time for which an idle cluster must keep its leader.
 _STABLE_MS = 2_000
-_DUE_MS = 1_000
+_MAX_TIMER_DELAY_MS = 1_000
 #: Load the repaired cluster until the fraction of unanswered calls falls to _MAX_UNKNOWN or the
 #: total reaches _MAX_CALLS.
 _MAX_UNKNOWN = 0.15
@@ -73,7 +74,7 @@ class ConvergenceCheck:
     def __init__(self, sim: Simulation) -> None:
         self._sim = sim
         #: Broken nodes that run and send messages, but do not receive any.
-        self._without_input: set[int] = set()
+        self._send_only_nodes: set[int] = set()
 
     # -- repair -------------------------------------------------------------------------------
 
@@ -83,7 +84,8 @@ class ConvergenceCheck:
         sim.healed = True
         sim.note("healing")
         sim.broken = set(sim.unusable)
-        if not sim.uncertain():  # with an uncertain log tail, all other nodes may have to vote
+        # With an uncertain log tail, all other nodes may have to vote.
+        if not sim.uncertain_nodes():
             candidates = [node for node in sim.nodes if node not in sim.broken]
             voters = set(sim.checks.configuration.voters)
             if voters != set(range(1, sim.options.nodes + 1)) or sim.checks.is_changing:
@@ -92,9 +94,9 @@ class ConvergenceCheck:
                 node = candidates.pop(sim.random.randrange(len(candidates)))
                 sim.broken.add(node)
                 if node in sim.running and sim.random.random() < 0.5:
-                    self._without_input.add(node)
+                    self._send_only_nodes.add(node)
         sim.network.conditions = msgspec.structs.replace(
-            sim.network.conditions, loss=0.0, double=0.0, reorder=0.0
+            sim.network.conditions, loss=0.0, duplication=0.0, reorder=0.0
         )
         sim.network.heal()
         sim.network.interfere = self._count_copies
@@ -103,13 +105,13 @@ class ConvergenceCheck:
             disk.clear_faults()
             disk.make_space()
             disk.remove_limit()
-        for node in sorted(sim.broken & sim.running.keys() - self._without_input):
+        for node in sorted(sim.broken & sim.running.keys() - self._send_only_nodes):
             sim.end(sim.running[node], power=True)
         for client in sim.clients:
-            if client.process is not None and client.process.node_id in self._without_input:
+            if client.process is not None and client.process.node_id in self._send_only_nodes:
                 client.disconnect()
         for session in sim.sessions:
-            if session.process is not None and session.process.node_id in self._without_input:
+            if session.process is not None and session.process.node_id in self._send_only_nodes:
                 session.break_connection()
         for process in list(sim.running.values()):
             if process.stopped:
@@ -117,14 +119,14 @@ class ConvergenceCheck:
             process.worker.resume()
         # Reset all connections, because they may have dropped frames. TCP never does that, so nodes
         # are not required to recover from it.
-        for place, node in enumerate(sim.nodes):
-            for other in sim.nodes[place + 1 :]:
+        for position, node in enumerate(sim.nodes):
+            for other in sim.nodes[position + 1 :]:
                 sim.network.break_connection(node, other)
         for node in sim.nodes:
             sim.start(node)
 
     def _count_copies(self, sender: int, to: int, message: PeerMessage) -> int:
-        return 0 if to in self._without_input else 1
+        return 0 if to in self._send_only_nodes else 1
 
     # -- convergence --------------------------------------------------------------------------
 
@@ -146,67 +148,74 @@ class ConvergenceCheck:
     def converge(self) -> None:
         """Check that the cluster recovers. Raises Violation."""
         sim = self._sim
-        sim.wait(_START_MS, self._are_all_running, lambda: "a node did not start")
+        sim.wait(_START_TIMEOUT_MS, self._are_all_running, lambda: "a node did not start")
         if sim.removed & sim.checks.members:
             raise Violation(
                 f"R27: nodes {sim.removed & sim.checks.members} exited before their removal "
                 "was committed"
             )
         if not self._is_majority(self._alive):
-            sim.count_event("(too few nodes remain)")
+            sim.count_event("(recovery not checked: no quorum)")
             return
-        longest_ms = _MAX_LEADER_TIMEOUTS * sim.options.election_timeout_ms + _DIAL_MS
-        if sim.uncertain():
-            longest_ms *= _UNANIMOUS_FACTOR
+        timeout_ms = _MAX_LEADER_TIMEOUTS * sim.options.election_timeout_ms + _DIAL_MS
+        if sim.uncertain_nodes():
+            timeout_ms *= _UNANIMOUS_FACTOR
         sim.wait(
-            longest_ms, self._has_leader, lambda: f"no leader within {longest_ms} ms after healing"
+            timeout_ms, self._has_leader, lambda: f"no leader within {timeout_ms} ms after healing"
         )
         # To commit its first entry, the leader needs a majority that has caught up. This takes a
         # long time with small windows and slow disks.
-        sim.wait(_IDLE_MS, self._has_serving_leader, lambda: "the leader commits nothing")
-        sim.wait(_IDLE_MS, self._follow_clock, lambda: "a schedule follows an old clock")
-        # Close the sessions, which keep touching their jobs. Otherwise, with tiny windows, the
+        sim.wait(
+            _IDLE_TIMEOUT_MS, self._has_serving_leader, lambda: "the leader did not commit an entry"
+        )
+        sim.wait(
+            _IDLE_TIMEOUT_MS,
+            self._are_schedules_current,
+            lambda: "a schedule was not adjusted after a clock change",
+        )
+        # Close the sessions, which keep touching their jobs. Otherwise, with small windows, the
         # nodes would never reach the same index, and the leader would never accept a put that
         # exceeds the limit on uncommitted bytes.
         self._end_sessions()
         sim.wait(
             _BURST_TIMEOUT_MS,
             lambda: not self._find_waiting_calls(),
-            lambda: f"commands do not complete: {self._find_waiting_calls()[:3]}",
+            lambda: f"commands did not complete: {self._find_waiting_calls()[:3]}",
         )
-        sim.wait(_IDLE_MS, self._are_all_caught_up, lambda: "the nodes do not reach the same state")
-        sim.wait(_IDLE_MS, self._no_timer_is_due, lambda: "timers that are due do not fire")
         sim.wait(
-            _IDLE_MS,
-            lambda: self._has_serving_leader() and not self._find_unfinished_work(),
-            lambda: f"unfinished work: {self._find_unfinished_work()}",
+            _IDLE_TIMEOUT_MS,
+            self._are_all_caught_up,
+            lambda: "the nodes did not reach the same state",
         )
+        sim.wait(_IDLE_TIMEOUT_MS, self._no_timer_is_due, lambda: "overdue timers did not fire")
+        self._wait_until_idle()
         self._add_load()
-        sim.wait(
-            _IDLE_MS,
-            lambda: self._has_serving_leader() and not self._find_unfinished_work(),
-            lambda: f"unfinished work after more load: {self._find_unfinished_work()}",
-        )
-        self._interrupt_a_transfer()
-        sim.wait(
-            _IDLE_MS,
-            lambda: self._has_serving_leader() and not self._find_unfinished_work(),
-            lambda: f"unfinished work: {self._find_unfinished_work()}",
-        )
+        self._wait_until_idle()
+        self._interrupt_transfer()
+        self._wait_until_idle()
         elections = sim.elections
         new_clients = [sim.connect_client(node, 2) for node in self._alive]
         for client in new_clients:
-            client.do("put", (0, 0, 0, 3))
-            client.do("peek", (0, 0, 0, 3))
+            client.put()
+            client.peek_newest()
         sim.wait(
-            _SERVE_MS,
+            _SERVE_TIMEOUT_MS,
             lambda: not any(client.pending for client in new_clients),
-            lambda: "new clients receive no replies",
+            lambda: "new clients received no replies",
         )
         sim.run_for(_STABLE_MS)
         if sim.elections != elections or not self._has_serving_leader():
             raise Violation("liveness: unexpected election in an idle cluster")
-        sim.wait(_IDLE_MS, self._are_all_caught_up, lambda: "the nodes' final states differ")
+        sim.wait(
+            _IDLE_TIMEOUT_MS, self._are_all_caught_up, lambda: "the nodes' final states differ"
+        )
+
+    def _wait_until_idle(self) -> None:
+        self._sim.wait(
+            _IDLE_TIMEOUT_MS,
+            lambda: self._has_serving_leader() and not self._find_unfinished_work(),
+            lambda: f"unfinished work: {self._find_unfinished_work()}",
+        )
 
     def _end_sessions(self) -> None:
         """Attach to all client sessions, then end them.
@@ -227,7 +236,9 @@ class ConvergenceCheck:
         if sim.sessions and any(
             process.node.machine.schedules.by_name for process in self._alive.values()
         ):
-            sim.wait(_BURST_TIMEOUT_MS, self._no_schedules, lambda: "schedules are not removed")
+            sim.wait(
+                _BURST_TIMEOUT_MS, self._remove_schedules, lambda: "the schedules were not removed"
+            )
         for session in sim.sessions:
             session.end()
         sim.wait(
@@ -236,7 +247,8 @@ class ConvergenceCheck:
             lambda: "a session did not end",
         )
 
-    def _no_schedules(self) -> bool:
+    def _remove_schedules(self) -> bool:
+        """Request the removal of all schedules. Return whether none remain."""
         schedules_exist = any(
             process.node.machine.schedules.by_name for process in self._alive.values()
         )
@@ -248,7 +260,7 @@ class ConvergenceCheck:
         """Send requests until only a small fraction of the run's calls are unanswered.
 
         Too many unanswered calls make the history inconclusive. The requests also exercise the
-        state left by the faults. Some may go unanswered too: with tiny limits, a node may install a
+        state left by the faults. Some may go unanswered too: with low limits, a node may install a
         snapshot and lose track of the outcome of earlier calls.
         """
         sim = self._sim
@@ -270,18 +282,18 @@ class ConvergenceCheck:
             for worker in workers:
                 for verb in sim.random.choices(names, weights, k=_PIPELINE // 2):
                     numbers = tuple(sim.random.randrange(1 << 30) for _ in range(4))
-                    worker.do(
-                        verb, (numbers[0], numbers[1] // 5 * 5 + numbers[1] % 3, *numbers[2:])
-                    )  # only short timeouts
+                    # Select only short reserve timeouts.
+                    target = numbers[1] // 5 * 5 + numbers[1] % 3
+                    worker.do(verb, (numbers[0], target, *numbers[2:]))
             sim.wait(
                 _BURST_TIMEOUT_MS,
                 lambda: not any(worker.pending for worker in workers),
-                lambda: f"calls do not complete: {self._find_waiting_calls()[:3]}",
+                lambda: f"calls did not complete: {self._find_waiting_calls()[:3]}",
             )
         for worker in workers:
             worker.disconnect()
 
-    def _interrupt_a_transfer(self) -> None:
+    def _interrupt_transfer(self) -> None:
         """Kill the target of a leadership transfer, provided that a majority remains.
 
         The cluster must continue to work (R32).
@@ -297,7 +309,7 @@ class ConvergenceCheck:
             )
             sim.end(sim.running[target], power=False)
             sim.start_later(target, 2 * sim.options.election_timeout_ms)
-            sim.wait(_START_MS, self._are_all_running, lambda: "a node did not restart")
+            sim.wait(_START_TIMEOUT_MS, self._are_all_running, lambda: "a node did not restart")
 
     def _are_all_running(self) -> bool:
         """Return whether all members are running, except those that are broken or unusable."""
@@ -337,7 +349,7 @@ class ConvergenceCheck:
         leader = self._leader()
         return leader is not None and leader.node.raft.has_committed_in_term
 
-    def _follow_clock(self) -> bool:
+    def _are_schedules_current(self) -> bool:
         leader = self._leader()
         return leader is not None and not _find_stalled_schedules(leader)
 
@@ -349,7 +361,7 @@ class ConvergenceCheck:
         problems = []
         for client in self._sim.clients:
             for call in client.pending:
-                if call.command == [5, None]:
+                if call.command == [RESERVE, None]:
                     break
                 problems.append(f"{call.command} of {call.session_key}")
         return problems
@@ -370,7 +382,7 @@ class ConvergenceCheck:
         if leader is None:
             return False
         due_ms = leader.node.machine.next_due_ms()
-        return due_ms is None or due_ms > (leader.node.raft.clock_ms() or 0) - _DUE_MS
+        return due_ms is None or due_ms > (leader.node.raft.clock_ms() or 0) - _MAX_TIMER_DELAY_MS
 
     def _find_unfinished_work(self) -> list[str]:
         """Describe any unfinished work. An idle cluster must have none.
@@ -382,9 +394,9 @@ class ConvergenceCheck:
         sim = self._sim
         for node, process in self._alive.items():
             raft, gateway, machine = process.node.raft, process.node.gateway, process.node.machine
-            contents: dict[str, Any] = {
+            unfinished: dict[str, Any] = {
                 **process.node.pending,
-                "unfinished writes": process.unfinished,
+                "unfinished writes": process.write_start_ticks,
                 "uncertain log tail": raft.uncertain
                 and self._alive.keys() == self._sim.checks.members,
                 "a membership change": raft.membership.latest.outgoing
@@ -392,36 +404,36 @@ class ConvergenceCheck:
             }
             row = machine.gateways.get(node)
             if row is None or not row.is_open or row.incarnation != gateway.incarnation:
-                contents["no open gateway"] = True
+                unfinished["no open gateway"] = True
             else:
-                contents["sessions without a client"] = (
+                unfinished["sessions without a client"] = (
                     row.sessions.keys() | row.attached.keys()
                 ) - gateway.sessions.keys()
-            contents["open gateways of failed nodes"] = [
+            unfinished["open gateways of failed nodes"] = [
                 other
                 for other, row in machine.gateways.items()
                 if row.is_open and other not in self._alive
             ]
-            contents["client sessions"] = machine.clients.detaching or machine.clients.sessions
-            contents["closed sessions, or tubes with jobs for waiting sessions"] = (
+            unfinished["client sessions"] = machine.clients.detaching or machine.clients.sessions
+            unfinished["closed sessions, or tubes with jobs for waiting sessions"] = (
                 machine.closing or machine.undispatched
             )
-            contents["low disk space"] = machine.space_is_scarce
+            unfinished["low disk space"] = machine.space_is_scarce
             if self._alive.keys() == sim.checks.members:
-                contents["a lower feature level than possible"] = machine.level != min(
+                unfinished["an outdated feature level"] = machine.level != min(
                     sim.levels[member] for member in self._alive
                 )
             if raft.is_leader:
-                contents["uncommitted bytes"] = raft.uncommitted_bytes
+                unfinished["uncommitted bytes"] = raft.uncommitted_bytes
                 for peer in self._alive.keys() - {node}:
                     progress = raft.progress[peer]
                     done = (progress.state, progress.match_index, progress.messages_in_flight)
-                    contents[f"unfinished replication to node {peer}"] = done != (
+                    unfinished[f"unfinished replication to node {peer}"] = done != (
                         State.REPLICATE,
                         raft.log.last_index,
                         0,
                     )
-            problems += [f"node {node} has {name}" for name, content in contents.items() if content]
+            problems += [f"node {node} has {name}" for name, value in unfinished.items() if value]
         return problems
 
     # -- final checks -------------------------------------------------------------------------
@@ -445,4 +457,4 @@ class ConvergenceCheck:
         if verdict.problems:
             raise Violation(f"history: {verdict.problems[0]}")
         if not verdict.is_conclusive:
-            self._sim.count_event("(run with few replies)")
+            self._sim.count_event("(inconclusive history: too many unanswered requests)")

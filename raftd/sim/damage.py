@@ -1,4 +1,4 @@
-"""Track disk damage during a run and the failures that it explains."""
+"""Track disk damage during a run to decide whether a failed startup is expected."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ class Damage:
         if node == self.node:
             self.kinds.clear()
 
-    def explain(self, node: int) -> str | None:
-        """Describe why the node's refusal to start is a bug, or return None if it is justified."""
+    def find_problem(self, node: int) -> str | None:
+        """Check a failed startup. Return a description of the bug, or None if it was expected."""
         if node != self.node or not self.kinds:
-            return "reports a corrupted disk without any damage"
+            return "reports a corrupted disk although no damage was injected"
         if len(self.kinds) == 1 and self.kinds[0].endswith("vote"):
             return "refuses to start with one corrupted slot of its vote file"
         return None

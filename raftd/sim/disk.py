@@ -33,7 +33,6 @@ class _FileContent:
         self.dirty: set[int] = set()  # sectors that the next sync writes
         #: Previous durable content, by offset.
         self.previous_content: dict[int, bytes] = {}
-        #: Whether the directory entry is durable.
         self.is_directory_entry_durable = False
 
     def copy(self) -> _FileContent:
@@ -114,9 +113,8 @@ class MemoryFileSystem:
                 not self._removed[old].is_directory_entry_durable or keep(path, -1)
             ):
                 # The file has either the old or the new name.
-                self.files[path].is_directory_entry_durable = self._removed.pop(
-                    old
-                ).is_directory_entry_durable
+                source = self._removed.pop(old)
+                self.files[path].is_directory_entry_durable = source.is_directory_entry_durable
         self.files = {
             **{path: image for path, image in self._removed.items() if not keep(path, -1)},
             **self.files,
@@ -228,7 +226,7 @@ class Interrupted(BaseException):
     """
 
     def __init__(self, power: bool) -> None:
-        super().__init__("power is lost" if power else "SIGKILL")
+        super().__init__("power failure" if power else "SIGKILL")
         self.power = power
 
 
@@ -245,9 +243,9 @@ class Disk(MemoryFileSystem):
         self._interrupt: tuple[int, bool] | None = None
         self.fault = self._fault
 
-    def fail_next(self, operation: str, number: int = errno.EIO) -> None:
+    def fail_next(self, operation: str, error_code: int = errno.EIO) -> None:
         """Make the next "read", "write" or "sync" raise OSError."""
-        self._planned_errors[operation] = OSError(number, "simulated")
+        self._planned_errors[operation] = OSError(error_code, "simulated")
 
     def interrupt_in(self, operations: int, power: bool) -> None:
         """Interrupt the process after the given number of writes and syncs."""
@@ -288,9 +286,9 @@ class Disk(MemoryFileSystem):
         ):
             raise OSError(errno.ENOSPC, "simulated")
         if self._interrupt is not None and operation != "read":
-            left, power = self._interrupt
-            self._interrupt = (left - 1, power)
-            if left <= 1:
+            remaining, power = self._interrupt
+            self._interrupt = (remaining - 1, power)
+            if remaining <= 1:
                 self._interrupt = None
                 raise Interrupted(power)
 
@@ -324,9 +322,9 @@ class Disk(MemoryFileSystem):
             return None
         path = random.choice(paths)
         image = self.files[path]
-        if kind == "gone":
+        if kind == "missing":
             del self.files[path]
-            return f"{path}: gone"
+            return f"{path}: deleted"
         if kind == "truncated":
             size = random.randrange(len(image.platter))
             del image.platter[size:]
@@ -337,30 +335,30 @@ class Disk(MemoryFileSystem):
             scan = self._scan(path)
             if not scan.end:
                 return None  # the segment header is incomplete
-            place = random.randrange(scan.last_batch, scan.end)
-            image.platter[place] ^= 1 << random.randrange(8)
-            return self._damaged(path, f"a bit of byte {place} flipped, in the last batch")
+            offset = random.randrange(scan.last_batch, scan.end)
+            image.platter[offset] ^= 1 << random.randrange(8)
+            return self._damaged(path, f"flipped a bit at offset {offset} in the last batch")
         last = len(image.platter)
-        if suffix == (".log",) and path == paths[-1] and kind != "rot":
+        if suffix == (".log",) and path == paths[-1] and kind != "corrupt":
             last = self._scan(path).last_batch  # storage cannot detect zeros after this offset
         # Only whole sectors can revert to older content.
         sectors = range(
             0,
-            last if kind == "rot" or target == "vote" else max(0, last - self.sector + 1),
+            last if kind == "corrupt" or target == "vote" else max(0, last - self.sector + 1),
             self.sector,
         )
         if not sectors:
             return None
         start = random.choice(sectors)
-        if kind == "rot":
-            place = random.randrange(start, min(start + self.sector, len(image.platter)))
-            image.platter[place] ^= 1 << random.randrange(8)
-            return self._damaged(path, f"a bit of byte {place} flipped")
+        if kind == "corrupt":
+            offset = random.randrange(start, min(start + self.sector, len(image.platter)))
+            image.platter[offset] ^= 1 << random.randrange(8)
+            return self._damaged(path, f"flipped a bit at offset {offset}")
         older = image.previous_content.get(start, b"")
         image.platter[start : start + self.sector] = older.ljust(
             min(self.sector, len(image.platter) - start), b"\0"
         )
-        return self._damaged(path, f"an older sector at {start}")
+        return self._damaged(path, f"reverted the sector at offset {start}")
 
     def corrupt_received_snapshot(self, random: Random) -> bool:
         """Flip a bit in a partially received snapshot. Return whether there was any data."""
@@ -385,13 +383,13 @@ class Disk(MemoryFileSystem):
         )
 
 
-#: Kinds of damage, each an effect and a target file. "rot tail" (a bit flip in the last batch) has
-#: extra weight because it is the only kind that resembles a torn write.
+#: Kinds of damage, each an effect and a target file. "corrupt tail" (a bit flip in the last batch)
+#: has extra weight because it is the only kind that resembles a torn write.
 DAMAGES = (
-    *("rot tail",) * 4,
-    *("rot log", "stale log", "truncated log", "gone log"),
-    *("rot vote", "stale vote"),
-    *("rot snap", "gone snap"),
+    *("corrupt tail",) * 4,
+    *("corrupt log", "stale log", "truncated log", "missing log"),
+    *("corrupt vote", "stale vote"),
+    *("corrupt snap", "missing snap"),
 )
 
 

@@ -32,7 +32,7 @@ from raftd.sim.model import (
 
 #: Valid replies to requests that were not applied (index 0). Reply 41 rejects an invalid client
 #: protocol request.
-_REFUSALS = (OUT_OF_MEMORY, JOB_TOO_BIG, 41)
+_REJECTIONS = (OUT_OF_MEMORY, JOB_TOO_BIG, 41)
 #: Commands that are not line protocol requests.
 _CONNECTION_COMMANDS = (CLOSE_SESSION, LEAVE, ATTACH, DETACH, ASK, RELEASE_SESSIONS)
 
@@ -114,11 +114,11 @@ def check(
     verdict = Verdict([], len(calls), sum(call.replied_at is None for call in calls))
     problems = verdict.problems
     problems += [
-        f"lost: the log has entry {entry.index} at position {place}"
-        for place, entry in enumerate(entries, 1)
-        if entry.index != place
+        f"lost: the log has entry {entry.index} at position {position}"
+        for position, entry in enumerate(entries, 1)
+        if entry.index != position
     ][:1]
-    after = _check_order(calls, problems)
+    acknowledged = _check_order(calls, problems)
     model = model or Model()
     replies_by_index, commands = _replay(
         model,
@@ -133,7 +133,7 @@ def check(
         if call.replied_at is not None and not call.is_read:
             _match_reply(call, replies_by_index, problems)
     _match_commands(
-        commands, [call for call in calls if not call.is_session_request], after, problems
+        commands, [call for call in calls if not call.is_session_request], acknowledged, problems
     )
     return verdict
 
@@ -148,11 +148,11 @@ def _check_requests(model: Model, calls: list[Call], problems: list[str]) -> Non
         for call in calls
         if call.is_session_request
     }
-    done: set[tuple[bytes, int]] = set()
+    applied: set[tuple[bytes, int]] = set()
     for token, id, operation in model.applied_requests:
-        if (token, id) in done:
+        if (token, id) in applied:
             problems.append(f"duplicate: request {id} of session {token.hex()} was applied twice")
-        done.add((token, id))
+        applied.add((token, id))
         if _without_unused_fields(requests.get((token, id))) != _without_unused_fields(operation):
             problems.append(
                 f"phantom: request {id} of session {token.hex()} was applied as {operation}, "
@@ -176,7 +176,7 @@ def _match_reply(
     call: Call, replies_by_index: dict[int, list[_ModelReply]], problems: list[str]
 ) -> None:
     if not call.index:
-        if (call.reply[2] if call.is_session_request else call.reply)[0] not in _REFUSALS:
+        if (call.reply[2] if call.is_session_request else call.reply)[0] not in _REJECTIONS:
             problems.append(
                 f"refused: {call.command} was not applied, but received reply {call.reply}"
             )
@@ -192,12 +192,12 @@ def _match_reply(
             *_RESERVE_WITHOUT_WAIT[: call.stopped_waiting and call.command[0] == RESERVE],
         )
     }
-    for place, model_reply in enumerate(replies):
+    for position, model_reply in enumerate(replies):
         if (model_reply.command, model_reply.reply) in expected and session_key in (
             None,
             model_reply.session_key,
         ):
-            del replies[place]  # so that no other call matches it
+            del replies[position]  # so that no other call matches it
             return
     problems.append(
         f"lost: {call.command} received reply {call.reply} at entry {call.index}, "
@@ -229,7 +229,7 @@ def _replay(
     reads = sorted(reads, key=lambda call: call.index, reverse=True)
     for entry in entries:
         while reads and reads[-1].index < entry.index:
-            _compare(model, reads.pop(), problems)
+            _check_read(model, reads.pop(), problems)
         batches_before = len(model.batches)
         model_replies = model.apply_entry(entry.time_ms, entry.data)
         replies_by_index[entry.index] = [
@@ -247,7 +247,7 @@ def _replay(
                 if verb not in _CONNECTION_COMMANDS and not (verb == TOUCH and args[0] == 0)
             ]
     while reads and reads[-1].index <= len(entries):
-        _compare(model, reads.pop(), problems)
+        _check_read(model, reads.pop(), problems)
     problems += [
         f"lost: {read.command} received a reply at entry {read.index}, which does not exist"
         for read in reads
@@ -301,9 +301,8 @@ def _check_session_order(
             )
             if command.command == call.command or without_waiting:
                 break
-            if (
-                call.command[0] not in (PUT, PUT_MANY) or call.replied_at is not None
-            ):  # a put may have been rejected without a reply
+            # An unanswered put may have been rejected.
+            if call.command[0] not in (PUT, PUT_MANY) or call.replied_at is not None:
                 problems.append(
                     f"order: entry {command.entry} contains {command.command}, "
                     f"but the next request on its connection was {call.command}"
@@ -317,7 +316,7 @@ def _check_session_order(
             return
 
 
-def _compare(model: Model, read: Call, problems: list[str]) -> None:
+def _check_read(model: Model, read: Call, problems: list[str]) -> None:
     expected = model.read(read.command, read.session_key, read.clock_ms)
     if expected != read.reply:
         problems.append(
@@ -338,20 +337,20 @@ def _check_order(calls: list[Call], problems: list[str]) -> dict[int, int]:
             events.append((call.replied_at, 1, call))
     # On a tie, sort requests before replies, because they may have been sent first.
     events.sort(key=lambda event: event[:2])
-    newest = 0
-    after: dict[int, int] = {}
+    max_index = 0
+    acknowledged: dict[int, int] = {}
     for _, is_answered, call in events:
         if not is_answered:
-            after[id(call)] = newest
+            acknowledged[id(call)] = max_index
             continue
-        min_index = after[id(call)] + (0 if call.is_read else 1)
+        min_index = acknowledged[id(call)] + (0 if call.is_read else 1)
         if call.index < min_index:
             problems.append(
                 f"order: {call.command} was applied at entry {call.index}, "
                 f"but must be at {min_index} or later"
             )
-        newest = max(newest, call.index)
-    return after
+        max_index = max(max_index, call.index)
+    return acknowledged
 
 
 class _UnmatchedCalls:
@@ -361,7 +360,9 @@ class _UnmatchedCalls:
         self.answered: deque[Call] = deque()  # ordered by index
         self.unknown: list[Call] = []
 
-    def take_answered(self, command: _Command, is_known: bool, after: dict[int, int]) -> bool:
+    def take_answered(
+        self, command: _Command, is_known: bool, acknowledged: dict[int, int]
+    ) -> bool:
         """Remove an answered call that matches `command`. Return whether one was found.
 
         Only a blocking reserve can receive its reply from a later entry.
@@ -370,12 +371,12 @@ class _UnmatchedCalls:
             self.answered.popleft()
         can_wait = command.command[0] == RESERVE and command.command[1] != 0
         return self._take(
-            self.answered, None if can_wait else command.entry, command, is_known, after
+            self.answered, None if can_wait else command.entry, command, is_known, acknowledged
         )
 
-    def take_unknown(self, command: _Command, is_known: bool, after: dict[int, int]) -> bool:
+    def take_unknown(self, command: _Command, is_known: bool, acknowledged: dict[int, int]) -> bool:
         """Remove an unanswered call that matches `command`. Return whether one was found."""
-        return self._take(self.unknown, None, command, is_known, after)
+        return self._take(self.unknown, None, command, is_known, acknowledged)
 
     @staticmethod
     def _take(
@@ -383,7 +384,7 @@ class _UnmatchedCalls:
         last_index: int | None,
         command: _Command,
         is_known: bool,
-        after: dict[int, int],
+        acknowledged: dict[int, int],
     ) -> bool:
         """Remove the first call from this session or, failing that, from an unknown session.
 
@@ -393,18 +394,18 @@ class _UnmatchedCalls:
             [(command.session, None)] if is_known else [(None, command.session_key), (None, None)]
         )
         for owner in owners:
-            for place, call in enumerate(calls):
+            for position, call in enumerate(calls):
                 if last_index is not None and call.index > last_index:
                     break
                 known = (call.session, None if call.session is not None else call.session_key)
-                if known == owner and after[id(call)] < command.entry:
-                    del calls[place]
+                if known == owner and acknowledged[id(call)] < command.entry:
+                    del calls[position]
                     return True
         return False
 
 
 def _match_commands(
-    commands: list[_Command], calls: list[Call], after: dict[int, int], problems: list[str]
+    commands: list[_Command], calls: list[Call], acknowledged: dict[int, int], problems: list[str]
 ) -> None:
     """Check that each applied command belongs to an earlier call that was not rejected."""
     requests: dict[bytes, _UnmatchedCalls] = defaultdict(_UnmatchedCalls)
@@ -429,9 +430,9 @@ def _match_commands(
             *([without_waiting] if command.command in _RESERVE_WITHOUT_WAIT else []),
         ]
         # Match answered calls first, because unanswered calls may not have been applied.
-        found = any(calls.take_answered(command, is_known, after) for calls in candidates) or any(
-            calls.take_unknown(command, is_known, after) for calls in candidates
-        )
+        found = any(
+            calls.take_answered(command, is_known, acknowledged) for calls in candidates
+        ) or any(calls.take_unknown(command, is_known, acknowledged) for calls in candidates)
         if not found:
             problems.append(
                 f"phantom: entry {command.entry} contains {command.command}, "

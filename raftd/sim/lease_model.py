@@ -1,6 +1,6 @@
 """Reference model of tubes that expire when they are unused, used by `model.py`.
 
-The model does not track where a use ends. It scans all leases whenever the state has changed.
+The model scans all leases after each state change to find the tubes that are in use.
 """
 
 from __future__ import annotations

@@ -13,7 +13,7 @@ _MAX_DRIFT = 0.04
 
 
 class LogTimeCheck:
-    """A check that each new leader's log time is consistent with its predecessors'.
+    """A check that each new leader's log time is consistent with that of earlier leaders.
 
     Log time may jump ahead only if enough machines have restarted for their wall clocks to
     determine it. It may fall behind only if at least one machine has restarted.
@@ -34,7 +34,9 @@ class LogTimeCheck:
             self._log_ms, self._at_us = log_ms, now_us
         voters = leader.node.raft.voters
         without_log_time = [
-            node for node in voters if node not in running or not _knows_log_time(running[node])
+            node
+            for node in voters
+            if node not in running or not _has_stored_log_time(running[node])
         ]
         self._is_behind_allowed |= bool(without_log_time) and not is_first
         slack_ms = _SLACK_MS + _MAX_DRIFT * now_us / US_PER_MS
@@ -46,7 +48,7 @@ class LogTimeCheck:
         return ""
 
 
-def _knows_log_time(process: Process) -> bool:
+def _has_stored_log_time(process: Process) -> bool:
     """Return whether the node has stored log time since its machine booted."""
     clocks = process.store.identity.clocks
     boot = process.world.boot_clock(process.node_id)

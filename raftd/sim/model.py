@@ -30,6 +30,11 @@ INSERTED, BURIED, USING, WATCHING, NOT_IGNORED, RESERVED, TIMED_OUT = range(1, 8
 DEADLINE_SOON, DELETED, NOT_FOUND, RELEASED, TOUCHED, KICKED, PAUSED = range(8, 15)
 JOB_TOO_BIG, OUT_OF_MEMORY, DECLARED, INSERTED_MANY, KEY_REUSED, NOT_EMPTY = range(15, 21)
 
+# Kinds of timers. Timers with the same time fire in this order.
+_DELAY_END, _PAUSE_END, _TTR_END, _DEADLINE_WARNING, _RESERVE_TIMEOUT = range(5)
+_REQUEST_TIMEOUT, _SESSION_TIMEOUT, _RATE_LIMIT_END, _TTL_END, _LEASE_END = range(5, 10)
+
+_JOB_COUNTERS = ("reserves", "timeouts", "releases", "buries", "kicks")
 _MIN_TTR_MS = 1_000
 _DEADLINE_WARNING_MS = 1_000
 _MAX_WATCHED = 1_024
@@ -82,7 +87,7 @@ class Model:
 
     def __init__(self, steps: dict[str, int] = _DEFAULT_COSTS) -> None:
         """`steps` gives the costs at feature level 2 and above."""
-        self._new = steps
+        self._current_costs = steps
         self.cost = _LEGACY_COSTS
         #: Steps left in this entry's budget for deferred and indirect work, such as timers.
         self.remaining_steps = 0
@@ -102,7 +107,7 @@ class Model:
         self.pauses: dict[str, int] = {}
         self.pause_lengths: dict[str, int] = {}
         #: Number of times each existing tube has been paused.
-        self.paused: dict[str, int] = {}
+        self.pause_counts: dict[str, int] = {}
         #: Number of jobs ever put into each existing tube.
         self.puts: dict[str, int] = {}
         self.deletes: dict[str, int] = {}
@@ -140,14 +145,14 @@ class Model:
         self.applied_requests: list[tuple[bytes, int, list[Any]]] = []
         self.last_id = self.last_token = self.total = self.timeouts = 0
         self._order = 0  # order of waits and buried jobs
-        self._answers: list[Answer] = []
+        self._replies: list[Answer] = []
         #: The command for each reply to the last entry, without its session.
         self.reply_commands: list[list[Any]] = []
         #: Commands that overtook a waiting reserve in the same session. This list must stay empty:
         #: during a wait, a gateway sends only commands that cancel it.
         self.overtaking_commands: list[tuple[Key, list[Any]]] = []
 
-    # -- searches -----------------------------------------------------------------------------
+    # -- queries ------------------------------------------------------------------------------
 
     def tubes(self) -> set[str]:
         names = {"default", *self.topics, *self.policies} | {
@@ -214,7 +219,7 @@ class Model:
             case "peek":
                 found = self.jobs.get(args[0])
             case "peek-ready":
-                found = min(self.in_state("ready", used), key=_urgency, default=None)
+                found = min(self.in_state("ready", used), key=_dispatch_order, default=None)
             case "peek-delayed":
                 found = min(
                     self.in_state("delayed", used),
@@ -243,56 +248,44 @@ class Model:
 
     @staticmethod
     def _stats_job(job: dict[str, Any], now_ms: int) -> list[list[Any]]:
-        runs = job["state"] in ("delayed", "reserved")
-        numbers = {
+        has_deadline = job["state"] in ("delayed", "reserved")
+        stats = {
             "id": job["id"],
             "tube": f'"{job["tube"]}"',
             "state": job["state"],
             "pri": job["pri"],
-        }
-        numbers |= {
             "age": max(0, now_ms - job["created"]) // 1000,
             "delay": job["delay"] // 1000,
             "ttr": job["ttr"] // 1000,
+            "time-left": max(0, job["deadline"] - now_ms) // 1000 if has_deadline else 0,
+            "file": 0,
+            **{name: job[name] for name in _JOB_COUNTERS},
         }
-        numbers |= {"time-left": max(0, job["deadline"] - now_ms) // 1000 if runs else 0, "file": 0}
-        numbers |= {
-            name: job[name] for name in ("reserves", "timeouts", "releases", "buries", "kicks")
-        }
-        return [[name, number] for name, number in numbers.items()]
+        return [list(item) for item in stats.items()]
 
     def _stats_tube(self, name: str, now_ms: int) -> list[list[Any]]:
         ready = self.in_state("ready", name)
         sessions = [*self.sessions.values(), *self.closing]
         pause, until = self.pause_lengths.get(name, 0), self.pauses.get(name)
-        numbers: dict[str, Any] = {
+        watch_lists = [session["watched"] for session in sessions]
+        watch_lists += [wait["tubes"] for wait in self.client_waits()]
+        states = ("ready", "reserved", "delayed", "buried")
+        stats = {
             "name": f'"{name}"',
             "current-jobs-urgent": sum(job["pri"] < 1024 for job in ready),
-        }
-        numbers |= {
-            f"current-jobs-{state}": len(self.in_state(state, name))
-            for state in ("ready", "reserved", "delayed", "buried")
-        }
-        numbers |= {"total-jobs": self.puts.get(name, 0)}
-        numbers |= {
+            **{f"current-jobs-{state}": len(self.in_state(state, name)) for state in states},
+            "total-jobs": self.puts.get(name, 0),
             "current-using": sum(
                 session["used"] == name and bool(session["watched"]) for session in sessions
-            )
-        }
-        watching = [session["watched"] for session in sessions] + [
-            wait["tubes"] for wait in self.client_waits()
-        ]
-        numbers |= {"current-watching": sum(name in tubes for tubes in watching)}
-        numbers |= {
+            ),
+            "current-watching": sum(name in tubes for tubes in watch_lists),
             "current-waiting": len(self.waiters(name)),
             "cmd-delete": self.deletes.get(name, 0),
-        }
-        numbers |= {
-            "cmd-pause-tube": self.paused.get(name, 0),
+            "cmd-pause-tube": self.pause_counts.get(name, 0),
             "pause": pause // 1000 if until is not None else 0,
+            "pause-time-left": max(0, until - now_ms) // 1000 if until is not None else 0,
         }
-        numbers |= {"pause-time-left": max(0, until - now_ms) // 1000 if until is not None else 0}
-        return [[key, number] for key, number in numbers.items()]
+        return [list(item) for item in stats.items()]
 
     # -- entries ------------------------------------------------------------------------------
 
@@ -305,8 +298,8 @@ class Model:
             raise ValueError(f"log time decreases from {self.now_ms} to {time_ms}")
         self.now_ms = time_ms
         leases.update(self)
-        self._answers, self.reply_commands = [], []
-        self.cost = self._new if self.level >= 2 else _LEGACY_COSTS
+        self._replies, self.reply_commands = [], []
+        self.cost = self._current_costs if self.level >= 2 else _LEGACY_COSTS
         self.remaining_steps = self.cost["left_over"]
         self._dispatch_remaining()
         while self.remaining_steps > 0 and (timer := self._first_due()) is not None:
@@ -320,7 +313,7 @@ class Model:
             self._apply_payload(msgspec.msgpack.decode(data))
             self._close_sessions()
         self.forget_tubes()
-        return self._answers
+        return self._replies
 
     @property
     def has_deferred_work(self) -> bool:
@@ -354,15 +347,15 @@ class Model:
                         self._run_command(node, command)
             case [tag, max_job_bytes, session_timeout_ms] if tag == SETTINGS:
                 self.max_job_bytes, self.session_timeout_ms = max_job_bytes, session_timeout_ms
-            case [tag, is_scarce] if tag == DISK_SPACE:
-                self.is_disk_space_low = is_scarce
+            case [tag, is_low] if tag == DISK_SPACE:
+                self.is_disk_space_low = is_low
             case [tag, level] if tag == FEATURES:
                 self.level = max(self.level, level)
             case [tag, node, directory_id] if tag == DIRECTORY:
                 self.directories.setdefault(node, directory_id)
-            case [tag, *of_schedule] if tag == TICK:
+            case [tag, *args] if tag == TICK:
                 self.steps += self.cost["command"] + self.cost["job"]
-                schedules.tick(self, *of_schedule)
+                schedules.tick(self, *args)
             case _:
                 raise ValueError(f"unknown payload {payload!r}")
 
@@ -377,7 +370,7 @@ class Model:
         leases.update(self)
         existing = self.tubes()
         self.spend(len(self.pauses.keys() - existing) * self.cost["paused"])
-        for table in (self.pauses, self.pause_lengths, self.paused, self.puts, self.deletes):
+        for table in (self.pauses, self.pause_lengths, self.pause_counts, self.puts, self.deletes):
             for name in table.keys() - existing:
                 del table[name]
         self.undispatched = [name for name in self.undispatched if name in existing]
@@ -390,26 +383,28 @@ class Model:
         found: list[tuple[int, int, Any]] = list(self._closed_session_timers)
         for job in self.jobs.values():
             if job["state"] in ("delayed", "reserved"):
-                found.append((job["deadline"], 0 if job["state"] == "delayed" else 2, job["id"]))
+                kind = _DELAY_END if job["state"] == "delayed" else _TTR_END
+                found.append((job["deadline"], kind, job["id"]))
             if job["expires"] and not job["expired"]:
-                found.append((job["expires"], 8, job["id"]))
-        found += [(lease["due"], 9, name) for name, lease in self.leases.items() if lease["due"]]
-        found += [(until, 1, name) for name, until in self.pauses.items()]
+                found.append((job["expires"], _TTL_END, job["id"]))
         found += [
-            (policy["limited"], 7, name)
+            (lease["due"], _LEASE_END, name) for name, lease in self.leases.items() if lease["due"]
+        ]
+        found += [(until, _PAUSE_END, name) for name, until in self.pauses.items()]
+        found += [
+            (policy["limited"], _RATE_LIMIT_END, name)
             for name, policy in self.policies.items()
             if policy["limited"] is not None
         ]
         for session in self.sessions.values():
             found += self._find_session_timers(session)
         for wait in self.client_waits():
-            found += (
-                [(wait["until"], 5, (0, wait["client"], wait["request_id"]))]
-                if wait["until"] is not None
-                else []
-            )
+            if wait["until"] is not None:
+                found.append(
+                    (wait["until"], _REQUEST_TIMEOUT, (0, wait["client"], wait["request_id"]))
+                )
         found += [
-            (client["until"], 6, number)
+            (client["until"], _SESSION_TIMEOUT, number)
             for number, client in self.clients.items()
             if client["until"] is not None
         ]
@@ -426,44 +421,53 @@ class Model:
         if not session["wait"]:
             return []
         session_key = (*session["key"], session["incarnation"])
-        timers = [] if session["wait"][1] is None else [(session["wait"][1], 4, session_key)]
-        return timers if session["warn"] is None else [*timers, (session["warn"], 3, session_key)]
+        timers = (
+            []
+            if session["wait"][1] is None
+            else [(session["wait"][1], _RESERVE_TIMEOUT, session_key)]
+        )
+        return (
+            timers
+            if session["warn"] is None
+            else [*timers, (session["warn"], _DEADLINE_WARNING, session_key)]
+        )
 
     def _fire_timer(self, due: int, kind: int, subject: Any) -> None:
-        if kind == 0:
+        if kind == _DELAY_END:
             self._make_ready(self.jobs[subject])
-        elif kind == 1:
+        elif kind == _PAUSE_END:
             del self.pauses[subject]
             self.dispatch(subject)
-        elif kind == 2:
+        elif kind == _TTR_END:
             self.jobs[subject]["timeouts"] += 1
             self.timeouts += 1
             if clients.job_timed_out(self, self.jobs[subject]):
                 policies.job_failed(self, self.jobs[subject], 0)
             else:
                 self._release_uncounted(self.jobs[subject])
-        elif kind == 5:
+        elif kind == _REQUEST_TIMEOUT:
             clients.timed_out(self, *subject[1:])
-        elif kind == 6:
+        elif kind == _SESSION_TIMEOUT:
             clients.end(self, self.clients[subject])
-        elif kind == 7:
+        elif kind == _RATE_LIMIT_END:
             self.policies[subject]["limited"] = None
             self.dispatch(subject)
-        elif kind == 9:
+        elif kind == _LEASE_END:
             leases.timed_out(self, subject)
-        elif kind == 8:
+        elif kind == _TTL_END:
             policies.timed_out(self, self.jobs[subject])
         elif (due, kind, subject) in self._closed_session_timers:
             self._closed_session_timers.remove((due, kind, subject))
         else:
             key = subject[:2]
             warn_ms = self._warning_time(key)
-            if kind == 3 and warn_ms != due:
+            if kind == _DEADLINE_WARNING and warn_ms != due:
                 # The reserved jobs have changed since the warning was scheduled.
                 self.sessions[key]["warn"] = warn_ms
             else:
                 self._end_wait(
-                    self.sessions[key], reply=[TIMED_OUT if kind == 4 else DEADLINE_SOON]
+                    self.sessions[key],
+                    reply=[TIMED_OUT if kind == _RESERVE_TIMEOUT else DEADLINE_SOON],
                 )
 
     def _make_ready(self, job: dict[str, Any]) -> None:
@@ -482,12 +486,12 @@ class Model:
                 self.undispatched.append(tube)
                 return
             if "orders" in waiters[0]:
-                clients.serve(self, tube, waiters[0], min(ready, key=_urgency))
+                clients.serve(self, tube, waiters[0], min(ready, key=_dispatch_order))
                 continue
             if waiters[0] in self.closing:
                 self._detach(waiters[0])
                 continue
-            self._end_wait(waiters[0], min(ready, key=_urgency))
+            self._end_wait(waiters[0], min(ready, key=_dispatch_order))
 
     def _dispatch_remaining(self) -> None:
         while self.undispatched and self.remaining_steps > 0:
@@ -498,7 +502,7 @@ class Model:
         return self._order
 
     def add_reply(self, key: Key, command: list[Any], reply: list[Any]) -> None:
-        self._answers.append((*key, reply))
+        self._replies.append((*key, reply))
         self.reply_commands.append(command)
 
     def _end_wait(
@@ -722,7 +726,9 @@ class Model:
                 if known_fingerprint == fingerprint
                 else [KEY_REUSED]
             )
-        tubes = [each for each in (tube, *copy_to) if not only_existing or each in self.tubes()]
+        tubes = [
+            target for target in (tube, *copy_to) if not only_existing or target in self.tubes()
+        ]
         if not tubes or (only_topic and tube not in self.topics):
             return [NOT_FOUND]
         if any(len(body) > self.max_job_bytes for *_, body in jobs):
@@ -774,20 +780,18 @@ class Model:
             "pri": pri,
             "ttr": max(_MIN_TTR_MS, ttr_ms),
             "body": body,
-        }
-        job |= {"created": self.now_ms, "delay": 0, "ttl": 0}
-        job |= {
+            "created": self.now_ms,
+            "delay": 0,
+            "ttl": 0,
             "state": "new",
             "deadline": 0,
             "holder": (0, 0),
             "token": 0,
             "buried": 0,
             "buried since": 0,
+            **dict.fromkeys(_JOB_COUNTERS, 0),
+            **policies.new_job(),
         }
-        job |= (
-            dict.fromkeys(("reserves", "timeouts", "releases", "buries", "kicks"), 0)
-            | policies.new_job()
-        )
         self.jobs[id] = job
         return job
 
@@ -853,7 +857,7 @@ class Model:
         watched = [tube for tube in session["watched"] if not self.is_limited(tube)]
         ready = [job for job in self.in_state("ready") if job["tube"] in watched]
         if ready:
-            return self.reserve(key, min(ready, key=_urgency))
+            return self.reserve(key, min(ready, key=_dispatch_order))
         warn_ms = self._warning_time(key)
         if warn_ms is not None and warn_ms <= self.now_ms:
             return [DEADLINE_SOON]
@@ -972,7 +976,7 @@ class Model:
     def _kick_one(self, job: dict[str, Any]) -> None:
         self.spend(self.cost["kicked"])
         job["kicks"] += 1
-        job["state"] = "in no queue"
+        job["state"] = "dequeued"
         policies.job_kicked(self, job)
         self._make_ready(job)
 
@@ -987,7 +991,7 @@ class Model:
         if tube not in self.tubes():
             return [NOT_FOUND]
         self.pauses.pop(tube, None)
-        self.paused[tube] = self.paused.get(tube, 0) + 1
+        self.pause_counts[tube] = self.pause_counts.get(tube, 0) + 1
         self.pause_lengths[tube] = pause_ms
         if pause_ms:
             self.pauses[tube] = self.now_ms + pause_ms
@@ -996,7 +1000,7 @@ class Model:
         return [PAUSED]
 
 
-def _urgency(job: dict[str, Any]) -> tuple[int, int]:
+def _dispatch_order(job: dict[str, Any]) -> tuple[int, int]:
     return job["pri"], job["id"]
 
 

@@ -20,8 +20,10 @@ from raftd.sim.scheduler import Scheduler
 from raftd.wire.frames import FrameDecoder
 from raftd.wire.peer import PeerMessage, Refusal, decode, encode
 
+#: Minimum and maximum delay before reconnecting.
 _REDIAL_US = (20_000, 1_000_000)
-_NOTICE_US = 20_000
+#: Maximum time until a node detects a broken connection.
+_MAX_DETECTION_US = 20_000
 
 
 class Process(Protocol):
@@ -46,23 +48,23 @@ class NetworkConditions(msgspec.Struct):
 
     delay_us: tuple[int, int] = (500, 500)
     loss: float = 0.0
-    double: float = 0.0
+    duplication: float = msgspec.field(default=0.0, name="double")
     reorder: float = 0.0
     split: float = 0.0
     holds: bool = True  # a cut link buffers data instead of dropping it
 
 
 class Observer(Protocol):
-    def leaving(self, sender: int, to: int, message: PeerMessage) -> None:
+    def message_sent(self, sender: int, to: int, message: PeerMessage) -> None:
         """Handle a message that a process sends, even if it will be lost."""
 
     def record_event(self, event: str, *numbers: int, detail: str = "") -> None: ...
 
-    def count_event(self, fault: str) -> None: ...
+    def count_event(self, name: str) -> None: ...
 
 
-class _End:
-    """One endpoint of a connection."""
+class _Endpoint:
+    """An endpoint of a connection."""
 
     def __init__(self, process: Process, peer: int) -> None:
         self.process = process
@@ -70,8 +72,8 @@ class _End:
         self.is_open = False  # whether the peer's Hello has been accepted
         self.decoder = FrameDecoder()
         self.decoder.greeted()
-        self.received_early: list[bytes] = []  # data received before the end was open
-        self.sent = 0  # number of chunks sent to this end
+        self.received_early: list[bytes] = []  # data received before the endpoint was open
+        self.sent = 0  # number of chunks sent to this endpoint
         self.read = 0  # number of chunks read
         self.arrived: dict[int, bytes] = {}  # chunks that arrived out of order
 
@@ -79,11 +81,14 @@ class _End:
 class SimConnection:
     """A connection between two processes."""
 
-    def __init__(self, one: Process, other: Process) -> None:
-        self.ends = {one.node_id: _End(one, other.node_id), other.node_id: _End(other, one.node_id)}
+    def __init__(self, node: Process, other: Process) -> None:
+        self.ends = {
+            node.node_id: _Endpoint(node, other.node_id),
+            other.node_id: _Endpoint(other, node.node_id),
+        }
         self.is_broken = False
-        self.held: list[tuple[int, int, bytes]] = []  # receiver, number and data on cut links
-        self.held_since_us: int | None = None
+        self.buffered: list[tuple[int, int, bytes]] = []  # receiver, number and data on cut links
+        self.buffered_since_us: int | None = None
 
 
 class Network:
@@ -128,24 +133,26 @@ class Network:
         for pair in sorted(pair for pair in self._connections if node in pair):
             self.break_connection(*pair)
 
-    def _dial(self, one: int, other: int, attempt: int) -> None:
-        pair = (one, other)
-        if one not in self.running or other not in self.running or pair in self._connections:
+    def _dial(self, node: int, other: int, attempt: int) -> None:
+        pair = (node, other)
+        if node not in self.running or other not in self.running or pair in self._connections:
             return
-        if (one, other) in self.cut or (other, one) in self.cut:
-            self._redial(one, other, attempt)
+        if (node, other) in self.cut or (other, node) in self.cut:
+            self._redial(node, other, attempt)
             return
-        connection = self._connections[pair] = SimConnection(self.running[one], self.running[other])
-        self._scheduler.after(
-            self._delay_us(other, one), self._deliver_hello, connection, one, other
+        connection = self._connections[pair] = SimConnection(
+            self.running[node], self.running[other]
         )
         self._scheduler.after(
-            self._delay_us(one, other), self._deliver_hello, connection, other, one
+            self._delay_us(other, node), self._deliver_hello, connection, node, other
+        )
+        self._scheduler.after(
+            self._delay_us(node, other), self._deliver_hello, connection, other, node
         )
 
-    def _redial(self, one: int, other: int, attempt: int) -> None:
+    def _redial(self, node: int, other: int, attempt: int) -> None:
         wait_us = min(_REDIAL_US[0] * 2**attempt, _REDIAL_US[1])
-        self._scheduler.after(wait_us, self._dial, one, other, attempt + 1)
+        self._scheduler.after(wait_us, self._dial, node, other, attempt + 1)
 
     def _deliver_hello(self, connection: SimConnection, node: int, peer: int) -> None:
         """Deliver the Hello message from `peer` to `node`."""
@@ -181,29 +188,31 @@ class Network:
         for data in received_early:
             self._read(end, data)
 
-    def break_connection(self, one: int, other: int) -> bool:
+    def break_connection(self, node: int, other: int) -> bool:
         """Break a connection and drop in-flight data. Return whether the connection existed.
 
-        The nodes notice after a short delay and reconnect.
+        The nodes detect this after a short delay and reconnect.
         """
-        connection = self._connections.pop((one, other), None)
+        connection = self._connections.pop((node, other), None)
         if connection is None:
             return False
         connection.is_broken = True
-        self._observer.record_event("broken", one, other)
+        self._observer.record_event("broken", node, other)
         for end in connection.ends.values():
             if end.process.alive and end.is_open:
-                self._scheduler.after(self._random.randrange(_NOTICE_US), self._notice_change, end)
-        self._redial(one, other, 0)
+                self._scheduler.after(
+                    self._random.randrange(_MAX_DETECTION_US), self._report_disconnect, end
+                )
+        self._redial(node, other, 0)
         return True
 
-    def _notice_change(self, end: _End) -> None:
+    def _report_disconnect(self, end: _Endpoint) -> None:
         if end.process.alive:
             end.process.call_soon(end.process.node.link_changed, end.peer)
 
-    def is_connected(self, one: int, other: int) -> bool:
+    def is_connected(self, node: int, other: int) -> bool:
         """Return whether both nodes have accepted each other's Hello."""
-        connection = self._connections.get((min(one, other), max(one, other)))
+        connection = self._connections.get((min(node, other), max(node, other)))
         return connection is not None and all(end.is_open for end in connection.ends.values())
 
     # -- frames -------------------------------------------------------------------------------
@@ -217,7 +226,7 @@ class Network:
             or not connection.ends[sender].is_open
         ):
             return
-        self._observer.leaving(process.node_id, to, message)
+        self._observer.message_sent(process.node_id, to, message)
         data = encode(message)
         conditions, random = self.conditions, self._random
         copies = 1
@@ -226,11 +235,11 @@ class Network:
         elif conditions.loss and random.random() < conditions.loss:
             self._observer.count_event("frame lost")
             copies = 0
-        elif conditions.double and random.random() < conditions.double:
-            self._observer.count_event("frame doubled")
+        elif conditions.duplication and random.random() < conditions.duplication:
+            self._observer.count_event("frame duplicated")
             copies = 2
         if copies and conditions.reorder and random.random() < conditions.reorder:
-            self._observer.count_event("frame overtaken")
+            self._observer.count_event("frame reordered")
             self._send_separately(connection, to, data)
             copies -= 1
         if copies:
@@ -281,21 +290,21 @@ class Network:
         )
 
     def _hold(self, connection: SimConnection, to: int, number: int, data: bytes) -> None:
-        connection.held.append((to, number, data))
-        if connection.held_since_us is None:
-            connection.held_since_us = self._scheduler.now_us
+        connection.buffered.append((to, number, data))
+        if connection.buffered_since_us is None:
+            connection.buffered_since_us = self._scheduler.now_us
             self._scheduler.after(
                 PEER_TCP_TIMEOUT_MS * 1000,
                 self._hold_timed_out,
                 connection,
-                connection.held_since_us,
+                connection.buffered_since_us,
             )
 
     def _hold_timed_out(self, connection: SimConnection, since_us: int) -> None:
-        if not connection.is_broken and connection.held_since_us == since_us:
+        if not connection.is_broken and connection.buffered_since_us == since_us:
             self._observer.count_event("connection timed out")
-            one, other = sorted(connection.ends)
-            self.break_connection(one, other)
+            node, other = sorted(connection.ends)
+            self.break_connection(node, other)
 
     def _delay_us(self, sender: int, to: int) -> int:
         min_us, max_us = self.conditions.delay_us
@@ -322,7 +331,7 @@ class Network:
             end.read += 1
             end.process.call_soon(self._read, end, piece)
 
-    def _read(self, end: _End, data: bytes) -> None:
+    def _read(self, end: _Endpoint, data: bytes) -> None:
         """Process received data as `PeerProtocol` does."""
         if not end.is_open:
             end.received_early.append(data)
@@ -338,11 +347,15 @@ class Network:
     # -- partitions ---------------------------------------------------------------------------
 
     def cut_off(self, links: set[tuple[int, int]]) -> None:
-        """Cut these directed links, and restore all others. Restored links deliver held data."""
+        """Cut these directed links. Restore all other links, and deliver their buffered data."""
         self.cut = links
         for _, connection in sorted(self._connections.items()):
-            held, connection.held, connection.held_since_us = sorted(connection.held), [], None
-            for to, number, data in held:
+            buffered, connection.buffered, connection.buffered_since_us = (
+                sorted(connection.buffered),
+                [],
+                None,
+            )
+            for to, number, data in buffered:
                 self._schedule_arrival(connection, to, number, data)
 
     def heal(self) -> None:
@@ -352,9 +365,9 @@ class Network:
 
     def partition(self, nodes: list[int], *groups: set[int]) -> None:
         """Allow messages only within each group of nodes. A node can be in several groups."""
-        apart = [
+        separated = [
             pair
             for pair in combinations(sorted(nodes), 2)
             if not any(set(pair) <= group for group in groups)
         ]
-        self.cut_off({link for one, other in apart for link in ((one, other), (other, one))})
+        self.cut_off({link for node, other in separated for link in ((node, other), (other, node))})

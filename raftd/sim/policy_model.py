@@ -12,9 +12,11 @@ from zlib import crc32
 
 from raftd.sim import lease_model as leases
 
-# Reply tags (docs/protocol.md).
+# Reply tags (`raftd/jobs/replies.py`).
 TUBE_FULL, POLICIES_SET, POLICY_REFUSED, REPLAYED = 31, 32, 33, 34
 _NOT_FOUND = 10
+# Command tags.
+_DELETE, _KICK_JOB = 7, 12
 
 _FIELDS = (
     "max_attempts",
@@ -48,8 +50,10 @@ _NEW_POLICY_RECORD = {
     "died": 0,
     "attempts": 0,
     "origin": "",
+    "unique": "",
+    "unique_until": 0,
+    "until_reserved": False,
 }
-_NEW_POLICY_RECORD |= {"unique": "", "unique_until": 0, "until_reserved": False}
 
 Model = Any  # avoids a circular import
 Job = dict[str, Any]
@@ -141,17 +145,17 @@ def make_room(model: Model, tube: str, jobs: int, size: int) -> bool:
 
 
 def make_room_in_all(model: Model, tubes: list[str], jobs: int, size: int) -> bool:
-    moving = [
+    dead_lettering = [
         tube
         for tube in tubes
         if model.policies.get(tube, {}).get("overflow") == "dead_letter_oldest"
     ]
-    if not all(make_room(model, tube, jobs, size) for tube in moving):
+    if not all(make_room(model, tube, jobs, size) for tube in dead_lettering):
         return False
     selected = {}
     for tube in tubes:
         to_remove = _select_evicted(model, tube, jobs, size)
-        if to_remove is None or (to_remove and tube in moving):
+        if to_remove is None or (to_remove and tube in dead_lettering):
             return False
         selected[tube] = to_remove
     return all(_evict(model, tube, selected[tube]) for tube in tubes)
@@ -191,7 +195,7 @@ def _evict(model: Model, tube: str, to_remove: list[Job]) -> bool:
     ):
         return False
     for job in to_remove:
-        job["state"] = "in no queue"
+        job["state"] = "dequeued"
         if policy["overflow"] == "dead_letter_oldest":
             dead_letter(model, job, "overflow")
         else:
@@ -200,9 +204,9 @@ def _evict(model: Model, tube: str, to_remove: list[Job]) -> bool:
     return True
 
 
-def _fits(model: Model, tube: str, without: list[Job], jobs: int, size: int) -> bool:
+def _fits(model: Model, tube: str, excluded: list[Job], jobs: int, size: int) -> bool:
     policy = model.policies[tube]
-    existing = [job for job in model.jobs.values() if job["tube"] == tube and job not in without]
+    existing = [job for job in model.jobs.values() if job["tube"] == tube and job not in excluded]
     has_room = not policy["max_jobs"] or len(existing) + jobs <= policy["max_jobs"]
     return has_room and (
         not policy["max_bytes"]
@@ -315,7 +319,7 @@ def delay(policy: dict[str, Any], job: int, attempts: int) -> int:
 
 
 def job_failed(model: Model, job: Job, delay_ms: int) -> None:
-    job["state"] = "in no queue"
+    job["state"] = "dequeued"
     policy = model.policies.get(job["tube"])
     if policy is None:
         requeue(model, job, delay_ms)
@@ -328,7 +332,7 @@ def job_failed(model: Model, job: Job, delay_ms: int) -> None:
 
 
 def requeue(model: Model, job: Job, delay_ms: int) -> None:
-    job["state"] = "in no queue"
+    job["state"] = "dequeued"
     if job["expired"] and _find_ttl(model, job):
         _expire(model, job)
     else:
@@ -341,7 +345,7 @@ def timed_out(model: Model, job: Job) -> None:
         return
     job["expired"] = True
     if job["state"] in ("ready", "delayed"):
-        job["state"] = "in no queue"
+        job["state"] = "dequeued"
         _expire(model, job)
 
 
@@ -357,11 +361,11 @@ def _expire(model: Model, job: Job) -> None:
         model.forget_tubes()
 
 
-def dead_letter(model: Model, job: Job, why: str) -> None:
+def dead_letter(model: Model, job: Job, reason: str) -> None:
     tube = job["tube"]
     model.ended["died"] += 1
     job |= {"expires": 0, "expired": False, "ttl": 0}
-    job |= {"dead_reason": why, "died": model.now_ms, "attempts": attempts(job), "origin": tube}
+    job |= {"dead_reason": reason, "died": model.now_ms, "attempts": attempts(job), "origin": tube}
     if model.level < _UNIQUE_LEVEL:
         _free_unique_key(job)
     target = find_rule(model, job, "dead_letter")
@@ -403,8 +407,8 @@ def job_finished(model: Model, job: Job, result: bytes) -> None:
 # -- replay of dead and buried jobs -------------------------------------------------------------
 
 
-def _is_selected(model: Model, which: list[Any], job: Job) -> bool:
-    tube, error, origin, from_ms, before_ms, _ = which
+def _is_selected(model: Model, selection: list[Any], job: Job) -> bool:
+    tube, error, origin, from_ms, before_ms, _ = selection
     if job["tube"] != tube or job["state"] == "reserved":
         return False
     if job["state"] != "buried" and (not job["dead_reason"] or job["origin"] == tube):
@@ -412,21 +416,21 @@ def _is_selected(model: Model, which: list[Any], job: Job) -> bool:
     since = job["died"] if job["dead_reason"] else job["created"]
     if job["state"] == "buried":
         since = max(since, job["buried since"])
-    is_in_time = from_ms <= since and (not before_ms or since <= before_ms)
+    is_in_range = from_ms <= since and (not before_ms or since <= before_ms)
     return bool(
-        is_in_time and origin in ("", job["origin"]) and error in model.errors.get(job["id"], "")
+        is_in_range and origin in ("", job["origin"]) and error in model.errors.get(job["id"], "")
     )
 
 
 def replay(
-    model: Model, key: tuple[int, int], which: list[Any], action: str, to: str, after: int
+    model: Model, key: tuple[int, int], selection: list[Any], action: str, to: str, after: int
 ) -> list[Any]:
-    return _process(
+    return _process_page(
         model,
         after,
-        which[5],
+        selection[5],
         [id for id in sorted(model.jobs) if id > after][:_MAX_SCANNED],
-        lambda job: _is_selected(model, which, job),
+        lambda job: _is_selected(model, selection, job),
         lambda job: _replay_job(model, key, action, to or job["origin"], job),
     )
 
@@ -436,17 +440,17 @@ def clear(
 ) -> list[Any]:
     selected = [job["id"] for job in model.in_state(state, tube)]
     ids = sorted(selected if len(selected) < _MAX_SCANNED else model.jobs)
-    return _process(
+    return _process_page(
         model,
         after,
         up_to,
         [id for id in ids if id > after][:_MAX_SCANNED],
         lambda job: job in model.in_state(state, tube),
-        lambda job: model.run_line_command(7, key, job["id"], 0) != [_NOT_FOUND],
+        lambda job: model.run_line_command(_DELETE, key, job["id"], 0) != [_NOT_FOUND],
     )
 
 
-def _process(
+def _process_page(
     model: Model, after: int, up_to: int, ids: list[int], is_selected: Any, process: Any
 ) -> list[Any]:
     is_last, last, scanned, done, skipped = len(ids) < _MAX_SCANNED, after, 0, 0, 0
@@ -473,7 +477,7 @@ def _process(
 
 def _replay_job(model: Model, key: tuple[int, int], action: str, target: str, job: Job) -> bool:
     if action == "delete":
-        model.run_line_command(7, key, job["id"], 0)
+        model.run_line_command(_DELETE, key, job["id"], 0)
         return True
     target = job["tube"] if action == "kick" else target
     if model.level >= _UNIQUE_LEVEL and _is_key_taken(model, job, target):
@@ -481,14 +485,14 @@ def _replay_job(model: Model, key: tuple[int, int], action: str, target: str, jo
     if target == job["tube"]:
         if job["state"] == "ready":
             return False
-        model.run_line_command(12, key, job["id"])
+        model.run_line_command(_KICK_JOB, key, job["id"])
     else:
         tube = job["tube"]
         if not target or not make_room(model, target, 1, len(job["body"])):
             return False
         if job["id"] not in model.jobs or job["tube"] != tube:
             return False
-        job["state"] = "in no queue"
+        job["state"] = "dequeued"
         _move(model, job, target)
         _revive(model, job)
         model.enqueue(job, 0)

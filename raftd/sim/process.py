@@ -1,7 +1,7 @@
 """A node process: production code with a simulated clock, network and disk.
 
 All input passes through `call_soon` or `later`. A stopped process (SIGSTOP) receives its input when
-it resumes. After each input, which is a *step*, the world can check the process.
+it resumes. The handling of one input is a *step*. Invariants are checked after each step.
 
 Each step takes simulated time, based on its cost and the number of messages sent. The process
 receives no input meanwhile, so expensive work delays ticks and heartbeats as it would in
@@ -71,27 +71,27 @@ class World(ABC):
     # -- events -------------------------------------------------------------------------------
 
     def log(self, line: str) -> None:
-        """Called for each log line."""
+        """Handle a log line."""
 
-    def stepped(self, process: Process) -> None:
-        """Called after each process step."""
+    def step_completed(self, process: Process) -> None:
+        """Handle the end of a process step."""
 
     def elected(self, process: Process) -> None:
-        """Called when a node becomes leader."""
+        """Handle the election of a leader."""
 
-    def durable(self, process: Process, persist: Persist) -> None:
-        """Called when storage reports data as durable."""
+    def write_completed(self, process: Process, persist: Persist) -> None:
+        """Handle a write that storage has reported as durable."""
 
-    def leaving(self, sender: int, to: int, message: PeerMessage) -> None:
-        """Called when a message is sent."""
+    def message_sent(self, sender: int, to: int, message: PeerMessage) -> None:
+        """Handle an outgoing message."""
 
     def record_event(self, event: str, *numbers: int, detail: str = "") -> None:
-        """Called for each network or client event."""
+        """Record a network or client event."""
 
     def was_removed(self, process: Process) -> None:
-        """Called when a node is removed, before it stops."""
+        """Handle the removal of a node, before its process stops."""
 
-    def count_event(self, fault: str) -> None:
+    def count_event(self, name: str) -> None:
         """Count an event for the summary."""
 
 
@@ -130,7 +130,7 @@ class Worker:
                 error = raised
             process.call_soon(done, error)
 
-        # Use the scheduler directly, because the disk keeps going while the process is stopped.
+        # Use the scheduler directly, because disk I/O continues while the process is stopped.
         process.world.scheduler.after(process.world.disk_us(process.node_id), execute)
 
     def stall(self) -> None:
@@ -175,16 +175,16 @@ class SnapshotWriter:
 
 
 class _Store(Store):
-    """A store that reports durable data to the world."""
+    """A store that reports completed writes to the `World`."""
 
     process: Process
 
     def persist(self, persist: Persist, done: Durable) -> None:
-        self.process.unfinished.append(self.process.node.raft.tick_count)
+        self.process.write_start_ticks.append(self.process.node.raft.tick_count)
 
         def written() -> None:
-            self.process.unfinished.popleft()
-            self.process.world.durable(self.process, persist)
+            self.process.write_start_ticks.popleft()
+            self.process.world.write_completed(self.process, persist)
             done()
 
         super().persist(persist, written)
@@ -205,7 +205,7 @@ class Process:
         self.stopped = False
         self.worker = Worker(self)
         #: Start times of unfinished writes, in ticks.
-        self.unfinished: deque[int] = deque()
+        self.write_start_ticks: deque[int] = deque()
         self._backlog: deque[tuple[Callable[..., object], tuple[Any, ...]]] = deque()
         self._busy_until_us = 0
         self._counted_steps = 0  # steps that have been converted to time
@@ -263,7 +263,7 @@ class Process:
     def _run(self, call: Callable[..., object], args: tuple[Any, ...]) -> None:
         call(*args)
         if self.alive:
-            self.world.stepped(self)
+            self.world.step_completed(self)
             steps, self._counted_steps = (
                 self.node.budgets.used - self._counted_steps,
                 self.node.budgets.used,

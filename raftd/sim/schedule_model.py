@@ -51,38 +51,40 @@ def apply_operation(model: Model, operation: list[Any]) -> list[Any]:
         (is_paused,) = rest
         if schedule["paused"] != is_paused:
             schedule |= {"paused": is_paused, "next": 0}
-            _move_to_the_end(model, name)
+            _move_to_end(model, name)
         return [PAUSED]
     return [INSERTED_MANY, schedule["job"], 1, False] if _put(model, schedule) else [TUBE_FULL]
 
 
-def _move_to_the_end(model: Model, name: str) -> None:
+def _move_to_end(model: Model, name: str) -> None:
     model.schedules[name] = model.schedules.pop(name)
 
 
-def tick(model: Model, name: str, version: int, due_ms: int, next_ms: int, puts: bool) -> None:
+def tick(
+    model: Model, name: str, version: int, due_ms: int, next_ms: int, should_put: bool
+) -> None:
     schedule = model.schedules.get(name)
     if (
         schedule is None
         or schedule["version"] != version
         or schedule["paused"]
         or schedule["next"] != due_ms
-        or (0 < next_ms <= due_ms and (puts or next_ms == due_ms))
+        or (0 < next_ms <= due_ms and (should_put or next_ms == due_ms))
     ):
         return
     if 0 < next_ms < due_ms:
         if model.level >= _CORRECTIONS_LEVEL:
             schedule["next"] = next_ms
-            _move_to_the_end(model, name)
+            _move_to_end(model, name)
         return
     if due_ms:
-        if puts or model.level < _CORRECTIONS_LEVEL:
+        if should_put or model.level < _CORRECTIONS_LEVEL:
             schedule["last"] = due_ms
         overlaps = schedule["plan"][7] and _is_running(model, schedule["job"])
-        schedule["put" if puts and not overlaps and _put(model, schedule) else "skipped"] += 1
+        schedule["put" if should_put and not overlaps and _put(model, schedule) else "skipped"] += 1
     schedule["next"] = next_ms
     if next_ms:
-        _move_to_the_end(model, name)
+        _move_to_end(model, name)
     else:
         del model.schedules[name]
 

@@ -32,8 +32,9 @@ from raftd.sim.swarm import BUDGETS, Options
 from raftd.wire.peer import PeerMessage
 
 _WALL_S = 1_700_000_000.0
+#: Number of scheduler steps between full state comparisons.
 _COMPARE_STEPS = 2_000
-_SLOW_FACTOR = 50
+_SLOW_DISK_FACTOR = 50
 
 
 class Simulation(World):
@@ -48,7 +49,7 @@ class Simulation(World):
         #: Nodes that can be added.
         self.spares = list(range(options.nodes + 1, options.nodes + options.spares + 1))
         all_nodes = self.nodes + self.spares
-        self._first_voters = tuple(self.nodes)
+        self._initial_voters = tuple(self.nodes)
         self.disks = {node: Disk(options.sector_bytes) for node in all_nodes}
         self.costs = BUDGETS[options.budget]
         iteration_limits = {
@@ -131,7 +132,7 @@ class Simulation(World):
             None,
         )
 
-    def uncertain(self) -> set[int]:
+    def uncertain_nodes(self) -> set[int]:
         """Return the nodes that have an uncertain log tail, or may have one after a restart."""
         uncertain = {node for node, process in self.running.items() if process.node.raft.uncertain}
         return uncertain | (
@@ -139,6 +140,7 @@ class Simulation(World):
         )
 
     def process_at(self, node: int) -> Process | None:
+        """Return the node's process if it accepts connections, or None."""
         process = self.running.get(node)
         return (
             process
@@ -147,6 +149,7 @@ class Simulation(World):
         )
 
     def process_for(self, number: int) -> Process | None:
+        """Return a process that accepts connections, selected by `number`, or None."""
         usable = [
             process
             for node in sorted(self.running)
@@ -162,18 +165,18 @@ class Simulation(World):
 
     # -- World --------------------------------------------------------------------------------
 
-    def stepped(self, process: Process) -> None:
+    def step_completed(self, process: Process) -> None:
         check_step(self.checks, process)
 
-    def leaving(self, sender: int, to: int, message: PeerMessage) -> None:
+    def message_sent(self, sender: int, to: int, message: PeerMessage) -> None:
         check_message(self.checks, self.running[sender], to, message)
 
-    def durable(self, process: Process, persist: Persist) -> None:
+    def write_completed(self, process: Process, persist: Persist) -> None:
         write_completed(self.checks, process.node_id, persist)
 
     def disk_us(self, node: int) -> int:
         min_us, max_us = self.options.disk_us
-        factor = _SLOW_FACTOR if self.slow_until_us.get(node, 0) > self.scheduler.now_us else 1
+        factor = _SLOW_DISK_FACTOR if self.slow_until_us.get(node, 0) > self.scheduler.now_us else 1
         return self.random.randrange(min_us, max_us) * factor
 
     def wall_s(self, node: int) -> float:
@@ -189,8 +192,8 @@ class Simulation(World):
         self._hash.update(f"{self.scheduler.now_us} {line}\n".encode())
         self.note(f"{line} {detail}")
 
-    def count_event(self, fault: str) -> None:
-        self.counts[fault] += 1
+    def count_event(self, name: str) -> None:
+        self.counts[name] += 1
 
     def elected(self, process: Process) -> None:
         self.elections += 1
@@ -219,7 +222,7 @@ class Simulation(World):
         options = self.options
         config = NodeConfig(
             node,
-            self._first_voters,
+            self._initial_voters,
             "sim",
             options.election_timeout_ms,
             options.heartbeat_ms,
@@ -238,8 +241,8 @@ class Simulation(World):
                 options.clock_rates[node - 1],
             )
         except StorageError as refusal:
-            self.note(f"node {node} refuses to start: {refusal}")
-            problem = self.damage.explain(node)
+            self.note(f"node {node} refused to start: {refusal}")
+            problem = self.damage.find_problem(node)
             if problem is not None:
                 raise Violation(f"I8: node {node} {problem}: {refusal}") from None
             self.unusable.add(node)
@@ -252,7 +255,7 @@ class Simulation(World):
                 self._lose_power(node)
             self.start_later(node, 500)
             return
-        self.note(f"node {node} starts: {'; '.join(note.text for note in process.opened.notes)}")
+        self.note(f"node {node} started: {'; '.join(note.text for note in process.opened.notes)}")
         if process.opened.identity.uncertain:
             self.count_event("(start with an uncertain log tail)")
         self.damage.repaired(node)
@@ -269,7 +272,7 @@ class Simulation(World):
 
     def was_removed(self, process: Process) -> None:
         """Stop a removed process after a short time."""
-        self.count_event("(node ended because it was removed)")
+        self.count_event("(node exited after its removal)")
         self.removed.add(process.node_id)
         self.scheduler.after(100 * US_PER_MS, self._end_removed, process)
 
@@ -301,12 +304,12 @@ class Simulation(World):
 
     def _lose_power(self, node: int) -> None:
         self._boots[node] += 1
-        keep = self.options.keep
-        self.disks[node].crash(lambda path, sector: self.random.random() < keep)
+        survival_rate = self.options.survival_rate
+        self.disks[node].crash(lambda path, sector: self.random.random() < survival_rate)
 
     def interrupted(self, process: Process, power: bool) -> None:
         self.note(
-            f"node {process.node_id} {'loses power' if power else 'is killed'} during a write"
+            f"node {process.node_id} {'lost power' if power else 'was killed'} during a write"
         )
         self._restart_later(process, power)
 
@@ -315,7 +318,7 @@ class Simulation(World):
             raise error
         if isinstance(error, TooOld) and process.node_id not in self.checks.members:
             # The other nodes have been upgraded since this node was removed.
-            self.note(f"node {process.node_id} was removed, and is too old")
+            self.note(f"node {process.node_id} has been removed and its version is too old")
             self.removed.add(process.node_id)
             self.end(process, power=False)
             return
@@ -323,9 +326,9 @@ class Simulation(World):
             raise Violation(
                 f"R35: node {process.node_id} stopped because of a bug: {error!r}"
             ) from error
-        self.note(f"node {process.node_id} stops: {error}")
+        self.note(f"node {process.node_id} stopped: {error}")
         self._restart_later(process, power=False)
 
     def _restart_later(self, process: Process, power: bool) -> None:
         self.end(process, power)
-        self.start_later(process.node_id, 10 + self.random.randrange(self.options.longest_ms))
+        self.start_later(process.node_id, 10 + self.random.randrange(self.options.max_fault_ms))

@@ -45,10 +45,10 @@ FAULTS: dict[str, float] = {
     "wall clock": 0.2,  # a wall clock jumps
     "transfer": 0.3,  # an operator transfers leadership to a random node
     "planned stop": 0.1,  # SIGTERM: a leader transfers leadership first
-    "add": 0.3,  # a new node with a new id
-    "remove": 0.3,  # any node, including the leader
+    "add": 0.3,  # a node with a new id joins
+    "remove": 0.3,  # a random node is removed, possibly the leader
     "replace": 0.1,  # a lost machine is replaced by a node with a new id
-    "interrupted transfer": 0.3,  # the connection or either node fails during a transfer
+    "interrupted transfer": 0.3,  # a connection or node fails during a snapshot transfer
     "corrupted transfer": 0.3,  # a bit flips in a received snapshot
     "backup": 0.2,  # an operator takes a backup
     "invalid change": 0.2,  # an invalid operator request, which must be rejected
@@ -73,30 +73,32 @@ class Event(msgspec.Struct, frozen=True):
 
 
 class Options(msgspec.Struct, frozen=True):
-    """The options generated from a seed."""
+    """The options generated from a seed. Saved plans depend on the encoded field names."""
 
     seed: int
     nodes: int
-    spares: int  # nodes that can be added
+    spares: int  # number of nodes that can be added
     election_timeout_ms: int
     heartbeat_ms: int
     session_timeout_ms: int
     conditions: NetworkConditions
     faults: dict[str, float]
-    longest_ms: int  # maximum duration of a fault or a failure
+    max_fault_ms: int = msgspec.field(name="longest_ms")
     disk_us: tuple[int, int]
     sector_bytes: int
-    keep: float  # fraction of the unsynced data that survives a power failure
+    #: Fraction of the unsynced data that survives a power failure.
+    survival_rate: float = msgspec.field(name="keep")
     clock_rates: tuple[float, ...]
     wall_offsets_s: tuple[int, ...]
     clients: int
     pipeline: int  # maximum number of pending requests per client
-    verbs: dict[str, int]
-    aims: float  # fraction of the faults that are aimed at the leader
+    verbs: dict[str, int]  # weight of each kind of client request
+    #: Fraction of the faults that target the leader.
+    leader_bias: float = msgspec.field(name="aims")
     tubes: int
     snapshot_log_bytes: int
     limits: dict[str, int]
-    broken_at_the_end: int  # nodes that are not repaired
+    broken_at_the_end: int  # number of nodes that are not repaired
     budget: int  # index into BUDGETS
     sessions: int = 0  # number of clients with a session
 
@@ -188,26 +190,28 @@ def draw(seed: int) -> Options:
     """Generate the options for a seed."""
     random = Random(f"options {seed}")
     nodes = random.choice((1, 2, 3, 3, 3, 3, 3, 4, 5, 5, 5, 7, 9, 13))
-    is_calm = random.random() < 0.15
+    is_fault_free = random.random() < 0.15
     intensity = random.choice((1, 1, 1, 3, 6))
-    chosen = {
+    fault_rates = {
         name: round(max_rate * intensity * random.uniform(0.2, 1), 3)
         for name, max_rate in FAULTS.items()
-        if not is_calm and random.random() < 0.5
+        if not is_fault_free and random.random() < 0.5
     }
     for name, max_rate in SEPARATELY_SEEDED_FAULTS.items():
-        own_random = Random(f"{name} {seed}")
-        if not is_calm and own_random.random() < 0.3:
-            chosen[name] = round(max_rate * intensity * own_random.uniform(0.2, 1), 3)
+        fault_random = Random(f"{name} {seed}")
+        if not is_fault_free and fault_random.random() < 0.3:
+            fault_rates[name] = round(max_rate * intensity * fault_random.uniform(0.2, 1), 3)
     if nodes == 1:
-        chosen.pop("damaged disk", None)
-    spares = random.choice((1, 2, 4)) if chosen.keys() & {"add", "replace"} else 0
+        fault_rates.pop("damaged disk", None)
+    spares = random.choice((1, 2, 4)) if fault_rates.keys() & {"add", "replace"} else 0
     election_timeout_ms = random.choice((150, 250, 250, 400))
-    slowest_ms = random.choice((1, 2, 10, 40))
+    max_delay_ms = random.choice((1, 2, 10, 40))
 
     def rate(max_rate: float) -> float:
         return (
-            round(random.uniform(0, max_rate), 3) if not is_calm and random.random() < 0.4 else 0.0
+            round(random.uniform(0, max_rate), 3)
+            if not is_fault_free and random.random() < 0.4
+            else 0.0
         )
 
     verbs = {name: weight * random.choice((0, 1, 1, 1, 8)) for name, weight in VERBS.items()}
@@ -220,7 +224,7 @@ def draw(seed: int) -> Options:
     snapshot_log_bytes = random.choice((1_000, 5_000, 50_000, 1 << 40))
     if snapshot_log_bytes <= 5_000:
         limits.setdefault("segment_bytes", 1_000)  # only whole segments are removed
-        if "interrupted transfer" in chosen:
+        if "interrupted transfer" in fault_rates:
             limits.setdefault("snapshot_chunk_bytes", 1_000)
     return Options(
         seed=seed,
@@ -230,18 +234,18 @@ def draw(seed: int) -> Options:
         heartbeat_ms=random.choice((20, 50)),
         session_timeout_ms=random.choice((2 * election_timeout_ms, 1_500, 5_000)),
         conditions=NetworkConditions(
-            (random.choice((50, 200, 500)), slowest_ms * 1_000),
+            (random.choice((50, 200, 500)), max_delay_ms * 1_000),
             rate(0.1),
             rate(0.1),
             rate(0.1),
             rate(0.3),
             random.random() < 0.6,
         ),
-        faults=chosen,
-        longest_ms=random.choice((200, 1_000, 3_000)),
+        faults=fault_rates,
+        max_fault_ms=random.choice((200, 1_000, 3_000)),
         disk_us=random.choice(((50, 300), (200, 2_000), (1_000, 20_000))),
         sector_bytes=random.choice((512, 4096)),
-        keep=random.choice((0.0, 0.5, 0.9)),
+        survival_rate=random.choice((0.0, 0.5, 0.9)),
         clock_rates=tuple(
             round(random.uniform(0.98, 1.02), 4) if random.random() < 0.5 else 1.0
             for _ in range(nodes + spares)
@@ -252,7 +256,7 @@ def draw(seed: int) -> Options:
         clients=random.choice((3, 8, 20)),
         pipeline=random.choice((1, 1, 4, 16)),
         verbs={name: weight for name, weight in verbs.items() if weight},
-        aims=random.choice((0.0, 0.5, 0.9)),
+        leader_bias=random.choice((0.0, 0.5, 0.9)),
         tubes=random.choice((1, 2, 3)),
         snapshot_log_bytes=snapshot_log_bytes,
         limits=limits,

@@ -20,7 +20,7 @@ from raftd.bench.load import Result, Spec, run
 from raftd.bench.loaders.connection import LoadError
 from raftd.bench.node_stats import fetch_stats
 from raftd.bench.processes import cpu_time_s
-from raftd.bench.rounds import Measured, Round
+from raftd.bench.rounds import Round, ServerResults
 from raftd.bench.workload import Workload
 from raftd.cli.demo import Demo
 from raftd.client.connection import NoReply
@@ -161,25 +161,25 @@ def test_closed_connection_stops_the_measurement():
 
 
 def test_rates_and_quantiles():
-    one = Measured()
-    one.add(Round(Counter({10: 98, 500: 1, 1_000: 1}), 2.0, 0.3, [0.01, 0.004, 0.006]))
-    assert one.rate == 50
-    assert (one.leader_us, one.follower_us, one.all_us) == (100, 50, 200)
-    assert [round(one.quantile_s(fraction), 6) for fraction in (0.5, 0.98, 0.99, 0.999)] == [
+    results = ServerResults()
+    results.add(Round(Counter({10: 98, 500: 1, 1_000: 1}), 2.0, 0.3, [0.01, 0.004, 0.006]))
+    assert results.rate == 50
+    assert (results.leader_us, results.follower_us, results.total_us) == (100, 50, 200)
+    assert [round(results.quantile_s(fraction), 6) for fraction in (0.5, 0.98, 0.99, 0.999)] == [
         0.0001,
         0.0001,
         0.005,
         0.01,
     ]
-    one.add(
+    results.add(
         Round(Counter({10: 400}), 2.0, 0.2, [])
     )  # no processor time, because the leader has changed
-    one.add(Round(Counter({10: 2}), 2.0, 0.2, [0.0, 0.0, 0.0]))
-    assert (one.rate, one.busiest) == (50, 0.3)
-    assert one.leader_us == 50
+    results.add(Round(Counter({10: 2}), 2.0, 0.2, [0.0, 0.0, 0.0]))
+    assert (results.rate, results.generator_cpu) == (50, 0.3)
+    assert results.leader_us == 50
 
 
-def test_processor_time_of_a_process():
+def test_cpu_time_of_a_process():
     before = cpu_time_s(os.getpid())
     deadline = time.process_time() + 0.1
     while time.process_time() < deadline:
@@ -187,7 +187,7 @@ def test_processor_time_of_a_process():
     assert cpu_time_s(os.getpid()) - before >= 0.08
 
 
-def test_processor_time_includes_running_and_exited_children():
+def test_cpu_time_includes_running_and_exited_children():
     script = "import time\nwhile time.process_time() < 0.1: pass\nprint(flush=True)\ninput()"
     before = cpu_time_s(os.getpid())
     pipe = subprocess.PIPE

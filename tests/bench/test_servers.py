@@ -65,7 +65,7 @@ def run_load(server, work, **changes):
 @pytest.mark.parametrize(
     "server", [name for name in COMPARISON_SERVERS if name != "raftd-tls"], indirect=True
 )
-def test_each_server_supports_every_work(server):
+def test_each_server_supports_every_workload(server):
     for work in ("put", "cycle", "handoff"):
         assert sum(run_load(server, work).latencies.values()) > 0, work
     assert len(server.processes()) >= len(server.addresses)
@@ -134,7 +134,7 @@ def test_clients_connect_to_the_selected_nodes(to, nodes, expected):
     assert spec.addresses == list(expected)
 
 
-def test_raftd_supports_every_work(tmp_path):
+def test_raftd_supports_every_workload(tmp_path):
     with RaftdServer(tmp_path, 1) as server:
         before = server.counts()
         for work in ("put", "cycle", "handoff"):

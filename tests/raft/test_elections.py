@@ -199,7 +199,7 @@ def test_r01_no_new_election_while_a_vote_is_being_written():
     assert peer.raft.is_leader
 
 
-def test_r02_vote_stays_after_a_lost_election():
+def test_r02_vote_is_kept_after_a_lost_election():
     peer = create_peer()
     peer.raft.campaign("test")
     peer.raft.step(2, PreVoteReply(1, True))
@@ -414,7 +414,7 @@ def test_r08_append_of_a_lower_term_is_refused_with_the_higher_term():
         (5, 0, 4, True),
     ],
 )
-def test_vote_with_an_uncertain_log_tail_counts_for_less(voters, sound, uncertain, won):
+def test_vote_with_an_uncertain_log_tail_is_restricted(voters, sound, uncertain, won):
     tally = Tally([range(1, voters + 1)])
     for voter in range(1, sound + uncertain + 1):
         tally.count(voter, True, voter > sound)

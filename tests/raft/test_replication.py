@@ -566,7 +566,7 @@ def test_majority_of_followers_commits_without_the_leaders_disk():
     assert cluster[1].log.durable_index < index
 
 
-def test_partial_message_of_the_leader_resets_the_election_timeout():
+def test_partial_message_from_the_leader_resets_the_election_timeout():
     peer = create_peer(term=1)
     peer.raft.step(2, append(1))
     for _ in range(4 * T):

@@ -115,7 +115,7 @@ def test_r32_inactive_target_and_second_transfer_are_rejected():
         cluster[2].leadership.transfer(1)
 
 
-def test_r32_timeout_now_of_another_node_than_the_leader_is_ignored():
+def test_r32_timeout_now_from_a_non_leader_is_ignored():
     peer = create_peer(log=entries(1), term=3)
     for sender, term in ((2, 2), (2, 3), (3, 4)):
         peer.raft.step(sender, TimeoutNow(term))

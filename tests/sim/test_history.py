@@ -76,12 +76,12 @@ def test_session_of_client_can_be_unknown():
         ),
     ],
 )
-def test_each_wrong_reply_is_found(change, problem):
+def test_each_wrong_reply_is_detected(change, problem):
     problems = check(ENTRIES, calls(**change)).problems
     assert any(found.startswith(problem) for found in problems), problems
 
 
-def test_command_without_request_is_found():
+def test_command_without_request_is_detected():
     without = [call for call in calls() if call.command[0] != 7]
     assert check(ENTRIES, without).problems == [
         "phantom: entry 4 contains [7, 1, 0], which no client requested"
@@ -161,7 +161,7 @@ def test_command_is_not_applied_before_its_request():
     ]
 
 
-def test_read_after_end_of_log_is_found():
+def test_read_after_end_of_log_is_detected():
     assert check(
         ENTRIES, calls(peek={"index": 9, "sent_at": 7.0, "replied_at": 8.0, "reply": None})
     ).problems == ["lost: ['peek', 1] received a reply at entry 9, which does not exist"]
@@ -210,7 +210,7 @@ def test_commands_of_connection_are_applied_in_order():
     )
 
 
-def test_gap_in_log_is_found():
+def test_gap_in_log_is_detected():
     assert (
         check([ENTRIES[0], ENTRIES[2]], []).problems[0] == "lost: the log has entry 3 at position 2"
     )

@@ -117,7 +117,7 @@ CAUGHT_BY = {
 
 
 @pytest.mark.parametrize("name", sorted(mutants.BY_TESTS))
-def test_tests_detect_mutants_that_seeds_rarely_detect(name):
+def test_rare_mutants_are_detected_by_unit_tests(name):
     CAUGHT_BY[name]()
     with mutants.applied(name), pytest.raises((AssertionError, CorruptionError, ValueError)):
         CAUGHT_BY[name]()

@@ -59,7 +59,7 @@ def failing(broken: str) -> Callable[[str], None]:
     return fault
 
 
-class InlineCopier:
+class InlineSnapshotWriter:
     """Writes snapshots at once, in this process."""
 
     def __init__(self, disk) -> None:
@@ -79,12 +79,12 @@ class PowerFailure:
     """Simulates a power failure: no write or sync reaches the disk from number `at` on."""
 
     def __init__(self, at: int) -> None:
-        self._left = at
+        self._remaining = at
 
     def __call__(self, operation: str) -> None:
         if operation != "read":
-            self._left -= 1
-            if self._left <= 0:
+            self._remaining -= 1
+            if self._remaining <= 0:
                 raise OSError(errno.EIO, "power is lost")
 
 
@@ -154,7 +154,7 @@ def new_store(
         Random(seed),
         worker or at_once,
         ManualWorker(),
-        InlineCopier(disk),
+        InlineSnapshotWriter(disk),
         machine.clock,
         fail,
         machine.limits,

@@ -306,7 +306,7 @@ def test_sealed_segment_without_its_last_sector_has_an_uncertain_tail(size):
     assert len(opened.entries) < 5
 
 
-def test_size_of_a_segment_without_preallocated_zeros_is_no_multiple_of_a_sector():
+def test_size_of_a_segment_without_preallocated_zeros_is_not_sector_aligned():
     for size in range(3_000):
         data, _ = encode_batch(ID, SEGMENT_HEADER_BYTES, 7, [entry(1, data=b"x" * size)])
         assert (SEGMENT_HEADER_BYTES + len(data)) % SECTOR_BYTES
@@ -686,7 +686,7 @@ def test_r17_data_of_a_failed_fsync_is_written_again_by_the_next_process():
     assert [item.index for item in machine.power_cycle().entries] == [1, 2]
 
 
-def test_r17_failed_seal_ends_the_process():
+def test_r17_failed_seal_is_fatal():
     machine = Machine()
     machine.start()
     machine.write([entry(1)])

@@ -52,7 +52,7 @@ def taken(machine: Machine, index: int) -> Snapshot:
         msgspec.structs.replace(META, index=index),
         lambda: iter(PIECES),
         ENOUGH,
-        lambda snapshot, why: found.append(snapshot),
+        lambda snapshot, reason: found.append(snapshot),
     )
     if before is not None:
         store.purge(before.index)
@@ -126,7 +126,7 @@ def test_missing_snapshot_is_detected():
         machine.start()
 
 
-def test_snapshot_of_another_cluster_is_rejected():
+def test_snapshot_from_another_cluster_is_rejected():
     machine = Machine()
     machine.start()
     machine.write([entry(1)])
@@ -166,7 +166,7 @@ def test_failed_snapshot_keeps_the_log():
 
     machine.store.snapshots._snapshot_writer = Full()
     machine.store.snapshots.take(
-        META, lambda: iter(PIECES), ENOUGH, lambda snapshot, why: error.append(why)
+        META, lambda: iter(PIECES), ENOUGH, lambda snapshot, reason: error.append(reason)
     )
     assert "no space" in error[0]
     assert machine.failures == []
@@ -286,7 +286,7 @@ def test_entries_for_a_follower_have_a_size_limit():
 
 @pytest.mark.parametrize("segment_bytes", [1_000, 1 << 20])
 @pytest.mark.parametrize("append_bytes", [1, 1 << 20])
-def test_unreadable_durable_entry_ends_the_process(segment_bytes, append_bytes):
+def test_unreadable_durable_entry_is_fatal(segment_bytes, append_bytes):
     machine = Machine(limits=Limits(segment_bytes=segment_bytes, append_bytes=append_bytes))
     machine.start()
     machine.write([entry(1, data=b"y" * 3_000)])
@@ -305,7 +305,7 @@ def test_snapshot_for_a_follower_is_read_in_chunks():
         META,
         lambda: iter([b"z" * LIMITS.snapshot_chunk_bytes] * 2),
         ENOUGH,
-        lambda snapshot, why: None,
+        lambda snapshot, reason: None,
     )
     newest = machine.store.snapshots.newest
     chunks: list[bytes] = []
@@ -347,7 +347,7 @@ def of(data: bytes) -> Snapshot:
     return Snapshot(3, 1, len(data), int.from_bytes(data[-4:], "little"))
 
 
-def test_snapshot_of_the_leader_replaces_the_log():
+def test_snapshot_from_the_leader_replaces_the_log():
     machine = Machine()
     machine.start()
     machine.write([entry(1), entry(2)])

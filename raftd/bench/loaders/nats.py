@@ -89,14 +89,14 @@ class NatsConnection(Connection):
         start = 0
         while (end := buffer.find(b"\r\n", start)) >= 0:
             line = buffer[start:end]
-            following = end + 2
+            next_start = end + 2
             word, *fields = line.split(b" ")
             # fields: subject, subscription, optional reply subject, size of headers (HMSG), size
             if word in (b"MSG", b"HMSG"):
-                following += int(fields[-1]) + 2
-                if following > len(buffer):
+                next_start += int(fields[-1]) + 2
+                if next_start > len(buffer):
                     break
-                payload = buffer[end + 2 : following - 2]
+                payload = buffer[end + 2 : next_start - 2]
                 if word == b"HMSG" and fields[1] != _REPLY:  # a failed put or pull
                     raise unexpected_reply(payload)
                 self._message_received(fields, payload, out)
@@ -104,7 +104,7 @@ class NatsConnection(Connection):
                 out.append(b"PONG\r\n")
             elif word != b"PONG" and word != b"INFO":  # INFO also reports topology changes
                 raise unexpected_reply(buffer[start:])
-            start = following
+            start = next_start
         self._buffer = buffer[start:]
         if out:
             self.socket.sendall(b"".join(out))

@@ -45,10 +45,10 @@ class RaftdConnection(Connection):
         self._decoder.greeted()
         w.decode_attached_hello(hello_body)
 
-    def _request(self, what: operations.Operation, count: int = 0) -> bytes:
+    def _request(self, operation: operations.Operation, count: int = 0) -> bytes:
         self._last_id = id = self._last_id + 1
         self._pending[id] = count
-        return w.encode_request(w.OperationRequest(id, next(iter(self._pending)), [], what))
+        return w.encode_request(w.OperationRequest(id, next(iter(self._pending)), [], operation))
 
     def put(self, count: int) -> None:
         batches = [BATCH] * (count // BATCH) + [count % BATCH] * (count % BATCH > 0)

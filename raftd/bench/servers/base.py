@@ -100,7 +100,7 @@ class ExternalServer(Server):
     def restart(self) -> None:
         self._group.restart()
 
-    def _wait_until(self, condition: Callable[[], _T | None], what: str) -> _T:
+    def _wait_until(self, condition: Callable[[], _T | None], description: str) -> _T:
         """Poll like `wait_for`. Retry after failed requests, unless a process has exited."""
 
         def attempt() -> _T | None:
@@ -110,7 +110,7 @@ class ExternalServer(Server):
             except (OSError, LoadError):
                 return None
 
-        return wait_for(attempt, _START_TIMEOUT_S, f"{what} of {self.name}")
+        return wait_for(attempt, _START_TIMEOUT_S, f"{description} of {self.name}")
 
 
 def find_program(name: str, package: str) -> str:

@@ -109,7 +109,7 @@ def _find_postgres() -> Path:
 def _assign_owner(directory: Path) -> dict[str, Any]:
     """Give `directory` to the user who runs the server, and return the arguments for Popen.
 
-    PostgreSQL does not run as root, so root uses the account `nobody`.
+    PostgreSQL cannot run as root. If the current user is root, the server runs as `nobody`.
     """
     if os.geteuid() != 0:
         return {}

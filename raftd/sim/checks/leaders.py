@@ -104,8 +104,8 @@ def _check_majority(
         raise Violation(
             f"R7: node {node} is still leader after three election timeouts with no majority"
         )
-    if process.unfinished and voter_sets != [(node,)]:
-        stalled = raft.tick_count - max(process.unfinished[0], leader_since_tick)
+    if process.write_start_ticks and voter_sets != [(node,)]:
+        stalled = raft.tick_count - max(process.write_start_ticks[0], leader_since_tick)
         if stalled > max_ticks:
             raise Violation(f"R34: node {node} is still leader, but its disk is stalled")
 

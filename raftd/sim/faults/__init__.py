@@ -52,9 +52,9 @@ def inject(sim: Simulation, event: Event) -> None:
     """Inject the fault that `event` describes, and count it if it had an effect."""
     node_choice, duration_choice, *_ = event.numbers
     node = sim.nodes[node_choice % len(sim.nodes)]
-    if (node_choice >> 8) % 100 < 100 * sim.options.aims:
+    if (node_choice >> 8) % 100 < 100 * sim.options.leader_bias:
         node = sim.leader() or node
-    duration_ms = 10 + duration_choice % sim.options.longest_ms
+    duration_ms = 10 + duration_choice % sim.options.max_fault_ms
     if _INJECTORS[event.kind](sim, Fault(node, sim.running.get(node), event.numbers, duration_ms)):
         sim.count_event(event.kind)
         sim.note(f"fault: {event.kind}, node {node}, {duration_ms} ms")

@@ -88,7 +88,7 @@ def damage_log_tail(sim: Simulation, node: int, ms: int) -> None:
     if sim.damage.node not in (None, node) or node in sim.unusable:
         return
     crash(sim, node, ms)
-    if _damage_disk(sim, node, "rot tail"):
+    if _damage_disk(sim, node, "corrupt tail"):
         choice = sim.random.randrange(3)
         if choice == 0:
             sim.disks[node].interrupt_in(1 + sim.random.randrange(15), power=True)

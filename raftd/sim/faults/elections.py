@@ -27,7 +27,7 @@ def power_off_after_reply(sim: Simulation, fault: Fault) -> bool:
     writer = sim.connect_client(leader, 1)
     readers = [sim.connect_client(other, 3) for other in others[:4]]
     for reader in readers:
-        reader.do("peek", (0, 0, 0, 3))
+        reader.peek_newest()
 
     def put_acknowledged() -> None:
         if sim.healed or not leader_process.alive:
@@ -44,14 +44,11 @@ def power_off_after_reply(sim: Simulation, fault: Fault) -> bool:
         for step in range(30):
             for reader in readers:
                 sim.scheduler.after(
-                    step * sim.options.election_timeout_ms * US_PER_MS // 10,
-                    reader.do,
-                    "peek",
-                    (0, 0, step, 3),
+                    step * sim.options.election_timeout_ms * US_PER_MS // 10, reader.peek_newest
                 )
 
     writer.on_reply = lambda: sim.scheduler.after(0, put_acknowledged)
-    writer.do("put", (0, 0, 0, 3))
+    writer.put()
     return True
 
 
@@ -67,7 +64,7 @@ def diverge_logs(sim: Simulation, fault: Fault) -> bool:
         return False
     writers = [sim.connect_client(leader, 8) for _ in range(_WRITERS)]
     for writer in writers:
-        writer.do("put", (0, 0, 0, 3))
+        writer.put()
     links = _find_links(sim, leader)
 
     def cut_off_leader() -> None:
@@ -76,7 +73,7 @@ def diverge_logs(sim: Simulation, fault: Fault) -> bool:
         cut_links(sim, links, _PARTITION_MS)
         for step in range(4):
             for writer in writers:
-                sim.scheduler.after(step * 20 * US_PER_MS, writer.do, "put", (0, 0, step, 3))
+                sim.scheduler.after(step * 20 * US_PER_MS, writer.put, step)
         poll()
 
     def poll() -> None:

@@ -110,16 +110,16 @@ def _schedule_stale_reads(sim: Simulation, leader: int, ms: int) -> None:
     readers = [sim.connect_client(node, 3) for node in (leader, *others[:3])]
 
     def read() -> None:
-        for reader in readers:  # the second number, 0, selects the newest job
-            reader.do("peek", (0, 0, 0, 3))
+        for reader in readers:
+            reader.peek_newest()
 
     writer.on_reply = read
-    writer.do("put", (0, 0, 0, 3))
+    writer.put()
     read()
     timeout_us = sim.options.election_timeout_ms * US_PER_MS
     for step in range(40):
         at_us = ms * US_PER_MS + timeout_us + step * timeout_us // 25
-        sim.scheduler.after(at_us, writer.do, "put", (0, 0, step, 3))
+        sim.scheduler.after(at_us, writer.put, step)
         sim.scheduler.after(at_us, read)
 
 

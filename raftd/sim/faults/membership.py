@@ -54,7 +54,7 @@ def add_node(sim: Simulation, fault: Fault) -> bool:
         sim.note(f"addition of node {new}: {result}")
         if result.is_done:
             sim.nodes.append(new)
-            sim.start_later(new, fault.numbers[3] % sim.options.longest_ms)
+            sim.start_later(new, fault.numbers[3] % sim.options.max_fault_ms)
 
     contacted.call_soon(
         contacted.node.administer, AddMember(new, MemberAddress("sim", new)), result_received
@@ -69,7 +69,7 @@ def remove_node(sim: Simulation, fault: Fault) -> bool:
     if (
         contacted is None
         or len(voters) <= max(1, len(sim.nodes) // 2)
-        or sim.uncertain()
+        or sim.uncertain_nodes()
         or sim.unusable
     ):
         return False
@@ -93,7 +93,7 @@ def interrupt_removal(sim: Simulation, fault: Fault) -> bool:
         leader not in voters
         or len(voters) <= max(1, len(sim.nodes) // 2)
         or sim.checks.is_changing
-        or sim.uncertain()
+        or sim.uncertain_nodes()
         or sim.unusable
     ):
         return False

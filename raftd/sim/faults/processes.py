@@ -93,9 +93,8 @@ def restart_gracefully(sim: Simulation, fault: Fault) -> bool:
 
 def upgrade(sim: Simulation, fault: Fault) -> bool:
     """Restart a node with a higher feature level."""
-    if (
-        fault.process is None or fault.process.stopped
-    ):  # a suspended process cannot shut down gracefully
+    # A suspended process cannot shut down gracefully.
+    if fault.process is None or fault.process.stopped:
         return False
     sim.levels[fault.node] = FEATURE_LEVEL + 1
     if fault.numbers[2] % 2:

@@ -146,12 +146,12 @@ def _old_term_committed(original: Any) -> Any:
         matches[raft.node] = log.durable_index
         index, before = majority_value(raft.membership.voter_sets, matches), log.commit_index
         if log.commit_to(index):
-            own = (
+            committed = (
                 log.slice(max(before + 1, raft.first_index_in_term), index)
                 if index >= raft.first_index_in_term
                 else []
             )
-            self.uncommitted_bytes -= sum(entry.size_bytes for entry in own)
+            self.uncommitted_bytes -= sum(entry.size_bytes for entry in committed)
             raft.clear_uncertain_tail()
 
     return advance
@@ -207,10 +207,10 @@ def _whole_durable_log_acknowledged(original: Any) -> Any:
         messages, log = self._raft.output.send_now, self._raft.log
         waiting = len(messages)
         original(self, sender, message)
-        for place, (to, reply) in enumerate(messages[waiting:], waiting):
+        for position, (to, reply) in enumerate(messages[waiting:], waiting):
             if type(reply) is AppendEntriesReply and reply.success:
                 index = max(reply.index, log.durable_index)
-                messages[place] = (to, msgspec.structs.replace(reply, index=index))
+                messages[position] = (to, msgspec.structs.replace(reply, index=index))
 
     return append_entries_received
 
@@ -235,7 +235,7 @@ def _reads_served_before_the_first_commit(original: Any) -> Any:
 @mutant("read without confirmation by a quorum", PendingReads, "take_confirmed", seed=12)
 def _read_without_confirmation(original: Any) -> Any:
     return lambda self, voter_sets, rounds: original(
-        self, voter_sets, {voter: self.round for half in voter_sets for voter in half}
+        self, voter_sets, {voter: self.round for voters in voter_sets for voter in voters}
     )
 
 
@@ -246,8 +246,8 @@ def _read_round_reused(original: Any) -> Any:
             return False
         if self.round > 1:
             self.round = 1
-            for place, (_, index, requester, context) in enumerate(self._waiting):
-                self._waiting[place] = (1, index, requester, context)
+            for position, (_, index, requester, context) in enumerate(self._waiting):
+                self._waiting[position] = (1, index, requester, context)
         return True
 
     return start_round
