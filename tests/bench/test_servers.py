@@ -12,7 +12,7 @@ import pytest
 
 from raftd.bench import load, measurement
 from raftd.bench.loaders.amqp import AmqpConnection
-from raftd.bench.local import LocalError, wait_for
+from raftd.bench.local import LocalError, free_ports, wait_for
 from raftd.bench.rounds import Row
 from raftd.bench.servers import COMPARISON_SERVERS
 from raftd.bench.servers.base import NotInstalled
@@ -142,6 +142,13 @@ def test_raftd_supports_every_workload(tmp_path):
         wait_for(lambda: server.counts().since(before).fsyncs)  # nodes cache their metrics
         assert server.counts().since(before).loop_iterations
         assert server.name == "raftd, 1 node"
+
+
+def test_metrics_requests_ignore_proxy_variables(tmp_path, monkeypatch):
+    monkeypatch.setenv("http_proxy", f"http://127.0.0.1:{free_ports(1)[0]}")
+    monkeypatch.setenv("no_proxy", "")
+    with RaftdServer(tmp_path, 1) as server:
+        assert server.counts().fsyncs
 
 
 def test_raftd_with_tls(tmp_path):

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import re
-import urllib.request
 from collections import Counter
 from collections.abc import Callable
 from contextlib import ExitStack, closing
 from pathlib import Path
+from urllib.request import HTTPSHandler, ProxyHandler, build_opener
 
 from raftd.addresses import format_address
 from raftd.bench.load import Protocol
@@ -72,10 +72,12 @@ class RaftdServer(Server):
 
     def counts(self) -> Counts:
         scheme, context = ("https", self.tls.context()) if self.tls else ("http", None)
+        # The nodes are on loopback, so ignore any proxy in the environment.
+        opener = build_opener(ProxyHandler({}), HTTPSHandler(context=context))
         totals: Counter[bytes] = Counter()
         for node in self.cluster.nodes:
             url = f"{scheme}://{format_address(*self.cluster.address(node, 'http'))}/metrics"
-            with urllib.request.urlopen(url, timeout=_TIMEOUT_S, context=context) as response:
+            with opener.open(url, timeout=_TIMEOUT_S) as response:
                 for name, value in _METRIC.findall(response.read()):
                     totals[name] += int(float(value))
         return Counts(
