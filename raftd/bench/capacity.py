@@ -6,6 +6,7 @@ then restarts those nodes and starts the fourth, which catches up from an empty 
 
 from __future__ import annotations
 
+import mmap
 import re
 import socket
 import tempfile
@@ -86,7 +87,7 @@ class _UsageMonitor(threading.Thread):
 def measure_memory(pid: int) -> int:
     """Return the resident memory of a process in bytes, or 0 if it has exited."""
     try:
-        return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * 4096
+        return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * mmap.PAGESIZE
     except (OSError, IndexError):
         return 0
 
