@@ -536,7 +536,7 @@ def _fail(
 
 
 def _dead_letter(model: Model, job: Job, error: str) -> None:
-    job["state"] = "in no queue"
+    job["state"] = "dequeued"
     _keep_error(model, job["id"], error)
     model.spend(model.cost["died"])
     policies.dead_letter(model, job, "rejected")
