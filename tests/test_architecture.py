@@ -281,7 +281,6 @@ MAY_COMPARE_TEXTS = {
     "raftd.wire.policy",
     "raftd.sim.clients",
     "raftd.sim.seed",
-    "raftd.sim.faults",
     "raftd.sim.swarm",
 }
 _WORDS = re.compile(r"[A-Za-z]{2,} [A-Za-z]{2,}")
