@@ -11,7 +11,14 @@ from msgspec.structs import asdict, replace
 
 from raftd.cli.cluster import Cluster, admin_options, check_reply
 from raftd.cli.common import Callback, read_secret
-from raftd.cli.output import JsonFormat, json_rows, print_rows, with_aliases
+from raftd.cli.output import (
+    JsonFormat,
+    build_table,
+    json_rows,
+    print_rows,
+    print_table,
+    with_aliases,
+)
 from raftd.errors import CommandRefused
 from raftd.jobs.replies import AccessChanged, AccessRefused
 from raftd.jobs.rights import (
@@ -255,35 +262,20 @@ def _request_users(cluster: Cluster, name: str) -> list[UserInfo]:
 def _show_users(users: list[UserInfo], form: JsonFormat | None) -> None:
     if form is not None:
         print_rows(map(_user_fields, users), form)
-        return
-    from rich.console import Console
-    from rich.table import Table
+    else:
+        headings = ("user", "granted", "denied", "credentials", "quota")
+        print_table(build_table(headings, map(_user_row, users), gap=2))
 
-    from raftd.tables import ensure_width
 
-    table = Table(
-        "user",
-        "granted",
-        "denied",
-        "credentials",
-        "quota",
-        box=None,
-        pad_edge=False,
-        padding=(0, 2, 0, 0),
-    )
-    for user in users:
-        credentials = [
-            *(["password"] if user.has_password else []),
-            *(_describe_token(token.name, token.left_ms) for token in user.tokens),
-        ]
-        table.add_row(
-            user.name,
-            _describe_grants(user.grants, is_denied=False),
-            _describe_grants(user.grants, is_denied=True),
-            "\n".join(credentials),
-            "\n".join(_describe_quota(user.quota)),
-        )
-    ensure_width(Console()).print(table)
+def _user_row(user: UserInfo) -> list[str]:
+    password = ["password"] if user.has_password else []
+    return [
+        user.name,
+        _describe_grants(user.grants, is_denied=False),
+        _describe_grants(user.grants, is_denied=True),
+        "\n".join(password + [_describe_token(token.name, token.left_ms) for token in user.tokens]),
+        "\n".join(_describe_quota(user.quota)),
+    ]
 
 
 def _user_fields(user: UserInfo) -> dict[str, object]:

@@ -10,7 +10,7 @@ import shutil
 import socket
 import time
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from pathlib import Path
 from random import SystemRandom
@@ -21,6 +21,7 @@ from raftd.addresses import format_address
 from raftd.cli.cluster import Cluster
 from raftd.cli.directory import list_nodes
 from raftd.cli.encryption import EncryptedFiles, encrypt, is_encrypted
+from raftd.cli.output import Progress
 from raftd.errors import CommandRefused, CorruptionError, TooOld
 from raftd.jobs.access import Token
 from raftd.jobs.commands import FEATURE_LEVEL
@@ -31,7 +32,7 @@ from raftd.passwords import hash_token, new_token
 from raftd.raft.membership import decode
 from raftd.raft.messages import Configuration, EntryKind, MemberAddress
 from raftd.storage.filesystem import RealFileSystem
-from raftd.storage.inspect import read_log
+from raftd.storage.inspect import Log, read_log
 from raftd.storage.records import ID_BYTES, Damage, new_id
 from raftd.storage.snapshots import Meta, SnapshotReader, encode, snapshot_path
 from raftd.storage.vote import VOTE_FILES, Identity, VoteFile
@@ -39,8 +40,6 @@ from raftd.wire.client import BackupReply, BackupRequest, Chunk, ChunkRequest
 
 #: Name of the token that replaces the tokens of a backup.
 _NEW_TOKEN = "restored"
-#: Called with the approximate number of processed bytes, and the total.
-Progress = Callable[[int, int], None]
 
 
 def check_new(path: str) -> None:
@@ -88,43 +87,51 @@ def back_up_directory(
     """
     check_new(path)
     fs = RealFileSystem()
-    check_directory(directory)
-    fs.lock(f"{directory}/lock")  # a node that starts during the backup could remove files
-    try:
+    with lock_directory(fs, directory):
         log = read_log(fs, directory)
         if log.tail is not None and log.tail.damage is Damage.UNCERTAIN:
             warn(
                 f"the last {log.tail.size} bytes of the log are damaged ({log.tail.reason}): any "
                 "entries they contain are missing from the backup, even if they were acknowledged"
             )
-        machine, meta = StateMachine(), log.meta
-        if meta is not None:
-            machine = load(SnapshotReader(fs, snapshot_path(f"{directory}/snap", meta)).pieces())
-        configuration = (
-            meta.configuration if meta is not None else Configuration(b"", log.identity.voters)
-        )
-        term = meta.term if meta is not None else 0
+        machine, term = StateMachine(), 0
+        if log.meta is not None:
+            reader = SnapshotReader(fs, snapshot_path(f"{directory}/snap", log.meta))
+            machine, term = load(reader.pieces()), log.meta.term
         for entry in log.entries:
             if entry.index > machine.applied_index:
                 machine.apply(
                     entry.index, entry.time_ms, entry.data if entry.kind is EntryKind.BATCH else b""
                 )
                 term = entry.term
-            if entry.kind is EntryKind.CONFIG:
-                configuration = decode(entry.data)
         if not machine.applied_index:
             raise CommandRefused(f"{directory} has no log entries: there is nothing to back up")
         _check_feature_level(machine)
-        return _write(
-            path,
-            encode(
-                Meta(
-                    log.identity.cluster, configuration, machine.applied_index, term, machine.now_ms
-                ),
-                dump(machine),
-            ),
-            passphrase,
+        meta = Meta(
+            log.identity.cluster,
+            find_configuration(log),
+            machine.applied_index,
+            term,
+            machine.now_ms,
         )
+        return _write(path, encode(meta, dump(machine)), passphrase)
+
+
+def find_configuration(log: Log) -> Configuration:
+    """Return the newest configuration in a log or its snapshot, or else the initial voters."""
+    for entry in reversed(log.entries):
+        if entry.kind is EntryKind.CONFIG:
+            return decode(entry.data)
+    return log.meta.configuration if log.meta else Configuration(b"", log.identity.voters)
+
+
+@contextmanager
+def lock_directory(fs: RealFileSystem, directory: str) -> Iterator[None]:
+    """Context manager that prevents a node from starting in the directory. Raises RaftdError."""
+    check_directory(directory)
+    fs.lock(f"{directory}/lock")
+    try:
+        yield
     finally:
         fs.unlock(f"{directory}/lock")
 
@@ -158,10 +165,8 @@ def _write(path: str, parts: Iterator[bytes], passphrase: bytes | None = None) -
         check_new(path)
         os.rename(temporary, path)
         fs.sync_directory(os.path.dirname(os.path.abspath(path)))
-    except BaseException:
-        if os.path.exists(temporary):
-            os.unlink(temporary)
-        raise
+    finally:
+        Path(temporary).unlink(missing_ok=True)
     return reader.meta
 
 

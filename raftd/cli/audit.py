@@ -7,7 +7,14 @@ import msgspec
 
 from raftd.cli.access import UNITS_S
 from raftd.cli.cluster import Cluster, admin_options
-from raftd.cli.output import JsonFormat, json_rows, print_rows, with_aliases
+from raftd.cli.output import (
+    JsonFormat,
+    build_table,
+    json_rows,
+    print_rows,
+    print_table,
+    with_aliases,
+)
 from raftd.wire.client import AuditFound, AuditRecord, AuditRequest
 
 
@@ -31,32 +38,18 @@ def audit(limit: int, by: str | None, cluster: Cluster, form: JsonFormat | None)
         rows = map(msgspec.structs.asdict, records)
         print_rows((with_aliases(row, {"index": "entry"}) for row in rows), form)
         return
-    from rich.console import Console
-    from rich.table import Table
-
-    from raftd.tables import ensure_width
-
-    table = Table(
-        "age",
-        "user",
-        "action",
-        "target",
-        "node",
-        "entry",
-        box=None,
-        pad_edge=False,
-        padding=(0, 2, 0, 0),
-    )
-    for record in records:
-        table.add_row(
+    cells = (
+        (
             _format_age(record.ago_ms),
             record.user or "-",
             record.what,
             record.to,
-            str(record.node),
-            str(record.index),
+            record.node,
+            record.index,
         )
-    ensure_width(Console()).print(table)
+        for record in records
+    )
+    print_table(build_table(("age", "user", "action", "target", "node", "entry"), cells, gap=2))
 
 
 def _request_records(cluster: Cluster, limit: int, by: str | None) -> list[AuditRecord]:

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import os
 import shlex
-from collections.abc import Iterator
-from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 import click
@@ -15,12 +13,12 @@ from raftd.cli.cluster import Cluster, admin_options
 from raftd.cli.common import find_secret, is_specified, read_secret_file
 from raftd.cli.directory import directory_options, find_directory
 from raftd.cli.errors import warn
+from raftd.cli.output import progress_bar
 from raftd.errors import CommandRefused
 from raftd.raft.messages import MemberAddress
 from raftd.textfile import TextFileError
 
 if TYPE_CHECKING:
-    from raftd.cli.archive import Progress
     from raftd.config import Config
     from raftd.storage.snapshots import Meta
 
@@ -56,28 +54,6 @@ def _read_passphrase(path: str | None, backup: str | None = None) -> bytes | Non
         warn(f"{path}: the leading or trailing whitespace is part of the passphrase")
     is_earlier = backup is not None and line != passphrase and is_passphrase(backup, line)
     return line if is_earlier else passphrase
-
-
-@contextmanager
-def _progress_bar(label: str) -> Iterator[Progress]:
-    """Context manager that shows a progress bar if standard error is a terminal.
-
-    It provides a function to call with the number of processed bytes and the total.
-    """
-    from rich.console import Console
-    from rich.progress import BarColumn, DownloadColumn, TextColumn, TimeRemainingColumn
-    from rich.progress import Progress as Bar
-
-    columns = (
-        TextColumn("{task.description}"),
-        BarColumn(),
-        DownloadColumn(),
-        TimeRemainingColumn(),
-    )
-    console = Console(stderr=True)
-    with Bar(*columns, console=console, transient=True, disable=not console.is_terminal) as bar:
-        task = bar.add_task(label, total=None)
-        yield lambda done, total: bar.update(task, completed=done, total=total)
 
 
 @click.command(short_help="Write a backup of the queue.")
@@ -121,7 +97,7 @@ def backup(
         passphrase = _read_passphrase(passphrase_file)
         if offline is not None:
             return archive.back_up_directory(offline.rstrip("/"), file, warn, passphrase)
-        with _progress_bar("copying") as progress:
+        with progress_bar("copying", in_bytes=True) as progress:
             return archive.back_up(cluster, file, progress, passphrase)
 
     path, meta = (path, write(path)) if keep is None else add_backup(path, keep, write)
@@ -166,7 +142,7 @@ def restore(
     target = find_directory(config, node, data) if config else f"{loaded.data}/{id}"
     passphrase = _read_passphrase(passphrase_file, file)
     warnings: list[str] = []
-    with _progress_bar("reading") as progress:
+    with progress_bar("reading", in_bytes=True) as progress:
         meta = archive.restore(
             file,
             target,
@@ -220,9 +196,10 @@ def recover(
 
 def _create_new_cluster(config: str | None, node: str | None, data: str | None) -> None:
     from raftd.cli import recover as recovery
-    from raftd.cli.archive import check_directory
+    from raftd.cli.archive import check_directory, find_configuration
     from raftd.config import load
     from raftd.storage.filesystem import RealFileSystem
+    from raftd.storage.inspect import read_log
 
     loaded = load(config, data)
     if node is None or loaded.auto_membership:
@@ -230,11 +207,11 @@ def _create_new_cluster(config: str | None, node: str | None, data: str | None) 
     else:
         target = f"{loaded.data}/{node}"
     check_directory(target)
-    identity, configuration = recovery.read_identity(RealFileSystem(), target)
-    id = identity.node
+    log = read_log(RealFileSystem(), target)
+    id, configuration = log.identity.node, find_configuration(log)
     if loaded.find_slot(id) in loaded.nodes:
         address = _member_address(loaded, id)
-    elif configuration is not None and id in configuration.addresses:
+    elif id in configuration.addresses:
         address = configuration.addresses[id]  # the node was added with --join
     else:
         raise CommandRefused(

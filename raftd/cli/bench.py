@@ -9,6 +9,7 @@ from typing import Any
 import click
 
 from raftd.cli.common import is_specified
+from raftd.cli.output import create_console
 
 _WORK = (
     "Operations to measure. put: only puts; cycle: put, reserve and delete; handoff: like cycle, "
@@ -129,8 +130,6 @@ def bench(context: click.Context, /, **arguments: Any) -> None:
 
     This takes about a minute.
     """
-    from rich.console import Console
-
     from raftd.bench import rates
 
     if context.invoked_subcommand is not None:
@@ -169,7 +168,7 @@ def bench(context: click.Context, /, **arguments: Any) -> None:
         raise click.UsageError(
             f"--tubes, --waiting and --idle cannot be combined with --against {min(unsupported)}"
         )
-    rates.run(options, Console())
+    rates.run(options, create_console())
 
 
 @bench.command("entries", short_help="Measure the largest log entry of each command.")
@@ -181,11 +180,9 @@ def bench_entries() -> None:
 
     Exit with status 1 if an entry takes more than 10 ms.
     """
-    from rich.console import Console
-
     from raftd.bench.entries import Size, measure, show
 
-    is_ok = show(measure(Size(), Console()), Console())
+    is_ok = show(measure(Size(), create_console()), create_console())
     raise SystemExit(0 if is_ok else 1)
 
 
@@ -208,11 +205,9 @@ def bench_capacity(jobs: int, size: int, churn: bool, data: Path | None) -> None
     Print the time, memory and disk space that each step takes. A million small jobs take a few
     minutes, 3 GB of memory and 3 GB of disk space.
     """
-    from rich.console import Console
-
     from raftd.bench import capacity
 
-    capacity.run(jobs, size, churn, data, Console())
+    capacity.run(jobs, size, churn, data, create_console())
 
 
 @bench.command("evaluation", short_help="Compare cluster sizes and message sizes.")
@@ -241,13 +236,11 @@ def bench_evaluation(
 
     This takes a few minutes.
     """
-    from rich.console import Console
-
     from raftd.bench import evaluation
 
     evaluation.run(
         evaluation.Options(nodes or evaluation.NODES, messages or evaluation.MESSAGES, data, plot),
-        Console(),
+        create_console(),
     )
 
 
@@ -260,11 +253,9 @@ def bench_layers(save: bool) -> None:
 
     This takes a few seconds.
     """
-    from rich.console import Console
-
     from raftd.bench.layers import run
 
-    run(save, Console())
+    run(save, create_console())
 
 
 @bench.command("failover", short_help="Measure how long puts wait when the leader fails.")
@@ -278,11 +269,9 @@ def bench_failover(times: int, against: tuple[str, ...], data: Path | None) -> N
 
     Print the longest gap between acknowledged puts.
     """
-    from rich.console import Console
-
     from raftd.bench.failover import Options, run
 
-    run(Options(times, against, data), Console())
+    run(Options(times, against, data), create_console())
 
 
 @bench.command("client", short_help="Compare the client protocol with the line protocol.")
@@ -301,13 +290,11 @@ def bench_failover(times: int, against: tuple[str, ...], data: Path | None) -> N
 @_DATA
 def bench_client(seconds: float, rounds: int, data: Path | None) -> None:
     """Compare batched puts and pushed jobs with individual line protocol commands."""
-    from rich.console import Console
-
     from raftd.bench.protocols import Options, run
 
     if not math.isfinite(seconds):
         raise click.UsageError("--seconds must be a finite number")
-    run(Options(seconds, rounds, data), Console())
+    run(Options(seconds, rounds, data), create_console())
 
 
 @bench.command("worker", short_help="Measure the throughput of one Python worker.")
@@ -327,8 +314,6 @@ def bench_worker(jobs: int, prefetch: int, rounds: int, data: Path | None) -> No
 
     A round lasts at most three seconds.
     """
-    from rich.console import Console
-
     from raftd.bench.worker import run
 
-    run(jobs, prefetch, rounds, data, Console())
+    run(jobs, prefetch, rounds, data, create_console())

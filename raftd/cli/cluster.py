@@ -69,6 +69,10 @@ class Cluster(ExitStack):
             self.addresses, timeout_s or self.timeout_s, self.tls, self.find_credentials()
         )
 
+    def connect_to(self, address: HostPort) -> Connection:
+        """Open a new connection to a specific node. The caller must close it."""
+        return Connection(address, self.timeout_s, self.tls, self.find_credentials())
+
     @cached_property
     def connection(self) -> Connection:
         """The connection for administrative requests, which are never retried."""

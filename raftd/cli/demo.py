@@ -59,7 +59,6 @@ class Demo:
         self._kills: list[Kill] = []
         self._missing_job_count = 0
         self._cluster: LocalCluster
-        self._load: Workload
 
     def run(self) -> bool:
         """Run the demo. Return whether every acknowledged job was processed exactly once.
@@ -155,16 +154,14 @@ class Demo:
 
     # -- waiting and output ---------------------------------------------------------------------
 
-    def _wait_for(
-        self, condition: Callable[[], _T | None], description: str, timeout_s: float = _TIMEOUT_S
-    ) -> _T:
+    def _wait_for(self, condition: Callable[[], _T | None], description: str) -> _T:
         """Wait until the condition returns a value, updating the progress bar."""
 
         def poll() -> _T | None:
             self._show_counts()
             return condition()
 
-        return wait_for(poll, timeout_s, description)
+        return wait_for(poll, _TIMEOUT_S, description)
 
     def _pass_time(self, seconds: float) -> None:
         """Wait while the load runs, and update the progress bar."""
@@ -178,9 +175,7 @@ class Demo:
         self._progress.advance(self._bar, seconds)
 
     def _print(self, text: str) -> None:
-        self._console.print(
-            f"{time.monotonic() - self._start_s:5.1f} s  {text}", highlight=False, soft_wrap=True
-        )
+        self._console.print(f"{time.monotonic() - self._start_s:5.1f} s  {text}", soft_wrap=True)
 
     def _show_counts(self) -> None:
         put, processed = self._load.counts()
@@ -214,7 +209,6 @@ class Demo:
         self._console.print(
             "[bold green]No acknowledged job was lost.[/]"
             if is_ok
-            else "[bold red]Jobs were lost or duplicated: this is a bug in raftd.[/]",
-            highlight=False,
+            else "[bold red]Jobs were lost or duplicated: this is a bug in raftd.[/]"
         )
         return is_ok

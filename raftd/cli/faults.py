@@ -9,6 +9,7 @@ from pathlib import Path
 import click
 
 from raftd.cli.common import is_specified
+from raftd.cli.output import create_console
 
 
 @click.command(short_help="Demonstrate that no job is lost when leaders fail.")
@@ -18,11 +19,9 @@ def demo() -> None:
     This takes half a minute. Exit with status 0 if every acknowledged job was processed exactly
     once.
     """
-    from rich.console import Console
-
     from raftd.cli.demo import Demo
 
-    is_ok = Demo(Console()).run()
+    is_ok = Demo(create_console()).run()
     raise SystemExit(0 if is_ok else 1)
 
 
@@ -82,8 +81,6 @@ def sim(
 
     Exit with status 1 if an invariant was violated or a mutant was not detected.
     """
-    from rich.console import Console
-
     from raftd.cli import sim as simulations
     from raftd.sim.mutants import MUTANTS
 
@@ -108,7 +105,7 @@ def sim(
         raise click.UsageError(
             f"mutant {mutant!r} does not exist; see raftd/sim/mutants/ for the names"
         )
-    console = Console()
+    console = create_console()
     if seed is not None:
         with simulations.apply_mutant(mutant):
             is_ok = simulations.replay(
@@ -137,11 +134,9 @@ def chaos(minutes: float) -> None:
     Exit with status 1 if a job was lost, duplicated or out of order, or if there were too few
     replies to be conclusive.
     """
-    from rich.console import Console
-
     from raftd.bench.chaos import run
 
     if math.isnan(minutes):
         raise click.BadParameter("must be a number", param_hint="--minutes")
-    is_ok = run(minutes, Console())
+    is_ok = run(minutes, create_console())
     raise SystemExit(0 if is_ok else 1)

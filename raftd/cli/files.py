@@ -5,9 +5,9 @@ from __future__ import annotations
 import click
 
 from raftd.cli.directory import data_directory
-from raftd.cli.errors import print_error
 from raftd.cli.output import JsonFormat, json_rows, print_rows
 from raftd.errors import CommandRefused
+from raftd.storage.filesystem import RealFileSystem
 
 
 @click.group(short_help="Inspect a node's data directory.")
@@ -25,14 +25,9 @@ def log_list(directory: str) -> None:
 
     Exit with status 1 if a file is damaged or missing.
     """
-    from rich.console import Console
+    from raftd.cli.verify import show
 
-    from raftd.cli import log as log_reader
-    from raftd.storage.filesystem import RealFileSystem
-    from raftd.tables import ensure_width
-
-    is_undamaged = log_reader.show(RealFileSystem(), directory, ensure_width(Console()))
-    raise SystemExit(0 if is_undamaged else 1)
+    raise SystemExit(0 if show(RealFileSystem(), directory) else 1)
 
 
 @log.command("verify", short_help="Verify all checksums.")
@@ -42,11 +37,9 @@ def log_verify(directory: str) -> None:
 
     Exit with status 1 if a file is damaged or missing.
     """
-    from raftd.cli import log as log_reader
-    from raftd.storage.filesystem import RealFileSystem
+    from raftd.cli.verify import verify
 
-    is_undamaged = log_reader.verify(RealFileSystem(), directory, click.echo, print_error)
-    raise SystemExit(0 if is_undamaged else 1)
+    raise SystemExit(0 if verify(RealFileSystem(), directory) else 1)
 
 
 @log.command("dump", short_help="Print the log entries.")
@@ -80,7 +73,6 @@ def log_dump(
     committed.
     """
     from raftd.cli import log as log_reader
-    from raftd.storage.filesystem import RealFileSystem
 
     if kind is not None and kind not in log_reader.KINDS:
         raise click.BadParameter(
@@ -109,7 +101,6 @@ def job(id: int, directory: str, form: JsonFormat | None) -> None:
     Exit with status 1 if the log has no events for the job.
     """
     from raftd.cli.history import as_fields, history
-    from raftd.storage.filesystem import RealFileSystem
 
     events, coverage = history(RealFileSystem(), directory, id)
     if not events:

@@ -1,39 +1,34 @@
-"""Commands that put, reserve, change and show jobs."""
+"""Commands that reserve, change and show jobs."""
 
 from __future__ import annotations
 
-import os
-import stat
 import sys
-from collections.abc import Callable, Iterable, Iterator
-from datetime import datetime
-from typing import IO, TYPE_CHECKING, Any, BinaryIO, Literal, cast
+from typing import TYPE_CHECKING, Any
 
 import click
 from msgspec.structs import asdict
 
 from raftd.cli.cluster import Cluster, cluster_options
 from raftd.cli.common import ID, PRIORITY, SECONDS, is_specified
-from raftd.cli.errors import print_error, warn
+from raftd.cli.errors import print_error
 from raftd.cli.output import (
     JsonFormat,
+    build_table,
     json_object,
     json_rows,
+    print_fields,
     print_json,
     print_rows,
+    print_table,
+    printable_text,
+    progress_bar,
     with_aliases,
 )
-from raftd.cli.times import parse_time
-from raftd.client.connection import printable
-from raftd.client.errors import OutcomeUnknown
-from raftd.errors import CommandRefused, RaftdError
-from raftd.textfile import find_encoding_problem, read_raw_lines
+from raftd.errors import CommandRefused
 
 if TYPE_CHECKING:
     from raftd.client import Stats
-    from raftd.client.blocking import Client
 
-_INPUT = click.Path(exists=True, dir_okay=False, allow_dash=True)
 _TOKEN = click.option(
     "--token", type=ID, required=True, help="Token printed by `raftd reserve` for the job."
 )
@@ -53,10 +48,6 @@ _ALIASES = {
     "origin": "source_tube",
     "death_attempts": "attempts_at_death",
 }
-#: Maximum number of lines in one put, and their maximum size in bytes. Several such puts fit in one
-#: batch.
-_LINES_PER_PUT = 500
-_LINE_BYTES_PER_PUT = 256 << 10
 #: Jobs per kick request. Nodes allow up to 4,096.
 _JOBS_PER_KICK = 1_000
 
@@ -79,232 +70,10 @@ def _print_body(body: bytes) -> None:
     """Print the body unchanged, or with control characters replaced if the output is a terminal."""
     sys.stdout.flush()
     if sys.stdout.isatty():
-        lines = body.decode(errors="backslashreplace").removesuffix("\n").split("\n")
-        click.echo("\n".join(map(printable, lines)))
+        click.echo(printable_text(body.decode(errors="backslashreplace").removesuffix("\n")))
     else:
         sys.stdout.buffer.write(body)
         sys.stdout.flush()
-
-
-# -- put ----------------------------------------------------------------------------------------
-
-
-@click.command(short_help="Put jobs into a tube.")
-@click.argument("tube")
-@click.argument("bodies", nargs=-1, metavar="[BODY]...")
-@click.option(
-    "--file",
-    "-f",
-    "files",
-    type=_INPUT,
-    multiple=True,
-    help="Read a body from this file; - is standard input. Can be repeated.",
-)
-@click.option("--lines", "-l", type=_INPUT, help="Put one job for each line of this text file.")
-@click.option(
-    "--skip-blank", is_flag=True, help="Skip lines of --lines that are empty or only whitespace."
-)
-@click.option(
-    "--delay", type=SECONDS, default=0.0, help="Time in seconds before the job becomes ready."
-)
-@click.option(
-    "--run-at",
-    type=parse_time,
-    metavar="TIME",
-    help="Time at which the job becomes ready, instead of --delay. A time without an offset is "
-    "local time.",
-)
-@click.option(
-    "--ttr",
-    type=SECONDS,
-    help="Time to run: seconds until a reservation expires.  [default: set by the tube, or 60]",
-)
-@click.option(
-    "--ttl", type=SECONDS, help="Time to live: seconds after which a waiting job expires."
-)
-@click.option(
-    "--copy-to",
-    metavar="TUBE",
-    multiple=True,
-    help="Further tube that atomically receives a copy of each job. Can be repeated.",
-)
-@click.option(
-    "--priority",
-    type=PRIORITY,
-    help="Priority; 0 is the most urgent.  [default: set by the tube, or 65536]",
-)
-@click.option(
-    "--key",
-    help="Idempotency key: if the same put is repeated with this key within an hour, put nothing "
-    "and print the original ids.",
-)
-@click.option(
-    "--unique",
-    metavar="KEY",
-    help="Unique key: if the tube has a job with this key, put nothing and print the id of that "
-    "job.",
-)
-@click.option(
-    "--until",
-    type=click.Choice(["deleted", "reserved"]),
-    default="deleted",
-    help="Release the unique key when the job is deleted or reserved.",
-)
-@click.option(
-    "--unique-for",
-    type=SECONDS,
-    help="Maximum time in seconds that the unique key blocks other jobs.",
-)
-@cluster_options()
-def put(
-    tube: str,
-    bodies: tuple[str, ...],
-    files: tuple[str, ...],
-    lines: str | None,
-    skip_blank: bool,
-    run_at: datetime | None,
-    copy_to: tuple[str, ...],
-    key: str | None,
-    unique: str | None,
-    until: Literal["deleted", "reserved"],
-    unique_for: float | None,
-    cluster: Cluster,
-    **options: Any,
-) -> None:
-    """Put jobs into TUBE and print their ids.
-
-    Each BODY, each --file and each line of --lines is the body of one job. If none is given, the
-    body is read from standard input.
-
-    The jobs are put atomically, except with --lines, which sends them in order in several requests:
-    if a request fails, the jobs from earlier requests remain.
-    """
-    has_bodies = bool(bodies or files)
-    if lines is not None and (has_bodies or key is not None):
-        raise click.UsageError("--lines cannot be combined with BODY, --file or --key")
-    if copy_to and (lines is not None or unique is not None):
-        raise click.UsageError("--copy-to cannot be combined with --lines or --unique")
-    if skip_blank and lines is None:
-        raise click.UsageError("--skip-blank requires --lines")
-    if unique is None and (unique_for is not None or until != "deleted"):
-        raise click.UsageError("--until and --unique-for require --unique")
-    is_single = lines is None and len(bodies) + len(files) <= 1
-    if (run_at is not None or unique is not None) and not is_single:
-        raise click.UsageError("--run-at and --unique can put only one job")
-    if lines is None and not has_bodies and sys.stdin.isatty():
-        raise click.UsageError(
-            "no job to put: specify BODY, --file or --lines, or pipe the body to standard input"
-        )
-    if lines is not None:
-        _put_lines(cluster.client, tube, lines, skip_blank, options)
-        return
-    jobs = [*map(os.fsencode, bodies), *map(_read_body, files)] or [_read_body("-")]
-    options |= {"key": key, "run_at": run_at}
-    if unique is not None:
-        job = cluster.client.put_unique(
-            tube, jobs[0], unique, until=until, unique_for=unique_for, **options
-        )
-        click.echo(job.id)
-    else:
-        for id in cluster.client.put_many(tube, jobs, copy_to=copy_to, **options):
-            click.echo(id)
-
-
-def _read_body(path: str) -> bytes:
-    with click.open_file(path, "rb") as file:
-        return bytes(file.read())
-
-
-def _put_lines(
-    client: Client, tube: str, path: str, skip_blank: bool, options: dict[str, Any]
-) -> None:
-
-    name = "standard input" if path == "-" else path
-    last_put = last_sent = 0  # line numbers
-    ends_with_blank = False
-    with click.open_file(path, "rb") as file, ProgressBar(_file_size(file), "put") as advance:
-        lines = _read_bodies(cast(BinaryIO, file), name)
-        try:
-            for batch in _group_lines(
-                (number, line) for number, line in lines if not skip_blank or line.strip()
-            ):
-                last_sent, bodies = max(batch), list(batch.values())
-                for id in client.put_many(tube, bodies, **options):
-                    click.echo(id)
-                last_put, ends_with_blank = last_sent, not bodies[-1].strip()
-                advance(sum(map(len, bodies)) + len(bodies))
-        except RaftdError as error:
-            outcome = [f"lines 1 to {last_put} were put"] if last_put else []
-            if isinstance(error, OutcomeUnknown):
-                outcome.append(f"lines {last_put + 1} to {last_sent} may have been put")
-            outcome.append("the remaining lines were not put" if outcome else "no line was put")
-            raise RaftdError("; ".join([str(error), *outcome])) from None
-    # Scripts rely on one id for each line, so blank lines are not skipped by default.
-    if ends_with_blank:
-        warn(
-            f"{name} ends with a blank line, and blank lines were put as jobs: "
-            "use --skip-blank to skip them"
-        )
-
-
-def _read_bodies(file: BinaryIO, name: str) -> Iterator[tuple[int, bytes]]:
-    """Yield numbered lines, and warn about the first line that is not UTF-8 text."""
-    problem = ""
-    for number, line in enumerate(read_raw_lines(file, name), 1):
-        if not problem and (problem := find_encoding_problem(line)):
-            warn(f"{name}: line {number} {problem}; such lines are put as raw bytes")
-        yield number, line
-
-
-def _group_lines(lines: Iterable[tuple[int, bytes]]) -> Iterator[dict[int, bytes]]:
-    """Group numbered lines into batches, one per put."""
-    batch: dict[int, bytes] = {}
-    size_bytes = 0
-    for number, line in lines:
-        is_full = len(batch) == _LINES_PER_PUT or size_bytes + len(line) > _LINE_BYTES_PER_PUT
-        if batch and is_full:
-            yield batch
-            batch, size_bytes = {}, 0
-        batch[number] = line
-        size_bytes += len(line)
-    if batch:
-        yield batch
-
-
-def _file_size(file: IO[bytes]) -> int | None:
-    """Return the size of a regular file in bytes, or None for a pipe or a device."""
-    status = os.fstat(file.fileno())
-    return status.st_size if stat.S_ISREG(status.st_mode) else None
-
-
-class ProgressBar:
-    """Context manager that shows a progress bar on standard error if it is a terminal.
-
-    It provides a function that advances the bar by a number of units.
-    """
-
-    def __init__(self, total: int | None, label: str) -> None:
-        from rich.console import Console
-        from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn
-
-        console = Console(stderr=True)
-        columns = (
-            TextColumn(label),
-            BarColumn(),
-            TextColumn("{task.percentage:.0f} %" if total else "{task.completed:,.0f}"),
-            TimeRemainingColumn(),
-        )
-        self._progress = Progress(
-            *columns, console=console, transient=True, disable=not console.is_terminal
-        )
-        self._task = self._progress.add_task(label, total=total)
-
-    def __enter__(self) -> Callable[[int], None]:
-        self._progress.start()
-        return lambda count: self._progress.advance(self._task, count)
-
-    def __exit__(self, *exception: object) -> None:
-        self._progress.stop()
 
 
 # -- reserve, delete, release, bury, kick -------------------------------------------------------
@@ -427,20 +196,19 @@ def kick(
         raise CommandRefused(
             f"tube {tube!r} does not exist; to kick a job by id, use: raftd kick --job {tube}"
         )
-    buried = stats.buried if stats is not None else 0
+    buried, delayed = (stats.buried, stats.delayed) if stats is not None else (0, 0)
     if kick_all:
-        count = (stats.buried or stats.delayed) if stats is not None else 0
+        count = buried or delayed
     kicked = 0
-    with ProgressBar(count, "kick") as advance:
+    with progress_bar("kick") as progress:
         while kicked < count and (
             moved := cluster.client.kick(tube, min(count - kicked, _JOBS_PER_KICK))
         ):
-            stats = cluster.client.stats(tube)
-            if buried and not (stats is not None and stats.buried):
-                # Other clients have kicked the rest. Another kick would affect delayed jobs.
-                count = 0
             kicked += moved
-            advance(moved)
+            progress(kicked, count)
+            stats = cluster.client.stats(tube)
+            if buried and (stats is None or not stats.buried):
+                break  # no buried job is left, so another kick would affect delayed jobs
     click.echo(kicked)
 
 
@@ -480,20 +248,18 @@ def peek(id: int | None, tube: str | None, state: str, as_json: bool, cluster: C
             del fields[name]
     if job.buried_for is None:
         del fields["buried_for"]
-    _print_fields(fields)
+    print_fields(_format_numbers(fields))
     click.echo()
     _print_body(body if body.endswith(b"\n") else body + b"\n")
 
 
-def _print_fields(fields: dict[str, Any]) -> None:
-
-    width = max(map(len, fields)) + 2
-    for name, value in fields.items():
-        if isinstance(value, int) and name not in ("id", "token"):
-            text = f"{value:,}"
-        else:
-            text = f"{value:g}" if isinstance(value, float) else str(value)
-        click.echo(f"{name.replace('_', ' '):{width}}{printable(text)}".rstrip())
+def _format_numbers(fields: dict[str, Any]) -> dict[str, Any]:
+    """Return the fields with thousands separators in counts, and with rounded times."""
+    formats = {int: ",", float: "g"}
+    return {
+        name: value if name in ("id", "token") else format(value, formats.get(type(value), ""))
+        for name, value in fields.items()
+    }
 
 
 @click.command(short_help="List the tubes.")
@@ -501,23 +267,18 @@ def _print_fields(fields: dict[str, Any]) -> None:
 @cluster_options()
 def tubes(form: JsonFormat | None, cluster: Cluster) -> None:
     """List the tubes with the number of jobs in each state."""
-    from rich import box
-    from rich.console import Console
-    from rich.table import Table
-
-    from raftd.tables import ensure_width
-
     if form is not None:
         print_rows(map(_tube_fields, cluster.client.tubes()), form)
         return
-    table = Table(box=box.SIMPLE)
-    for name in ("tube", "ready", "reserved", "delayed", "buried", "waiting", "pause left"):
-        table.add_column(name, justify="left" if name == "tube" else "right", no_wrap=True)
-    for stats in cluster.client.tubes():
-        counts = (stats.ready, stats.reserved, stats.delayed, stats.buried, stats.waiting)
-        pause = f"{stats.pause_left:.0f} s" if stats.pause_left else ""
-        table.add_row(stats.tube, *(f"{count:,}" for count in counts), pause)
-    ensure_width(Console()).print(table)
+    headings = ("tube", "ready", "reserved", "delayed", "buried", "waiting", "pause left")
+    rows = map(_tube_row, cluster.client.tubes())
+    print_table(build_table(headings, rows, right=headings[1:], has_rule=True))
+
+
+def _tube_row(stats: Stats) -> list[str]:
+    counts = (stats.ready, stats.reserved, stats.delayed, stats.buried, stats.waiting)
+    pause = f"{stats.pause_left:.0f} s" if stats.pause_left else ""
+    return [stats.tube, *(f"{count:,}" for count in counts), pause]
 
 
 @click.command(short_help="Show tube statistics.")
@@ -544,8 +305,8 @@ def stats(tube: str | None, as_json: bool, cluster: Cluster) -> None:
     if as_json:
         print_json(fields)
     else:
-        _print_fields(fields)
+        print_fields(_format_numbers(fields))
 
 
 #: The commands that this module adds to `raftd`.
-COMMANDS = (put, reserve, delete, release, bury, dead_letter, kick, peek, tubes, stats)
+COMMANDS = (reserve, delete, release, bury, dead_letter, kick, peek, tubes, stats)

@@ -13,44 +13,20 @@ from raftd.addresses import format_address
 from raftd.cli.cluster import Cluster, cluster_options, find_listeners
 from raftd.cli.common import parse_endpoint
 from raftd.cli.line_client import LineClient, NotConnected
+from raftd.cli.output import printable_text
 from raftd.client.address import HostPort
 from raftd.client.connection import printable
 from raftd.client.tls import TlsFiles
 from raftd.errors import CommandRefused
 from raftd.limits import MAX_JOB_BYTES_CEILING
-from raftd.wire.line import LineParser
+from raftd.wire.line import VERBS, LineParser
 
 #: The arguments and the description of each command.
-COMMANDS: dict[str, tuple[str, str]] = {
+COMMANDS = {name: (verb.arguments, verb.summary) for name, verb in VERBS.items()} | {
     "put": (
         "PRI DELAY TTR [BYTES]",
         "put a job; its body is the next line, or the next BYTES bytes",
     ),
-    "use": ("TUBE", "select the tube for put, kick and peek"),
-    "watch": ("TUBE", "also reserve jobs from this tube"),
-    "ignore": ("TUBE", "stop reserving jobs from this tube"),
-    "reserve": ("", "reserve a job; wait until one is ready"),
-    "reserve-with-timeout": ("SECONDS", "reserve a job; wait up to SECONDS"),
-    "reserve-job": ("ID", "reserve this job"),
-    "delete": ("ID", "delete a job"),
-    "release": ("ID PRI DELAY", "release a reserved job"),
-    "bury": ("ID PRI", "bury a reserved job"),
-    "touch": ("ID", "restart the time to run of a reserved job"),
-    "kick": ("COUNT", "make buried jobs ready, or delayed jobs if no job is buried"),
-    "kick-job": ("ID", "make this job ready"),
-    "peek": ("ID", "show a job"),
-    "peek-ready": ("", "show the next ready job"),
-    "peek-delayed": ("", "show the next delayed job"),
-    "peek-buried": ("", "show the next buried job"),
-    "pause-tube": ("TUBE SECONDS", "pause reservations from this tube for SECONDS"),
-    "stats": ("", "show node statistics"),
-    "stats-job": ("ID", "show job statistics"),
-    "stats-tube": ("TUBE", "show tube statistics"),
-    "list-tubes": ("", "list all tubes"),
-    "list-tube-used": ("", "show the tube in use"),
-    "list-tubes-watched": ("", "list the watched tubes"),
-    "auth": ("USER TOKEN", "log in"),
-    "quit": ("", "exit"),
     "help": ("[COMMAND]", "show the commands"),
 }
 _WIDTH = max(len(f"{name} {arguments}") for name, (arguments, _) in COMMANDS.items()) + 2
@@ -80,7 +56,7 @@ def format_help(name: str) -> str:
 def readable(reply: bytes) -> str:
     """Return a reply as text for a terminal, without control characters."""
     text = reply.decode(errors="backslashreplace").replace("\r\n", "\n").removesuffix("\n")
-    return "\n".join(map(printable, text.split("\n")))
+    return printable_text(text)
 
 
 def put_command(words: list[bytes], body: bytes) -> bytes:
@@ -240,24 +216,23 @@ def run_interactive(addresses: list[HostPort], tls: TlsFiles | None) -> None:
                 if text.split(" ")[0] in ("help", "?"):
                     print(format_help(text.partition(" ")[2].strip()), flush=True)
                 elif text:
-                    _send(client, session, text)
+                    _send(client, text)
     except (EOFError, KeyboardInterrupt):
         return
     finally:
         client.close()
 
 
-def _send(client: LineClient, session: object, text: str) -> None:
+def _send(client: LineClient, text: str) -> None:
     from prompt_toolkit import prompt
 
     command = text.encode(errors="surrogateescape")
     words, size = command.split(), body_bytes(command.split())
     body: bytes | None = None
-    if has_body_line(words):
+    if size is not None or has_body_line(words):
         body = prompt("body> ").encode(errors="surrogateescape")
-        command = put_command(words, body)
-    elif size is not None:
-        body = prompt("body> ").encode(errors="surrogateescape")
+        if size is None:
+            size = len(body)
         while len(body) < size:
             body += b"\r\n" + prompt("  ... ").encode(errors="surrogateescape")
         if len(body) > size:

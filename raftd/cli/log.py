@@ -1,35 +1,24 @@
-"""`raftd log`: the contents of a data directory."""
+"""`raftd log dump`: selection and formatting of log entries."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from datetime import UTC, datetime
 from typing import Any, NamedTuple
 
 import msgspec
-from rich.console import Console, Group, RenderableType
-from rich.table import Table
-from rich.text import Text
+from msgspec.structs import asdict
 
 from raftd.cli.output import with_aliases
-from raftd.cli.status import size
 from raftd.client.connection import printable
 from raftd.errors import CorruptionError
 from raftd.jobs import commands as c
 from raftd.jobs import operations, rights
 from raftd.raft.membership import decode
-from raftd.raft.messages import Entry, EntryKind
+from raftd.raft.messages import Configuration, Entry, EntryKind
 from raftd.storage.filesystem import FileSystem
-from raftd.storage.inspect import (
-    SegmentFound,
-    SnapshotFound,
-    find_identity,
-    find_segments,
-    find_snapshots,
-    read_consistently,
-    read_log,
-)
+from raftd.storage.inspect import find_identity, find_segments
 
 #: Maximum number of body bytes to display.
 _MAX_BODY_BYTES = 40
@@ -50,7 +39,6 @@ _COMMAND_NAMES: dict[type, str] = {
 }
 #: Commands that wrap an operation.
 _Wrapper = c.SessionRequest | c.Replay | c.ChangeSchedule | c.Perform
-Print = Callable[[str], None]
 
 
 class Filter(NamedTuple):
@@ -113,9 +101,7 @@ class _UsedTubes:
 
     def find_tubes(self, entry: Entry) -> list[set[str]]:
         """Return the tubes of each command in the entry."""
-        payload = (
-            c.decode_payload(entry.data) if entry.kind is EntryKind.BATCH and entry.data else None
-        )
+        payload = _decode_payload(entry)
         if not isinstance(payload, c.Batch):
             return []
         tubes: list[set[str]] = []
@@ -131,20 +117,6 @@ class _UsedTubes:
         return tubes
 
 
-KINDS = (
-    "noop",
-    "config",
-    "time",
-    "batch",
-    "open-gateway",
-    "close-gateway",
-    "settings",
-    "disk-space",
-    "features",
-    "directory",
-    "tick",
-    "unreadable",
-)
 _PAYLOADS: dict[type, str] = {
     c.Batch: "batch",
     c.OpenGateway: "open-gateway",
@@ -155,6 +127,7 @@ _PAYLOADS: dict[type, str] = {
     c.Directory: "directory",
     c.Tick: "tick",
 }
+KINDS = ("noop", "config", "time", *_PAYLOADS.values(), "unreadable")
 
 
 def find_kind(entry: Entry) -> str:
@@ -166,8 +139,12 @@ def find_kind(entry: Entry) -> str:
     return _PAYLOADS.get(type(c.decode_payload(entry.data)), "unreadable")
 
 
+def _decode_payload(entry: Entry) -> c.Payload | None:
+    return c.decode_payload(entry.data) if entry.kind is EntryKind.BATCH else None
+
+
 def decode_commands(entry: Entry) -> list[c.Command]:
-    payload = c.decode_payload(entry.data) if entry.kind is EntryKind.BATCH and entry.data else None
+    payload = _decode_payload(entry)
     return payload.commands if isinstance(payload, c.Batch) else []
 
 
@@ -179,10 +156,9 @@ def format_time(time_ms: int) -> str:
 def redact(value: Any) -> Any:
     """Return the value without secrets: session tokens, and hashes of passwords and tokens."""
     if isinstance(value, msgspec.Struct):
-        fields = {name: getattr(value, name) for name in value.__struct_fields__}
         redacted = {
             name: _REDACTED if name in _SECRETS and isinstance(field, bytes) else redact(field)
-            for name, field in fields.items()
+            for name, field in asdict(value).items()
         }
         return msgspec.structs.replace(value, **redacted)
     return [redact(item) for item in value] if isinstance(value, list) else value
@@ -193,19 +169,14 @@ def command_name(kind: type) -> str:
     return _COMMAND_NAMES.get(kind) or re.sub(r"\B([A-Z])", r"_\1", kind.__name__).lower()
 
 
-def _command_field(value: msgspec.Struct) -> dict[str, str]:
-    """Return the `command` field, or no field if `value` is not a command."""
-    is_command = isinstance(value, c.Command | operations.Operation | rights.Change)
-    return {"command": command_name(type(value))} if is_command else {}
-
-
 def as_builtins(value: Any) -> Any:
     """Convert a value for JSON: structs to mappings with a type, bytes to text or base64."""
     if isinstance(value, msgspec.Struct):
-        fields = {key: as_builtins(getattr(value, key)) for key in value.__struct_fields__}
-        name = _EARLIER_TYPES.get(type(value), type(value).__name__)
-        kind = {"type": name, **_command_field(value)}
-        return kind | with_aliases(fields, _ALIASES)
+        kind = type(value)
+        names = {"type": _EARLIER_TYPES.get(kind, kind.__name__)}
+        if isinstance(value, c.Command | operations.Operation | rights.Change):
+            names["command"] = command_name(kind)
+        return names | with_aliases(as_builtins(asdict(value)), _ALIASES)
     if isinstance(value, bytes):
         try:
             return value.decode()
@@ -222,8 +193,7 @@ def describe(command: c.Command) -> str:
     """Return a one-line description of the command, with secrets redacted."""
     command = redact(command)
     parts = [type(command).__name__.lower()]
-    for name in command.__struct_fields__:
-        value = getattr(command, name)
+    for name, value in asdict(command).items():
         if name == "session":
             continue
         if name == "body":
@@ -234,136 +204,6 @@ def describe(command: c.Command) -> str:
         elif value not in ("", None) and not (name == "token" and not value):
             parts.append(f"{name}={value}")
     return printable(f"{' '.join(parts)} (session {command.session})")
-
-
-# -- list and verify ---------------------------------------------------------------------------
-
-
-def show(fs: FileSystem, directory: str, console: Console) -> bool:
-    """Print a table of the files. Return whether all files exist and are undamaged."""
-
-    def read() -> tuple[bool, RenderableType]:
-        return _build_overview(fs, directory)
-
-    is_sound, overview = read_consistently(fs, directory, read, lambda result: result[0])
-    console.print(overview, highlight=False, soft_wrap=True)
-    return is_sound
-
-
-def _build_overview(fs: FileSystem, directory: str) -> tuple[bool, RenderableType]:
-    identity, problems = find_identity(fs, directory)
-    if identity is None:
-        text = f"{directory} is not a valid data directory: {'; '.join(problems)}"
-        return False, Text(text, style="red")
-    header = Text(
-        f"node {identity.node} of cluster {identity.cluster!r}, "
-        f"id {identity.cluster_id.hex() or 'not known yet'}; "
-        f"term {identity.term}, vote {identity.voted_for or 'none'}, "
-        f"incarnation {identity.incarnation}"
-        f"{', uncertain log tail' if identity.uncertain else ''}"
-    )
-    table = Table(box=None, pad_edge=False, padding=(0, 1, 0, 0))
-    for heading in ("file", "size", "entries", "first", "last", "terms", ""):
-        table.add_column(
-            heading,
-            justify="right" if heading in ("size", "entries", "first", "last") else "left",
-            no_wrap=heading != "",
-        )
-    is_sound = not problems
-    for snapshot in find_snapshots(fs, directory, verify=False):
-        is_sound = is_sound and not snapshot.problem
-        table.add_row(*_snapshot_row(snapshot))
-    for segment in find_segments(fs, directory, identity.first_segment):
-        is_sound = is_sound and segment.is_sound
-        table.add_row(*_segment_row(segment))
-    if is_sound:
-        problems = _find_start_problems(fs, directory)
-    return is_sound and not problems, Group(
-        header, table, *(Text(problem, style="red") for problem in problems)
-    )
-
-
-def _find_start_problems(fs: FileSystem, directory: str) -> list[str]:
-    """Return a description of the damage that would prevent the node from starting, if any."""
-    try:
-        read_log(fs, directory)
-    except CorruptionError as damage:
-        return [str(damage)]
-    return []
-
-
-def _snapshot_row(snapshot: SnapshotFound) -> list[Text]:
-    index, term = (
-        (str(snapshot.meta.index), str(snapshot.meta.term))
-        if snapshot.meta is not None
-        else ("–", "–")
-    )
-    return [
-        Text(part)
-        for part in (f"snap/{snapshot.name}", size(snapshot.size_bytes), "state", "–", index, term)
-    ] + [Text(snapshot.problem)]
-
-
-def _segment_row(segment: SegmentFound) -> list[Text]:
-    entries = segment.entries
-    terms = sorted({entry.term for entry in entries})
-    span = "–" if not terms else str(terms[0]) if len(terms) == 1 else f"{terms[0]}–{terms[-1]}"
-    first, last = (str(entries[0].index), str(entries[-1].index)) if entries else ("–", "–")
-    row = (f"log/{segment.name}", size(segment.size_bytes), str(len(entries)), first, last, span)
-    return [Text(part) for part in row] + [
-        Text(segment.problem, style="" if segment.is_sound else "red")
-    ]
-
-
-def verify(fs: FileSystem, directory: str, report: Print, report_problem: Print) -> bool:
-    """Read all files and report each. Return whether all files exist and are undamaged."""
-
-    def read() -> tuple[list[str], list[str]]:
-        results: list[str] = []
-        problems: list[str] = []
-        _verify(fs, directory, results.append, problems.append)
-        return results, problems
-
-    results, problems = read_consistently(fs, directory, read, lambda result: not result[1])
-    for line in results:
-        report(line)
-    for line in problems:
-        report_problem(line)
-    return not problems
-
-
-def _verify(fs: FileSystem, directory: str, report: Print, report_problem: Print) -> None:
-    identity, problems = find_identity(fs, directory)
-    for problem in problems:
-        report_problem(f"{directory}: {problem}")
-    is_sound = not problems
-    if identity is None:
-        return
-    for snapshot in find_snapshots(fs, directory, verify=True):
-        if snapshot.problem:
-            is_sound = False
-            report_problem(snapshot.problem)
-        elif snapshot.snapshot is not None:
-            report(
-                f"snap/{snapshot.name}: OK, {snapshot.size_bytes} bytes, "
-                f"state at entry {snapshot.snapshot.index}"
-            )
-    for segment in find_segments(fs, directory, identity.first_segment):
-        if not segment.is_sound:
-            is_sound = False
-            report_problem(f"{directory}/log/{segment.name}: {segment.problem}")
-        else:
-            note = f"; {segment.problem}" if segment.problem else ""
-            report(
-                f"log/{segment.name}: OK, {segment.size_bytes} bytes, "
-                f"{len(segment.entries)} entries{note}"
-            )
-    if is_sound:
-        for problem in _find_start_problems(fs, directory):
-            report_problem(problem)
-
-
-# -- dump --------------------------------------------------------------------------------------
 
 
 class DumpedEntry(NamedTuple):
@@ -429,31 +269,26 @@ def _describe_contents(entry: Entry) -> str:
         joint = f", joint with {configuration.outgoing}" if configuration.outgoing else ""
         learners = f", learners {configuration.learners}" if configuration.learners else ""
         return f": voters {configuration.voters}{joint}{learners}"
-    payload = c.decode_payload(entry.data) if entry.kind is EntryKind.BATCH and entry.data else None
+    payload = _decode_payload(entry)
     if payload is None:
         return ""
     if isinstance(payload, c.Batch):
         return f" {payload.seq} of node {payload.node}, incarnation {payload.incarnation}"
     if isinstance(payload, c.Directory):
         return f": node {payload.node}, directory {payload.directory_id.hex()}"
-    return ": " + ", ".join(
-        f"{name} {getattr(payload, name)}" for name in payload.__struct_fields__
-    )
+    return ": " + ", ".join(f"{name} {value}" for name, value in asdict(payload).items())
 
 
 def as_fields(dumped: DumpedEntry) -> dict[str, object]:
     """Return an entry as JSON fields, without secrets."""
     entry = dumped.entry
-    data: object = None
-    if entry.kind is EntryKind.CONFIG:
-        configuration = decode(entry.data)
-        data = {**as_builtins(configuration), "cluster_id": configuration.cluster_id.hex()}
-    elif entry.kind is EntryKind.BATCH and entry.data:
-        payload = c.decode_payload(entry.data)
-        data = as_builtins(redact(payload))
-        if isinstance(payload, c.Directory) and isinstance(data, dict):
-            data["directory_id"] = payload.directory_id.hex()
-    fields = {
+    contents = decode(entry.data) if entry.kind is EntryKind.CONFIG else _decode_payload(entry)
+    data = as_builtins(redact(contents))
+    if isinstance(contents, Configuration):
+        data["cluster_id"] = contents.cluster_id.hex()
+    elif isinstance(contents, c.Directory):
+        data["directory_id"] = contents.directory_id.hex()
+    return {
         "entry": entry.index,
         "term": entry.term,
         "time_ms": entry.time_ms,
@@ -461,5 +296,5 @@ def as_fields(dumped: DumpedEntry) -> dict[str, object]:
         "segment": dumped.segment,
         "replaced": dumped.is_replaced,
         "data": data,
+        "index": entry.index,
     }
-    return with_aliases(fields, {"entry": "index"})

@@ -21,9 +21,11 @@ from raftd.cli.faults import chaos, demo, sim
 from raftd.cli.files import job, log
 from raftd.cli.jobs import COMMANDS as JOB_COMMANDS
 from raftd.cli.line_console import line_console
-from raftd.cli.operators import leader, member, status
+from raftd.cli.member import leader, member
+from raftd.cli.put import put
 from raftd.cli.schedule import schedule
 from raftd.cli.serve import serve
+from raftd.cli.status import status
 from raftd.cli.tls import tls
 from raftd.cli.tube import tube
 from raftd.cli.work import work
@@ -42,6 +44,7 @@ class _Main(click.Group):
     context_settings={"help_option_names": ["-h", "--help"], "show_default": True},
     commands=[
         serve,
+        put,
         *JOB_COMMANDS,
         work,
         line_console,

@@ -1,52 +1,68 @@
-"""`raftd member list`: the members of a cluster."""
+"""`raftd member` and `raftd leader`: the members of a cluster."""
 
 from __future__ import annotations
 
+import os
+import shlex
+import time
+from contextlib import suppress
 from typing import Any
 
-from rich.console import Console
-from rich.table import Table
-from rich.text import Text
+import click
 
-from raftd.addresses import format_address
-from raftd.cli.output import with_aliases
-from raftd.client.connection import printable
-from raftd.raft.messages import Configuration, MemberAddress
-from raftd.wire.client import Members
+from raftd.addresses import SLOTS, format_address
+from raftd.cli.cluster import Cluster, admin_options, check_reply
+from raftd.cli.common import ID, Callback, Decorator
+from raftd.cli.output import build_table, create_console, json_object, print_json
+from raftd.client.connection import NoReply
+from raftd.errors import CommandRefused, RaftdError
+from raftd.raft.messages import Configuration
+from raftd.raft.outcomes import Outcome
+from raftd.wire.client import (
+    AddMemberRequest,
+    Done,
+    Failed,
+    Members,
+    MembersRequest,
+    PromoteMemberRequest,
+    RemoveMemberRequest,
+    TransferRequest,
+)
 
-
-def rows(configuration: Configuration) -> list[tuple[int, str, str]]:
-    """Return the id, role and peer listener of each member."""
-    members = []
-    for node, state in configuration.states.items():
-        if state == "learner":
-            role = "learner"
-        elif state == "leaving":
-            role = "voter, leaving"
-        elif configuration.outgoing and node not in configuration.outgoing:
-            role = "voter, joining"
-        else:
-            role = "voter"
-        address = configuration.addresses.get(node)
-        listener = (
-            printable(format_address(address.host, address.peer)) if address is not None else "–"
-        )
-        members.append((node, role, listener))
-    return members
+_POLL_INTERVAL_S = 0.2
+#: Maximum time to confirm a removal with another node. It is long enough for an election.
+_CONFIRM_TIMEOUT_S = 5.0
 
 
-def show(members: Members, console: Console) -> None:
-    table = Table(box=None, pad_edge=False, padding=(0, 1, 0, 0))
-    for heading in ("node", "role", "peer listener", ""):
-        table.add_column(heading, justify="right" if heading == "node" else "left")
-    for node, role, listener in rows(members.configuration):
-        table.add_row(str(node), role, Text(listener), "leader" if node == members.leader else "")
-    console.print(table)
+@click.group(short_help="Manage cluster members.")
+def member() -> None:
+    """Manage the members of a cluster. Requests can be sent to any node."""
+
+
+@member.command("list", short_help="List the members.")
+@admin_options()
+@json_object
+def member_list(cluster: Cluster, as_json: bool) -> None:
+    """List cluster members, as known to the node that replies."""
+    members = _request_members(cluster)
+    if as_json:
+        print_json(as_fields(members), is_indented=True)
+    else:
+        show(members)
+
+
+def show(members: Members) -> None:
+    """Print a table of the members, followed by warnings."""
+    rows = (
+        (row["node"], row["as"], row["peer"], "leader" if row["node"] == members.leader else "")
+        for row in as_fields(members)["members"]
+    )
+    console = create_console()
+    console.print(build_table(("node", "role", "peer listener", ""), rows, right=["node"]))
     if members.configuration.removed:
         console.print(
             "removed ids, which cannot be used again: "
-            f"{', '.join(map(str, members.configuration.removed))}",
-            highlight=False,
+            f"{', '.join(map(str, members.configuration.removed))}"
         )
     if not members.is_settled and (members.leader or members.configuration.outgoing):
         console.print("a membership change is in progress", style="red")
@@ -64,22 +80,253 @@ def as_fields(members: Members) -> dict[str, Any]:
     `as` is kept for compatibility. Unlike `state`, it also shows whether a voter is joining.
     """
     configuration = members.configuration
-    fields = {
+    return {
         "cluster": members.cluster,
         "leader": members.leader,
         "is_settled": members.is_settled,
-        "members": [
-            {"node": node, "state": configuration.states[node], "as": role, "peer": listener}
-            | _address_fields(configuration.addresses.get(node))
-            for node, role, listener in rows(configuration)
-        ],
+        "members": [_member_fields(configuration, node) for node in configuration.states],
         "removed": configuration.removed,
+        "settled": members.is_settled,
     }
-    return with_aliases(fields, {"is_settled": "settled"})
 
 
-def _address_fields(address: MemberAddress | None) -> dict[str, Any]:
-    """Return the host and the client port of a member, as in `GET /v1/cluster`."""
-    if address is None:
-        return {"host": None, "client": None}
-    return {"host": address.host, "client": address.client or None}
+def _member_fields(configuration: Configuration, node: int) -> dict[str, object]:
+    state = configuration.states[node]
+    role = "voter, leaving" if state == "leaving" else state
+    if state == "voter" and configuration.outgoing and node not in configuration.outgoing:
+        role = "voter, joining"
+    address = configuration.addresses.get(node)
+    return {
+        "node": node,
+        "state": state,
+        "as": role,
+        "peer": format_address(address.host, address.peer) if address else "–",
+        "host": address.host if address else None,
+        "client": address.client if address and address.client else None,
+    }
+
+
+def _request_members(cluster: Cluster) -> Members:
+
+    return cluster.request(MembersRequest(1), Members)
+
+
+def _address_options(is_required: bool) -> Decorator:
+    """Return a decorator that adds the address options for a new node."""
+
+    def decorator(command: Callback) -> Callback:
+        host = click.option(
+            "--host",
+            required=is_required,
+            help="Host name or IP address at which other nodes reach the new node.",
+        )
+        peer = click.option(
+            "--peer",
+            required=is_required,
+            type=click.IntRange(1, 65_535),
+            help="The new node's peer port.",
+        )
+        client = click.option(
+            "--client",
+            default=0,
+            type=click.IntRange(0, 65_535),
+            help="The new node's client port, or 0 if it has none.",
+        )
+        return host(peer(client(command)))
+
+    return decorator
+
+
+@member.command("add", short_help="Add a node.")
+@click.argument("node", type=ID)
+@_address_options(is_required=True)
+@admin_options()
+def member_add(node: int, host: str, peer: int, client: int, cluster: Cluster) -> None:
+    """Add NODE as a learner. It becomes a voter automatically when it has caught up.
+
+    NODE must be an id that the cluster has never used. Afterwards, start the node with a
+    configuration file that contains all nodes. Nodes that start with --join do not need this
+    command, because they add themselves.
+    """
+    cluster.request(AddMemberRequest(1, node, host, peer, client), Done)
+    click.echo(f"node {node} is a learner. Start it: it becomes a voter when it has caught up")
+
+
+@member.command("promote", short_help="Make a learner a voter.")
+@click.argument("node", type=ID)
+@admin_options()
+def member_promote(node: int, cluster: Cluster) -> None:
+    """Make the learner NODE a voter now, instead of waiting for its automatic promotion.
+
+    The command fails if the node has not caught up.
+    """
+    cluster.request(PromoteMemberRequest(1, node), Done)
+    click.echo(f"node {node} is a voter")
+
+
+@member.command("remove", short_help="Remove a node permanently.")
+@click.argument("node", type=ID)
+@admin_options()
+def member_remove(node: int, cluster: Cluster) -> None:
+    """Remove NODE permanently. If it is running, it exits. Its id cannot be reused."""
+    _remove_member(node, cluster)
+
+
+def _remove_member(node: int, cluster: Cluster) -> None:
+    """Remove a member. Raises RaftdError.
+
+    If the request was sent to the node being removed, it may exit before it replies. In this case,
+    another node confirms the removal.
+    """
+    with cluster.connect() as connection:
+        reply: object
+        try:
+            reply = connection.send_request(RemoveMemberRequest(1, node)).reply
+        except NoReply as error:
+            reply = Failed(Outcome.UNKNOWN, f"no reply: {error}")
+    is_unknown = isinstance(reply, Failed) and reply.outcome is Outcome.UNKNOWN
+    if not (is_unknown and _is_removed(node, cluster)):
+        check_reply(reply, Done)
+    click.echo(f"node {node} has been removed")
+    _suggest_revocation(node, cluster)
+
+
+def _suggest_revocation(node: int, cluster: Cluster) -> None:
+    """Print the command that revokes a removed node's certificate, if the cluster uses TLS."""
+    from raftd.config import load
+
+    path = cluster.config
+    config = None if path is None else load(path)
+    if (cluster.tls if config is None else config.tls) is None:
+        return
+    slot = node % SLOTS
+    number = str(node if config is None else config.find_slot(node))
+    text = f"The certificate of node {node} is still valid. "
+    if slot and (config is None or config.auto_membership):
+        text += (
+            f"With auto_membership, a replacement in slot {slot} needs the same certificate, so "
+            "revoke it only if you retire the slot. "
+        )
+        if config is None and slot != node:
+            # A guess could name the certificate of a running node.
+            number = "N"
+            text += f"Below, N is {slot} with auto_membership, and {node} without it. "
+    path = path or "cluster.yaml"
+    certificate = os.path.join(os.path.dirname(path), "tls", f"node-{number}.pem")
+    command = shlex.join(["raftd", "tls", "revoke", certificate, "--config", path])
+    click.echo(
+        f"{text}To revoke the certificate, run this command on the machine that has ca.key, and "
+        f"copy crl.pem to each node:\n    {command}",
+        err=True,
+    )
+
+
+def _is_removed(node: int, cluster: Cluster) -> bool:
+    """Wait until a node confirms that the removal is committed. Return False after a timeout."""
+    deadline_s = time.monotonic() + _CONFIRM_TIMEOUT_S
+    while time.monotonic() < deadline_s:
+        with suppress(NoReply), cluster.connect() as connection:
+            members = check_reply(connection.send_request(MembersRequest(1)).reply, Members)
+            if members.is_settled and node in members.configuration.removed:
+                return True
+        time.sleep(_POLL_INTERVAL_S)  # an election may be in progress
+    return False
+
+
+@member.command("replace", short_help="Replace a failed node.")
+@click.argument("old", type=ID)
+@click.argument("new", type=ID)
+@_address_options(is_required=False)
+@click.option(
+    "--wait",
+    type=click.FloatRange(1),
+    default=600.0,
+    help="Maximum time in seconds for NEW to catch up.",
+)
+@admin_options()
+def member_replace(
+    old: int,
+    new: int,
+    host: str | None,
+    peer: int | None,
+    client: int,
+    wait: float,
+    cluster: Cluster,
+) -> None:
+    """Add the node NEW, wait until it has caught up and is a voter, then remove OLD.
+
+    Either start NEW with --join before you run this command, or specify its address with --host and
+    --peer, and start it while the command waits, with a configuration file that contains all nodes.
+    If OLD is not running, NEW can have the same address: in this case, OLD is removed first.
+
+    If the command is interrupted, run it again.
+    """
+    from raftd.cli.archive import check_node_is_stopped
+
+    configuration = _request_members(cluster).configuration
+    members = {*configuration.voters, *configuration.learners}
+    is_replaced = old in configuration.removed
+    if old not in members and not (is_replaced and host is not None):
+        raise CommandRefused(f"node {old} is not a member; nothing was changed")
+    if new == old or new in configuration.removed:
+        raise CommandRefused(
+            f"node id {new} has been used before: choose a new id. Nothing was changed"
+        )
+    if new in members:
+        known = configuration.addresses.get(new)
+        if host is not None and (known is None or (known.host, known.peer) != (host, peer)):
+            raise CommandRefused(
+                f"node {new} is already a member with a different address: see `raftd member "
+                "list`. Nothing was changed"
+            )
+        if host is None and new in configuration.voters:
+            raise CommandRefused(
+                f"node {new} is already a voter: to remove node {old}, run `raftd member "
+                f"remove {old}`. Nothing was changed"
+            )
+    else:
+        if host is None or peer is None:
+            raise CommandRefused(
+                f"node {new} is not a member: start it with --join, or specify its address "
+                "with --host and --peer"
+            )
+        known = configuration.addresses.get(old)
+        if not is_replaced and known is not None and (known.host, known.peer) == (host, peer):
+            check_node_is_stopped(known)
+            _remove_member(old, cluster)
+            is_replaced = True
+        cluster.request(AddMemberRequest(1, new, host, peer, client), Done)
+    click.echo(f"node {new} is a member; waiting until it has caught up and is a voter")
+    deadline_s = time.monotonic() + wait
+    while (
+        new not in (current := _request_members(cluster)).configuration.voters
+        or not current.is_settled
+    ):
+        if time.monotonic() >= deadline_s:
+            raise RaftdError(
+                f"node {new} has not caught up within {wait:g} s: check that it is running, "
+                "and run the command again"
+                + ("" if is_replaced else f". Node {old} is still a member")
+            )
+        time.sleep(_POLL_INTERVAL_S)  # nodes do not report promotions to clients
+    click.echo(f"node {new} has caught up and is a voter")
+    if not is_replaced:
+        _remove_member(old, cluster)
+
+
+@click.group(short_help="Change the leader.")
+def leader() -> None:
+    """Change the leader of the cluster."""
+
+
+@leader.command("transfer", short_help="Transfer leadership to another node.")
+@click.argument("node", type=ID)
+@admin_options()
+def leader_transfer(node: int, cluster: Cluster) -> None:
+    """Transfer leadership to NODE. Requests are delayed by a few milliseconds.
+
+    This is not necessary before you stop a node: a leader that receives SIGTERM transfers
+    leadership automatically.
+    """
+    cluster.request(TransferRequest(1, node), Done)
+    click.echo(f"node {node} is the leader")

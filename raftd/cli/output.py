@@ -1,14 +1,26 @@
-"""JSON output: the `--json` options and field aliases."""
+"""Output of commands: JSON, tables and progress bars."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
-from typing import Any, Literal
+import sys
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any, Literal
 
 import click
 import msgspec
 
 from raftd.cli.common import Callback, Decorator
+from raftd.client.connection import printable
+
+if TYPE_CHECKING:
+    from rich.console import Console
+    from rich.table import Table
+
+#: Width of output to a pipe or a file, in which lines are not wrapped.
+_PIPE_WIDTH = 10_000
+#: Called with the amount of completed work and the total, which is None if it is unknown.
+Progress = Callable[[int, int | None], None]
 
 #: Option for commands that print a single object.
 json_object = click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
@@ -55,3 +67,92 @@ def print_rows(rows: Iterable[object], form: JsonFormat, is_indented: bool = Fal
 def with_aliases(fields: Mapping[str, Any], aliases: Mapping[str, str]) -> dict[str, Any]:
     """Return the fields, with each aliased field repeated under its alias."""
     return {**fields, **{alias: fields[name] for name, alias in aliases.items() if name in fields}}
+
+
+def format_size(count: float) -> str:
+    """Format a byte count with two or three digits and a unit."""
+    for unit in ("B", "kB", "MB", "GB"):
+        if count < 999.5:
+            return f"{count:.0f} {unit}" if unit == "B" or count >= 10 else f"{count:.1f} {unit}"
+        count /= 1000
+    return f"{count:.1f} TB"
+
+
+def printable_text(text: str) -> str:
+    """Replace control characters other than line feeds."""
+    return "\n".join(map(printable, text.split("\n")))
+
+
+def print_fields(fields: Mapping[str, object]) -> None:
+    """Print the name and the value of each field on one line."""
+    width = max(map(len, fields)) + 2
+    for name, value in fields.items():
+        text = "" if value is None else printable(str(value))
+        click.echo(f"{name.replace('_', ' '):{width}}{text}".rstrip())
+
+
+def create_console() -> Console:
+    """Return a Rich console for standard output."""
+    from rich.console import Console
+
+    console = Console(highlight=False)
+    if not console.is_terminal:
+        console.width = _PIPE_WIDTH
+    return console
+
+
+def build_table(
+    headings: Iterable[str],
+    rows: Iterable[Iterable[object]],
+    right: Sequence[str] = (),
+    gap: int = 1,
+    has_rule: bool = False,
+) -> Table:
+    """Return a table in which long cells are wrapped, never truncated.
+
+    `right` contains the headings of the right-aligned columns, and `gap` is the number of spaces
+    between columns. With `has_rule`, the table has margins and a line below the headings.
+    """
+    from rich import box
+    from rich.table import Table
+    from rich.text import Text
+
+    table = (
+        Table(box=box.SIMPLE)
+        if has_rule
+        else Table(box=None, pad_edge=False, padding=(0, gap, 0, 0))
+    )
+    for heading in headings:
+        table.add_column(heading, justify="right" if heading in right else "left", overflow="fold")
+    for row in rows:
+        table.add_row(
+            *(cell if isinstance(cell, Text) else Text(printable_text(str(cell))) for cell in row)
+        )
+    return table
+
+
+def print_table(table: Table) -> None:
+    from raftd.tables import ensure_width
+
+    ensure_width(create_console()).print(table)
+
+
+@contextmanager
+def progress_bar(label: str, in_bytes: bool = False) -> Iterator[Progress]:
+    """Context manager that shows a progress bar on standard error if it is a terminal."""
+    from rich import progress
+    from rich.console import Console
+
+    console = Console(stderr=True)
+    with progress.Progress(
+        label,
+        progress.BarColumn(),
+        progress.DownloadColumn() if in_bytes else progress.MofNCompleteColumn(),
+        progress.TimeRemainingColumn(),
+        console=console,
+        transient=True,
+        redirect_stdout=sys.stdout.isatty(),
+        disable=not console.is_terminal,
+    ) as bar:
+        task = bar.add_task(label, total=None)
+        yield lambda done, total: bar.update(task, completed=done, total=total)

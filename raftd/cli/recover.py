@@ -4,20 +4,25 @@ from __future__ import annotations
 
 import os
 import shutil
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 import msgspec
 
-from raftd.cli.archive import back_up_directory, check_directory, restore
-from raftd.raft.membership import decode
-from raftd.raft.messages import Configuration, EntryKind, MemberAddress
+from raftd.cli.archive import (
+    back_up_directory,
+    check_directory,
+    find_configuration,
+    lock_directory,
+    restore,
+)
+from raftd.raft.messages import MemberAddress
 from raftd.raft.ready import NO_BASE
 from raftd.storage.filesystem import RealFileSystem
 from raftd.storage.inspect import read_log
 from raftd.storage.log import SegmentedLog
 from raftd.storage.records import Damage
 from raftd.storage.snapshots import Meta
-from raftd.storage.vote import Identity, VoteFile
+from raftd.storage.vote import VoteFile
 
 
 def recover(directory: str, accept_tail: bool) -> list[str]:
@@ -27,12 +32,8 @@ def recover(directory: str, accept_tail: bool) -> list[str]:
     nothing is changed. Raises RaftdError or OSError.
     """
     fs = RealFileSystem()
-    check_directory(directory)
-    fs.lock(f"{directory}/lock")
-    try:
-        return _recover(fs, directory, accept_tail)
-    finally:
-        fs.unlock(f"{directory}/lock")
+    with lock_directory(fs, directory):
+        return list(_recover(fs, directory, accept_tail))
 
 
 def create_new_cluster(
@@ -47,8 +48,9 @@ def create_new_cluster(
     """
     fs = RealFileSystem()
     check_directory(directory)
-    identity, configuration = read_identity(fs, directory)
-    if configuration is not None and identity.node in configuration.removed:
+    log = read_log(fs, directory)
+    identity, configuration = log.identity, find_configuration(log)
+    if identity.node in configuration.removed:
         warn(
             f"node {identity.node} has been removed from its cluster: if possible, use the "
             "directory of a current member instead"
@@ -83,70 +85,56 @@ def create_new_cluster(
     return kept, meta
 
 
-def read_identity(fs: RealFileSystem, directory: str) -> tuple[Identity, Configuration | None]:
-    """Return the node's identity, and the newest configuration in its log or snapshot."""
+def _recover(fs: RealFileSystem, directory: str, accept_tail: bool) -> Iterator[str]:
     log = read_log(fs, directory)
-    configuration = next(
-        (decode(entry.data) for entry in reversed(log.entries) if entry.kind is EntryKind.CONFIG),
-        None,
-    )
-    if configuration is None and log.meta is not None:
-        configuration = log.meta.configuration
-    return log.identity, configuration
-
-
-def _recover(fs: RealFileSystem, directory: str, accept_tail: bool) -> list[str]:
-    log = read_log(fs, directory)
-    identity, configuration = read_identity(fs, directory)
-    is_being_removed = False
-    if configuration is not None and identity.node in configuration.removed:
-        if not configuration.outgoing:
-            return [
-                f"node {identity.node} has been removed from cluster {identity.cluster!r}: its "
-                "data is no longer needed"
-            ]
-        is_being_removed = True
+    identity, configuration = log.identity, find_configuration(log)
+    is_removed = identity.node in configuration.removed
+    if is_removed and not configuration.outgoing:
+        yield (
+            f"node {identity.node} has been removed from cluster {identity.cluster!r}: its data is "
+            "no longer needed"
+        )
+        return
     newest = log.entries[-1] if log.entries else log.meta
     last, term = (newest.index, newest.term) if newest is not None else (0, 0)
-    results = [
+    yield (
         f"node {identity.node} of cluster {identity.cluster!r}: all entries up to entry {last}, of "
         f"term {term}, are undamaged"
-    ]
-    if is_being_removed:
-        results.append(
+    )
+    if is_removed:
+        yield (
             "the removal of this node has started, but may never be committed: if the other nodes "
             "cannot continue, create a new cluster from this node with --new-cluster"
         )
     tail = log.tail
     has_uncertain_tail = tail is not None and tail.damage is Damage.UNCERTAIN
     if tail is not None:
-        results.append(f"the last {tail.size} bytes of log/{tail.name} are damaged: {tail.reason}")
+        yield f"the last {tail.size} bytes of log/{tail.name} are damaged: {tail.reason}"
     if not identity.uncertain and not has_uncertain_tail:
-        results.append(
+        yield (
             "an incomplete last write is removed at the next start; no acknowledged entry is lost"
             if tail is not None
             else "no problems found"
         )
-        return results
-    results.append(
+        return
+    yield (
         "this node may have lost entries that it had acknowledged: until it has caught up with a "
         "leader, candidates that depend on its vote need additional votes"
     )
     if not accept_tail:
-        results.append(
+        yield (
             "start this node: it recovers automatically if a majority of the other nodes is "
             "running. If they are lost permanently, restore its full vote with --accept-tail"
         )
-        return results
+        return
     if tail is not None:
         segments = SegmentedLog(fs, f"{directory}/log", bytes)
         segments.recover(identity.first_segment, log.meta.base if log.meta is not None else NO_BASE)
-        results.append(f"removed the damaged log tail; a copy is in log/{segments.cut(tail)}")
+        yield f"removed the damaged log tail; a copy is in log/{segments.cut(tail)}"
     vote = VoteFile(fs, directory)
     vote.read()  # `write` continues its sequence number
     vote.write(msgspec.structs.replace(identity, uncertain=False))
-    results.append(
+    yield (
         "restored the full vote of this node; entries that were only in the removed log tail are "
         "lost"
     )
-    return results

@@ -9,7 +9,16 @@ import msgspec
 
 from raftd.cli.cluster import Cluster, cluster_options
 from raftd.cli.common import PRIORITY, version_option
-from raftd.cli.output import JsonFormat, json_object, json_rows, print_json, print_rows
+from raftd.cli.output import (
+    JsonFormat,
+    build_table,
+    json_object,
+    json_rows,
+    print_fields,
+    print_json,
+    print_rows,
+    print_table,
+)
 from raftd.cli.times import format_time, parse_time
 from raftd.errors import CommandRefused
 from raftd.wire.schedule import ScheduleDocument
@@ -93,31 +102,22 @@ def add(
 @cluster_options()
 def list_schedules(form: JsonFormat | None, cluster: Cluster) -> None:
     """List the schedules by name."""
-    from rich import box
-    from rich.console import Console
-    from rich.table import Table
-
-    from raftd.tables import ensure_width
-
     if form is not None:
         print_rows(cluster.client.schedules(), form)
         return
-    table = Table(box=box.SIMPLE)
-    for title in ("schedule", "tube", "when", "next", "put", "skipped"):
-        table.add_column(
-            title, justify="right" if title in ("put", "skipped") else "left", no_wrap=True
-        )
-    for info in cluster.client.schedules():
-        next_time = "paused" if info.is_paused else format_time(info.next)
-        table.add_row(
+    headings = ("schedule", "tube", "when", "next", "put", "skipped")
+    rows = (
+        (
             info.name,
             info.schedule.tube,
             _describe_times(info.schedule),
-            next_time,
+            "paused" if info.is_paused else format_time(info.next),
             f"{info.put:,}",
             f"{info.skipped:,}",
         )
-    ensure_width(Console()).print(table)
+        for info in cluster.client.schedules()
+    )
+    print_table(build_table(headings, rows, right=("put", "skipped"), has_rule=True))
 
 
 @schedule.command("show", short_help="Show a schedule.")
@@ -131,8 +131,7 @@ def show(name: str, as_json: bool, cluster: Cluster) -> None:
         print_json(info)
         return
     fields = msgspec.to_builtins(info)
-    for field, value in {**fields.pop("schedule"), **fields}.items():
-        click.echo(f"{field.replace('_', ' '):12}{'' if value is None else value}".rstrip())
+    print_fields(fields.pop("schedule") | fields)
 
 
 @schedule.command("pause", short_help="Pause a schedule.")

@@ -6,7 +6,7 @@ import gc
 import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from concurrent.futures import FIRST_COMPLETED, Future, ProcessPoolExecutor, wait
+from concurrent.futures import ProcessPoolExecutor, as_completed
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from hashlib import blake2b
 from itertools import chain
@@ -15,7 +15,8 @@ from pathlib import Path
 import msgspec
 from rich import box
 from rich.console import Console
-from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
+from rich.markup import escape
+from rich.progress import track
 from rich.table import Table
 
 from raftd.errors import UNDECODABLE, CommandRefused
@@ -69,30 +70,23 @@ def run_seeds(start: int, count: int, jobs: int, console: Console) -> bool:
     """Run seeds in `jobs` processes. Return whether all invariants held."""
     start_s = time.monotonic()
     outcomes = []
-    for outcome in _with_progress(
-        ((seed, None) for seed in range(start, start + count)), count, jobs, console
-    ):
-        outcomes.append(outcome)
-        if outcome.violation:
-            console.print(
-                f"[red]seed {outcome.seed}:[/] {_escape(outcome.violation)}",
-                highlight=False,
-                soft_wrap=True,
-            )
+    with _workers(jobs) as pool:
+        futures = [pool.submit(run_seed, seed) for seed in range(start, start + count)]
+        for future in track(as_completed(futures), "seeds", count, console=console, transient=True):
+            outcome = future.result()
+            outcomes.append(outcome)
+            if outcome.violation:
+                console.print(
+                    f"[red]seed {outcome.seed}:[/] {escape(outcome.violation)}", soft_wrap=True
+                )
     _print_summary(outcomes, time.monotonic() - start_s, jobs, console)
     failed = sorted(outcome.seed for outcome in outcomes if outcome.violation)
     if failed:
         console.print(
             f"[red]{len(failed)} seeds failed.[/] To replay one: raftd sim --seed {failed[0]} "
-            "--trace",
-            highlight=False,
+            "--trace"
         )
     return not failed
-
-
-def _escape(text: str) -> str:
-    """Escape Rich markup."""
-    return text.replace("[", "\\[")
 
 
 @contextmanager
@@ -107,33 +101,6 @@ def _workers(jobs: int) -> Iterator[ProcessPoolExecutor]:
         pool.shutdown(cancel_futures=True)
         raise
     pool.shutdown()
-
-
-def _with_progress(
-    runs: Iterator[tuple[int, str | None]], count: int, jobs: int, console: Console
-) -> Iterator[Outcome]:
-    """Run seeds in `jobs` processes, and yield each outcome when its run ends."""
-    columns = (
-        TextColumn("{task.description}"),
-        BarColumn(),
-        MofNCompleteColumn(),
-        TimeRemainingColumn(),
-    )
-    with Progress(*columns, console=console, transient=True) as progress, _workers(jobs) as pool:
-        task = progress.add_task("seeds", total=count)
-        pending: set[Future[Outcome]] = set()
-        has_more = True
-        while has_more or pending:
-            while has_more and len(pending) < 2 * jobs:
-                run = next(runs, None)
-                if run is None:
-                    has_more = False
-                else:
-                    pending.add(pool.submit(run_seed, *run))
-            done, pending = wait(pending, return_when=FIRST_COMPLETED)
-            for future in done:
-                progress.advance(task)
-                yield future.result()
 
 
 def _print_summary(outcomes: list[Outcome], seconds: float, jobs: int, console: Console) -> None:
@@ -249,32 +216,21 @@ _OUTDATED = "TypeError("
 
 def run_mutants(names: Sequence[str], max_seeds: int, jobs: int, console: Console) -> bool:
     """Run up to `max_seeds` seeds with each mutant. Return whether all mutants were detected."""
-    table = Table(box=box.SIMPLE)
-    for heading in ("mutant", "seeds", "violation"):
-        table.add_column(heading)
+    table = Table("mutant", "seeds", "violation", box=box.SIMPLE)
     undetected = []
-    columns = (TextColumn("mutants"), BarColumn(), MofNCompleteColumn())
-    with Progress(*columns, console=console, transient=True) as progress, _workers(jobs) as pool:
-        task = progress.add_task("", total=len(names))
+    with _workers(jobs) as pool:
         futures = {name: pool.submit(find_detecting_seed, name, max_seeds) for name in names}
-        for name, future in futures.items():
-            tried, outcome = future.result()
-            progress.advance(task)
+        for name in track(names, "mutants", console=console, transient=True):
+            tried, outcome = futures[name].result()
             if outcome is None or _OUTDATED in outcome.violation:
                 undetected.append(name)
-                table.add_row(
-                    name,
-                    str(tried),
-                    "[red]not detected[/]"
-                    if outcome is None
-                    else "[red]the mutant does not match the current code[/]",
-                )
+                reason = "the mutant does not match the current code" if outcome else "not detected"
+                table.add_row(name, str(tried), f"[red]{reason}[/]")
             else:
-                table.add_row(name, str(tried), _escape(outcome.violation[:90]))
+                table.add_row(name, str(tried), escape(outcome.violation[:90]))
     console.print(table)
     if undetected:
         console.print(
-            f"[red]{len(undetected)} mutants were not detected:[/] {', '.join(undetected)}",
-            highlight=False,
+            f"[red]{len(undetected)} mutants were not detected:[/] {', '.join(undetected)}"
         )
     return not undetected

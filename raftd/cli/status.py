@@ -4,25 +4,29 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
-from typing import NoReturn
+from contextlib import suppress
+from typing import TYPE_CHECKING, NoReturn
 
+import click
 import msgspec
-from rich.console import Console, Group, RenderableType
-from rich.live import Live
-from rich.table import Table
-from rich.text import Text
 
 from raftd.addresses import format_address
-from raftd.cli.cluster import Cluster
-from raftd.cli.output import with_aliases
-from raftd.client.address import HostPort
+from raftd.cli.cluster import Cluster, check_reply, cluster_options
+from raftd.cli.common import parse_endpoint
+from raftd.cli.output import (
+    JsonFormat,
+    build_table,
+    create_console,
+    format_size,
+    json_rows,
+    print_rows,
+    with_aliases,
+)
+from raftd.client.address import DEFAULT_PORT, HostPort
 from raftd.client.connection import Connection, NoReply, printable
-from raftd.client.credentials import CredentialFiles
-from raftd.client.tls import TlsFiles
+from raftd.errors import RaftdError
 from raftd.limits import MAX_CLOCK_SKEW_MS
 from raftd.wire.client import (
-    Failed,
     Members,
     MembersRequest,
     SnapshotFailures,
@@ -31,23 +35,10 @@ from raftd.wire.client import (
     StatusRequest,
 )
 
+if TYPE_CHECKING:
+    from rich.console import RenderableType
+
 _LEFT_ALIGNED = ("client listener", "role", "version")
-_HEADINGS = (
-    *(
-        "client listener",
-        "node",
-        "pid",
-        "role",
-        "term",
-        "applied",
-        "match",
-        "lag",
-        "log",
-        "snapshot",
-        "free",
-    ),
-    *("gateway", "clients", "ready", "reserved", "delayed", "buried", "version"),
-)
 #: Columns to drop on a narrow terminal, in order.
 _OPTIONAL = (
     "version",
@@ -72,54 +63,6 @@ _GATEWAY = ("node", "incarnation", "is_open", "clients")
 #: Nodes up to this feature level log an unknown request and close the connection.
 _STRICT_LEVEL = 1
 
-#: The status of a node, or the reason why it did not reply.
-StatusResult = Status | NoReply
-
-
-class Nodes:
-    """The nodes to show: those at `addresses`, and those in `url`.
-
-    With `has_config`, `url` contains the nodes of a configuration file, and all other members of
-    their cluster are also shown. Otherwise, `addresses` replace the nodes in `url`.
-    """
-
-    def __init__(self, addresses: list[HostPort], cluster: Cluster) -> None:
-        """Raises ConfigError."""
-        known, self._tls, self._credentials = (
-            cluster.addresses,
-            cluster.tls,
-            cluster.find_credentials(),
-        )
-        has_config = cluster.config is not None
-        self._configured = known if has_config else []
-        self._addresses = addresses or ([] if has_config else known)
-
-    def request_status(self, timeout_s: float) -> tuple[list[HostPort], list[StatusResult]]:
-        """Return the addresses and their results.
-
-        A configured node that does not reply is omitted if it is no longer a member.
-        """
-        addresses = [*self._addresses, *self._configured]
-        results = self._request(addresses, timeout_s)
-        if not self._configured:
-            return addresses, results
-        found = dict(zip(addresses, results, strict=True))
-        reachable = [address for address, result in found.items() if isinstance(result, Status)]
-        members = _find_members(reachable, timeout_s, self._tls, self._credentials)
-        if not members:
-            return addresses, results
-        pairs = [
-            (address, result)
-            for address, result in zip(addresses, results, strict=True)
-            if isinstance(result, Status) or address in members or address not in self._configured
-        ]
-        others = [address for address in members if address not in found]
-        pairs += zip(others, self._request(others, timeout_s), strict=True)
-        return [address for address, _ in pairs], [result for _, result in pairs]
-
-    def _request(self, addresses: list[HostPort], timeout_s: float) -> list[StatusResult]:
-        return request_all(addresses, timeout_s, self._tls, self._credentials)
-
 
 class NodeStatus(Status, frozen=True, array_like=True, tag=40):
     """A status with failure details. The snapshot fields are None for older nodes."""
@@ -129,49 +72,102 @@ class NodeStatus(Status, frozen=True, array_like=True, tag=40):
     peer_problems: dict[int, str] = msgspec.field(default_factory=dict)
 
 
-def _find_members(
-    addresses: list[HostPort],
-    timeout_s: float,
-    tls: TlsFiles | None,
-    credentials: CredentialFiles | None,
-) -> list[HostPort]:
+#: The status of each node, or the reason why it is not available.
+Results = dict[HostPort, NodeStatus | RaftdError]
+
+
+@click.command(short_help="Show the status of the nodes.")
+@click.argument("addresses", nargs=-1, metavar="[HOST:PORT]...")
+@cluster_options(2.0)
+@json_rows("array")
+@click.option("--watch", is_flag=True, help="Refresh every second until Ctrl-C.")
+def status(
+    addresses: tuple[str, ...], cluster: Cluster, form: JsonFormat | None, watch: bool
+) -> None:
+    """Show the role, log, disk space, clients and jobs of each node.
+
+    HOST:PORT is the client listener of a node. By default, show the nodes in --url. With --config,
+    show all nodes in the file and all other members of their cluster.
+
+    Exit with status 0 if all nodes reply.
+    """
+    if watch and form is not None:
+        raise click.UsageError("--watch and --json cannot be combined")
+    endpoints = [parse_endpoint(address, DEFAULT_PORT) for address in addresses]
+    cluster.find_credentials()  # report invalid credentials once, not for each node
+    if watch:
+        _watch(cluster, endpoints)
+    results = _collect(cluster, endpoints)
+    if form is not None:
+        print_rows(as_fields(results), form, is_indented=True)
+    else:
+        console = create_console()
+        console.print(render(results, console.width))
+    raise SystemExit(0 if _replies(results) == results else 1)
+
+
+def _watch(cluster: Cluster, addresses: list[HostPort]) -> NoReturn:
+    """Print the table every second until interrupted."""
+    from rich.live import Live
+
+    console = create_console()
+    while not console.is_terminal:
+        console.print(render(_collect(cluster, addresses), console.width))
+        time.sleep(_REFRESH_INTERVAL_S)
+    with Live(console=console, auto_refresh=False) as live:
+        while True:
+            live.update(render(_collect(cluster, addresses), console.width), refresh=True)
+            time.sleep(_REFRESH_INTERVAL_S)
+
+
+def _collect(cluster: Cluster, addresses: list[HostPort]) -> Results:
+    """Return the results for `addresses`, or by default for the nodes in the URL.
+
+    With --config, add the configured nodes and all other members. A configured node is omitted if
+    it does not reply and is no longer a member.
+    """
+    if cluster.config is None:
+        return _request_all(cluster, addresses or cluster.addresses)
+    results = _request_all(cluster, addresses + cluster.addresses)
+    reachable = list(_replies(results))
+    if members := _find_members(cluster, reachable):
+        for address in results.keys() - {*addresses, *reachable, *members}:
+            del results[address]
+    return results | _request_all(
+        cluster, [address for address in members if address not in results]
+    )
+
+
+def _replies(results: Results) -> dict[HostPort, NodeStatus]:
+    return {
+        address: result for address, result in results.items() if isinstance(result, NodeStatus)
+    }
+
+
+def _find_members(cluster: Cluster, addresses: list[HostPort]) -> list[HostPort]:
     """Return the client listeners of all members, according to the first node to reply."""
     for address in addresses:
-        try:
-            with Connection(address, timeout_s, tls, credentials) as connection:
-                reply = connection.send_request(MembersRequest(1)).reply
-        except NoReply:
-            continue
-        if isinstance(reply, Members):
+        with suppress(RaftdError), cluster.connect_to(address) as connection:
+            reply = check_reply(connection.send_request(MembersRequest(1)).reply, Members)
             members = sorted(reply.configuration.addresses.items())
             return [(member.host, member.client) for _, member in members if member.client]
     return []
 
 
-def request_all(
-    addresses: list[HostPort],
-    timeout_s: float,
-    tls: TlsFiles | None = None,
-    credentials: CredentialFiles | None = None,
-) -> list[StatusResult]:
-    """Request the status of all nodes concurrently."""
+def _request_all(cluster: Cluster, addresses: list[HostPort]) -> Results:
+    """Request the status of the nodes concurrently."""
+    from concurrent.futures import ThreadPoolExecutor
 
-    def request(address: HostPort) -> StatusResult:
+    def request(address: HostPort) -> NodeStatus | RaftdError:
         try:
-            with Connection(address, timeout_s, tls, credentials) as connection:
-                reply = connection.send_request(StatusRequest(1)).reply
-                if isinstance(reply, Failed):
-                    return NoReply(reply.text)
-                if not isinstance(reply, Status):
-                    return NoReply(f"unexpected reply: {type(reply).__name__}")
+            with cluster.connect_to(address) as connection:
+                reply = check_reply(connection.send_request(StatusRequest(1)).reply, Status)
                 return _with_failures(reply, _request_failures(connection, reply.feature_level))
-        except NoReply as reason:
-            return reason
+        except RaftdError as error:
+            return error
 
-    if not addresses:
-        return []
-    with ThreadPoolExecutor(max_workers=len(addresses)) as threads:
-        return list(threads.map(request, addresses))
+    with ThreadPoolExecutor(max_workers=len(addresses) or 1) as threads:
+        return dict(zip(addresses, threads.map(request, addresses), strict=True))
 
 
 def _request_failures(connection: Connection, level: int) -> object:
@@ -197,65 +193,55 @@ def _with_failures(status: Status, failures: object) -> NodeStatus:
     )
 
 
-def all_replied(results: list[StatusResult]) -> bool:
-    return not any(isinstance(result, NoReply) for result in results)
-
-
-def size(count: float) -> str:
-    """Format a byte count with two or three digits and a unit."""
-    for unit in ("B", "kB", "MB", "GB"):
-        if count < 999.5:
-            return f"{count:.0f} {unit}" if unit == "B" or count >= 10 else f"{count:.1f} {unit}"
-        count /= 1000
-    return f"{count:.1f} TB"
-
-
-def _row(address: HostPort, status: Status, leader: Status | None) -> list[str]:
+def _row(address: HostPort, status: Status, leader: Status | None) -> dict[str, object]:
+    """Return a node's cells by heading."""
     match = lag = gateway = clients = "–"
     if leader is not None:
         index = leader.last_index if leader.node == status.node else leader.match.get(status.node)
         if index is not None:
             match, lag = str(index), str(leader.last_index - index)
-    row = next((row for row in (leader or status).gateways if row[0] == status.node), None)
-    if row is not None:
-        gateway, clients = f"{row[1]}{'' if row[2] else ' closed'}", str(row[3])
-    return [
-        format_address(*address),
-        *map(
-            str,
-            (status.node, status.pid, status.role, status.term, status.applied_index, match, lag),
-        ),
-        size(status.log_bytes),
-        str(status.snapshot_index or "–"),
-        size(status.free_bytes),
-        gateway,
-        clients,
-        *map(str, status.jobs),
-        f"{status.version} ({status.feature_level})",
-    ]
+    for node, incarnation, is_open, count in (leader or status).gateways:
+        if node == status.node:
+            gateway, clients = f"{incarnation}{'' if is_open else ' closed'}", str(count)
+    return {
+        "client listener": format_address(*address),
+        "node": status.node,
+        "pid": status.pid,
+        "role": status.role,
+        "term": status.term,
+        "applied": status.applied_index,
+        "match": match,
+        "lag": lag,
+        "log": format_size(status.log_bytes),
+        "snapshot": status.snapshot_index or "–",
+        "free": format_size(status.free_bytes),
+        "gateway": gateway,
+        "clients": clients,
+        **dict(zip(_JOB_STATES, status.jobs, strict=False)),
+        "version": f"{status.version} ({status.feature_level})",
+    }
 
 
-def table(addresses: list[HostPort], results: list[StatusResult], width: int) -> RenderableType:
+def render(results: Results, width: int) -> RenderableType:
     """Return a table of the nodes at most `width` characters wide, followed by warnings."""
-    replies = [result for result in results if isinstance(result, Status)]
-    leader = max(
-        (status for status in replies if status.role == "leader"),
-        key=lambda status: status.term,
-        default=None,
-    )
-    cells: list[list[str]] = []
-    warnings: list[str] = []
-    for address, result in zip(addresses, results, strict=True):
-        if isinstance(result, NoReply):
-            warnings.append(printable(f"{format_address(*address)} does not reply: {result}"))
+    from rich.console import Group
+    from rich.text import Text
+
+    replies = _replies(results).values()
+    leaders = (status for status in replies if status.role == "leader")
+    leader = max(leaders, key=lambda status: status.term, default=None)
+    rows, warnings = [], []
+    for address, result in results.items():
+        if isinstance(result, RaftdError):
+            warnings.append(f"{format_address(*address)} does not reply: {result}")
         else:
-            cells.append(_row(address, result, leader))
+            rows.append(_row(address, result, leader))
             warnings += _node_warnings(result)
             if leader is not None and not result.leader:
                 warnings.append(
                     f"node {result.node} has no contact with the leader, node {leader.node}: other "
                     "nodes may refuse its connections"
-                    + ("" if _peer_problems(result) else ". See its log for the reason")
+                    + ("" if result.peer_problems else ". See its log for the reason")
                 )
     if len({status.cluster_id for status in replies if status.cluster_id}) > 1:
         warnings.append("these nodes belong to different clusters, each with its own jobs")
@@ -268,25 +254,21 @@ def table(addresses: list[HostPort], results: list[StatusResult], width: int) ->
         warnings.append(
             "the cluster has no leader: commands wait until a majority of the nodes is connected"
         )
-    lines: list[RenderableType] = [Text(warning, style="red") for warning in warnings]
-    return Group(*([_fit_table(cells, width)] if replies else []), *lines)
+    lines = [Text(printable(warning), style="red") for warning in warnings]
+    return Group(_fit_table(rows, width), *lines) if rows else Group(*lines)
 
 
-def _peer_problems(status: Status) -> dict[int, str]:
-    return status.peer_problems if isinstance(status, NodeStatus) else {}
-
-
-def _node_warnings(status: Status) -> Iterator[str]:
+def _node_warnings(status: NodeStatus) -> Iterator[str]:
     node = f"node {status.node}"
-    for peer, problem in _peer_problems(status).items():
-        yield printable(f"{node} has no working connection with node {peer}: {problem}")
+    for peer, problem in status.peer_problems.items():
+        yield f"{node} has no working connection with node {peer}: {problem}"
     if status.is_draining:
         yield f"{node} is draining: it rejects new jobs until it receives SIGUSR1 again"
     if status.is_insecure:
         yield f"{node} is reachable from other machines without TLS: all clients have full access"
     if status.is_low_on_disk:
-        yield f"{node} is low on disk space: {size(status.free_bytes)} are free"
-    if isinstance(status, NodeStatus) and status.snapshot_failing_s:
+        yield f"{node} is low on disk space: {format_size(status.free_bytes)} are free"
+    if status.snapshot_failing_s:
         yield (
             f"{node} has failed to write snapshots for {status.snapshot_failing_s:.0f} s: see its "
             "log for the reason"
@@ -300,44 +282,25 @@ def _node_warnings(status: Status) -> Iterator[str]:
         )
 
 
-def _fit_table(cells: list[list[str]], width: int) -> Table:
+def _fit_table(rows: list[dict[str, object]], width: int) -> RenderableType:
     """Return a table without the optional columns that do not fit."""
     widths = {
-        heading: max(len(heading), *(len(row[column]) for row in cells)) + 1
-        for column, heading in enumerate(_HEADINGS)
+        heading: max(len(heading), *(len(str(row[heading])) for row in rows)) + 1
+        for heading in rows[0]
     }
-    columns = list(_HEADINGS)
     for heading in _OPTIONAL:
-        if sum(widths[name] for name in columns) <= width:
-            break
-        columns.remove(heading)
-    rows = Table(box=None, pad_edge=False, padding=(0, 1, 0, 0))
-    for heading in columns:
-        rows.add_column(
-            heading, no_wrap=True, justify="left" if heading in _LEFT_ALIGNED else "right"
-        )
-    for row in cells:
-        rows.add_row(*(Text(printable(row[_HEADINGS.index(heading)])) for heading in columns))
-    return rows
+        if sum(widths.values()) > width:
+            del widths[heading]
+    right = [heading for heading in widths if heading not in _LEFT_ALIGNED]
+    return build_table(widths, ([row[heading] for heading in widths] for row in rows), right)
 
 
-def watch(nodes: Nodes, timeout_s: float, console: Console) -> NoReturn:
-    """Print the table every second until interrupted."""
-    while not console.is_terminal:
-        console.print(table(*nodes.request_status(timeout_s), console.width))
-        time.sleep(_REFRESH_INTERVAL_S)
-    with Live(console=console, auto_refresh=False) as live:
-        while True:
-            live.update(table(*nodes.request_status(timeout_s), console.width), refresh=True)
-            time.sleep(_REFRESH_INTERVAL_S)
-
-
-def as_fields(addresses: list[HostPort], results: list[StatusResult]) -> list[dict[str, object]]:
+def as_fields(results: Results) -> list[dict[str, object]]:
     """Return a JSON object for each node, with its `status` or an `error`."""
     return [
         {"address": format_address(*address)}
         | ({"status": _fields(result)} if isinstance(result, Status) else {"error": str(result)})
-        for address, result in zip(addresses, results, strict=True)
+        for address, result in results.items()
     ]
 
 

@@ -10,7 +10,7 @@ import msgspec
 
 from raftd.cli.cluster import Cluster, cluster_options
 from raftd.cli.common import version_option
-from raftd.cli.jobs import ProgressBar
+from raftd.cli.output import progress_bar
 from raftd.errors import CommandRefused, RaftdError
 from raftd.wire.line import is_tube_name
 from raftd.wire.policy import (
@@ -52,17 +52,16 @@ def set_policy(
     """
     from raftd.yamlfile import to_yaml
 
-    changes = _parse_fields(fields, update)
-    known = cluster.client.policy(tube)
-    before = msgspec.to_builtins(known.policy) if known is not None else {}
-    policy = {**before, **changes} if update else changes
-    if update and version is None:
-        version = known.version if known is not None else 0
+    policy = _parse_fields(fields, update)
+    current = cluster.client.policy(tube)
+    before = msgspec.to_builtins(current.policy) if current is not None else {}
     if update:
+        if version is None:
+            version = current.version if current is not None else 0
         names = PolicyDocument.__struct_fields__
         policy = {
             name: value
-            for name, value in policy.items()
+            for name, value in (before | policy).items()
             if value is not None or name not in names  # an unknown field is an error
         }
     cluster.client.set_policy(tube, policy, version)
@@ -143,21 +142,21 @@ def apply_policies(file: str, prune: bool, dry_run: bool, cluster: Cluster) -> N
     command fails if another client changes one of these policies at the same time.
     """
     documents = _read_policies(file)
-    known = {policy.tube: policy for policy in cluster.client.policies()}
+    current = {policy.tube: policy for policy in cluster.client.policies()}
     if prune:
-        documents |= dict.fromkeys(known.keys() - documents.keys())
-    _check_cycles(documents, {name: policy.policy for name, policy in known.items()})
+        documents |= dict.fromkeys(current.keys() - documents.keys())
+    _check_cycles(documents, {name: policy.policy for name, policy in current.items()})
     changes: dict[str, Any] = {}
     differences = []
     for name, document in sorted(documents.items()):
-        before = known[name].policy if name in known else None
+        before = current[name].policy if name in current else None
         after = to_document(to_policy(document)) if document is not None else None
         if before != after:
             changes[name] = document
             differences.append(_format_difference(name, before, after))
     if changes and not dry_run:
         cluster.client.set_policies(
-            changes, {name: known[name].version if name in known else 0 for name in changes}
+            changes, {name: current[name].version if name in current else 0 for name in changes}
         )
     click.echo("".join(differences), nl=False)
     if dry_run and changes:
@@ -226,11 +225,11 @@ def replay(
         return
     done = skipped = 0
     after: int | None = 0
-    with ProgressBar(count, "replay") as advance:
+    with progress_bar("replay") as progress:
         while after is not None:
             step = cluster.client.replay_step(selection, action, to or "", after)
             done, skipped, after = done + step.done, skipped + step.skipped, step.after
-            advance(step.done + step.skipped)
+            progress(done + skipped, count)
     click.echo(done)
     if skipped:
         raise RaftdError(f"jobs skipped: {skipped}. {_SKIP_REASONS[action]}")
@@ -278,11 +277,11 @@ def _read_policies(file: str) -> dict[str, Any]:
     return documents
 
 
-def _check_cycles(documents: dict[str, Any], known: dict[str, Any]) -> None:
+def _check_cycles(documents: dict[str, Any], current: dict[str, Any]) -> None:
     """Raise CommandRefused if dead letters would form a cycle."""
 
     def policy_after(name: str) -> Any:
-        document = documents[name] if name in documents else known.get(name)
+        document = documents[name] if name in documents else current.get(name)
         return to_policy(document) if document is not None else None
 
     for name in documents:
@@ -315,12 +314,7 @@ def _print_policies(policies: Iterable[TubePolicy]) -> None:
 
 def _format_difference(name: str, before: Any, after: Any) -> str:
     """Return the changed fields of a policy, marked with - and +."""
-    from difflib import unified_diff
-
     old, new = _format_policy(before), _format_policy(after)
-    changed = [
-        line
-        for line in list(unified_diff(old, new, lineterm="", n=0))[2:]
-        if not line.startswith("@@")
-    ]
-    return "".join(f"{line}\n" for line in (f"{name}:", *(f"  {line}" for line in changed)))
+    removed = [f"  -{line}\n" for line in old if line not in new]
+    added = [f"  +{line}\n" for line in new if line not in old]
+    return "".join([f"{name}:\n", *removed, *added])

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -11,6 +11,9 @@ from raftd.cli.cluster import Cluster, cluster_options
 from raftd.cli.common import SECONDS
 from raftd.cli.errors import handle_errors
 from raftd.client.errors import Refused
+
+if TYPE_CHECKING:
+    from raftd.work.options import Options
 
 _MAX_PROCESSES = 256
 _MAX_THREADS = 1_000
@@ -130,7 +133,7 @@ def work(
     raise SystemExit(Processes(processes, run_child).run())
 
 
-def _run(options: Any, name: str | None, command: str | None) -> int:
+def _run(options: Options, name: str | None, command: str | None) -> int:
     import asyncio
     import logging
     from inspect import iscoroutinefunction
@@ -145,9 +148,8 @@ def _run(options: Any, name: str | None, command: str | None) -> int:
         stream=sys.stderr,
         format="%(asctime)s %(name)s[%(process)d]: %(message)s",
     )
-    # The function can be an object with an asynchronous `__call__`. B004 does not apply: this is
-    # not a test for callability.
-    if iscoroutinefunction(function) or iscoroutinefunction(getattr(function, "__call__", None)):  # noqa: B004
+    # The function can also be an object with an asynchronous `__call__` method.
+    if iscoroutinefunction(function) or iscoroutinefunction(function.__call__):
         with asyncio.Runner() as runner:
             status = runner.run(Tasks(options, function).run())
             if status:

@@ -554,3 +554,19 @@ def test_copies_time_to_live_and_dead_letter(raftd, queue, tube):
     raftd("dead-letter", id, "--token", queue.reserve(tube).token, "--error", "bad")
     job = json.loads(raftd("peek", id, "--json"))
     assert (job["dead_reason"], job["source_tube"], job["error"]) == ("rejected", tube, "bad")
+
+
+def test_tables_do_not_truncate_long_names(raftd, queue, tube):
+    name = tube.ljust(200, "x")
+    queue.put(name, "body")
+    assert [name, "1", "0", "0", "0", "0"] in map(str.split, raftd("tubes").splitlines())
+
+
+def test_schedule_show_separates_names_from_values_and_replaces_control_characters(
+    raftd, queue, tube
+):
+    queue.set_schedule(tube, {"tube": tube, "every_s": 3600, "body": "a\ab"})
+    lines = [line.split() for line in raftd("schedule", "show", tube).splitlines()]
+    queue.set_schedule(tube, None)
+    assert ["body", "a?b"] in lines
+    assert ["body", "omitted", "False"] in lines

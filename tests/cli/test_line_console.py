@@ -18,7 +18,7 @@ import pytest
 from raftd.bench.local import LocalCluster, free_ports, wait_for
 from raftd.cli.cluster import Cluster
 from raftd.cli.line_client import LineClient, ReplyParser
-from raftd.cli.line_console import COMMANDS, find_line_listeners, readable
+from raftd.cli.line_console import find_line_listeners, format_help, readable
 from raftd.client import Client
 from raftd.wire import line
 from tests import forks
@@ -359,4 +359,4 @@ def test_replies_are_parsed_from_parts_of_any_size():
 
 
 def test_help_has_all_commands_of_the_protocol():
-    assert {name.decode().strip() for name in line._VERBS} == COMMANDS.keys() - {"help", "put"}
+    assert [row.split()[0] for row in format_help("").splitlines()] == [*line.VERBS, "help"]

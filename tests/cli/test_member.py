@@ -7,7 +7,6 @@ from types import SimpleNamespace
 
 import pytest
 from click.testing import CliRunner
-from rich.console import Console
 
 from raftd.cli import member
 from raftd.cli.cluster import Cluster
@@ -39,13 +38,14 @@ def removing_node(monkeypatch, tmp_path):
         (1, True, (), False),
     ],
 )
-def test_member_list_shows_changes_and_a_missing_leader(leader, is_settled, outgoing, is_changing):
+def test_member_list_shows_changes_and_a_missing_leader(
+    leader, is_settled, outgoing, is_changing, capsys
+):
     configuration = Configuration(b"", (1, 2, 3), outgoing)
-    console = Console(width=200)
-    with console.capture() as capture:
-        member.show(Members("c", leader, is_settled, configuration, 1, 1), console)
-    assert ("a membership change is in progress" in capture.get()) is is_changing
-    assert ("no leader is known" in capture.get()) is (not leader)
+    member.show(Members("c", leader, is_settled, configuration, 1, 1))
+    output = capsys.readouterr().out
+    assert ("a membership change is in progress" in output) is is_changing
+    assert ("no leader is known" in output) is (not leader)
 
 
 @pytest.mark.parametrize(

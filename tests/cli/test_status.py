@@ -15,9 +15,13 @@ ADDRESS = ("127.0.0.1", 11301)
 
 
 def render_table(*replies) -> str:
+    results = {
+        ("127.0.0.1", port): status.NodeStatus(**msgspec.structs.asdict(reply))
+        for port, reply in enumerate(replies)
+    }
     console = Console(width=200)
     with console.capture() as capture:
-        console.print(status.table([ADDRESS] * len(replies), [*replies], 200))
+        console.print(status.render(results, 200))
     return capture.get()
 
 
@@ -32,7 +36,7 @@ def render_table(*replies) -> str:
 def test_failed_snapshots_are_in_the_table_and_in_json(reply, count, failing_s, has_remark):
     node_status = status._with_failures(STATUS, reply)
     assert ("has failed to write snapshots for 65 s" in render_table(node_status)) is has_remark
-    (row,) = status.as_fields([ADDRESS], [node_status])
+    (row,) = status.as_fields({ADDRESS: node_status})
     assert row["status"]["snapshot_failures"] == count
     assert row["status"]["snapshot_failing_s"] == failing_s
 
@@ -65,7 +69,7 @@ def test_drain_is_reported_with_the_signal_that_ends_it(is_draining):
 
 def test_json_names_the_items_of_arrays():
     node_status = msgspec.structs.replace(STATUS, jobs=(1, 2, 3, 4), gateways=[(7, 5, True, 9)])
-    (row,) = status.as_fields([ADDRESS], [node_status])
+    (row,) = status.as_fields({ADDRESS: node_status})
     fields = row["status"]
     assert fields["job_counts"] == {"ready": 1, "reserved": 2, "delayed": 3, "buried": 4}
     assert fields["gateway_list"] == [{"node": 7, "incarnation": 5, "is_open": True, "clients": 9}]

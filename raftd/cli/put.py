@@ -1,0 +1,220 @@
+"""`raftd put`: put jobs from arguments, files and standard input."""
+
+from __future__ import annotations
+
+import os
+import stat
+import sys
+from collections.abc import Iterable, Iterator
+from datetime import datetime
+from typing import IO, TYPE_CHECKING, Any, BinaryIO, Literal, cast
+
+import click
+
+from raftd.cli.cluster import Cluster, cluster_options
+from raftd.cli.common import PRIORITY, SECONDS
+from raftd.cli.errors import warn
+from raftd.cli.output import progress_bar
+from raftd.cli.times import parse_time
+from raftd.client.errors import OutcomeUnknown
+from raftd.errors import RaftdError
+from raftd.textfile import find_encoding_problem, read_raw_lines
+
+if TYPE_CHECKING:
+    from raftd.client.blocking import Client
+
+_INPUT = click.Path(exists=True, dir_okay=False, allow_dash=True)
+#: Maximum number of lines in one put, and their maximum size in bytes. Several such puts fit in one
+#: batch.
+_LINES_PER_PUT = 500
+_LINE_BYTES_PER_PUT = 256 << 10
+
+
+@click.command(short_help="Put jobs into a tube.")
+@click.argument("tube")
+@click.argument("bodies", nargs=-1, metavar="[BODY]...")
+@click.option(
+    "--file",
+    "-f",
+    "files",
+    type=_INPUT,
+    multiple=True,
+    help="Read a body from this file; - is standard input. Can be repeated.",
+)
+@click.option("--lines", "-l", type=_INPUT, help="Put one job for each line of this text file.")
+@click.option(
+    "--skip-blank", is_flag=True, help="Skip lines of --lines that are empty or only whitespace."
+)
+@click.option(
+    "--delay", type=SECONDS, default=0.0, help="Time in seconds before the job becomes ready."
+)
+@click.option(
+    "--run-at",
+    type=parse_time,
+    metavar="TIME",
+    help="Time at which the job becomes ready, instead of --delay. A time without an offset is "
+    "local time.",
+)
+@click.option(
+    "--ttr",
+    type=SECONDS,
+    help="Time to run: seconds until a reservation expires.  [default: set by the tube, or 60]",
+)
+@click.option(
+    "--ttl", type=SECONDS, help="Time to live: seconds after which a waiting job expires."
+)
+@click.option(
+    "--copy-to",
+    metavar="TUBE",
+    multiple=True,
+    help="Further tube that atomically receives a copy of each job. Can be repeated.",
+)
+@click.option(
+    "--priority",
+    type=PRIORITY,
+    help="Priority; 0 is the most urgent.  [default: set by the tube, or 65536]",
+)
+@click.option(
+    "--key",
+    help="Idempotency key: if the same put is repeated with this key within an hour, put nothing "
+    "and print the original ids.",
+)
+@click.option(
+    "--unique",
+    metavar="KEY",
+    help="Unique key: if the tube has a job with this key, put nothing and print the id of that "
+    "job.",
+)
+@click.option(
+    "--until",
+    type=click.Choice(["deleted", "reserved"]),
+    default="deleted",
+    help="Release the unique key when the job is deleted or reserved.",
+)
+@click.option(
+    "--unique-for",
+    type=SECONDS,
+    help="Maximum time in seconds that the unique key blocks other jobs.",
+)
+@cluster_options()
+def put(
+    tube: str,
+    bodies: tuple[str, ...],
+    files: tuple[str, ...],
+    lines: str | None,
+    skip_blank: bool,
+    run_at: datetime | None,
+    copy_to: tuple[str, ...],
+    key: str | None,
+    unique: str | None,
+    until: Literal["deleted", "reserved"],
+    unique_for: float | None,
+    cluster: Cluster,
+    **options: Any,
+) -> None:
+    """Put jobs into TUBE and print their ids.
+
+    Each BODY, each --file and each line of --lines is the body of one job. If none is given, the
+    body is read from standard input.
+
+    The jobs are put atomically, except with --lines, which sends them in order in several requests:
+    if a request fails, the jobs from earlier requests remain.
+    """
+    has_bodies = bool(bodies or files)
+    if lines is not None and (has_bodies or key is not None):
+        raise click.UsageError("--lines cannot be combined with BODY, --file or --key")
+    if copy_to and (lines is not None or unique is not None):
+        raise click.UsageError("--copy-to cannot be combined with --lines or --unique")
+    if skip_blank and lines is None:
+        raise click.UsageError("--skip-blank requires --lines")
+    if unique is None and (unique_for is not None or until != "deleted"):
+        raise click.UsageError("--until and --unique-for require --unique")
+    is_single = lines is None and len(bodies) + len(files) <= 1
+    if (run_at is not None or unique is not None) and not is_single:
+        raise click.UsageError("--run-at and --unique can put only one job")
+    if lines is None and not has_bodies and sys.stdin.isatty():
+        raise click.UsageError(
+            "no job to put: specify BODY, --file or --lines, or pipe the body to standard input"
+        )
+    if lines is not None:
+        _put_lines(cluster.client, tube, lines, skip_blank, options)
+        return
+    jobs = [*map(os.fsencode, bodies), *map(_read_body, files)] or [_read_body("-")]
+    options |= {"key": key, "run_at": run_at}
+    if unique is not None:
+        job = cluster.client.put_unique(
+            tube, jobs[0], unique, until=until, unique_for=unique_for, **options
+        )
+        click.echo(job.id)
+    else:
+        for id in cluster.client.put_many(tube, jobs, copy_to=copy_to, **options):
+            click.echo(id)
+
+
+def _read_body(path: str) -> bytes:
+    with click.open_file(path, "rb") as file:
+        return bytes(file.read())
+
+
+def _put_lines(
+    client: Client, tube: str, path: str, skip_blank: bool, options: dict[str, Any]
+) -> None:
+
+    name = "standard input" if path == "-" else path
+    last_put = last_sent = 0  # line numbers
+    ends_with_blank = False
+    with click.open_file(path, "rb") as file, progress_bar("put", in_bytes=True) as progress:
+        done_bytes, total_bytes = 0, _file_size(file)
+        lines = _read_bodies(cast(BinaryIO, file), name)
+        try:
+            for batch in _group_lines(
+                (number, line) for number, line in lines if not skip_blank or line.strip()
+            ):
+                last_sent, bodies = max(batch), list(batch.values())
+                for id in client.put_many(tube, bodies, **options):
+                    click.echo(id)
+                last_put, ends_with_blank = last_sent, not bodies[-1].strip()
+                done_bytes += sum(map(len, bodies)) + len(bodies)
+                progress(done_bytes, total_bytes)
+        except RaftdError as error:
+            outcome = [f"lines 1 to {last_put} were put"] if last_put else []
+            if isinstance(error, OutcomeUnknown):
+                outcome.append(f"lines {last_put + 1} to {last_sent} may have been put")
+            outcome.append("the remaining lines were not put" if outcome else "no line was put")
+            raise RaftdError("; ".join([str(error), *outcome])) from None
+    # Scripts rely on one id for each line, so blank lines are not skipped by default.
+    if ends_with_blank:
+        warn(
+            f"{name} ends with a blank line, and blank lines were put as jobs: "
+            "use --skip-blank to skip them"
+        )
+
+
+def _read_bodies(file: BinaryIO, name: str) -> Iterator[tuple[int, bytes]]:
+    """Yield numbered lines, and warn about the first line that is not UTF-8 text."""
+    problem = ""
+    for number, line in enumerate(read_raw_lines(file, name), 1):
+        if not problem and (problem := find_encoding_problem(line)):
+            warn(f"{name}: line {number} {problem}; such lines are put as raw bytes")
+        yield number, line
+
+
+def _group_lines(lines: Iterable[tuple[int, bytes]]) -> Iterator[dict[int, bytes]]:
+    """Group numbered lines into batches, one per put."""
+    batch: dict[int, bytes] = {}
+    size_bytes = 0
+    for number, line in lines:
+        is_full = len(batch) == _LINES_PER_PUT or size_bytes + len(line) > _LINE_BYTES_PER_PUT
+        if batch and is_full:
+            yield batch
+            batch, size_bytes = {}, 0
+        batch[number] = line
+        size_bytes += len(line)
+    if batch:
+        yield batch
+
+
+def _file_size(file: IO[bytes]) -> int | None:
+    """Return the size of a regular file in bytes, or None for a pipe or a device."""
+    status = os.fstat(file.fileno())
+    return status.st_size if stat.S_ISREG(status.st_mode) else None

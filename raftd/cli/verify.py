@@ -1,0 +1,124 @@
+"""`raftd log list` and `raftd log verify`: the condition of the files in a data directory."""
+
+from __future__ import annotations
+
+import click
+from rich.console import Group, RenderableType
+from rich.text import Text
+
+from raftd.cli.errors import print_error
+from raftd.cli.output import build_table, create_console, format_size
+from raftd.errors import CorruptionError
+from raftd.storage.filesystem import FileSystem
+from raftd.storage.inspect import (
+    SegmentFound,
+    SnapshotFound,
+    find_identity,
+    find_segments,
+    find_snapshots,
+    read_consistently,
+    read_log,
+)
+from raftd.tables import ensure_width
+
+
+def show(fs: FileSystem, directory: str) -> bool:
+    """Print a table of the files. Return whether all files exist and are undamaged."""
+    is_sound, overview = read_consistently(
+        fs, directory, lambda: _build_overview(fs, directory), lambda result: result[0]
+    )
+    ensure_width(create_console()).print(overview, soft_wrap=True)
+    return is_sound
+
+
+def _build_overview(fs: FileSystem, directory: str) -> tuple[bool, RenderableType]:
+    identity, problems = find_identity(fs, directory)
+    if identity is None:
+        text = f"{directory} is not a valid data directory: {'; '.join(problems)}"
+        return False, Text(text, style="red")
+    header = Text(
+        f"node {identity.node} of cluster {identity.cluster!r}, "
+        f"id {identity.cluster_id.hex() or 'not known yet'}; "
+        f"term {identity.term}, vote {identity.voted_for or 'none'}, "
+        f"incarnation {identity.incarnation}"
+        f"{', uncertain log tail' if identity.uncertain else ''}"
+    )
+    rows = []
+    is_sound = not problems
+    for snapshot in find_snapshots(fs, directory, verify=False):
+        is_sound = is_sound and not snapshot.problem
+        rows.append(_snapshot_row(snapshot))
+    for segment in find_segments(fs, directory, identity.first_segment):
+        is_sound = is_sound and segment.is_sound
+        rows.append(_segment_row(segment))
+    if is_sound:
+        problems = _find_start_problems(fs, directory)
+    headings = ("file", "size", "entries", "first", "last", "terms", "")
+    table = build_table(headings, rows, right=("size", "entries", "first", "last"))
+    return is_sound and not problems, Group(
+        header, table, *(Text(problem, style="red") for problem in problems)
+    )
+
+
+def _find_start_problems(fs: FileSystem, directory: str) -> list[str]:
+    """Return a description of the damage that would prevent the node from starting, if any."""
+    try:
+        read_log(fs, directory)
+    except CorruptionError as damage:
+        return [str(damage)]
+    return []
+
+
+def _snapshot_row(snapshot: SnapshotFound) -> list[object]:
+    index, term = (snapshot.meta.index, snapshot.meta.term) if snapshot.meta else ("–", "–")
+    size = format_size(snapshot.size_bytes)
+    return [f"snap/{snapshot.name}", size, "state", "–", index, term, snapshot.problem]
+
+
+def _segment_row(segment: SegmentFound) -> list[object]:
+    entries = segment.entries
+    terms = sorted({entry.term for entry in entries})
+    span = "–" if not terms else str(terms[0]) if len(terms) == 1 else f"{terms[0]}–{terms[-1]}"
+    first, last = (entries[0].index, entries[-1].index) if entries else ("–", "–")
+    size = format_size(segment.size_bytes)
+    problem = Text(segment.problem, style="" if segment.is_sound else "red")
+    return [f"log/{segment.name}", size, len(entries), first, last, span, problem]
+
+
+def verify(fs: FileSystem, directory: str) -> bool:
+    """Read all files and print the results. Return whether all files exist and are undamaged."""
+    results, problems = read_consistently(
+        fs, directory, lambda: _verify(fs, directory), lambda result: not result[1]
+    )
+    for line in results:
+        click.echo(line)
+    for line in problems:
+        print_error(line)
+    return not problems
+
+
+def _verify(fs: FileSystem, directory: str) -> tuple[list[str], list[str]]:
+    """Return a line for each undamaged file, and a line for each problem."""
+    identity, problems = find_identity(fs, directory)
+    problems = [f"{directory}: {problem}" for problem in problems]
+    if identity is None:
+        return [], problems
+    results = []
+    for snapshot in find_snapshots(fs, directory, verify=True):
+        if snapshot.problem:
+            problems.append(snapshot.problem)
+        elif snapshot.snapshot is not None:
+            results.append(
+                f"snap/{snapshot.name}: OK, {snapshot.size_bytes} bytes, "
+                f"state at entry {snapshot.snapshot.index}"
+            )
+    for segment in find_segments(fs, directory, identity.first_segment):
+        if not segment.is_sound:
+            problems.append(f"{directory}/log/{segment.name}: {segment.problem}")
+        else:
+            note = f"; {segment.problem}" if segment.problem else ""
+            results.append(
+                f"log/{segment.name}: OK, {segment.size_bytes} bytes, "
+                f"{len(segment.entries)} entries{note}"
+            )
+    return results, problems or _find_start_problems(fs, directory)
