@@ -5,12 +5,15 @@ from __future__ import annotations
 import os
 import re
 import shlex
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 import click
 from msgspec.structs import asdict, replace
 
 from raftd.cli.cluster import Cluster, admin_options, check_reply
-from raftd.cli.common import Callback, read_secret
+from raftd.cli.common import Callback, check_new, read_secret, write_secret
+from raftd.cli.errors import warn
 from raftd.cli.output import (
     JsonFormat,
     build_table,
@@ -19,7 +22,8 @@ from raftd.cli.output import (
     print_table,
     with_aliases,
 )
-from raftd.errors import CommandRefused
+from raftd.client.connection import NotAuthorized, Unreachable
+from raftd.errors import CommandRefused, ConfigError, RaftdError
 from raftd.jobs.replies import AccessChanged, AccessRefused
 from raftd.jobs.rights import (
     ALL_TUBES,
@@ -110,16 +114,30 @@ _OUT = click.option(
 )
 
 
-def _check_new_file(path: str | None) -> None:
-    """Raise CommandRefused if the file exists, because it may contain a valid token.
+@contextmanager
+def _issue_token(path: str | None) -> Iterator[bytes]:
+    """Context manager that provides the hash of a new token, and prints or saves the token.
 
-    Call this before a request that changes the cluster.
+    The token may be the only way to log in. It is therefore written to `path` before the cluster
+    changes, and discarded only if the request certainly had no effect.
     """
-    if path is not None and os.path.lexists(path):
-        raise CommandRefused(f"{path} already exists: choose another name. Nothing was changed")
+    token = new_token()
+    if path is not None:
+        write_secret(path, token)
+    try:
+        yield hash_token(token)
+    except (CommandRefused, ConfigError, NotAuthorized, Unreachable):
+        if path is not None:
+            os.unlink(path)
+        raise
+    except (RaftdError, SystemExit):
+        warn("the outcome is unknown: the token is valid only if the request was applied")
+        _print_token(token, path)
+        raise
+    _print_token(token, path)
 
 
-def _output_token(token: str, path: str | None) -> None:
+def _print_token(token: str, path: str | None) -> None:
     if path is None:
         click.echo(token)
         click.echo(
@@ -128,9 +146,6 @@ def _output_token(token: str, path: str | None) -> None:
             err=True,
         )
         return
-    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-    with open(descriptor, "w", encoding="utf-8") as file:
-        file.write(f"{token}\n")
     click.echo(
         f"The token was written to {path}. To use it, add token={path} to the URL, or set "
         f"$RAFTD_TOKEN:\n    export RAFTD_TOKEN=$(cat {shlex.quote(path)})",
@@ -180,21 +195,16 @@ def init(name: str, out: str | None, cluster: Cluster) -> None:
     Run this command on the same host as a running node. Afterwards, all clients must log in and are
     limited to the rights granted to them. Authentication cannot be disabled later.
     """
-    _check_new_file(out)
+    if out is not None:
+        check_new(out)
     if cluster.request(WhoAmIRequest(1), UsersFound).users:
         raise CommandRefused("the cluster already has users: to add another, run `raftd user add`")
-    token = new_token()
-    grants = [AddGrant(name, Grant(right, ALL_TUBES)) for right in Right]
-    changes: list[Change] = [
-        AddUser(name),
-        AddToken(name, _DEFAULT_TOKEN, hash_token(token)),
-        *grants,
-    ]
-    _change_access(cluster, *changes)
-    click.echo(
-        f"User {name} has all rights. Authentication is now required for all clients.", err=True
-    )
-    _output_token(token, out)
+    with _issue_token(out) as digest:
+        grants = [AddGrant(name, Grant(right, ALL_TUBES)) for right in Right]
+        _change_access(cluster, AddUser(name), AddToken(name, _DEFAULT_TOKEN, digest), *grants)
+        click.echo(
+            f"User {name} has all rights. Authentication is now required for all clients.", err=True
+        )
 
 
 @click.group(short_help="Manage users, passwords and quotas.")
@@ -407,10 +417,8 @@ def token_create(user: str, name: str, expires: int, out: str | None, cluster: C
 
     The token's NAME defaults to "first".
     """
-    _check_new_file(out)
-    new = new_token()
-    _change_access(cluster, AddToken(user, name, hash_token(new), expires))
-    _output_token(new, out)
+    with _issue_token(out) as digest:
+        _change_access(cluster, AddToken(user, name, digest, expires))
 
 
 @token.command("revoke", short_help="Revoke a token.")

@@ -10,7 +10,7 @@ import shutil
 import socket
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from datetime import UTC, datetime
 from pathlib import Path
 from random import SystemRandom
@@ -19,6 +19,7 @@ import msgspec
 
 from raftd.addresses import format_address
 from raftd.cli.cluster import Cluster
+from raftd.cli.common import check_new, write_secret
 from raftd.cli.directory import list_nodes
 from raftd.cli.encryption import EncryptedFiles, encrypt, is_encrypted
 from raftd.cli.output import Progress
@@ -40,12 +41,6 @@ from raftd.wire.client import BackupReply, BackupRequest, Chunk, ChunkRequest
 
 #: Name of the token that replaces the tokens of a backup.
 _NEW_TOKEN = "restored"
-
-
-def check_new(path: str) -> None:
-    """Raise CommandRefused if the path exists."""
-    if os.path.lexists(path):
-        raise CommandRefused(f"{path} already exists: choose another name. Nothing was changed")
 
 
 def back_up(
@@ -239,28 +234,21 @@ def restore(
         cluster_id=configuration.cluster_id,
     )
     temporary = f"{directory}.{os.urandom(4).hex()}.restoring"
-    try:
+    with ExitStack() as rollback:
+        rollback.callback(shutil.rmtree, temporary, ignore_errors=True)
         for name in ("snap", "log"):
             fs.make_directory(f"{temporary}/{name}")
         _write(snapshot_path(f"{temporary}/snap", new), encode(new, dump(machine)))
         VoteFile(fs, temporary).write(identity)
         fs.sync_directory(temporary)
         if new_token_file is not None and token is not None:
-            from raftd.authority import write  # slow, because it imports OpenSSL
-
-            write(Path(new_token_file), f"{token}\n".encode(), is_secret=True)
-        try:
-            if os.path.isdir(directory):
-                os.rmdir(directory)  # fails if it is no longer empty
-            os.rename(temporary, directory)
-        except BaseException:
-            if new_token_file is not None and token is not None:
-                os.unlink(new_token_file)
-            raise
-        fs.sync_directory(os.path.dirname(os.path.abspath(directory)))
-    except BaseException:
-        shutil.rmtree(temporary, ignore_errors=True)
-        raise
+            write_secret(new_token_file, token)
+            rollback.callback(os.unlink, new_token_file)
+        if os.path.isdir(directory):
+            os.rmdir(directory)  # fails if it is no longer empty
+        os.rename(temporary, directory)
+        rollback.pop_all()
+    fs.sync_directory(os.path.dirname(os.path.abspath(directory)))
     if new_token_file is not None and token is None:
         warn(f"the backup has no users: {new_token_file} was not written")
     for line in _describe_credentials(machine):

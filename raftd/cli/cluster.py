@@ -17,7 +17,8 @@ from raftd.client.connection import Connection, connect_to_any
 from raftd.client.credentials import CredentialFiles, parse_credentials
 from raftd.client.tls import parse_tls_files
 from raftd.client.url import SCHEME, SECURE_SCHEME, parse_parameters
-from raftd.errors import ConfigError, RaftdError
+from raftd.errors import CommandRefused, ConfigError, RaftdError
+from raftd.raft.outcomes import Outcome
 from raftd.wire.client import Failed, Request
 
 if TYPE_CHECKING:
@@ -94,9 +95,13 @@ class Cluster(ExitStack):
 
 
 def check_reply(reply: object, reply_type: type[_T]) -> _T:
-    """Return the reply. Raises RaftdError if it reports a failure or has another type."""
+    """Return the reply if it has the expected type.
+
+    Raises CommandRefused if the request was rejected, or RaftdError if its outcome is unknown.
+    """
     if isinstance(reply, Failed):
-        raise RaftdError(reply.text)
+        error = RaftdError if reply.outcome is Outcome.UNKNOWN else CommandRefused
+        raise error(reply.text)
     if not isinstance(reply, reply_type):
         raise RaftdError(f"unexpected reply from the node: {type(reply).__name__}")
     return reply

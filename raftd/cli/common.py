@@ -1,4 +1,4 @@
-"""Types and parsing of the options and arguments that several commands have."""
+"""Values that several commands accept: numbers, addresses and files that contain a secret."""
 
 from __future__ import annotations
 
@@ -68,6 +68,24 @@ def find_secret(option: str, path: str, content: bytes) -> bytes:
     if not secret:
         raise CommandRefused(f"{option} {path}: the first line of the file is empty")
     return secret
+
+
+def check_new(path: str) -> None:
+    """Raise CommandRefused if the path exists."""
+    if os.path.lexists(path):
+        raise CommandRefused(f"{path} already exists: choose another name. Nothing was changed")
+
+
+def write_secret(path: str, secret: str) -> None:
+    """Write a secret to a new file that only its owner can read. Raises CommandRefused."""
+    check_new(path)
+    try:
+        with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
+            file.write(f"{secret}\n".encode())
+            file.flush()
+            os.fsync(file.fileno())
+    except OSError as error:
+        raise CommandRefused(f"{path}: {error.strerror}. Nothing was changed") from None
 
 
 def parse_endpoint(value: str, default_port: int, listener: str = "client") -> HostPort:

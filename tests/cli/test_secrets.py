@@ -3,6 +3,8 @@ file name."""
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 from click.testing import CliRunner
 
@@ -10,9 +12,12 @@ from raftd import signals
 from raftd.cli.cluster import Cluster
 from raftd.cli.common import read_secret
 from raftd.cli.main import main
-from raftd.errors import CommandRefused
+from raftd.errors import CommandRefused, NoReply
 from raftd.jobs.replies import AccessRefused
-from raftd.passwords import new_token
+from raftd.jobs.rights import AddToken
+from raftd.passwords import hash_token, new_token
+from raftd.raft.outcomes import Outcome
+from raftd.wire.client import Failed, UsersFound, WhoAmIRequest
 
 
 def test_secret_is_the_first_line_of_the_file(tmp_path):
@@ -62,3 +67,44 @@ def test_error_does_not_contain_a_token_given_as_user_name(monkeypatch):
     monkeypatch.setattr(Cluster, "request", lambda *_: AccessRefused(why="no-user", user=token))
     done = CliRunner().invoke(main, ["token", "revoke", "--force", token])
     assert done.output == "raftd: user raftd-[redacted] does not exist\n"
+
+
+@pytest.fixture(params=["init root", "token create root"])
+def issue_token(request, monkeypatch):
+    """Return a function that runs a failing command, and returns its output and the sent hashes."""
+    monkeypatch.setattr(signals, "exit_on_signals", lambda: None)
+
+    def run(reply, *options):
+        digests = []
+
+        def send_request(message):
+            if isinstance(message, WhoAmIRequest):
+                return SimpleNamespace(reply=UsersFound([], False))
+            digests.extend(item.digest for item in message.changes if isinstance(item, AddToken))
+            if isinstance(reply, Exception):
+                raise reply
+            return SimpleNamespace(reply=reply)
+
+        monkeypatch.setattr(Cluster, "connection", SimpleNamespace(send_request=send_request))
+        result = CliRunner().invoke(main, [*request.param.split(), *map(str, options)])
+        assert (result.exit_code, type(result.exception)) == (1, SystemExit)
+        return result.stdout, digests
+
+    return run
+
+
+def test_cluster_is_not_changed_if_the_token_cannot_be_saved(issue_token, tmp_path):
+    assert issue_token(None, "--out", tmp_path / "missing/token") == ("", [])
+
+
+@pytest.mark.parametrize("reply", [NoReply("timed out"), Failed(Outcome.UNKNOWN, "no leader")])
+def test_token_is_kept_if_the_outcome_is_unknown(issue_token, tmp_path, reply):
+    output, digests = issue_token(reply)
+    assert digests == [hash_token(output.strip())]
+    _, digests = issue_token(reply, "--out", tmp_path / "token")
+    assert digests == [hash_token((tmp_path / "token").read_text().strip())]
+
+
+def test_token_file_is_removed_if_the_request_is_rejected(issue_token, tmp_path):
+    issue_token(Failed(Outcome.NOT_AUTHORIZED, "not allowed"), "--out", tmp_path / "token")
+    assert not (tmp_path / "token").exists()
