@@ -8,7 +8,7 @@ from typing import Any
 
 import click
 
-from raftd.cli.common import is_specified
+from raftd.cli.common import Number, is_specified
 from raftd.cli.output import create_console
 
 _WORK = (
@@ -57,7 +57,7 @@ _DATA = click.option(
 )
 @click.option(
     "--rate",
-    type=click.FloatRange(1),
+    type=Number(1, math.inf, max_open=True),
     help="Number of operations to start per second. Latencies include any delay in starting an "
     "operation.  [default: no limit]",
 )
@@ -83,13 +83,13 @@ _DATA = click.option(
 @click.option(
     "--seconds",
     default=4.0,
-    type=click.FloatRange(0.1, 600),
+    type=Number(0.1, 600),
     help="Duration of a round in seconds, after the warm-up.",
 )
 @click.option(
     "--warm-up",
     default=1.0,
-    type=click.FloatRange(0, 600),
+    type=Number(0, 600),
     help="Duration of the warm-up before each round in seconds.",
 )
 @click.option(
@@ -154,10 +154,6 @@ def bench(context: click.Context, /, **arguments: Any) -> None:
         raise click.UsageError(
             "--comparison cannot be combined with --work, --connections, --in-flight or --rate"
         )
-    if not all(
-        math.isfinite(number) for number in (options.seconds, options.warm_up, options.rate or 0)
-    ):
-        raise click.UsageError("--seconds, --warm-up and --rate must be finite numbers")
     for path in (options.json, options.plot):
         if path is not None and not path.parent.is_dir():
             raise click.UsageError(f"{path}: directory {path.parent} does not exist")
@@ -278,7 +274,7 @@ def bench_failover(times: int, against: tuple[str, ...], data: Path | None) -> N
 @click.option(
     "--seconds",
     default=3.0,
-    type=click.FloatRange(0.1, 600),
+    type=Number(0.1, 600),
     help="Duration of a round in seconds, after a warm-up of one second.",
 )
 @click.option(
@@ -292,8 +288,6 @@ def bench_client(seconds: float, rounds: int, data: Path | None) -> None:
     """Compare batched puts and pushed jobs with individual line protocol commands."""
     from raftd.bench.protocols import Options, run
 
-    if not math.isfinite(seconds):
-        raise click.UsageError("--seconds must be a finite number")
     run(Options(seconds, rounds, data), create_console())
 
 

@@ -11,7 +11,7 @@ from urllib.parse import urlencode
 import click
 
 from raftd.addresses import format_address
-from raftd.cli.common import Callback, Decorator, parse_endpoint
+from raftd.cli.common import Callback, Decorator, Number, parse_endpoint
 from raftd.client.address import DEFAULT_PORT, HostPort, parse_addresses, url_or_default
 from raftd.client.connection import Connection, connect_to_any
 from raftd.client.credentials import CredentialFiles, parse_credentials
@@ -128,7 +128,7 @@ def cluster_options(timeout_s: float | None = _TIMEOUT_S, *aliases: str) -> Deco
     )
     timeout_option = click.option(
         "--timeout",
-        type=click.FloatRange(0.1, 3600),
+        type=Number(0.1, 3600),
         default=timeout_s,
         help="Maximum time in seconds to wait for a node.",
     )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 from collections.abc import Callable
 from io import BytesIO
@@ -19,9 +20,22 @@ from raftd.textfile import UTF16_MARKS, read_lines
 Callback = Callable[..., None]
 Decorator = Callable[[Callback], Callback]
 
+
+class Number(click.FloatRange):
+    """A range of floating-point numbers. Unlike its base class, it rejects NaN."""
+
+    def convert(
+        self, value: object, param: click.Parameter | None, ctx: click.Context | None
+    ) -> float:
+        number: float = super().convert(value, param, ctx)
+        if math.isnan(number):
+            self.fail(f"{value} is not a number.", param, ctx)
+        return number
+
+
 ID = click.IntRange(1, (1 << 63) - 1)
 PRIORITY = click.IntRange(0, (1 << 32) - 1)
-SECONDS = click.FloatRange(0, 1e9)
+SECONDS = Number(0, 1e9)
 _SECRET_FILE_BYTES = 1 << 20
 
 version_option = click.option(

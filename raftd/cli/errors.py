@@ -10,13 +10,13 @@ from contextlib import contextmanager
 import click
 
 from raftd.client.connection import NotAuthorized, Unreachable, printable
-from raftd.errors import NoReply, RaftdError
+from raftd.errors import LocalError, NoReply, RaftdError
 from raftd.passwords import redact_tokens
 
 
 @contextmanager
 def handle_errors() -> Iterator[None]:
-    """Context manager that prints an expected error on one line and exits with status 1.
+    """Context manager that prints an expected error and exits with status 1.
 
     Usage errors are left to click, which exits with status 2.
     """
@@ -26,7 +26,10 @@ def handle_errors() -> Iterator[None]:
         os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
         raise SystemExit(128 + signal.SIGPIPE) from None
     except (OSError, RaftdError) as error:
-        print_error(_describe(error))
+        # A LocalError includes the output of a child process.
+        lines = str(error).split("\n") if isinstance(error, LocalError) else [_describe(error)]
+        for line in lines:
+            print_error(line)
         raise SystemExit(1) from None
 
 

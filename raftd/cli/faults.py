@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import math
 import os
 from pathlib import Path
 
 import click
 
-from raftd.cli.common import is_specified
+from raftd.cli.common import Number, is_specified
 from raftd.cli.output import create_console
 
 
@@ -123,9 +122,7 @@ def sim(
 
 
 @click.command(short_help="Test real nodes under random faults.")
-@click.option(
-    "--minutes", "-m", default=1.0, type=click.FloatRange(0.05, 1_440), help="Duration in minutes."
-)
+@click.option("--minutes", "-m", default=1.0, type=Number(0.05, 1_440), help="Duration in minutes.")
 def chaos(minutes: float) -> None:
     """Kill, pause, partition and slow down three nodes on this machine while clients use them.
 
@@ -136,7 +133,5 @@ def chaos(minutes: float) -> None:
     """
     from raftd.bench.chaos import run
 
-    if math.isnan(minutes):
-        raise click.BadParameter("must be a number", param_hint="--minutes")
     is_ok = run(minutes, create_console())
     raise SystemExit(0 if is_ok else 1)

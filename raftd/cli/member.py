@@ -12,7 +12,7 @@ import click
 
 from raftd.addresses import SLOTS, format_address
 from raftd.cli.cluster import Cluster, admin_options, check_reply
-from raftd.cli.common import ID, Callback, Decorator
+from raftd.cli.common import ID, Callback, Decorator, Number
 from raftd.cli.output import build_table, create_console, json_object, print_json
 from raftd.client.connection import NoReply
 from raftd.errors import CommandRefused, RaftdError
@@ -238,10 +238,7 @@ def _is_removed(node: int, cluster: Cluster) -> bool:
 @click.argument("new", type=ID)
 @_address_options(is_required=False)
 @click.option(
-    "--wait",
-    type=click.FloatRange(1),
-    default=600.0,
-    help="Maximum time in seconds for NEW to catch up.",
+    "--wait", type=Number(1), default=600.0, help="Maximum time in seconds for NEW to catch up."
 )
 @admin_options()
 def member_replace(

@@ -8,7 +8,7 @@ import click
 import msgspec
 
 from raftd.cli.cluster import Cluster, cluster_options
-from raftd.cli.common import PRIORITY, version_option
+from raftd.cli.common import PRIORITY, Number, version_option
 from raftd.cli.output import (
     JsonFormat,
     build_table,
@@ -43,7 +43,7 @@ def schedule() -> None:
 @click.option(
     "--every",
     "every_s",
-    type=click.FloatRange(0.1),
+    type=Number(0.1),
     metavar="SECONDS",
     help="Interval in seconds between jobs, instead of --cron.",
 )
@@ -60,7 +60,7 @@ def schedule() -> None:
 @click.option(
     "--ttr",
     "ttr_s",
-    type=click.FloatRange(1),
+    type=Number(1),
     help="Time to run: seconds until a reservation expires.  [default: 60]",
 )
 @click.option("--priority", type=PRIORITY, help="Priority; 0 is the most urgent.  [default: 65536]")

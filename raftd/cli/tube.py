@@ -9,7 +9,7 @@ import click
 import msgspec
 
 from raftd.cli.cluster import Cluster, cluster_options
-from raftd.cli.common import version_option
+from raftd.cli.common import Number, version_option
 from raftd.cli.output import progress_bar
 from raftd.errors import CommandRefused, RaftdError
 from raftd.wire.line import is_tube_name
@@ -182,14 +182,14 @@ _SKIP_REASONS = {
 @click.option("--origin", default="", metavar="TUBE", help="Select jobs that died in this tube.")
 @click.option(
     "--older",
-    type=click.FloatRange(0),
+    type=Number(0),
     default=0.0,
     metavar="SECONDS",
     help="Minimum time in seconds since a job died or was buried.",
 )
 @click.option(
     "--newer",
-    type=click.FloatRange(0, min_open=True),
+    type=Number(0, min_open=True),
     metavar="SECONDS",
     help="Maximum time in seconds since a job died or was buried.",
 )

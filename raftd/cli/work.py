@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from raftd.cli.cluster import Cluster, cluster_options
-from raftd.cli.common import SECONDS
+from raftd.cli.common import SECONDS, Number
 from raftd.cli.errors import handle_errors
 from raftd.client.errors import Refused
 
@@ -63,7 +63,7 @@ _MAX_THREADS = 1_000
 )
 @click.option(
     "--grace",
-    type=click.FloatRange(0, 86_400),
+    type=Number(0, 86_400),
     default=25.0,
     help="Time in seconds for running jobs to finish after SIGTERM.",
 )

@@ -11,6 +11,7 @@ from click.testing import CliRunner
 from raftd.cli import member
 from raftd.cli.cluster import Cluster
 from raftd.cli.main import main
+from raftd.client.connection import NotAuthorized
 from raftd.raft.messages import Configuration
 from raftd.wire.client import Done, Members
 
@@ -84,3 +85,12 @@ def test_revocation_hint_considers_slots(removing_node, tmp_path, arguments, fil
     assert f"revoke tls/{file} " in output
     assert ("only if you retire the slot" in output) is can_be_shared
     assert ("N is 4 with auto_membership, and 104 without" in output) is (file == "node-N.pem")
+
+
+def test_member_remove_reports_a_failed_login_without_retrying(monkeypatch):
+    def connect(cluster):
+        raise NotAuthorized("authentication failed")
+
+    monkeypatch.setattr(Cluster, "connect", connect)
+    result = CliRunner().invoke(main, "member remove 4")
+    assert (result.exit_code, result.output) == (1, "raftd: authentication failed\n")

@@ -1,0 +1,41 @@
+"""Error messages and exit statuses that all commands share."""
+
+from __future__ import annotations
+
+import click
+import pytest
+
+from raftd.cli.errors import handle_errors
+from raftd.cli.main import main
+from raftd.client.connection import NotAuthorized, Unreachable
+from raftd.errors import CommandRefused, LocalError, NoReply
+
+
+@pytest.mark.parametrize(
+    ("error", "start"),
+    [
+        (Unreachable("refused"), "raftd: no node is reachable: refused. "),
+        (NoReply("timed out"), "raftd: no reply: timed out\n"),
+        (NotAuthorized("authentication failed"), "raftd: authentication failed\n"),
+        (CommandRefused("a\nb"), "raftd: a?b\n"),
+        (LocalError("node 1 exited:\ndisk full"), "raftd: node 1 exited:\nraftd: disk full\n"),
+    ],
+)
+def test_expected_errors_exit_with_status_1(error, start, capsys):
+    with pytest.raises(SystemExit, match=r"^1$"), handle_errors():
+        raise error
+    assert capsys.readouterr().err.startswith(start)
+
+
+def find_types(command):
+    yield from (parameter.type for parameter in command.params)
+    for child in getattr(command, "commands", {}).values():
+        yield from find_types(child)
+
+
+def test_numeric_options_reject_nan():
+    types = [kind for kind in find_types(main) if isinstance(kind, click.types.FloatParamType)]
+    assert types
+    for kind in types:
+        with pytest.raises(click.BadParameter):
+            kind("nan")
