@@ -6,6 +6,7 @@ import math
 import os
 from collections.abc import Callable
 from io import BytesIO
+from typing import Any
 
 import click
 from click.core import ParameterSource
@@ -25,7 +26,7 @@ class Number(click.FloatRange):
     """A range of floating-point numbers. Unlike its base class, it rejects NaN."""
 
     def convert(
-        self, value: object, param: click.Parameter | None, ctx: click.Context | None
+        self, value: Any, param: click.Parameter | None, ctx: click.Context | None
     ) -> float:
         number: float = super().convert(value, param, ctx)
         if math.isnan(number):
@@ -35,7 +36,7 @@ class Number(click.FloatRange):
 
 ID = click.IntRange(1, (1 << 63) - 1)
 PRIORITY = click.IntRange(0, (1 << 32) - 1)
-SECONDS = Number(0, 1e9)
+SECONDS = Number(0, 10**9)
 _SECRET_FILE_BYTES = 1 << 20
 
 version_option = click.option(

@@ -83,9 +83,9 @@ def printable_text(text: str) -> str:
     return "\n".join(map(printable, text.split("\n")))
 
 
-def print_fields(fields: Mapping[str, object]) -> None:
-    """Print the name and the value of each field on one line."""
-    width = max(map(len, fields)) + 2
+def print_fields(fields: Mapping[str, object], min_width: int = 0) -> None:
+    """Print a line for each field. The column of names has at least `min_width` characters."""
+    width = max(min_width, max(map(len, fields)) + 2)
     for name, value in fields.items():
         text = "" if value is None else printable(str(value))
         click.echo(f"{name.replace('_', ' '):{width}}{text}".rstrip())

@@ -131,7 +131,8 @@ def show(name: str, as_json: bool, cluster: Cluster) -> None:
         print_json(info)
         return
     fields = msgspec.to_builtins(info)
-    print_fields(fields.pop("schedule") | fields)
+    del fields["body_omitted"]  # only listings omit the body
+    print_fields(fields.pop("schedule") | fields, min_width=12)
 
 
 @schedule.command("pause", short_help="Pause a schedule.")

@@ -226,13 +226,8 @@ def revoke(certificates: tuple[Path, ...], config: str, directory: Path | None) 
     """
     from cryptography.hazmat.primitives.serialization import Encoding
 
-    from raftd.authority import (
-        create_revocation_list,
-        has_signed,
-        read_certificates,
-        read_revocation_lists,
-        write,
-    )
+    from raftd.authority import create_revocation_list, has_signed, read_revocation_lists, write
+    from raftd.server.pem import read_certificates
 
     directory = _find_directory(directory, config)
     authority = _read_authority(directory)
@@ -280,7 +275,9 @@ def check(config: str, warn: int) -> None:
     """
     from raftd.authority import find_certificates
     from raftd.config import find_user, load
-    from raftd.server.certificates import Certificates, Revocations, identify, read_crls, uris_in
+    from raftd.server.certificates import Certificates, uris_in
+    from raftd.server.pem import read_crls
+    from raftd.server.revocations import Revocations, identify
 
     is_ok = True
     loaded = load(config)
@@ -345,7 +342,8 @@ def _find_directory(directory: Path | None, config: str) -> Path:
 
 def _read_authority(directory: Path) -> Signed:
     """Read the certificate and the key of the authority. Raises RaftdError."""
-    from raftd.authority import Signed, read_certificates, read_key
+    from raftd.authority import Signed, read_key
+    from raftd.server.pem import read_certificates
 
     if not (directory / "ca.key").exists():
         raise RaftdError(
