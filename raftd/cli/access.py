@@ -47,7 +47,7 @@ from raftd.wire.client import ChangeAccessRequest, UserInfo, UsersFound, UsersRe
 
 UNITS_S = {"s": 1, "m": 60, "h": 3_600, "d": 86_400, "w": 7 * 86_400}
 _DEFAULT_TOKEN = "first"
-#: Error messages for `AccessRefused.why`.
+#: Error message for each reason in `AccessRefused`.
 _ERRORS = {
     "no-user": "user {user} does not exist",
     "user-exists": "user {user} already exists",
@@ -110,7 +110,7 @@ def _change_access(cluster: Cluster, *changes: Change) -> None:
 _OUT = click.option(
     "--out",
     type=click.Path(dir_okay=False),
-    help="Write the token to this new file, readable only by you.  [default: print the token]",
+    help="New file to write the token to, readable only by you.  [default: print the token]",
 )
 
 
@@ -166,9 +166,9 @@ def _check_operator_remains(cluster: Cluster, name: str, token: str | None) -> N
         if user.name == name and token is None:
             continue
         tokens = [
-            known
-            for known in user.tokens
-            if known.left_ms is None and (user.name, known.name) != (name, token)
+            info
+            for info in user.tokens
+            if info.left_ms is None and (user.name, info.name) != (name, token)
         ]
         if user.has_password or tokens:
             return
@@ -330,8 +330,8 @@ def user_passwd(name: str, password_file: str | None, remove: bool, cluster: Clu
     """Set the password of the user NAME (8 to 1,024 bytes).
 
     The password stays on this machine: the cluster receives only a hash (scrypt). Clients can use
-    passwords only over TLS. For programs, use tokens: they are faster, and can be revoked
-    individually.
+    passwords only over TLS. Programs should use tokens, which are verified faster and can be
+    revoked individually.
     """
     if remove and password_file is not None:
         raise click.UsageError("--remove and --password-file cannot be combined")
@@ -413,9 +413,10 @@ def token() -> None:
 @_OUT
 @admin_options()
 def token_create(user: str, name: str, expires: int, out: str | None, cluster: Cluster) -> None:
-    """Create a token for USER and print it. It cannot be shown again: the cluster stores a hash.
+    """Create a token for USER and print it.
 
-    The token's NAME defaults to "first".
+    The token cannot be shown again, because the cluster stores only its hash. NAME defaults to
+    "first".
     """
     with _issue_token(out) as digest:
         _change_access(cluster, AddToken(user, name, digest, expires))
@@ -449,14 +450,14 @@ def grant(user: str, right: str, tubes: str, deny: bool, cluster: Cluster) -> No
 
     \b
     put      put jobs
-    work     reserve jobs, and finish reserved jobs
+    work     reserve jobs; delete, release, bury and touch reserved jobs
     read     show tubes, jobs, policies and schedules
     manage   kick jobs; delete jobs that are not reserved; pause and declare tubes;
              set policies and schedules; replay dead letters
     operate  manage users, cluster members, leadership and backups
     """
     _change_access(cluster, AddGrant(user, Grant(Right(right), tubes, deny)))
-    click.echo(f"{'denied' if deny else 'granted'} {right} to {tubes} for user {user}")
+    click.echo(f"{'denied' if deny else 'granted'} {right} on {tubes} to user {user}")
 
 
 @click.command(short_help="Revoke a grant.")

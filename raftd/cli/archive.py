@@ -188,7 +188,7 @@ def restore(
 
     Sessions are not restored, so reserved jobs become ready. With `new_token_file`, no token is
     restored, and a new operator token is written to this file. `warn` is called with a line for
-    each token that is valid again. Raises RaftdError or OSError, in which case nothing is changed.
+    each valid token. Raises RaftdError or OSError, in which case nothing is changed.
     """
     fs = RealFileSystem()
     if not os.path.isfile(path):
@@ -268,9 +268,9 @@ def _replace_tokens(machine: StateMachine) -> str | None:
     if not operators:
         return None
     text, operator = new_token(), min(operators)
-    only = {_NEW_TOKEN: Token(hash_token(text), machine.now_ms, 0)}
+    new_tokens = {_NEW_TOKEN: Token(hash_token(text), machine.now_ms, 0)}
     for name, user in list(access.users.items()):
-        tokens = only if name == operator else {}
+        tokens = new_tokens if name == operator else {}
         access.replace(name, msgspec.structs.replace(user, tokens=tokens))
     return text
 
@@ -286,11 +286,11 @@ def _describe_credentials(machine: StateMachine) -> Iterator[str]:
     )
     now_ms = max(machine.now_ms, time.time_ns() // 1_000_000)
     for name in sorted(users):
-        for token, known in users[name].tokens.items():
-            if not known.expires_ms:
+        for token, info in users[name].tokens.items():
+            if not info.expires_ms:
                 yield f"token {token} of user {name} is valid and does not expire"
-            elif known.expires_ms > now_ms:
-                expires = datetime.fromtimestamp(known.expires_ms / 1000, UTC)
+            elif info.expires_ms > now_ms:
+                expires = datetime.fromtimestamp(info.expires_ms / 1000, UTC)
                 yield f"token {token} of user {name} is valid until {expires:%Y-%m-%d %H:%M} UTC"
 
 

@@ -28,7 +28,7 @@ from raftd.wire.client import AuditFound, AuditRecord, AuditRequest
 @admin_options()
 @json_rows("lines")
 def audit(limit: int, by: str | None, cluster: Cluster, form: JsonFormat | None) -> None:
-    """Show who changed users, grants, members, policies, schedules and tubes, newest first.
+    """Show changes to users, grants, members, policies, schedules and tubes, newest first.
 
     The cluster keeps the last 10,000 user, grant and membership changes, and the last 10,000 other
     changes.

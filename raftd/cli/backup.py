@@ -52,8 +52,8 @@ def _read_passphrase(path: str | None, backup: str | None = None) -> bytes | Non
         return line
     if backup is None and passphrase != passphrase.strip():
         warn(f"{path}: the leading or trailing whitespace is part of the passphrase")
-    is_earlier = backup is not None and line != passphrase and is_passphrase(backup, line)
-    return line if is_earlier else passphrase
+    is_legacy = backup is not None and line != passphrase and is_passphrase(backup, line)
+    return line if is_legacy else passphrase
 
 
 @click.command(short_help="Write a backup of the queue.")
@@ -80,7 +80,7 @@ def backup(
     The backup contains everything that the running cluster acknowledged before the command started.
 
     With --keep, PATH is a directory, and the file is named after the time (UTC) and the cluster id.
-    Once the file is verified, the oldest backups that --keep wrote for this cluster are removed.
+    After the file is verified, all but the newest N such backups of this cluster are removed.
 
     With --directory, back up a stopped node's data directory instead. Use this if the cluster has
     lost its majority.
@@ -138,7 +138,7 @@ def restore(
 
     loaded = load(config, data)
     id = choose_node(loaded, node)
-    # With automatic membership, this also finds data that the slot has under a later id.
+    # With automatic membership, the slot's directory may be named after a replacement node.
     target = find_directory(config, node, data) if config else f"{loaded.data}/{id}"
     passphrase = _read_passphrase(passphrase_file, file)
     warnings: list[str] = []
@@ -176,8 +176,8 @@ def recover(
 ) -> None:
     """Check a stopped node's data directory, and report any problems and how to fix them.
 
-    --accept-tail is for a node that may have lost entries that it had acknowledged. Use it only if
-    no other node has these entries.
+    --accept-tail accepts the possible loss of entries that the node has acknowledged. Use it only
+    if these entries cannot be recovered from another node.
 
     --new-cluster makes the node the only member of a new cluster, with all jobs in its data
     directory, and keeps the old directory next to the new one. Use it if too few nodes remain to

@@ -11,11 +11,11 @@ import click
 from raftd.cli.common import Number, is_specified
 from raftd.cli.output import create_console
 
-_WORK = (
+_WORK_HELP = (
     "Operations to measure. put: only puts; cycle: put, reserve and delete; handoff: like cycle, "
     "with producers and workers on different nodes; both: put, then cycle."
 )
-_AGAINST = (
+_AGAINST_HELP = (
     "Another server to measure in alternating rounds. Can be repeated. Servers that are not "
     "installed are skipped."
 )
@@ -36,7 +36,10 @@ _DATA = click.option(
 
 @click.group(invoke_without_command=True, short_help="Measure throughput and latency.")
 @click.option(
-    "--work", default="both", type=click.Choice(["put", "cycle", "handoff", "both"]), help=_WORK
+    "--work",
+    default="both",
+    type=click.Choice(["put", "cycle", "handoff", "both"]),
+    help=_WORK_HELP,
 )
 @click.option(
     "--connections",
@@ -109,7 +112,7 @@ _DATA = click.option(
     "--against",
     type=click.Choice([*_OTHER_SYSTEMS, "raftd-tls", "raftd-http", "all"]),
     multiple=True,
-    help=_AGAINST,
+    help=_AGAINST_HELP,
 )
 @click.option(
     "--comparison",
@@ -171,8 +174,8 @@ def bench(context: click.Context, /, **arguments: Any) -> None:
 def bench_entries() -> None:
     """Measure how long the state machine takes to apply the largest log entry of each command.
 
-    The queue holds a million jobs, arranged as the worst case for each command. This takes a minute
-    and 2 GB of memory.
+    The queue holds a million jobs, arranged as the worst case for each command. The benchmark runs
+    for about a minute and requires 2 GB of memory.
 
     Exit with status 1 if an entry takes more than 10 ms.
     """
@@ -198,8 +201,8 @@ def bench_entries() -> None:
 def bench_capacity(jobs: int, size: int, churn: bool, data: Path | None) -> None:
     """Fill three nodes on this machine with jobs, restart them, and add a fourth node.
 
-    Print the time, memory and disk space that each step takes. A million small jobs take a few
-    minutes, 3 GB of memory and 3 GB of disk space.
+    Print the duration, memory usage and disk usage of each step. With a million small jobs, the
+    benchmark runs for a few minutes and requires 3 GB of memory and 3 GB of disk space.
     """
     from raftd.bench import capacity
 
@@ -254,16 +257,18 @@ def bench_layers(save: bool) -> None:
     run(save, create_console())
 
 
-@bench.command("failover", short_help="Measure how long puts wait when the leader fails.")
+@bench.command("failover", short_help="Measure the failover time.")
 @click.option(
     "--times", default=20, type=click.IntRange(1, 1_000), help="Number of failures of each kind."
 )
-@click.option("--against", type=click.Choice(["nats"]), multiple=True, help=_AGAINST)
+@click.option("--against", type=click.Choice(["nats"]), multiple=True, help=_AGAINST_HELP)
 @_DATA
 def bench_failover(times: int, against: tuple[str, ...], data: Path | None) -> None:
     """Kill, pause and isolate the leader of a loaded three-node cluster, and transfer leadership.
 
     Print the longest gap between acknowledged puts.
+
+    Exit with status 1 if puts do not resume within a minute.
     """
     from raftd.bench.failover import Options, run
 
@@ -304,7 +309,7 @@ def bench_client(seconds: float, rounds: int, data: Path | None) -> None:
 @click.option("--rounds", default=3, type=click.IntRange(1, 100), help="Number of rounds.")
 @_DATA
 def bench_worker(jobs: int, prefetch: int, rounds: int, data: Path | None) -> None:
-    """Delete jobs with the blocking client, with and without waiting for each commit.
+    """Measure how fast the blocking client deletes jobs, with and without waiting for commits.
 
     A round lasts at most three seconds.
     """

@@ -42,8 +42,8 @@ _SECRET_FILE_BYTES = 1 << 20
 version_option = click.option(
     "--version",
     type=click.IntRange(0),
-    help="Version that must currently be stored, or 0 for none. If the version differs, nothing "
-    "is changed.",
+    help="Expected current version, or 0 if none exists. If the version differs, nothing is "
+    "changed.",
 )
 
 
@@ -63,8 +63,8 @@ def read_secret(option: str, path: str) -> bytes:
 def read_secret_file(option: str, path: str) -> bytes:
     """Read at least the first line of a file. Raises CommandRefused.
 
-    `path` is the value of the option `option`. It may be the secret itself instead of a file name,
-    so the error message contains it only if the file exists.
+    The error message includes `path` only if the file exists, because the user may have passed the
+    secret itself to `option`.
     """
     try:
         with open(path, "rb") as file:

@@ -102,11 +102,11 @@ class Demo:
             self._load.finish_putting()
             self._wait_for(self._is_empty, "an empty queue on every node")
             self._load.finish()
-            self._missing_job_count = self._count_vanished()
+            self._missing_job_count = self._count_missing_jobs()
             self._advance(1)
         return self._print_result()
 
-    def _count_vanished(self) -> int:
+    def _count_missing_jobs(self) -> int:
         """Return the number of jobs that disappeared without being deleted.
 
         The cluster counts deletes. A worker whose node was killed may not know whether its delete
@@ -118,14 +118,14 @@ class Demo:
         return tube.total_jobs - tube.deletes if tube is not None else 0
 
     def _kill_leader(self) -> None:
-        self._pass_time(_LOAD_BEFORE_KILL_S)
+        self._run_load(_LOAD_BEFORE_KILL_S)
         leader = self._wait_for(self._cluster.find_leader, "a leader")
         killed_s = time.monotonic()
         self._cluster.kill(leader)
         self._print(f"[bold red]killed the leader, node {leader}[/] (SIGKILL)")
         successor = self._wait_for(self._cluster.find_leader, "a new leader")
         self._print(f"node {successor} is the new leader")
-        self._pass_time(killed_s + _LOAD_AFTER_KILL_S - time.monotonic())
+        self._run_load(killed_s + _LOAD_AFTER_KILL_S - time.monotonic())
         interruption_s = self._load.longest_gap_s(killed_s, time.monotonic())
         self._kills.append(Kill(leader, successor, interruption_s))
         self._print(f"no put was acknowledged for {interruption_s:.2f} s; restarting node {leader}")
@@ -163,7 +163,7 @@ class Demo:
 
         return wait_for(poll, _TIMEOUT_S, description)
 
-    def _pass_time(self, seconds: float) -> None:
+    def _run_load(self, seconds: float) -> None:
         """Wait while the load runs, and update the progress bar."""
         end_s = time.monotonic() + seconds
         while (remaining_s := end_s - time.monotonic()) > 0:

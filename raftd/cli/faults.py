@@ -15,8 +15,9 @@ from raftd.cli.output import create_console
 def demo() -> None:
     """Start three nodes, put and process jobs, kill the leader twice, and count lost jobs.
 
-    This takes half a minute. Exit with status 0 if every acknowledged job was processed exactly
-    once.
+    The demo runs for about 30 seconds.
+
+    Exit with status 0 if every acknowledged job was processed exactly once.
     """
     from raftd.cli.demo import Demo
 
@@ -38,13 +39,13 @@ def demo() -> None:
 @click.option(
     "--seed",
     type=click.IntRange(0),
-    help="Run a single seed, and print its options and trace hash.",
+    help="Single seed to run. Its options and trace hash are printed.",
 )
 @click.option("--trace", is_flag=True, help="Print each event of the seed or plan.")
 @click.option(
     "--plan",
     type=click.Path(dir_okay=False, path_type=Path),
-    help="Saved plan to run instead of seeds.",
+    help="File with a saved plan (a sequence of faults) to run instead of seeds.",
 )
 @click.option(
     "--minimise",
@@ -59,7 +60,7 @@ def demo() -> None:
 @click.option(
     "--mutants",
     is_flag=True,
-    help="Run each mutant, a variant of the code with a bug, until one of --seeds detects it.",
+    help="Check that each mutant (a deliberate bug) is detected within --seeds runs.",
 )
 @click.option("--mutant", metavar="NAME", help="Single mutant to run, with --seeds or --seed.")
 def sim(

@@ -158,7 +158,7 @@ def bury(id: int, token: int, error: str, priority: int | None, cluster: Cluster
 @_ERROR
 @cluster_options()
 def dead_letter(id: int, token: int, error: str, cluster: Cluster) -> None:
-    """Declare a job reserved with `raftd reserve` dead, regardless of its remaining attempts.
+    """Dead-letter a job reserved with `raftd reserve`, regardless of its remaining attempts.
 
     The job moves to the dead letter tube, or is buried if the tube's policy does not specify one.
     """
@@ -174,9 +174,7 @@ def dead_letter(id: int, token: int, error: str, cluster: Cluster) -> None:
     is_flag=True,
     help="Kick all buried jobs, or all delayed jobs if no job is buried.",
 )
-@click.option(
-    "--job", "ids", type=ID, multiple=True, help="Kick the job with this id. Can be repeated."
-)
+@click.option("--job", "ids", type=ID, multiple=True, help="Id of a job to kick. Can be repeated.")
 @cluster_options()
 def kick(
     tube: str | None, count: int, kick_all: bool, ids: tuple[int, ...], cluster: Cluster
@@ -217,7 +215,7 @@ def kick(
 
 @click.command(short_help="Show a job.")
 @click.argument("id", type=ID, required=False)
-@click.option("--tube", "-t", help="Show the next job in this tube.")
+@click.option("--tube", "-t", help="Tube whose next job is shown.")
 @click.option(
     "--state",
     type=click.Choice(["ready", "delayed", "buried"]),

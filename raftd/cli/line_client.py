@@ -57,9 +57,8 @@ class ReplyParser:
 class LineClient:
     """Client that connects to one of `addresses`.
 
-    With `reconnects`, it connects to the next address if the connection is lost. `on_reply` is
-    called with each reply and `on_event` with messages about the connection, both in the reader
-    thread.
+    If `reconnects` is true, the client fails over to the next address when the connection is lost.
+    The reader thread calls `on_reply` with each reply, and `on_event` with connection messages.
     """
 
     def __init__(

@@ -72,7 +72,7 @@ def _is_valid_put(words: list[bytes]) -> bool:
     parser = LineParser(max_job_size=MAX_JOB_BYTES_CEILING)
     size = words[1 + _PUT_ARGS_BEFORE_SIZE :] or [b"0"]
     parser.feed(b" ".join([*words[: 1 + _PUT_ARGS_BEFORE_SIZE], *size]) + b"\r\n")
-    return parser.next_request() is None  # it is waiting for the body
+    return parser.next_request() is None  # the parser is waiting for the body
 
 
 def has_body_line(words: list[bytes]) -> bool:

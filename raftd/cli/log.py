@@ -30,7 +30,7 @@ _REDACTED = b"[redacted]"
 #: Former names of JSON fields, which are still printed.
 _ALIASES = {"session_timeout_ms": "session_grace_ms"}
 #: Values of `type` in JSON for classes that have been renamed.
-_EARLIER_TYPES: dict[type, str] = {c.SessionRequest: "Ask", c.ChangeSchedule: "OfSchedule"}
+_FORMER_TYPE_NAMES: dict[type, str] = {c.SessionRequest: "Ask", c.ChangeSchedule: "OfSchedule"}
 #: Values of `command` in JSON that differ from the class name in snake case.
 _COMMAND_NAMES: dict[type, str] = {
     c.SessionRequest: "operation",
@@ -173,7 +173,7 @@ def as_builtins(value: Any) -> Any:
     """Convert a value for JSON: structs to mappings with a type, bytes to text or base64."""
     if isinstance(value, msgspec.Struct):
         kind = type(value)
-        names = {"type": _EARLIER_TYPES.get(kind, kind.__name__)}
+        names = {"type": _FORMER_TYPE_NAMES.get(kind, kind.__name__)}
         if isinstance(value, c.Command | operations.Operation | rights.Change):
             names["command"] = command_name(kind)
         return names | with_aliases(as_builtins(asdict(value)), _ALIASES)

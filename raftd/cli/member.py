@@ -43,7 +43,7 @@ def member() -> None:
 @admin_options()
 @json_object
 def member_list(cluster: Cluster, as_json: bool) -> None:
-    """List cluster members, as known to the node that replies."""
+    """List the cluster members, as reported by the first reachable node."""
     members = _request_members(cluster)
     if as_json:
         print_json(as_fields(members), is_indented=True)
@@ -208,7 +208,7 @@ def _suggest_revocation(node: int, cluster: Cluster) -> None:
             "revoke it only if you retire the slot. "
         )
         if config is None and slot != node:
-            # A guess could name the certificate of a running node.
+            # Do not guess the file: it could be the certificate of a running node.
             number = "N"
             text += f"Below, N is {slot} with auto_membership, and {node} without it. "
     path = path or "cluster.yaml"
@@ -270,8 +270,8 @@ def member_replace(
             f"node id {new} has been used before: choose a new id. Nothing was changed"
         )
     if new in members:
-        known = configuration.addresses.get(new)
-        if host is not None and (known is None or (known.host, known.peer) != (host, peer)):
+        address = configuration.addresses.get(new)
+        if host is not None and (address is None or (address.host, address.peer) != (host, peer)):
             raise CommandRefused(
                 f"node {new} is already a member with a different address: see `raftd member "
                 "list`. Nothing was changed"
@@ -287,9 +287,9 @@ def member_replace(
                 f"node {new} is not a member: start it with --join, or specify its address "
                 "with --host and --peer"
             )
-        known = configuration.addresses.get(old)
-        if not is_replaced and known is not None and (known.host, known.peer) == (host, peer):
-            check_node_is_stopped(known)
+        address = configuration.addresses.get(old)
+        if not is_replaced and address is not None and (address.host, address.peer) == (host, peer):
+            check_node_is_stopped(address)
             _remove_member(old, cluster)
             is_replaced = True
         cluster.request(AddMemberRequest(1, new, host, peer, client), Done)

@@ -39,9 +39,9 @@ _LINE_BYTES_PER_PUT = 256 << 10
     "files",
     type=_INPUT,
     multiple=True,
-    help="Read a body from this file; - is standard input. Can be repeated.",
+    help="File that contains one job body; - is standard input. Can be repeated.",
 )
-@click.option("--lines", "-l", type=_INPUT, help="Put one job for each line of this text file.")
+@click.option("--lines", "-l", type=_INPUT, help="Text file with one job body per line.")
 @click.option(
     "--skip-blank", is_flag=True, help="Skip lines of --lines that are empty or only whitespace."
 )
@@ -67,7 +67,7 @@ _LINE_BYTES_PER_PUT = 256 << 10
     "--copy-to",
     metavar="TUBE",
     multiple=True,
-    help="Further tube that atomically receives a copy of each job. Can be repeated.",
+    help="Additional tube that atomically receives a copy of each job. Can be repeated.",
 )
 @click.option(
     "--priority",
@@ -76,14 +76,14 @@ _LINE_BYTES_PER_PUT = 256 << 10
 )
 @click.option(
     "--key",
-    help="Idempotency key: if the same put is repeated with this key within an hour, put nothing "
-    "and print the original ids.",
+    help="Idempotency key: repeating the put with this key within an hour creates no jobs and "
+    "prints the original ids.",
 )
 @click.option(
     "--unique",
     metavar="KEY",
-    help="Unique key: if the tube has a job with this key, put nothing and print the id of that "
-    "job.",
+    help="Unique key: if the tube already has a job with this key, print its id instead of "
+    "creating a job.",
 )
 @click.option(
     "--until",

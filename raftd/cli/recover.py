@@ -124,7 +124,7 @@ def _recover(fs: RealFileSystem, directory: str, accept_tail: bool) -> Iterator[
     if not accept_tail:
         yield (
             "start this node: it recovers automatically if a majority of the other nodes is "
-            "running. If they are lost permanently, restore its full vote with --accept-tail"
+            "running. If they are lost permanently, lift the voting restriction with --accept-tail"
         )
         return
     if tail is not None:
@@ -135,6 +135,6 @@ def _recover(fs: RealFileSystem, directory: str, accept_tail: bool) -> Iterator[
     vote.read()  # `write` continues its sequence number
     vote.write(msgspec.structs.replace(identity, uncertain=False))
     yield (
-        "restored the full vote of this node; entries that were only in the removed log tail are "
+        "lifted the voting restriction; entries that were only in the removed log tail are "
         "lost"
     )

@@ -1,7 +1,7 @@
 """`raftd backup --keep`: a directory with the newest backups of a cluster.
 
-File names contain the cluster id. A cluster therefore never removes the backups of another one,
-even if it has the same name because it was recreated with empty disks.
+File names contain the cluster id. The backups of other clusters are therefore never removed, even
+if a cluster was recreated with the same name.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ def add_backup(directory: str, keep: int, write: Callable[[str], Meta]) -> tuple
 
 @contextmanager
 def _lock(directory: str) -> Iterator[None]:
-    """Context manager that excludes other backups from the directory. Raises CommandRefused."""
+    """Context manager that prevents concurrent backups to the directory. Raises CommandRefused."""
     descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
     try:
         try:

@@ -37,7 +37,7 @@ def schedule() -> None:
 @click.argument("tube")
 @click.argument("body", required=False, default="")
 @click.option(
-    "--cron", metavar="'M H D M W'", help="Times in cron format: minute, hour, day, month, weekday."
+    "--cron", metavar="'M H D M W'", help="Cron expression: minute, hour, day, month, weekday."
 )
 @click.option("--zone", help="Time zone of --cron, such as Europe/Berlin.  [default: UTC]")
 @click.option(
@@ -151,7 +151,7 @@ def resume(name: str, cluster: Cluster) -> None:
     cluster.client.resume_schedule(name)
 
 
-@schedule.command("run", short_help="Put a schedule's job now.")
+@schedule.command("run", short_help="Run a schedule immediately.")
 @click.argument("name")
 @cluster_options()
 def run(name: str, cluster: Cluster) -> None:
@@ -164,7 +164,7 @@ def run(name: str, cluster: Cluster) -> None:
 @version_option
 @cluster_options()
 def remove(name: str, version: int | None, cluster: Cluster) -> None:
-    """Remove the schedule NAME. Jobs already put are not affected.
+    """Remove the schedule NAME. Existing jobs are not affected.
 
     Exit with status 1 if the schedule does not exist.
     """

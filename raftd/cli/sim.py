@@ -38,7 +38,7 @@ def apply_mutant(mutant: str | None) -> AbstractContextManager[None]:
 def run_seed(seed: int, mutant: str | None = None) -> Outcome:
     """Run a seed, optionally with a mutant."""
     options = draw(seed)
-    gc.disable()  # garbage collection takes a seventh of the run time
+    gc.disable()  # garbage collection would take about 14% of the run time
     try:
         with apply_mutant(mutant):
             return SeedRun(options, plan(options)).run()
@@ -157,11 +157,11 @@ def create_plan(seed: int) -> Plan:
 
 
 def replay(
-    plan: Plan, with_trace: bool, is_minimised: bool, save: Path | None, console: Console
+    plan: Plan, with_trace: bool, should_minimise: bool, save: Path | None, console: Console
 ) -> bool:
     """Run a plan, and print its options and the hash of its trace.
 
-    With `with_trace`, print each event. With `is_minimised`, find the smallest part of a failing
+    With `with_trace`, print each event. With `should_minimise`, find the smallest part of a failing
     plan that still fails, print it, and write it to `save`. Return whether all invariants held.
     Raises OSError.
     """
@@ -175,7 +175,7 @@ def replay(
     print(f"planned events: {len(events)}")
     print(f"trace hash: {outcome.trace_hash}")
     print(f"violation: {outcome.violation or 'none'}")
-    if is_minimised and outcome.violation:
+    if should_minimise and outcome.violation:
         smallest = _minimise(options, events, outcome, console)
         if save is not None:
             save.write_bytes(

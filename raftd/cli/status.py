@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 
 _LEFT_ALIGNED = ("client listener", "role", "version")
 #: Columns to drop on a narrow terminal, in order.
-_OPTIONAL = (
+_OPTIONAL_COLUMNS = (
     "version",
     "gateway",
     "buried",
@@ -60,7 +60,7 @@ _REFRESH_INTERVAL_S = 1.0
 _JOB_STATES = ("ready", "reserved", "delayed", "buried")
 _GATEWAY = ("node", "incarnation", "is_open", "clients")
 
-#: Nodes up to this feature level log an unknown request and close the connection.
+#: Feature level at which nodes close the connection when they receive an unknown request.
 _STRICT_LEVEL = 1
 
 
@@ -288,7 +288,7 @@ def _fit_table(rows: list[dict[str, object]], width: int) -> RenderableType:
         heading: max(len(heading), *(len(str(row[heading])) for row in rows)) + 1
         for heading in rows[0]
     }
-    for heading in _OPTIONAL:
+    for heading in _OPTIONAL_COLUMNS:
         if sum(widths.values()) > width:
             del widths[heading]
     right = [heading for heading in widths if heading not in _LEFT_ALIGNED]

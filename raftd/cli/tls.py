@@ -47,8 +47,8 @@ def tls() -> None:
 def init(config: str, directory: Path | None, days: int) -> None:
     """Create a certificate authority, a certificate for each node, and one for an operator.
 
-    Copy ca.pem, crl.pem, node-ID.pem and node-ID.key to each node. Do not keep ca.key on a node:
-    anyone who has it can act as any node.
+    Copy ca.pem, crl.pem, node-ID.pem and node-ID.key to each node. Do not keep ca.key on a node,
+    because it can be used to impersonate any node.
     """
     from raftd.authority import (
         create_revocation_list,
@@ -241,19 +241,19 @@ def revoke(certificates: tuple[Path, ...], config: str, directory: Path | None) 
             raise CommandRefused(
                 f"{path} was not signed by the authority in {directory}. Nothing was changed"
             )
-    crl_path, own = directory / "crl.pem", None
+    crl_path, previous_crl = directory / "crl.pem", None
     if not crl_path.exists():
         click.echo(
             f"{crl_path} is a new list: it does not include previously revoked certificates",
             err=True,
         )
-    others = b""
+    other_crls = b""
     for crl in read_revocation_lists(directory):
         if crl.issuer == authority.certificate.subject:
-            own = crl
+            previous_crl = crl
         else:  # the list of an authority that is being replaced
-            others += crl.public_bytes(Encoding.PEM)
-    write(crl_path, create_revocation_list(authority, to_revoke, own) + others)
+            other_crls += crl.public_bytes(Encoding.PEM)
+    write(crl_path, create_revocation_list(authority, to_revoke, previous_crl) + other_crls)
     click.echo(f"Copy {crl_path} to each node, to the path of `crl` in its configuration")
 
 
@@ -320,10 +320,10 @@ def check(config: str, warn: int) -> None:
     else:
         with suppress(RaftdError):  # already reported for each node
             revocations = Revocations(read_crls(loaded.tls.crl))
-    own = {Path(loaded.tls.of(node).certificate) for node in nodes}
+    node_certificates = {Path(loaded.tls.of(node).certificate) for node in nodes}
     for path, certificate in find_certificates(Path(loaded.tls.ca).parent):
         expires = certificate.not_valid_after_utc
-        if path in own:
+        if path in node_certificates:
             continue
         if identify(certificate) in revocations:
             click.echo(f"{path} is revoked")

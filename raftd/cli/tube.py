@@ -174,24 +174,26 @@ _SKIP_REASONS = {
 @tube.command("replay", short_help="Replay or delete dead letters and buried jobs.")
 @click.argument("tube")
 @click.option(
-    "--to", metavar="TUBE", help="Destination tube.  [default: the tube in which each job died]"
+    "--to", metavar="TUBE", help="Destination tube.  [default: the source tube of each job]"
 )
 @click.option("--kick", is_flag=True, help="Make buried jobs ready in TUBE instead of moving them.")
 @click.option("--delete", is_flag=True, help="Delete the jobs instead of moving them.")
 @click.option("--error", default="", help="Select jobs whose last error contains this text.")
-@click.option("--origin", default="", metavar="TUBE", help="Select jobs that died in this tube.")
+@click.option(
+    "--origin", default="", metavar="TUBE", help="Select dead letters with this source tube."
+)
 @click.option(
     "--older",
     type=Number(0),
     default=0.0,
     metavar="SECONDS",
-    help="Minimum time in seconds since a job died or was buried.",
+    help="Minimum time in seconds since a job was dead-lettered or buried.",
 )
 @click.option(
     "--newer",
     type=Number(0, min_open=True),
     metavar="SECONDS",
-    help="Maximum time in seconds since a job died or was buried.",
+    help="Maximum time in seconds since a job was dead-lettered or buried.",
 )
 @click.option("--dry-run", is_flag=True, help="Print the number of jobs without changing them.")
 @cluster_options()
@@ -209,8 +211,8 @@ def replay(
 ) -> None:
     """Move dead letters and buried jobs from TUBE to their source tubes, and print the count.
 
-    Jobs that die or are buried while the command runs are not moved. You can interrupt the command
-    and run it again.
+    Jobs that are dead-lettered or buried while the command runs are not moved. You can interrupt
+    the command and run it again.
 
     Exit with status 1 if jobs were skipped.
     """

@@ -59,7 +59,7 @@ _MAX_THREADS = 1_000
     "--retry-delay",
     type=SECONDS,
     default=1.0,
-    help="Time in seconds before a failed job becomes ready.",
+    help="Time in seconds before a failed job is retried.",
 )
 @click.option(
     "--grace",
@@ -81,7 +81,7 @@ def work(
     traceback: bool,
     cluster: Cluster,
 ) -> None:
-    """Call FUNCTION of MODULE for each job in the tubes.
+    """Reserve jobs, and call a Python function or run a command for each job.
 
     MODULE can be in the current directory. A job is deleted when the function returns. If the
     function raises an exception, the attempt fails, and the job becomes ready again after

@@ -68,7 +68,7 @@ def test_every_command_has_the_same_options(command):
     assert {"--url", "--config", "-c", "--endpoint"} <= names
 
 
-def test_url_and_endpoint_name_nodes():
+def test_url_and_endpoint_select_nodes():
     assert show() == ([("127.0.0.1", 11301)], None, "", "", "")
     assert show("--url", "raftd://a,b:1") == ([("a", 1), ("b", 1)], None, "", "", "")
     assert show("--endpoint", "::1", RAFTD_TOKEN="t") == ([("::1", 11301)], None, "t", "", "")
@@ -79,7 +79,7 @@ def test_url_and_endpoint_name_nodes():
     )
 
 
-def test_configuration_names_nodes_and_certificates(tmp_path, monkeypatch):
+def test_configuration_selects_nodes_and_certificates(tmp_path, monkeypatch):
     monkeypatch.setattr("raftd.config.is_this_machine", lambda host: host == "::1")
     config, addresses = tmp_path / "cluster.yaml", [("::1", 4), ("a", 2)]  # the local node first
     config.write_text(CONFIG)

@@ -502,13 +502,13 @@ def test_node_votes_again_after_accept_tail(tmp_path):
         result = run("recover", "--config", str(cluster.config), "--node", "1")
         if "may have lost entries" not in result.stdout:
             pytest.fail(f"no uncertain log tail: {result.stdout}{result.stderr}")
-        assert "restore its full vote with --accept-tail" in result.stdout
+        assert "lift the voting restriction with --accept-tail" in result.stdout
         assert segment.read_bytes() == data  # without options, recover is read-only
         result_of_accept = run(
             "recover", "--config", str(cluster.config), "--node", "1", "--accept-tail"
         )
         assert result_of_accept.returncode == 0
-        assert "restored the full vote of this node" in result_of_accept.stdout
+        assert "lifted the voting restriction" in result_of_accept.stdout
         assert list((tmp_path / "data/1/log").glob("*doubtful-at*"))
         repeated = run("recover", "--config", str(cluster.config), "--node", "1")
         assert repeated.stdout.endswith("no problems found\n")

@@ -103,7 +103,7 @@ def test_put_lines_creates_a_job_for_each_line(raftd, queue, tube, tmp_path):
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_put_lines_reads_files_that_windows_has_saved(raftd, queue, tube, tmp_path, encoding):
+def test_put_lines_reads_windows_text_files(raftd, queue, tube, tmp_path, encoding):
     (tmp_path / "lines").write_bytes("größer\r\n2\r\n".encode(encoding))
     ids = map(int, raftd("put", tube, "--lines", tmp_path / "lines").split())
     assert [queue.peek(id).text for id in ids] == ["größer", "2"]
@@ -462,7 +462,7 @@ def test_tube_apply_names_an_invalid_tube(raftd, tmp_path, options):
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_tube_apply_reads_files_that_windows_has_saved(raftd, queue, tube, tmp_path, encoding):
+def test_tube_apply_reads_windows_text_files(raftd, queue, tube, tmp_path, encoding):
     (tmp_path / "f").write_bytes(f"{tube}:\r\n  max_jobs: 2\r\n".encode(encoding))
     raftd("tube", "apply", tmp_path / "f")
     assert queue.policy(tube).policy.max_jobs == 2
@@ -547,7 +547,7 @@ def test_timeout_does_not_limit_a_reserve_in_a_script(raftd, tube):
     assert run("reserve", tube, "--timeout", "0.5").stdout == "late"
 
 
-def test_copies_time_to_live_and_dead_letter(raftd, queue, tube):
+def test_copy_to_ttl_and_dead_letter_take_effect(raftd, queue, tube):
     expired = int(raftd("put", tube, "a", "--ttl", 0.001))
     id, copy = map(int, raftd("put", tube, "b", "--copy-to", f"{tube}.copy").split())
     assert (queue.peek(expired), queue.peek(copy).tube) == (None, f"{tube}.copy")

@@ -41,7 +41,7 @@ def test_failed_snapshots_are_in_the_table_and_in_json(reply, count, failing_s, 
     assert row["status"]["snapshot_failing_s"] == failing_s
 
 
-def test_node_without_the_leader_of_the_others_is_reported():
+def test_node_without_contact_with_the_leader_is_reported():
     """It may have lost its disk or have been removed, so that the other nodes refuse it."""
     leader = msgspec.structs.replace(STATUS, node=3, role="leader", leader=3)
     warning = (

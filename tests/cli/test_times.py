@@ -50,7 +50,7 @@ def parse(text: str) -> str:
         ("2026-10-25 02:30", "2026-10-25T02:30:00+02:00"),
     ],
 )
-def test_time(text, expected):
+def test_valid_time_is_parsed(text, expected):
     assert parse(text) == expected
 
 
@@ -76,7 +76,7 @@ def test_invalid_time_is_rejected_with_its_value(text):
         parse(text)
 
 
-def test_end_of_the_calendar(monkeypatch):
+def test_time_after_the_year_9999_is_handled(monkeypatch):
     monkeypatch.setenv("TZ", "America/New_York")
     time.tzset()
     monkeypatch.setattr(signals, "exit_on_signals", lambda: None)

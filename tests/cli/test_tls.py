@@ -305,7 +305,7 @@ def test_revoke_reports_a_missing_revocation_list(directory):
     assert "new list" not in run_tls("revoke tls/node-1.pem -c c.yaml").output
 
 
-def test_renew_does_not_create_a_client_of_a_mistyped_name(directory):
+def test_renew_rejects_an_unknown_client_name(directory):
     run_tls("init -c c.yaml")
     result = run_tls("client operater --renew -c c.yaml")
     assert (result.exit_code, "operater.key does not exist" in result.output) == (1, True)
