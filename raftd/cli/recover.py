@@ -134,7 +134,4 @@ def _recover(fs: RealFileSystem, directory: str, accept_tail: bool) -> Iterator[
     vote = VoteFile(fs, directory)
     vote.read()  # `write` continues its sequence number
     vote.write(msgspec.structs.replace(identity, uncertain=False))
-    yield (
-        "lifted the voting restriction; entries that were only in the removed log tail are "
-        "lost"
-    )
+    yield ("lifted the voting restriction; entries that were only in the removed log tail are lost")

@@ -15,10 +15,11 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from raftd.authority import Signed, new_authority, new_node, read_certificates, read_key, save
+from raftd.authority import Signed, new_authority, new_node, read_key, save
 from raftd.cli.main import main
 from raftd.client.tls import parse_tls_files
-from raftd.server.certificates import read_crls, uris_in
+from raftd.server.certificates import uris_in
+from raftd.server.pem import read_certificates, read_crls
 
 # Removed functions of pyOpenSSL or cryptography would break TLS with a later version.
 pytestmark = pytest.mark.filterwarnings("error::DeprecationWarning")
