@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import msgspec
 import pytest
 from rich.console import Console
 
 from raftd.cli import status
+from raftd.errors import NoReply
 from raftd.raft.outcomes import Outcome
 from raftd.wire.client import Failed, SnapshotFailures
 from tests.wire.test_frames import STATUS
@@ -80,3 +83,17 @@ def test_status_of_a_node_with_feature_level_1_can_be_read():
     fields = msgspec.structs.astuple(STATUS)[:26]
     node_status = msgspec.convert([40, *fields], type(STATUS))
     assert (node_status.clock_ahead_ms, node_status.is_insecure) == (None, False)
+
+
+def test_config_shows_new_members_and_omits_removed_nodes(monkeypatch):
+    running, failed, removed, added = (("127.0.0.1", port) for port in range(1, 5))
+    replies = {running: status._with_failures(STATUS, None)}
+    monkeypatch.setattr(status, "_find_members", lambda *_: [running, failed, added])
+    monkeypatch.setattr(
+        status,
+        "_request_all",
+        lambda _, nodes: {node: replies.get(node, NoReply()) for node in nodes},
+    )
+    cluster = SimpleNamespace(config="cluster.yaml", addresses=[running, failed, removed])
+    assert list(status._collect(cluster, [])) == [running, failed, added]
+    assert removed in status._collect(cluster, [removed])
