@@ -42,13 +42,19 @@ class TlsFiles(NamedTuple):
             if self.certificate is not None:
                 context.load_cert_chain(self.certificate, self.key, password="")
         except (OSError, ValueError) as error:
-            key = describe_file("key", self.key) if self.key is not None else None
-            names = ", ".join(filter(None, (self.ca, self.certificate, key)))
-            raise ValueError(
-                f"cannot use {names}: {why(error)}; certificates and keys must be in PEM format"
-            ) from None
+            raise ValueError(self.describe_problem(error)) from None
         context.minimum_version = ssl.TLSVersion.TLSv1_2
         return context
+
+    def describe_problem(self, error: Exception) -> str:
+        """Return the message for an error that occurred while the files were loaded."""
+        for path in filter(os.path.isfile, filter(None, self)):
+            with suppress(OSError), open(path, "rb") as file:
+                if "-----BEGIN".encode("utf-16-le") in file.read():  # matches both byte orders
+                    return f"{path}: the file is encoded in UTF-16: save it as UTF-8"
+        key = describe_file("key", self.key) if self.key is not None else None
+        names = ", ".join(filter(None, (self.ca, self.certificate, key)))
+        return f"cannot use {names}: {why(error)}; certificates and keys must be in PEM format"
 
 
 def parse_tls_files(url: str) -> TlsFiles | None:
@@ -152,11 +158,8 @@ class SecureSocket:
 
         try:
             self._socket.do_handshake()
-        except ssl.SSLWantReadError:
-            self.wants_to_write = False
-            return False
-        except ssl.SSLWantWriteError:
-            self.wants_to_write = True
+        except (ssl.SSLWantReadError, ssl.SSLWantWriteError) as error:
+            self.wants_to_write = isinstance(error, ssl.SSLWantWriteError)
             return False
         return True
 

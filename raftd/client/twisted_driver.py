@@ -202,17 +202,11 @@ def secure(files: TlsFiles) -> Callable[[Any, str], Any]:
                 raise ValueError("the key does not match the certificate")
             identity = {"certificate": certificate, "privateKey": key}
     except Exception as error:  # OpenSSL and Twisted raise many exception types
-        names = ", ".join(name for name in files if name is not None)
-        raise ValueError(
-            f"cannot use {names}: {getattr(error, 'strerror', None) or error}; "
-            "certificates and keys must be in PEM format"
-        ) from None
-
-    trust = {"trustRoot": trusted} if trusted is not None else {}
+        raise ValueError(files.describe_problem(error)) from None
 
     def wrap_factory(factory: Any, host: str) -> Any:
         try:
-            options = ssl.optionsForClientTLS(host, extraCertificateOptions=identity, **trust)
+            options = ssl.optionsForClientTLS(host, trusted, extraCertificateOptions=identity)
         except Exception as error:  # OpenSSL and Twisted raise many exception types
             raise ValueError(f"{files.certificate or host}: {error}") from None
         return TLSMemoryBIOFactory(options, True, factory)

@@ -69,6 +69,20 @@ def test_unusable_files_raise_value_error(directory, use, files):
         use(TlsFiles(*(str(directory / name) for name in files)))
 
 
+@pytest.mark.parametrize("use", [TlsFiles.context, secure], ids=["ssl", "Twisted"])
+def test_file_in_utf_16_is_reported(directory, tmp_path, use):
+    (tmp_path / "ca.pem").write_text((directory / "ca.pem").read_text(), "utf-16")
+    with pytest.raises(ValueError, match="pem: the file is encoded in UTF-16"):
+        use(TlsFiles(str(tmp_path / "ca.pem")))
+
+
+@pytest.mark.parametrize("use", [TlsFiles.context, secure], ids=["ssl", "Twisted"])
+def test_key_given_instead_of_a_file_name_is_not_shown(directory, use):
+    with pytest.raises(ValueError, match="key=FILE") as raised:
+        use(TlsFiles(str(directory / "ca.pem"), str(directory / "me.pem"), "s3cret"))
+    assert "s3cret" not in str(raised.value)
+
+
 class Server:
     """A TLS server that accepts one client."""
 
