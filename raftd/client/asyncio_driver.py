@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import os
+from socket import gaierror
+from ssl import SSLError
 from typing import Any, Self
 
 from raftd.addresses import format_address
@@ -122,15 +124,17 @@ class AsyncDriver(LoopDriver):
                         lambda: _Connection(self), host, port, ssl=context
                     )
             except (OSError, ValueError) as error:
-                self._drop(f"{format_address(host, port)}: {_reason(error)}")
+                self._drop(f"{format_address(host, port)}: {_describe_failure(error)}")
 
         return asyncio.create_task(connect())
 
 
-def _reason(error: Exception) -> str:
+def _describe_failure(error: Exception) -> str:
     """Describe a connection failure, without the address that asyncio adds."""
-    is_plain = isinstance(error, OSError) and error.errno and type(error).__module__ != "ssl"
-    return os.strerror(error.errno) if is_plain else why(error) or "timed out"  # type: ignore[attr-defined]
+    # TLS and name resolution errors have their own error numbers.
+    if isinstance(error, OSError) and error.errno and not isinstance(error, SSLError | gaierror):
+        return os.strerror(error.errno)
+    return why(error) or "timed out"
 
 
 class _Connection(asyncio.Protocol):

@@ -5,9 +5,11 @@ from __future__ import annotations
 import socket
 import time
 from contextlib import closing
+from unittest.mock import Mock
 
 import pytest
 
+from raftd.bench.local import wait_for
 from raftd.client import Unreachable, link
 from tests.client.faces import FACES
 
@@ -39,3 +41,13 @@ def test_calls_time_out_while_the_hello_has_no_reply(make, monkeypatch):
                     queue.put("t", "a")
                 assert time.monotonic() - began < 5
                 time.sleep(0.2)
+
+
+@pytest.mark.parametrize("name", ["Client", "AsyncClient"])
+def test_name_resolution_error_is_reported(name, monkeypatch):
+    error = socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+    monkeypatch.setattr(socket, "getaddrinfo", Mock(side_effect=error))
+    with closing(FACES[name]("raftd://queue.invalid")) as queue:
+        with pytest.raises(Unreachable):
+            queue.connect(0.05)
+        wait_for(lambda: error.strerror in queue.last_error, 5)
