@@ -81,7 +81,7 @@ def _parse_eta(headers: dict[str, Any]) -> datetime | None:
     """Return the time at which a message's task is due, or None if it is due now."""
     with suppress(TypeError, ValueError):
         eta = datetime.fromisoformat(headers.get("eta") or "")
-        # Without a time zone, only the worker can interpret the time, so it receives the task now.
+        # Without a time zone, only the worker can interpret the time, so the job is not delayed.
         return eta if eta.tzinfo is not None else None
     return None
 
@@ -274,7 +274,7 @@ class Channel(virtual.Channel):
         return to_rabbitmq_queue_arguments(arguments, **options)
 
     def queue_declare(self, queue: str = "", passive: bool = False, **options: Any) -> Any:
-        if passive:  # kombu would call `_new_queue`
+        if passive:  # the base class would create the queue
             return queue_declare_ok_t(queue, self._size(queue), 0)
         return super().queue_declare(queue, **options)
 

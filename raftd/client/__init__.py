@@ -1,7 +1,7 @@
 """Clients of a raftd cluster: `Client` for threads, `AsyncClient` for asyncio, and `TwistedClient`.
 
-They do not import the server. Classes are imported lazily, so a program
-loads only the client that it needs.
+The clients do not import server code. Classes are imported lazily, so a program loads only the
+client that it needs.
 """
 
 from __future__ import annotations

@@ -52,8 +52,8 @@ class AsyncJob(JobView):
     """A reserved job.
 
     When used as a context manager, the job is deleted on success, failed if an exception is raised,
-    and released if the task is cancelled. The client touches the job until then. All methods raise
-    LostReservation if the reservation has expired.
+    and released if the task is cancelled. Until the job is finished, the client renews its
+    reservation automatically. All methods raise LostReservation if the reservation has expired.
 
     With `wait=False`, a method that finishes the job returns without waiting for the commit. The
     client retries until a node replies, and reports the result to `on_finished`."""
@@ -103,7 +103,7 @@ class AsyncJob(JobView):
         await self._apply(operation, wait)
 
     async def snooze(self, delay: float, *, wait: bool = True) -> None:
-        """Return the job to the queue after `delay` seconds. This is not a failed attempt."""
+        """Postpone the job by `delay` seconds. This is equivalent to `release(delay)`."""
         await self.release(delay, wait=wait)
 
     async def fail(
@@ -206,7 +206,8 @@ class AsyncJobs:
     def set_concurrency(self, concurrency: int) -> None:
         """Declare that only the oldest `concurrency` unfinished jobs are in progress.
 
-        Call this if your program queues jobs internally, which hides its actual concurrency."""
+        Call this if your program queues jobs internally, because the client then cannot determine
+        how many jobs are running."""
         concurrency = arguments.count("concurrency", concurrency)
         self._client._invoke(self._client.core.set_concurrency, self._subscription, concurrency)
 
@@ -504,8 +505,8 @@ class AsyncClient(AsyncDriver):
         """Move, kick or delete the jobs that `count_dead` selected.
 
         `move` moves each job to the tube `to`, by default to the tube in which it died. Return the
-        number of jobs processed and the number skipped, for example because the
-        tube is full. The jobs are processed in steps. No job is processed twice."""
+        number of jobs processed and the number skipped, for example because the tube is full.
+        The jobs are processed in steps. No job is processed twice."""
         done = skipped = 0
         after: int | None = 0
         while after is not None:
@@ -576,8 +577,8 @@ class AsyncClient(AsyncDriver):
     async def detach(self) -> None:
         """End the session, but keep its jobs reserved until their time to run expires.
 
-        Any client can finish the jobs with their tokens. Raises OutcomeUnknown if no node confirms
-        the request; in this case, the jobs may have been released."""
+        Other clients of the same user can finish the jobs with their tokens. Raises OutcomeUnknown
+        if no node confirms the request, in which case the jobs may have been released."""
         if not isinstance(await self._end(keeps_jobs=True), r.Ended):
             raise OutcomeUnknown(
                 "no node has confirmed the detach; the jobs may have been released"

@@ -1,4 +1,4 @@
-"""The client for threads: each call waits for its result.
+"""The blocking client: each call waits for its result.
 
 Generated from `asynchronous.py` by `python -m tests.client.generate`. Do not edit.
 
@@ -55,8 +55,8 @@ class Job(JobView):
     """A reserved job.
 
     When used as a context manager, the job is deleted on success, failed if an exception is raised,
-    and released if the task is cancelled. The client touches the job until then. All methods raise
-    LostReservation if the reservation has expired.
+    and released if the task is cancelled. Until the job is finished, the client renews its
+    reservation automatically. All methods raise LostReservation if the reservation has expired.
 
     With `wait=False`, a method that finishes the job returns without waiting for the commit. The
     client retries until a node replies, and reports the result to `on_finished`."""
@@ -104,7 +104,7 @@ class Job(JobView):
         self._apply(operation, wait)
 
     def snooze(self, delay: float, *, wait: bool = True) -> None:
-        """Return the job to the queue after `delay` seconds. This is not a failed attempt."""
+        """Postpone the job by `delay` seconds. This is equivalent to `release(delay)`."""
         self.release(delay, wait=wait)
 
     def fail(
@@ -207,7 +207,8 @@ class Jobs:
     def set_concurrency(self, concurrency: int) -> None:
         """Declare that only the oldest `concurrency` unfinished jobs are in progress.
 
-        Call this if your program queues jobs internally, which hides its actual concurrency."""
+        Call this if your program queues jobs internally, because the client then cannot determine
+        how many jobs are running."""
         concurrency = arguments.count("concurrency", concurrency)
         self._client._invoke(self._client.core.set_concurrency, self._subscription, concurrency)
 
@@ -496,8 +497,8 @@ class Client(ThreadDriver):
         """Move, kick or delete the jobs that `count_dead` selected.
 
         `move` moves each job to the tube `to`, by default to the tube in which it died. Return the
-        number of jobs processed and the number skipped, for example because the
-        tube is full. The jobs are processed in steps. No job is processed twice."""
+        number of jobs processed and the number skipped, for example because the tube is full.
+        The jobs are processed in steps. No job is processed twice."""
         done = skipped = 0
         after: int | None = 0
         while after is not None:
@@ -568,8 +569,8 @@ class Client(ThreadDriver):
     def detach(self) -> None:
         """End the session, but keep its jobs reserved until their time to run expires.
 
-        Any client can finish the jobs with their tokens. Raises OutcomeUnknown if no node confirms
-        the request; in this case, the jobs may have been released."""
+        Other clients of the same user can finish the jobs with their tokens. Raises OutcomeUnknown
+        if no node confirms the request, in which case the jobs may have been released."""
         if not isinstance(self._end(keeps_jobs=True), r.Ended):
             raise OutcomeUnknown(
                 "no node has confirmed the detach; the jobs may have been released"

@@ -13,7 +13,8 @@ from raftd.client.job_calls import PRIORITY
 TASK_TTR_S = 86_400
 #: Amount subtracted from the job priority for each level of message priority.
 _PRIORITY_STEP = 1_000
-#: Maximum number of connections or consumers per client. Each needs two of its 16 subscriptions.
+#: Maximum number of connections or consumers per client. A client can have 16 subscriptions, and
+#: each connection can need two.
 _USERS_PER_CLIENT = 8
 
 #: The connections and consumers that share each client, by URL and client number.
@@ -29,7 +30,7 @@ def acquire_client(url: str | None, user: object) -> Client:
     """Return a shared client that has room for the subscriptions of `user`."""
     number = 0
     while True:
-        # Adding before checking is safe without a lock, which a forked process could inherit.
+        # Add first and check afterwards, to avoid a lock that could be held during a fork.
         users = _users[url, number]
         users.add(user)
         if len(users) <= _USERS_PER_CLIENT:

@@ -72,7 +72,7 @@ class Core(Session):
             self._subscribe(self._unsent_subscriptions.pop(0), now_s)
 
     def _session_ended(self) -> list[Callable[[], object]]:
-        """Forget the jobs, which the cluster has released, and prepare to subscribe again."""
+        """Discard the session's reservations, and queue its subscriptions for the new session."""
         calls: list[Callable[[], object]] = []
         self._unsent_subscriptions += self._subscriptions.values()
         self._subscriptions = {}
@@ -218,7 +218,9 @@ class Core(Session):
 
     def _touch(self, now_s: float) -> None:
         """Touch reserved jobs before their time to run expires."""
-        due = [key for key, held in self.reservations.items() if held.touch_s <= now_s]
+        due = [
+            key for key, reservation in self.reservations.items() if reservation.touch_s <= now_s
+        ]
         for key in due:
             self.reservations[key].schedule_touch(now_s)
         for batch in _batches(due):
@@ -383,8 +385,8 @@ class Core(Session):
     ) -> None:
         """End the session after all pending operations. `done` receives the reply or an error.
 
-        Reserved jobs are released. With `keeps_jobs`, they stay reserved, and any client can finish
-        them with their tokens.
+        Reserved jobs are released. With `keeps_jobs`, they stay reserved and can be finished with
+        their tokens.
         """
         subscriptions = [*self._subscriptions.values(), *self._unsent_subscriptions]
         for subscription in subscriptions:

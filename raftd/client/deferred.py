@@ -1,4 +1,4 @@
-"""The client for Twisted: each call returns a Deferred.
+"""The Twisted client: each call returns a Deferred.
 
 Generated from `asynchronous.py` by `python -m tests.client.generate`. Do not edit.
 
@@ -57,8 +57,8 @@ class TwistedJob(JobView):
     """A reserved job.
 
     When used as a context manager, the job is deleted on success, failed if an exception is raised,
-    and released if the task is cancelled. The client touches the job until then. All methods raise
-    LostReservation if the reservation has expired.
+    and released if the task is cancelled. Until the job is finished, the client renews its
+    reservation automatically. All methods raise LostReservation if the reservation has expired.
 
     With `wait=False`, a method that finishes the job returns without waiting for the commit. The
     client retries until a node replies, and reports the result to `on_finished`."""
@@ -108,7 +108,7 @@ class TwistedJob(JobView):
         return self._apply(operation, wait)
 
     def snooze(self, delay: float, *, wait: bool = True) -> Deferred[None]:
-        """Return the job to the queue after `delay` seconds. This is not a failed attempt."""
+        """Postpone the job by `delay` seconds. This is equivalent to `release(delay)`."""
         return self.release(delay, wait=wait)
 
     def fail(
@@ -223,7 +223,8 @@ class TwistedJobs:
     def set_concurrency(self, concurrency: int) -> None:
         """Declare that only the oldest `concurrency` unfinished jobs are in progress.
 
-        Call this if your program queues jobs internally, which hides its actual concurrency."""
+        Call this if your program queues jobs internally, because the client then cannot determine
+        how many jobs are running."""
         concurrency = arguments.count("concurrency", concurrency)
         self._client._invoke(self._client.core.set_concurrency, self._subscription, concurrency)
 
@@ -543,8 +544,8 @@ class TwistedClient(TwistedDriver):
         """Move, kick or delete the jobs that `count_dead` selected.
 
         `move` moves each job to the tube `to`, by default to the tube in which it died. Return the
-        number of jobs processed and the number skipped, for example because the
-        tube is full. The jobs are processed in steps. No job is processed twice."""
+        number of jobs processed and the number skipped, for example because the tube is full.
+        The jobs are processed in steps. No job is processed twice."""
 
         async def run() -> tuple[int, int]:
             done = skipped = 0
@@ -631,8 +632,8 @@ class TwistedClient(TwistedDriver):
     def detach(self) -> Deferred[None]:
         """End the session, but keep its jobs reserved until their time to run expires.
 
-        Any client can finish the jobs with their tokens. Raises OutcomeUnknown if no node confirms
-        the request; in this case, the jobs may have been released."""
+        Other clients of the same user can finish the jobs with their tokens. Raises OutcomeUnknown
+        if no node confirms the request, in which case the jobs may have been released."""
 
         async def run() -> None:
             if not isinstance(await self._end(keeps_jobs=True), r.Ended):

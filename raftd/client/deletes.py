@@ -1,6 +1,6 @@
 """Batching of background deletes (`wait=False`).
 
-A batch costs the nodes much less than separate operations. However, if a job crashes the process,
+Nodes process a batch much faster than separate operations. However, if a job crashes the process,
 the unsent deletes are lost, and the cluster records the failed attempt for the wrong job. A client
 therefore sends its first deletes separately, so that a repeated crash is attributed correctly.
 """
@@ -13,7 +13,7 @@ from raftd.jobs import operations
 from raftd.jobs import replies as r
 from raftd.limits import MAX_CREDIT, MAX_JOBS_PER_OPERATION
 
-#: Number of deletes before batching begins. It covers all jobs that a crashed client prefetched.
+#: Number of deletes before batching begins. This equals the maximum prefetch of a client.
 _SEPARATE_DELETES = MAX_CREDIT
 #: Number of operations in flight at which deletes are batched.
 _BUSY_OPERATIONS = 4

@@ -155,7 +155,7 @@ def reserve_more(
     """Return the next step in reserving `count` jobs, or None when done.
 
     `jobs` holds the jobs reserved so far. If a step returned fewer jobs than requested, it was
-    the last one: no other job is ready, or the bodies have reached the size limit.
+    the last step: no other job is ready, or the bodies have reached the size limit.
     """
     is_last = len(jobs) == count or len(jobs) % MAX_JOBS_PER_RESERVE > 0 or not jobs
     if is_last or sum(len(job.body) for job in jobs) >= MAX_DELIVERED_BYTES:

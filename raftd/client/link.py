@@ -99,7 +99,7 @@ class Link:
         return data
 
     def received(self, data: bytes, now_s: float) -> Iterator[w.AttachedHello | w.Answer]:
-        """Yield the messages that `data` completes. Raises FrameError or UnknownUser."""
+        """Buffer `data` and yield all complete messages. Raises FrameError or UnknownUser."""
         decoder = self._decoder
         assert decoder is not None
         self._received_s = now_s

@@ -26,9 +26,9 @@ def lost_reservation(id: int) -> LostReservation:
 
 
 def find_missed(keys: Iterable[operations.Held], reply: object) -> Iterator[operations.Held]:
-    """Yield the reservations that `reply` reports as missed.
+    """Yield the reservations that have expired according to `reply`.
 
-    The reply lists only job ids. If a job was redelivered, its older tokens are the expired ones.
+    The reply lists only job ids. If a job has several tokens, the oldest have expired.
     """
     if isinstance(reply, r.Missed) and reply.jobs:
         counts = Counter(reply.jobs)
@@ -39,7 +39,7 @@ def find_missed(keys: Iterable[operations.Held], reply: object) -> Iterator[oper
 
 
 def notify(callback: Callable[..., object], *arguments: object) -> None:
-    """Invoke a callback of the program. An exception is logged and does not stop the client."""
+    """Invoke an application callback. An exception is logged and does not stop the client."""
     try:
         callback(*arguments)
     except Exception:

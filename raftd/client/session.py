@@ -41,13 +41,13 @@ from raftd.wire import client as w
 #: A function that receives the reply, or an error.
 Done = Callable[[Any], None]
 
-#: Maximum number of requests in flight. Further requests wait in the client. Nodes read up to 128.
+#: Maximum number of requests in flight. It is below the nodes' limit of 128.
 _MAX_IN_FLIGHT = 96
 #: Seconds between checks for timeouts and due touches.
 _TICK_S = 0.05
 #: Seconds between refreshes of the member list.
 _MEMBERS_INTERVAL_S = 30.0
-#: Seconds for which an operation is still resent after it has timed out.
+#: Seconds during which the client continues to resend an operation that has timed out.
 _ABANDONED_S = 30.0
 
 
@@ -87,7 +87,7 @@ class _PendingRead(msgspec.Struct):
     done: Done
 
 
-def _convert_refusal(reply: object) -> object:
+def _convert_rejection(reply: object) -> object:
     """Convert a generic rejection to an exception. Return other replies unchanged."""
     match reply:
         case w.Failed(text=text) if w.is_authorization_failure(reply):
@@ -208,9 +208,9 @@ class Session(ABC):
         if pending is not None and not pending.is_abandoned:
             if isinstance(reply, r.Jobs) and isinstance(pending.operation, operations.Reserve):
                 self._jobs_reserved(reply.jobs, now_s)
-            pending.done(_convert_refusal(reply))
+            pending.done(_convert_rejection(reply))
         elif (read := self._reads.pop(id, None)) is not None:
-            read.done(_convert_refusal(reply))
+            read.done(_convert_rejection(reply))
         elif isinstance(reply, r.TakenOver):
             self._link.problem = "another client has taken over the session"
             self.token = self._random.randbytes(SESSION_TOKEN_BYTES)
@@ -219,7 +219,7 @@ class Session(ABC):
             self._link.problem = reply.text
             return False
         else:
-            self._unclaimed_reply_received(id, _convert_refusal(reply), now_s)
+            self._unclaimed_reply_received(id, _convert_rejection(reply), now_s)
         return True
 
     def _fail_unsent_requests(self, error: RaftdError) -> None:

@@ -33,7 +33,7 @@ class Outcome(msgspec.Struct, frozen=True):
 
 
 class Attempt:
-    """One run of the worker function for a job."""
+    """A single execution of the worker function."""
 
     def __init__(self, job: JobView, options: Options) -> None:
         self._job: Any = job  # a Job or an AsyncJob

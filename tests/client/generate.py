@@ -1,4 +1,4 @@
-"""Generate the blocking client and the client for Twisted from the client for asyncio.
+"""Generate the blocking client and the Twisted client from the asyncio client.
 
 `python -m tests.client.generate` writes both files. A test checks that they are up to date.
 """
@@ -16,7 +16,7 @@ import raftd.client
 DIRECTORY = Path(raftd.client.__file__).resolve().parent
 SOURCE = DIRECTORY / "asynchronous.py"
 
-BLOCKING = '''"""The client for threads: each call waits for its result.
+BLOCKING = '''"""The blocking client: each call waits for its result.
 
 Generated from `asynchronous.py` by `python -m tests.client.generate`. Do not edit.
 
@@ -35,7 +35,7 @@ Generated from `asynchronous.py` by `python -m tests.client.generate`. Do not ed
 """
 '''
 
-TWISTED = '''"""The client for Twisted: each call returns a Deferred.
+TWISTED = '''"""The Twisted client: each call returns a Deferred.
 
 Generated from `asynchronous.py` by `python -m tests.client.generate`. Do not edit.
 
@@ -55,7 +55,7 @@ SystemExit: 0
 """
 '''
 
-#: Names of the client for asyncio, and those of the blocking client.
+#: Names of the asyncio client, and those of the blocking client.
 BLOCKING_NAMES = {
     "AsyncSubscription": "ThreadSubscription",
     "AsyncDriver": "ThreadDriver",
@@ -93,7 +93,7 @@ def generate_blocking(source: str) -> str:
 
 
 def generate_twisted(source: str) -> str:
-    """Return the source of the client for Twisted: methods return Deferreds."""
+    """Return the source of the Twisted client: methods return Deferreds."""
     source = replace(source, TWISTED_NAMES)
     lines = source.splitlines(keepends=True)
     methods = [

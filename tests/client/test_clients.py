@@ -31,7 +31,7 @@ from raftd.client import (
     Unreachable,
     job_calls,
 )
-from tests.client.faces import FACES
+from tests.client.variants import VARIANTS
 
 
 @pytest.fixture(scope="module", params=[1, 3], ids=["one node", "three nodes"])
@@ -46,9 +46,9 @@ def cluster(
         yield cluster
 
 
-@pytest.fixture(params=FACES)
+@pytest.fixture(params=VARIANTS)
 def make(request: pytest.FixtureRequest) -> Any:
-    return FACES[request.param]
+    return VARIANTS[request.param]
 
 
 def url(cluster: LocalCluster, *nodes: int) -> str:
@@ -99,7 +99,7 @@ def test_put_reserve_delete(queue, tube):
         job.delete()
 
 
-def test_reserve_timeout_is_no_error(queue, tube):
+def test_reserve_timeout_does_not_raise(queue, tube):
     began = time.monotonic()
     assert queue.reserve(tube, timeout=0) is None
     assert queue.reserve(tube, timeout=0.3) is None
@@ -229,7 +229,7 @@ def test_invalid_arguments_are_rejected(queue, tube):
         queue.put(tube, bytes(100_000))
 
 
-def test_clear_arguments_of_other_types_are_accepted(queue, tube):
+def test_unambiguous_arguments_of_other_types_are_accepted(queue, tube):
     id = queue.put(tube, bytearray(b"a"))
     assert queue.peek(str(id)).text == "a"
     assert queue.reserve([f"{tube}1", tube], timeout=5).id == id
@@ -516,10 +516,10 @@ def test_prefetched_jobs_are_released(queue, tube):
 #: A program that works on two of four prefetched jobs with each client, until it is killed.
 WORKER = """
 import sys
-from tests.client.faces import FACES
-clients = [make(sys.argv[1]) for make in FACES.values()]
+from tests.client.variants import VARIANTS
+clients = [make(sys.argv[1]) for make in VARIANTS.values()]
 jobs = [iter(client.jobs(f"{sys.argv[2]}.{face}", prefetch=4))
-        for face, client in zip(FACES, clients)]
+        for face, client in zip(VARIANTS, clients)]
 ids = [next(one).id for one in jobs for _ in range(2)]
 for client in clients:
     client.peek(ids[0])  # the node has now read that two jobs are in progress
@@ -530,14 +530,14 @@ sys.stdin.read()
 
 def test_killed_worker_fails_only_running_jobs(cluster, tube):
     with Client(url(cluster), timeout=20) as queue:
-        ids = [queue.put_many(f"{tube}.{face}", ["a"] * 4) for face in FACES]
+        ids = [queue.put_many(f"{tube}.{face}", ["a"] * 4) for face in VARIANTS]
         with Popen(
             [sys.executable, "-c", WORKER, url(cluster), tube], stdin=PIPE, stdout=PIPE
         ) as worker:
             reserved = [int(id) for id in worker.stdout.readline().split()]
             worker.kill()
         assert reserved == [id for tube_ids in ids for id in tube_ids[:2]]
-        for face, tube_ids in zip(FACES, ids, strict=True):
+        for face, tube_ids in zip(VARIANTS, ids, strict=True):
             wait_for(
                 lambda face=face: queue.stats(f"{tube}.{face}").ready == 4, 30, "they are back"
             )
@@ -548,7 +548,8 @@ def test_jobs_are_touched_automatically(cluster, tube):
     """Clients of other queues send no heartbeat while a worker is busy."""
     with ExitStack() as stack:
         queues = [
-            stack.enter_context(closing(make(url(cluster), timeout=20))) for make in FACES.values()
+            stack.enter_context(closing(make(url(cluster), timeout=20)))
+            for make in VARIANTS.values()
         ]
         ids = [queue.put(tube, "long", ttr=3) for queue in queues]
         jobs = [queue.reserve(tube, timeout=5) for queue in queues]
@@ -636,8 +637,8 @@ def test_other_cluster_is_rejected(cluster):
         ):
             queue.put("t", "a")
 
-    with ThreadPoolExecutor(len(FACES)) as pool:
-        assert list(pool.map(put, FACES.values())) == [None] * len(FACES)
+    with ThreadPoolExecutor(len(VARIANTS)) as pool:
+        assert list(pool.map(put, VARIANTS.values())) == [None] * len(VARIANTS)
 
 
 @pytest.fixture
@@ -816,7 +817,7 @@ def test_jobs_can_be_finished_without_waiting(queue, tube, caplog):
 def test_close_waits_for_jobs_that_were_finished_during_an_outage(tmp_path, monkeypatch):
     monkeypatch.setattr("raftd.client.driver.END_TIMEOUT_S", 0.01)
     with LocalCluster(tmp_path, 1, session_timeout_ms=60_000) as cluster:
-        queues = [make(url(cluster)) for make in FACES.values()]
+        queues = [make(url(cluster)) for make in VARIANTS.values()]
         queues[0].put_many("t", list("abc"))
         jobs = [queue.reserve("t") for queue in queues]
         cluster.kill(1)

@@ -290,7 +290,7 @@ def test_late_job_is_released():
     assert not peer.core.reservations
 
 
-def test_a_client_leaves_after_a_cancelled_reserve():
+def test_client_can_detach_after_a_cancelled_reserve():
     peer = Peer()
     peer.attach()
     done = peer.results.append

@@ -15,8 +15,8 @@ import pytest
 
 from raftd.bench.local import LocalCluster
 from raftd.client import AsyncClient, Client, Refused, Unreachable
-from tests.client.faces import FACES
 from tests.client.test_clients import url
+from tests.client.variants import VARIANTS
 
 #: Reserve a job, fork a child that keeps running, and print the number of the child.
 _FORKING = {
@@ -68,7 +68,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 
 
 @pytest.mark.parametrize("name", _FORKING)
-def test_cluster_notices_the_end_of_a_process_whose_child_still_runs(cluster, name):
+def test_forked_child_does_not_keep_the_session_of_its_parent_open(cluster, name):
     tube = f"fork-{name}"
     with Client(url(cluster)) as queue:
         queue.put(tube, "a", ttr=60)
@@ -188,9 +188,9 @@ def test_subscription_of_a_closed_client_ends(cluster):
     assert asyncio.run(asyncio.wait_for(work(), 5)) == []
 
 
-@pytest.mark.parametrize("name", FACES)
+@pytest.mark.parametrize("name", VARIANTS)
 def test_subscription_continues_after_a_timeout(cluster, name):
-    with closing(FACES[name](url(cluster))) as queue:
+    with closing(VARIANTS[name](url(cluster))) as queue:
         jobs = queue.jobs(name) if name == "Client" else queue.subscribe(name)
         for timeout in (0, 0.05):
             with pytest.raises(TimeoutError):

@@ -11,10 +11,10 @@ import pytest
 
 from raftd.bench.local import wait_for
 from raftd.client import Unreachable, link
-from tests.client.faces import FACES
+from tests.client.variants import VARIANTS
 
 
-@pytest.mark.parametrize("make", FACES.values(), ids=FACES)
+@pytest.mark.parametrize("make", VARIANTS.values(), ids=VARIANTS)
 def test_refused_client_reconnects_immediately(make, monkeypatch):
     """The client waited for the timeout of the hello, although the connection had ended."""
     monkeypatch.setattr(link, "_HELLO_TIMEOUT_S", 30.0)
@@ -29,7 +29,7 @@ def test_refused_client_reconnects_immediately(make, monkeypatch):
                 pass
 
 
-@pytest.mark.parametrize("make", FACES.values(), ids=FACES)
+@pytest.mark.parametrize("make", VARIANTS.values(), ids=VARIANTS)
 def test_calls_time_out_while_the_hello_has_no_reply(make, monkeypatch):
     monkeypatch.setattr(link, "_HELLO_TIMEOUT_S", 30.0)
     with socket.create_server(("127.0.0.1", 0)) as server:
@@ -47,7 +47,7 @@ def test_calls_time_out_while_the_hello_has_no_reply(make, monkeypatch):
 def test_name_resolution_error_is_reported(name, monkeypatch):
     error = socket.gaierror(socket.EAI_NONAME, "Name or service not known")
     monkeypatch.setattr(socket, "getaddrinfo", Mock(side_effect=error))
-    with closing(FACES[name]("raftd://queue.invalid")) as queue:
+    with closing(VARIANTS[name]("raftd://queue.invalid")) as queue:
         with pytest.raises(Unreachable):
             queue.connect(0.05)
         wait_for(lambda: error.strerror in queue.last_error, 5)

@@ -1,4 +1,4 @@
-"""Commands about jobs that a user may not change have one result in all front ends."""
+"""Test that all front ends reject unauthorized job operations in the same way."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def listeners() -> Listeners:
     return listeners
 
 
-def test_line(listeners):
+def test_line_protocol_hides_unreadable_jobs(listeners):
     line = listeners.line()
     assert line.send(f"auth ann {TOKEN}\r\n".encode()) == b"AUTHORIZED\r\n"
     for verb in (b"delete", b"kick-job", b"reserve-job"):
@@ -53,34 +53,34 @@ def test_line(listeners):
         assert line.send(verb + b" 2\r\n") == line.send(verb + b" 99\r\n") == b"NOT_FOUND\r\n"
 
 
-def test_client_protocol(listeners):
+def test_client_protocol_hides_unreadable_jobs(listeners):
     client = listeners.client()
     client.send(w.encode_hello(w.SessionHello("", b"s" * 16, token=TOKEN)))
-    whats = [
+    requests = [
         operations.Delete([(1, 0)]),
         operations.KickJobs([1]),
         operations.Delete([(2, 0)]),
         operations.KickJobs([2]),
     ]
     replies = [
-        decode_responses(client.send(w.encode_request(w.OperationRequest(id, id, [], what))))[
+        decode_responses(client.send(w.encode_request(w.OperationRequest(id, id, [], operation))))[
             0
         ].reply
-        for id, what in enumerate(whats, 1)
+        for id, operation in enumerate(requests, 1)
     ]
     assert replies == [r.NotAuthorized()] * 2 + [r.Missed([2])] * 2
 
 
-def test_http(listeners):
+def test_http_hides_unreadable_jobs(listeners):
     node = listeners.cluster[1]
     clock: Any = listeners.cluster.scheduler
     router = router_of(node, clock, Counters())
-    said = []
+    responses = []
     for id in (1, 2):
         for method, path in (("DELETE", f"/v1/jobs/{id}"), ("POST", f"/v1/jobs/{id}/kick")):
             call = FakeCall(method, path)
             call.login = Login("token", "ann", hash_token(TOKEN))
             begin(call, router.handles)
             assert listeners.cluster.run(1_000, lambda call=call: call.response is not None)
-            said.append((call.response[0], call.problem_name))
-    assert said == [(403, "not-authorized")] * 2 + [(404, "no-such-job")] * 2
+            responses.append((call.response[0], call.problem_name))
+    assert responses == [(403, "not-authorized")] * 2 + [(404, "no-such-job")] * 2

@@ -158,7 +158,7 @@ def test_received_message_can_be_published_again(connection, raftd):
     assert raftd.peek_next("again") is not None
 
 
-def test_other_jobs_are_buried(connection, raftd):
+def test_jobs_that_are_not_messages_are_buried(connection, raftd):
     id = raftd.put("foreign", "hello")
     assert receive(connection, kombu.Queue("foreign")) == []
     assert raftd.peek(id).state == "buried"
@@ -288,5 +288,5 @@ def test_forked_process_gets_its_own_client(node_url):
 
 
 @pytest.mark.parametrize("name", ["celery@host.pidbox", "-a", "a(b)", "ä;b c", "celery"])
-def test_all_names_are_possible(name):
+def test_queue_names_are_escaped_reversibly(name):
     assert from_tube(to_tube(name)) == name

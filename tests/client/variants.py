@@ -75,28 +75,28 @@ class _Synchronous:
     def tubes(self) -> list[Any]:
         if isinstance(self.inner, AsyncClient):
 
-            async def all_of_them() -> list[Any]:
+            async def collect() -> list[Any]:
                 return [tube async for tube in self.inner.tubes()]
 
-            return self._wait(all_of_them)
+            return self._wait(collect)
         return self._wait(self.inner.tubes)
 
     def policies(self) -> list[Any]:
         if isinstance(self.inner, AsyncClient):
 
-            async def all_of_them() -> list[Any]:
+            async def collect() -> list[Any]:
                 return [policy async for policy in self.inner.policies()]
 
-            return self._wait(all_of_them)
+            return self._wait(collect)
         return self._wait(self.inner.policies)
 
     def schedules(self) -> list[Any]:
         if isinstance(self.inner, AsyncClient):
 
-            async def all_of_them() -> list[Any]:
+            async def collect() -> list[Any]:
                 return [schedule async for schedule in self.inner.schedules()]
 
-            return self._wait(all_of_them)
+            return self._wait(collect)
         return self._wait(self.inner.schedules)
 
 
@@ -161,5 +161,5 @@ def deferred(url: str, **options: Any) -> Any:
     return client
 
 
-FACES = {"Client": blocking, "AsyncClient": asynchronous, "TwistedClient": deferred}
-__all__ = ["FACES", "Job"]
+VARIANTS = {"Client": blocking, "AsyncClient": asynchronous, "TwistedClient": deferred}
+__all__ = ["VARIANTS", "Job"]
