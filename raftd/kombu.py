@@ -293,13 +293,20 @@ class Channel(virtual.Channel):
         is_new = self._declare(to_tube(queue), lifetime, ttl_s)
         if is_new:
             self.state.queue_bindings_delete(queue)  # otherwise, kombu would not bind it again
-        # An existing queue may be durable. Only a worker's mailbox can safely be taken over.
-        is_own = is_new or queue.endswith(".pidbox")
-        if is_exclusive and is_own and queue not in self.connection.lifetimes:
+        is_first_declaration = queue not in self.connection.lifetimes
+        if is_exclusive and is_first_declaration and (is_new or self._is_abandoned(queue)):
             self._exclusive.add(queue)
-            if not is_new:  # a restarted worker must not receive stale commands
+            if not is_new:  # the messages were meant for the previous owner
                 self._purge(queue)
         self.connection.lifetimes[queue] = lifetime
+
+    def _is_abandoned(self, queue: str) -> bool:
+        """Return whether a queue is temporary and has no connected consumer.
+
+        The exclusive queues of a killed process exist until its session expires.
+        """
+        stats = self._client.stats(to_tube(queue))
+        return stats is not None and stats.is_temporary and not (stats.waiting or stats.reserved)
 
     def _declare(self, tube: str, lifetime: _Lifetime, ttl_s: float | None = None) -> bool:
         """Declare a tube, and return whether it is new. An existing policy takes precedence."""
@@ -384,6 +391,7 @@ class Transport(virtual.Transport):
     """A kombu connection. Connections in the same process share clients."""
 
     Channel = Channel
+    #: kombu's parser rejects URLs with several ports or with raftd's parameters.
     can_parse_url = True
     driver_type = driver_name = "raftd"
     implements = virtual.Transport.implements.extend(
