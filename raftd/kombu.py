@@ -240,7 +240,7 @@ class Channel(virtual.Channel):
             properties["delivery_tag"] = tag
             # Remove the idempotency key, or a republished message would be dropped.
             properties.pop("raftd_key", None)
-            properties["delivery_info"]["redelivered"] = job.attempts > 0
+            properties["delivery_info"]["redelivered"] = job.reserves > 1
         except (KeyError, TypeError, ValueError) as error:
             log.error("buried job %d in tube %s: not a kombu message", job.id, job.tube)
             self.finish(tag, Job.bury, error)

@@ -133,7 +133,8 @@ class JobView(_Body):
     """A reserved job. Times are in seconds.
 
     `token` is greater than the token of any earlier reservation, so that other systems can use it
-    as a fencing token. `attempts` is the number of earlier failed attempts.
+    as a fencing token. `attempts` is the number of earlier failed attempts. `reserves` is the
+    number of reservations including this one, or 0 if the node is too old to report it.
     """
 
     def __init__(self, job: r.Job) -> None:
@@ -144,6 +145,7 @@ class JobView(_Body):
         self.priority = job.pri
         self.ttr = job.ttr_ms / 1000
         self.attempts = job.failures
+        self.reserves = job.reserves
 
     def __repr__(self) -> str:
         return f"<job {self.id} of {self.tube!r}, {len(self.body)} bytes>"

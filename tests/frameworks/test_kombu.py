@@ -121,8 +121,15 @@ def test_closed_channel_returns_its_messages(connection, raftd):
         assert queue.get().payload == "a"
         assert queue.get() is None
     job = raftd.reserve("returned", timeout=5)
-    assert job.attempts == 0
+    assert (job.attempts, job.reserves) == (0, 2)
     job.delete()
+
+
+def test_released_message_is_marked_as_redelivered(connection):
+    connection.Producer().publish("a", routing_key="released")
+    for expected in (False, True):
+        with connection.channel() as channel:
+            assert channel.basic_get("released").delivery_info["redelivered"] is expected
 
 
 def test_eta_delays_the_job(connection, raftd):
