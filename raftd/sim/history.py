@@ -103,6 +103,13 @@ def _key(value: Any) -> bytes:
     return msgspec.msgpack.encode(value)
 
 
+def _command_key(command: list[Any]) -> bytes:
+    """Encode a command without trailing zeros, which gateways may omit for older nodes."""
+    while command[-1] == 0:
+        command = command[:-1]
+    return _key(command)
+
+
 def check(
     entries: Sequence[LogEntry], calls: Iterable[Call], model: Model | None = None
 ) -> Verdict:
@@ -186,7 +193,7 @@ def _match_reply(
         (call.session[0], call.session[2]) if call.session is not None else call.session_key
     )
     expected = {
-        (_key(command), _key(call.reply))
+        (_command_key(command), _key(call.reply))
         for command in (
             call.command,
             *_RESERVE_WITHOUT_WAIT[: call.stopped_waiting and call.command[0] == RESERVE],
@@ -233,7 +240,7 @@ def _replay(
         batches_before = len(model.batches)
         model_replies = model.apply_entry(entry.time_ms, entry.data)
         replies_by_index[entry.index] = [
-            _ModelReply((node, session), _key(command), _key(reply))
+            _ModelReply((node, session), _command_key(command), _key(reply))
             for (node, session, reply), command in zip(
                 model_replies, model.reply_commands, strict=True
             )
@@ -272,13 +279,15 @@ def _match_sessions(commands: list[_Command], calls: list[Call], problems: list[
     for connection, connection_calls in requests.items():
         for call in connection_calls:
             if call.command[0] == PUT:
-                puts[_key(call.command)].add(connection)
+                puts[_command_key(call.command)].add(connection)
     commands_by_session: dict[tuple[int, int, int], list[_Command]] = defaultdict(list)
     for command in commands:
         commands_by_session[command.session].append(command)
     for session_commands in commands_by_session.values():
         known = [
-            puts[_key(command.command)] for command in session_commands if command.command[0] == PUT
+            puts[_command_key(command.command)]
+            for command in session_commands
+            if command.command[0] == PUT
         ]
         connections = next((found for found in known if len(found) == 1), set())
         for connection in connections:
@@ -299,7 +308,7 @@ def _check_session_order(
                 and call.command[0] == RESERVE
                 and (call.stopped_waiting or call.replied_at is None)
             )
-            if command.command == call.command or without_waiting:
+            if _command_key(command.command) == _command_key(call.command) or without_waiting:
                 break
             # An unanswered put may have been rejected.
             if call.command[0] not in (PUT, PUT_MANY) or call.replied_at is not None:
@@ -414,19 +423,19 @@ def _match_commands(
         if call.is_read:
             continue
         if call.replied_at is None:
-            requests[_key(call.command)].unknown.append(call)
+            requests[_command_key(call.command)].unknown.append(call)
             if call.command[0] == RESERVE and call.command[1] != 0:
                 # The gateway sets the timeout to 0 after a half-close (docs/protocol.md).
                 without_waiting.unknown.append(call)
         elif call.index:
-            requests[_key(call.command)].answered.append(call)
+            requests[_command_key(call.command)].answered.append(call)
             if call.stopped_waiting and call.command[0] == RESERVE:
                 without_waiting.answered.append(call)
     known = {call.session for call in calls}
     for command in commands:
         is_known = command.session in known
         candidates = [
-            requests[_key(command.command)],
+            requests[_command_key(command.command)],
             *([without_waiting] if command.command in _RESERVE_WITHOUT_WAIT else []),
         ]
         # Match answered calls first, because unanswered calls may not have been applied.

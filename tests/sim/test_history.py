@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftd.jobs import commands as c
+from raftd.jobs.levels import downgrade
 from raftd.sim.history import Call, LogEntry, check
 
 PUT = [1, 0, 0, 60_000, b"a", ""]
@@ -104,6 +105,13 @@ def test_reserve_of_disconnected_client_can_be_logged_without_timeout():
         check(ENTRIES, [*without, answered]).problems[-1]
         == "phantom: entry 3 contains [5, 0], which no client requested"
     )
+
+
+@pytest.mark.parametrize(("ttl_ms", "is_valid"), [(0, True), (500, False)])
+def test_only_unused_fields_may_be_omitted_for_older_nodes(ttl_ms, is_valid):
+    entries = log(downgrade([c.PutBack(7, 1, "mail", 0, 1_000, b"a")], 6))
+    call = Call([16, 1, "mail", 0, 1_000, b"a", ttl_ms, 0], 1.0, (1, 7), 2.0, 2, [10])
+    assert (not check(entries, [call]).problems) == is_valid
 
 
 def test_reply_belongs_to_its_command():
