@@ -37,6 +37,24 @@ _FIELDS = (
     "default_pri",
     "expires",
 )
+#: Policies that the simulated clients set, as arguments of `Policy`.
+EXAMPLES: tuple[dict[str, Any], ...] = (
+    {"max_attempts": 1, "dead_letter": "dead"},
+    {"max_attempts": 2, "backoff_ms": (200, 1_000)},
+    {"ttl_ms": 2_000},
+    {"ttl_ms": 1_000, "on_expire": "dead_letter", "dead_letter": "dead"},
+    {"max_jobs": 3},
+    {"max_jobs": 5, "overflow": "drop_oldest"},
+    {"max_bytes": 200, "overflow": "dead_letter_oldest", "dead_letter": "dead"},
+    {"rate": 5_000, "burst": 2, "retain_ms": 3_000},
+    {
+        "concurrency": 1,
+        "max_attempts": 2,
+        "backoff_ms": (100,),
+        "backoff_factor": 3_000,
+        "backoff_max_ms": 2_000,
+    },
+)
 _MAX_POLICIES = 10_000
 _MAX_TUBES = 8
 _MAX_SCANNED = 4_000
