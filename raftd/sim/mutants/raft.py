@@ -70,7 +70,7 @@ def _check_quorum_disabled(original: Any) -> Any:
     return tick
 
 
-@mutant("candidates disrupt an active leader", Election, "ignores_candidate", seed=4)
+@mutant("candidates disrupt an active leader", Election, "ignores_candidate", seed=5)
 def _candidates_disrupt_an_active_leader(original: Any) -> Any:
     return lambda self, sender: False
 
@@ -82,7 +82,7 @@ def _uncertain_votes_count_in_full(original: Any) -> Any:
     )
 
 
-@mutant("leader with a stalled disk stays", RaftState, "is_disk_stalled", seed=1967)
+@mutant("leader with a stalled disk stays", RaftState, "is_disk_stalled", seed=2438)
 def _leader_with_a_stalled_disk_stays(original: Any) -> Any:
     return property(lambda self: False)
 
@@ -318,7 +318,7 @@ def _learner_counts(original: Any) -> Any:
     return advance
 
 
-@mutant("old and new voters counted together", Membership, "_update", seed=67)
+@mutant("old and new voters counted together", Membership, "_update", seed=33)
 def _old_and_new_voters_counted_together(original: Any) -> Any:
     def update(self: Membership) -> None:
         original(self)
