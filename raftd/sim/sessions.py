@@ -24,6 +24,7 @@ from raftd.node.client_session import ClientSession
 from raftd.sim.checks import Checks
 from raftd.sim.client_model import ASK, TO_ASK
 from raftd.sim.history import Call
+from raftd.sim.policy_model import EXAMPLES
 from raftd.sim.process import Process
 from raftd.sim.scheduler import Scheduler
 from raftd.wire import client as w
@@ -50,20 +51,7 @@ GENERATED_OPERATIONS: list[Any] = [
 _SAMPLE_VALUES = {int: 1_000, int | None: 1_000, bool: True, str: "bad", bytes: b"done"}
 
 #: Tube policies that the clients set. None removes a policy.
-POLICIES = (
-    None,
-    Policy(max_attempts=1, dead_letter="dead"),
-    Policy(max_attempts=2, backoff_ms=(200, 1_000)),
-    Policy(ttl_ms=2_000),
-    Policy(ttl_ms=1_000, on_expire="dead_letter", dead_letter="dead"),
-    Policy(max_jobs=3),
-    Policy(max_jobs=5, overflow="drop_oldest"),
-    Policy(max_bytes=200, overflow="dead_letter_oldest", dead_letter="dead"),
-    Policy(rate=5_000, burst=2, retain_ms=3_000),
-    Policy(
-        concurrency=1, max_attempts=2, backoff_ms=(100,), backoff_factor=3_000, backoff_max_ms=2_000
-    ),
-)
+POLICIES = (None, *(Policy(**fields) for fields in EXAMPLES))
 #: A tube that clients rarely watch, so that it can expire.
 _REPLIES = "replies"
 _SCHEDULES = ("one", "two")
