@@ -23,7 +23,9 @@ SNAPSHOT_TIMEOUT_S = 60.0
 class BackupApi(QueueApi):
     """The backup endpoint."""
 
-    @route("GET", "/v1/backup", Needs.OPERATE, answer=bytes, kind=RAW, problems=("no-snapshot",))
+    @route(
+        "GET", "/v1/backup", Needs.OPERATE, reply_type=bytes, kind=RAW, problems=("no-snapshot",)
+    )
     async def _back_up(self, request: RoutedCall) -> None:
         """Download a backup for `raftd restore`."""
         call = request.call

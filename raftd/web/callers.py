@@ -21,9 +21,9 @@ from raftd.web.sessions import CSRF_HEADER, BrowserSession, BrowserSessions
 from raftd.web.site import Call
 
 #: Paths that do not require a login.
-OPEN = (["healthz"], ["readyz"], ["v1", "openapi.json"], ["v1", "problems"])
+_PUBLIC_PATHS = (["healthz"], ["readyz"], ["v1", "openapi.json"], ["v1", "problems"])
 #: Health checks, which are also allowed for unknown host names.
-_HEALTH = (["healthz"], ["readyz"])
+_HEALTH_PATHS = (["healthz"], ["readyz"])
 #: Top-level paths that accept the session cookie.
 _COOKIE_PATHS = ("v1", "summary", "events")
 _CHALLENGES = 'Bearer realm="raftd", Basic realm="raftd", charset="UTF-8"'
@@ -43,9 +43,9 @@ class Callers:
     async def authenticate(self, call: Call) -> None:
         """Set the call's login. Raises Rejected if authentication is required or fails."""
         authorization = call.header("Authorization")
-        if call.has_foreign_name and call.parts not in _HEALTH:
+        if call.has_foreign_name and call.parts not in _HEALTH_PATHS:
             raise Rejected("unknown-name")
-        if not self._node.has_users or call.parts in OPEN or is_page(call.parts):
+        if not self._node.has_users or call.parts in _PUBLIC_PATHS or is_page(call.parts):
             # Keep a token even if no users are known, because this node may be lagging.
             if authorization is not None and authorization[:7].lower() == "bearer ":
                 call.login = self._authentication.by_token("", authorization[7:].strip())
@@ -71,7 +71,7 @@ class Callers:
 
     def _resume(self, call: Call, session: BrowserSession) -> None:
         """Authenticate a call with a session cookie. Raises Rejected."""
-        if call.method not in ("GET", "HEAD") and not session.is_from_page(
+        if call.method not in ("GET", "HEAD") and not session.matches_csrf_token(
             call.header(CSRF_HEADER)
         ):
             raise Rejected("cross-site")

@@ -133,7 +133,7 @@ class ClusterApi(QueueApi):
 
     @route("GET", "/v1/cluster")
     async def _show(self, request: RoutedCall) -> Cluster:
-        """Show the cluster."""
+        """Show the members and the leader."""
         return cluster_view(self._node)
 
     @route("GET", "/v1/series", Needs.OVERVIEW, query=_Span)

@@ -174,7 +174,7 @@ def _reservation_view(job: Job) -> Reservation:
 class JobApi(QueueApi):
     """Job endpoints."""
 
-    @route("POST", "/v1/reserve", answer=Reservations, body=Reserve, links=_RESERVE_LINKS)
+    @route("POST", "/v1/reserve", reply_type=Reservations, body=Reserve, links=_RESERVE_LINKS)
     async def _reserve(self, request: RoutedCall) -> None:
         """Reserve jobs, optionally waiting until one is available."""
         options: Reserve = request.body
@@ -290,7 +290,7 @@ class JobApi(QueueApi):
 
     @route("POST", "/v1/jobs/{id}/release", body=Release, problems=_RESERVATION_PROBLEMS)
     async def _release(self, request: RoutedCall) -> None:
-        """Release a job: it becomes ready immediately or after a delay."""
+        """Release a job, making it ready immediately or after a delay."""
         options: Release = request.body
         await self._change_job(
             request, c.Release, options.priority, s.ms(options.delay_s), options.token

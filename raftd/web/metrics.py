@@ -1,4 +1,4 @@
-"""Metrics for Prometheus (`/metrics`). They are computed for each request."""
+"""Metrics for Prometheus (`/metrics`), computed on demand."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ class NodeCollector(Collector):
                 for peer in raft.membership.members
                 if peer != raft.node
             }
-            text = "1 if this node has a connection with the member."
+            text = "1 if this node is connected to the member."
             yield _gauge("raftd_peer_connected", text, links, "peer")
             text = "Connections with this node that other nodes have refused."
             yield _counter("raftd_refused_by_peers", text, peers.refusals_received)
@@ -108,7 +108,7 @@ class NodeCollector(Collector):
         yield _gauge("raftd_snapshot_index", text, snapshot.index if snapshot else 0)
         text = "Snapshots that this node failed to write."
         yield _counter("raftd_snapshot_failures", text, node.compaction.failures)
-        text = "How long snapshots have been failing, or 0 if they are not."
+        text = "Time since snapshots started failing, or 0 if the last one succeeded."
         yield _gauge("raftd_snapshot_failing_seconds", text, node.compaction.failing_s)
         age_s = node.compaction.backup_age_s
         backup_s = 0 if age_s is None else round(time.time() - age_s)
@@ -125,7 +125,7 @@ class NodeCollector(Collector):
         machine = self._node.machine
         jobs = {state: getattr(machine.counts, state) for state in _STATES}
         yield _gauge("raftd_queue_jobs", "Jobs in all tubes by state.", jobs, "state")
-        text = "Like raftd_queue_jobs, plus urgent jobs, which are also counted as ready."
+        text = "Jobs by state, including urgent jobs, which are also counted as ready."
         yield _gauge("raftd_jobs", text, {**jobs, "urgent": machine.counts.urgent}, "state")
         yield _gauge("raftd_idempotency_keys", "Stored idempotency keys.", len(machine.keys.used))
         text = "Jobs put since the cluster was created."
@@ -165,7 +165,7 @@ class NodeCollector(Collector):
         outcomes.update(self._node.machine.now_ms)
         for outcome, text in (
             ("completed", "Jobs deleted while reserved."),
-            ("failed", "Reservations ended by a fail, a bury, a timeout or the loss of a worker."),
+            ("failed", "Reserved jobs that failed, were buried, timed out or lost their worker."),
         ):
             yield _counter(f"raftd_jobs_{outcome}", text, getattr(outcomes.total, outcome))
             by_tube = {name: getattr(counts, outcome) for name, counts in outcomes.tubes.items()}

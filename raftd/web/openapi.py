@@ -145,8 +145,8 @@ def _parameters(route: Route, schemas: _Schemas) -> Iterator[_Object]:
 
 def _successes(route: Route, schemas: _Schemas) -> dict[int, _Object]:
     response: _Object = {"description": "Success."}
-    if route.answer is not None:
-        schema = schemas.add(route.answer) if route.kind == JSON else {}
+    if route.reply_type is not None:
+        schema = schemas.add(route.reply_type) if route.kind == JSON else {}
         response["content"] = {route.kind: {"schema": schema}}
     if route.events:
         response["content"] = {EVENT_STREAM: _events(route, schemas)}

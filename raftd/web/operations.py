@@ -17,45 +17,51 @@ METRICS_CACHE_S = 0.2
 
 
 class Operations:
+    """The monitoring endpoints."""
+
     def __init__(self, node: Node, clock: Any, counters: Counters) -> None:
         self._node = node
         self._counters = counters
         self._metrics = Metrics(node, counters)
         self._clock = clock
-        self._measured = b""
-        self._measured_s = -METRICS_CACHE_S
+        self._cached_metrics = b""
+        self._cached_at_s = -METRICS_CACHE_S
 
     def handles(self, call: Call) -> bool:
         """Serve /healthz, /readyz and /metrics. Return whether the request was handled."""
-        answers: dict[str, Callable[[Call], None]]
-        answers = {"healthz": self._alive, "readyz": self._ready, "metrics": self._serve_metrics}
-        answer = answers.get(call.parts[0]) if len(call.parts) == 1 else None
-        if answer is None:
+        handlers: dict[str, Callable[[Call], None]]
+        handlers = {
+            "healthz": self._serve_liveness,
+            "readyz": self._serve_readiness,
+            "metrics": self._serve_metrics,
+        }
+        handler = handlers.get(call.parts[0]) if len(call.parts) == 1 else None
+        if handler is None:
             return False
         if call.method not in ("GET", "HEAD"):
             call.reply_json(405, {"success": False}, {"Allow": "GET, HEAD"})
         else:
-            answer(call)
+            handler(call)
         return True
 
-    def _alive(self, call: Call) -> None:
+    def _serve_liveness(self, call: Call) -> None:
         """Reply 200 while the process runs, even without a majority: a restart would not help."""
         # The dashboards of other nodes use this check, too.
         call.reply_json(200, {"alive": True}, {"Cross-Origin-Resource-Policy": "cross-origin"})
 
-    def _ready(self, call: Call) -> None:
+    def _serve_readiness(self, call: Call) -> None:
         """Report whether clients should use this node."""
         raft, machine = self._node.raft, self._node.machine
         lag = raft.log.commit_index - machine.applied_index
         needs_leader = "exclude=leader" not in call.query.split("&")
-        why = find_unready_reason(self._node, self._counters.draining, needs_leader)
-        fields: dict[str, object] = {"ready": not why, "reason": why}
+        reason = find_unready_reason(self._node, self._counters.draining, needs_leader)
+        fields: dict[str, object] = {"ready": not reason, "reason": reason}
         if not self._node.has_users:
             fields |= {"leader": raft.leader, "lag": lag}
         problems = self._counters.find_peer_problems()
         if problems and can_read_everything(self._node, call.login) and not call.has_foreign_name:
             fields["peer_problems"] = problems
-        call.reply_json(503 if why else 200, fields)
+        call.reply_json(503 if reason else 200, fields)
 
     def _serve_metrics(self, call: Call) -> None:
         """Reply with the metrics, which are cached briefly."""
@@ -63,6 +69,6 @@ class Operations:
             call.problem("not-authorized")
             return
         now_s = self._clock.seconds()
-        if now_s - self._measured_s >= METRICS_CACHE_S:
-            self._measured, self._measured_s = self._metrics.text(), now_s
-        call.reply(200, self._measured, CONTENT_TYPE)
+        if now_s - self._cached_at_s >= METRICS_CACHE_S:
+            self._cached_metrics, self._cached_at_s = self._metrics.text(), now_s
+        call.reply(200, self._cached_metrics, CONTENT_TYPE)

@@ -71,7 +71,7 @@ def has_foreign_name(
 def _is_browser(method: str, header: Callable[[str], str | None]) -> bool:
     # Browsers always send the origin with methods other than GET. For an image on a page that hides
     # its origin, they send neither of the two headers over plain HTTP. Such requests are detected
-    # by User-Agent and Accept-Language. Programs that only claim to be Mozilla do not send
+    # by User-Agent and Accept-Language. Other clients with a Mozilla user agent do not send
     # Accept-Language.
     hides_origin = (
         method == "GET"

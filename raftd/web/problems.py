@@ -33,7 +33,7 @@ class ProblemKind(NamedTuple):
 
 PROBLEMS: dict[str, ProblemKind] = {
     "bad-request": ProblemKind(
-        400, "The request is invalid", "The detail names the invalid value."
+        400, "The request is invalid", "See `detail` for the invalid value."
     ),
     "not-authenticated": ProblemKind(
         401,
@@ -72,7 +72,9 @@ PROBLEMS: dict[str, ProblemKind] = {
         404, "The job does not exist", "It was deleted, or the user cannot read it."
     ),
     "no-such-method": ProblemKind(
-        405, "The path does not support the method", "The Allow header lists the supported methods."
+        405,
+        "The method is not allowed for this path",
+        "The Allow header lists the supported methods.",
     ),
     "too-slow": ProblemKind(
         408, "The request did not arrive in time", "Send the whole request within ten seconds."
@@ -94,17 +96,17 @@ PROBLEMS: dict[str, ProblemKind] = {
     "tube-full": ProblemKind(
         429,
         "The tube is full",
-        "The tube policy limits its size. Nothing was put. Try again later.",
+        "The tube policy limits its size. No jobs were created. Try again later.",
     ),
     "too-many-passwords": ProblemKind(
         429,
-        "Too many passwords are waiting to be checked",
+        "Too many password checks are pending",
         "Try again in a second, or use a token.",
     ),
     "over-quota": ProblemKind(
         429, "The user's quota is exceeded", "Nothing was changed. Try again later."
     ),
-    "bad-job": ProblemKind(422, "The job is invalid", "The detail names the conflicting values."),
+    "bad-job": ProblemKind(422, "The job is invalid", "See `detail` for the conflicting values."),
     "no-result": ProblemKind(
         404,
         "The result of the job is unknown",
@@ -117,7 +119,7 @@ PROBLEMS: dict[str, ProblemKind] = {
         "It was modified concurrently. Read the current version and try again.",
     ),
     "bad-schedule": ProblemKind(
-        422, "The schedule is invalid", "The detail names the invalid field."
+        422, "The schedule is invalid", "See `detail` for the invalid field."
     ),
     "no-policy": ProblemKind(404, "The tube has no policy", "Create one with PUT."),
     "policy-changed": ProblemKind(
@@ -125,11 +127,11 @@ PROBLEMS: dict[str, ProblemKind] = {
         "The policy version does not match",
         "It was modified concurrently. Read the current version and try again.",
     ),
-    "bad-policy": ProblemKind(422, "The policy is invalid", "The detail names the invalid field."),
+    "bad-policy": ProblemKind(422, "The policy is invalid", "See `detail` for the invalid field."),
     "older-node": ProblemKind(409, "Not all nodes support this feature", "Upgrade all nodes."),
     "tube-not-empty": ProblemKind(409, "The tube is not empty", "Delete the jobs first."),
     "refused": ProblemKind(
-        409, "The cluster rejected the request", "The detail gives the reason. Nothing was changed."
+        409, "The cluster rejected the request", "See `detail` for the reason. Nothing was changed."
     ),
     "job-too-large": ProblemKind(
         413,
@@ -140,7 +142,7 @@ PROBLEMS: dict[str, ProblemKind] = {
     "unsupported-media-type": ProblemKind(
         415,
         "The media type of the body is not supported",
-        "The detail names the supported types.",
+        "See `detail` for the supported types.",
     ),
     "key-reused": ProblemKind(
         422,
@@ -157,7 +159,9 @@ PROBLEMS: dict[str, ProblemKind] = {
         "Authentication is disabled",
         "The cluster has no users. Create one with `raftd init`.",
     ),
-    "no-snapshot": ProblemKind(503, "No snapshot could be written", "The detail gives the reason."),
+    "no-snapshot": ProblemKind(
+        503, "The snapshot could not be written", "See `detail` for the reason."
+    ),
     "not-declared": ProblemKind(
         409,
         "The tube was not declared",
@@ -177,7 +181,7 @@ PROBLEMS: dict[str, ProblemKind] = {
     "overloaded": ProblemKind(
         503,
         "The cluster cannot accept more jobs now",
-        "This request put nothing; an earlier one with the same key may have. Try again later.",
+        "No jobs were created, unless an earlier request had the same key. Try again later.",
     ),
     "not-committed": ProblemKind(
         503,

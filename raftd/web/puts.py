@@ -122,7 +122,7 @@ class PutApi(QueueApi):
     @route(
         "POST",
         "/v1/tubes/{tube}/jobs",
-        answer=s.Stored,
+        reply_type=s.Stored,
         status=201,
         also=(200,),
         body=NewJobs,

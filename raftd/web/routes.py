@@ -57,14 +57,14 @@ class Route(msgspec.Struct, frozen=True, kw_only=True):
     """An API endpoint.
 
     `path` contains parameters in the format `{name}`. `body` is the type of the JSON body, or None.
-    `raw` is the type of the headers if the body can also be binary. `answer` is the type of the
+    `raw` is the type of the headers if the body can also be binary. `reply_type` is the type of the
     reply, or None. `problems` are the problem types of this call, in addition to the common ones
     (`openapi.py`).
     """
 
     method: str
     path: str
-    answer: Any
+    reply_type: Any
     needs: Needs
     status: int = 200
     also: tuple[int, ...] = ()  # additional success status codes
@@ -75,7 +75,7 @@ class Route(msgspec.Struct, frozen=True, kw_only=True):
     raw: type[msgspec.Struct] | None = None
     key: Any = None  # the type of its Idempotency-Key
     problems: tuple[str, ...] = ()
-    is_of_session: bool = False  # whether the call only changes the browser session
+    changes_only_session: bool = False  # whether the call only changes the browser session
     kind: str = JSON  # the media type of the reply
     failures: tuple[int, ...] = ()  # status codes with the body `{"success": false}`
     events: dict[str, Any] = {}  # payload types of server-sent events, by name
@@ -120,18 +120,18 @@ def route(
     """Mark a method as the handler of a route. `rest` contains other fields of `Route`.
 
     The method returns the body of the reply. It returns None if the reply has no body, or if it has
-    already sent the reply. `answer` defaults to the annotated return type. The first line of the
-    docstring is the summary in the specification.
+    already sent the reply. `reply_type` defaults to the annotated return type. The first line of
+    the docstring is the summary in the specification.
     """
 
     def mark(function: _Method) -> _Method:
-        answer = rest.pop("answer", get_type_hints(function)["return"])
-        has_body = answer is not NoneType or "events" in rest
+        reply_type = rest.pop("reply_type", get_type_hints(function)["return"])
+        has_body = reply_type is not NoneType or "events" in rest
         function.__dict__["route"] = Route(
             method=method,
             path=path,
             needs=needs,
-            answer=answer if answer is not NoneType else None,
+            reply_type=reply_type if reply_type is not NoneType else None,
             status=rest.pop("status", 200 if has_body else 204),
             decoder=msgspec.json.Decoder(rest.get("body")),
             summary=(function.__doc__ or "").splitlines()[0],
@@ -199,7 +199,7 @@ class Router:
         reply = await route.handler(RoutedCall(self._node, call, parts, query, body, route.needs))
         if reply is not None:
             call.reply_json(route.status, reply)
-        elif route.answer is None:
+        elif route.reply_type is None:
             call.reply(route.status, b"")
         return True
 
@@ -213,7 +213,7 @@ class Router:
             raise Rejected("no-such-method", headers={"Allow": ", ".join(sorted(routes))})
         if method != "GET" and call.is_cross_site:
             raise Rejected("cross-site")
-        if method != "GET" and self._is_read_only(call) and not route.is_of_session:
+        if method != "GET" and self._is_read_only(call) and not route.changes_only_session:
             raise Rejected("read-only")
         if self._node.has_users and not self._is_allowed(call, route.needs):
             raise Rejected("not-authorized")
@@ -226,7 +226,7 @@ class Router:
         return self._dashboard is Dashboard.READ_ONLY and call.header(CSRF_HEADER) is not None
 
     def _is_allowed(self, call: Call, needs: Needs) -> bool:
-        """Return whether the caller has the permission, as far as this node knows."""
+        """Return whether the caller has the permission, according to this node's state."""
         permissions = Permissions(self._node, call.login)
         if needs is Needs.OVERVIEW:
             return permissions.can_read_all
@@ -239,7 +239,7 @@ def _read_body(call: Call, route: Route) -> Any:
     """Return the decoded body. Raises BadRequest."""
     if route.body is None:
         if call.body:
-            raise BadRequest("this call does not accept a body")
+            raise BadRequest("this endpoint does not accept a body")
         return None
     kind = (call.header("Content-Type") or "").partition(";")[0].strip().lower()
     if route.raw is not None and kind == RAW:
@@ -319,13 +319,13 @@ def read_query(text: str, kind: type[msgspec.Struct]) -> Any:
     return convert(found, kind, "parameters")
 
 
-def convert(value: Any, kind: Any, what: str) -> Any:
+def convert(value: Any, kind: Any, label: str) -> Any:
     """Convert `value` to the type `kind`. Raises BadRequest with a message that starts with
-    `what`."""
+    `label`."""
     try:
         return msgspec.convert(value, kind, strict=False)
     except msgspec.ValidationError as error:
-        raise BadRequest(f"{what}: {describe_error(error)}") from None
+        raise BadRequest(f"{label}: {describe_error(error)}") from None
 
 
 def describe_error(error: Exception) -> str:

@@ -63,7 +63,7 @@ class BrowserSession:
             and permissions.identity == self.identity
         )
 
-    def is_from_page(self, header: str | None) -> bool:
+    def matches_csrf_token(self, header: str | None) -> bool:
         """Return whether `header`, the value of CSRF_HEADER, matches the session's CSRF token."""
         return header is not None and hmac.compare_digest(header.encode(), self.secret.encode())
 
@@ -85,9 +85,11 @@ class BrowserSessions:
 
     def begin(self, login: Login, identity: str, is_read_only: bool) -> BrowserSession:
         """Create a session. If there are too many, end the least recently used session."""
-        own = [session for session in self._sessions.values() if session.identity == identity]
+        user_sessions = [
+            session for session in self._sessions.values() if session.identity == identity
+        ]
         for session in [
-            *own[: max(0, len(own) + 1 - MAX_SESSIONS_PER_USER)],
+            *user_sessions[: max(0, len(user_sessions) + 1 - MAX_SESSIONS_PER_USER)],
             *(session for session in self._sessions.values() if session.has_ended),
         ]:
             self.end(session)

@@ -81,7 +81,7 @@ class Input(Struct, forbid_unknown_fields=True):
 
 
 class Stored(Struct):
-    """The ids of the new jobs, in order. `exists`: nothing was put, because the tube already has a
+    """The ids of the new jobs, in order. `exists`: no job was created, because the tube has a
     job with this unique key; `ids` contains the id of the existing job."""
 
     ids: list[JobId]

@@ -78,11 +78,11 @@ class SessionApi:
     @route(
         "POST",
         "/v1/session",
-        answer=SessionView,
+        reply_type=SessionView,
         status=201,
         body=NewSession,
         body_is_optional=True,
-        is_of_session=True,
+        changes_only_session=True,
         problems=("no-users",),
     )
     async def _sign_in(self, request: RoutedCall) -> None:
@@ -105,7 +105,7 @@ class SessionApi:
             {"Set-Cookie": self._sessions.cookie(session, is_secure(call.transport))},
         )
 
-    @route("DELETE", "/v1/session", is_of_session=True)
+    @route("DELETE", "/v1/session", changes_only_session=True)
     async def _sign_out(self, request: RoutedCall) -> None:
         """End the browser session."""
         call, session = request.call, request.call.session

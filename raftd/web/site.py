@@ -107,7 +107,7 @@ class Call:
     def reply(
         self, status: int, body: bytes, kind: str = JSON, headers: Mapping[str, str] | None = None
     ) -> None:
-        """Reply once. Do nothing if the client has disconnected."""
+        """Send the reply, unless one was already sent or the client has disconnected."""
         if not self.is_open:
             return
         self.is_open = False

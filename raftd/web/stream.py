@@ -39,7 +39,7 @@ _Role = Literal["leader", "follower", "candidate", "pre-candidate"]
 
 
 class EventQuery(s.Input):
-    """Filters. The default is all events."""
+    """Event filters. By default, all events are sent."""
 
     tube: list[TubeName] = msgspec.field(default_factory=list)
     kind: list[Literal["job", "role", "members", "note", "gateway-closed", "gateway-silent"]] = (
@@ -63,7 +63,7 @@ class RoleEvent(msgspec.Struct):
 
 
 class MembersEvent(msgspec.Struct):
-    """`outgoing`: the old voters of a joint configuration."""
+    """A membership change. `outgoing`: the old voters of a joint configuration."""
 
     node: int
     voters: list[int]
@@ -223,7 +223,7 @@ class Events:
 
 
 class EventListener(Subscriber):
-    """One client's event stream."""
+    """A client of `/events`."""
 
     def __init__(
         self,

@@ -38,11 +38,11 @@ SUMMARY_INTERVAL_S = 1.0
 IDLE_INTERVAL_S = 2.0
 #: Seconds between checks for changes.
 _CHECK_S = 0.125
-#: The maximum number of streams.
+#: The maximum number of streams per node and per user.
 MAX_SUMMARY_STREAMS = 100
 MAX_STREAMS_PER_USER = 20
 #: The maximum share of CPU time for one page.
-PAGE_SHARE = 0.02
+MAX_PAGE_CPU_SHARE = 0.02
 #: The number of stored role changes.
 MAX_ROLE_CHANGES = 20
 #: Seconds after which an unresponsive member is shown as disconnected.
@@ -62,8 +62,8 @@ class SummaryQuery(TubePage):
 
 class NodeRow(msgspec.Struct):
     """A member with its last reported status. `is_heard`: whether it has recently replied to this
-    node, or null if it is too early to tell. `match_index`: the last log entry on the member that
-    the leader knows of."""
+    node, or null just after polling starts. `match_index`: the member's last log entry, as
+    known to the leader."""
 
     node: int
     state: str
@@ -342,7 +342,7 @@ class Summary:
 
 
 class Viewer(Subscriber):
-    """One page's summary stream."""
+    """A dashboard page that receives summaries."""
 
     def __init__(self, summary: Summary, node: Node, call: Call, view: SummaryQuery) -> None:
         super().__init__(node, call, summary.forget)
@@ -370,4 +370,4 @@ class Viewer(Subscriber):
         else:
             began_s = time.perf_counter()
             self.stream.write(encode_event("summary", self._summary.describe(self)))
-            self.not_before_s = clock_s + (time.perf_counter() - began_s) / PAGE_SHARE
+            self.not_before_s = clock_s + (time.perf_counter() - began_s) / MAX_PAGE_CPU_SHARE

@@ -223,7 +223,7 @@ class Topics:
                 raise _Failed(404)
             machine = self._node.machine
             job = machine.jobs.get(reply.id)
-            if job is None:  # deleted in the same log entry, with the token
+            if job is None:  # another client deleted it in the same log entry
                 raise _Failed(503)
             expiry = machine.policies.ttls.get(job.id, 0), machine.policy_record(job).expires_ms
             restore = c.PutBack(number, job.id, name, job.pri, job.ttr_ms, job.body, *expiry)

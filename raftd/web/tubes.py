@@ -67,8 +67,7 @@ class Kicked(Struct):
 
 
 class TubeList(Struct):
-    """Tubes. `more`: more results exist; pass this `after`. (In a list sorted by name, it is the
-    last name.)"""
+    """A page of tubes. `more`: more results exist; pass `after` to get the next page."""
 
     tubes: list[s.TubeView]
     more: bool
@@ -76,7 +75,7 @@ class TubeList(Struct):
 
 
 class JobList(Struct):
-    """Jobs. `more`: more results exist; pass this `after`."""
+    """A page of jobs. `more`: more results exist; pass `after` to get the next page."""
 
     jobs: list[s.JobView]
     after: str
@@ -206,7 +205,7 @@ class TubeApi(QueueApi):
         "POST", "/v1/tubes/{tube}/pause", body=Pause, problems=("no-such-tube", "outcome-unknown")
     )
     async def _pause(self, request: RoutedCall) -> s.TubeView:
-        """Pause a tube: its jobs cannot be reserved."""
+        """Pause a tube, so that its jobs cannot be reserved."""
         name = request.parts["tube"]
         reply = await self._command(request, c.PauseTube, name, s.ms(request.body.seconds))
         if not isinstance(reply, r.Paused):

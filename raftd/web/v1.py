@@ -50,11 +50,11 @@ class _About:
 
     @route("GET", problems.PATH, Needs.NOTHING)
     async def _problems_explained(self, request: RoutedCall) -> ProblemList:
-        """Explain all problem types."""
+        """List all problem types."""
         kinds = problems.PROBLEMS.items()
         return ProblemList([ProblemView(f"{problems.PATH}#{name}", *kind) for name, kind in kinds])
 
-    @route("GET", "/v1/openapi.json", Needs.NOTHING, answer=dict[str, Any])
+    @route("GET", "/v1/openapi.json", Needs.NOTHING, reply_type=dict[str, Any])
     async def _specification(self, request: RoutedCall) -> None:
         """Return this specification."""
         request.call.reply(200, self.document)

@@ -209,7 +209,7 @@ def connect_to_leader(cluster: ProcessCluster) -> Client:
 def test_tube_page_shows_why_jobs_are_waiting(cluster, queue, open_page):
     queue.put("stuck", "x")
     page = open_page(get_origin(cluster, 2), "#/tube/stuck")
-    page.get_by_text("No worker watches the tube: 1 job is waiting.").wait_for()
+    page.get_by_text("No workers are watching the tube: 1 job is waiting.").wait_for()
     press(page, "Pause …")
     confirm(page, "Pause tube")
     page.get_by_text("The tube is paused for").wait_for()
@@ -377,7 +377,7 @@ def test_failures_of_other_nodes_are_shown(tmp_path, open_page):
         page = open_page(get_origin(cluster, own_node), allow_errors=True)
         page.get_by_text("All 3 nodes are connected.").wait_for()
         cluster.kill(leader)
-        page.get_by_text(f"Node {own_node} is not connected with node {leader}.").wait_for()
+        page.get_by_text(f"Node {own_node} is not connected to node {leader}.").wait_for()
         page.get_by_text(re.compile(rf"Node [^{leader}] is the leader in term")).wait_for()
         cluster.start(leader)
         page.get_by_text("All 3 nodes are connected.").wait_for()
@@ -388,7 +388,7 @@ def test_failures_of_other_nodes_are_shown(tmp_path, open_page):
             cluster.kill(node)
         page.locator(
             ".banner",
-            has_text=re.compile("No leader for .* This node is connected with 1 of 3 nodes"),
+            has_text=re.compile("No leader for .* This node is connected to 1 of 3 nodes"),
         ).wait_for()
         for node in others:
             cluster.start(node)
@@ -683,7 +683,7 @@ def test_count_for_a_changed_filter_is_ignored(cluster, queue, open_page):
     press(page, "Count")
     page.get_by_label("Error contains").fill("no job has this error")
     page.wait_for_timeout(2_000)  # until the reply to the first count has arrived
-    assert page.get_by_text("the filter. Later").count() == 0
+    assert page.get_by_text("the filter. Newer").count() == 0
     press(page, "Count")
     page.get_by_text("No job matches the filter.").wait_for()
 

@@ -579,7 +579,7 @@ def test_tubes_are_declared_listed_paused_and_deleted():
 # -- idempotency keys --------------------------------------------------------------------------
 
 
-def test_put_with_a_time_can_be_repeated(monkeypatch):
+def test_put_with_run_at_is_idempotent(monkeypatch):
     _, listener = create_listener()
     headers = {**JSON, "Idempotency-Key": "order-17"}
     job = {"body": "x", "run_at": "2030-01-01T00:00:00Z"}
@@ -803,7 +803,7 @@ def test_kick_with_a_state_leaves_other_jobs_unchanged():
         assert reply == (200, {"kicked": kicked})
 
 
-def test_long_history_has_newest_events():
+def test_long_history_is_truncated_to_the_newest_events():
     _, listener = create_listener()
     listener.request("POST", PUT, {"body": "x"})
     (job,) = listener.reserve()
@@ -977,7 +977,7 @@ def test_integers_with_decimal_point_are_accepted():
     assert listener.request("GET", "/v1/jobs/1")[1]["priority"] == 3
 
 
-def test_requests_of_other_websites_are_rejected(listener):
+def test_cross_site_requests_are_rejected(listener):
     own = {"Host": "localhost:11303"}
     calls = [
         ("POST", PUT, {"body": "x"}),
@@ -1033,7 +1033,7 @@ def test_requests_of_other_websites_are_rejected(listener):
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-32"])
-def test_json_body_can_have_encoding_of_windows_programs(listener, encoding):
+def test_json_body_can_have_a_byte_order_mark(listener, encoding):
     body = '{\r\n"body": "größer"\r\n}\r\n'.encode(encoding)
     status, stored = listener.request("POST", PUT, body, JSON)
     assert status == 201

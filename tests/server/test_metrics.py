@@ -34,7 +34,7 @@ def test_each_job_is_counted_once_and_oldest_ready_job_ages():
     assert 2 <= scrape(cluster[2], "tube_oldest_ready_age_seconds")["default"] < 3
 
 
-def test_outcomes_count_only_work_and_outlive_the_tube():
+def test_outcomes_count_only_reserved_jobs_and_survive_tube_removal():
     queue = Queue()
     queue.put("mail", 3)
     reserve = c.Reserve(1, 0)
@@ -82,7 +82,7 @@ def test_busiest_new_tubes_replace_only_idle_ones():
     assert outcomes.total.completed == 2 * len(active) + 21
 
 
-def test_backup_counts_once_it_has_been_read():
+def test_backup_time_is_set_after_a_complete_download():
     cluster = filled()
     asked = Asked(cluster, 2)
     assert cluster.run(1_000, lambda: bool(asked.answers))

@@ -38,7 +38,7 @@ def send(http, *lines: str) -> tuple[int, dict[str, str], bytes]:
 
 
 @pytest.mark.parametrize("prefix", ["", "W/", '"other", W/'])
-def test_known_file_is_not_sent_again(http, prefix):
+def test_file_with_matching_etag_is_not_sent_again(http, prefix):
     request = ("GET /page/main.js HTTP/1.1", "Host: a")
     tag = send(http, *request)[1]["ETag"]
     status, headers, body = send(http, *request, f"If-None-Match: {prefix}{tag}")

@@ -118,7 +118,7 @@ def test_restored_message_expires_at_its_original_time(ttl_ms):
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_message_can_have_encoding_of_windows_programs(encoding):
+def test_message_can_have_a_byte_order_mark(encoding):
     _, listener = create_listener()
     body = '{"topic": "t", "message": "größer"}'.encode(encoding)
     assert listener.request("PUT", "/message", body) == (200, {"success": True})
@@ -195,7 +195,7 @@ def test_tool_with_user_agent_of_browser_is_accepted():
     assert call.response == (200, {"success": True, "message": "kept"})
 
 
-def test_requests_of_other_websites_are_rejected():
+def test_cross_site_requests_are_rejected():
     cluster, listener = create_listener("kept")
     for foreign in (
         {"Sec-Fetch-Site": "cross-site"},

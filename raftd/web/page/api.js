@@ -9,7 +9,7 @@ export class Problem extends Error {
   }
 }
 
-// A secret that only pages of this node have after signing in. Other ports of the host receive the
+// The CSRF token, which this page receives when signing in. Other ports of the host receive the
 // cookie, but not this secret. It is read each time, because another tab may have signed in since.
 const SECRET = "raftd-secret";
 const secret = () => localStorage.getItem(SECRET) ?? "";
@@ -38,8 +38,8 @@ export async function call(method, path, body, headers = {}) {
   } catch {
     const isRead = method === "GET";
     throw new Problem(0, {
-      title: "This node does not reply",
-      detail: isRead ? "Retrying." : "The outcome is unknown: check before you try again.",
+      title: "This node is not responding",
+      detail: isRead ? "Retrying." : "The action may have taken effect. Check before you retry.",
     });
   }
   const text = await response.text();

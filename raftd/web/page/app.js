@@ -39,7 +39,7 @@ function checkConnection() {
     live.open();
     connectionLost();
   }
-  update(); // the ages have changed
+  update(); // update the displayed ages
 }
 
 // Schedule one redraw of the page.
@@ -64,7 +64,7 @@ export async function signIn(authorization, isReadOnly) {
   state.session = await call("POST", "/v1/session", body, { Authorization: authorization });
   useSecret(state.session.secret);
   state.signedOut = "";
-  show(); // without data of the previous user
+  show(); // discard the previous user's data
 }
 
 export async function signOut() {
@@ -82,7 +82,7 @@ async function endSession(reason) {
 export function mustSignIn() {
   const session = state.session;
   if (!session?.has_users) return false;
-  // The cookie alone allows no changes.
+  // Changes require the CSRF token as well as the cookie.
   return session.user === null || (session.is_browser && !hasSecret());
 }
 

@@ -27,7 +27,7 @@ const RIGHT = WIDTH - 6;
 const TOP = 8;
 const BOTTOM = HEIGHT - 20;
 
-// The index of the point below the pointer, in all charts, or null.
+// The index of the hovered point, shared by all charts, or null.
 let hovered = null;
 
 function hover(index) {
@@ -46,7 +46,7 @@ export function chart(title, lines, format, step) {
       "figure",
       { class: "chart", key: title },
       h("figcaption", {}, title),
-      h("p", { class: "quiet" }, "No data yet. Recording starts with this node."),
+      h("p", { class: "quiet" }, "No data yet. Recording begins when the node starts."),
     );
   }
   const top = roundUp(Math.max(...known));

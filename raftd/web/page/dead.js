@@ -131,7 +131,7 @@ function countResult(name, selection) {
     h(
       "p",
       { role: "status" },
-      `${kinds.filter(Boolean).join(" and ")} ${verb} the filter. Later ones are not affected.`,
+      `${kinds.filter(Boolean).join(" and ")} ${verb} the filter. Newer jobs are excluded.`,
     ),
     isAllowed("manage", name)
       ? h(
@@ -159,7 +159,7 @@ const ACTIONS = {
     title: (total) => `Move ${plural(total, "dead letter")} back?`,
     text: (total, name, filter) => (
       `${plural(total, "dead letter returns", "dead letters return")} from ${name} to their ` +
-        `source tubes${filter} with new attempts. Jobs stay here if their source tube is full.`
+        `source tubes${filter} with attempts reset. Jobs are skipped if their source tube is full.`
     ),
     done: (done, skipped) => (
       `Moved ${plural(done, "job")} back.` + (skipped
@@ -223,7 +223,7 @@ function replay(name, selection, { action, verb, isDangerous, ...operation }) {
       selection.result = operation.done(done, skipped);
       if (dialog.isStopped) {
         selection.result +=
-          ` Stopped before the end: ${count(total)} jobs were selected. Count again to continue.`;
+          ` Stopped early: ${count(total)} jobs were selected. Count again to continue.`;
       }
     },
   });

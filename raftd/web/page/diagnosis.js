@@ -19,12 +19,12 @@ export function diagnosis({ tube, workers }, policy) {
   if (ready && !hasWorkers) {
     findings.push(
       dead && ready <= dead
-        ? "No worker watches the tube. Check its dead letters."
-        : `No worker watches the tube: ${jobsAre(ready)} waiting.`,
+        ? "No workers are watching the tube. Check its dead letters."
+        : `No workers are watching the tube: ${jobsAre(ready)} waiting.`,
     );
   } else if (isWaiting && policy?.concurrency && reserved >= policy.concurrency) {
     const limit = plural(policy.concurrency, "job");
-    findings.push(`The concurrency limit of the policy is reached: ${limit} reserved.`);
+    findings.push(`The policy's concurrency limit has been reached: ${limit} reserved.`);
   } else if (isWaiting && tube.waiting && policy?.rate) {
     findings.push(`The policy limits the tube to ${rate(policy.rate)} jobs per second.`);
   } else if (isWaiting && !tube.waiting && !isPaused) {

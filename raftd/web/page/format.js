@@ -1,4 +1,4 @@
-// Formats of numbers, times and sizes. Unknown values are shown as a dash.
+// Formatting of numbers, times and sizes. Unknown values are shown as a dash.
 
 const whole = new Intl.NumberFormat("en", { maximumFractionDigits: 0 });
 const tenths = new Intl.NumberFormat("en", { maximumFractionDigits: 1 });
@@ -33,7 +33,7 @@ export function span(seconds) {
   return `${Math.floor(seconds / unit)} ${name}${rest ? ` ${rest} ${smallerName}` : ""}`;
 }
 
-// A duration in its largest unit, for narrow places.
+// A duration in its largest unit, for narrow columns.
 export const shortSpan = (seconds) => span(seconds).split(" ").slice(0, 2).join(" ");
 
 export const latency = (seconds) => (

@@ -129,7 +129,7 @@ function properties(job) {
 
 // -- the body -----------------------------------------------------------------------------------
 
-// Return the texts of the body by format. JSON is the first, if it is valid.
+// Return the body in each display format, starting with JSON if it is valid.
 function bodyFormats(job) {
   if (job.base64 !== undefined) {
     const bytes = Uint8Array.from(atob(job.base64), (character) => character.charCodeAt(0));
@@ -154,7 +154,7 @@ function body(job, view) {
   };
   const text = texts[current]();
   return [
-    choice("Format of the body", options, current, choose, quiet(size(bytes.length))),
+    choice("Body format", options, current, choose, quiet(size(bytes.length))),
     text === ""
       ? quiet("The body is empty.")
       : h("pre", { class: "body", tabindex: 0 }, text.slice(0, SHOWN_CHARACTERS)),
@@ -171,7 +171,7 @@ function formatJsonCached(text) {
 
 const STRING_OR_SPACE = /("(?:[^"\\]|\\.)*")|\s+/g;
 
-// Return indented JSON, or null unless that is lossless: JavaScript changes large numbers and drops
+// Return indented JSON, or null if data would be lost: JavaScript changes large numbers and drops
 // duplicate keys.
 function formatJson(text) {
   try {
@@ -212,7 +212,7 @@ const EVENTS = {
   "timed-out": "timed out",
 };
 
-// The causes of events without a client. The cause of all others is a timer.
+// The causes of events that have no client. The default cause is a timer.
 const CAUSES = {
   put: "schedule",
   dead: "policy",
@@ -238,6 +238,6 @@ function events(history) {
       key: (event) => `${event.entry}.${event.number}`,
       empty: "This node has no events for this job.",
     }),
-    quiet(`This node has the events since log entry ${history.known_from}.`),
+    quiet(`This node's history starts at log entry ${history.known_from}.`),
   ];
 }

@@ -1,4 +1,4 @@
-// The frame of the page, and the choice of the view by the fragment of the URL.
+// The page layout, and routing by URL fragment.
 
 import {
   closeMessage,
@@ -35,7 +35,7 @@ const VIEWS = {
   nodes: nodesView,
   users: usersView,
 };
-// Seconds after which an election takes unusually long.
+// Seconds after which an election is reported as slow.
 const LONG_ELECTION_S = 3;
 const TABS = [
   ["", "Overview", "o"],
@@ -154,7 +154,7 @@ function jobSearch() {
       name: "job",
       inputmode: "numeric",
       pattern: "#?[0-9]+",
-      title: "The id of a job",
+      title: "Job id",
       placeholder: "Job id",
       "aria-label": "Go to job",
       autocomplete: "off",
@@ -209,7 +209,7 @@ function describeElection() {
   if (seconds < LONG_ELECTION_S) {
     return (
       "No leader: an election is in progress. It takes less than a second if a majority of the " +
-      "nodes is connected. Commands wait."
+      "nodes is connected. Commands are queued until then."
     );
   }
   const voters = state.summary.nodes.filter((node) => node.state === "voter");
@@ -217,9 +217,9 @@ function describeElection() {
   return [
     `No leader for ${span(seconds)}. `,
     voters.length > 0 &&
-      `This node is connected with ${connected} of ${voters.length} nodes, including itself; ` +
+      `This node is connected to ${connected} of ${voters.length} nodes, including itself; ` +
         `${Math.floor(voters.length / 2) + 1} are required. `,
-    "No job is lost. Commands wait, and fail after some seconds.",
+    "No jobs are lost. Commands time out after a few seconds.",
   ];
 }
 

@@ -130,7 +130,7 @@ function actions(node, summary) {
 function transfer(node) {
   openDialog({
     title: `Transfer leadership to node ${node}?`,
-    text: "Clients notice a pause of some milliseconds.",
+    text: "Requests are delayed by a few milliseconds.",
     verb: "Transfer leadership",
     act: async () => {
       await call("POST", "/v1/cluster/transfer", { node });
@@ -163,7 +163,7 @@ function remove({ node, is_self: isSelf }, { nodes }) {
   openDialog({
     title: `Remove node ${node} permanently?`,
     text: [
-      "The id cannot be used again, and the data of the node becomes useless. ",
+      "The node's id and data directory cannot be reused. ",
       `${plural(voters, "voter remains", "voters remain")}, `,
       `of which ${Math.ceil(voters / 2) - 1} can fail.`,
       isSelf && " This page comes from that node.",
@@ -251,8 +251,8 @@ function add() {
     ],
     verb: "Add node",
     fields: [
-      { name: "node", label: "Id, which was never used", kind: "number", min: 1, required: true },
-      { name: "host", label: "Host, as other nodes reach it", required: true },
+      { name: "node", label: "Node id (must be new)", kind: "number", min: 1, required: true },
+      { name: "host", label: "Host (reachable from other nodes)", required: true },
       {
         ...port,
         name: "peer",

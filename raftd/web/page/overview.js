@@ -39,7 +39,7 @@ export function overviewView() {
     if (summary ? !summary.queue : !state.session.sees_all) {
       return [
         heading,
-        quiet("The overview requires the right to read all tubes. You can read some: see Tubes."),
+        quiet("The overview requires the right to read all tubes. See the Tubes page instead."),
       ];
     }
     if (!summary) return [heading, quiet("Loading …")];
@@ -69,7 +69,7 @@ function describeCluster({ leader, term, nodes, node }) {
   const silent = nodes.filter(isDisconnected);
   const names = silent.map((other) => `node ${other.node}`).join(", ");
   const connection = silent.length
-    ? `Node ${node} is not connected with ${names}.`
+    ? `Node ${node} is not connected to ${names}.`
     : nodes.length === 1 ? "The node is running." : `All ${nodes.length} nodes are connected.`;
   return `${leadership} ${connection} ${describeTolerance(nodes)}`;
 }
@@ -77,8 +77,8 @@ function describeCluster({ leader, term, nodes, node }) {
 function describeTolerance(nodes) {
   const voters = nodes.filter((node) => node.state === "voter");
   const failures = Math.ceil(voters.length / 2) - 1 - voters.filter(isDisconnected).length;
-  if (failures < 0) return "This node is not connected with a majority.";
-  if (failures === 0) return "The cluster tolerates no further failure.";
+  if (failures < 0) return "This node is not connected to a majority.";
+  if (failures === 0) return "The cluster cannot tolerate another failure.";
   return `The cluster tolerates ${plural(failures, "more failure")}.`;
 }
 

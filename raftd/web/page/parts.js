@@ -15,10 +15,10 @@ export const button = (text, onclick, props = {}) => (
 export const quiet = (text) => h("p", { class: "quiet" }, text);
 export const errorText = (text) => h("p", { class: "problem", role: "alert" }, text);
 
-// A word with a color.
+// A colored label.
 export const mark = (word, kind = word) => h("span", { class: `mark ${kind}` }, word);
 
-// `is_heard` is null for nodes that could not reply yet.
+// `is_heard` is null for nodes that have not had time to reply.
 export const isDisconnected = (node) => node.is_heard === false;
 
 // `client`: { node, client }. Sessions of the client protocol belong to no node.
@@ -36,7 +36,7 @@ export const REASONS = {
   rejected: "rejected by its worker",
 };
 
-// A dead job has new attempts in its dead letter tube, so those at its death count.
+// Dead-lettering resets the attempts, so show the count from before the reset.
 export const failedAttempts = (job) => job.death?.attempts ?? job.attempts;
 
 // A list of names and values. Pairs without a value are omitted.
@@ -61,7 +61,7 @@ export function tile(name, value, note = "", to = null) {
   );
 }
 
-// Buttons of which one is pressed. `options`: [[key, text]].
+// A group of mutually exclusive buttons. `options`: [[key, text]].
 export function choice(label, options, current, choose, ...more) {
   return h(
     "p",

@@ -51,7 +51,7 @@ export function schedulesView() {
               columns: COLUMNS,
               rows: page.schedules,
               key: (entry) => entry.name,
-              empty: "No schedules. “raftd schedule add” creates one.",
+              empty: "No schedules. Create one with “raftd schedule add”.",
             }),
             pager({ pageStarts, next: page.more && page.schedules.at(-1).name, go }),
           ],

@@ -214,14 +214,14 @@ function put(name) {
         kind: "number",
         min: 0,
         max: MAX_PRIORITY,
-        hint: "Default: that of the policy, or 65536",
+        hint: "Default: the policy's value, or 65536",
       },
       {
         name: "ttr_s",
         label: "Time to run (seconds)",
         kind: "number",
         min: 1,
-        hint: "Default: that of the policy, or 60",
+        hint: "Default: the policy's value, or 60",
       },
     ],
     act: async ({ body, ...numbers }) => {
@@ -240,7 +240,7 @@ function kick(tube, jobState) {
   const available = tube[jobState];
   openDialog({
     title: `Kick ${jobState} jobs of ${tube.name}?`,
-    text: `The first jobs become ready. The tube has ${plural(available, `${jobState} job`)}.`,
+    text: `Jobs are kicked in queue order. The tube has ${plural(available, `${jobState} job`)}.`,
     verb: "Kick jobs",
     fields: [
       {
@@ -296,7 +296,7 @@ function askPause(name) {
 function remove(name) {
   openDialog({
     title: `Delete tube ${name}?`,
-    text: "The tube must be empty. It disappears when no client uses it.",
+    text: "The tube must be empty. It is removed once no client is using it.",
     verb: "Delete",
     isDangerous: true,
     act: async () => {

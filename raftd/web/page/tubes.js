@@ -70,7 +70,7 @@ export function tubesView(initial = "") {
       const isFiltered = selection.contains || selection.having;
       const empty = isFiltered
         ? "No tube matches the filter."
-        : "No tubes yet. The first job creates its tube.";
+        : "No tubes yet. Put a job to create one.";
       return [
         h("h1", {}, "Tubes"),
         h(

@@ -1,4 +1,4 @@
-// Users and the audit log. Only the command line changes users, because it shows new tokens once.
+// Users and the audit log. Users can only be changed on the command line.
 
 import { get } from "./api.js";
 import { state, update } from "./app.js";
