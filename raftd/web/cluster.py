@@ -18,11 +18,10 @@ from raftd.raft.messages import (
     RemoveMember,
     TransferLeadership,
 )
-from raftd.raft.outcomes import AdminResult, Outcome
-from raftd.server.access import check_operator, describe_admin_request
-from raftd.server.client_admin import describe_members
+from raftd.raft.outcomes import Outcome
+from raftd.server.access import check_operator
+from raftd.server.client_admin import describe_members, execute_audited
 from raftd.server.stats import Counters
-from raftd.server.waiting import wait_for
 from raftd.web import shapes as s
 from raftd.web.base import QueueApi
 from raftd.web.problems import Rejected
@@ -147,28 +146,26 @@ class ClusterApi(QueueApi):
         with self._exchange(request) as exchange:
             if not await exchange.read(check_operator(exchange.permissions)):
                 raise Rejected("not-authorized")
-            if self._node.supports_users:  # otherwise the cluster cannot have users yet
-                await exchange.submit(
-                    c.Operate(exchange.number, *describe_admin_request(admin_request))
-                )
+
+        async def record(action: str, target: str) -> None:
+            with self._exchange(request) as exchange:
+                await exchange.submit(c.Operate(exchange.number, action, target))
+
         timeout = self._clock.callLater(
             HTTP_REPLY_TIMEOUT_S,
             request.call.problem,
             "outcome-unknown",
             "The cluster did not reply in time. GET /v1/cluster shows the outcome.",
         )
-        result: AdminResult = await wait_for(self._node.administer, admin_request)
-        if timeout.active():
-            timeout.cancel()
+        try:
+            result = await execute_audited(self._node, admin_request, record)
+        finally:
+            if timeout.active():
+                timeout.cancel()
         if result.is_done:
             return cluster_view(self._node)
-        if result.outcome is Outcome.UNKNOWN:
-            raise Rejected("outcome-unknown", result.text)
-        if self._node.supports_users:
-            with self._exchange(request) as exchange:
-                action = describe_admin_request(admin_request, is_refused=True)
-                await exchange.submit(c.Operate(exchange.number, *action))
-        raise Rejected("refused", result.text)
+        problem = "outcome-unknown" if result.outcome is Outcome.UNKNOWN else "refused"
+        raise Rejected(problem, result.text)
 
     @route("POST", "/v1/cluster/transfer", Needs.OPERATE, body=Transfer, problems=_PROBLEMS)
     async def _transfer(self, request: RoutedCall) -> Cluster:
