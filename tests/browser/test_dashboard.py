@@ -286,7 +286,7 @@ def test_replay_moves_only_the_counted_dead_jobs(cluster, queue, open_page):
     queue.reserve("work").fail("ValueError: later")
     press(page, "Move back …")
     page.get_by_text(
-        re.compile("65 dead letters return from work-dead to their source tubes .*new attempts")
+        re.compile("65 dead letters return from work-dead to their source tubes .*attempts reset")
     ).wait_for()
     confirm(page, "Move 65")
     page.get_by_text("Moved 65 jobs back.").wait_for()
