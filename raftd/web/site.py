@@ -287,9 +287,6 @@ class _Request:
     def requestReceived(self, method: bytes, target: bytes, version: bytes) -> None:
         call = Call(self._channel, method, target, self.requestHeaders, bytes(self._body))
         self._release_body()
-        hosts = len(self.requestHeaders.getRawHeaders(b"Host", ()))
-        if hosts > 1 or (not hosts and version == _HTTP_1_1):
-            self._channel.refuse("bad-request", "the request must have one Host header")
         self._channel.call_received(call, version)
 
     def connectionLost(self, reason: Failure) -> None:
@@ -344,7 +341,11 @@ class Channel(http.HTTPChannel):
     def resume(self) -> None:
         """See `LimitedConnection.resume`."""
         assert self.call is not None
-        Deferred.fromCoroutine(respond(self.call, self.site.handler))
+        hosts = len(self.requests[0].requestHeaders.getRawHeaders(b"Host", ()))
+        if hosts > 1 or (not hosts and self.version == _HTTP_1_1):
+            self.call.problem("bad-request", "the request must have one Host header")
+        else:
+            Deferred.fromCoroutine(respond(self.call, self.site.handler))
 
     def hung_up(self, is_gone: bool) -> None:
         """Do nothing: reads continue during a request, so the transport detects disconnects."""
