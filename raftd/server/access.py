@@ -192,11 +192,9 @@ def check_operator(get_permissions: PermissionsGetter, joining: int = 0) -> Quer
     return query
 
 
-def describe_admin_request(request: AdminRequest, is_refused: bool = False) -> tuple[str, str]:
-    """Return the action and its target for the audit log. A request is recorded before it is
-    executed, and again if the cluster rejects it."""
-    action = _ADMIN_ACTIONS[type(request)]
-    return f"{action}-refused" if is_refused else action, f"node {request.node}"
+def describe_admin_request(request: AdminRequest) -> tuple[str, str]:
+    """Return the action and its target for the audit log."""
+    return _ADMIN_ACTIONS[type(request)], f"node {request.node}"
 
 
 def is_login_valid(get_permissions: PermissionsGetter) -> Query:
