@@ -146,7 +146,7 @@ def _buried_jobs_sorted_by_id(original: Any) -> Any:
     return replace_transition(original, bury, c.Bury)
 
 
-@mutant("deadline of a touched job not updated", JobSession, "job_touched", seed=21)
+@mutant("deadline of a touched job not updated", JobSession, "job_touched", seed=27)
 def _deadline_of_a_touched_job_not_updated(original: Any) -> Any:
     def job_touched(self: JobSession, job: Any, before_ms: int) -> None:
         if self.deadlines is not None:
@@ -251,7 +251,7 @@ def _undeclared_tube_not_removed(original: Any) -> Any:
     return replace_transition(original, undeclare, o.Undeclare)
 
 
-@mutant("no dispatch after the concurrency falls", reservations, "reservation_ended", seed=8)
+@mutant("no dispatch after the concurrency falls", reservations, "reservation_ended", seed=34)
 def _no_dispatch_after_the_concurrency_falls(original: Any) -> Any:
     return lambda queue, tube: None
 
