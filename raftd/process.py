@@ -96,7 +96,7 @@ class ProcessService(service.MultiService):
                     self._current.setServiceParent(self)
         except SystemExit:
             os._exit(1)  # the reactor would catch the exception and continue without a node
-        except Exception:
+        except Exception:  # the process must not continue without a node
             self._log.failure("this node cannot start")
             os._exit(1)
 

@@ -431,6 +431,8 @@ class Node(NodeState):
         for state in ready.reads:
             self._reads.confirmed(state)
         if ready.apply:
+            # Send first, so that peers work in parallel with this node.
+            self._transport.flush()
             self.compaction.applied(self._replica.apply(ready.apply))
         if self._reads.pending:
             self._reads.run(self.machine, self.is_gateway_open)

@@ -31,7 +31,7 @@ class DiskThread:
     def __init__(self, reactor: Any, name: str) -> None:
         self._name = name
         self._reactor = reactor
-        self._call_soon = find_call_soon(reactor)
+        self._call_last = getattr(reactor, "call_last", None) or find_call_soon(reactor)
         self._jobs: SimpleQueue[_Job] = SimpleQueue()
         self._thread: Thread | None = None
         self._jobs_since_fast = self._jobs_since_stall = 0
@@ -51,7 +51,7 @@ class DiskThread:
         """
         is_fast = self._jobs_since_fast < _RECENT_JOBS <= self._jobs_since_stall
         if is_small and is_fast and not self._queued:
-            self._call_soon(self._run_in_reactor, job, done)
+            self._call_last(self._run_in_reactor, job, done)
             return
         if self._thread is None:
             self._thread = Thread(target=self._work, name=self._name, daemon=True)

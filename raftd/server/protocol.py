@@ -452,11 +452,10 @@ class ClientConnection(Protocol, ABC):
             self._read_guarded()
 
     def _read_guarded(self) -> None:
-        """Call `_read`. If it raises an exception, close the connection, because the exception
-        would otherwise abort the node's loop iteration."""
+        """Call `_read`, and close the connection if it raises an exception."""
         try:
             self._read()
-        except Exception:
+        except Exception:  # an exception in the node's loop would terminate the process
             self._log.failure("internal error: closed the connection; the node continues")
             self.abort()
 

@@ -24,6 +24,8 @@ MAX_POLLS_S = 0.002
 #: The minimum interval in seconds between readings of the CPU clock, which need a system call.
 _CPU_CLOCK_INTERVAL_S = 0.002
 
+_Call = tuple[Callable[..., object], tuple[object, ...]]
+
 
 class Pauses:
     """The longest timer delay (`longest_s`), and the most CPU time used during one delay
@@ -58,7 +60,8 @@ class IterationReactor(EPollReactor):
 
     def __init__(self) -> None:
         super().__init__()
-        self._call_soon: deque[tuple[Callable[..., object], tuple[object, ...]]] = deque()
+        self._call_soon: deque[_Call] = deque()
+        self._call_last: deque[_Call] = deque()
         #: The measured pauses, or None if they are not measured.
         self.pauses: Pauses | None = None
 
@@ -71,8 +74,12 @@ class IterationReactor(EPollReactor):
         """
         self._call_soon.append((call, arguments))
 
+    def call_last(self, call: Callable[..., object], *arguments: object) -> None:
+        """Call a function after the pending `call_soon` callbacks, before polling again."""
+        self._call_last.append((call, arguments))
+
     def timeout(self) -> float | None:
-        return 0 if self._call_soon else super().timeout()
+        return 0 if self._call_soon or self._call_last else super().timeout()
 
     def doPoll(self, timeout: float | None) -> None:
         selectables = self._selectables
@@ -95,12 +102,13 @@ class IterationReactor(EPollReactor):
             until_s = until_s or now_s + MAX_POLLS_S
             if now_s >= until_s:
                 break
-        for _ in range(len(self._call_soon)):
-            call, arguments = self._call_soon.popleft()
-            try:
-                call(*arguments)
-            except Exception:  # as with Twisted's timers, the other calls must still run
-                self._log.failure("internal error; the process continues")
+        for calls in (self._call_soon, self._call_last):
+            for _ in range(len(calls)):
+                call, arguments = calls.popleft()
+                try:
+                    call(*arguments)
+                except Exception:  # as with Twisted's timers, the other calls must still run
+                    self._log.failure("internal error; the process continues")
 
     doIteration = doPoll
 

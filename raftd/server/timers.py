@@ -38,7 +38,7 @@ class PollingService(Service):
     async def _run(self) -> None:
         try:
             await self._poll()
-        except Exception:
+        except Exception:  # LoopingCall would stop permanently
             self._log.failure("internal error; the process continues")
 
     def startService(self) -> None:

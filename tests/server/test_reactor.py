@@ -58,6 +58,32 @@ def test_call_runs_after_all_events_of_poll(reactor):
     assert events[3:] == ["after the poll"] * 3
 
 
+def test_last_call_runs_before_next_poll(reactor):
+    events = []
+
+    def schedule():
+        reactor.call_soon(events.append, "next iteration")
+        reactor.call_last(events.append, "last")
+
+    reactor.call_soon(schedule)
+    reactor.call_soon(events.append, "soon")
+    reactor.doIteration(0)
+    assert events == ["soon", "last"]
+
+
+def test_repeated_last_call_neither_waits_nor_blocks_input(reactor):
+    events = []
+
+    def repeat():
+        events.append("last")
+        reactor.call_last(repeat)
+
+    reactor.call_last(repeat)
+    reactor.doIteration(0)
+    assert events == ["last"]
+    assert reactor.timeout() == 0
+
+
 def test_call_runs_when_no_more_events_arrive(reactor):
     events: list[str] = []
     first, second = Reader(reactor, events), Reader(reactor, events)
