@@ -26,8 +26,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from raftd.config import node_uri, user_uri
 from raftd.errors import RaftdError
-from raftd.server.pem import read_certificates as read_certificates
-from raftd.server.pem import read_crls, read_private_key
+from raftd.server.pem import read_certificates, read_crls, read_private_key
 from raftd.server.revocations import (
     Revocations,
     identify,
@@ -42,7 +41,7 @@ _CRL_VALIDITY = timedelta(days=10 * 365)
 _CURVE = ec.SECP256R1()
 
 
-class Signed(NamedTuple):
+class CertifiedKey(NamedTuple):
     """A certificate and its private key."""
 
     certificate: x509.Certificate
@@ -61,24 +60,24 @@ class Signed(NamedTuple):
         return self.key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
 
 
-def new_authority(cluster: str, days: int) -> Signed:
+def new_authority(cluster: str, days: int) -> CertifiedKey:
     """Create a certificate authority for a cluster. It cannot sign other authorities."""
     key = ec.generate_private_key(_CURVE)
     # The name is unique, because a cluster has two authorities while one is being replaced.
     name = _common_name(f"raftd {_truncate(cluster, 40)} {os.urandom(4).hex()}")
     end = datetime.now(UTC) + timedelta(days=days)
     builder = _create_builder(name, key, end, is_authority=True).issuer_name(name)
-    return Signed(builder.sign(key, hashes.SHA256()), key)
+    return CertifiedKey(builder.sign(key, hashes.SHA256()), key)
 
 
 def new_node(
-    authority: Signed,
+    authority: CertifiedKey,
     cluster: str,
     node: int,
     hosts: Iterable[str],
     days: int,
     key: ec.EllipticCurvePrivateKey | None = None,
-) -> Signed:
+) -> CertifiedKey:
     """Create a node certificate for the host names and addresses in `hosts`.
 
     A key is generated unless `key` is given. Raises RaftdError.
@@ -94,12 +93,12 @@ def new_node(
 
 
 def new_client(
-    authority: Signed,
+    authority: CertifiedKey,
     cluster: str,
     user: str,
     days: int,
     key: ec.EllipticCurvePrivateKey | None = None,
-) -> Signed:
+) -> CertifiedKey:
     """Create a client certificate for a user. A key is generated unless `key` is given.
 
     Raises RaftdError.
@@ -116,7 +115,7 @@ def new_client(
 
 
 def create_revocation_list(
-    authority: Signed,
+    authority: CertifiedKey,
     certificates: Iterable[x509.Certificate],
     previous: x509.CertificateRevocationList | None,
 ) -> bytes:
@@ -146,13 +145,13 @@ def create_revocation_list(
 
 
 def _sign(
-    authority: Signed,
+    authority: CertifiedKey,
     subject: str,
     names: list[x509.GeneralName],
     uses: list[x509.ObjectIdentifier],
     days: int,
     key: ec.EllipticCurvePrivateKey | None,
-) -> Signed:
+) -> CertifiedKey:
     key = key or ec.generate_private_key(_CURVE)
     now, expires = datetime.now(UTC), authority.certificate.not_valid_after_utc
     if expires <= now:
@@ -168,7 +167,7 @@ def _sign(
         .add_extension(x509.SubjectAlternativeName(names), critical=False)
         .add_extension(authority.key_identifier, critical=False)
     )
-    return Signed(builder.sign(authority.key, hashes.SHA256()), key)
+    return CertifiedKey(builder.sign(authority.key, hashes.SHA256()), key)
 
 
 def _encode_host(host: str) -> str:
@@ -235,7 +234,7 @@ def read_revocation_lists(directory: Path) -> list[x509.CertificateRevocationLis
     return read_crls(path) if path.exists() else []
 
 
-def has_signed(authority: Signed, certificate: x509.Certificate) -> bool:
+def has_signed(authority: CertifiedKey, certificate: x509.Certificate) -> bool:
     """Return whether the authority has signed the certificate."""
     try:
         certificate.verify_directly_issued_by(authority.certificate)
@@ -285,7 +284,7 @@ def write(path: Path, data: bytes, is_secret: bool = False) -> None:
         raise RaftdError(f"{path}: {error.strerror}") from None
 
 
-def save(directory: Path, name: str, signed: Signed) -> None:
+def save(directory: Path, name: str, signed: CertifiedKey) -> None:
     """Write `name.pem` and `name.key`. Raises RaftdError."""
     write(directory / f"{name}.key", signed.key_pem, is_secret=True)
     write(directory / f"{name}.pem", signed.pem)

@@ -18,7 +18,7 @@ import msgspec
 from raftd import limits
 from raftd.addresses import SLOTS, format_address, parse_ip
 from raftd.errors import ConfigError, describe_value
-from raftd.yamlfile import fit, read_yaml
+from raftd.yamlfile import convert_scalars, read_yaml
 
 _T = TypeVar("_T")
 
@@ -140,7 +140,7 @@ class Tls(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     mode: TlsMode = TlsMode.REQUIRED
     verify_clients: bool = True
 
-    def of(self, node: int) -> Tls:
+    def for_node(self, node: int) -> Tls:
         """Return the settings with the node id substituted into all paths."""
         return self._change_paths(lambda path: path.replace("{node}", str(node)))
 
@@ -425,7 +425,7 @@ def _describe_types(match: re.Match[str]) -> str:
 
 def _convert(raw: object, kind: type[_T], parent: str) -> _T:
     """Convert the value of the key `parent`. Raises ConfigError."""
-    raw = fit(raw, kind)
+    raw = convert_scalars(raw, kind)
     try:
         return msgspec.convert(raw, kind, strict=True)
     except msgspec.ValidationError as error:

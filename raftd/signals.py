@@ -13,7 +13,7 @@ from contextlib import contextmanager
 
 _SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _RETRY_DELAY_S = 0.01
-#: Number of active `held` contexts, and the last signal that arrived while one was active.
+#: Number of active `delay_signals` contexts, and the last signal that arrived while one was active.
 _delay_depth = 0
 _delayed_signal: int | None = None
 
@@ -54,7 +54,7 @@ def _raise_again(unraisable: sys.UnraisableHookArgs) -> None:
 
 
 @contextmanager
-def held() -> Iterator[None]:
+def delay_signals() -> Iterator[None]:
     """Context manager that delays signals until it exits.
 
     Otherwise, a signal that arrives while a child process is starting could leave it orphaned.

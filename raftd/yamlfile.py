@@ -37,7 +37,7 @@ _NUMBERS = (inspect.IntType, inspect.FloatType)
 
 
 class UnquotedScalar(str):
-    """An unquoted value. Its type depends on the field: see `fit`."""
+    """An unquoted value. Its type depends on the field: see `convert_scalars`."""
 
     __slots__ = ()
 
@@ -122,7 +122,7 @@ def _construct_mapping(node: Any, cache: dict[Any, object], line: int) -> dict[s
     return mapping
 
 
-def fit(value: object, kind: Any) -> object:
+def convert_scalars(value: object, kind: Any) -> object:
     """Convert each `UnquotedScalar` in `value` to its field's type in `kind`, a msgspec type."""
     return _convert_to_type(value, inspect.type_info(kind))
 

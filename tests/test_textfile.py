@@ -8,8 +8,8 @@ from io import BytesIO
 import pytest
 
 from raftd.cli.backup import _read_passphrase
-from raftd.cli.common import read_secret
 from raftd.cli.encryption import encrypt
+from raftd.cli.values import read_secret
 from raftd.client.credentials import CredentialFiles, parse_credentials
 from raftd.config import load
 from raftd.errors import ConfigError

@@ -8,7 +8,7 @@ import yaml
 from raftd.config import Dashboard, check, check_exposure, load
 from raftd.errors import ConfigError
 from raftd.wire.policy import PolicyDocument, parse_document
-from raftd.yamlfile import UnquotedScalar, fit, parse_yaml, resolve, to_yaml
+from raftd.yamlfile import UnquotedScalar, convert_scalars, parse_yaml, resolve, to_yaml
 
 CONFIG = """
 cluster: {cluster}
@@ -52,7 +52,7 @@ def test_written_names_are_read_as_the_same_text(name):
 @pytest.mark.parametrize("name", ["007", "2026-02-30", "2026-13-45", "1.10", "on"])
 def test_text_fields_keep_names_that_look_like_other_types(name):
     assert check(parse_yaml(CONFIG.format(cluster=name))).cluster == name
-    policy = fit(parse_yaml(f"dead_letter: {name}"), PolicyDocument)
+    policy = convert_scalars(parse_yaml(f"dead_letter: {name}"), PolicyDocument)
     assert parse_document(policy).dead_letter == name
 
 
@@ -99,11 +99,13 @@ def test_error_names_the_value(tmp_path, line, problem):
 
 def test_policy_error_names_the_value():
     with pytest.raises(ValueError, match=r"^backoff\[1\]: expected a number, got text '1:30'$"):
-        parse_document(fit(parse_yaml("backoff: [1, 1:30]"), PolicyDocument))
+        parse_document(convert_scalars(parse_yaml("backoff: [1, 1:30]"), PolicyDocument))
 
 
 def test_value_with_a_string_tag_is_text():
-    assert fit(parse_yaml("dead_letter: !!str null"), PolicyDocument) == {"dead_letter": "null"}
+    assert convert_scalars(parse_yaml("dead_letter: !!str null"), PolicyDocument) == {
+        "dead_letter": "null"
+    }
 
 
 @pytest.mark.parametrize(

@@ -187,7 +187,7 @@ class Chaos:
         Signals are deferred until the end of the iteration, because the reactor would suppress the
         SystemExit that their handlers raise.
         """
-        with signals.held():
+        with signals.delay_signals():
             reactor.iterate(_ITERATION_S)
         for leader in {
             (status.term, status.node) for status in self._statuses() if status.role == "leader"

@@ -24,8 +24,8 @@ from raftd.client.credentials import NO_CREDENTIALS, Credentials
 from raftd.client.errors import LostReservation, OutcomeUnknown, TimedOut, Unreachable
 from raftd.errors import RaftdError
 from raftd.jobs import replies as r
-from raftd.jobs.operations import Held
-from raftd.sim.client_model import ASK, TO_ASK
+from raftd.jobs.operations import JobAndToken
+from raftd.sim.client_model import REQUEST_REPLY, SESSION_REQUEST
 from raftd.sim.history import Call
 from raftd.wire import client as w
 from raftd.wire.frames import FrameDecoder
@@ -73,7 +73,7 @@ class RecordedCore(Core):
             ):
                 operation = msgspec.msgpack.decode(msgspec.msgpack.encode(request.what))
                 call = self._recorded_calls[self.token, request.id] = Call(
-                    [ASK, self.token, request.id], time.monotonic(), operation=operation
+                    [SESSION_REQUEST, self.token, request.id], time.monotonic(), operation=operation
                 )
                 self.calls.append(call)
         return data
@@ -92,7 +92,11 @@ class RecordedCore(Core):
         if call is None:
             return  # the reply to a read
         recorded_reply, now_s = (
-            [TO_ASK, answer.id, msgspec.msgpack.decode(msgspec.msgpack.encode(answer.reply))],
+            [
+                REQUEST_REPLY,
+                answer.id,
+                msgspec.msgpack.decode(msgspec.msgpack.encode(answer.reply)),
+            ],
             time.monotonic(),
         )
         # Index 0 means that the operation was not applied.
@@ -137,7 +141,7 @@ class ClientWorkload:
         self._duplicated: set[str] = set()
         self._completed: Counter[str] = Counter()
         self._possibly_completed: set[str] = set()
-        self._must_survive: set[Held] = set()  # reservations held through a killed node
+        self._must_survive: set[JobAndToken] = set()  # reservations held through a killed node
         self._stop_working = asyncio.Event()
         self._producers: list[_Producer] = []
         self._workers: list[_Worker] = []

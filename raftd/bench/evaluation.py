@@ -64,7 +64,7 @@ def measure(server: Server, nodes: int, size: int, messages: int) -> Point:
         put_s = time.perf_counter() - started_s
         wait_for(
             lambda: all(_count_ready(address) == messages for address in server.addresses),
-            what=f"{messages} messages on every node",
+            description=f"{messages} messages on every node",
         )
         started_s = time.perf_counter()
         for _ in range(messages):

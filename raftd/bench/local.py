@@ -61,7 +61,7 @@ def free_ports(count: int) -> list[int]:
 def wait_for(
     condition: Callable[[], _T | None],
     timeout_s: float = _START_TIMEOUT_S,
-    what: str = "the condition",
+    description: str = "the condition",
 ) -> _T:
     """Poll until `condition` returns a true value, and return it. Raises LocalError."""
     deadline = time.monotonic() + timeout_s
@@ -70,7 +70,7 @@ def wait_for(
         if result:
             return result
         time.sleep(_POLL_S)
-    raise LocalError(f"timed out after {timeout_s:g} s: {what}")
+    raise LocalError(f"timed out after {timeout_s:g} s: {description}")
 
 
 def check_running(name: str, process: subprocess.Popen[bytes], log: Path) -> None:
@@ -173,7 +173,7 @@ class LocalCluster:
 
     def close(self) -> None:
         """Kill all nodes and wait for them to exit."""
-        with signals.held():
+        with signals.delay_signals():
             for node in self.running.values():
                 node.process.kill()
             for node in self.running.values():
@@ -202,7 +202,7 @@ class LocalCluster:
         return self.config
 
     def start(self, node: int) -> None:
-        with signals.held():
+        with signals.delay_signals():
             self.running[node] = LocalNode(
                 self.find_config(node), node, self.directory / f"{node}.log"
             )
@@ -214,7 +214,7 @@ class LocalCluster:
 
     def kill(self, node: int) -> None:
         """Kill the node with SIGKILL."""
-        with signals.held():
+        with signals.delay_signals():
             self.running.pop(node).kill()
 
     def stats(self, node: int) -> dict[str, str] | None:
@@ -240,4 +240,4 @@ class LocalCluster:
 
     def leader(self) -> int:
         """Wait for a leader and return it. Raises LocalError."""
-        return wait_for(self.find_leader, what="an elected leader")
+        return wait_for(self.find_leader, description="an elected leader")

@@ -131,7 +131,7 @@ class _Generator:
     def __init__(self, spec: Spec, stack: ExitStack) -> None:
         command = [sys.executable, "-m", "raftd.bench.load", msgspec.json.encode(spec).decode()]
         pipe = subprocess.PIPE
-        with signals.held():
+        with signals.delay_signals():
             self._process = subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=pipe)
             stack.enter_context(self._process)
             stack.callback(self._process.kill)

@@ -6,7 +6,7 @@ import socket
 import time
 
 from raftd.client.connection import NoReply, printable
-from raftd.client.tls import TlsFiles, connected, why
+from raftd.client.tls import TlsFiles, describe_connection_error, open_connection
 
 _MAX_REPLY_BYTES = 64 << 10
 _WRONG_PROTOCOL = "the server does not use the beanstalkd protocol"
@@ -21,11 +21,11 @@ def fetch_stats(
     """
     deadline_s = time.monotonic() + timeout_s
     try:
-        with connected(address, timeout_s, tls) as connection:
+        with open_connection(address, timeout_s, tls) as connection:
             connection.sendall(b"stats\r\n")
             text = _read_reply(connection, deadline_s)
     except (OSError, ValueError) as error:
-        raise NoReply(why(error)) from None
+        raise NoReply(describe_connection_error(error)) from None
     head, *lines = text.decode("ascii", errors="replace").splitlines() or [""]
     stats = {
         key: printable(value.strip('"'))

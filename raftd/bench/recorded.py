@@ -21,7 +21,7 @@ from raftd.errors import FrameError
 from raftd.jobs import operations
 from raftd.jobs import replies as r
 from raftd.limits import SESSION_TOKEN_BYTES
-from raftd.sim.client_model import ASK, TO_ASK
+from raftd.sim.client_model import REQUEST_REPLY, SESSION_REQUEST
 from raftd.sim.history import Call
 from raftd.wire import client as w
 from raftd.wire.frames import FrameDecoder
@@ -138,7 +138,7 @@ class RecordedClient:
         self._is_attached = False
         self._operations: dict[int, operations.Operation] = {}  # by request id
         self._pending: dict[int, Call] = {}  # requests awaiting a reply, by id
-        self._reserved: list[operations.Held] = []
+        self._reserved: list[operations.JobAndToken] = []
         self._subscription: Call | None = None
         self._received = 0  # number of the last pushed job
         self._last_id = 0
@@ -244,7 +244,7 @@ class RecordedClient:
     def _submit(self, connection: RecordedConnection, operation: operations.Operation) -> None:
         self._last_id += 1
         call = Call(
-            [ASK, self._token, self._last_id],
+            [SESSION_REQUEST, self._token, self._last_id],
             time.monotonic(),
             operation=msgspec.msgpack.decode(msgspec.msgpack.encode(operation)),
         )
@@ -303,7 +303,11 @@ class RecordedClient:
         reply = answer.reply
         if isinstance(reply, r.TakenOver):
             return
-        recorded_reply = [TO_ASK, answer.id, msgspec.msgpack.decode(msgspec.msgpack.encode(reply))]
+        recorded_reply = [
+            REQUEST_REPLY,
+            answer.id,
+            msgspec.msgpack.decode(msgspec.msgpack.encode(reply)),
+        ]
         if (
             isinstance(reply, r.Pushed)
             and self._subscription is not None

@@ -12,7 +12,6 @@ import click
 from msgspec.structs import asdict, replace
 
 from raftd.cli.cluster import Cluster, admin_options, check_reply
-from raftd.cli.common import Callback, check_new, read_secret, write_secret
 from raftd.cli.errors import warn
 from raftd.cli.output import (
     JsonFormat,
@@ -22,6 +21,7 @@ from raftd.cli.output import (
     print_table,
     with_aliases,
 )
+from raftd.cli.values import Callback, check_new, read_secret, write_secret
 from raftd.client.connection import NotAuthorized, Unreachable
 from raftd.errors import CommandRefused, ConfigError, RaftdError
 from raftd.jobs.replies import AccessChanged, AccessRefused
@@ -103,7 +103,7 @@ def _change_access(cluster: Cluster, *changes: Change) -> None:
         raise CommandRefused(problem)
     reply: object = cluster.request(ChangeAccessRequest(1, list(changes)), object)
     if isinstance(reply, AccessRefused):
-        raise CommandRefused(_ERRORS[reply.why].format(user=reply.user))
+        raise CommandRefused(_ERRORS[reply.reason].format(user=reply.user))
     check_reply(reply, AccessChanged)
 
 

@@ -19,10 +19,10 @@ import msgspec
 
 from raftd.addresses import format_address
 from raftd.cli.cluster import Cluster
-from raftd.cli.common import check_new, write_secret
 from raftd.cli.directory import list_nodes
 from raftd.cli.encryption import EncryptedFiles, encrypt, is_encrypted
 from raftd.cli.output import Progress
+from raftd.cli.values import check_new, write_secret
 from raftd.errors import CommandRefused, CorruptionError, TooOld
 from raftd.jobs.access import Token
 from raftd.jobs.commands import FEATURE_LEVEL

@@ -11,7 +11,7 @@ from urllib.parse import urlencode
 import click
 
 from raftd.addresses import format_address
-from raftd.cli.common import Callback, Decorator, Number, parse_endpoint
+from raftd.cli.values import Callback, Decorator, Number, parse_endpoint
 from raftd.client.address import DEFAULT_PORT, HostPort, parse_addresses, url_or_default
 from raftd.client.connection import Connection, connect_to_any
 from raftd.client.credentials import CredentialFiles, parse_credentials
@@ -191,7 +191,9 @@ def _read_url(path: str) -> str:
     if config.tls is not None and is_secure:
         parameters["ca"] = config.tls.ca
         local = [
-            files for files in map(config.tls.of, config.nodes) if os.access(files.key, os.R_OK)
+            files
+            for files in map(config.tls.for_node, config.nodes)
+            if os.access(files.key, os.R_OK)
         ]
         if local:
             parameters |= {"certificate": local[0].certificate, "key": local[0].key}

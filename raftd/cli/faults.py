@@ -7,8 +7,8 @@ from pathlib import Path
 
 import click
 
-from raftd.cli.common import Number, is_specified
 from raftd.cli.output import create_console
+from raftd.cli.values import Number, is_specified
 
 
 @click.command(short_help="Demonstrate that no job is lost when leaders fail.")

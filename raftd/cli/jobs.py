@@ -9,7 +9,6 @@ import click
 from msgspec.structs import asdict
 
 from raftd.cli.cluster import Cluster, cluster_options
-from raftd.cli.common import ID, PRIORITY, SECONDS, is_specified
 from raftd.cli.errors import print_error
 from raftd.cli.output import (
     JsonFormat,
@@ -24,6 +23,7 @@ from raftd.cli.output import (
     progress_bar,
     with_aliases,
 )
+from raftd.cli.values import ID, PRIORITY, SECONDS, is_specified
 from raftd.errors import CommandRefused
 
 if TYPE_CHECKING:

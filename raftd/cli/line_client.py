@@ -10,7 +10,7 @@ from contextlib import suppress
 
 from raftd.addresses import format_address
 from raftd.client.address import HostPort
-from raftd.client.tls import TlsFiles, tunnel, why
+from raftd.client.tls import TlsFiles, describe_connection_error, tunnel
 from raftd.errors import RaftdError
 
 _CONNECT_TIMEOUT_S = 3.0
@@ -88,7 +88,7 @@ class LineClient:
             try:
                 connection = tunnel(address, _CONNECT_TIMEOUT_S, self._tls)
             except (OSError, ValueError) as error:
-                problems.append(f"{format_address(*address)}: {why(error)}")
+                problems.append(f"{format_address(*address)}: {describe_connection_error(error)}")
                 self._addresses.rotate(-1)
                 continue
             connection.settimeout(None)

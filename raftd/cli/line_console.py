@@ -11,9 +11,9 @@ import click
 
 from raftd.addresses import format_address
 from raftd.cli.cluster import Cluster, cluster_options, find_listeners
-from raftd.cli.common import parse_endpoint
 from raftd.cli.line_client import LineClient, NotConnected
 from raftd.cli.output import printable_text
+from raftd.cli.values import parse_endpoint
 from raftd.client.address import HostPort
 from raftd.client.connection import printable
 from raftd.client.tls import TlsFiles

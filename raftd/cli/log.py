@@ -227,7 +227,7 @@ def dump(fs: FileSystem, directory: str, selection: Filter) -> Iterator[DumpedEn
     for segment in find_segments(
         fs, directory, identity.first_segment if identity is not None else None
     ):
-        if not segment.is_sound:
+        if not segment.is_intact:
             damage = damage or f"{directory}/log/{segment.name}: {segment.problem}"
         for entry in segment.entries:
             while current and entries[current[-1]][1].index >= entry.index:

@@ -12,8 +12,8 @@ import click
 
 from raftd.addresses import SLOTS, format_address
 from raftd.cli.cluster import Cluster, admin_options, check_reply
-from raftd.cli.common import ID, Callback, Decorator, Number
 from raftd.cli.output import build_table, create_console, json_object, print_json
+from raftd.cli.values import ID, Callback, Decorator, Number
 from raftd.client.connection import NoReply
 from raftd.errors import CommandRefused, RaftdError
 from raftd.raft.messages import Configuration

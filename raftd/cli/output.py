@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Literal
 import click
 import msgspec
 
-from raftd.cli.common import Callback, Decorator
+from raftd.cli.values import Callback, Decorator
 from raftd.client.connection import printable
 
 if TYPE_CHECKING:

@@ -12,10 +12,10 @@ from typing import IO, TYPE_CHECKING, Any, BinaryIO, Literal, cast
 import click
 
 from raftd.cli.cluster import Cluster, cluster_options
-from raftd.cli.common import PRIORITY, SECONDS
 from raftd.cli.errors import warn
 from raftd.cli.output import progress_bar
 from raftd.cli.times import parse_time
+from raftd.cli.values import PRIORITY, SECONDS
 from raftd.client.errors import OutcomeUnknown
 from raftd.errors import RaftdError
 from raftd.textfile import find_encoding_problem, read_raw_lines

@@ -8,7 +8,6 @@ import click
 import msgspec
 
 from raftd.cli.cluster import Cluster, cluster_options
-from raftd.cli.common import PRIORITY, Number, version_option
 from raftd.cli.output import (
     JsonFormat,
     build_table,
@@ -20,6 +19,7 @@ from raftd.cli.output import (
     print_table,
 )
 from raftd.cli.times import format_time, parse_time
+from raftd.cli.values import PRIORITY, Number, version_option
 from raftd.errors import CommandRefused
 from raftd.wire.schedule import ScheduleDocument
 

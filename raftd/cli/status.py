@@ -12,7 +12,6 @@ import msgspec
 
 from raftd.addresses import format_address
 from raftd.cli.cluster import Cluster, check_reply, cluster_options
-from raftd.cli.common import parse_endpoint
 from raftd.cli.output import (
     JsonFormat,
     build_table,
@@ -22,6 +21,7 @@ from raftd.cli.output import (
     print_rows,
     with_aliases,
 )
+from raftd.cli.values import parse_endpoint
 from raftd.client.address import DEFAULT_PORT, HostPort
 from raftd.client.connection import Connection, NoReply, printable
 from raftd.errors import RaftdError

@@ -15,7 +15,7 @@ from raftd.errors import CommandRefused, ConfigError, RaftdError
 from raftd.limits import CERTIFICATE_WARNING_DAYS
 
 if TYPE_CHECKING:
-    from raftd.authority import Signed
+    from raftd.authority import CertifiedKey
     from raftd.config import Config
 
 _DAYS = click.option(
@@ -125,7 +125,7 @@ def renew(config: str, directory: Path | None, days: int, node: tuple[int, ...])
     """
     from raftd.authority import find_certificates, new_client, new_node, reusable_key, save
     from raftd.config import find_user, load
-    from raftd.server.certificates import uris_in
+    from raftd.server.certificates import find_uris
 
     directory = _find_directory(directory, config)
     loaded = load(config)
@@ -143,7 +143,7 @@ def renew(config: str, directory: Path | None, days: int, node: tuple[int, ...])
         note = f"; {name}.key is new: copy both files" if key is None else ""
         _print_expiry(directory, name, signed, note)
     for path, certificate in [] if node else [*find_certificates(directory)]:
-        user = find_user(loaded.cluster, uris_in(certificate))
+        user = find_user(loaded.cluster, find_uris(certificate))
         key = reusable_key(directory, path.stem) if user else None
         if key is not None and key.public_key() == certificate.public_key():
             signed = new_client(authority, loaded.cluster, user, days, key)
@@ -158,7 +158,7 @@ def _find_hosts(config: Config, node: int) -> list[str]:
     return [config.address(node).host, *filter(None, map(host_name, config.http_names))]
 
 
-def _print_expiry(directory: Path, name: str, signed: Signed, note: str = "") -> None:
+def _print_expiry(directory: Path, name: str, signed: CertifiedKey, note: str = "") -> None:
     expires = signed.certificate.not_valid_after_utc
     click.echo(f"{directory}/{name}.pem is valid until {expires:%Y-%m-%d}{note}")
 
@@ -275,7 +275,7 @@ def check(config: str, warn: int) -> None:
     """
     from raftd.authority import find_certificates
     from raftd.config import find_user, load
-    from raftd.server.certificates import Certificates, uris_in
+    from raftd.server.certificates import Certificates, find_uris
     from raftd.server.pem import read_crls
     from raftd.server.revocations import Revocations, identify
 
@@ -286,11 +286,11 @@ def check(config: str, warn: int) -> None:
             f"{config} has no `tls`: run `raftd tls init` to create certificates, and add the "
             "settings that it prints"
         )
-    nodes = [node for node in loaded.nodes if Path(loaded.tls.of(node).key).exists()]
+    nodes = [node for node in loaded.nodes if Path(loaded.tls.for_node(node).key).exists()]
     if not nodes:
         raise CommandRefused(f"this machine has no node key: {loaded.tls.key} does not exist")
     for node in nodes:
-        files = loaded.tls.of(node)
+        files = loaded.tls.for_node(node)
         try:
             certificates = Certificates(files, loaded.cluster, node)
         except ConfigError as error:
@@ -320,7 +320,7 @@ def check(config: str, warn: int) -> None:
     else:
         with suppress(RaftdError):  # already reported for each node
             revocations = Revocations(read_crls(loaded.tls.crl))
-    node_certificates = {Path(loaded.tls.of(node).certificate) for node in nodes}
+    node_certificates = {Path(loaded.tls.for_node(node).certificate) for node in nodes}
     for path, certificate in find_certificates(Path(loaded.tls.ca).parent):
         expires = certificate.not_valid_after_utc
         if path in node_certificates:
@@ -328,7 +328,7 @@ def check(config: str, warn: int) -> None:
         if identify(certificate) in revocations:
             click.echo(f"{path} is revoked")
         elif (expires - datetime.now(UTC)).days < warn and find_user(
-            loaded.cluster, uris_in(certificate)
+            loaded.cluster, find_uris(certificate)
         ):
             click.echo(f"{path} is valid until {expires:%Y-%m-%d %H:%M} UTC: renew or delete it")
             is_ok = False
@@ -340,9 +340,9 @@ def _find_directory(directory: Path | None, config: str) -> Path:
     return directory if directory is not None else Path(config).parent / "tls"
 
 
-def _read_authority(directory: Path) -> Signed:
+def _read_authority(directory: Path) -> CertifiedKey:
     """Read the certificate and the key of the authority. Raises RaftdError."""
-    from raftd.authority import Signed, read_key
+    from raftd.authority import CertifiedKey, read_key
     from raftd.server.pem import read_certificates
 
     if not (directory / "ca.key").exists():
@@ -353,5 +353,5 @@ def _read_authority(directory: Path) -> Signed:
     key = read_key(directory / "ca.key")
     for certificate in read_certificates(directory / "ca.pem"):
         if certificate.public_key() == key.public_key():
-            return Signed(certificate, key)
+            return CertifiedKey(certificate, key)
     raise RaftdError(f"{directory}/ca.key does not match any certificate in {directory}/ca.pem")

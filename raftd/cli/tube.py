@@ -9,8 +9,8 @@ import click
 import msgspec
 
 from raftd.cli.cluster import Cluster, cluster_options
-from raftd.cli.common import Number, version_option
 from raftd.cli.output import progress_bar
+from raftd.cli.values import Number, version_option
 from raftd.errors import CommandRefused, RaftdError
 from raftd.wire.line import is_tube_name
 from raftd.wire.policy import (
@@ -75,7 +75,7 @@ def set_policy(
 
 def _parse_fields(fields: Iterable[str], update: bool) -> dict[str, Any]:
     """Parse arguments of the form FIELD=VALUE. With `update`, a value can be empty."""
-    from raftd.yamlfile import fit, parse_yaml
+    from raftd.yamlfile import convert_scalars, parse_yaml
 
     policy: dict[str, Any] = {}
     removal = "write {}= without a value" if update else "omit the field"
@@ -99,7 +99,7 @@ def _parse_fields(fields: Iterable[str], update: bool) -> dict[str, Any]:
             policy[name] = parse_yaml(value)
         except ValueError:
             raise click.UsageError(f"field {name!r}: {value!r} is not a valid YAML value") from None
-    fitted: Any = fit(policy, PolicyDocument)
+    fitted: Any = convert_scalars(policy, PolicyDocument)
     return dict(fitted)
 
 
@@ -258,7 +258,7 @@ def _find_policy(cluster: Cluster, tube: str) -> TubePolicy:
 
 def _read_policies(file: str) -> dict[str, Any]:
     """Read policies by tube. Raises ConfigError, or CommandRefused if a policy is invalid."""
-    from raftd.yamlfile import fit, read_yaml
+    from raftd.yamlfile import convert_scalars, read_yaml
 
     tubes = read_yaml(file)
     if not isinstance(tubes, dict) or not tubes:
@@ -267,7 +267,7 @@ def _read_policies(file: str) -> dict[str, Any]:
         )
     documents: dict[str, Any] = {}
     for name, fields in tubes.items():
-        policy = fit(fields, PolicyDocument | None)
+        policy = convert_scalars(fields, PolicyDocument | None)
         if policy is not None and not is_tube_name(name):
             raise CommandRefused(f"{file}: invalid tube name {name!r}: must be {TUBE_NAME}")
         try:

@@ -11,8 +11,8 @@ from raftd.cli.output import build_table, create_console, format_size
 from raftd.errors import CorruptionError
 from raftd.storage.filesystem import FileSystem
 from raftd.storage.inspect import (
-    SegmentFound,
-    SnapshotFound,
+    SegmentReport,
+    SnapshotReport,
     find_identity,
     find_segments,
     find_snapshots,
@@ -24,11 +24,11 @@ from raftd.tables import ensure_width
 
 def show(fs: FileSystem, directory: str) -> bool:
     """Print a table of the files. Return whether all files exist and are undamaged."""
-    is_sound, overview = read_consistently(
+    is_intact, overview = read_consistently(
         fs, directory, lambda: _build_overview(fs, directory), lambda result: result[0]
     )
     ensure_width(create_console()).print(overview, soft_wrap=True)
-    return is_sound
+    return is_intact
 
 
 def _build_overview(fs: FileSystem, directory: str) -> tuple[bool, RenderableType]:
@@ -44,18 +44,18 @@ def _build_overview(fs: FileSystem, directory: str) -> tuple[bool, RenderableTyp
         f"{', uncertain log tail' if identity.uncertain else ''}"
     )
     rows = []
-    is_sound = not problems
+    is_intact = not problems
     for snapshot in find_snapshots(fs, directory, verify=False):
-        is_sound = is_sound and not snapshot.problem
+        is_intact = is_intact and not snapshot.problem
         rows.append(_snapshot_row(snapshot))
     for segment in find_segments(fs, directory, identity.first_segment):
-        is_sound = is_sound and segment.is_sound
+        is_intact = is_intact and segment.is_intact
         rows.append(_segment_row(segment))
-    if is_sound:
+    if is_intact:
         problems = _find_start_problems(fs, directory)
     headings = ("file", "size", "entries", "first", "last", "terms", "")
     table = build_table(headings, rows, right=("size", "entries", "first", "last"))
-    return is_sound and not problems, Group(
+    return is_intact and not problems, Group(
         header, table, *(Text(problem, style="red") for problem in problems)
     )
 
@@ -69,19 +69,19 @@ def _find_start_problems(fs: FileSystem, directory: str) -> list[str]:
     return []
 
 
-def _snapshot_row(snapshot: SnapshotFound) -> list[object]:
+def _snapshot_row(snapshot: SnapshotReport) -> list[object]:
     index, term = (snapshot.meta.index, snapshot.meta.term) if snapshot.meta else ("–", "–")
     size = format_size(snapshot.size_bytes)
     return [f"snap/{snapshot.name}", size, "state", "–", index, term, snapshot.problem]
 
 
-def _segment_row(segment: SegmentFound) -> list[object]:
+def _segment_row(segment: SegmentReport) -> list[object]:
     entries = segment.entries
     terms = sorted({entry.term for entry in entries})
     span = "–" if not terms else str(terms[0]) if len(terms) == 1 else f"{terms[0]}–{terms[-1]}"
     first, last = (entries[0].index, entries[-1].index) if entries else ("–", "–")
     size = format_size(segment.size_bytes)
-    problem = Text(segment.problem, style="" if segment.is_sound else "red")
+    problem = Text(segment.problem, style="" if segment.is_intact else "red")
     return [f"log/{segment.name}", size, len(entries), first, last, span, problem]
 
 
@@ -113,7 +113,7 @@ def _verify(fs: FileSystem, directory: str) -> tuple[list[str], list[str]]:
                 f"state at entry {snapshot.snapshot.index}"
             )
     for segment in find_segments(fs, directory, identity.first_segment):
-        if not segment.is_sound:
+        if not segment.is_intact:
             problems.append(f"{directory}/log/{segment.name}: {segment.problem}")
         else:
             note = f"; {segment.problem}" if segment.problem else ""

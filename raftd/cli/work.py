@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from raftd.cli.cluster import Cluster, cluster_options
-from raftd.cli.common import SECONDS, Number
 from raftd.cli.errors import handle_errors
+from raftd.cli.values import SECONDS, Number
 from raftd.client.errors import Refused
 
 if TYPE_CHECKING:

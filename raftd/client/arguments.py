@@ -83,7 +83,7 @@ def priority(value: int | None) -> int | None:
     return whole_number_or_none("priority", value)
 
 
-def job(id: int, token: int) -> list[operations.Held]:
+def job(id: int, token: int) -> list[operations.JobAndToken]:
     """Return the `jobs` field of an operation on one job."""
     return [(whole_number("id", id), whole_number("token", token))]
 

@@ -13,7 +13,7 @@ from raftd.client.calls import Call, T
 from raftd.client.errors import Unreachable
 from raftd.client.loop_driver import CONNECT_TIMEOUT_S, Cancellable, LoopDriver
 from raftd.client.reservations import Reservation, Subscription
-from raftd.client.tls import why
+from raftd.client.tls import describe_connection_error
 
 
 class AsyncSubscription(Subscription):
@@ -134,7 +134,7 @@ def _describe_failure(error: Exception) -> str:
     # TLS and name resolution errors have their own error numbers.
     if isinstance(error, OSError) and error.errno and not isinstance(error, SSLError | gaierror):
         return os.strerror(error.errno)
-    return why(error) or "timed out"
+    return describe_connection_error(error) or "timed out"
 
 
 class _Connection(asyncio.Protocol):

@@ -9,7 +9,7 @@ from typing import Self, TypeVar
 from raftd.addresses import format_address
 from raftd.client.address import HostPort, url_or_default
 from raftd.client.credentials import CredentialFiles, parse_credentials
-from raftd.client.tls import TlsFiles, connected, why
+from raftd.client.tls import TlsFiles, describe_connection_error, open_connection
 from raftd.errors import FrameError, HelloRefused, UnknownUser
 from raftd.errors import NoReply as NoReply
 from raftd.wire import client as w
@@ -57,9 +57,9 @@ class Connection:
         hello_timeout_s = min(timeout_s, _HELLO_TIMEOUT_S)
         try:
             values = (credentials or parse_credentials(url_or_default(None))).read()
-            self._socket = connected(address, hello_timeout_s, tls)
+            self._socket = open_connection(address, hello_timeout_s, tls)
         except (OSError, ValueError) as error:
-            raise Unreachable(why(error)) from None
+            raise Unreachable(describe_connection_error(error)) from None
         hello = w.SessionHello("", b"", "", *values) if any(values) else w.ClientHello()
         try:
             self._send(w.encode_hello(hello))
@@ -93,7 +93,7 @@ class Connection:
             self._socket.settimeout(self._timeout_s)
             self._socket.sendall(data)
         except OSError as error:
-            raise NoReply(why(error)) from None
+            raise NoReply(describe_connection_error(error)) from None
 
     def _receive(self, decode: Callable[[bytes], _T], timeout_s: float) -> _T:
         deadline_s = time.monotonic() + timeout_s
@@ -111,7 +111,7 @@ class Connection:
         except TimeoutError:
             raise TimedOut("timed out") from None
         except OSError as error:
-            raise NoReply(why(error)) from None
+            raise NoReply(describe_connection_error(error)) from None
         except UnknownUser as error:
             raise NotAuthorized(str(error)) from None
         except HelloRefused as error:

@@ -37,7 +37,7 @@ END_TIMEOUT_S = 2.0
 _CONFIRM_BYTES = 256 << 10
 
 
-def _batches(keys: list[operations.Held]) -> Iterator[list[operations.Held]]:
+def _batches(keys: list[operations.JobAndToken]) -> Iterator[list[operations.JobAndToken]]:
     for start in range(0, len(keys), MAX_JOBS_PER_OPERATION):
         yield keys[start : start + MAX_JOBS_PER_OPERATION]
 
@@ -51,7 +51,7 @@ class Core(Session):
         super().__init__(addresses, name, random, retry, cluster)
         self._subscriptions: dict[int, Subscription] = {}  # by id
         self._unsent_subscriptions: list[Subscription] = []  # to be sent after the next hello
-        self.reservations: dict[operations.Held, Reservation] = {}
+        self.reservations: dict[operations.JobAndToken, Reservation] = {}
         #: Receives a log message when a worker loses or regains contact with the cluster.
         self.on_outage: Callable[[str], object] = ignore
         self._is_outage_reported = False
@@ -180,8 +180,8 @@ class Core(Session):
         reservation.can_retry = False
 
         def reply_received(result: object) -> None:
-            reservation.can_retry = not isinstance(result, r.Missed)
-            if isinstance(result, r.Missed) and result.jobs:
+            reservation.can_retry = not isinstance(result, r.UnchangedJobs)
+            if isinstance(result, r.UnchangedJobs) and result.jobs:
                 reservation.lost = True
                 result = lost_reservation(reservation.job.id)
             done(result)
@@ -190,7 +190,7 @@ class Core(Session):
         if is_delete and deadline_s == inf and not self.is_closed:
             self._deletes.add(reservation.key, reply_received)
         else:
-            self.ask(operation, now_s, deadline_s, reply_received)
+            self.submit(operation, now_s, deadline_s, reply_received)
         if is_first:  # operations are applied in order, so the credit need not wait for the reply
             self._job_finished(reservation)
         self._send(now_s)
@@ -206,7 +206,7 @@ class Core(Session):
         """Apply an operation to a job that stays reserved, such as a touch."""
 
         def reply_received(result: object) -> None:
-            if isinstance(result, r.Missed) and result.jobs:
+            if isinstance(result, r.UnchangedJobs) and result.jobs:
                 self._reservation_lost(reservation)
                 result = lost_reservation(reservation.job.id)
             done(result)
@@ -214,7 +214,7 @@ class Core(Session):
         if not self.is_held(reservation):
             done(lost_reservation(reservation.job.id))
         else:
-            self.ask(operation, now_s, deadline_s, reply_received)
+            self.submit(operation, now_s, deadline_s, reply_received)
 
     def _touch(self, now_s: float) -> None:
         """Touch reserved jobs before their time to run expires."""
@@ -226,7 +226,7 @@ class Core(Session):
         for batch in _batches(due):
             self._enqueue(operations.Touch(batch), partial(self._touched, batch))
 
-    def _touched(self, batch: list[operations.Held], result: object) -> None:
+    def _touched(self, batch: list[operations.JobAndToken], result: object) -> None:
         for key in find_missed(batch, result):
             if key in self.reservations:
                 self._reservation_lost(self.reservations[key])
@@ -246,7 +246,7 @@ class Core(Session):
         keys = [(job.id, job.token) for job in jobs]
         self._release([key for key in keys if key not in self.reservations])
 
-    def _release(self, keys: list[operations.Held]) -> None:
+    def _release(self, keys: list[operations.JobAndToken]) -> None:
         for key in keys:
             self.reservations.pop(key, None)
         for batch in _batches(keys):
@@ -394,7 +394,7 @@ class Core(Session):
                 self.unsubscribe(subscription, now_s)
             subscription.client_closed()
         self._unsent_subscriptions.clear()
-        end = partial(self.ask, operations.End(keeps_jobs), now_s, now_s + timeout_s, done)
+        end = partial(self.submit, operations.End(keeps_jobs), now_s, now_s + timeout_s, done)
         if not self._session:
             self.is_closed = True  # so that a late hello does not start a session
             done(Unreachable("the client has no session"))

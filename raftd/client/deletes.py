@@ -23,10 +23,10 @@ class DeleteBatch:
     """Pending deletes that will be sent as one operation."""
 
     def __init__(self) -> None:
-        self.callbacks: dict[operations.Held, Done] = {}
+        self.callbacks: dict[operations.JobAndToken, Done] = {}
         self._total = 0
 
-    def add(self, key: operations.Held, done: Done) -> None:
+    def add(self, key: operations.JobAndToken, done: Done) -> None:
         self.callbacks[key] = done
         self._total += 1
 
@@ -45,6 +45,6 @@ class DeleteBatch:
         def reply_received(reply: object) -> None:
             missed = set(find_missed(callbacks, reply))
             for (id, token), done in callbacks.items():
-                done(r.Missed([id] if (id, token) in missed else []) if missed else reply)
+                done(r.UnchangedJobs([id] if (id, token) in missed else []) if missed else reply)
 
         return operations.Delete(list(callbacks)), reply_received

@@ -139,14 +139,14 @@ class Driver(ABC):
         if callable(operation):
             self.core.read(operation, now_s, deadline_s, done)
         elif reservation is None:
-            self.core.ask(operation, now_s, deadline_s, done)
+            self.core.submit(operation, now_s, deadline_s, done)
         elif isinstance(operation, operations.Touch):
             self.core.update(reservation, operation, now_s, deadline_s, done)
         elif call.is_background:
             self._background_calls += 1
             finished = partial(self._background_call_ended, call, reservation)
             self.core.finish(reservation, operation, now_s, inf, finished)
-            done(r.Missed([]))
+            done(r.UnchangedJobs([]))
         else:
             self.core.finish(reservation, operation, now_s, deadline_s, done)
         self._flush()

@@ -186,7 +186,7 @@ def change(operation: Any, problem: str = "") -> Call[None]:
     (job,) = operation.jobs
     id, token = job if isinstance(job, tuple) else (job, 0)
 
-    def convert(reply: r.Missed) -> None:
+    def convert(reply: r.UnchangedJobs) -> None:
         if reply.jobs and problem:
             raise NotFound(f"job {id} {problem}")
         if reply.jobs:
@@ -194,19 +194,19 @@ def change(operation: Any, problem: str = "") -> Call[None]:
                 f"job {id} is not reserved with token {token}; another worker may have reserved it"
             )
 
-    return Call(operation, r.Missed, convert)
+    return Call(operation, r.UnchangedJobs, convert)
 
 
 def change_reserved(
     reservation: Reservation, operation: operations.Operation, wait: bool
 ) -> Call[None]:
     """Apply an operation to a job that this client has reserved."""
-    return Call(operation, r.Missed, ignore, reservation=reservation, is_background=not wait)
+    return Call(operation, r.UnchangedJobs, ignore, reservation=reservation, is_background=not wait)
 
 
 def flush() -> Call[None]:
     """Return a no-op call that completes after all earlier operations."""
-    return Call(operations.Touch([(0, 0)]), r.Missed, ignore)
+    return Call(operations.Touch([(0, 0)]), r.UnchangedJobs, ignore)
 
 
 # -- read ---------------------------------------------------------------------------------------

@@ -25,12 +25,14 @@ def lost_reservation(id: int) -> LostReservation:
     )
 
 
-def find_missed(keys: Iterable[operations.Held], reply: object) -> Iterator[operations.Held]:
+def find_missed(
+    keys: Iterable[operations.JobAndToken], reply: object
+) -> Iterator[operations.JobAndToken]:
     """Yield the reservations that have expired according to `reply`.
 
     The reply lists only job ids. If a job has several tokens, the oldest have expired.
     """
-    if isinstance(reply, r.Missed) and reply.jobs:
+    if isinstance(reply, r.UnchangedJobs) and reply.jobs:
         counts = Counter(reply.jobs)
         for id, token in sorted(keys):
             if counts[id]:
@@ -50,7 +52,7 @@ class Reservation(msgspec.Struct, eq=False):
     """A job that this client has reserved."""
 
     job: r.Job
-    key: operations.Held
+    key: operations.JobAndToken
     subscription: Subscription | None
     #: The subscription's id when the job arrived. The id changes with the session.
     subscription_id: int

@@ -51,7 +51,7 @@ def _reject(name: str, reply: object) -> None:
     match reply:
         case r.NotFound():
             raise NotFound(f"schedule {name!r} does not exist")
-        case r.ScheduleRefused(why="conflict", version=version):
+        case r.ScheduleRefused(reason="conflict", version=version):
             raise version_conflict(f"schedule {name!r}", version)
         case r.ScheduleRefused():
             raise Refused(f"the number of schedules must be at most {MAX_SCHEDULES:,}")

@@ -322,7 +322,7 @@ class Session(ABC):
 
     # -- requests -----------------------------------------------------------------------------
 
-    def ask(
+    def submit(
         self, operation: operations.Operation, now_s: float, deadline_s: float, done: Done
     ) -> None:
         """Send an operation, which is applied only once even if the client resends it.

@@ -20,7 +20,7 @@ from raftd.client.core import END_TIMEOUT_S
 from raftd.client.driver import Driver
 from raftd.client.reservations import Reservation, Subscription
 from raftd.client.retry import Retry
-from raftd.client.tls import SecureSocket, why
+from raftd.client.tls import SecureSocket, describe_connection_error
 
 _RECV_BYTES = 256 << 10
 
@@ -226,7 +226,7 @@ class ThreadDriver(Driver):
                 try:
                     self._write()
                 except OSError as error:
-                    self._drop(why(error))
+                    self._drop(describe_connection_error(error))
         self._wake_in.close()
         self._wake_out.close()
 
@@ -260,7 +260,7 @@ class ThreadDriver(Driver):
                 self.core.connected(self._now_s, self._credentials.read())
         except (OSError, UnicodeError) as error:
             with self._lock:
-                self._drop(f"{format_address(host, port)}: {why(error)}")
+                self._drop(f"{format_address(host, port)}: {describe_connection_error(error)}")
 
     def _continue_connecting(self, current: socket.socket | SecureSocket, host: str) -> bool:
         """Continue connecting and return whether the connection is ready. Raises OSError."""
@@ -281,7 +281,7 @@ class ThreadDriver(Driver):
             try:
                 self._is_connecting = not self._continue_connecting(self._socket, host)
             except (OSError, ValueError) as error:
-                self._drop(f"{format_address(host, port)}: {why(error)}")
+                self._drop(f"{format_address(host, port)}: {describe_connection_error(error)}")
                 return
             if self._is_connecting:
                 return
@@ -291,7 +291,7 @@ class ThreadDriver(Driver):
             except BlockingIOError:
                 return
             except OSError as error:
-                self._drop(why(error))
+                self._drop(describe_connection_error(error))
                 return
             if not data:
                 self._drop("the node closed the connection")

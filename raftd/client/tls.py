@@ -54,7 +54,8 @@ class TlsFiles(NamedTuple):
                     return f"{path}: the file is encoded in UTF-16: save it as UTF-8"
         key = describe_file("key", self.key) if self.key is not None else None
         names = ", ".join(filter(None, (self.ca, self.certificate, key)))
-        return f"cannot use {names}: {why(error)}; certificates and keys must be in PEM format"
+        reason = describe_connection_error(error)
+        return f"cannot use {names}: {reason}; certificates and keys must be in PEM format"
 
 
 def parse_tls_files(url: str) -> TlsFiles | None:
@@ -77,7 +78,9 @@ def parse_tls_files(url: str) -> TlsFiles | None:
     return TlsFiles(**files)
 
 
-def connected(address: tuple[str, int], timeout_s: float, files: TlsFiles | None) -> socket.socket:
+def open_connection(
+    address: tuple[str, int], timeout_s: float, files: TlsFiles | None
+) -> socket.socket:
     """Return a connected socket. Raises OSError, or ValueError for unusable files."""
     context = files.context() if files is not None else None
     plain = socket.create_connection(address, timeout=timeout_s)
@@ -95,7 +98,7 @@ def tunnel(address: tuple[str, int], timeout_s: float, files: TlsFiles | None) -
 
     TLS sockets are not thread-safe, so with TLS a separate thread forwards the data.
     """
-    remote = connected(address, timeout_s, files)
+    remote = open_connection(address, timeout_s, files)
     if files is None:
         return remote
     local, inner = socket.socketpair()
@@ -188,10 +191,11 @@ class SecureSocket:
         self._socket.close()
 
 
-def why(error: BaseException) -> str:
+def describe_connection_error(error: BaseException) -> str:
     """Describe a connection failure, without OpenSSL error codes.
 
-    >>> why(OSError(1, "[SSL: VERIFY_FAILED] certificate has expired (_ssl.c:1000)"))
+    >>> error = OSError(1, "[SSL: VERIFY_FAILED] certificate has expired (_ssl.c:1000)")
+    >>> describe_connection_error(error)
     'certificate has expired'
     """
     text = str(getattr(error, "strerror", None) or error)

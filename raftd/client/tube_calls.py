@@ -114,9 +114,9 @@ def set_policies(policies: Policies, versions: Mapping[str, int]) -> Call[int]:
 
     def reject(reply: object) -> None:
         match reply:
-            case r.PolicyRefused(why="conflict", tube=tube, version=version):
+            case r.PolicyRefused(reason="conflict", tube=tube, version=version):
                 raise version_conflict(f"the policy of tube {tube!r}", version)
-            case r.PolicyRefused(why="circle", tube=tube):
+            case r.PolicyRefused(reason="circle", tube=tube):
                 raise Refused(
                     f"dead_letter of tube {tube!r}: dead letters would form a cycle or pass "
                     f"through more than {MAX_DEAD_LETTER_CHAIN} tubes"

@@ -84,7 +84,7 @@ class TwistedDriver(LoopDriver, Service):
         self._reactor: Any = reactor
 
     def _check_tls(self, files: TlsFiles) -> None:
-        secure(files)
+        build_tls_wrapper(files)
 
     def startService(self) -> None:
         # Twisted does not annotate this method.
@@ -161,7 +161,7 @@ class TwistedDriver(LoopDriver, Service):
     def _connect(self, host: str, port: int) -> Cancellable | None:
         attempt = _ConnectionAttempt(self)
         try:
-            factory = attempt if self._tls is None else secure(self._tls)(attempt, host)
+            factory = attempt if self._tls is None else build_tls_wrapper(self._tls)(attempt, host)
         except ValueError as error:
             self._drop(str(error))
             return None
@@ -169,7 +169,7 @@ class TwistedDriver(LoopDriver, Service):
         return attempt
 
 
-def secure(files: TlsFiles) -> Callable[[Any, str], Any]:
+def build_tls_wrapper(files: TlsFiles) -> Callable[[Any, str], Any]:
     """Return a function that wraps a factory for a TLS connection to a host.
 
     Raises ValueError for unusable files.

@@ -158,12 +158,12 @@ SCANNED_STEPS = 2
 class StepBudget:
     """Remaining budget for one type of work in a loop iteration."""
 
-    left: int = 0
+    remaining: int = 0
     #: Total since the node started.
     used: int = 0
 
     def spend(self, steps: int) -> None:
-        self.left -= steps
+        self.remaining -= steps
         self.used += steps
 
 
@@ -180,9 +180,9 @@ class LoopBudgets:
         self.begin()
 
     def begin(self) -> None:
-        self.entries.left = self._limits.apply_steps
-        self.reads.left = self._limits.reads_steps
-        self.answers.left = self._limits.reply_steps
+        self.entries.remaining = self._limits.apply_steps
+        self.reads.remaining = self._limits.reads_steps
+        self.answers.remaining = self._limits.reply_steps
 
     @property
     def used(self) -> int:

@@ -156,7 +156,7 @@ def _dump_clients(clients: Clients, max_items: int, piece_bytes: int) -> Iterato
         )
         for wait in session.waits.values():
             yield p.Wait(
-                wait.ask,
+                wait.request_id,
                 [tube.name for tube in wait.tubes],
                 wait.credit,
                 wait.is_subscription,
@@ -166,8 +166,10 @@ def _dump_clients(clients: Clients, max_items: int, piece_bytes: int) -> Iterato
                 list(wait.unconfirmed),
             )
             if wait.concurrency:
-                overdue = session.overdue.get(wait.ask, 0)
-                yield p.Unfinished(wait.ask, wait.concurrency, overdue, list(wait.unfinished))
+                overdue = session.overdue.get(wait.request_id, 0)
+                yield p.Unfinished(
+                    wait.request_id, wait.concurrency, overdue, list(wait.unfinished)
+                )
         replies = (
             (id, None, reply) if isinstance(reply, list) else (id, reply, [])
             for id, reply in session.answers.items()

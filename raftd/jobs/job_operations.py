@@ -24,7 +24,7 @@ def put_job(queue: Queue, session: Session, put: c.Put) -> r.Reply:
     size_bytes = len(put.body)
     if size_bytes > queue.settings.max_job_size:
         return r.JobTooBig()
-    if queue.space_is_scarce:
+    if queue.is_disk_space_low:
         return r.OutOfMemory()
     if queue.access.is_enabled and not permissions.charge_quota(queue, session, 1, size_bytes):
         return r.OverQuota()
@@ -49,7 +49,7 @@ def put_jobs(queue: Queue, session: AnySession, put: o.Put | c.PutMany) -> r.Ope
     sizes = [len(job.body) for job in put.jobs]
     if sizes and max(sizes) > queue.settings.max_job_size:
         return r.JobTooBig()
-    if queue.space_is_scarce:
+    if queue.is_disk_space_low:
         return r.OutOfMemory()
     count, size_bytes = len(put.jobs) * len(names), sum(sizes)
     queue.charge_to_batch(count * queue.costs.job)

@@ -42,13 +42,13 @@ _NO_LIMIT = 1 << 62
 class Effects(msgspec.Struct):
     """Side effects of applying a log entry.
 
-    `answers` are the replies, in order. `owners` are the nodes whose gateways must be notified that
-    the entry was applied. `gaps` are the nodes whose batch was rejected because the previous one is
-    missing.
+    `answers` are the replies, in order. `notified_nodes` are the nodes whose gateways must be
+    notified that the entry was applied. `gaps` are the nodes whose batch was rejected because the
+    previous one is missing.
     """
 
     answers: list[Answer]
-    owners: set[int]
+    notified_nodes: set[int]
     gaps: set[int]
 
 
@@ -84,19 +84,19 @@ class StateMachine(Queue):
     def _apply_payload(self, payload: c.Payload | None, effects: Effects) -> None:
         match payload:
             case c.Batch() as batch:
-                effects.owners.add(batch.node)
+                effects.notified_nodes.add(batch.node)
                 if self._apply_batch(batch):
                     effects.gaps.add(batch.node)
             case c.OpenGateway(node, incarnation):
-                effects.owners.add(node)
+                effects.notified_nodes.add(node)
                 connections.open_gateway(self, node, incarnation)
             case c.CloseGateway(node, incarnation):
-                effects.owners.add(node)
+                effects.notified_nodes.add(node)
                 connections.close_gateway(self, node, incarnation)
             case c.Settings() as settings:
                 self.settings, self.settings_index = settings, self.applied_index
             case c.DiskSpace(is_scarce):
-                self.space_is_scarce = is_scarce
+                self.is_disk_space_low = is_scarce
             case c.Features(level):
                 self.level = max(self.level, level)
             case c.Tick() as tick:
@@ -196,7 +196,7 @@ class StateMachine(Queue):
         reservations.dispatch_remaining(self)  # remove closed sessions from the queues
         self.gateways.clear()
         self.directories.clear()
-        self.space_is_scarce = False
+        self.is_disk_space_low = False
 
     def clear_in_steps(self) -> Iterator[None]:
         """Clear the state incrementally after it has been replaced."""

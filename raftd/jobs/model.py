@@ -120,8 +120,8 @@ class PolicyRecord(Struct, gc=False):
     expiry time, or 0. `has_expired` means that the time to live expired while the job was reserved
     or buried.
 
-    For a dead job, the record holds the reason (`death`, "" for other jobs), the time, the number
-    of failed attempts, and the tube in which the job died (`origin`).
+    For a dead job, the record holds the reason (`dead_reason`, "" for other jobs), the time, the
+    number of failed attempts, and the tube in which the job died (`origin`).
 
     `unique` is the job's unique key. Its tube rejects other jobs with this key until
     `unique_until_ms` (0 for no limit) or, if `until_reserved` is set, until the first reservation.
@@ -131,7 +131,7 @@ class PolicyRecord(Struct, gc=False):
     ignored_attempts: int = 0
     expires_ms: int = 0
     has_expired: bool = False
-    death: Death | Literal[""] = ""
+    dead_reason: Death | Literal[""] = ""
     died_ms: int = 0
     attempts: int = 0
     origin: str = ""
@@ -450,7 +450,7 @@ class Wait:
     """A client session's blocked reserve or subscription."""
 
     session: ClientSession
-    ask: int
+    request_id: int
     tubes: list[Tube]
     credit: int
     is_subscription: bool
@@ -471,12 +471,12 @@ class Wait:
     @property
     def id(self) -> tuple[int, int, int]:
         """The id used in timers."""
-        return (*self.session.key, self.ask)
+        return (*self.session.key, self.request_id)
 
     @property
     def in_progress(self) -> int:
         """Number of jobs at the front of `unfinished` that are in progress."""
-        return max(0, self.concurrency - self.session.overdue.get(self.ask, 0))
+        return max(0, self.concurrency - self.session.overdue.get(self.request_id, 0))
 
     @property
     def accepts_jobs(self) -> bool:

@@ -54,7 +54,7 @@ def _is_unfinished(queue: Queue, id: int) -> bool:
     job = queue.jobs.get(id)
     if job is None or queue.level < SCHEDULES_LEVEL:
         return job is not None
-    return job.state is not State.BURIED and not queue.policy_record(job).death
+    return job.state is not State.BURIED and not queue.policy_record(job).dead_reason
 
 
 def set_schedule(queue: Queue, session: AnySession, operation: o.SetSchedule) -> r.ScheduleReply:
@@ -92,7 +92,7 @@ def run(queue: Queue, session: AnySession, operation: o.RunSchedule) -> r.Schedu
 def _put(queue: Queue, schedule: Schedule) -> bool:
     """Put a schedule's job. Return False if the tube is full or disk space is low."""
     plan, tube = schedule.plan, queue.tube(schedule.plan.tube)
-    if queue.space_is_scarce or not policies.make_room(queue, tube, 1, len(plan.job.body)):
+    if queue.is_disk_space_low or not policies.make_room(queue, tube, 1, len(plan.job.body)):
         queue.drop_if_unused(tube)
         return False
     schedule.last_job = queues.insert(queue, tube, plan.job, None)

@@ -21,7 +21,7 @@ QueuedState = Literal["ready", "delayed", "buried"]
 
 #: A job id and its reservation token. Token 0 means that the session has reserved the job, or that
 #: the job is not reserved.
-Held = tuple[int, int]
+JobAndToken = tuple[int, int]
 
 
 class NewJob(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
@@ -131,14 +131,14 @@ class Cancel(_Operation, frozen=True, tag=5):
 class Delete(_Operation, frozen=True, tag=6):
     """Delete jobs. `result` is stored if the tube's policy retains finished jobs."""
 
-    jobs: list[Held]
+    jobs: list[JobAndToken]
     result: Annotated[bytes, Since(4)] = b""
 
 
 class Release(_Operation, frozen=True, tag=7):
     """Release jobs. A `pri` of None leaves the priority unchanged."""
 
-    jobs: list[Held]
+    jobs: list[JobAndToken]
     delay_ms: int = 0
     pri: int | None = None
 
@@ -151,7 +151,7 @@ class Fail(_Operation, frozen=True, tag=8):
     neither `delay_ms` nor the policy specifies a delay.
     """
 
-    jobs: list[Held]
+    jobs: list[JobAndToken]
     delay_ms: int = 0
     error: str = ""
     unless_backoff: bool = False
@@ -163,20 +163,20 @@ class DeadLetter(_Operation, frozen=True, tag=23):
 
     since = 7
 
-    jobs: list[Held]
+    jobs: list[JobAndToken]
     error: str = ""
 
 
 class Bury(_Operation, frozen=True, tag=9):
     """Bury jobs, and store `error` with them. A `pri` of None leaves the priority unchanged."""
 
-    jobs: list[Held]
+    jobs: list[JobAndToken]
     pri: int | None = None
     error: str = ""
 
 
 class Touch(_Operation, frozen=True, tag=10):
-    jobs: list[Held]
+    jobs: list[JobAndToken]
 
 
 class Kick(_Operation, frozen=True, tag=11):

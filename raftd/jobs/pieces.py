@@ -36,7 +36,7 @@ class Head(Piece, frozen=True, tag=1):
     now_ms: int
     settings: Settings
     settings_index: int
-    space_is_scarce: bool
+    is_disk_space_low: bool
     level: int
     last_id: int
     last_token: int
@@ -161,7 +161,7 @@ class Client(Piece, frozen=True, tag=18):
 class Wait(Piece, frozen=True, tag=19):
     """A wait belonging to the preceding client session."""
 
-    ask: int
+    request_id: int
     tubes: list[str]
     credit: int
     is_subscription: bool
@@ -178,7 +178,7 @@ class Unfinished(Piece, frozen=True, tag=32):
     `ClientSession.overdue`.
     """
 
-    ask: int
+    request_id: int
     concurrency: int
     overdue: int
     tokens: list[int]

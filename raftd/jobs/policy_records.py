@@ -109,7 +109,7 @@ def job_kicked(queue: Queue, job: Job) -> None:
     """Reset the attempts and the time to live of a kicked job that is dead or has limits."""
     record = queue.policies.policy_records.get(job.id)
     has_limits = job.tube.policy is not None or job.id in queue.policies.ttls
-    if not has_limits and (record is None or not record.death):
+    if not has_limits and (record is None or not record.dead_reason):
         return
     cancel_expiry(queue, job)
     if job.attempts or record is not None:
@@ -136,7 +136,7 @@ def job_removed(queue: Queue, job: Job) -> None:
     free_unique_key(queue, job)
     queue.policies.ttls.pop(job.id, None)
     record = queue.policies.policy_records.pop(job.id)
-    add_to_dead_count(queue, job.tube, -(record.death != ""))
+    add_to_dead_count(queue, job.tube, -(record.dead_reason != ""))
 
 
 def job_died(queue: Queue, job: Job, reason: Death) -> None:
@@ -146,9 +146,9 @@ def job_died(queue: Queue, job: Job, reason: Death) -> None:
     cancel_expiry(queue, job)
     record = _get_or_create(queue, job)
     free_unique_key(queue, job, keep_key=True)
-    if not record.death:  # a job can die again in a dead letter tube that has a policy
+    if not record.dead_reason:  # a job can die again in a dead letter tube that has a policy
         add_to_dead_count(queue, job.tube, 1)
-    record.death, record.died_ms = reason, queue.now_ms
+    record.dead_reason, record.died_ms = reason, queue.now_ms
     record.attempts, record.origin = failed_attempts(queue, job), job.tube.name
 
 
@@ -161,7 +161,7 @@ def move_job(queue: Queue, job: Job, target: Tube) -> None:
     record.ignored_attempts = job.attempts
     cancel_expiry(queue, job)
     free_unique_key(queue, job, keep_key=True)
-    is_dead = record.death != ""
+    is_dead = record.dead_reason != ""
     _update_counts(job.tube, job, -1, is_dead)
     job.tube = target
     _update_counts(target, job, 1, is_dead)
@@ -175,8 +175,8 @@ def move_job(queue: Queue, job: Job, target: Tube) -> None:
 def clear_dead_state(queue: Queue, job: Job) -> None:
     """Mark `job` as no longer dead, and reclaim its unique key unless another job holds it."""
     record = queue.policies.policy_records[job.id]
-    add_to_dead_count(queue, job.tube, -(record.death != ""))
-    record.death = record.origin = ""
+    add_to_dead_count(queue, job.tube, -(record.dead_reason != ""))
+    record.dead_reason = record.origin = ""
     record.died_ms = record.attempts = 0
     if _has_expired_key(queue, job) or is_key_taken(queue, job, job.tube.name):
         free_unique_key(queue, job)

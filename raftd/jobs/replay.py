@@ -22,10 +22,10 @@ def is_selected(queue: Queue, selection: Selection, job: Job) -> bool:
     if job.tube.name != selection.tube or job.state is State.RESERVED:
         return False
     record = queue.policy_record(job)
-    is_dead_letter = record.death != "" and job.tube.name != record.origin
+    is_dead_letter = record.dead_reason != "" and job.tube.name != record.origin
     if job.state is not State.BURIED and not is_dead_letter:
         return False
-    since_ms = record.died_ms if record.death else job.created_ms
+    since_ms = record.died_ms if record.dead_reason else job.created_ms
     if job.state is State.BURIED:
         since_ms = max(since_ms, job.buried_ms)
     is_in_time = selection.from_ms <= since_ms and (

@@ -173,7 +173,7 @@ class Pushed(_Reply, frozen=True, tag=25):
     job: Job
 
 
-class Missed(_Reply, frozen=True, tag=26):
+class UnchangedJobs(_Reply, frozen=True, tag=26):
     """The operation was applied, except to these jobs.
 
     They do not exist, or are not reserved by the session.
@@ -214,7 +214,7 @@ class PolicyRefused(_Reply, frozen=True, tag=33):
     many tubes, or there would be too many policies.
     """
 
-    why: PolicyProblem
+    reason: PolicyProblem
     tube: str
     version: int
 
@@ -241,7 +241,7 @@ class ScheduleSet(_Reply, frozen=True, tag=35):
 class ScheduleRefused(_Reply, frozen=True, tag=36):
     """The schedule was not changed: its `version` differs, or there are too many schedules."""
 
-    why: ScheduleProblem
+    reason: ScheduleProblem
     version: int
 
 
@@ -262,7 +262,7 @@ class AccessChanged(_Reply, frozen=True, tag=56):
 class AccessRefused(_Reply, frozen=True, tag=53):
     """No users were changed because the change to `user` was rejected."""
 
-    why: AccessProblem
+    reason: AccessProblem
     user: str
 
 
@@ -289,7 +289,7 @@ OperationReply = (
     | Jobs
     | Subscribed
     | Pushed
-    | Missed
+    | UnchangedJobs
     | Kicked
     | Paused
     | Declared

@@ -71,7 +71,7 @@ def deliver_job(queue: Queue, tube: Tube, wait: Wait, job: Job) -> None:
         queue.steps += queue.costs.granted + len(wait.tubes) * queue.costs.tube
         if wait.is_subscription:
             waits.close_wait(queue, wait)
-            waits.send_reply(queue, session, wait.ask, r.NotAuthorized())
+            waits.send_reply(queue, session, wait.request_id, r.NotAuthorized())
         else:
             waits.end_reserve(queue, wait, r.NotAuthorized())
         return
@@ -92,7 +92,7 @@ def deliver_job(queue: Queue, tube: Tube, wait: Wait, job: Job) -> None:
         queue.steps += len(wait.tubes) * queue.costs.tube
         waits.leave_queues(wait)
     pushed = r.Pushed(wait.pushed, waits.describe_job(queue, job))
-    waits.send_reply(queue, session, wait.ask, pushed)
+    waits.send_reply(queue, session, wait.request_id, pushed)
 
 
 # -- waiting connection sessions ----------------------------------------------------------------

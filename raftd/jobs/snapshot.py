@@ -178,8 +178,8 @@ class Loader:
 
     def _load_policy_record(self, job: Job, record: PolicyRecord) -> None:
         self._machine.policies.policy_records[job.id] = record
-        policy_records.add_to_dead_count(self._machine, job.tube, record.death != "")
-        if record.unique and not record.death:
+        policy_records.add_to_dead_count(self._machine, job.tube, record.dead_reason != "")
+        if record.unique and not record.dead_reason:
             self._machine.policies.unique[job.tube.name, record.unique] = job
         if record.expires_ms and not record.has_expired:
             self._machine.timers.add((record.expires_ms, Kind.EXPIRE, job.id))
@@ -258,11 +258,11 @@ class Loader:
             case p.Wait():
                 self._load_wait(self._client, piece)
             case p.Unfinished():
-                wait = self._client.waits[piece.ask]
+                wait = self._client.waits[piece.request_id]
                 wait.concurrency = piece.concurrency
                 wait.unfinished = dict.fromkeys(piece.tokens, True)
                 if piece.overdue:
-                    wait.session.overdue[piece.ask] = piece.overdue
+                    wait.session.overdue[piece.request_id] = piece.overdue
             case p.Prefetched():
                 clients.prefetched.update(piece.tokens)
             case p.Replies():
@@ -304,7 +304,7 @@ class Loader:
 
     def _load_wait(self, session: ClientSession, piece: p.Wait) -> None:
         tubes = [self._machine.tubes[name] for name in piece.tubes]
-        wait = Wait(session, piece.ask, tubes, piece.credit, piece.is_subscription)
+        wait = Wait(session, piece.request_id, tubes, piece.credit, piece.is_subscription)
         wait.is_suspended, wait.until_ms = piece.is_suspended, piece.until_ms
         wait.pushed = piece.pushed
         wait.unconfirmed.extend(piece.unconfirmed)

@@ -109,7 +109,7 @@ def activate_wait(queue: Queue, wait: Wait) -> None:
         for number, (id, token, size_bytes) in enumerate(pushed, wait.pushed - len(pushed) + 1):
             reserved = waits.find_reserved_jobs(queue, session, [(id, token)]) if token else []
             for job in reserved:
-                waits.send_reply(queue, session, wait.ask, r.Pushed(number, job))
+                waits.send_reply(queue, session, wait.request_id, r.Pushed(number, job))
             if not reserved and token:
                 wait.credit += 1  # the client does not see the job and cannot return its credit
             wait.unconfirmed.append((id, token, size_bytes) if reserved else (id, 0, 0))

@@ -80,7 +80,7 @@ def _for_each_job(change: Callable[..., r.Reply]) -> Transition:
                 is_refused = is_refused or isinstance(reply, r.NotAuthorized)
         if is_refused and len(missed) == len(operation.jobs) and type(operation) is not o.Touch:
             return r.NotAuthorized()
-        return r.Missed(missed)
+        return r.UnchangedJobs(missed)
 
     return apply
 

@@ -67,7 +67,7 @@ def open_wait(
 
 def add_wait(queue: Queue, wait: Wait) -> None:
     """Add `wait` to its session, and count its tubes as watched."""
-    wait.session.waits[wait.ask] = wait
+    wait.session.waits[wait.request_id] = wait
     wait.session.watching += len(wait.tubes)
     queue.watches += len(wait.tubes)
     for tube in wait.tubes:
@@ -77,8 +77,8 @@ def add_wait(queue: Queue, wait: Wait) -> None:
 def close_wait(queue: Queue, wait: Wait) -> None:
     session = wait.session
     queue.clients.prefetched.update(islice(wait.unfinished, wait.in_progress, None))
-    session.overdue.pop(wait.ask, None)
-    del session.waits[wait.ask]
+    session.overdue.pop(wait.request_id, None)
+    del session.waits[wait.request_id]
     leave_queues(wait)
     if wait.until_ms:
         queue.timers.remove((wait.until_ms, Kind.CLIENT_WAIT, wait.id))
@@ -94,10 +94,10 @@ def end_reserve(queue: Queue, wait: Wait, reply: r.Jobs | r.NotAuthorized) -> No
     """End a waiting reserve with a reply."""
     close_wait(queue, wait)
     jobs = reply.jobs if isinstance(reply, r.Jobs) else []
-    wait.session.late_replies[wait.ask] = [(job.id, job.token) for job in jobs]
+    wait.session.late_replies[wait.request_id] = [(job.id, job.token) for job in jobs]
     # If the wait is suspended, the client will retry and must not receive two replies.
     if not wait.is_suspended:
-        send_reply(queue, wait.session, wait.ask, reply)
+        send_reply(queue, wait.session, wait.request_id, reply)
 
 
 def join_queues(wait: Wait) -> None:
@@ -133,6 +133,6 @@ def job_timed_out(queue: Queue, job: Job) -> bool:
         if job.token in wait.unfinished:
             if job.token not in islice(wait.unfinished, wait.in_progress):
                 return False
-            wait.session.overdue[wait.ask] = wait.session.overdue.get(wait.ask, 0) + 1
+            wait.session.overdue[wait.request_id] = wait.session.overdue.get(wait.request_id, 0) + 1
             return True
     return True

@@ -42,7 +42,7 @@ class ClientSession(CommandQueue):
             else AttachAs(self.number, token, self.login, name)
         )
 
-    def ask(
+    def submit(
         self,
         id: int,
         answered: int,

@@ -70,7 +70,7 @@ class Compaction:
         self.replace_state = replace_state
         self._on_note = on_note
         self._space = DiskSpace(
-            config.min_free_disk_bytes, store.segment_bytes, node.machine.space_is_scarce, on_note
+            config.min_free_disk_bytes, store.segment_bytes, node.machine.is_disk_space_low, on_note
         )
         self._idle = IdleCheck(node.machine, config.limits.snapshot_min_bytes)
         self._backups = Backups(config.limits)
@@ -262,10 +262,12 @@ class Compaction:
             if self._space.is_low or self._purge_to_latest_snapshot
             else self._purge_index
         )
-        awaited = self._raft.leadership.awaited if self._raft.is_leader else purge_index
-        self._purges_delayed = self._purges_delayed + 1 if awaited < purge_index else 0
+        min_needed_index = (
+            self._raft.leadership.min_needed_index if self._raft.is_leader else purge_index
+        )
+        self._purges_delayed = self._purges_delayed + 1 if min_needed_index < purge_index else 0
         index = (
-            min(purge_index, awaited)
+            min(purge_index, min_needed_index)
             if self._purges_delayed <= MAX_DEFERRED_PURGES
             else purge_index
         )
@@ -300,7 +302,7 @@ class Compaction:
         else:
             self._backups.request(index, self._snapshots.newest, done, self._raft.tick_count)
 
-    def copy(self, index: int, offset: int, done: Callable[[bytes], None]) -> bool:
+    def read_backup_chunk(self, index: int, offset: int, done: Callable[[bytes], None]) -> bool:
         """Read a chunk of a snapshot returned by `backup`.
 
         Return False if the snapshot is no longer kept, or `offset` is beyond its end.

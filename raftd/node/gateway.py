@@ -86,7 +86,7 @@ class Gateway:
         self.pending_bytes = 0
         #: Whether puts are rejected for lack of disk space. The state machine would also reject
         #: them, but only after they have taken space in the log.
-        self.space_is_scarce = False
+        self.is_disk_space_low = False
         #: Time from the creation of a batch until it is applied here, in seconds.
         self.commit_s = Histogram(LATENCIES)
         #: Number of commands in a batch.
@@ -145,11 +145,11 @@ class Gateway:
 
     def begin_iteration(self) -> None:
         """Resume deferred sessions and notify abandoned sessions, within the reply budget."""
-        while self._abandoned and self._reply_budget.left > 0:
+        while self._abandoned and self._reply_budget.remaining > 0:
             self._reply_budget.spend(ABANDON_SESSION_STEPS)
             self._abandoned.popleft().abandon()
         for _ in range(len(self._deferred)):
-            if self._reply_budget.left <= 0 or not self._deferred:
+            if self._reply_budget.remaining <= 0 or not self._deferred:
                 break
             session, _ = self._deferred.popitem(last=False)
             session.resume()
@@ -159,7 +159,7 @@ class Gateway:
 
         If the budget is exhausted, return False and defer the session to the next iteration.
         """
-        if self._reply_budget.left <= 0:
+        if self._reply_budget.remaining <= 0:
             self._deferred[session] = None
             return False
         self._reply_budget.spend(steps)
@@ -172,7 +172,7 @@ class Gateway:
         put that already succeeded. Only the state machine can determine that.
         """
         is_full = self.pending_bytes >= self._limits.gateway_bytes
-        if not (is_full or self.space_is_scarce):
+        if not (is_full or self.is_disk_space_low):
             return False
         put = getattr(command, "what", command)
         if not isinstance(put, Put | PutMany | PutUnique | operations.Put):

@@ -1,8 +1,8 @@
 """Recent job events on this node, for `/events` and job histories.
 
 An event is identified by its log entry and its number within the entry, which are the same on all
-nodes and after a restart. The buffer is bounded; `known_from` is the first entry whose events are
-all available.
+nodes and after a restart. The buffer is bounded; `first_complete_entry` is the first entry whose
+events are all available.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ from raftd.node.outcomes import Outcomes
 #: Number of job events that each node keeps (about 20 MB).
 RECENT_EVENTS = 65_536
 
-Place = tuple[int, int]
-_TIME, _WHAT, _JOB, _TUBE, _WHO = 2, 3, 4, 5, 6  # positions of these fields in a JobEvent
+EventId = tuple[int, int]
+_TIME, _KIND, _JOB, _TUBE, _SESSION = 2, 3, 4, 5, 6  # positions of these fields in a JobEvent
 _MAX_NUMBER = 1 << 62  # greater than the number of any event in an entry
 _DELAYED, _RESERVED, _DELETED = State.DELAYED, State.RESERVED, JobEventKind.DELETED
 #: Events that count as failures in the metrics.
@@ -32,23 +32,23 @@ _FAILURES = frozenset(
 class JobEvent(NamedTuple):
     """A job event.
 
-    `time_ms` is log time. `who` is the session that caused the event, or None for a timer. `token`
-    is the last reservation token, or 0. `deadline_ms` is when the time to run or delay expires, or
-    0.
+    `time_ms` is log time. `session` is the session that caused the event, or None for a timer.
+    `token` is the last reservation token, or 0. `deadline_ms` is when the time to run or delay
+    expires, or 0.
     """
 
     entry: int
     number: int
     time_ms: int
-    what: JobEventKind
+    kind: JobEventKind
     job: int
     tube: str
-    who: SessionKey | None
+    session: SessionKey | None
     token: int
     deadline_ms: int
 
     @property
-    def place(self) -> Place:
+    def event_id(self) -> EventId:
         return self.entry, self.number
 
 
@@ -78,12 +78,12 @@ class JobEventBuffer:
         self._machine = machine
         machine.on_job_event = self._add
         self._begin = self.end
-        self._followed_from: Place = (machine.applied_index, _MAX_NUMBER)
+        self._followed_from: EventId = (machine.applied_index, _MAX_NUMBER)
         #: The last event that was overwritten.
         self._overwritten: tuple[Any, ...] | None = None
         self._entry = self._number = 0  # of the last event
 
-    def _add(self, what: JobEventKind, job: Job, who: SessionKey | None) -> None:
+    def _add(self, kind: JobEventKind, job: Job, session: SessionKey | None) -> None:
         machine, ring, end, state = self._machine, self._ring, self.end, job.state
         entry = machine.applied_index
         if entry == self._entry:
@@ -92,11 +92,11 @@ class JobEventBuffer:
             self._entry = entry
             self._number = 1
         deadline_ms = job.deadline_ms if state is _RESERVED or state is _DELAYED else 0
-        if what is _DELETED:
+        if kind is _DELETED:
             deadline_ms = 0
             if state is _RESERVED:
                 self.outcomes.pending[job.tube.name].completed += 1
-        elif what in _FAILURES:
+        elif kind in _FAILURES:
             self.outcomes.pending[job.tube.name].failed += 1
         slot = end % len(ring)
         self._overwritten = ring[slot]
@@ -104,10 +104,10 @@ class JobEventBuffer:
             entry,
             self._number,
             machine.now_ms,
-            what,
+            kind,
             job.id,
             job.tube.name,
-            who,
+            session,
             job.token,
             deadline_ms,
         )
@@ -117,7 +117,7 @@ class JobEventBuffer:
             call()
 
     @property
-    def _last_unavailable(self) -> Place:
+    def _last_unavailable(self) -> EventId:
         """The (entry, number) of the latest event that is no longer available."""
         if self._overwritten is None or self.end - len(self._ring) <= self._begin:
             return self._followed_from
@@ -130,13 +130,13 @@ class JobEventBuffer:
         return max(self._begin, self.end - len(self._ring))
 
     @property
-    def known_from(self) -> int:
+    def first_complete_entry(self) -> int:
         """The first entry whose events are all available."""
         return self._last_unavailable[0] + 1
 
-    def misses(self, place: Place) -> bool:
-        """Return whether events after `place` may have been overwritten or are unknown."""
-        return place < self._last_unavailable
+    def misses(self, event_id: EventId) -> bool:
+        """Return whether events after `event_id` may have been overwritten or are unknown."""
+        return event_id < self._last_unavailable
 
     def __getitem__(self, position: int) -> JobEvent:
         fields = self._ring[position % len(self._ring)]
@@ -144,9 +144,9 @@ class JobEventBuffer:
             raise IndexError(position)
         return JobEvent(*fields)
 
-    def after(self, place: Place) -> int:
-        """Return the position of the first available event after `place`."""
-        return bisect_right(range(self.end), place, self.begin, key=lambda at: self[at].place)
+    def after(self, event_id: EventId) -> int:
+        """Return the position of the first available event after `event_id`."""
+        return bisect_right(range(self.end), event_id, self.begin, key=lambda at: self[at].event_id)
 
     def tubes(self, begin: int, end: int) -> Iterator[str]:
         """Yield the tubes of the events from position `begin` to `end`."""
@@ -166,8 +166,8 @@ class JobEventBuffer:
             fields = ring[position % len(ring)]
             if fields is None or fields[_TIME] < since_ms:
                 break
-            if fields[_WHAT] is JobEventKind.RESERVED and fields[_TUBE] == tube:
-                workers.add(fields[_WHO])
+            if fields[_KIND] is JobEventKind.RESERVED and fields[_TUBE] == tube:
+                workers.add(fields[_SESSION])
         return workers
 
     def find_job_events(self, id: int) -> Iterator[JobEvent]:

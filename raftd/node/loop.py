@@ -169,7 +169,7 @@ class Node(NodeState):
     def backup(self, done: OnBackup) -> None:
         """Call `done` with a snapshot of the locally applied state, or with an error message.
 
-        Use `copy` to read the snapshot.
+        Use `read_backup_chunk` to read the snapshot.
         """
         self.compaction.backup(self.machine.applied_index, done)
         self.wake()
@@ -188,12 +188,12 @@ class Node(NodeState):
         self.statuses.request(self.levels.find)
         self.wake()
 
-    def copy(self, index: int, offset: int, done: Callable[[bytes], None]) -> bool:
+    def read_backup_chunk(self, index: int, offset: int, done: Callable[[bytes], None]) -> bool:
         """Read a chunk of the snapshot taken at entry `index`.
 
         Return False if the snapshot is no longer available.
         """
-        return self.compaction.copy(index, offset, done)
+        return self.compaction.read_backup_chunk(index, offset, done)
 
     def prepare_shutdown(self, done: Callable[[], None]) -> None:
         """Prepare for a graceful shutdown: release line clients' jobs and transfer leadership.
@@ -244,7 +244,7 @@ class Node(NodeState):
         The first call is due after one `TICK_MS`.
         """
         self._call_or_abort(self._tick)
-        return max(1, self.ticks.left)
+        return max(1, self.ticks.remaining)
 
     @guarded
     def partial_message_received(self, peer: int) -> None:
@@ -325,7 +325,7 @@ class Node(NodeState):
             self._schedules.poll(self.machine)
         if is_poll or self._has_work(now_ms):
             self._run_iteration()
-        self.ticks.left = self._max_idle_ticks
+        self.ticks.remaining = self._max_idle_ticks
 
     def _has_work(self, now_ms: int) -> bool:
         """Return whether an iteration is needed now, even without further input."""
@@ -352,7 +352,7 @@ class Node(NodeState):
                     return
             case Forward():
                 self._forwards.add(sender, message)
-                if self._forwards.has_delayed and self.ticks.left <= 1:
+                if self._forwards.has_delayed and self.ticks.remaining <= 1:
                     return  # the next commit or tick proposes the batch
             case ForwardRefused():
                 self.gateway.batch_refused(message, now_ms)
@@ -392,7 +392,7 @@ class Node(NodeState):
                 break
             applied_bytes += sum(entry.size_bytes for entry in ready.apply)
             # Yield to the reactor, because more rounds of this size would delay other work.
-            if applied_bytes >= MAX_APPLY_BYTES or self.budgets.entries.left <= 0:
+            if applied_bytes >= MAX_APPLY_BYTES or self.budgets.entries.remaining <= 0:
                 self.wake()
                 break
         else:
@@ -407,7 +407,7 @@ class Node(NodeState):
             callback()
         if self.gateway.has_deferred:
             self.wake()
-        if self.ticks.left > 1:
+        if self.ticks.remaining > 1:
             self.ticks.limit(self._max_idle_ticks, now_ms)
         self._transport.flush()
 

@@ -144,9 +144,9 @@ class LeaderProposals:
         This requires an entry, because it affects the replies to commands.
         """
         # The last change has been applied, so another can be proposed.
-        self._proposed.discard(DiskSpace(machine.space_is_scarce))
+        self._proposed.discard(DiskSpace(machine.is_disk_space_low))
         has_space = self._raft.leadership.has_space
-        if has_space is not None and has_space == machine.space_is_scarce:
+        if has_space is not None and has_space == machine.is_disk_space_low:
             self._propose_once(DiskSpace(not has_space))
 
     def _propose_level(self, machine: StateMachine) -> None:

@@ -85,7 +85,7 @@ class Reads:
             at_index = max(index, machine.applied_index)
             for position, read in enumerate(reads):
                 # The next iteration runs the rest, with the same or a newer state.
-                if self._budget.left <= 0:
+                if self._budget.remaining <= 0:
                     heappush(self._ready, (index, number, clock_ms, reads[position:]))
                     self._wake()
                     return

@@ -40,7 +40,7 @@ class Replica:
         steps_before = machine.steps
         applied = 0
         for entry in entries:
-            if machine.steps - steps_before >= budget.left:
+            if machine.steps - steps_before >= budget.remaining:
                 # The next iteration applies the rest.
                 break
             applied += 1
@@ -55,7 +55,7 @@ class Replica:
             check_level(machine.level, node.config.level)
             if not is_own:
                 node.job_events.outcomes.pending.clear()  # old entries would inflate the rates
-            affected |= effects.owners
+            affected |= effects.notified_nodes
             for owner, session_number, reply in effects.answers:
                 if owner != number:
                     affected.add(owner)
@@ -95,9 +95,9 @@ class Replica:
     def _state_changed(self) -> None:
         """Report whether puts are rejected, and store whether users exist."""
         machine, gateway, store = self._node.machine, self._node.gateway, self._node.store
-        is_low = machine.space_is_scarce
-        if is_low != gateway.space_is_scarce:
-            gateway.space_is_scarce = is_low
+        is_low = machine.is_disk_space_low
+        if is_low != gateway.is_disk_space_low:
+            gateway.is_disk_space_low = is_low
             text = (
                 "rejecting puts: too few nodes have free disk space"
                 if is_low

@@ -65,7 +65,7 @@ class NodeState:
             config.limits,
             lambda: self.machine.level,
         )
-        self.gateway.space_is_scarce = self.machine.space_is_scarce
+        self.gateway.is_disk_space_low = self.machine.is_disk_space_low
 
     @property
     def is_gateway_open(self) -> bool:

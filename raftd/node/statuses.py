@@ -30,7 +30,7 @@ class Statuses:
         self, raft: Raft, send: Callable[[int, PeerStatusRequest | PeerStatusReply], None]
     ) -> None:
         #: Returns the status of this node. None until it is available.
-        self.own: Callable[[], PeerStatusReply] | None = None
+        self.get_local_status: Callable[[], PeerStatusReply] | None = None
         #: Last received status by node.
         self.received: dict[int, ReceivedStatus] = {}
         self._raft = raft
@@ -52,5 +52,5 @@ class Statuses:
         """Process a status request or reply from another node."""
         if isinstance(message, PeerStatusReply):
             self.received[sender] = ReceivedStatus(message, self._raft.now_ms)
-        elif self.own is not None:
-            self._send(sender, self.own())
+        elif self.get_local_status is not None:
+            self._send(sender, self.get_local_status())

@@ -32,7 +32,7 @@ class Ticks:
         #: How late `tick` was called, in seconds.
         self.delay_s = Histogram(LATENCIES)
         #: Number of ticks until the next call.
-        self.left = 1
+        self.remaining = 1
         #: Monotonic time up to which ticks have been counted.
         self._counted_ms = int(environment.clock.seconds() * 1000)
         clocks.set_time(self._counted_ms, int(environment.wall_s() * 1000))
@@ -54,16 +54,16 @@ class Ticks:
         `early_ms` is the tolerance for early ticks. Return the monotonic time.
         """
         now_ms = self.set_time()
-        ticks = min(self.left, (now_ms + early_ms - self._counted_ms) // TICK_MS)
+        ticks = min(self.remaining, (now_ms + early_ms - self._counted_ms) // TICK_MS)
         if ticks > 0:
-            self.left -= ticks
+            self.remaining -= ticks
             self._counted_ms += ticks * TICK_MS
             self._raft.tick(ticks)
         return now_ms
 
     def tick(self) -> int:
         """Process elapsed ticks and record the timer's delay. Return the monotonic time."""
-        due_ms = self._counted_ms + self.left * TICK_MS
+        due_ms = self._counted_ms + self.remaining * TICK_MS
         now_ms = self._counted_ms = self.count(TICK_MS // 2)  # timers are not exact
         delay_s = max(0, now_ms - due_ms) / 1000
         self.delay_s.observe(delay_s)
@@ -77,6 +77,6 @@ class Ticks:
 
     def limit(self, ticks: int, now_ms: int) -> None:
         """Schedule the next call after at most `ticks`."""
-        if self.left > ticks:
-            self.left = ticks
+        if self.remaining > ticks:
+            self.remaining = ticks
             self._environment.schedule_earlier((self._counted_ms + ticks * TICK_MS - now_ms) / 1000)

@@ -132,7 +132,7 @@ class Leadership:
         return False if is_known and has_majority(raft.membership.voter_sets, active) else None
 
     @property
-    def awaited(self) -> int:
+    def min_needed_index(self) -> int:
         """The index after which active followers still need the log.
 
         This is the lowest index of the snapshots that are being sent to them, or the last index of

@@ -192,13 +192,13 @@ class InstallSnapshot(_Message, frozen=True, tag=9):
 
 
 class InstallSnapshotReply(_Message, frozen=True, tag=10):
-    """Report that the receiver has the first `have` bytes of the snapshot at entry `index`.
+    """Report that the receiver has the first `stored_bytes` bytes of the snapshot at entry `index`.
 
     This does not confirm that the snapshot is installed or durable; an AppendEntriesReply does.
     """
 
     index: int
-    have: int
+    stored_bytes: int
     incarnation: int
 
 

@@ -191,9 +191,9 @@ class Replication:
         if (
             transfer is not None
             and message.index == transfer.snapshot.index
-            and 0 <= message.have <= transfer.snapshot.size_bytes
+            and 0 <= message.stored_bytes <= transfer.snapshot.size_bytes
         ):
-            transfer.acknowledged(message.have)
+            transfer.acknowledged(message.stored_bytes)
 
     def take_active_peers(self) -> set[int]:
         """Return the peers that have replied since the last call.

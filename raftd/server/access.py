@@ -225,12 +225,12 @@ def submit_login(
     session.submit(LogIn(session.number, login), lambda reply, index: None)
 
 
-def count_checked(machine: StateMachine, items: int) -> int:
+def estimate_scan_steps(machine: StateMachine, items: int) -> int:
     """Return the cost in steps of scanning `items` and checking the permission for each."""
     return items * _STEPS_WITH_PERMISSION if machine.access.is_enabled else items
 
 
-def allow_all(get_permissions: PermissionsGetter, query: Query) -> Query:
+def require_login(get_permissions: PermissionsGetter, query: Query) -> Query:
     """Restrict `query` to clients with a valid login."""
     return lambda *args: query(*args) if get_permissions().is_valid else NotAuthorized()
 
@@ -263,7 +263,7 @@ def hide_unreadable_job(get_permissions: PermissionsGetter, query: Query, id: in
         is_visible = job is None or get_permissions().can_read(job.tube.name)
         return query(machine, *args) if is_visible else None
 
-    return allow_all(get_permissions, checked)
+    return require_login(get_permissions, checked)
 
 
 def filter_unreadable(get_permissions: PermissionsGetter, query: Query) -> Query:
@@ -275,4 +275,4 @@ def filter_unreadable(get_permissions: PermissionsGetter, query: Query) -> Query
         readable = get_permissions().readable
         return [name for name in names if name in readable] if machine.access.is_enabled else names
 
-    return allow_all(get_permissions, checked)
+    return require_login(get_permissions, checked)

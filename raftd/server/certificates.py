@@ -88,7 +88,7 @@ class Certificates:
             )
 
     @property
-    def left_s(self) -> float:
+    def remaining_s(self) -> float:
         """Seconds until the first certificate or revocation list expires."""
         return (self.expires - datetime.now(UTC)).total_seconds()
 
@@ -158,7 +158,7 @@ class Certificates:
         leaf, *intermediates = read_certificates(files.certificate)
         key = _read_protected_key(files.key)
         revoked = read_crls(files.crl) if files.crl is not None else []
-        if not is_node(self._cluster, self._node, uris_in(leaf)):
+        if not is_node(self._cluster, self._node, find_uris(leaf)):
             raise ConfigError(
                 f"{files.certificate}: not a certificate of this node: must contain "
                 f"URI:{node_uri(self._cluster, self._node)}"
@@ -229,7 +229,7 @@ def _read_protected_key(path: str) -> PrivateKeyTypes:
     return key
 
 
-def uris_in(certificate: x509.Certificate) -> list[str]:
+def find_uris(certificate: x509.Certificate) -> list[str]:
     """Return the URIs in the certificate."""
     try:
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
@@ -238,7 +238,7 @@ def uris_in(certificate: x509.Certificate) -> list[str]:
     return names.get_values_for_type(x509.UniformResourceIdentifier)
 
 
-def name_in(certificate: x509.Certificate) -> str:
+def find_common_name(certificate: x509.Certificate) -> str:
     """Return the common name of the certificate, or "" if it has none."""
     names = certificate.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)
     return str(names[0].value) if names else ""

@@ -41,7 +41,7 @@ from raftd.server.stats import Counters, overview
 from raftd.server.waiting import wait_for
 from raftd.wire import client as w
 from raftd.wire.checks import find_access_problem, find_problem
-from raftd.wire.early import EarlyFailed, EarlyRequest, to_command
+from raftd.wire.legacy import LegacyFailed, LegacyRequest, to_command
 
 _REQUEST_BYTES = 64
 #: Seconds without data after which a connection with a session is closed. The client's host may
@@ -56,19 +56,19 @@ _NOT_AUTHORIZED = w.Failed(
 )
 
 
-def _to_early_reply(reply: object) -> Any:
+def _to_legacy_reply(reply: object) -> Any:
     """Convert a reply to the format for clients at feature level 1."""
     match reply:
         case r.NotAuthorized():
-            return EarlyFailed(_NOT_AUTHORIZED.text)
+            return LegacyFailed(_NOT_AUTHORIZED.text)
         case w.Failed(text=text):
-            return EarlyFailed(text)
+            return LegacyFailed(text)
         case r.TubeFull() | r.OverQuota():
             return r.OutOfMemory()
     return reply
 
 
-_Request = w.Request | EarlyRequest | w.Unknown
+_Request = w.Request | LegacyRequest | w.Unknown
 _Message = w.ClientHello | w.SessionHello | _Request
 
 
@@ -149,8 +149,8 @@ class ClientProtocol(HelloProtocol):
         id, node = request.id, self.node
         if node.has_users and not _is_allowed(self.permissions(), request):
             self.refused(type(request).__name__)
-            is_early = isinstance(request, EarlyRequest)
-            self._reply_now(id, _to_early_reply(_NOT_AUTHORIZED) if is_early else _NOT_AUTHORIZED)
+            is_legacy = isinstance(request, LegacyRequest)
+            self._reply_now(id, _to_legacy_reply(_NOT_AUTHORIZED) if is_legacy else _NOT_AUTHORIZED)
             return
         match request:
             case w.OperationRequest():
@@ -181,14 +181,14 @@ class ClientProtocol(HelloProtocol):
                 done = self._start_request(
                     id, _REQUEST_BYTES + node.config.limits.snapshot_chunk_bytes
                 )
-                if not node.copy(index, offset, lambda data: done(w.Chunk(data), 0)):
+                if not node.read_backup_chunk(index, offset, lambda data: done(w.Chunk(data), 0)):
                     text = f"the snapshot at index {index} is not available; start a new backup"
                     done(w.Failed(Outcome.NO_SNAPSHOT, text), 0)
             case _ if isinstance(request, ClusterRequest):
                 reply = Deferred.fromCoroutine(administer(self, self._clock, request))
                 reply.addCallback(self._start_request(id), 0)
             case _:
-                self._handle_early(cast(EarlyRequest, request))
+                self._handle_legacy(cast(LegacyRequest, request))
 
     def _start_request(self, id: int, size: int = _REQUEST_BYTES) -> Done:
         """Count a request of `size` bytes as in flight. Return a function that sends its reply."""
@@ -198,7 +198,7 @@ class ClientProtocol(HelloProtocol):
             if isinstance(reply, r.NotAuthorized):
                 reply = _NOT_AUTHORIZED
             answer = w.Answer(id, index or self.node.machine.applied_index, reply)
-            self.answer(w.encode_response(answer), size)
+            self.write_reply(w.encode_response(answer), size)
 
         return done
 
@@ -215,7 +215,7 @@ class ClientProtocol(HelloProtocol):
         self.session.read(query, answered, scanned)
         self.node.wake()
 
-    def _handle_early(self, request: EarlyRequest) -> None:
+    def _handle_legacy(self, request: LegacyRequest) -> None:
         """Execute a feature level 1 request as a command in this connection's session."""
         command, arguments = to_command(request, self.session.number)
         size = size_of(command)
@@ -226,7 +226,7 @@ class ClientProtocol(HelloProtocol):
         def answered(reply: object, index: int) -> None:
             if isinstance(reply, r.NotAuthorized):
                 self.refused(type(request).__name__)
-            done(_to_early_reply(reply), index)
+            done(_to_legacy_reply(reply), index)
 
         if text := find_problem(arguments):
             self.session.local(lambda: w.Failed(Outcome.INVALID, text), answered)
@@ -350,7 +350,9 @@ class ClientProtocol(HelloProtocol):
             self._descriptions[id] = describe(operation)
             if len(self._descriptions) > MAX_PENDING_REQUESTS + MAX_WAITING_RESERVES:
                 del self._descriptions[next(iter(self._descriptions))]
-        self._client.ask(id, request.answered, request.waiting, operation, id <= self._applied_id)
+        self._client.submit(
+            id, request.answered, request.waiting, operation, id <= self._applied_id
+        )
         self.node.wake()
 
     @property
@@ -380,7 +382,7 @@ class ClientProtocol(HelloProtocol):
             self.send(data)
             self.finish()
         elif id in self._request_sizes and not isinstance(reply, r.Pushed):
-            self.answer(data, self._request_sizes.pop(id))
+            self.write_reply(data, self._request_sizes.pop(id))
         else:
             self._waiting_reserves.discard(id)
             self.send(data)

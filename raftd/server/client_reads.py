@@ -24,7 +24,7 @@ from raftd.node.session import scan_nothing
 from raftd.server.access import (
     Permissions,
     PermissionsGetter,
-    count_checked,
+    estimate_scan_steps,
     hide_unreadable_dead_letter,
 )
 from raftd.wire import client as w
@@ -134,10 +134,10 @@ def describe_job(
         machine.attempts(job),
         machine.clients.errors.get(job.id, ""),
         job.body,
-        record.death,
+        record.dead_reason,
         record.origin if record.origin in readable else "",
         record.attempts,
-        max(0, now_ms - record.died_ms) if record.death else 0,
+        max(0, now_ms - record.died_ms) if record.dead_reason else 0,
         max(0, now_ms - job.buried_ms) if job.state is State.BURIED and job.buried_ms else None,
     )
 
@@ -180,12 +180,12 @@ def _count(view: _View, read: w.CountRequest) -> w.Counted:
     is_hidden = selection.origin != "" and not view.permissions.can_read(selection.origin)
     if is_hidden or find_problem(selection):
         return w.Counted(0, selection, read.after, is_done=True)
-    selection = complete(view.machine, view.now_ms, selection, read.older_ms, read.newer_ms)
+    selection = bound_selection(view.machine, view.now_ms, selection, read.older_ms, read.newer_ms)
     found = replay.count(view.machine, selection, read.after, MAX_COUNTED_JOBS)
     return w.Counted(found.done, selection, found.after, found.is_done)
 
 
-def complete(
+def bound_selection(
     machine: StateMachine, now_ms: int, selection: Selection, older_ms: int, newer_ms: int
 ) -> Selection:
     """Limit the selection to jobs that exist now and are already dead or buried.
@@ -278,7 +278,7 @@ def _find_own_user(view: _View, read: w.WhoAmIRequest) -> w.UsersFound:
     return users(view.machine, view.now_ms, name, "", 1)
 
 
-def records_kept(machine: StateMachine) -> int:
+def count_audit_records(machine: StateMachine) -> int:
     """Return the number of records in the audit log. Each request scans all of them."""
     return len(machine.access.records) + len(machine.access.tube_records)
 
@@ -313,10 +313,10 @@ def _find_history(view: _View, read: w.HistoryRequest) -> w.History:
         if event.tube in readable
     ]
     entries = [
-        w.JobEvent(event.entry, event.time_ms, event.what.value, event.tube, event.token)
+        w.JobEvent(event.entry, event.time_ms, event.kind.value, event.tube, event.token)
         for event in reversed(newest)
     ]
-    return w.History(view.events.known_from, entries)
+    return w.History(view.events.first_complete_entry, entries)
 
 
 #: The handlers by read request type.
@@ -324,17 +324,20 @@ READS: dict[type, _Read] = {
     w.JobRequest: _Read(_find_job),
     w.NextRequest: _Read(_find_next),
     w.TubeRequest: _Read(_find_tube),
-    w.TubesRequest: _Read(_find_tubes, lambda machine: count_checked(machine, len(machine.tubes))),
+    w.TubesRequest: _Read(
+        _find_tubes, lambda machine: estimate_scan_steps(machine, len(machine.tubes))
+    ),
     w.HistoryRequest: _Read(
-        _find_history, lambda machine: count_checked(machine, MAX_EVENTS_LISTED)
+        _find_history, lambda machine: estimate_scan_steps(machine, MAX_EVENTS_LISTED)
     ),
     w.CountRequest: _Read(_count, lambda machine: min(len(machine.jobs), MAX_COUNTED_JOBS)),
     w.SchedulesRequest: _Read(
-        _find_schedules, lambda machine: count_checked(machine, len(machine.schedules.by_name))
+        _find_schedules,
+        lambda machine: estimate_scan_steps(machine, len(machine.schedules.by_name)),
     ),
     w.ResultRequest: _Read(_find_result),
     w.PoliciesRequest: _Read(
-        _find_policies, lambda machine: count_checked(machine, len(machine.policies.tubes))
+        _find_policies, lambda machine: estimate_scan_steps(machine, len(machine.policies.tubes))
     ),
     w.UsersRequest: _Read(
         lambda view, read: users(view.machine, view.now_ms, read.name, read.after, read.limit),
@@ -345,6 +348,6 @@ READS: dict[type, _Read] = {
         lambda view, read: audit(
             view.machine, view.now_ms, read.before, _limit(read.limit, MAX_RECORDS_LISTED)
         ),
-        records_kept,
+        count_audit_records,
     ),
 }

@@ -82,7 +82,7 @@ def _connect(seed: HostPort, config: Config, node: int, timeout_s: float) -> Con
     """Connect with the node's certificate if TLS is required, otherwise with $RAFTD_TOKEN."""
     if config.tls is None or config.tls.mode is TlsMode.ACCEPT:
         return Connection(seed, timeout_s)
-    files = config.tls.of(node)
+    files = config.tls.for_node(node)
     tls = TlsFiles(files.ca, files.certificate, files.key)
     return Connection(seed, timeout_s, tls, CredentialFiles())
 

@@ -22,10 +22,10 @@ from raftd.node.loop import Node
 from raftd.node.session import Done, scan_nothing
 from raftd.server.access import (
     PermissionsGetter,
-    allow_all,
-    count_checked,
+    estimate_scan_steps,
     filter_unreadable,
     hide_unreadable_job,
+    require_login,
     require_tube_right,
     require_used_tube,
     submit_login,
@@ -76,8 +76,8 @@ _READS: dict[str, tuple[Callable[..., q.Query], Callable[[Any], bytes]]] = {
         encode_stats,
     ),
     "list-tubes": (partial(filter_unreadable, query=q.list_tubes), encode_list),
-    "list-tubes-watched": (partial(allow_all, query=q.list_tubes_watched), encode_list),
-    "list-tube-used": (partial(allow_all, query=q.list_tube_used), _using),
+    "list-tubes-watched": (partial(require_login, query=q.list_tubes_watched), encode_list),
+    "list-tube-used": (partial(require_login, query=q.list_tube_used), _using),
 }
 #: Verbs that do not require a login.
 _WITHOUT_LOGIN = frozenset({"quit", "error"})
@@ -85,7 +85,7 @@ _WITHOUT_LOGIN = frozenset({"quit", "error"})
 
 def _all_tubes(machine: StateMachine) -> int:
     """Return the cost of scanning all tubes, including those that the reply omits."""
-    return count_checked(machine, len(machine.tubes)) if machine.access.is_enabled else 0
+    return estimate_scan_steps(machine, len(machine.tubes)) if machine.access.is_enabled else 0
 
 
 class LineProtocol(ClientConnection):
@@ -221,7 +221,7 @@ class LineProtocol(ClientConnection):
 
     def _reply(self, line: bytes) -> None:
         """Reply to the oldest request."""
-        self.answer(line, self._sizes.popleft())
+        self.write_reply(line, self._sizes.popleft())
 
     def _handle_command(self, command: c.Command, done: Done) -> None:
         size = _REQUEST_BYTES
@@ -291,7 +291,7 @@ class LineProtocol(ClientConnection):
 
     def _replied(self, reply: object, index: int) -> None:
         line = encode_reply(reply)  # type: ignore[arg-type]  # always a Reply
-        self.answer(line, self._sizes.popleft())
+        self.write_reply(line, self._sizes.popleft())
 
     def _replied_to(
         self, verb: str, args: tuple[int | str | bytes, ...], reply: object, index: int

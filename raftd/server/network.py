@@ -39,7 +39,7 @@ def load_certificates(config: Config, node: int) -> Certificates | None:
 
     slot = config.find_slot(node)
     try:
-        return Certificates(config.tls.of(slot), config.cluster, slot)
+        return Certificates(config.tls.for_node(slot), config.cluster, slot)
     except ConfigError as unusable:
         raise ConfigError(f"tls: {unusable}") from None
 

@@ -28,7 +28,7 @@ from raftd.limits import (
 )
 from raftd.node.loop import Node
 from raftd.server.limiter import RefusalLog
-from raftd.server.sockets import is_secure, tune_peer, write_at_once
+from raftd.server.sockets import is_secure, tune_peer, write_immediately
 from raftd.wire.frames import FrameDecoder
 from raftd.wire.join import JoinReply, JoinRequest, decode_join, encode_join
 from raftd.wire.peer import (
@@ -188,9 +188,9 @@ class PeerProtocol(Protocol):
             if timer is not None and timer.active():
                 timer.cancel()
         if is_secure(self.transport):
-            from raftd.server.tls import why
+            from raftd.server.tls import describe_tls_failure
 
-            text = why(reason, self.transport)
+            text = describe_tls_failure(reason, self.transport)
             if was_greeting and not reason.check(ConnectionDone, ConnectionLost):
                 self._peers.refused(self.peer or self._expected, self.transport.getPeer(), text)
         else:
@@ -312,7 +312,7 @@ class PeerTransport:
         for connection in dirty:
             data = b"".join(connection.outbox)
             connection.outbox.clear()
-            write_at_once(connection.transport, data)
+            write_immediately(connection.transport, data)
 
     # -- from the connections -----------------------------------------------------------------
 

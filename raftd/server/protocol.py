@@ -25,7 +25,7 @@ from raftd.node.session import Session
 from raftd.server.access import Permissions, is_login_valid
 from raftd.server.authentication import Authentication
 from raftd.server.limiter import ConnectionLimiter
-from raftd.server.sockets import is_secure, tune, unsent, write_at_once
+from raftd.server.sockets import is_secure, tune, unsent, write_immediately
 from raftd.server.stats import Counters
 
 #: The maximum time in milliseconds for one connection in each reactor iteration. It is a part of
@@ -150,7 +150,7 @@ class ClientConnection(Protocol, ABC):
         self._in_flight -= 1
         self._bytes_in_flight -= size
 
-    def answer(self, data: bytes, size: int) -> None:
+    def write_reply(self, data: bytes, size: int) -> None:
         """Send the reply to a request. `size` is the value passed to `request_started`."""
         if self._state is _CLOSED:
             return
@@ -470,7 +470,7 @@ class ClientConnection(Protocol, ABC):
             self.abort()
             return
         self._written += len(data)
-        write_at_once(self.transport, data)
+        write_immediately(self.transport, data)
 
 
 class ConnectionFactory(Factory):

@@ -40,7 +40,7 @@ def source_key(host: str | None) -> str:
     return host
 
 
-def write_at_once(transport: Any, data: bytes) -> None:
+def write_immediately(transport: Any, data: bytes) -> None:
     """Write as much as the socket accepts immediately, and queue the rest.
 
     `transport.write` would wait for the next poll of the reactor, which reduces the throughput of

@@ -20,7 +20,7 @@ from zope.interface import implementer
 
 from raftd.config import TlsMode
 from raftd.limits import HELLO_TIMEOUT_S, MAX_HANDSHAKES, MAX_PEER_HANDSHAKES
-from raftd.server.certificates import name_in, uris_in
+from raftd.server.certificates import find_common_name, find_uris
 from raftd.server.limiter import ConnectionLimiter
 from raftd.server.sockets import is_tls_handshake
 
@@ -33,13 +33,13 @@ def find_remote_uris(transport: Any) -> frozenset[str] | None:
     certificate = transport.getPeerCertificate()
     if certificate is None:
         return frozenset()
-    return frozenset(uris_in(certificate.to_cryptography()))
+    return frozenset(find_uris(certificate.to_cryptography()))
 
 
 def find_remote_name(transport: Any) -> str:
     """Return the common name in the remote certificate, or ""."""
     certificate = transport.getPeerCertificate()
-    return name_in(certificate.to_cryptography()) if certificate is not None else ""
+    return find_common_name(certificate.to_cryptography()) if certificate is not None else ""
 
 
 class SecureTransport(TLSMemoryBIOProtocol):
@@ -101,7 +101,7 @@ class _ServerHandshake(Protocol):
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         self._listener.connection_finished(self.transport.transport)
-        self._listener.failed(self._address, why(reason, self.transport))
+        self._listener.failed(self._address, describe_tls_failure(reason, self.transport))
 
 
 class _HandshakeFactory(Factory):
@@ -132,7 +132,7 @@ _MESSAGES = {
 _MESSAGES |= {name.replace("sslv3", "ssl/tls"): text for name, text in _MESSAGES.items()}
 
 
-def why(reason: Failure, transport: Any = None) -> str:
+def describe_tls_failure(reason: Failure, transport: Any = None) -> str:
     """Return the reason why a TLS connection was lost."""
     verify_error = getattr(transport, "verify_error", "")
     if verify_error:

@@ -27,8 +27,8 @@ PUT, RESERVE, SUBSCRIBE, FLOW, CANCEL, DELETE, RELEASE, FAIL, BURY, TOUCH = rang
 KICK, KICK_JOBS, PAUSE, DECLARE, UNDECLARE, END, SET_POLICIES, REPLAY = range(11, 19)
 CLEAR, DEAD_LETTER = 22, 23
 NOT_FOUND, KICKED, ATTACHED, TAKEN_OVER, JOBS, SUBSCRIBED, PUSHED = 10, 13, 21, 22, 23, 24, 25
-MISSED, TOO_MANY, FLOWING, ENDED, TO_ASK = 26, 27, 28, 29, 30
-ASK = 22
+UNCHANGED_JOBS, TOO_MANY, FLOWING, ENDED, REQUEST_REPLY = 26, 27, 28, 29, 30
+SESSION_REQUEST = 22
 
 _MAX_REPLIES = 1_024
 _MAX_WAITING = 128
@@ -240,7 +240,7 @@ def _send(model: Model, session: Session, reply: list[Any], operation: list[Any]
 
 
 def _send_reply(model: Model, session: Session, id: int, reply: list[Any]) -> None:
-    _send(model, session, [TO_ASK, id, reply], [ASK, session["token"], id])
+    _send(model, session, [REQUEST_REPLY, id, reply], [SESSION_REQUEST, session["token"], id])
 
 
 def _describe_job(job: dict[str, Any]) -> list[Any]:
@@ -504,7 +504,10 @@ def _for_each_job(change: Any) -> Any:
 
     def apply(model: Model, session: Session, id: int, jobs: list[Any], *args: Any) -> list[Any]:
         key, jobs = session["key"], [[job] if isinstance(job, int) else job for job in jobs]
-        return [MISSED, [job[0] for job in jobs if change(model, key, *job, *args) == [NOT_FOUND]]]
+        return [
+            UNCHANGED_JOBS,
+            [job[0] for job in jobs if change(model, key, *job, *args) == [NOT_FOUND]],
+        ]
 
     return apply
 

@@ -443,7 +443,7 @@ class SimClient:
                 detail=f"{call.command} -> {call.reply}",
             )
             if index:
-                self._world.checks.answered(index, call.is_read, acknowledged_index)
+                self._world.checks.check_reply(index, call.is_read, acknowledged_index)
             if isinstance(reply, r.Inserted):
                 self._known_jobs.append(reply.id)
             elif isinstance(reply, r.InsertedMany):

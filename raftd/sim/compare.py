@@ -111,14 +111,18 @@ def describe_machine(machine: StateMachine) -> list[Description]:
             "waits": [
                 [
                     *(
-                        wait.ask,
+                        wait.request_id,
                         [tube.name for tube in wait.tubes],
                         wait.credit,
                         wait.is_subscription,
                         wait.is_suspended,
                     ),
                     *(wait.until_ms or None, wait.pushed, list(wait.unconfirmed)),
-                    *(wait.concurrency, session.overdue.get(wait.ask, 0), list(wait.unfinished)),
+                    *(
+                        wait.concurrency,
+                        session.overdue.get(wait.request_id, 0),
+                        list(wait.unfinished),
+                    ),
                 ]
                 for _, wait in sorted(session.waits.items())
             ],
@@ -127,7 +131,7 @@ def describe_machine(machine: StateMachine) -> list[Description]:
     }
     counts = machine.counts
     global_values = {
-        "disk space is low, level": [machine.space_is_scarce, machine.level],
+        "disk space is low, level": [machine.is_disk_space_low, machine.level],
         "temporary": {tube.name for tube in machine.tubes.values() if tube.is_temporary},
         "topics": list(machine.topics),
         "directories": machine.directories,

@@ -99,7 +99,7 @@ class ConvergenceCheck:
             sim.network.conditions, loss=0.0, duplication=0.0, reorder=0.0
         )
         sim.network.heal()
-        sim.network.interfere = self._count_copies
+        sim.network.count_copies = self._count_copies
         sim.slow_until_us.clear()
         for disk in sim.disks.values():
             disk.clear_faults()
@@ -418,7 +418,7 @@ class ConvergenceCheck:
             unfinished["closed sessions, or tubes with jobs for waiting sessions"] = (
                 machine.closing or machine.undispatched
             )
-            unfinished["low disk space"] = machine.space_is_scarce
+            unfinished["low disk space"] = machine.is_disk_space_low
             if self._alive.keys() == sim.checks.members:
                 unfinished["an outdated feature level"] = machine.level != min(
                     sim.levels[member] for member in self._alive

@@ -14,7 +14,6 @@ from typing import Any, NamedTuple
 import msgspec
 
 from raftd.sim.model import (
-    ASK,
     ATTACH,
     BATCH,
     CLOSE_SESSION,
@@ -26,6 +25,7 @@ from raftd.sim.model import (
     PUT_MANY,
     RELEASE_SESSIONS,
     RESERVE,
+    SESSION_REQUEST,
     TOUCH,
     Model,
 )
@@ -34,7 +34,7 @@ from raftd.sim.model import (
 #: protocol request.
 _REJECTIONS = (OUT_OF_MEMORY, JOB_TOO_BIG, 41)
 #: Commands that are not line protocol requests.
-_CONNECTION_COMMANDS = (CLOSE_SESSION, LEAVE, ATTACH, DETACH, ASK, RELEASE_SESSIONS)
+_CONNECTION_COMMANDS = (CLOSE_SESSION, LEAVE, ATTACH, DETACH, SESSION_REQUEST, RELEASE_SESSIONS)
 
 #: Maximum fraction of unanswered calls in a conclusive history.
 MAX_UNKNOWN = 0.2
@@ -47,9 +47,10 @@ class Call(msgspec.Struct):
     |---|---|---|
     | line command | as in the log, without the session: [tag, …] | |
     | read | name and arguments: ["peek", id] | `clock_ms`: log time |
-    | request in a client session | [ASK, token, id] | `operation`; `reply`: [TO_ASK, id, reply] |
+    | request in a client session | [SESSION_REQUEST, token, id] | `operation` |
 
-    Each job that a subscription pushes is a separate call.
+    In a client session, `reply` is [REQUEST_REPLY, id, reply]. Each job that a subscription pushes
+    is a separate call.
 
     `sent_at` and `replied_at` can use any time unit. If no reply arrived, `replied_at` is None and
     the outcome is unknown. A reply with `index` 0 means that the request was not applied. Calls on
@@ -76,7 +77,7 @@ class Call(msgspec.Struct):
 
     @property
     def is_session_request(self) -> bool:
-        return bool(self.command[0] == ASK)
+        return bool(self.command[0] == SESSION_REQUEST)
 
 
 class LogEntry(msgspec.Struct, frozen=True):

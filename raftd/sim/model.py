@@ -24,7 +24,9 @@ from raftd.sim import schedule_model as schedules
 BATCH, OPEN_GATEWAY, CLOSE_GATEWAY, SETTINGS, DISK_SPACE, FEATURES, DIRECTORY, TICK = range(1, 9)
 PUT, USE, WATCH, IGNORE, RESERVE, RESERVE_JOB, DELETE, RELEASE, BURY, TOUCH = range(1, 11)
 KICK, KICK_JOB, PAUSE_TUBE, CLOSE_SESSION, DECLARE, RESTORED, PUT_MANY, LEAVE = range(11, 19)
-UNDECLARE, ATTACH, DETACH, ASK, SET_POLICIES, PUT_UNIQUE, REPLAY, OF_SCHEDULE = range(19, 27)
+UNDECLARE, ATTACH, DETACH, SESSION_REQUEST, SET_POLICIES, PUT_UNIQUE, REPLAY, SCHEDULE_OPERATION = (
+    range(19, 27)
+)
 RELEASE_SESSIONS, PERFORM = 31, 32
 INSERTED, BURIED, USING, WATCHING, NOT_IGNORED, RESERVED, TIMED_OUT = range(1, 8)
 DEADLINE_SOON, DELETED, NOT_FOUND, RELEASED, TOUCHED, KICKED, PAUSED = range(8, 15)
@@ -624,7 +626,7 @@ class Model:
             self._close_sessions()
             return
         self.steps += self.cost["command"]
-        if tag == ASK:
+        if tag == SESSION_REQUEST:
             clients.apply_request(self, node, number, *args)
             self.forget_tubes()
             return
@@ -1026,5 +1028,7 @@ _LINE_COMMANDS: dict[int, Any] = {
     PUT_UNIQUE: Model._put_unique,
     REPLAY: Model._replay,
     PERFORM: lambda model, key, session, operation: clients.perform(model, session, operation),
-    OF_SCHEDULE: lambda model, key, session, operation: schedules.apply_operation(model, operation),
+    SCHEDULE_OPERATION: lambda model, key, session, operation: schedules.apply_operation(
+        model, operation
+    ),
 }

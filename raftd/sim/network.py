@@ -106,7 +106,7 @@ class Network:
         self.extra_delay_us: dict[tuple[int, int], int] = {}
         #: Given a sender, receiver and message, returns how many copies to deliver. If None,
         #: `conditions` applies.
-        self.interfere: Callable[[int, int, PeerMessage], int] | None = None
+        self.count_copies: Callable[[int, int, PeerMessage], int] | None = None
         self.running: dict[int, Process] = {}
         self._scheduler = scheduler
         self._random = random
@@ -230,8 +230,8 @@ class Network:
         data = encode(message)
         conditions, random = self.conditions, self._random
         copies = 1
-        if self.interfere is not None:
-            copies = self.interfere(sender, to, message)
+        if self.count_copies is not None:
+            copies = self.count_copies(sender, to, message)
         elif conditions.loss and random.random() < conditions.loss:
             self._observer.count_event("frame lost")
             copies = 0

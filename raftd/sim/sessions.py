@@ -22,7 +22,7 @@ from raftd.jobs.levels import required_level
 from raftd.jobs.policy import Policy, PolicyChange
 from raftd.node.client_session import ClientSession
 from raftd.sim.checks import Checks
-from raftd.sim.client_model import ASK, TO_ASK
+from raftd.sim.client_model import REQUEST_REPLY, SESSION_REQUEST
 from raftd.sim.history import Call
 from raftd.sim.policy_model import EXAMPLES
 from raftd.sim.process import Process
@@ -238,13 +238,13 @@ class SimSession:
         def reply(result: object) -> None:
             self._removing.discard(name)
 
-        self.core.ask(
+        self.core.submit(
             operations.SetSchedule(name, None), self._now_s, self._now_s + _TIMEOUT_S, reply
         )
 
     def _request(self, operation: operations.Operation) -> None:
         if self._is_supported(operation):
-            self.core.ask(operation, self._now_s, self._now_s + _TIMEOUT_S, self._job_inserted)
+            self.core.submit(operation, self._now_s, self._now_s + _TIMEOUT_S, self._job_inserted)
 
     def _job_inserted(self, result: object) -> None:
         if isinstance(result, r.InsertedMany):
@@ -309,7 +309,9 @@ class SimSession:
                 and (token, request.id) not in self._calls_by_id
             ):
                 operation = msgspec.msgpack.decode(msgspec.msgpack.encode(request.what))
-                call = Call([ASK, token, request.id], self._world.now_us(), operation=operation)
+                call = Call(
+                    [SESSION_REQUEST, token, request.id], self._world.now_us(), operation=operation
+                )
                 self._calls_by_id[token, request.id] = call
                 self.calls.append(call)
         connection.token = token
@@ -330,7 +332,11 @@ class SimSession:
         call = self._calls_by_id.get((token, answer.id))
         if call is None:
             return  # a reply to a read
-        reply = [TO_ASK, answer.id, msgspec.msgpack.decode(msgspec.msgpack.encode(answer.reply))]
+        reply = [
+            REQUEST_REPLY,
+            answer.id,
+            msgspec.msgpack.decode(msgspec.msgpack.encode(answer.reply)),
+        ]
         now_us = self._world.now_us()
         self._world.record_event(
             "session hears",
@@ -341,7 +347,7 @@ class SimSession:
             detail=str(reply),
         )
         if answer.index:
-            self._world.checks.answered(answer.index, False, 0)
+            self._world.checks.check_reply(answer.index, False, 0)
         if isinstance(answer.reply, r.Pushed) or call.replied_at is not None:
             self.calls.append(
                 Call(
@@ -427,7 +433,7 @@ class _Connection:
                 self._session = node.open_client_session(self._lost, self._on_reply)
                 self._session.attach(request.session, request.client)
             elif isinstance(request, w.OperationRequest) and self._session is not None:
-                self._session.ask(request.id, request.answered, request.waiting, request.what)
+                self._session.submit(request.id, request.answered, request.waiting, request.what)
             elif isinstance(request, w.PingRequest):
                 self._send_reply(w.Answer(request.id, 0, w.Done()))
         node.wake()

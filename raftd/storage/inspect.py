@@ -23,21 +23,21 @@ _T = TypeVar("_T")
 _MAX_READS = 5
 
 
-class SegmentFound(NamedTuple):
+class SegmentReport(NamedTuple):
     """A segment of the log.
 
     `problem` describes the damage with its offset, or is empty. The last segment may end with a
-    torn write, which is normal after a crash: `problem` is set, but `is_sound` is true.
+    torn write, which is normal after a crash: `problem` is set, but `is_intact` is true.
     """
 
     name: str
     size_bytes: int
     entries: list[Entry]
     problem: str
-    is_sound: bool
+    is_intact: bool
 
 
-class SnapshotFound(NamedTuple):
+class SnapshotReport(NamedTuple):
     """A snapshot file.
 
     `meta` is None if the header is unreadable. `snapshot` is None if the file was not verified or
@@ -65,7 +65,7 @@ def find_identity(fs: FileSystem, directory: str) -> tuple[Identity | None, list
 
 def find_segments(
     fs: FileSystem, directory: str, first_number: int | None
-) -> Iterator[SegmentFound]:
+) -> Iterator[SegmentReport]:
     """Yield the log segments starting at `first_number`, or at the oldest if it is None."""
     names = [
         (parsed, name)
@@ -79,12 +79,12 @@ def find_segments(
         data, scan = _read_segment(fs, f"{directory}/log/{name}", number, id, chain, is_last)
         missing = f"segment {expected} is missing before this one" if number != expected else ""
         problem = missing or _describe_damage(scan, is_last)
-        is_sound = not missing and (
+        is_intact = not missing and (
             scan.damage is Damage.NONE or (is_last and scan.damage is Damage.TORN)
         )
         # The preallocated space is not included.
         size = scan.end if scan.damage is Damage.NONE else len(data)
-        yield SegmentFound(name, size, scan.entries, problem, is_sound)
+        yield SegmentReport(name, size, scan.entries, problem, is_intact)
         chain = scan.chain if scan.end else None
         expected = number + 1
 
@@ -124,7 +124,7 @@ def _describe_damage(scan: Scan, is_last: bool) -> str:
     return f"{where}: it may have been acknowledged"
 
 
-def find_snapshots(fs: FileSystem, directory: str, verify: bool) -> Iterator[SnapshotFound]:
+def find_snapshots(fs: FileSystem, directory: str, verify: bool) -> Iterator[SnapshotReport]:
     """Yield the snapshots, oldest first. If `verify` is true, verify each file in full."""
     for name in fs.names(f"{directory}/snap"):
         if not name.endswith(SUFFIX):
@@ -138,9 +138,9 @@ def find_snapshots(fs: FileSystem, directory: str, verify: bool) -> Iterator[Sna
             if verify:
                 snapshot = reader.verify()
         except CorruptionError as damage:
-            yield SnapshotFound(name, size, meta, None, str(damage))
+            yield SnapshotReport(name, size, meta, None, str(damage))
         else:
-            yield SnapshotFound(name, size, meta, snapshot, "")
+            yield SnapshotReport(name, size, meta, snapshot, "")
 
 
 class Log(NamedTuple):

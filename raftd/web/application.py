@@ -19,7 +19,7 @@ from raftd.server.reporter import EventReporter
 from raftd.server.stats import Counters, own_status
 from raftd.server.timers import repeat
 from raftd.web.callers import Callers
-from raftd.web.dashboard import DashboardFiles, others_of
+from raftd.web.dashboard import DashboardFiles, find_dashboard_origins
 from raftd.web.operations import Operations
 from raftd.web.origin import host_name
 from raftd.web.problems import Rejected
@@ -70,7 +70,7 @@ class WebApplication(service.MultiService):
         """Create the handlers. Until then, requests are rejected."""
         self.site.node = node
         clock, counters, dashboard = self._clock, self._counters, self._config.dashboard
-        node.statuses.own = partial(
+        node.statuses.get_local_status = partial(
             own_status, node, counters, self._http_address(node.config.node) or ""
         )
         history = History(
@@ -87,7 +87,7 @@ class WebApplication(service.MultiService):
             ).handles,
         )
         self._handlers = (
-            DashboardFiles(dashboard, others_of(self._config)).handles,
+            DashboardFiles(dashboard, find_dashboard_origins(self._config)).handles,
             Operations(node, clock, counters).handles,
             Events(node, clock, self._reporter).handles,
             Summary(node, clock, table, self._reporter, self._http_address).handles,

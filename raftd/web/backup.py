@@ -70,7 +70,7 @@ class _Download:
         if self._sent_bytes == self._snapshot.size_bytes:
             stream, self._stream = self._stream, None
             stream.finish()
-        elif self._node.copy(self._snapshot.index, self._sent_bytes, self._chunk_read):
+        elif self._node.read_backup_chunk(self._snapshot.index, self._sent_bytes, self._chunk_read):
             self._is_reading = True
         else:
             self.abort()  # the snapshot was removed

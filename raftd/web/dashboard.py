@@ -46,7 +46,7 @@ def is_page(parts: list[str]) -> bool:
     return parts == [""] or (len(parts) == 2 and parts[0] == _DIRECTORY)
 
 
-def others_of(config: Config) -> list[str]:
+def find_dashboard_origins(config: Config) -> list[str]:
     """Return every configured node's dashboard origin. A page switches to another node if its node
     fails."""
     schemes = ["https"] if config.tls is not None else []

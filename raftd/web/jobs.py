@@ -255,7 +255,7 @@ class JobApi(QueueApi):
     ) -> None:
         """Run an operation on the job in the path. Raises Rejected if the job is not changed."""
         reply = await self._command(request, c.Perform, operation)
-        if isinstance(reply, r.NotFound) or (isinstance(reply, r.Missed) and reply.jobs):
+        if isinstance(reply, r.NotFound) or (isinstance(reply, r.UnchangedJobs) and reply.jobs):
             raise self._explain(request, otherwise, *rights)
 
     def _explain(self, request: RoutedCall, otherwise: str, *rights: Right) -> Rejected:
@@ -352,7 +352,9 @@ class JobApi(QueueApi):
                 if event.tube in readable
             ]
             known_from = (
-                newest.pop().entry + 1 if len(newest) > MAX_HISTORY_EVENTS else recent.known_from
+                newest.pop().entry + 1
+                if len(newest) > MAX_HISTORY_EVENTS
+                else recent.first_complete_entry
             )
             if not newest and job is None:
                 raise Rejected(

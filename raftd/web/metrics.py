@@ -88,7 +88,7 @@ class NodeCollector(Collector):
             yield _gauge("raftd_clock_ahead_seconds", text, ahead_ms / 1000)
         if (certificates := self._counters.certificates) is not None:
             text = "Time until this node's earliest certificate expiry."
-            yield _gauge("raftd_certificate_expiry_seconds", text, certificates.left_s)
+            yield _gauge("raftd_certificate_expiry_seconds", text, certificates.remaining_s)
         text = "Event loop lag: how late timers fire."
         yield _histogram("raftd_event_loop_lag_seconds", text, node.ticks.delay_s)
         if (pauses := self._counters.pauses) is not None:
@@ -119,7 +119,7 @@ class NodeCollector(Collector):
         text = "1 if the free disk space is below the limit."
         yield _gauge("raftd_disk_low", text, raft.is_low_on_disk)
         text = "1 while new jobs are rejected because too few nodes have free disk space."
-        yield _gauge("raftd_puts_refused", text, node.machine.space_is_scarce)
+        yield _gauge("raftd_puts_refused", text, node.machine.is_disk_space_low)
 
     def _queue(self) -> Iterable[Metric]:
         machine = self._node.machine

@@ -17,7 +17,7 @@ from raftd.jobs.model import Tube
 from raftd.jobs.policy import Policy, PolicyChange
 from raftd.limits import MAX_COUNTED_JOBS, MAX_POLICIES, MAX_SEARCH_LENGTH
 from raftd.server.access import (
-    count_checked,
+    estimate_scan_steps,
     hide_unreadable_dead_letter,
     hide_unreadable_origin,
     keep_hidden_dead_letter,
@@ -130,7 +130,9 @@ class PolicyApi(QueueApi):
             return PolicyList([_policy_view(known[name], readable) for name in names], more)
 
         return await self._read(
-            request, query, lambda machine: count_checked(machine, len(machine.policies.tubes))
+            request,
+            query,
+            lambda machine: estimate_scan_steps(machine, len(machine.policies.tubes)),
         )
 
     @route("GET", "/v1/tubes/{tube}/policy", Needs.READ, problems=("no-policy",))
@@ -178,12 +180,12 @@ class PolicyApi(QueueApi):
         match await self._command(request, c.SetPolicies, [change]):
             case r.PoliciesSet(version=version):
                 return version
-            case r.PolicyRefused(why="conflict", version=version):
+            case r.PolicyRefused(reason="conflict", version=version):
                 detail = (
                     f"The current version is {version}." if version else "The tube has no policy."
                 )
                 raise Rejected("policy-changed", detail)
-            case r.PolicyRefused(why="circle"):
+            case r.PolicyRefused(reason="circle"):
                 raise Rejected(
                     "bad-policy",
                     "dead_letter: the dead letter tubes form a cycle, or their chain is too long",

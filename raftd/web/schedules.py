@@ -15,7 +15,7 @@ from raftd.jobs.machine import StateMachine
 from raftd.jobs.schedules import Schedule, without_body
 from raftd.limits import MAX_SCHEDULES
 from raftd.node.occurrences import find_time_problem
-from raftd.server.access import count_checked
+from raftd.server.access import estimate_scan_steps
 from raftd.web import shapes as s
 from raftd.web.base import Page, QueueApi, Version
 from raftd.web.exchange import Exchange
@@ -61,7 +61,9 @@ class ScheduleApi(QueueApi):
             return ScheduleList(views, more)
 
         return await self._read(
-            request, query, lambda machine: count_checked(machine, len(machine.schedules.by_name))
+            request,
+            query,
+            lambda machine: estimate_scan_steps(machine, len(machine.schedules.by_name)),
         )
 
     @route("GET", "/v1/schedules/{name}", problems=("no-schedule",))
@@ -156,7 +158,7 @@ class ScheduleApi(QueueApi):
                 raise Rejected("no-schedule")
             case r.TubeFull():
                 raise Rejected("tube-full", headers=RETRY_SOON)
-            case r.ScheduleRefused(why="conflict", version=version):
+            case r.ScheduleRefused(reason="conflict", version=version):
                 detail = (
                     f"The current version is {version}."
                     if version

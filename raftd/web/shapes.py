@@ -253,8 +253,8 @@ def job_view(
         kicks=job.kicks,
         attempts=info.failures,
         error=info.error or None,
-        death=Death(record.death, info.origin, format_time(record.died_ms), info.attempts)
-        if record.death
+        death=Death(record.dead_reason, info.origin, format_time(record.died_ms), info.attempts)
+        if record.dead_reason
         else None,
         dead_reason=info.death,
         source_tube=info.origin,
@@ -270,10 +270,10 @@ def job_event(event: job_events.JobEvent) -> JobEvent:
         event.entry,
         event.number,
         format_time(event.time_ms),
-        event.what,
+        event.kind,
         event.job,
         event.tube,
-        Who(*event.who) if event.who is not None else None,
+        Who(*event.session) if event.session is not None else None,
         event.token or None,
         format_time(event.deadline_ms) if event.deadline_ms else None,
     )

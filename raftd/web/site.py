@@ -27,7 +27,7 @@ from raftd.node.loop import Node
 from raftd.server.access import Permissions
 from raftd.server.authentication import Authentication
 from raftd.server.limiter import ConnectionLimiter
-from raftd.server.sockets import unsent, write_at_once
+from raftd.server.sockets import unsent, write_immediately
 from raftd.server.stats import Counters
 from raftd.web import problems
 from raftd.web.heads import encode_head
@@ -118,7 +118,7 @@ class Call:
             # The reactor reads before it writes, so it detects an earlier disconnect first.
             self.transport.write(data)
         else:
-            write_at_once(self.transport, data)
+            write_immediately(self.transport, data)
         self.channel.finish_reply()
 
     def reply_json(

@@ -155,7 +155,7 @@ class Events:
         role = RoleEvent(status["node"], status["role"], status["term"], status["leader"], "")
         listener.send("role", role)
         if after is not None and recent.misses(after):
-            listener.send_gap(recent.known_from)
+            listener.send_gap(recent.first_complete_entry)
         self.resume(listener)
 
     def _check_position(self, listener: EventListener) -> None:
@@ -263,7 +263,7 @@ class EventListener(Subscriber):
             return False
         if self._position < recent.begin:
             self._position = recent.begin
-            self.send_gap(recent.known_from)
+            self.send_gap(recent.first_complete_entry)
         until = min(recent.end, self._position + max_events)
         data = b"".join(
             self._events.encoded(position)
@@ -284,7 +284,7 @@ class EventListener(Subscriber):
     def _matches(self, event: JobEvent) -> bool:
         # The client may already have received these events from a node that is further ahead.
         return (
-            event.place > self._after
+            event.event_id > self._after
             and (not self._tubes or event.tube in self._tubes)
             and (not self._node.has_users or self.permissions.can_read(event.tube))
         )
@@ -307,7 +307,7 @@ class EventListener(Subscriber):
             self.stream.abort()
         elif not self._is_paused:
             recent = self._node.job_events
-            last = recent[self._position - 1].place if recent.begin < self._position else (0, 0)
+            last = recent[self._position - 1].event_id if recent.begin < self._position else (0, 0)
             self.stream.write(b"id: %d.%d\n\n" % last if last > self._after else b":\n\n")
         self._unsent = unsent
 

@@ -306,8 +306,8 @@ class Summary:
     def _nodes(self, cluster: Cluster) -> list[NodeRow]:
         node, raft = self._node, self._node.raft
         statuses: dict[int, PeerStatusReply] = {}
-        if node.statuses.own is not None:
-            statuses[node.config.node] = node.statuses.own()
+        if node.statuses.get_local_status is not None:
+            statuses[node.config.node] = node.statuses.get_local_status()
         for member, received in node.statuses.received.items():
             if raft.now_ms - received.at_ms < MEMBER_TIMEOUT_S * 1000:
                 statuses[member] = received.status
@@ -337,7 +337,7 @@ class Summary:
             machine.total_jobs,
             len(machine.tubes),
             len(machine.schedules.by_name),
-            machine.space_is_scarce,
+            machine.is_disk_space_low,
         )
 
 

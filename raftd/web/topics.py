@@ -23,7 +23,7 @@ from raftd.jobs.rights import Right
 from raftd.node.loop import Node
 from raftd.server.access import (
     can_read_everything,
-    count_checked,
+    estimate_scan_steps,
     filter_unreadable,
     require_tube_right,
 )
@@ -240,7 +240,7 @@ class Topics:
 
 def _count_scanned_topics(machine: StateMachine) -> int:
     """Return the cost of scanning all topics, including those that the reply omits."""
-    return count_checked(machine, len(machine.topics)) if machine.access.is_enabled else 0
+    return estimate_scan_steps(machine, len(machine.topics)) if machine.access.is_enabled else 0
 
 
 def _as_message(body: bytes) -> Message:

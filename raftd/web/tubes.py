@@ -19,7 +19,7 @@ from raftd.limits import (
     MAX_KICKED_JOBS,
 )
 from raftd.node.loop import Node
-from raftd.server.access import count_checked
+from raftd.server.access import estimate_scan_steps
 from raftd.server.stats import Counters
 from raftd.server.waiting import wait_for
 from raftd.web import shapes as s
@@ -165,7 +165,7 @@ class TubeApi(QueueApi):
         return await self._read(
             request,
             query,
-            lambda machine: count_checked(machine, len(machine.tubes)) + page.limit,
+            lambda machine: estimate_scan_steps(machine, len(machine.tubes)) + page.limit,
         )
 
     @route(

@@ -16,7 +16,7 @@ from raftd.server.client_reads import (
     MAX_RECORDS_LISTED,
     MAX_USERS_LISTED,
     audit,
-    records_kept,
+    count_audit_records,
     users,
 )
 from raftd.web import shapes as s
@@ -117,4 +117,4 @@ class UsersApi(QueueApi):
             ]
             return RecordList(records, found.has_more)
 
-        return await self._read(request, query, records_kept)
+        return await self._read(request, query, count_audit_records)

@@ -145,7 +145,7 @@ def _check_new_job(name: str, job: operations.NewJob) -> str:
     return find_problem(job)
 
 
-def _check_job_id(name: str, job: int | operations.Held) -> str:
+def _check_job_id(name: str, job: int | operations.JobAndToken) -> str:
     id, token = job if isinstance(job, tuple) else (job, 0)
     is_valid = 0 <= id <= _MAX_ID and 0 <= token <= _MAX_ID
     return "" if is_valid else f"{name}: ids and tokens must be between 0 and 2^63 - 1"

@@ -18,8 +18,8 @@ from raftd.jobs.replies import AccessChanged, AccessRefused, OperationReply, Tak
 from raftd.jobs.rights import Change, Grant, Quota
 from raftd.raft.messages import Configuration
 from raftd.raft.outcomes import Outcome
-from raftd.wire.early import EarlyRequest as EarlyRequest
 from raftd.wire.frames import decode_body, frame
+from raftd.wire.legacy import LegacyRequest as LegacyRequest
 from raftd.wire.tolerant import drop_unknown_fields
 
 _MAGIC = b"raftd-client"
@@ -676,8 +676,8 @@ class Unknown(msgspec.Struct, frozen=True):
 
 
 _encoder = msgspec.msgpack.Encoder()
-_request_decoder: msgspec.msgpack.Decoder[Request | EarlyRequest] = msgspec.msgpack.Decoder(
-    Request | EarlyRequest
+_request_decoder: msgspec.msgpack.Decoder[Request | LegacyRequest] = msgspec.msgpack.Decoder(
+    Request | LegacyRequest
 )
 _answer_decoder = msgspec.msgpack.Decoder(Answer)
 
@@ -715,11 +715,11 @@ def decode_node_hello(body: bytes) -> NodeHello:
     return _decode_hello_reply(NodeHello, body)
 
 
-def encode_request(request: Request | EarlyRequest) -> bytes:
+def encode_request(request: Request | LegacyRequest) -> bytes:
     return frame(_encoder.encode(request))
 
 
-def decode_request(body: bytes) -> Request | EarlyRequest | Unknown:
+def decode_request(body: bytes) -> Request | LegacyRequest | Unknown:
     """Decode a request. Raises FrameError if it has no id to which the node could reply."""
     try:
         return _request_decoder.decode(body)

@@ -364,7 +364,7 @@ def encode_reply(reply: r.Reply) -> bytes:
             return b"WATCHING %d\r\n" % count
         case r.Kicked(count=kicked):
             return b"KICKED\r\n" if kicked is None else b"KICKED %d\r\n" % kicked
-        case r.Missed(jobs=unchanged):
+        case r.UnchangedJobs(jobs=unchanged):
             return NOT_FOUND if unchanged else b"DONE\r\n"
     raise AssertionError(f"cannot encode {reply!r} in the line protocol")
 

@@ -108,7 +108,7 @@ def measure_first_paints(cluster: ProcessCluster, node: int) -> None:
             for _ in range(ROUNDS):
                 page: Any = browser.new_context(viewport={"width": 1280, "height": 900}).new_page()
                 page.goto(f"http://{host}:{port}/{view}")
-                wait_for(lambda page=page: page.evaluate(_IS_COMPLETE), what="the page")
+                wait_for(lambda page=page: page.evaluate(_IS_COMPLETE), description="the page")
                 complete.append(page.evaluate("performance.now()"))
                 paints.append(
                     page.evaluate(
@@ -177,7 +177,8 @@ def main(tubes: int, jobs: int) -> None:
         leader = cluster.leader()
         fill(cluster, tubes, jobs)
         wait_for(
-            lambda: all(cluster.stats(node) for node in cluster.nodes), what="replies of all nodes"
+            lambda: all(cluster.stats(node) for node in cluster.nodes),
+            description="replies of all nodes",
         )
         node = next(node for node in cluster.nodes if node != leader)
         measure_first_paints(cluster, node)

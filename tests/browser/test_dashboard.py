@@ -44,11 +44,11 @@ def wait_for_expression(page: Any, expression: str) -> None:
     `Page.wait_for_function` cannot be used, as the content security policy of the page forbids
     `eval`.
     """
-    wait_for(lambda: page.evaluate(expression), what=expression)
+    wait_for(lambda: page.evaluate(expression), description=expression)
 
 
 def wait_for_tile(page: Any, name: str, value: str) -> None:
-    wait_for(lambda: get_tile(page, name) == value, what=f"{name} being {value}")
+    wait_for(lambda: get_tile(page, name) == value, description=f"{name} being {value}")
 
 
 def press(page: Any, text: str) -> None:
@@ -457,7 +457,7 @@ def test_page_shows_only_actions_that_the_user_is_allowed(tmp_path, open_page):
                 lambda: (
                     first.send_request(w.ChangeAccessRequest(1, users)).reply == r.AccessChanged()
                 ),
-                what="the users",
+                description="the users",
             )
         page = open_page(get_origin(cluster, 1), "#/tube/mail", allow_errors=True)
         page.get_by_role("heading", name="Sign in to test").wait_for()
@@ -739,7 +739,7 @@ def test_fast_paging_shows_the_matching_page(cluster, queue, open_page):
             page.locator("tbody th").first.inner_text()
             == f"quick-{50 * (get_page_number(page) - 1):03}"
         ),
-        what="the content of the page with this number",
+        description="the content of the page with this number",
     )
 
 

@@ -50,7 +50,7 @@ def test_users_sign_in_with_a_certificate_or_a_password(tmp_path, open_page):
                 lambda: (
                     first.send_request(w.ChangeAccessRequest(1, users)).reply == r.AccessChanged()
                 ),
-                what="the users",
+                description="the users",
             )
         page = open_page(
             f"https://127.0.0.1:{port}",

@@ -80,7 +80,10 @@ def test_demo_stops_its_nodes_when_interrupted_during_the_start(tmp_path):
             stderr=subprocess.STDOUT,
             env={**os.environ, "TMPDIR": str(tmp_path)},
         )
-        wait_for(lambda nodes=nodes: len(processes_below(tmp_path)) >= nodes, what=f"{nodes} nodes")
+        wait_for(
+            lambda nodes=nodes: len(processes_below(tmp_path)) >= nodes,
+            description=f"{nodes} nodes",
+        )
         demo.send_signal(signal.SIGINT)
         demo.communicate(timeout=20)
         assert demo.returncode == 130
@@ -108,7 +111,7 @@ def test_stopped_demo_ends_its_nodes_and_cleans_up(tmp_path, number, status):
         stderr=subprocess.STDOUT,
         env={**os.environ, "TMPDIR": str(tmp_path)},
     )
-    wait_for(lambda: len(processes_below(tmp_path)) == 3, what="three nodes")
+    wait_for(lambda: len(processes_below(tmp_path)) == 3, description="three nodes")
     demo.send_signal(number)
     output, _ = demo.communicate(timeout=20)
     assert demo.returncode == status

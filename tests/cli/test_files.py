@@ -267,10 +267,10 @@ def test_job_history_starts_with_the_snapshot_after_compaction(tmp_path):
         for _ in range(40):
             client.delete(client.put(b"x" * 60_000))
             client.ask(b"kick-job %d" % kept)
-        wait_for(lambda: any((tmp_path / "data/1/snap").glob("*.snap")), what="a snapshot")
+        wait_for(lambda: any((tmp_path / "data/1/snap").glob("*.snap")), description="a snapshot")
         wait_for(
             lambda: not any((tmp_path / "data/1/log").glob("00000001-*")),
-            what="the removal of the first segment",
+            description="the removal of the first segment",
         )
         assert client.reserve_and_delete(kept)
         result = run("job", str(kept), "--config", str(cluster.config))
@@ -514,7 +514,7 @@ def test_node_votes_again_after_accept_tail(tmp_path):
         assert repeated.stdout.endswith("no problems found\n")
         cluster.start(1)
         cluster.start(2)  # both votes are needed to elect a leader
-        wait_for(lambda: cluster.find_leader() or None, what="a leader")
+        wait_for(lambda: cluster.find_leader() or None, description="a leader")
 
 
 def test_one_node_of_three_can_become_a_new_cluster(tmp_path):
@@ -560,7 +560,7 @@ def test_new_cluster_can_be_created_without_a_configuration_file(tmp_path):
         cluster.client(1).put(b"a job")
         wait_for(
             lambda: cluster.client(2).stats()["current-jobs-ready"] == "1" or None,
-            what="the job at node 2",
+            description="the job at node 2",
         )
         cluster.close()
     result = run("recover", "--data", str(tmp_path / "data"), "--node", "2", "--new-cluster")

@@ -10,8 +10,8 @@ from click.testing import CliRunner
 
 from raftd import signals
 from raftd.cli.cluster import Cluster
-from raftd.cli.common import read_secret
 from raftd.cli.main import main
+from raftd.cli.values import read_secret
 from raftd.errors import CommandRefused, NoReply
 from raftd.jobs.replies import AccessRefused
 from raftd.jobs.rights import AddToken
@@ -64,7 +64,7 @@ def test_password_that_clients_could_not_use_is_rejected(password, problem, tmp_
 def test_error_does_not_contain_a_token_given_as_user_name(monkeypatch):
     token = new_token()
     monkeypatch.setattr(signals, "exit_on_signals", lambda: None)
-    monkeypatch.setattr(Cluster, "request", lambda *_: AccessRefused(why="no-user", user=token))
+    monkeypatch.setattr(Cluster, "request", lambda *_: AccessRefused(reason="no-user", user=token))
     done = CliRunner().invoke(main, ["token", "revoke", "--force", token])
     assert done.output == "raftd: user raftd-[redacted] does not exist\n"
 

@@ -15,10 +15,10 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from raftd.authority import Signed, new_authority, new_node, read_key, save
+from raftd.authority import CertifiedKey, new_authority, new_node, read_key, save
 from raftd.cli.main import main
 from raftd.client.tls import parse_tls_files
-from raftd.server.certificates import uris_in
+from raftd.server.certificates import find_uris
 from raftd.server.pem import read_certificates, read_crls
 
 # Removed functions of pyOpenSSL or cryptography would break TLS with a later version.
@@ -95,7 +95,7 @@ def test_uris_are_valid_for_go(directory, monkeypatch, cluster):
     assert run_tls("check -c c.yaml").exit_code == 0
     for name, end in (("node-2", "node/2"), ("operator", "user/operator")):
         (certificate,) = read_certificates(directory / f"tls/{name}.pem")
-        assert uris_in(certificate) == [f"raftd:///{quote(cluster, safe='')}/{end}"]
+        assert find_uris(certificate) == [f"raftd:///{quote(cluster, safe='')}/{end}"]
 
 
 @pytest.mark.skipif(shutil.which("promtool") is None, reason="Prometheus is not installed")
@@ -205,7 +205,7 @@ def test_revoking_any_certificate_of_a_key_revokes_the_key(directory):
 def test_revocation_list_without_keys_revokes_the_keys_of_existing_certificates(directory):
     """Other tools and earlier versions of raftd write such lists."""
     run_tls("init -c c.yaml")
-    authority = Signed(
+    authority = CertifiedKey(
         read_certificates(directory / "tls/ca.pem")[0], read_key(directory / "tls/ca.key")
     )
     node = read_certificates(directory / "tls/node-1.pem")[0]
@@ -284,7 +284,7 @@ def test_certificates_expire_no_later_than_their_authority(directory):
 def test_check_names_the_file_that_expires_first(directory):
     run_tls("init -c c.yaml")
     (directory / "c.yaml").write_text(CONFIG + TLS)
-    authority = Signed(
+    authority = CertifiedKey(
         read_certificates(directory / "tls/ca.pem")[0], read_key(directory / "tls/ca.key")
     )
     save(directory / "tls", "node-1", new_node(authority, "demo", 1, ["127.0.0.1"], 0))

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from raftd.addresses import format_address, parse_address
-from raftd.cli.common import parse_endpoint
+from raftd.cli.values import parse_endpoint
 from raftd.client.address import parse_addresses
 from raftd.config import check
-from raftd.web.dashboard import others_of
+from raftd.web.dashboard import find_dashboard_origins
 
 
 @pytest.mark.parametrize(
@@ -45,4 +45,6 @@ def test_invalid_and_ambiguous_addresses_are_rejected(text):
 )
 def test_links_to_dashboards_are_valid_urls(host, link):
     nodes = {1: {"host": host, "peer": 1, "http": 2}}
-    assert others_of(check({"cluster": "c", "data": "d", "nodes": nodes})) == [f"http://{link}:2"]
+    assert find_dashboard_origins(check({"cluster": "c", "data": "d", "nodes": nodes})) == [
+        f"http://{link}:2"
+    ]

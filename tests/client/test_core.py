@@ -55,8 +55,8 @@ class Peer:
     def reply(self, id: int, reply: Any) -> None:
         assert self.core.received(w.encode_response(w.Answer(id, 9, reply)), self.now_s)
 
-    def ask(self, what: operations.Operation, within_s: float = 10.0, done: Any = None) -> None:
-        self.core.ask(what, self.now_s, self.now_s + within_s, done or self.results.append)
+    def submit(self, what: operations.Operation, within_s: float = 10.0, done: Any = None) -> None:
+        self.core.submit(what, self.now_s, self.now_s + within_s, done or self.results.append)
 
     def later(self, seconds: float) -> bool:
         self.now_s += seconds
@@ -72,7 +72,7 @@ def job(id: int, body: bytes = b"x", ttr_ms: int = 60_000) -> r.Job:
 
 def test_operation_without_a_reply_is_repeated_with_its_id():
     peer = Peer()
-    peer.ask(PUT)
+    peer.submit(PUT)
     (first,) = peer.attach()
     peer.core.lost(peer.now_s, "gone")
     assert peer.attach(2) == [first]
@@ -84,13 +84,13 @@ def test_operation_without_a_reply_is_repeated_with_its_id():
 def test_confirmed_replies_and_waiting_reserves():
     peer = Peer()
     peer.attach()
-    peer.ask(operations.Reserve(["t"], 1, None))
-    peer.ask(PUT)
-    peer.ask(PUT)
+    peer.submit(operations.Reserve(["t"], 1, None))
+    peer.submit(PUT)
+    peer.submit(PUT)
     wait, first, second = peer.sent()
     assert (first.answered, first.waiting, second.answered) == (first.id, [wait.id], first.id)
     peer.reply(second.id, r.InsertedMany(2, 1, False))
-    peer.ask(PUT)
+    peer.submit(PUT)
     assert peer.sent()[0].answered == first.id
 
 
@@ -100,7 +100,7 @@ def test_only_safe_operations_are_repeated_in_a_new_session():
     keyed = operations.Put("t", PUT.jobs, "key")
     safe = [keyed, operations.Declare("t"), operations.Reserve(["t"], 1, None)]
     for what in (PUT, *safe):
-        peer.ask(what)
+        peer.submit(what)
     before = peer.sent()
     peer.core.lost(peer.now_s, "gone")
     again = peer.attach(session=2)
@@ -113,7 +113,7 @@ def test_closed_client_starts_no_session():
     """A late hello started the subscription, and the pushed jobs then counted a failed attempt."""
     peer = Peer()
     peer.core.subscribe(Subscription(["t"], 5, lambda: None), peer.now_s)
-    peer.ask(PUT)
+    peer.submit(PUT)
     peer.core.connected(peer.now_s)
     peer.core.output()
     peer.core.close(peer.now_s, peer.results.append)
@@ -132,7 +132,7 @@ def test_new_session_is_recognized_by_its_number():
     """
     peer = Peer()
     peer.attach()
-    peer.ask(PUT)
+    peer.submit(PUT)
     peer.sent()
     peer.core.lost(peer.now_s, "gone")
     peer.core.connected(peer.now_s)
@@ -146,9 +146,9 @@ def test_operation_of_an_ended_session_has_an_unknown_outcome():
     """A put with a key that waited for the next session was reported as never sent."""
     peer = Peer()
     peer.attach()
-    peer.ask(operations.Put("t", PUT.jobs, "key"), 5.0)
+    peer.submit(operations.Put("t", PUT.jobs, "key"), 5.0)
     for _ in range(100):
-        peer.ask(PUT, 1e9, lambda result: None)
+        peer.submit(PUT, 1e9, lambda result: None)
     peer.core.lost(peer.now_s, "gone")
     peer.core._unsent.appendleft(
         peer.core._in_flight.popitem(last=False)[1]
@@ -161,7 +161,7 @@ def test_callback_can_send_requests_after_the_end_of_the_session():
     """The client sent the request of a callback, but then discarded its state."""
     peer = Peer()
     peer.attach()
-    peer.ask(PUT, done=lambda error: peer.ask(PUT))
+    peer.submit(PUT, done=lambda error: peer.submit(PUT))
     peer.sent()
     peer.core.lost(peer.now_s, "gone")
     (again,) = peer.attach(session=2)
@@ -178,7 +178,7 @@ def test_callback_of_a_timeout_can_close_the_client():
         peer.core.abandon()
 
     for _ in range(3):
-        peer.ask(PUT, 1.0, end)
+        peer.submit(PUT, 1.0, end)
     peer.core.read(
         lambda id: w.TubeRequest(id, "t"), 0.0, 1.0, lambda error: peer.results.append(type(error))
     )
@@ -234,7 +234,7 @@ def test_number_of_running_jobs_is_reported():
             reservation, operations.Delete([reservation.key]), peer.now_s, 9.0, peer.results.append
         )
         (delete,) = peer.sent()
-        peer.reply(delete.id, r.Missed([]))
+        peer.reply(delete.id, r.UnchangedJobs([]))
 
     finish(take())
     first = take()
@@ -253,8 +253,8 @@ def test_excess_reserves_wait_in_the_client():
     peer = Peer()
     peer.attach()
     for _ in range(MAX_WAITING_RESERVES + 20):
-        peer.ask(operations.Reserve(["t"], 1, None), 1e9)
-    peer.ask(PUT)
+        peer.submit(operations.Reserve(["t"], 1, None), 1e9)
+    peer.submit(PUT)
     sent = peer.sent()
     assert len(sent) == MAX_WAITING_RESERVES + 1
     assert sent[-1].what == PUT
@@ -266,21 +266,21 @@ def test_excess_reserves_wait_in_the_client():
 def test_reserved_jobs_are_touched_together():
     peer = Peer()
     peer.attach()
-    peer.ask(operations.Reserve(["t"], 2))
+    peer.submit(operations.Reserve(["t"], 2))
     (reserve,) = peer.sent()
     peer.reply(reserve.id, r.Jobs([job(1, ttr_ms=3_000), job(2, ttr_ms=3_000)]))
     held = list(peer.core.reservations.values())
     peer.later(1.1)
     (touch,) = peer.sent()
     assert touch.what == operations.Touch([(1, 1), (2, 2)])
-    peer.reply(touch.id, r.Missed([2]))
+    peer.reply(touch.id, r.UnchangedJobs([2]))
     assert [one.lost for one in held] == [False, True]
 
 
 def test_late_job_is_released():
     peer = Peer()
     peer.attach()
-    peer.ask(operations.Reserve(["t"], 1, None), 1.0)
+    peer.submit(operations.Reserve(["t"], 1, None), 1.0)
     (reserve,) = peer.sent()
     peer.later(1.1)
     assert peer.results == [r.Jobs([])]
@@ -294,7 +294,7 @@ def test_client_can_detach_after_a_cancelled_reserve():
     peer = Peer()
     peer.attach()
     done = peer.results.append
-    peer.ask(operations.Reserve(["t"], 1, None), done=done)
+    peer.submit(operations.Reserve(["t"], 1, None), done=done)
     peer.core.cancel_call(done, peer.now_s)
     peer.core.close(peer.now_s, done, keeps_jobs=True)
     _, cancel = peer.sent()
@@ -315,7 +315,7 @@ def test_silent_node_is_disconnected():
 
 def delete_without_waiting(peer, count):
     peer.attach()
-    peer.ask(operations.Reserve(["t"], 100), done=lambda jobs: None)
+    peer.submit(operations.Reserve(["t"], 100), done=lambda jobs: None)
     peer.reply(peer.sent()[0].id, r.Jobs([job(id) for id in range(count)]))
     for held in list(peer.core.reservations.values()):
         peer.core.finish(held, operations.Delete([held.key]), 0, inf, peer.results.append)
@@ -336,11 +336,15 @@ def test_first_deletes_are_sent_immediately():
 
 def test_batched_deletes_have_separate_results(batching):
     delete_without_waiting(batching, 7)
-    batching.reply(batching.sent()[0].id, r.Missed([]))
+    batching.reply(batching.sent()[0].id, r.UnchangedJobs([]))
     (batch,) = batching.sent()
     assert batch.what == operations.Delete([(4, 4), (5, 5), (6, 6)])
-    batching.reply(batch.id, r.Missed([5]))
-    assert list(map(type, batching.results[1:])) == [r.Missed, LostReservation, r.Missed]
+    batching.reply(batch.id, r.UnchangedJobs([5]))
+    assert list(map(type, batching.results[1:])) == [
+        r.UnchangedJobs,
+        LostReservation,
+        r.UnchangedJobs,
+    ]
 
 
 def test_batched_deletes_precede_the_end_of_the_session(batching):
@@ -382,7 +386,7 @@ def test_subscription_fails_when_its_permission_is_revoked():
 def test_worker_reports_an_outage_once(operation, count):
     peer, messages = Peer(), []
     peer.core.on_outage = messages.append
-    peer.ask(operation)
+    peer.submit(operation)
     for _ in range(2):
         peer.core.lost(0, "refused")
         peer.later(0)
@@ -394,11 +398,11 @@ def test_worker_reports_an_outage_once(operation, count):
 def test_new_fields_are_not_sent_to_an_old_node():
     peer = Peer()
     put = operations.Put("t", PUT.jobs, ttl_ms=1)
-    peer.ask(put)
+    peer.submit(put)
     assert len(peer.attach()) == 1
     peer.core.lost(0, "gone")
-    peer.ask(put)
-    peer.ask(PUT)
+    peer.submit(put)
+    peer.submit(PUT)
     assert [request.what for request in peer.attach(level=6)] == [PUT]
     assert list(map(type, peer.results)) == [Refused, Refused]
 
@@ -406,7 +410,7 @@ def test_new_fields_are_not_sent_to_an_old_node():
 def reserve_one_job_twice(peer):
     """Return an expired reservation and the current reservation of the same job."""
     for token in (10, 11):
-        peer.ask(operations.Reserve(["t"]), done=lambda jobs: None)
+        peer.submit(operations.Reserve(["t"]), done=lambda jobs: None)
         peer.reply(peer.sent()[-1].id, r.Jobs([r.Job(9, token, "t", b"", 1, 1_000, 0)]))
     return list(peer.core.reservations.values())
 
@@ -417,7 +421,7 @@ def test_failed_touch_does_not_affect_a_newer_reservation():
     expired, current = reserve_one_job_twice(peer)
     peer.later(0.5)
     (touch,) = peer.sent()
-    peer.reply(touch.id, r.Missed([9]))
+    peer.reply(touch.id, r.UnchangedJobs([9]))
     assert (expired.lost, current.lost) == (True, False)
 
 
@@ -426,18 +430,18 @@ def test_failed_delete_does_not_affect_a_newer_reservation(batching):
     first, *_ = batching.sent()
     for held in reversed(reserve_one_job_twice(batching)):
         batching.core.finish(held, operations.Delete([held.key]), 0, inf, batching.results.append)
-    batching.reply(first.id, r.Missed([]))
+    batching.reply(first.id, r.UnchangedJobs([]))
     (batch,) = batching.sent()
-    batching.reply(batch.id, r.Missed([9]))
-    assert list(map(type, batching.results[1:])) == [r.Missed, LostReservation]
+    batching.reply(batch.id, r.UnchangedJobs([9]))
+    assert list(map(type, batching.results[1:])) == [r.UnchangedJobs, LostReservation]
 
 
 def test_job_can_be_finished_after_a_rejected_attempt():
     peer = Peer()
     peer.attach()
     _, held = reserve_one_job_twice(peer)
-    for reply in (r.NotAuthorized(), r.Missed([])):
+    for reply in (r.NotAuthorized(), r.UnchangedJobs([])):
         peer.core.finish(held, operations.Delete([held.key]), 0, 9.0, peer.results.append)
         (request,) = peer.sent()
         peer.reply(request.id, reply)
-    assert peer.results[-1] == r.Missed([])
+    assert peer.results[-1] == r.UnchangedJobs([])

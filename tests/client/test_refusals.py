@@ -68,7 +68,7 @@ def test_client_protocol_hides_unreadable_jobs(listeners):
         ].reply
         for id, operation in enumerate(requests, 1)
     ]
-    assert replies == [r.NotAuthorized()] * 2 + [r.Missed([2])] * 2
+    assert replies == [r.NotAuthorized()] * 2 + [r.UnchangedJobs([2])] * 2
 
 
 def test_http_hides_unreadable_jobs(listeners):

@@ -17,7 +17,7 @@ from raftd.authority import new_authority, new_client, new_node, save
 from raftd.bench.local import wait_for
 from raftd.client.address import parse_addresses
 from raftd.client.tls import SecureSocket, TlsFiles, parse_tls_files, tunnel
-from raftd.client.twisted_driver import secure
+from raftd.client.twisted_driver import build_tls_wrapper
 
 
 @pytest.fixture(scope="module")
@@ -59,7 +59,9 @@ def test_url_with_nodes_and_files():
     assert parse_tls_files(url) == TlsFiles("a b.pem", "c.pem", "c.key")
 
 
-@pytest.mark.parametrize("use", [lambda files: files.context(), secure], ids=["ssl", "Twisted"])
+@pytest.mark.parametrize(
+    "use", [lambda files: files.context(), build_tls_wrapper], ids=["ssl", "Twisted"]
+)
 @pytest.mark.parametrize(
     "files",
     [("no.pem",), ("ca.pem", "me.pem", "node.key"), ("me.key",), ("ca.pem", "me.pem", "no.key")],
@@ -69,14 +71,14 @@ def test_unusable_files_raise_value_error(directory, use, files):
         use(TlsFiles(*(str(directory / name) for name in files)))
 
 
-@pytest.mark.parametrize("use", [TlsFiles.context, secure], ids=["ssl", "Twisted"])
+@pytest.mark.parametrize("use", [TlsFiles.context, build_tls_wrapper], ids=["ssl", "Twisted"])
 def test_file_in_utf_16_is_reported(directory, tmp_path, use):
     (tmp_path / "ca.pem").write_text((directory / "ca.pem").read_text(), "utf-16")
     with pytest.raises(ValueError, match="pem: the file is encoded in UTF-16"):
         use(TlsFiles(str(tmp_path / "ca.pem")))
 
 
-@pytest.mark.parametrize("use", [TlsFiles.context, secure], ids=["ssl", "Twisted"])
+@pytest.mark.parametrize("use", [TlsFiles.context, build_tls_wrapper], ids=["ssl", "Twisted"])
 def test_key_given_instead_of_a_file_name_is_not_shown(directory, use):
     with pytest.raises(ValueError, match="key=FILE") as raised:
         use(TlsFiles(str(directory / "ca.pem"), str(directory / "me.pem"), "s3cret"))
@@ -148,7 +150,7 @@ def test_send_to_a_closed_connection_raises_os_error(directory):
             return True
         return False
 
-    wait_for(send, what="an error")
+    wait_for(send, description="an error")
 
 
 def test_tunnel_forwards_data_and_closes_with_either_side(directory):
@@ -176,5 +178,7 @@ def test_tunnel_forwards_data_and_closes_with_either_side(directory):
 @pytest.mark.filterwarnings("error::DeprecationWarning")
 def test_twisted_client_uses_no_deprecated_functions(directory):
     files = TlsFiles(*(str(directory / name) for name in ("ca.pem", "me.pem", "me.key")))
-    connection = secure(files)(Factory.forProtocol(Protocol), "localhost").buildProtocol(None)
+    connection = build_tls_wrapper(files)(Factory.forProtocol(Protocol), "localhost").buildProtocol(
+        None
+    )
     connection.makeConnection(StringTransport())

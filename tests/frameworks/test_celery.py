@@ -54,7 +54,9 @@ class Celery:
             )
         self.workers.append(worker)
         ping = self.tasks.app.control.ping
-        wait_for(lambda: ping([f"{name}@test"], timeout=0.5), timeout_s=WAIT_S, what="a worker")
+        wait_for(
+            lambda: ping([f"{name}@test"], timeout=0.5), timeout_s=WAIT_S, description="a worker"
+        )
         return worker
 
     def wait_for(self, texts):
@@ -64,7 +66,7 @@ class Celery:
             times = dict(line.split() for line in self.log.read_text().splitlines())
             return set(texts) <= times.keys() and times
 
-        times = wait_for(find, timeout_s=WAIT_S, what=f"{len(texts)} tasks")
+        times = wait_for(find, timeout_s=WAIT_S, description=f"{len(texts)} tasks")
         count = Counter(line.split()[0] for line in self.log.read_text().splitlines())
         return times, [text for text in texts if count[text] > 1]
 

@@ -348,7 +348,7 @@ def test_access_changes_are_atomic(problem):
     queue.user("ann")
     before = queue.machine.digest()
     refused = queue.machine.access.change([g.AddUser("bob"), *REFUSED[problem]], queue.now, 1)
-    assert (refused.why, queue.machine.digest()) == (problem, before)
+    assert (refused.reason, queue.machine.digest()) == (problem, before)
 
 
 def test_two_users_cannot_have_the_same_token():
@@ -689,7 +689,7 @@ def test_a_job_that_the_user_can_only_read_is_not_authorized(granted, level, rep
         assert only(queue.do(command)) == reply, command
         assert only(queue.do(msgspec.structs.replace(command, id=99))) == r.NotFound()
     queue.do(c.AttachAs(3, SESSION, login))
-    client_reply = r.Missed([1]) if reply == r.NotFound() else reply
+    client_reply = r.UnchangedJobs([1]) if reply == r.NotFound() else reply
     for id, what in enumerate(ASKS_ABOUT_A_JOB, 1):
         assert only(queue.do(c.SessionRequest(3, id, id, [], what))) == r.RequestReply(
             id, client_reply
@@ -723,7 +723,7 @@ def test_a_partly_applied_operation_lists_the_other_jobs():
     queue.do(c.Put(9, 1, 0, 60_000, b"", "mail"), c.Put(9, 1, 0, 60_000, b"", "payroll"))
     queue.do(c.AttachAs(3, SESSION, login))
     reply = only(queue.do(c.SessionRequest(3, 1, 1, [], operations.Delete([(1, 0), (2, 0)]))))
-    assert reply == r.RequestReply(1, r.Missed([2]))
+    assert reply == r.RequestReply(1, r.UnchangedJobs([2]))
 
 
 def test_touch_lists_lost_reservations():
@@ -738,7 +738,7 @@ def test_touch_lists_lost_reservations():
     )
     queue.change(g.RemoveGrant("ann", Grant(Right.WORK, "*")))
     reply = only(queue.do(c.SessionRequest(3, 2, 2, [], operations.Touch([(1, 1)]))))
-    assert reply == r.RequestReply(2, r.Missed([1]))
+    assert reply == r.RequestReply(2, r.UnchangedJobs([1]))
 
 
 # -- owners of reservations ---------------------------------------------------------------------

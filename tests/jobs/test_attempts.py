@@ -36,7 +36,7 @@ class Worker(Policies):
 
     def finish(self, id: int) -> None:
         job = self.machine.jobs[id]
-        assert self.request(operations.Delete([(id, job.token)])) == r.Missed([])
+        assert self.request(operations.Delete([(id, job.token)])) == r.UnchangedJobs([])
 
     def dies(self) -> None:
         self.do(c.Detach(11))
@@ -160,7 +160,7 @@ def test_planned_shutdown_keeps_client_sessions():
     worker = Worker(1)
     worker.do(c.ReleaseSessions(0))
     assert worker.machine.counts.reserved == 4
-    assert worker.request(operations.Touch([(worker.jobs[0], 0)])) == r.Missed([])
+    assert worker.request(operations.Touch([(worker.jobs[0], 0)])) == r.UnchangedJobs([])
 
 
 def test_session_without_a_connection_receives_no_jobs():

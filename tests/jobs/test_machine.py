@@ -82,7 +82,7 @@ def test_waiting_sessions_of_all_nodes_receive_jobs_in_order():
         (2, 1, r.Reserved),
         (1, 9, r.Inserted),
     ]
-    assert effects.owners == {1}
+    assert effects.notified_nodes == {1}
 
 
 def test_a_put_reserves_its_job_for_a_waiting_session():

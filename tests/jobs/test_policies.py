@@ -66,7 +66,7 @@ class Policies(Measured):
 
     def fail(self, id: int, error: str = "it broke", delay: int = 0) -> None:
         job = self.machine.jobs[id]
-        assert self.request(operations.Fail([(id, job.token)], delay, error)) == r.Missed([])
+        assert self.request(operations.Fail([(id, job.token)], delay, error)) == r.UnchangedJobs([])
 
     def where(self, id: int) -> tuple[str, str]:
         job = self.machine.jobs[id]
@@ -92,12 +92,12 @@ def test_a_worker_dead_letters_a_job_at_once(policy, place):
     queue = Policies(mail=policy)
     id = queue.put()
     reject = operations.DeadLetter([(id, 0)], "invalid")
-    assert queue.request(reject) == r.Missed([id])
+    assert queue.request(reject) == r.UnchangedJobs([id])
     queue.take()
-    assert queue.request(reject) == r.Missed([])
+    assert queue.request(reject) == r.UnchangedJobs([])
     queue.restarted()
     record = queue.machine.policies.policy_records[id]
-    assert (queue.where(id), record.death, record.attempts) == (place, "rejected", 1)
+    assert (queue.where(id), record.dead_reason, record.attempts) == (place, "rejected", 1)
     queue.request(operations.Replay(operations.Selection(place[0], "invalid"), "move"))
     assert queue.take() == [(id, 0)]
 
@@ -132,7 +132,7 @@ def test_a_job_is_dead_lettered_after_the_maximum_number_of_attempts():
     queue.fail(id, "no route again")
     assert queue.where(id) == ("dead", "ready")
     mark = queue.machine.policies.policy_records[id]
-    assert (mark.death, mark.origin, mark.attempts, mark.died_ms) == (
+    assert (mark.dead_reason, mark.origin, mark.attempts, mark.died_ms) == (
         "attempts",
         "mail",
         2,
@@ -192,10 +192,10 @@ def test_without_a_dead_letter_tube_dead_jobs_are_buried_and_a_kick_resets_attem
     queue.take()
     queue.fail(id)
     assert queue.where(id) == ("mail", "buried")
-    assert queue.machine.policies.policy_records[id].death == "attempts"
+    assert queue.machine.policies.policy_records[id].dead_reason == "attempts"
     queue.request(operations.Kick("mail", 1))
     assert queue.take() == [(id, 0)]
-    assert queue.machine.policies.policy_records[id].death == ""
+    assert queue.machine.policies.policy_records[id].dead_reason == ""
     queue.request(operations.Release([(id, 0)]))
     assert queue.where(id) == ("mail", "ready")  # a kicked job has all its attempts again
     queue.take()
@@ -315,7 +315,7 @@ def test_an_expired_job_can_be_dead_lettered():
     id = queue.put()
     queue.later(10_000)
     assert queue.where(id) == ("dead", "ready")
-    assert queue.machine.policies.policy_records[id].death == "expired"
+    assert queue.machine.policies.policy_records[id].dead_reason == "expired"
     queue.later(1_000_000)
     assert queue.where(id) == ("dead", "ready")  # the dead letter tube has no time to live
 
@@ -326,7 +326,7 @@ def test_a_reserved_job_expires_when_it_is_requeued():
     queue.take(count=2)
     queue.later(20_000)
     assert queue.where(done) == ("mail", "reserved")
-    assert queue.request(operations.Delete([(done, 0)])) == r.Missed([])
+    assert queue.request(operations.Delete([(done, 0)])) == r.UnchangedJobs([])
     queue.restarted()
     queue.fail(failed)  # the time to live has ended
     assert not queue.machine.jobs
@@ -411,7 +411,7 @@ def test_the_oldest_job_can_be_dead_lettered_if_there_is_room():
         dead=Policy(max_jobs=1),
     )
     first, second = queue.put(), queue.put()
-    assert (queue.where(first), queue.machine.policies.policy_records[first].death) == (
+    assert (queue.where(first), queue.machine.policies.policy_records[first].dead_reason) == (
         ("dead", "ready"),
         "overflow",
     )
@@ -645,7 +645,7 @@ def test_replayed_dead_letters_return_to_their_source_tube_with_all_attempts():
     queue.later(100_000)
     assert replayed(queue) == (1, 0)
     assert queue.where(id) == ("mail", "ready")
-    assert queue.machine.policies.policy_records[id].death == ""
+    assert queue.machine.policies.policy_records[id].dead_reason == ""
     assert "dead" not in queue.machine.tubes
     assert queue.take() == [(id, 0)]
     queue.later(60_000)
@@ -696,7 +696,7 @@ def test_a_replay_can_kick_move_or_delete_buried_jobs():
 def bury(queue: Policies, *ids: int) -> None:
     assert queue.request(
         operations.Bury([(id, queue.machine.jobs[id].token) for id in ids])
-    ) == r.Missed([])
+    ) == r.UnchangedJobs([])
 
 
 def test_the_time_of_burying_is_stored():
@@ -904,7 +904,7 @@ def test_a_replay_skips_jobs_without_room():
     queue.put()
     assert replayed(queue) == (1, 1)
     assert (queue.where(first)[0], queue.where(second)[0]) == ("mail", "dead")
-    assert queue.machine.policies.policy_records[second].death == "attempts"
+    assert queue.machine.policies.policy_records[second].dead_reason == "attempts"
 
 
 def test_steps_of_a_replay_are_limited_and_can_be_repeated():

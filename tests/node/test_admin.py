@@ -54,7 +54,7 @@ def test_second_transfer_does_not_receive_reply_to_first():
     cluster = started()
     leader = cluster[cluster.leader]
     first, second = sorted(set(cluster.config.voters) - {cluster.leader})
-    cluster.network.interfere = lambda sender, to, message: (
+    cluster.network.count_copies = lambda sender, to, message: (
         0 if isinstance(message, TimeoutNow) else 1
     )
     results: dict[int, AdminResult] = {}
@@ -62,7 +62,7 @@ def test_second_transfer_does_not_receive_reply_to_first():
     cluster.run(10)
     leader.raft.leadership._timeout_tick = leader.raft.tick_count
     leader.raft.leadership.tick()
-    cluster.network.interfere = None
+    cluster.network.count_copies = None
     leader.administer(TransferLeadership(second), lambda result: results.setdefault(second, result))
     assert cluster.run(2_000, lambda: len(results) == 2)
     assert results[first].outcome is Outcome.TRANSFER_FAILED

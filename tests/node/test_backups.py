@@ -34,7 +34,7 @@ def read(cluster: SimCluster, node: int, snapshot: Snapshot) -> bytes:
     data = b""
     while len(data) < snapshot.size_bytes:
         got: list[bytes] = []
-        assert cluster[node].copy(snapshot.index, len(data), got.append)
+        assert cluster[node].read_backup_chunk(snapshot.index, len(data), got.append)
         cluster.run(50, lambda got=got: bool(got))
         data += got[0]
     return data
@@ -110,7 +110,7 @@ def test_backup_is_kept_while_it_is_read():
     cluster.run(4_000)
     another()
     got: list[bytes] = []
-    assert not cluster[2].copy(snapshot.index, 0, got.append)
+    assert not cluster[2].read_backup_chunk(snapshot.index, 0, got.append)
     assert not cluster.disks[2].exists(f"data/2/snap/{snapshot.index:016d}-{snapshot.term}.snap")
 
 
@@ -125,7 +125,7 @@ def test_read_beyond_end_of_backup_fails():
         (snapshot.index, snapshot.size_bytes),
         (snapshot.index, 1 << 70),
     ):
-        assert not cluster[2].copy(index, offset, lambda data: None)
+        assert not cluster[2].read_backup_chunk(index, offset, lambda data: None)
 
 
 def test_repeated_backups_share_snapshots_and_two_are_kept():

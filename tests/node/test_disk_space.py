@@ -16,7 +16,7 @@ from tests.node.test_loop import Client, follower, started
 
 
 def scarce(cluster: SimCluster) -> set[bool]:
-    return {process.node.machine.space_is_scarce for process in cluster.processes.values()}
+    return {process.node.machine.is_disk_space_low for process in cluster.processes.values()}
 
 
 def put(cluster: SimCluster, node: int) -> object:
@@ -70,13 +70,13 @@ def test_put_after_disk_space_entry_in_log_is_rejected():
     """A gateway without that entry still forwards the put. All nodes then reject it."""
     cluster = started()
     node = follower(cluster)
-    cluster.network.interfere = lambda sender, to, message: 0 if to == node else 1
+    cluster.network.count_copies = lambda sender, to, message: 0 if to == node else 1
     for other in cluster.config.voters:
         cluster.disks[other].leave_space(1 << 20)
-    cluster.run(1_500, lambda: cluster[cluster.leader].machine.space_is_scarce)
-    cluster.network.interfere = None
+    cluster.run(1_500, lambda: cluster[cluster.leader].machine.is_disk_space_low)
+    cluster.network.count_copies = None
     client = Client(cluster, node)
-    assert not cluster[node].gateway.space_is_scarce
+    assert not cluster[node].gateway.is_disk_space_low
     client.put(b"too late")
     assert cluster.run(3_000, lambda: bool(client.results))
     assert client.results == [r.OutOfMemory()]

@@ -24,7 +24,7 @@ def test_batches_received_during_replication_are_proposed_together():
 def test_delayed_batches_are_proposed_at_next_tick():
     cluster = started()
     leader = cluster[cluster.leader]
-    cluster.network.interfere = lambda sender, to, message: (
+    cluster.network.count_copies = lambda sender, to, message: (
         0 if isinstance(message, AppendEntriesReply) else 1
     )
     before = leader.raft.log.last_index
@@ -43,13 +43,13 @@ def test_batches_of_deposed_leader_are_sent_to_new_leader():
     cluster = started()
     old = cluster.leader
     client = Client(cluster, follower(cluster))
-    cluster.network.interfere = lambda sender, to, message: (
+    cluster.network.count_copies = lambda sender, to, message: (
         0 if isinstance(message, AppendEntriesReply) else 1
     )
     for number in range(3):
         client.put(b"%d" % number)
         cluster.run(1)
-    cluster.network.interfere = None
+    cluster.network.count_copies = None
     cluster.partition({old}, {1, 2, 3} - {old})
     assert cluster.run(5_000, lambda: len(client.results) == 3)
     cluster.heal()

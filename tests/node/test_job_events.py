@@ -11,7 +11,10 @@ from tests.jobs.test_machine import Queue, put
 
 
 def remembered(recent: JobEventBuffer) -> list[tuple[JobEventKind, int]]:
-    return [(recent[place].what, recent[place].job) for place in range(recent.begin, recent.end)]
+    return [
+        (recent[position].kind, recent[position].job)
+        for position in range(recent.begin, recent.end)
+    ]
 
 
 def test_job_events_are_reported_once_and_in_order():
@@ -34,7 +37,7 @@ def test_job_events_are_reported_once_and_in_order():
         *("reserved", "buried", "kicked", "reserved", "given-back", "deleted"),
     ]
     assert [what.value for what, job in remembered(recent) if job == 2] == ["put", "delay-over"]
-    assert [event.what for event in recent.find_job_events(2)] == [
+    assert [event.kind for event in recent.find_job_events(2)] == [
         JobEventKind.DELAY_EXPIRED,
         JobEventKind.PUT,
     ]
@@ -46,12 +49,12 @@ def test_put_is_reported_before_reservation_by_waiting_client():
     queue.do(c.Reserve(2, None))
     queue.do(put(session=1))
     first, second = recent[0], recent[1]
-    assert (first.what, first.place, first.who) == (
+    assert (first.kind, first.event_id, first.session) == (
         JobEventKind.PUT,
         (queue.machine.applied_index, 1),
         (1, 1),
     )
-    assert (second.what, second.place, second.who, second.token) == (
+    assert (second.kind, second.event_id, second.session, second.token) == (
         JobEventKind.RESERVED,
         (queue.machine.applied_index, 2),
         (1, 2),
@@ -63,18 +66,20 @@ def test_put_is_reported_before_reservation_by_waiting_client():
 def test_buffer_is_bounded_and_reports_its_first_complete_entry():
     queue = Queue()
     recent = JobEventBuffer(queue.machine, max_events=4)
-    assert recent.known_from == queue.machine.applied_index + 1
+    assert recent.first_complete_entry == queue.machine.applied_index + 1
     for _ in range(6):
         queue.do(put())
-    assert [recent[place].job for place in range(recent.begin, recent.end)] == [3, 4, 5, 6]
-    assert recent.known_from == recent[recent.begin].entry
-    assert [event.place for event in recent.find_job_events(6)] == [recent[recent.end - 1].place]
+    assert [recent[position].job for position in range(recent.begin, recent.end)] == [3, 4, 5, 6]
+    assert recent.first_complete_entry == recent[recent.begin].entry
+    assert [event.event_id for event in recent.find_job_events(6)] == [
+        recent[recent.end - 1].event_id
+    ]
     assert list(recent.find_job_events(1)) == []
     assert recent.misses((recent[recent.begin].entry - 1, 0))
-    assert not recent.misses(recent[recent.begin].place)
-    for place in (recent.begin - 1, recent.end, -1):
+    assert not recent.misses(recent[recent.begin].event_id)
+    for position in (recent.begin - 1, recent.end, -1):
         with pytest.raises(IndexError):
-            recent[place]
+            recent[position]
 
 
 def test_events_can_be_read_from_any_position():
@@ -83,7 +88,7 @@ def test_events_can_be_read_from_any_position():
     for _ in range(3):
         queue.do(put(), put())
     for position in range(6):
-        assert recent.after(recent[position].place) == position + 1
+        assert recent.after(recent[position].event_id) == position + 1
     assert recent.after((0, 0)) == 0
     assert recent.after((1 << 60, 0)) == 6
 
@@ -96,7 +101,7 @@ def test_buffer_is_cleared_when_snapshot_replaces_state():
         other.do(put())
     recent.follow(other.machine)
     assert remembered(recent) == []
-    assert recent.known_from == other.machine.applied_index + 1
+    assert recent.first_complete_entry == other.machine.applied_index + 1
     other.do(put())
     assert remembered(recent) == [(JobEventKind.PUT, 6)]
 

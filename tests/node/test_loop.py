@@ -88,14 +88,14 @@ def test_duplicated_and_lost_messages_only_cause_delays():
     for seed in range(8):
         random = Random(seed)
         cluster = started(seed=seed + 1)
-        cluster.network.interfere = lambda sender, to, message, random=random: random.choice(
+        cluster.network.count_copies = lambda sender, to, message, random=random: random.choice(
             (0, 1, 1, 1, 2)
         )
         clients = [Client(cluster, node) for node in (1, 2, 3)]
         for number in range(30):
             clients[number % 3].put(b"%d" % number)
             cluster.run(random.random() * 20)
-        cluster.network.interfere = None
+        cluster.network.count_copies = None
         assert cluster.run(
             10_000, lambda clients=clients: all(len(client.results) == 10 for client in clients)
         )
@@ -380,7 +380,7 @@ def test_new_incarnation_is_not_used_before_it_is_durable():
             incarnations.append(getattr(message, "incarnation", 1))
         return 1
 
-    cluster.network.interfere = note
+    cluster.network.count_copies = note
     cluster.processes[node].worker.stalled = True
     cluster.heal()
     cluster.run(1_000)
@@ -415,7 +415,7 @@ def test_read_does_not_use_session_of_earlier_process():
     old.submit(c.Use(old.session.number, "secret"))
     cluster.run(100)
     cluster.crash(node)
-    cluster.network.interfere = lambda sender, to, message: (
+    cluster.network.count_copies = lambda sender, to, message: (
         0 if sender == node and isinstance(message, c.Forward) else 1
     )
     cluster.start(node)
@@ -490,7 +490,7 @@ def test_r28_node_that_connects_before_it_is_member_is_recognized_by_its_disk():
 def test_long_frame_of_leader_does_not_cause_election():
     cluster = started()
     quiet = follower(cluster)
-    cluster.network.interfere = lambda sender, to, message: (
+    cluster.network.count_copies = lambda sender, to, message: (
         0 if to == quiet and isinstance(message, AppendEntries) else 1
     )
     for _ in range(200):
@@ -660,7 +660,7 @@ def test_log_is_kept_during_snapshot_transfer():
     for _ in range(3):
         another_generation()
     # The first parts arrive and are acknowledged, then the transfer stalls.
-    cluster.network.interfere = lambda sender, to, message: (
+    cluster.network.count_copies = lambda sender, to, message: (
         0 if isinstance(message, InstallSnapshot) and message.offset > 0 else 1
     )
     cluster.start(away)
@@ -681,7 +681,7 @@ def test_log_is_kept_during_snapshot_transfer():
     assert (
         cluster[leader].raft.progress[away].transfer is not transfer
     )  # the limit has been reached
-    cluster.network.interfere = None
+    cluster.network.count_copies = None
     assert cluster.run(
         20_000, lambda: cluster[away].machine.applied_index == cluster[leader].machine.applied_index
     )
@@ -713,20 +713,20 @@ def test_r27_removed_learner_learns_of_its_removal_when_it_sends():
     results: list[AdminResult] = []
     cluster[cluster.leader].administer(AddMember(4, MemberAddress("sim", 4)), results.append)
     assert cluster.run(3_000, lambda: results == [DONE])
-    cluster.network.interfere = lambda sender, to, message: (
+    cluster.network.count_copies = lambda sender, to, message: (
         0 if sender == 4 else 1
     )  # so it never catches up
     cluster.disks[4] = Disk()
     cluster.start(4)
     assert cluster.run(3_000, lambda: cluster[4].raft.leader == cluster.leader)
-    cluster.network.interfere = lambda sender, to, message: 0 if 4 in (sender, to) else 1
+    cluster.network.count_copies = lambda sender, to, message: 0 if 4 in (sender, to) else 1
     cluster[cluster.leader].administer(RemoveMember(4), results.append)
     assert cluster.run(3_000, lambda: results == [DONE, DONE])
     cluster[cluster.leader].administer(
         TransferLeadership(follower(cluster)), results.append
     )  # the new leader does not know node 4
     assert cluster.run(3_000, lambda: results == [DONE, DONE, DONE])
-    cluster.network.interfere = None
+    cluster.network.count_copies = None
     Client(cluster, 4).put(b"x")
     assert cluster.run(10_000, lambda: removed == [cluster.processes[4]])
 

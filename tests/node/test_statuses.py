@@ -48,6 +48,6 @@ def test_status_request_receives_reply_once_status_is_available():
     member = Member()
     member.statuses.receive(2, PeerStatusRequest())
     assert member.sent == []
-    member.statuses.own = lambda: STATUS
+    member.statuses.get_local_status = lambda: STATUS
     member.statuses.receive(2, PeerStatusRequest())
     assert member.sent == [(2, STATUS)]

@@ -49,7 +49,7 @@ def test_idle_time_counts_as_ticks():
 
 def test_leader_with_delayed_batches_ticks_immediately(ticks):
     cluster = started()
-    cluster.network.interfere = lambda sender, to, message: (
+    cluster.network.count_copies = lambda sender, to, message: (
         0 if isinstance(message, AppendEntriesReply) else 1
     )
     client = Client(cluster, cluster.leader)
@@ -112,7 +112,7 @@ def test_partial_message_restarts_election_timeout():
     for seed in range(1, 9):
         cluster = started(seed=seed)
         leader, node = cluster.leader, follower(cluster)
-        cluster.network.interfere = lambda sender, to, message, node=node: (
+        cluster.network.count_copies = lambda sender, to, message, node=node: (
             0 if to == node and isinstance(message, AppendEntries) else 1
         )
         for _ in range(20):

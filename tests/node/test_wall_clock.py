@@ -91,7 +91,7 @@ def test_slow_reply_is_ignored():
         waiting.append(message)
         return 0
 
-    clocks.network.interfere = hold
+    clocks.network.count_copies = hold
     assert clocks.compare(node) is None
     clocks.run(CLOCK_REPLY_TIMEOUT_MS)
     (question,) = waiting
@@ -102,7 +102,7 @@ def test_slow_reply_is_ignored():
 def test_only_reply_of_leader_to_last_request_counts():
     clocks = Clocks()
     node = clocks.begin()
-    clocks.network.interfere = lambda sender, to, message: (
+    clocks.network.count_copies = lambda sender, to, message: (
         0 if isinstance(message, ClockRequest) else 1
     )
     assert clocks.compare(node, 0) is None
@@ -135,7 +135,7 @@ def test_older_leader_receives_no_clock_request():
         asked.extend([message] if isinstance(message, ClockRequest) else [])
         return 1
 
-    clocks.network.interfere = note
+    clocks.network.count_copies = note
     node = clocks.begin()
     assert clocks.compare(node) is None
     assert asked == []

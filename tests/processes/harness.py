@@ -10,7 +10,7 @@ from typing import Self
 import yaml
 
 from raftd.bench.local import LocalCluster, wait_for
-from raftd.client.tls import TlsFiles, connected
+from raftd.client.tls import TlsFiles, open_connection
 
 TWISTD = [str(Path(sys.executable).parent / "twistd")]
 
@@ -24,7 +24,7 @@ class LineClient:
 
     def __init__(self, port: int, timeout_s: float = 30.0, tls: TlsFiles | None = None) -> None:
         try:
-            self._socket = connected(("127.0.0.1", port), timeout_s, tls)
+            self._socket = open_connection(("127.0.0.1", port), timeout_s, tls)
         except OSError as error:
             raise Closed from error
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -116,7 +116,7 @@ class ProcessCluster(LocalCluster):
             leaders = {int((self.stats(node) or {}).get("leader", 0)) for node in self.running}
             return leaders.pop() if len(leaders) == 1 and leaders <= self.running.keys() else 0
 
-        return wait_for(find_common_leader, what="a leader that all nodes follow")
+        return wait_for(find_common_leader, description="a leader that all nodes follow")
 
     def client(self, node: int) -> LineClient:
         """Wait until the node replies, and return a client for it.
@@ -134,4 +134,4 @@ class ProcessCluster(LocalCluster):
             except Closed:
                 return None
 
-        return wait_for(connect, what=f"node {node} answering")
+        return wait_for(connect, description=f"node {node} answering")

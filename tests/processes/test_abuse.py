@@ -97,7 +97,7 @@ def test_leader_keeps_leadership_under_abuse(tmp_path, capsys, kind):
                 lambda cluster=cluster, leader=leader: (
                     get_role_and_term(cluster, leader)[0] == "leader"
                 ),
-                what="the first leader",
+                description="the first leader",
             )
             memory_before_mb, before = (
                 memory_mb(cluster.running[leader]),
@@ -138,7 +138,7 @@ def test_leader_serves_64_busy_and_2000_idle_connections(tmp_path, capsys):
                 lambda cluster=cluster, leader=leader: (
                     get_role_and_term(cluster, leader)[0] == "leader"
                 ),
-                what="the first leader",
+                description="the first leader",
             )
             memory_before_mb, before = (
                 memory_mb(cluster.running[leader]),
@@ -195,7 +195,7 @@ def test_connections_over_the_descriptor_limit_are_closed(tmp_path):
         preexec_fn=lambda: resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limit)),
     )
     try:
-        wait_for(lambda: "became leader" in node.log.read_text(), what="the node serving")
+        wait_for(lambda: "became leader" in node.log.read_text(), description="the node serving")
         clients = [LineClient(line) for _ in range(max_clients)]
         for client in clients:
             client.put(b"x")
@@ -206,7 +206,7 @@ def test_connections_over_the_descriptor_limit_are_closed(tmp_path):
         peer_connections = [LineClient(peer) for _ in range(200)]
         assert clients[0].put(b"y" * 60_000) == max_clients + 1
         clients.pop().close()
-        assert wait_for(lambda: _is_served(line), what="a free connection slot")
+        assert wait_for(lambda: _is_served(line), description="a free connection slot")
         for client in clients + peer_connections:
             client.close()
         assert node.log.read_text().count("refusing clients: ") == 1
@@ -234,7 +234,7 @@ def test_users_can_connect_while_unauthenticated_clients_use_all_connections(tmp
         return CliRunner().invoke(main, ["init", "root"], env={"RAFTD_URL": url}).stdout.strip()
 
     try:
-        token = wait_for(create_first_user, what="the first user")
+        token = wait_for(create_first_user, description="the first user")
         idle_clients = [LineClient(line) for _ in range(2 * max_clients)]
         for _ in range(5):
             connection = http.client.HTTPConnection("127.0.0.1", web, timeout=10)

@@ -292,7 +292,7 @@ def test_password_guessing_does_not_delay_other_logins(cluster, users):
     with ThreadPoolExecutor(16) as pool:
         guessing = [pool.submit(guess, number) for number in range(16)]
         try:
-            wait_for(lambda: 401 in statuses, what="a rejected guess")
+            wait_for(lambda: 401 in statuses, description="a rejected guess")
             assert [log_in(PASSWORD, "127.0.2.1") for _ in range(4)] == [200] * 4
         finally:
             stop.set()
@@ -328,7 +328,7 @@ def test_modified_and_revoked_tokens_are_rejected(cluster, users):
     users.change(g.RemoveToken("cut", "first"))
     wait_for(
         lambda: request_https(cluster, 2, "GET", "/v1/stats", f"Bearer {token}")[0] == 401,
-        what="node 2 having applied the change",
+        description="node 2 having applied the change",
     )
 
 
@@ -368,7 +368,7 @@ def test_connection_quota_of_a_user_is_enforced(cluster, users):
     first.close()
     wait_for(
         lambda: third.ask(auth) == b"AUTHORIZED",
-        what="the connection slot of the closed connection",
+        description="the connection slot of the closed connection",
     )
     second.close()
     third.close()
@@ -483,19 +483,21 @@ def test_restarted_node_requires_authentication_before_it_applies_the_log(tmp_pa
     with ProcessCluster(tmp_path, 3) as plain:
         plain.leader()
         client_url = f"raftd://127.0.0.1:{plain.addresses[1]['client']}"
-        wait_for(lambda: raftd("init", "root", RAFTD_URL=client_url).exit_code == 0, what="init")
+        wait_for(
+            lambda: raftd("init", "root", RAFTD_URL=client_url).exit_code == 0, description="init"
+        )
         wait_for(
             lambda: all(
                 b"has_users\xc3" in (tmp_path / f"data/{node}/vote.a").read_bytes()
                 for node in plain.nodes
             ),
-            what="all nodes storing that users exist",
+            description="all nodes storing that users exist",
         )
         for node in plain.nodes:
             plain.kill(node)
         plain.start(1)
         address = ("127.0.0.1", plain.addresses[1]["client"])
-        wait_for(lambda: not isinstance(get_refusal(address), Unreachable), what="the node")
+        wait_for(lambda: not isinstance(get_refusal(address), Unreachable), description="the node")
         assert isinstance(get_refusal(address), ConnectionNotAuthorized)
         for method, path in (
             ("GET", "/v1/cluster"),
@@ -506,7 +508,7 @@ def test_restarted_node_requires_authentication_before_it_applies_the_log(tmp_pa
             assert request_http(plain, method, path) == 401
         plain.start(2)
         plain.start(3)
-        wait_for(lambda: request_http(plain, "GET", "/readyz") == 200, what="a leader")
+        wait_for(lambda: request_http(plain, "GET", "/readyz") == 200, description="a leader")
         assert request_http(plain, "DELETE", "/v1/cluster/members/3") == 401
 
 
@@ -535,6 +537,6 @@ def test_first_user_can_be_created_from_the_same_machine(tmp_path):
                 ).exit_code
                 == 0
             ),
-            what="init",
+            description="init",
         )
         assert "not authorized" not in plain.log(1)

@@ -86,15 +86,17 @@ def test_job_stays_reserved_only_if_the_reply_was_sent(tmp_path):
         cluster.leader()
         client = ApiClient(cluster, 1)
         connection = open_waiting_reserve(cluster, 1, 50)
-        wait_for(lambda: cluster.stats(1)["current-waiting"] == "1", what="a waiting client")
+        wait_for(lambda: cluster.stats(1)["current-waiting"] == "1", description="a waiting client")
         connection.close()
-        wait_for(lambda: cluster.stats(1)["current-waiting"] == "0", what="the end of the wait")
+        wait_for(
+            lambda: cluster.stats(1)["current-waiting"] == "0", description="the end of the wait"
+        )
         client.put("x")
         with open_waiting_reserve(cluster, 1, 5) as connection:
             assert b'"body":"x"' in connection.recv(65_536)
         wait_for(
             lambda: not cluster.stats(1)["current-waiting"].strip("0"),
-            what="the end of its session",
+            description="the end of its session",
         )
         assert client.reserve() == []  # still reserved after the close
         assert client.ask("GET", "/jobs/1")[1]["state"] == "reserved"
@@ -117,7 +119,7 @@ def test_job_stays_reserved_after_a_reply_that_closes_the_connection(tmp_path):
             assert b'"body":"x"' in response
             wait_for(
                 lambda: client.ask("GET", "/tubes/default")[1]["using"] == 0,
-                what="the end of its session",
+                description="the end of its session",
             )  # reads have no session
             assert client.ask("GET", f"/jobs/{id}")[1]["state"] == "reserved"
 
@@ -133,7 +135,8 @@ def test_job_stays_reserved_after_a_large_reply_and_an_immediate_close(tmp_path,
         assert len(job["body"]) == size
         client = ApiClient(cluster, 1)
         wait_for(
-            lambda: client.ask("GET", "/tubes/t")[1]["watching"] == 0, what="the end of its session"
+            lambda: client.ask("GET", "/tubes/t")[1]["watching"] == 0,
+            description="the end of its session",
         )
         assert client.ask("DELETE", f"/jobs/{id}?token={job['token']}") == (204, None)
 
@@ -143,16 +146,18 @@ def test_requests_pipelined_after_a_waiting_reserve_are_dropped(tmp_path):
         cluster.leader()
         before = get_metrics(cluster, 1)["process_resident_memory_bytes", ()]
         eager = open_waiting_reserve(cluster, 1, 50)
-        wait_for(lambda: cluster.stats(1)["current-waiting"] == "1", what="a waiting client")
+        wait_for(lambda: cluster.stats(1)["current-waiting"] == "1", description="a waiting client")
         eager.sendall(b"GET /v1/stats HTTP/1.1\r\nHost: x\r\n\r\n" * 2_000)
         ApiClient(cluster, 1).put("x")
         response = eager.makefile("rb").read()  # until the node closes the connection
         assert response.count(b"HTTP/1.1 200") == 1
         flooding = open_waiting_reserve(cluster, 1, 50)
-        wait_for(lambda: cluster.stats(1)["current-waiting"] == "1", what="a waiting client")
+        wait_for(lambda: cluster.stats(1)["current-waiting"] == "1", description="a waiting client")
         with pytest.raises(OSError):  # noqa: PT011 - a reset or a broken pipe
             flooding.sendall(b"x" * 100_000_000)
-        wait_for(lambda: cluster.stats(1)["current-waiting"] == "0", what="the end of the wait")
+        wait_for(
+            lambda: cluster.stats(1)["current-waiting"] == "0", description="the end of the wait"
+        )
         assert get_metrics(cluster, 1)["process_resident_memory_bytes", ()] < before + (20 << 20)
 
 
@@ -180,7 +185,7 @@ def test_waiting_reserve_gets_a_reply_when_the_node_stops(tmp_path):
     with ProcessCluster(tmp_path, 1) as cluster:
         cluster.leader()
         connection = open_waiting_reserve(cluster, 1, 50)
-        wait_for(lambda: cluster.stats(1)["current-waiting"] == "1", what="a waiting client")
+        wait_for(lambda: cluster.stats(1)["current-waiting"] == "1", description="a waiting client")
         cluster.running[1].process.send_signal(signal.SIGTERM)
         assert b"/v1/problems#stopping" in connection.recv(65_536)
 
@@ -194,12 +199,13 @@ def test_jobs_in_an_unread_reply_are_released(tmp_path):
         client.put("x" * (12 << 20))
         unread = open_waiting_reserve(cluster, 1, 5)
         wait_for(
-            lambda: client.ask("GET", "/jobs/1")[1]["state"] == "reserved", what="the reservation"
+            lambda: client.ask("GET", "/jobs/1")[1]["state"] == "reserved",
+            description="the reservation",
         )
         assert client.reserve() == []
         wait_for(
             lambda: client.ask("GET", "/jobs/1")[1]["state"] == "ready",
-            what="the release of the job",
+            description="the release of the job",
             timeout_s=20,
         )
         unread.close()
@@ -237,11 +243,11 @@ def test_total_size_of_incoming_request_bodies_is_limited(tmp_path):
         refused = ("raftd_http_answers_total", (("status", "503"),))
         wait_for(
             lambda: get_metrics(cluster, 1).get(refused, 0) >= 4,
-            what="the refusal of excess requests",
+            description="the refusal of excess requests",
         )
         for connection in connections:
             connection.close()
-        wait_for(lambda: _can_put(cluster), what="puts again")
+        wait_for(lambda: _can_put(cluster), description="puts again")
 
 
 def _can_put(cluster: ProcessCluster) -> bool:
@@ -263,7 +269,7 @@ def test_2000_waiting_reserves_do_not_cause_an_election(tmp_path, capsys):
                 sum(int(cluster.stats(node)["current-waiting"]) for node in (leader, follower))
                 == 2_000
             ),
-            what="all waiting",
+            description="all waiting",
             timeout_s=30,
         )
         client = ApiClient(cluster, leader)
@@ -288,7 +294,7 @@ def test_2000_waiting_reserves_do_not_cause_an_election(tmp_path, capsys):
             lambda: all(
                 cluster.stats(node)["current-waiting"] == "0" for node in (leader, follower)
             ),
-            what="the end of the wait",
+            description="the end of the wait",
             timeout_s=30,
         )
         assert cluster.stats(leader)["term"] == term

@@ -151,12 +151,12 @@ def test_http_jobs_are_processed_exactly_once_while_nodes_are_killed(tmp_path, c
             kills += 1
             stop_putting.wait(choose.uniform(0.2, 1.5))
             cluster.start(victim)
-            wait_for(lambda: cluster.stats(victim), what="the restarted node")  # noqa: B023
+            wait_for(lambda: cluster.stats(victim), description="the restarted node")  # noqa: B023
             stop_putting.wait(choose.uniform(0.5, 2))
         stop_putting.set()
         for producer in producers:
             producer.join(30)
-        wait_for(lambda: _is_empty(cluster), timeout_s=60, what="an empty queue")
+        wait_for(lambda: _is_empty(cluster), timeout_s=60, description="an empty queue")
         stop_working.set()
         for worker in workers:
             worker.join(60)

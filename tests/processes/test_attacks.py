@@ -138,7 +138,8 @@ def run_attack(name: str, directory: Path, nodes: int) -> AttackResult:
                 costs.append(measure_cpu_s(cluster.running[leader]) - started_s)
         cluster.client(leader).put(b"x")
         wait_for(
-            lambda: is_cleaned_up(cluster, leader), what="the release of all jobs of the attacker"
+            lambda: is_cleaned_up(cluster, leader),
+            description="the release of all jobs of the attacker",
         )
         stats_client.stop()
         assert stats_client.count > 10
@@ -195,9 +196,9 @@ def kill_node_with_sessions(directory: Path) -> tuple[float, bool]:
         client = cluster.client(leader)
         with Attacker(cluster, follower, "watch", 200) as attacker:
             attacker.next_pass()
-            wait_for(lambda: count_tubes(client) > 1_000, what="the tubes")
+            wait_for(lambda: count_tubes(client) > 1_000, description="the tubes")
             cluster.kill(follower)
-            wait_for(lambda: count_tubes(client) == 1, what="the end of the sessions")
+            wait_for(lambda: count_tubes(client) == 1, description="the end of the sessions")
         return get_longest_work_ms(cluster, leader), get_role_and_term(cluster, leader) == before
 
 
@@ -240,7 +241,7 @@ def test_closing_many_waiting_reads_is_cheap(tmp_path, capsys):
             stats_client.start()
         wait_for(
             lambda: int((cluster.stats(survivor) or {})["current-connections"]) <= 2,
-            what="the end of the connections",
+            description="the end of the connections",
         )
         stats_client.stop()
         used_s = measure_cpu_s(cluster.running[survivor]) - before

@@ -48,7 +48,7 @@ def test_disk_usage_is_bounded_and_a_restart_loads_the_snapshot(tmp_path, capsys
         # load.
         wait_for(
             lambda: client.delete(client.put(b"")) and measure_disk(tmp_path / "data") < 6 * BOUND,
-            what="a small data directory",
+            description="a small data directory",
         )
         client.close()
         cluster.kill(1)
@@ -82,13 +82,13 @@ def test_node_without_the_needed_log_entries_receives_a_snapshot(tmp_path):
                 read_log(cluster, cluster.leader()).count("wrote a snapshot of the state at entry")
                 >= 3
             ),
-            what="snapshots",
+            description="snapshots",
         )
         cluster.start(stopped)
         applied = int(client.stats()["applied-index"])
         wait_for(
             lambda: int((cluster.stats(stopped) or {}).get("applied-index", 0)) >= applied,
-            what="the node catching up",
+            description="the node catching up",
         )
         assert "loading snapshot" in read_log(cluster, stopped)
         client_of_stopped = cluster.client(stopped)
@@ -123,20 +123,23 @@ def test_killed_snapshot_process_causes_a_warning_and_an_orphaned_one_exits(tmp_
 
         def is_warning_logged() -> bool:
             with suppress(ProcessLookupError):  # it has just ended
-                os.kill(wait_for(start_snapshot_process, what="a snapshot process"), signal.SIGKILL)
+                os.kill(
+                    wait_for(start_snapshot_process, description="a snapshot process"),
+                    signal.SIGKILL,
+                )
             with suppress(LocalError):
                 return wait_for(
                     lambda: "failed to write a snapshot" in read_log(cluster, 1), timeout_s=2
                 )
             return False
 
-        wait_for(is_warning_logged, what="a warning")
+        wait_for(is_warning_logged, description="a warning")
         assert client.put(b"on") > 20
-        child = wait_for(start_snapshot_process, what="another snapshot process")
+        child = wait_for(start_snapshot_process, description="another snapshot process")
         cluster.kill(1)
         wait_for(
             lambda: not Path(f"/proc/{child}").exists() or _is_zombie(child),
-            what="the end of the snapshot process",
+            description="the end of the snapshot process",
         )
         cluster.start(1)
         # the reply means that all earlier entries are applied

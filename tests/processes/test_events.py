@@ -55,7 +55,7 @@ def test_event_stream_resumes_at_another_node_after_the_leader_is_killed(tmp_pat
         assert (event, data["what"], data["job"], data["tube"]) == ("job", "put", 1, "default")
         cluster.kill(leader)
         client = wait_for(
-            lambda: try_connect(cluster.addresses[third]["line"]), what="another node"
+            lambda: try_connect(cluster.addresses[third]["line"]), description="another node"
         )
         client.put(b"two")
         client.reserve_and_delete(2)
@@ -91,10 +91,10 @@ def test_json_log_has_the_fields_of_events(tmp_path, mode):
             process = forks.start(["-n", *options], stdout=output, cwd=tmp_path)
         pid = process.pid
     try:
-        wait_for(lambda: try_connect(line), what="the line listener").put(b"x")
+        wait_for(lambda: try_connect(line), description="the line listener").put(b"x")
     finally:
         os.kill(pid, signal.SIGTERM)
-    wait_for(lambda: not (tmp_path / "twistd.pid").exists(), what="the end of the node")
+    wait_for(lambda: not (tmp_path / "twistd.pid").exists(), description="the end of the node")
     if mode == "foreground":
         process.wait(timeout=10)
         assert (tmp_path / "output").read_text() == ""
@@ -119,7 +119,7 @@ def test_json_log_can_be_written_to_standard_output(tmp_path):
         options = ["-n", "--pidfile=", "raftd", "--config", "one.yaml", "--log-format=json"]
         process = forks.start(options, stdout=output, cwd=tmp_path)
     try:
-        wait_for(lambda: try_connect(line), what="the line listener").put(b"x")
+        wait_for(lambda: try_connect(line), description="the line listener").put(b"x")
     finally:
         process.send_signal(signal.SIGTERM)
     process.wait(timeout=10)

@@ -84,13 +84,14 @@ def test_puts_are_rejected_before_the_disk_is_full(tmp_path, small_disks, capsys
         client_of_node_2 = cluster.client(2)
         wait_for(
             lambda: int(client_of_node_2.stats()["current-jobs-ready"]) == len(ids),
-            what="all acknowledged jobs at node 2",
+            description="all acknowledged jobs at node 2",
         )
         # Each node rejects puts, but accepts the commands that free space. A snapshot can free some
         # space of the log again; the next puts use it, and each time there is less.
         others = [client_of_node_2, cluster.client(3)]
         wait_for(
-            lambda: are_all_puts_rejected(others, ids), what="rejected puts at both other nodes"
+            lambda: are_all_puts_rejected(others, ids),
+            description="rejected puts at both other nodes",
         )
         # Keep few jobs: the next snapshot must fit on the disk together with the last one.
         kept = ids[-KEPT:]

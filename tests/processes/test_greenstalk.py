@@ -214,7 +214,7 @@ def test_delayed_job_can_be_reserved_50_ms_after_its_delay(connect):
     producer.put("x", delay=1)
     replied_s = time.monotonic()
     assert_raises(greenstalk.TimedOutError, worker.reserve, timeout=0)
-    wait_for(lambda: time.monotonic() > replied_s + 1 + LATE_S, what="time passing")
+    wait_for(lambda: time.monotonic() > replied_s + 1 + LATE_S, description="time passing")
     assert worker.reserve(timeout=0).body == "x"
 
 

@@ -68,13 +68,13 @@ def test_metrics_report_role_jobs_and_latencies(tmp_path):
                 get_metrics(cluster, leader)["raftd_peer_lag_entries", (("peer", str(node)),)] == 0
                 for node in others
             ),
-            what="no lag",
+            description="no lag",
         )
         assert get_metrics(cluster, others[0])["raftd_role", (("role", "follower"),)] == 1
         counter = ("raftd_http_answers_total", (("status", "200"),))
         wait_for(
             lambda: get_metrics(cluster, leader).get(counter, 0) >= 2,
-            what="the count of requests",
+            description="the count of requests",
         )
 
 
@@ -109,7 +109,9 @@ def test_node_without_a_leader_is_healthy_but_not_ready(tmp_path):
         for node in cluster.nodes:
             if node != leader:
                 cluster.kill(node)
-        wait_for(lambda: get(cluster, leader, "/readyz")[0] == 503, what="the loss of the leader")
+        wait_for(
+            lambda: get(cluster, leader, "/readyz")[0] == 503, description="the loss of the leader"
+        )
         assert json.loads(get(cluster, leader, "/readyz")[2])["reason"] == "no leader is known"
         assert get(cluster, leader, "/healthz")[0] == 200
 
@@ -129,7 +131,9 @@ def test_refused_node_reports_reason(tmp_path):
                 return reply.get("peer_problems", {}).get(str(leader), "")
             return ""
 
-        wait_for(lambda: "its disk was wiped" in find_problem(), what="the reason in /readyz")
+        wait_for(
+            lambda: "its disk was wiped" in find_problem(), description="the reason in /readyz"
+        )
         listener = "{}:{}".format(*cluster.address(refused, "client"))
         shown = forks.run("raftd", "status", listener).stdout
         assert "its disk was wiped" in " ".join(shown.split())

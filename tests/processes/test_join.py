@@ -74,7 +74,7 @@ def has_ready_jobs(port: int, ready: int) -> bool:
 
 
 def wait_until_voter(cluster: ProcessCluster, node: int) -> None:
-    wait_for(lambda: list_members(cluster).get(node) == "voter", what=f"node {node} voting")
+    wait_for(lambda: list_members(cluster).get(node) == "voter", description=f"node {node} voting")
 
 
 def test_node_joins_through_one_member_and_restarts_without_it(tmp_path: Path):
@@ -86,11 +86,11 @@ def test_node_joins_through_one_member_and_restarts_without_it(tmp_path: Path):
         arguments = build_arguments(cluster, 7, 2, ports)
         with run_node(cluster, arguments):
             wait_until_voter(cluster, 7)
-            wait_for(lambda: has_ready_jobs(ports[0], 1), what="the job at the new node")
+            wait_for(lambda: has_ready_jobs(ports[0], 1), description="the job at the new node")
         cluster.kill(2)  # the member through which it joined
         with run_node(cluster, arguments):
             client.put(b"while it was stopped")
-            wait_for(lambda: has_ready_jobs(ports[0], 2), what="both jobs at the new node")
+            wait_for(lambda: has_ready_jobs(ports[0], 2), description="both jobs at the new node")
         duplicate_id = run_twistd(build_arguments(cluster, 3, 1, free_ports(3)), tmp_path)
         assert duplicate_id.returncode == 1
         assert "node 3 is already a member at 127.0.0.1:" in duplicate_id.stderr
@@ -109,7 +109,7 @@ def test_single_node_cluster_grows_by_a_join(tmp_path: Path):
         ports = free_ports(3)
         with run_node(cluster, build_arguments(cluster, 2, 1, ports)):
             wait_until_voter(cluster, 2)
-            wait_for(lambda: has_ready_jobs(ports[0], 1), what="the job at the second node")
+            wait_for(lambda: has_ready_jobs(ports[0], 1), description="the job at the second node")
 
 
 @pytest.mark.parametrize(
@@ -167,7 +167,7 @@ def test_member_replace_replaces_a_lost_node(tmp_path: Path):
             lambda: all(
                 (stats := cluster.stats(node)) and stats["leader"] in ("1", "2") for node in (1, 2)
             ),
-            what="a leader known to both nodes",
+            description="a leader known to both nodes",
         )
         ports = free_ports(3)
         address_options = (
@@ -293,7 +293,7 @@ def test_member_list_skips_a_node_that_does_not_reply(tmp_path: Path):
         try:
             wait_for(
                 lambda: list_members(cluster) == {1: "voter", 2: "voter", 3: "voter"},
-                what="a reply",
+                description="a reply",
             )
         finally:
             cluster.running[1].process.send_signal(signal.SIGCONT)
@@ -314,7 +314,9 @@ def test_cluster_moves_to_new_addresses(tmp_path: Path):
     with ProcessCluster(tmp_path, 3) as cluster:
         client = cluster.client(1)
         client.put(b"before")
-        wait_for(lambda: has_ready_jobs(cluster.addresses[3]["line"], 1), what="the job on node 3")
+        wait_for(
+            lambda: has_ready_jobs(cluster.addresses[3]["line"], 1), description="the job on node 3"
+        )
         client.close()
         for node in (1, 2, 3):
             cluster.running.pop(node).stop()

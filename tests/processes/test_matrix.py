@@ -105,7 +105,7 @@ class NodeWithUsers:
                 lambda: (
                     first.send_request(w.ChangeAccessRequest(1, changes)).reply == r.AccessChanged()
                 ),
-                what="the users",
+                description="the users",
             )
         self.holder = "everything"  # the user that reserves jobs
         self.operator = self.connect("everything")
@@ -446,7 +446,7 @@ def _is_operation_allowed(
             session.ask(operations.End())
     finally:
         session.close()
-    is_missing = isinstance(reply, r.Missed) and bool(reply.jobs)
+    is_missing = isinstance(reply, r.UnchangedJobs) and bool(reply.jobs)
     is_no_schedule = isinstance(reply, r.NotFound) and isinstance(
         operation, operations.ScheduleOperation
     )

@@ -64,7 +64,7 @@ class GrowingCluster(ProcessCluster):
             return bool(members) and (node in members) == (verb == "add")
 
         try:
-            wait_for(is_done, what=f"member {verb} {node}")
+            wait_for(is_done, description=f"member {verb} {node}")
         except LocalError as error:
             raise AssertionError(f"{error}; the last error: {messages[-1]}") from None
 
@@ -86,7 +86,8 @@ class GrowingCluster(ProcessCluster):
         )
         self.start(node)
         wait_for(
-            lambda: self.members(at).get(node) == "voter", what=f"node {node} becoming a voter"
+            lambda: self.members(at).get(node) == "voter",
+            description=f"node {node} becoming a voter",
         )
         self.nodes.append(node)
 
@@ -117,7 +118,9 @@ def test_members_are_added_replaced_and_removed_under_load(tmp_path, capsys):
         for target in (4 if cluster.leader() != 4 else 1, 5):
             cluster.wait_for_followers()
             assert cluster.raftd("leader", "transfer", str(target)).returncode == 0
-            wait_for(lambda target=target: cluster.find_leader() == target, what="the new leader")
+            wait_for(
+                lambda target=target: cluster.find_leader() == target, description="the new leader"
+            )
         cluster.remove(5, at=1)  # the leader
         cluster.leader()
         cluster.remove(4, at=2)
@@ -158,11 +161,16 @@ def test_invalid_membership_changes_are_rejected_and_old_configuration_files_wor
             result
         )
         cluster.start(4)
-        wait_for(lambda: cluster.members(4).get(4) == "voter", what="node 4 becoming a voter")
+        wait_for(
+            lambda: cluster.members(4).get(4) == "voter", description="node 4 becoming a voter"
+        )
         # a node restarted with its old file, which has three nodes, finds all four
         cluster.kill(1)
         cluster.start(1)
-        wait_for(lambda: set(cluster.members(1)) == {1, 2, 3, 4}, what="node 1 knowing all members")
+        wait_for(
+            lambda: set(cluster.members(1)) == {1, 2, 3, 4},
+            description="node 1 knowing all members",
+        )
         cluster.change_member("remove", 4, at=1)
         assert cluster.running.pop(4).process.wait(timeout=20) == 0
         assert "was removed from the cluster" in cluster.log(4)
@@ -174,7 +182,7 @@ def test_invalid_membership_changes_are_rejected_and_old_configuration_files_wor
         cluster.running[4] = LocalNode(cluster.find_config(4), 4, tmp_path / "4.log")
         wait_for(
             lambda: "its id cannot be reused" in cluster.log(2) + cluster.log(1),
-            what="the removed node being refused",
+            description="the removed node being refused",
         )
 
 
@@ -217,7 +225,7 @@ def test_removed_node_learns_of_its_removal(tmp_path, leader):
         if cluster.leader() != leader:
             cluster.wait_for_followers()
             assert cluster.raftd("leader", "transfer", str(leader)).returncode == 0
-            wait_for(lambda: cluster.find_leader() == leader, what="the new leader")
+            wait_for(lambda: cluster.find_leader() == leader, description="the new leader")
         cluster.remove(1, at=2)
         assert "was removed from the cluster" in cluster.log(1)
         assert cluster.members(at=3) == {2: "voter", 3: "voter"}

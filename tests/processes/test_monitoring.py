@@ -39,7 +39,7 @@ def test_metrics_in_alerts_panels_and_manual_exist(tmp_path):
         assert client.reserve_and_delete(client.put(b"x"))
         wait_for(
             lambda: ("raftd_clock_ahead_seconds", ()) in get_metrics(cluster, leader),
-            what="the comparison of the clocks",
+            description="the comparison of the clocks",
         )
         existing = {name for name, _ in get_metrics(cluster, leader)}
     existing |= {name.removesuffix("_bucket") for name in existing}
@@ -60,13 +60,15 @@ def test_metrics_report_connections_draining_and_refused_nodes(tmp_path):
         assert 1 <= read(1, "client_connections") < read(1, "client_connections_limit")
         assert read(1, "draining") == read(3, "refused_by_peers_total") == 0
         cluster.running[1].process.send_signal(signal.SIGUSR1)
-        wait_for(lambda: read(1, "draining"), what="draining")
-        wait_for(lambda: read(1, "peer_connected", peer="3"), what="the link")
+        wait_for(lambda: read(1, "draining"), description="draining")
+        wait_for(lambda: read(1, "peer_connected", peer="3"), description="the link")
         cluster.kill(3)
-        wait_for(lambda: not read(1, "peer_connected", peer="3"), what="the loss of the link")
+        wait_for(
+            lambda: not read(1, "peer_connected", peer="3"), description="the loss of the link"
+        )
         shutil.rmtree(tmp_path / "data/3")
         cluster.start(3)
-        wait_for(lambda: "refuses this node" in cluster.log(3), what="the refusal")
+        wait_for(lambda: "refuses this node" in cluster.log(3), description="the refusal")
         assert read(3, "refused_by_peers_total") > 0
 
 
@@ -127,14 +129,14 @@ def test_prometheus_scrapes_nodes_and_evaluates_alerts(tmp_path):
         try:
             wait_for(
                 lambda: len(query('query?query=up{job="raftd"}==1').get("result", [])) == 3,
-                what="metrics of three nodes",
+                description="metrics of three nodes",
             )
             samples = query("query?query=max(raftd_leader)")["result"]
             assert int(samples[0]["value"][1]) == leader
             for expression in read_panel_queries():
                 if "certificate" not in expression:
                     path = f"query?query={urllib.parse.quote(expression)}"
-                    wait_for(lambda path=path: query(path).get("result"), what=expression)
+                    wait_for(lambda path=path: query(path).get("result"), description=expression)
 
             def list_rules() -> list[dict]:
                 return [
@@ -143,7 +145,7 @@ def test_prometheus_scrapes_nodes_and_evaluates_alerts(tmp_path):
 
             wait_for(
                 lambda: list_rules() and all(rule["health"] == "ok" for rule in list_rules()),
-                what="the evaluation of all rules",
+                description="the evaluation of all rules",
             )
             assert {rule["name"] for rule in list_rules() if rule["state"] == "firing"} == set()
             for node in cluster.nodes:
@@ -155,7 +157,7 @@ def test_prometheus_scrapes_nodes_and_evaluates_alerts(tmp_path):
                     pending
                     <= {rule["name"] for rule in list_rules() if rule["state"] != "inactive"}
                 ),
-                what="the alerts",
+                description="the alerts",
             )
         finally:
             prometheus.terminate()

@@ -108,7 +108,7 @@ def running_servers(tmp_path_factory):
     )
     try:
         with ProcessCluster(directory, 1) as cluster:
-            wait_for(lambda: try_connect(port), what="beanstalkd").close()
+            wait_for(lambda: try_connect(port), description="beanstalkd").close()
             cluster.client(1).close()
             yield Server(port), Server(cluster.addresses[1]["line"])
     finally:
@@ -129,7 +129,7 @@ def clean_up(servers) -> None:
         server.close()
         wait_for(
             lambda server=server: _get_stats(server)["current-connections"] == "1",
-            what="the end of the connections",
+            description="the end of the connections",
         )
         cleaner = LineClient(server.port)
         for id in server.ids:
@@ -359,7 +359,7 @@ def test_waiting_reserve_gets_the_same_replies(servers):
         waiter.send(b"reserve\r\nlist-tube-used\r\n")
         wait_for(
             lambda producer=producer: b"current-waiting: 1" in _get_tube_stats(producer),
-            what="the wait",
+            description="the wait",
         )
         assert server.request(2, b"put 1 0 100 1\r\na\r\n") == b"INSERTED <0>"
         assert server.read_reply(waiter) == b"RESERVED <0> 1\na"

@@ -86,7 +86,7 @@ def ports(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, int]]:
                 lambda: (
                     first.send_request(w.ChangeAccessRequest(1, changes)).reply == r.AccessChanged()
                 ),
-                what="the first user",
+                description="the first user",
             )
         yield cluster.addresses[1]
 
@@ -274,6 +274,6 @@ def test_revoking_a_token_ends_its_browser_sessions(browser, ports):
         )
     wait_for(
         lambda: browser.request("GET", "/v1/session").json["user"] is None,
-        what="the end of the session",
+        description="the end of the session",
     )
     assert browser.request("GET", "/v1/stats").status == 401

@@ -33,7 +33,8 @@ def test_no_job_is_lost_when_the_leader_is_killed_under_load(tmp_path, capsys):
             gaps.append(load.longest_gap_s(killed, time.monotonic()))
             cluster.start(leader)
             wait_for(
-                lambda leader=leader: cluster.stats(leader), what=f"node {leader} serving again"
+                lambda leader=leader: cluster.stats(leader),
+                description=f"node {leader} serving again",
             )
         load.finish()
         missing = load.missing()
@@ -85,7 +86,7 @@ def test_acknowledged_jobs_survive_the_failure_of_all_nodes(tmp_path, capsys):
                 lambda node=node, count=len(reserved): (
                     cluster.stats(node)["current-jobs-ready"] == str(count)
                 ),
-                what="the release of the jobs",
+                description="the release of the jobs",
             )
             if node != cluster.nodes[-1]:
                 reserved.clear()
@@ -179,7 +180,7 @@ def test_without_a_quorum_puts_wait_and_stats_work(tmp_path):
         client.send(b"put 0 0 60 5\r\nafter\r\n")
         wait_for(
             lambda: (stats := cluster.stats(leader)) and stats["leader"] == "0",
-            what="stats of a node that knows no leader",
+            description="stats of a node that knows no leader",
         )
         for node in others:
             cluster.start(node)
@@ -214,7 +215,7 @@ def stop_in_each_state(cluster: ProcessCluster) -> tuple[int, list[float]]:
     (last,) = cluster.running
     wait_for(
         lambda: (stats := cluster.stats(last)) and stats["leader"] == "0",
-        what="the loss of the quorum",
+        description="the loss of the quorum",
     )
     waiting = cluster.client(last)
     waiting.send(b"put 0 0 60 1\r\nx\r\n")
@@ -237,4 +238,6 @@ def test_sigterm_stops_a_node_within_two_seconds_in_any_state(tmp_path):
         cluster.leader()
         assert isinstance(cluster.client(last), LineClient)
         # stats show the entries that this node has applied
-        wait_for(lambda: int(cluster.stats(last)["total-jobs"]) >= 1, what="the acknowledged job")
+        wait_for(
+            lambda: int(cluster.stats(last)["total-jobs"]) >= 1, description="the acknowledged job"
+        )

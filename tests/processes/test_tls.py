@@ -55,7 +55,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SecureCluster]
 
 def wait_for_log(cluster: SecureCluster, node: int, text: str) -> None:
     """Wait until the log of the node has the text."""
-    wait_for(lambda: text in cluster.log(node), what=repr(text))
+    wait_for(lambda: text in cluster.log(node), description=repr(text))
 
 
 def make_context(cluster: SecureCluster) -> ssl.SSLContext:
@@ -185,7 +185,7 @@ def test_expired_and_foreign_certificates_are_refused(cluster, node, name, days,
     if days < 0:
         wait_for(
             lambda: signed.certificate.not_valid_after_utc.timestamp() + 1 < time.time(),
-            what="the expiry of the certificate",
+            description="the expiry of the certificate",
         )
     assert_refused(cluster.url(node, certificate=name))
     wait_for_log(cluster, node, reason)
@@ -209,7 +209,9 @@ def test_node_reports_the_certificate_of_an_unreachable_peer(tmp_path):
 
     with cluster:
         cluster.client(2).close()
-        wait_for(lambda: b"certificate is not trusted" in read_readiness(), what="the reason")
+        wait_for(
+            lambda: b"certificate is not trusted" in read_readiness(), description="the reason"
+        )
 
 
 def test_client_certificate_is_refused_at_the_peer_listener(cluster):
@@ -318,7 +320,7 @@ def test_changed_certificates_are_reloaded_unless_they_are_invalid(tmp_path):
         old = get_serial_number(cluster, 1)
         new = cluster.certify(1).serial_number
         os.kill(cluster.running[1].process.pid, signal.SIGHUP)
-        wait_for(lambda: get_serial_number(cluster, 1) == new, what="the new certificate")
+        wait_for(lambda: get_serial_number(cluster, 1) == new, description="the new certificate")
         assert old != new
         assert before.put(b"on the old connection") > 0
         (cluster.files / "node-1.pem").write_text("no")
@@ -429,7 +431,7 @@ def restart_all(cluster: SecureCluster, mode: str | None) -> None:
         cluster.running[node].stop()
         cluster.modes[node] = mode
         cluster.start(node)
-        wait_for(lambda node=node: has_caught_up(cluster, node), what=f"node {node}")
+        wait_for(lambda node=node: has_caught_up(cluster, node), description=f"node {node}")
 
 
 def has_caught_up(cluster: SecureCluster, node: int) -> bool:
@@ -501,7 +503,7 @@ def test_certificate_authority_is_replaced_under_load(tmp_path):
                 str(cluster.files / "new-client.key"),
             )
             cluster.start(node)
-            wait_for(lambda node=node: has_caught_up(cluster, node), what=f"node {node}")
+            wait_for(lambda node=node: has_caught_up(cluster, node), description=f"node {node}")
         new_load.stop()
         assert (load.failed, new_load.failed) == ([], [])
         assert load.acknowledged
@@ -515,12 +517,12 @@ def reload_certificates(cluster: SecureCluster, times: int) -> None:
     for node in cluster.nodes:
         wait_for(
             lambda node=node: cluster.log(node).count("loaded new certificates") >= times,
-            what=f"node {node} reloading",
+            description=f"node {node} reloading",
         )
 
 
 def get_refusal_log(cluster: SecureCluster) -> str:
     """Return the log of node 1 after it refused a certificate of the old authority."""
     assert_refused(cluster.url(1, certificate="client"))
-    wait_for(lambda: "is not trusted" in cluster.log(1), what="a reason")
+    wait_for(lambda: "is not trusted" in cluster.log(1), description="a reason")
     return cluster.log(1)

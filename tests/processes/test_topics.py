@@ -49,7 +49,7 @@ def client(request, tmp_path_factory) -> Iterator[TopicClient]:
         node = leader if request.param != "three nodes, a follower" else leader % nodes + 1
         wait_for(
             lambda: (stats := cluster.stats(node)) and stats["leader"] == str(leader),
-            what="the leader known to the node",
+            description="the leader known to the node",
         )
         yield TopicClient(cluster, node)
 
@@ -211,7 +211,7 @@ def test_without_a_quorum_topics_reply_503_within_one_second(tmp_path):
             cluster.start(node)
         cluster.leader()
         again = TopicClient(cluster, leader)
-        wait_for(lambda: again.ask("GET", "/topic")[0] == 200, what="a quorum")
+        wait_for(lambda: again.ask("GET", "/topic")[0] == 200, description="a quorum")
         assert [again.get("kept")[1].get("message") for _ in range(2)] == ["one", "two"]
         assert again.get("kept") == (404, NO)
 
@@ -222,7 +222,7 @@ def test_followers_name_the_leader_with_topics_leader_only(tmp_path):
         follower = leader % 3 + 1
         wait_for(
             lambda: (stats := cluster.stats(follower)) and stats["leader"] == str(leader),
-            what="the leader known to the node",
+            description="the leader known to the node",
         )
         client = TopicClient(cluster, follower)
         client.connection.request("PUT", "/topic", b'{"topic": "t"}')

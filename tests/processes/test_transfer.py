@@ -35,7 +35,9 @@ def test_leadership_is_transferred_by_command_and_at_shutdown_under_load(tmp_pat
             assert (result.returncode, result.stdout) == (0, f"node {target} is the leader\n"), (
                 result.stderr
             )
-            wait_for(lambda target=target: cluster.find_leader() == target, what="the new leader")
+            wait_for(
+                lambda target=target: cluster.find_leader() == target, description="the new leader"
+            )
             time.sleep(0.5)  # load
             gaps.append(load.longest_gap_s(started, time.monotonic()))
         leader = cluster.wait_for_followers()
@@ -43,7 +45,7 @@ def test_leadership_is_transferred_by_command_and_at_shutdown_under_load(tmp_pat
         started = time.monotonic()
         stops.append(cluster.running.pop(leader).stop())
         assert "is transferring leadership" in "".join(cluster.log(node) for node in others)
-        wait_for(lambda: cluster.find_leader() in others, what="a new leader")
+        wait_for(lambda: cluster.find_leader() in others, description="a new leader")
         time.sleep(0.5)  # load
         gaps.append(load.longest_gap_s(started, time.monotonic()))
         load.finish()
@@ -76,7 +78,7 @@ def test_failed_transfer_reports_the_reason(tmp_path):
                 "no reply from node"
                 in raftd("leader", "transfer", str(stopped), "--endpoint", endpoint).stderr
             ),
-            what="the detection of the stopped node",
+            description="the detection of the stopped node",
         )
         assert cluster.leader() == leader
         result = raftd(

@@ -54,7 +54,7 @@ def test_default_is_one_node_on_loopback_that_logs_its_address(tmp_path):
     try:
         wait_for(
             lambda: process.poll() is not None or "listens on" in log.read_text(),
-            what="the node listening or ending",
+            description="the node listening or ending",
         )
         if "cannot listen on 127.0.0.1:1130" in log.read_text():
             pytest.skip("a default port is in use on this machine; stop what listens there")
@@ -83,14 +83,14 @@ def test_daemon_starts_serves_and_stops(tmp_path):
     assert (started.returncode, started.stderr) == (0, "")
     pid = int((tmp_path / "twistd.pid").read_text())
     try:
-        client = wait_for(lambda: try_connect(port), what="the daemon listening")
+        client = wait_for(lambda: try_connect(port), description="the daemon listening")
         client.put(b"kept")
         assert client.reserve(5)[1] == b"kept"
         # the storage thread and relative paths work after the fork
         assert (tmp_path / "data/1/log").is_dir()
     finally:
         os.kill(pid, signal.SIGTERM)
-    wait_for(lambda: not (tmp_path / "twistd.pid").exists(), what="the daemon ending")
+    wait_for(lambda: not (tmp_path / "twistd.pid").exists(), description="the daemon ending")
     assert "Traceback" not in (tmp_path / "node.log").read_text()
 
 
@@ -119,7 +119,9 @@ def test_startup_message_names_all_listeners(tmp_path):
     node = LocalNode(tmp_path / "c.yaml", 1, tmp_path / "log")
     listeners = f"listens on line 127.0.0.1:{line}, peer 127.0.0.1:{peer}, http 127.0.0.1:{http};"
     try:
-        wait_for(lambda: listeners in (tmp_path / "log").read_text(), what="the start-up line")
+        wait_for(
+            lambda: listeners in (tmp_path / "log").read_text(), description="the start-up line"
+        )
     finally:
         node.kill()
 
@@ -131,7 +133,7 @@ def test_data_option_overrides_the_configuration_file(tmp_path):
         options = ["-n", "--pidfile=", "raftd", "-c", "c.yaml", "--data", "elsewhere"]
         process = forks.start(options, stdout=output, cwd=tmp_path)
     try:
-        client = wait_for(lambda: try_connect(port), what="the line listener")
+        client = wait_for(lambda: try_connect(port), description="the line listener")
         client.put(b"x")
     finally:
         process.send_signal(signal.SIGTERM)
@@ -159,7 +161,10 @@ def test_line_socket_replaces_a_stale_socket_but_not_one_in_use(tmp_path):
     stale.close()
     node = LocalNode(tmp_path / "c.yaml", 1, tmp_path / "log")
     try:
-        wait_for(lambda: "became leader" in (tmp_path / "log").read_text(), what="the node serving")
+        wait_for(
+            lambda: "became leader" in (tmp_path / "log").read_text(),
+            description="the node serving",
+        )
         with socket.socket(socket.AF_UNIX) as client:
             client.settimeout(10)
             client.connect(str(path))
@@ -179,7 +184,10 @@ def test_listen_address_can_differ_from_the_host(tmp_path):
     )
     node = LocalNode(tmp_path / "c.yaml", 1, tmp_path / "log")
     try:
-        wait_for(lambda: "became leader" in (tmp_path / "log").read_text(), what="the node serving")
+        wait_for(
+            lambda: "became leader" in (tmp_path / "log").read_text(),
+            description="the node serving",
+        )
         socket.create_connection(("127.0.0.4", line), 10).close()
         for port in (line, peer):
             with pytest.raises(ConnectionRefusedError):
@@ -194,12 +202,14 @@ def test_sigusr1_toggles_drain_mode(tmp_path):
         client = cluster.client(1)
         assert client.put(b"x") == 1
         cluster.running[1].process.send_signal(signal.SIGUSR1)
-        wait_for(lambda: cluster.stats(1)["draining"] == "true", what="draining")
+        wait_for(lambda: cluster.stats(1)["draining"] == "true", description="draining")
         client.send(b"put 0 0 9 1\r\na\r\n")
         assert client.read_line() == b"DRAINING"
         assert client.reserve(0) == (1, b"x")
         cluster.running[1].process.send_signal(signal.SIGUSR1)
-        wait_for(lambda: cluster.stats(1)["draining"] == "false", what="the end of the drain")
+        wait_for(
+            lambda: cluster.stats(1)["draining"] == "false", description="the end of the drain"
+        )
         assert client.put(b"y") == 2
 
 
@@ -309,7 +319,7 @@ def assert_start_fails(cwd: Path, expected: str) -> None:
     # the daemon's child removes its pid file after its parent has ended
     wait_for(
         lambda: [name for name in list_files(cwd) if name != "daemon.log"] == before,
-        what="the removal of temporary files",
+        description="the removal of temporary files",
     )
 
 
@@ -411,7 +421,7 @@ def test_r17_a_failing_disk_ends_the_process_with_status_70(tmp_path):
     with log.open("wb") as output:
         options = ["-n", "--pidfile=", "raftd", "-c", "c.yaml"]
         process = forks.start(options, stdout=output, cwd=tmp_path)
-    client = wait_for(lambda: try_connect(port), what="the line listener")
+    client = wait_for(lambda: try_connect(port), description="the line listener")
     resource.prlimit(process.pid, resource.RLIMIT_FSIZE, (100_000, 100_000))
     acknowledged = 0
     try:

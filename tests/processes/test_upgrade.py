@@ -58,7 +58,7 @@ class MixedCluster(ProcessCluster):
     def replace(self, node: int, is_released: bool) -> None:
         """Restart the node with the other version, after the others have removed the entries that
         it needs: the leader has to send it a snapshot."""
-        needed = wait_for(lambda: self.status(node), what=f"node {node}").last_index + 1
+        needed = wait_for(lambda: self.status(node), description=f"node {node}").last_index + 1
         self.running.pop(node).stop()
         others = [other for other in self.nodes if other != node]
         self.leader()
@@ -77,7 +77,7 @@ class MixedCluster(ProcessCluster):
         target = self.status(others[0]).commit_index
         wait_for(
             lambda: (status := self.status(node)) and status.applied_index >= target,
-            what=f"node {node} catching up",
+            description=f"node {node} catching up",
         )
 
 
@@ -130,7 +130,7 @@ def test_rolling_upgrade_and_downgrade_lose_no_jobs(tmp_path, released):
             cluster.replace(node, is_released)
             assert levels() == {RELEASED_LEVEL}
         cluster.replace(1, False)
-        wait_for(lambda: levels() == {FEATURE_LEVEL}, what="the new feature level")
+        wait_for(lambda: levels() == {FEATURE_LEVEL}, description="the new feature level")
         producer.stop()
         jobs.stop_putting()
         wait_for(lambda: jobs.is_done, 60, "the end of the work")
@@ -171,7 +171,7 @@ def test_cluster_of_the_first_release_is_upgraded_by_a_full_restart(tmp_path, tm
         cluster.is_released[3] = False
         cluster.start(3)
         refused = "version 1 of the peer protocol is not supported"
-        wait_for(lambda: refused in cluster.log(3), what="the refusal between the versions")
+        wait_for(lambda: refused in cluster.log(3), description="the refusal between the versions")
         for node in cluster.nodes:
             cluster.running.pop(node).stop()
             cluster.is_released[node] = False
@@ -179,7 +179,7 @@ def test_cluster_of_the_first_release_is_upgraded_by_a_full_restart(tmp_path, tm
             cluster.start(node)
         wait_for(
             lambda: (status := cluster.status(1)) and status.feature_level == FEATURE_LEVEL,
-            what="the new feature level",
+            description="the new feature level",
         )
         client = cluster.client(2)
         assert all(client.reserve_and_delete(job) for job in jobs)

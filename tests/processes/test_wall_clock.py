@@ -45,13 +45,13 @@ def test_wall_clock_difference_is_reported(tmp_path):
             rf"this node's wall clock is (90\.|89\.9)\d* s {direction} that of node {leader}, the "
             r"leader"
         )
-        wait_for(lambda: re.search(text, cluster.log(follower)), what="a warning")
+        wait_for(lambda: re.search(text, cluster.log(follower)), description="a warning")
         ahead_s = get_metrics(cluster, follower)["raftd_clock_ahead_seconds", ()]
         assert abs(abs(ahead_s) - 90) < 0.5
         assert (ahead_s > 0) == (follower == 2)
         wait_for(
             lambda: get_metrics(cluster, leader).get(("raftd_clock_ahead_seconds", ())) == 0,
-            what="a difference of 0 on the leader",
+            description="a difference of 0 on the leader",
         )
         status = forks.run("raftd", "status", "--config", str(cluster.config))
         assert re.search(

@@ -119,7 +119,7 @@ class Peer:
             Random(node),
         )
         self.raft.snapshot = snapshot_of(disk.base) if disk.base.index else None
-        self.have = 0  # received bytes of the leader's snapshot
+        self.stored_bytes = 0  # received bytes of the leader's snapshot
         self.raft.set_time(0, WALL_MS)
 
     def pump(self) -> list[tuple[int, Message]]:
@@ -173,11 +173,13 @@ class Peer:
         self.raft.compacted(snapshot_of(self.disk.base), index)
 
     def store_chunk(self, sender: int, chunk: InstallSnapshot) -> None:
-        if chunk.offset == self.have:
-            self.have += len(chunk.data)
-        self.raft.chunk_stored(sender, chunk.snapshot, self.have)
-        if self.have == chunk.snapshot.size_bytes and self.raft.begin_installation(chunk.snapshot):
-            self.have = 0
+        if chunk.offset == self.stored_bytes:
+            self.stored_bytes += len(chunk.data)
+        self.raft.chunk_stored(sender, chunk.snapshot, self.stored_bytes)
+        if self.stored_bytes == chunk.snapshot.size_bytes and self.raft.begin_installation(
+            chunk.snapshot
+        ):
+            self.stored_bytes = 0
             if not self.loads_slowly:
                 self.install(chunk.snapshot)
 

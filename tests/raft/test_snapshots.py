@@ -127,8 +127,8 @@ def sent(peer) -> list[InstallSnapshot]:
     return [message for to, message in peer.pump() if to == 2 and type(message) is InstallSnapshot]
 
 
-def acknowledge_chunk(peer, have: int) -> None:
-    peer.raft.step(2, InstallSnapshotReply(peer.raft.term, 10, have, 1))
+def acknowledge_chunk(peer, stored_bytes: int) -> None:
+    peer.raft.step(2, InstallSnapshotReply(peer.raft.term, 10, stored_bytes, 1))
 
 
 def heartbeat_answered(peer) -> None:

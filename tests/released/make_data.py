@@ -88,7 +88,7 @@ class Released:
                 stdout=log,
                 stderr=log,
             )
-        wait_for(self._leads, what="a node that leads")
+        wait_for(self._leads, description="a node that leads")
         return process
 
     def _leads(self) -> bool:

@@ -343,8 +343,8 @@ def client_protocol() -> Iterator[str]:
     from raftd.wire import client
 
     requests = _structs(client.Request)
-    if hasattr(client, "EarlyRequest"):
-        requests += _structs(client.EarlyRequest)
+    if hasattr(client, "LegacyRequest"):
+        requests += _structs(client.LegacyRequest)
     for request in requests:
         least = sum(field.required for field in request.fields)
         for count in range(least, len(request.fields) + 1):

@@ -611,12 +611,12 @@ def test_repeated_put_at_another_node_creates_no_jobs():
 def test_put_with_lost_reply_is_applied_once_when_repeated():
     cluster, listener = create_listener()
     node = listener.node.config.node
-    cluster.network.interfere = lambda sender, to, message: (
+    cluster.network.count_copies = lambda sender, to, message: (
         0 if to == node and isinstance(message, AppendEntries) else 1
     )
     headers = {**JSON, "Idempotency-Key": "k"}
     assert listener.problem("POST", PUT, {"body": "x"}, headers) == (503, "outcome-unknown")
-    cluster.network.interfere = None
+    cluster.network.count_copies = None
     cluster.run(3_000)
     assert listener.request("POST", PUT, {"body": "x"}, headers) == (201, {"ids": [1]})
     assert len(cluster[cluster.leader].machine.jobs) == 1
@@ -698,7 +698,13 @@ def test_consecutive_puts_share_a_session_and_need_one_entry_each():
     listener.request("POST", PUT, {"body": "x"})
     assert machine.applied_index == before + 1
     assert (
-        len({event.who for id in (1, 2) for event in listener.node.job_events.find_job_events(id)})
+        len(
+            {
+                event.session
+                for id in (1, 2)
+                for event in listener.node.job_events.find_job_events(id)
+            }
+        )
         == 1
     )
     cluster.run(200)
@@ -731,21 +737,21 @@ def test_job_reserved_after_timeout_of_request_is_released():
     cluster, listener = create_listener()
     listener.request("POST", PUT, {"body": "x"})
     node = listener.node.config.node
-    cluster.network.interfere = lambda sender, to, message: (
+    cluster.network.count_copies = lambda sender, to, message: (
         0 if to == node and isinstance(message, AppendEntries) else 1
     )
     assert listener.problem("POST", "/v1/reserve", {"tubes": ["t"]}) == (503, "not-committed")
-    cluster.network.interfere = None
+    cluster.network.count_copies = None
     cluster.run(5_000)
     assert [job["body"] for job in listener.reserve()] == ["x"]
 
 
 def test_draining_node_and_full_disk_reject_puts():
     _cluster, listener = create_listener()
-    listener.node.gateway.space_is_scarce = True
+    listener.node.gateway.is_disk_space_low = True
     assert listener.problem("POST", PUT, {"body": "x"}) == (503, "overloaded")
     assert listener.request("POST", PUT, {"body": "x"})[1]["aliases"] == ["/v1/problems#no-room"]
-    listener.node.gateway.space_is_scarce = False
+    listener.node.gateway.is_disk_space_low = False
     listener.counters.draining = True
     assert listener.problem("POST", PUT, {"body": "x"}) == (503, "draining")
 
@@ -755,7 +761,7 @@ def test_repeated_put_succeeds_on_node_that_rejects_new_jobs():
     headers = {**JSON, "Idempotency-Key": "k"}
     assert listener.request("POST", PUT, {"body": "x"}, headers) == (201, {"ids": [1]})
     for reason in ("space", "draining"):
-        listener.node.gateway.space_is_scarce = reason == "space"
+        listener.node.gateway.is_disk_space_low = reason == "space"
         listener.counters.draining = reason == "draining"
         assert listener.request("POST", PUT, {"body": "x"}, headers) == (201, {"ids": [1]})
         assert listener.problem("POST", PUT, {"body": "y"}, headers) == (422, "key-reused")

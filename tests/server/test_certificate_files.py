@@ -7,6 +7,7 @@ import pytest
 from raftd import authority
 from raftd.config import Tls
 from raftd.errors import RaftdError
+from raftd.server import pem
 from raftd.server.certificates import Certificates
 
 
@@ -22,8 +23,8 @@ def create_files(directory, cluster):
 @pytest.mark.parametrize(
     ("name", "read"),
     [
-        ("ca.pem", authority.read_certificates),
-        ("node.pem", authority.read_certificates),
+        ("ca.pem", pem.read_certificates),
+        ("node.pem", pem.read_certificates),
         ("node.key", authority.read_key),
         ("crl.pem", lambda path: authority.read_revocation_lists(path.parent)),
     ],

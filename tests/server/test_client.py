@@ -18,12 +18,12 @@ from raftd.jobs.replies import (
     JobTooBig,
     KeyReused,
     Kicked,
-    Missed,
     NotFound,
     Pushed,
     Subscribed,
     TakenOver,
     TooMany,
+    UnchangedJobs,
 )
 from raftd.limits import HELLO_TIMEOUT_S, MAX_HELLO_FRAME_BYTES, MAX_WAITING_RESERVES
 from raftd.server.client import IDLE_TIMEOUT_S
@@ -128,7 +128,7 @@ class ClientListenerTests(SynchronousTestCase):
         jobs = Jobs([job(1, 1, b"a"), job(2, 2, b"b")])
         self.assertEqual(
             [response.reply for response in responses],
-            [InsertedMany(1, 2, False), jobs, Missed([2])],
+            [InsertedMany(1, 2, False), jobs, UnchangedJobs([2])],
         )
         self.assertTrue(0 < responses[0].index <= responses[1].index <= responses[2].index)
 
@@ -244,7 +244,15 @@ class ClientListenerTests(SynchronousTestCase):
         )
         replies = [reply for _, reply in responses]
         self.assertEqual(
-            replies[:6], [Missed([]), Missed([]), Missed([]), Missed([]), Missed([9]), Kicked(1)]
+            replies[:6],
+            [
+                UnchangedJobs([]),
+                UnchangedJobs([]),
+                UnchangedJobs([]),
+                UnchangedJobs([]),
+                UnchangedJobs([9]),
+                Kicked(1),
+            ],
         )
         self.assertEqual(
             [(reserved.id, reserved.failures) for reserved in replies[6].jobs],
@@ -328,7 +336,7 @@ class ClientListenerTests(SynchronousTestCase):
         )
         self.assertEqual(len(self.machine().jobs), 2)
         responses = again.submit(operations.Delete([(1, 1), (2, 2)]), put(b"c", tube="sms"))
-        self.assertEqual(responses[0], (11, Missed([])))
+        self.assertEqual(responses[0], (11, UnchangedJobs([])))
         self.assertEqual([type(reply) for _, reply in responses[1:]], [Jobs, InsertedMany])
         self.assertEqual(self.listeners.cluster.failures, [])
 

@@ -99,14 +99,14 @@ def test_lagging_node_does_not_repeat_events():
     lagging = follower(cluster)
     ahead = Listener(cluster, cluster.leader)
     stream = ahead.listen()
-    cluster.network.interfere = lambda sender, to, message: (
+    cluster.network.count_copies = lambda sender, to, message: (
         0 if to == lagging and isinstance(message, AppendEntries) and message.entries else 1
     )
     put(cluster, b"one", b"two")
     events = jobs(stream)
     listener = Listener(cluster, lagging)
     resumed = listener.listen(**{"Last-Event-ID": events[-1][2]})
-    cluster.network.interfere = None
+    cluster.network.count_copies = None
     cluster.run(2_000)
     put(cluster, b"three")
     assert [event[:2] for event in jobs(resumed)] == [("put", 3)]
@@ -139,7 +139,7 @@ def test_gap_event_reports_dropped_events(monkeypatch):
     cluster.run(50)
     events = stream.take_events()
     assert [event for _, event, _ in events] == ["role", "gap", *["job"] * 4]
-    assert events[1][2] == {"known_from": recent.known_from}
+    assert events[1][2] == {"known_from": recent.first_complete_entry}
 
 
 def test_gap_event_reports_dropped_events_of_same_log_entry():

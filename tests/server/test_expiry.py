@@ -64,7 +64,9 @@ def test_event_stream_ends_with_its_token(listeners, end):
 @ENDS
 def test_running_backup_ends_with_its_token(listeners, end, monkeypatch):
     # The backup stalls after its first byte.
-    monkeypatch.setattr(Node, "copy", lambda self, index, offset, done: done(b"x") or True)
+    monkeypatch.setattr(
+        Node, "read_backup_chunk", lambda self, index, offset, done: done(b"x") or True
+    )
     download = listeners.http().connect()
     assert download.send(get("/v1/backup", TOKEN), 1_000).startswith(b"HTTP/1.1 200 ")
     end(listeners)

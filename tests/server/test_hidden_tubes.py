@@ -158,6 +158,6 @@ def test_listeners_reply_consistently_if_another_user_has_reserved_job(listeners
     assert line.send(b"delete 2\r\n", 200) == b"NOT_FOUND\r\n"
     assert send_request(
         client, w.OperationRequest(1, 0, [], operations.Delete([(2, 0)]))
-    ) == r.Missed([2])
+    ) == r.UnchangedJobs([2])
     status, text = http.request("DELETE", "/v1/jobs/2", ANN)
     assert (status, "#reserved" in text) == (409, True)

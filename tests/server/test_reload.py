@@ -78,7 +78,7 @@ def test_sighup_logs_changes_that_need_restart(tmp_path):
 
         def hang_up(message: str) -> None:
             cluster.running[1].process.send_signal(signal.SIGHUP)
-            wait_for(lambda: message in cluster.log(1), what=f"{message!r} in the log")
+            wait_for(lambda: message in cluster.log(1), description=f"{message!r} in the log")
 
         hang_up("SIGHUP: the configuration file has no changes that need a restart")
         file = cluster.config.read_text()

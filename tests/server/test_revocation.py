@@ -19,7 +19,7 @@ from raftd.bench.local import free_ports
 from raftd.client.deferred import TwistedClient
 from raftd.client.errors import Unreachable
 from raftd.client.tls import TlsFiles
-from raftd.client.twisted_driver import secure
+from raftd.client.twisted_driver import build_tls_wrapper
 from raftd.service import RaftdService
 
 pytestmark = pytest.mark.slow
@@ -104,7 +104,7 @@ class Cluster:
         )
         port = getattr(self.config.address(1), listener)
         protocol = RequestProtocol(request)
-        factory = secure(files)(Factory.forProtocol(lambda: protocol), "127.0.0.1")
+        factory = build_tls_wrapper(files)(Factory.forProtocol(lambda: protocol), "127.0.0.1")
         await TCP4ClientEndpoint(reactor, "127.0.0.1", port).connect(factory)
         return protocol
 

@@ -84,7 +84,7 @@ class Page:
 def open_page() -> tuple[SimCluster, Page]:
     cluster = started()
     for node in cluster.config.voters:
-        cluster[node].statuses.own = lambda node=node: own_status(
+        cluster[node].statuses.get_local_status = lambda node=node: own_status(
             cluster[node], Counters(), f"host:{node}"
         )
     return cluster, Page(cluster, follower(cluster))

@@ -349,7 +349,7 @@ class CertificateFileTests(SynchronousTestCase):
         certificates = Certificates(
             msgspec.structs.replace(self.files, crl=str(self.path / "crl.pem")), "t", 1
         )
-        self.assertLess(certificates.left_s, 7_201)
+        self.assertLess(certificates.remaining_s, 7_201)
 
     def test_authorities_of_same_cluster_have_different_names(self) -> None:
         """If two authorities shared a name, each one's revocation list would apply to both."""

@@ -58,20 +58,20 @@ def time_out_deletion(cluster: SimCluster, listener: Listener) -> None:
     node = listener.node.config.node
     deleted = []
 
-    def interfere(sender: int, to: int, message: object) -> int:
+    def count_copies(sender: int, to: int, message: object) -> int:
         if sender == node and c.Delete in command_types(message):
             deleted.append(message)
         # The command is sent, but the node does not see it applied.
         return 0 if deleted and to == node and isinstance(message, AppendEntries) else 1
 
-    cluster.network.interfere = interfere
+    cluster.network.count_copies = count_copies
     call = listener.begin("GET", "/message/t")
     assert cluster.run(900, lambda: call.response is not None)
     assert call.response == (503, NO)
     assert deleted
     # The message is deleted on a majority of the nodes.
     assert [job.body for job in cluster[cluster.leader].machine.jobs.values()] == [b"second"]
-    cluster.network.interfere = None
+    cluster.network.count_copies = None
     assert cluster.run(5_000, lambda: not listener.node.gateway.sessions)
 
 
@@ -128,13 +128,13 @@ def test_message_can_have_a_byte_order_mark(encoding):
 def test_job_reserved_after_timeout_of_request_is_released():
     cluster, listener = create_listener("kept")
     node = listener.node.config.node
-    cluster.network.interfere = lambda sender, to, message: (
+    cluster.network.count_copies = lambda sender, to, message: (
         0 if to == node and isinstance(message, AppendEntries) and message.entries else 1
     )
     call = listener.begin("GET", "/message/t")
     assert cluster.run(900, lambda: call.response is not None)
     assert call.response == (503, NO)
-    cluster.network.interfere = None
+    cluster.network.count_copies = None
     cluster.run(3_000)
     assert listener.request("GET", "/message/t") == (200, {"success": True, "message": "kept"})
 
@@ -167,7 +167,7 @@ def test_disconnected_client_loses_no_message():
 def test_waiting_request_fails_when_gateway_is_closed():
     cluster, listener = create_listener("kept")
     node = listener.node.config.node
-    cluster.network.interfere = lambda sender, to, message: (
+    cluster.network.count_copies = lambda sender, to, message: (
         0 if to == node and isinstance(message, AppendEntries) else 1
     )
     call = listener.begin("GET", "/message/t")

@@ -79,8 +79,8 @@ class TrackingMachine(Machine):
         )
         snapshot = Snapshot(len(log), log[-1].term, len(data), int.from_bytes(data[-4:], "little"))
         half = len(data) // 2
-        self.store.snapshots.store_chunk(snapshot, 0, data[:half], lambda have: None)
-        self.store.snapshots.store_chunk(snapshot, half, data[half:], lambda have: None)
+        self.store.snapshots.store_chunk(snapshot, 0, data[:half], lambda stored_bytes: None)
+        self.store.snapshots.store_chunk(snapshot, half, data[half:], lambda stored_bytes: None)
         found: list[Meta | None] = []
         self.store.snapshots.verify_received(found.append)
         assert found[0] is not None

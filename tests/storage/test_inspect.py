@@ -42,7 +42,7 @@ def disk() -> MemoryFileSystem:
 
 def test_concurrent_write_is_not_reported_as_damage(disk):
     (segment,) = find_segments(ConcurrentlyWrittenDisk(disk, 1), DATA, None)
-    assert (segment.problem, segment.is_sound) == ("", True)
+    assert (segment.problem, segment.is_intact) == ("", True)
     assert [item.index for item in segment.entries] == [1, 2, 3]
 
 

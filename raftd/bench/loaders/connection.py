@@ -6,7 +6,7 @@ import socket
 import ssl
 from abc import ABC, abstractmethod
 
-from raftd.client.tls import TlsFiles, connected
+from raftd.client.tls import TlsFiles, open_connection
 from raftd.errors import LoadError as LoadError
 
 #: Seconds to wait for a reply before failing the measurement.
@@ -27,7 +27,7 @@ class Connection(ABC):
     def __init__(
         self, address: tuple[str, int], tube: str, body: bytes, tls: TlsFiles | None = None
     ) -> None:
-        self.socket = connected(address, REPLY_TIMEOUT_S, tls)
+        self.socket = open_connection(address, REPLY_TIMEOUT_S, tls)
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.puts_done = 0
         self.deletes_done = 0

@@ -86,7 +86,7 @@ class RaftdConnection(Connection):
             count = self._pending.pop(answer.id, 0)
             if type(reply) is r.InsertedMany and count > 0:
                 self.puts_done += count
-            elif type(reply) is r.Missed and not reply.jobs:
+            elif type(reply) is r.UnchangedJobs and not reply.jobs:
                 self.deletes_done -= count
             elif not isinstance(reply, r.Subscribed | r.Flowing):
                 raise unexpected_reply(body)

@@ -81,9 +81,9 @@ class JoinProtocol(Protocol):
         if self._timeout.active():
             self._timeout.cancel()
         if is_secure(self.transport):
-            from raftd.server.tls import why
+            from raftd.server.tls import describe_tls_failure
 
-            self.closed.callback(why(reason, self.transport))
+            self.closed.callback(describe_tls_failure(reason, self.transport))
         else:
             self.closed.callback(reason.getErrorMessage())
 

@@ -37,7 +37,7 @@ class Checks(RunRecord):
         if record is not None:
             self.nodes[process.node_id].configuration_index = record.configurations[-1].entry_index
 
-    def answered(self, index: int, is_read: bool, acknowledged_index: int) -> None:
+    def check_reply(self, index: int, is_read: bool, acknowledged_index: int) -> None:
         """Check the index of a reply to a client.
 
         `acknowledged_index` is the highest acknowledged index at the time of the request.

@@ -233,7 +233,7 @@ def _compare_job_events(run: RunRecord) -> None:
     if not alive:
         return
     last = min(process.node.machine.applied_index for process in alive)
-    first = max(process.node.job_events.known_from for process in alive)
+    first = max(process.node.job_events.first_complete_entry for process in alive)
     events = [
         [
             recent[position]

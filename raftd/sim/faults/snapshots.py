@@ -112,7 +112,9 @@ def take_backup(sim: Simulation, fault: Fault) -> bool:
             if len(copied) >= snapshot.size_bytes:
                 check_backup(sim.checks, snapshot.index, bytes(copied))
                 sim.count_event("backup: copied")
-            elif not contacted.alive or not contacted.node.copy(snapshot.index, len(copied), copy):
+            elif not contacted.alive or not contacted.node.read_backup_chunk(
+                snapshot.index, len(copied), copy
+            ):
                 sim.count_event("backup: deleted before it was copied")
 
         copy(b"")

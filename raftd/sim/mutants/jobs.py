@@ -113,7 +113,7 @@ def _operation_ignored(kind: type, original: Any) -> Any:
     """Report all jobs as not found. This is detected only if the operation sometimes succeeds."""
 
     def ignore(original: Any, queue: Queue, session: Any, operation: Any) -> Any:
-        return r.Missed([job if isinstance(job, int) else job[0] for job in operation.jobs])
+        return r.UnchangedJobs([job if isinstance(job, int) else job[0] for job in operation.jobs])
 
     return replace_transition(original, ignore, kind)
 
@@ -259,10 +259,10 @@ def _no_dispatch_after_the_concurrency_falls(original: Any) -> Any:
 @mutant("puts accepted while the disk space is low", transitions, "TRANSITIONS", seed=2680)
 def _puts_accepted_while_the_disk_space_is_low(original: Any) -> Any:
     def put(original: Any, queue: Queue, *args: Any) -> Any:
-        before, queue.space_is_scarce = queue.space_is_scarce, False
+        before, queue.is_disk_space_low = queue.is_disk_space_low, False
         try:
             return original(queue, *args)
         finally:
-            queue.space_is_scarce = before
+            queue.is_disk_space_low = before
 
     return replace_transition(original, put, c.Put)

@@ -216,9 +216,9 @@ def _unlimited_batch(original: Any) -> Any:
 def _unlimited_iteration(original: Any) -> Any:
     def apply(self: Replica, entries: list[Entry]) -> list[Entry]:
         share = self._node.budgets.entries
-        budget, share.left = share.left, 1 << 62
+        budget, share.remaining = share.remaining, 1 << 62
         applied: list[Entry] = original(self, entries)
-        share.left -= (1 << 62) - budget
+        share.remaining -= (1 << 62) - budget
         return applied
 
     return apply

@@ -13,7 +13,7 @@ from raftd.wire.frames import FrameDecoder, frame
 from tests.server.harness import Listener, Listeners, make_users
 
 
-class EarlyClient:
+class LegacyClient:
     """One connection without a session."""
 
     def __init__(self, listener: Listener) -> None:
@@ -41,7 +41,7 @@ def listeners():
 
 @pytest.fixture
 def client(listeners):
-    return EarlyClient(listeners.client())
+    return LegacyClient(listeners.client())
 
 
 def test_put_reserve_delete(client):
@@ -60,7 +60,7 @@ def test_tubes_and_tokens(client):
 
 def test_a_reserve_waits(client, listeners):
     assert client.send([5, 1]) == []
-    assert EarlyClient(listeners.client()).send([1, 1, b"a", "default", 5, 0, 1000]) == [[1, 1]]
+    assert LegacyClient(listeners.client()).send([1, 1, b"a", "default", 5, 0, 1000]) == [[1, 1]]
     assert client.send() == [[6, 1, b"a", 1]]
 
 

@@ -51,18 +51,18 @@ class DeleteRequest(_Request, frozen=True, tag=6):
     token: int = 0
 
 
-EarlyRequest = (
+LegacyRequest = (
     PutRequest | UseRequest | WatchRequest | IgnoreRequest | ReserveRequest | DeleteRequest
 )
 
 
-class EarlyFailed(msgspec.Struct, frozen=True, array_like=True, tag=41):
+class LegacyFailed(msgspec.Struct, frozen=True, array_like=True, tag=41):
     """The legacy form of the `Failed` reply, without an outcome."""
 
     text: str
 
 
-def to_command(request: EarlyRequest, session: int) -> tuple[c.Command, operations.Operation]:
+def to_command(request: LegacyRequest, session: int) -> tuple[c.Command, operations.Operation]:
     """Return the command, and an operation with the same arguments for `checks.find_problem`."""
     match request:
         case PutRequest(_, body, tube, pri, delay_ms, ttr_ms):
