@@ -9,7 +9,7 @@ import click
 
 from raftd.cli.cluster import Cluster, cluster_options
 from raftd.cli.errors import handle_errors
-from raftd.cli.values import SECONDS, Number
+from raftd.cli.values import SECONDS, Number, is_specified
 from raftd.client.errors import Refused
 
 if TYPE_CHECKING:
@@ -115,7 +115,9 @@ def work(
     except Refused as error:
         raise click.UsageError(str(error)) from None
     cluster.find_credentials()  # report unreadable credentials before any worker starts
-    options = Options(cluster.url, tubes, retry_delay, threads, max_reserved, grace, traceback)
+    # The client reads $RAFTD_URL later, because importing the worker's module may set it.
+    url = cluster.url if is_specified("url") or is_specified("config") else None
+    options = Options(url, tubes, retry_delay, threads, max_reserved, grace, traceback)
 
     def run_child() -> int:
         # A child process does not return to `main`, so it must report its own errors.

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from raftd.bench.local import LocalCluster, wait_for
+from raftd.bench.local import LocalCluster, free_ports, wait_for
 from raftd.client import Client
 from tests.client.test_clients import url
 from tests.forks import ForkedProcess
@@ -717,3 +717,13 @@ def test_job_is_not_logged_as_done_before_its_deletion_is_committed(tmp_path, wo
         status, log = workers.stop(process)
         assert status == 1
         assert ": done" not in log
+
+
+def test_module_can_set_url_in_environment(workers, queue, cluster, monkeypatch):
+    monkeypatch.setenv("RAFTD_URL", f"raftd://127.0.0.1:{free_ports(1)[0]}")
+    (workers.directory / "tasks.py").write_text(
+        f"{TASKS}os.environ['RAFTD_URL'] = {url(cluster)!r}"
+    )
+    workers.processes.append(Worker("--tube", workers.tube, "tasks:work", cwd=workers.directory))
+    queue.put(workers.tube, "hello")
+    workers.wait_for("done hello")
