@@ -28,6 +28,8 @@ from raftd.sim.swarm import Event, Options, Plan, describe, draw, plan
 #: Maximum number of nodes in runs with a mutant. Larger clusters are slower, but do not detect more
 #: mutants.
 _MAX_MUTANT_NODES = 5
+#: Number of seeds that are submitted at a time. Each pending seed uses about 2 KiB of memory.
+_BATCH_SEEDS = 10_000
 
 
 def apply_mutant(mutant: str | None) -> AbstractContextManager[None]:
@@ -71,8 +73,12 @@ def run_seeds(start: int, count: int, jobs: int, console: Console) -> bool:
     start_s = time.monotonic()
     outcomes = []
     with _workers(jobs) as pool:
-        futures = [pool.submit(run_seed, seed) for seed in range(start, start + count)]
-        for future in track(as_completed(futures), "seeds", count, console=console, transient=True):
+        seeds = range(start, start + count)
+        batches = (seeds[at : at + _BATCH_SEEDS] for at in range(0, count, _BATCH_SEEDS))
+        futures = chain.from_iterable(
+            as_completed([pool.submit(run_seed, seed) for seed in batch]) for batch in batches
+        )
+        for future in track(futures, "seeds", count, console=console, transient=True):
             outcome = future.result()
             outcomes.append(outcome)
             if outcome.violation:
