@@ -60,7 +60,7 @@ def test_second_transfer_does_not_receive_reply_to_first():
     results: dict[int, AdminResult] = {}
     leader.administer(TransferLeadership(first), lambda result: results.setdefault(first, result))
     cluster.run(10)
-    leader.raft.leadership._timeout_tick = leader.raft.tick_count
+    leader.raft.leadership.timeout_tick = leader.raft.tick_count
     leader.raft.leadership.tick()
     cluster.network.count_copies = None
     leader.administer(TransferLeadership(second), lambda result: results.setdefault(second, result))
