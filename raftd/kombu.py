@@ -293,20 +293,13 @@ class Channel(virtual.Channel):
         is_new = self._declare(to_tube(queue), lifetime, ttl_s)
         if is_new:
             self.state.queue_bindings_delete(queue)  # otherwise, kombu would not bind it again
-        is_first_declaration = queue not in self.connection.lifetimes
-        if is_exclusive and is_first_declaration and (is_new or self._is_abandoned(queue)):
+        # An existing queue may be in use. Only a Celery worker's mailbox can safely be taken over.
+        is_own = is_new or queue.endswith(".pidbox")
+        if is_exclusive and is_own and queue not in self.connection.lifetimes:
             self._exclusive.add(queue)
-            if not is_new:  # the messages were meant for the previous owner
+            if not is_new:  # a restarted worker must not receive stale commands
                 self._purge(queue)
         self.connection.lifetimes[queue] = lifetime
-
-    def _is_abandoned(self, queue: str) -> bool:
-        """Return whether a queue is temporary and has no connected consumer.
-
-        The exclusive queues of a killed process exist until its session expires.
-        """
-        stats = self._client.stats(to_tube(queue))
-        return stats is not None and stats.is_temporary and not (stats.waiting or stats.reserved)
 
     def _declare(self, tube: str, lifetime: _Lifetime, ttl_s: float | None = None) -> bool:
         """Declare a tube, and return whether it is new. An existing policy takes precedence."""

@@ -43,7 +43,6 @@ class Stats(msgspec.Struct, frozen=True):
     pause_left: float
     bytes: int
     policy_version: int
-    is_temporary: bool = False
 
 
 class _Body:

@@ -78,14 +78,7 @@ def _to_stats(tube: w.TubeInfo) -> Stats:
         tube.total_jobs,
         tube.deletes,
     )
-    return Stats(
-        tube.name,
-        *counts,
-        tube.pause_left_ms / 1000,
-        tube.bytes,
-        tube.policy_version,
-        tube.is_temporary,
-    )
+    return Stats(tube.name, *counts, tube.pause_left_ms / 1000, tube.bytes, tube.policy_version)
 
 
 # -- policies -----------------------------------------------------------------------------------

@@ -171,7 +171,6 @@ def _describe_tube(tube: Tube, now_ms: int) -> w.TubeInfo:
         tube.is_declared,
         tube.bytes,
         tube.version,
-        tube.is_temporary,
     )
 
 

@@ -494,7 +494,6 @@ class TubeInfo(_Message, frozen=True):
     is_declared: bool
     bytes: int = 0
     policy_version: int = 0
-    is_temporary: bool = False
 
 
 class TubesFound(_Message, frozen=True, tag=47):

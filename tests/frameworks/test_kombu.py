@@ -190,7 +190,7 @@ def test_exclusive_declaration_keeps_messages_of_durable_queue(connection, node_
 
 def test_restarted_worker_receives_no_earlier_broadcasts(connection, node_url):
     exchange = kombu.Exchange("broadcasts", "fanout")
-    queue = kombu.Queue("mailbox", exchange, exclusive=True)
+    queue = kombu.Queue("worker.pidbox", exchange, exclusive=True)
     producer = connection.Producer(exchange=exchange)
     producer.publish("before", declare=[queue])
     with kombu.Connection(node_url) as restarted:
@@ -199,15 +199,13 @@ def test_restarted_worker_receives_no_earlier_broadcasts(connection, node_url):
         assert bodies(receive(restarted, queue)) == ["after"]
 
 
-def test_exclusive_queue_with_a_consumer_is_not_taken_over(connection, node_url):
-    queue = kombu.Queue("used.pidbox", kombu.Exchange("used", "fanout"), exclusive=True)
-    with connection.SimpleQueue(queue) as owner:
-        owner.put("before")
-        assert bodies([owner.get(timeout=5)]) == ["before"]
-        with kombu.Connection(node_url) as other:
-            queue(other.default_channel).declare()
-        connection.Producer(exchange=queue.exchange).publish("after")
-        assert bodies([owner.get(timeout=5)]) == ["after"]
+@pytest.mark.parametrize("option", ["exclusive", "auto_delete"])
+def test_exclusive_declaration_keeps_messages_of_temporary_queue(connection, node_url, option):
+    queue = kombu.Queue(f"kept.{option}", **{option: True})
+    connection.Producer().publish("kept", routing_key=queue.name, declare=[queue])
+    with kombu.Connection(node_url) as other:
+        kombu.Queue(queue.name, exclusive=True)(other.default_channel).declare()
+    assert queue(connection.default_channel).get(no_ack=True).payload == "kept"
 
 
 def test_fanout_is_atomic(connection, raftd):
