@@ -16,7 +16,7 @@ from tests.client.variants import VARIANTS
 
 @pytest.mark.parametrize("make", VARIANTS.values(), ids=VARIANTS)
 def test_refused_client_reconnects_immediately(make, monkeypatch):
-    """The client waited for the timeout of the hello, although the connection had ended."""
+    """The client does not wait for the hello to time out if the connection has ended."""
     monkeypatch.setattr(link, "_HELLO_TIMEOUT_S", 30.0)
     with socket.create_server(("127.0.0.1", 0)) as server:
         server.settimeout(5)

@@ -641,7 +641,7 @@ def test_applied_entries_are_read_from_disk():
 
 
 def test_log_is_kept_during_snapshot_transfer():
-    """A transfer that took longer than two snapshots once restarted each time, without end."""
+    """A transfer completes even if the leader writes several snapshots in the meantime."""
     cluster = started(limits=msgspec.structs.replace(SMALL_LOGS, snapshot_chunk_bytes=100))
     leader, away = cluster.leader, follower(cluster)
     client = Client(cluster, leader)
@@ -689,7 +689,7 @@ def test_log_is_kept_during_snapshot_transfer():
 
 @pytest.mark.parametrize("asked", ["the leader", "another"])
 def test_removed_leader_transfers_leadership_first_and_operator_receives_reply(asked):
-    """The node that could have reported the result was once removed first."""
+    """The contacted node reports the result, even if it is the node being removed."""
     cluster = started()
     leader = cluster.leader
     node = leader if asked == "the leader" else follower(cluster)
