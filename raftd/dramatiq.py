@@ -23,9 +23,14 @@ from dramatiq.errors import (
 )
 
 from raftd.client import Client, Job
-from raftd.client.brokers import TASK_TTR_S, acquire_client, release_client, to_priority
+from raftd.client.brokers import (
+    MAX_PREFETCH,
+    TASK_TTR_S,
+    acquire_client,
+    release_client,
+    to_priority,
+)
 from raftd.client.errors import CONNECTION_ERRORS
-from raftd.limits import MAX_CREDIT
 
 _JOIN_INTERVAL_S = 0.05
 
@@ -51,11 +56,11 @@ class RaftdBroker(Broker):
         super().__init__(middleware)
         self.url = url
         self.queues: set[str] = set()
-        self._worker_threads = MAX_CREDIT
+        self._worker_threads = MAX_PREFETCH
 
     def emit_before(self, signal: str, *arguments: Any, **options: Any) -> None:
         if signal == "worker_boot":
-            self._worker_threads = min(arguments[0].worker_threads, MAX_CREDIT)
+            self._worker_threads = min(arguments[0].worker_threads, MAX_PREFETCH)
         super().emit_before(signal, *arguments, **options)
 
     @property
@@ -145,7 +150,7 @@ class _Consumer(Consumer):
         self._logger = broker.logger
         self._timeout_s = timeout_s
         self._client = acquire_client(broker.url, self)
-        self._jobs = self._client.jobs(queue, prefetch=min(prefetch, MAX_CREDIT))
+        self._jobs = self._client.jobs(queue, prefetch=min(prefetch, MAX_PREFETCH))
         actors = [actor for actor in list(broker.actors.values()) if actor.queue_name == queue]
         if len({actor.priority for actor in actors}) == 1:  # the worker starts messages in order
             self._jobs.set_concurrency(broker._worker_threads)

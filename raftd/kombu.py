@@ -34,10 +34,16 @@ from raftd.client import (
     Refused,
     Unreachable,
 )
-from raftd.client.brokers import TASK_TTR_S, acquire_client, release_client, to_priority
+from raftd.client.brokers import (
+    MAX_PREFETCH,
+    TASK_TTR_S,
+    acquire_client,
+    count_allowed_copies,
+    release_client,
+    to_priority,
+)
 from raftd.client.errors import CONNECTION_ERRORS
 from raftd.client.url import without_secrets
-from raftd.limits import MAX_COPIED_BYTES, MAX_CREDIT
 
 log = logging.getLogger("raftd.kombu")
 
@@ -159,7 +165,7 @@ class Channel(virtual.Channel):
         expiration = None if "task" in headers else properties.get("expiration")
         body = dumps(message).encode()
         tubes = sorted({to_tube(queue or "") for queue in self._lookup(exchange, routing_key)})
-        step = min(_QUEUES_PER_PUT, 1 + MAX_COPIED_BYTES // len(body))
+        step = min(_QUEUES_PER_PUT, 1 + count_allowed_copies(body))
         for start in range(0, len(tubes), step):
             # An earlier attempt may have put the jobs, or the queues may have been deleted.
             with suppress(KeyReused, NotFound):
@@ -186,12 +192,12 @@ class Channel(virtual.Channel):
 
     @property
     def _prefetch(self) -> int:
-        return min(self.qos.prefetch_count or _PREFETCH, MAX_CREDIT)
+        return min(self.qos.prefetch_count or _PREFETCH, MAX_PREFETCH)
 
     def set_concurrency(self, concurrency: int) -> None:
         """Declare the number of messages that the consumer processes at the same time."""
         if self._jobs is not None:
-            self._jobs.set_concurrency(min(max(1, concurrency), MAX_CREDIT))
+            self._jobs.set_concurrency(min(max(1, concurrency), MAX_PREFETCH))
 
     def basic_consume(self, queue: str, no_ack: bool, *arguments: Any, **options: Any) -> None:
         super().basic_consume(queue, no_ack, *arguments, **options)
@@ -459,7 +465,7 @@ def _task_received(sender: Any, request: Any, **options: Any) -> None:
     channel = request.message.channel
     if isinstance(channel, Channel):
         has_rate_limits = any(sender.task_buckets.values())  # tasks then start out of order
-        channel.set_concurrency(MAX_CREDIT if has_rate_limits else sender.pool.num_processes)
+        channel.set_concurrency(MAX_PREFETCH if has_rate_limits else sender.pool.num_processes)
 
 
 with suppress(ImportError):  # kombu can be used without Celery

@@ -197,6 +197,12 @@ def is_in(module: str, package: str) -> bool:
     return module == package or module.startswith(package + ".")
 
 
+@pytest.mark.parametrize("module", ["raftd.kombu", "raftd.dramatiq", "raftd.taskiq"])
+def test_brokers_import_only_the_client(module):
+    for imported in find_imports(MODULES[module]):
+        assert is_in(imported, "raftd.client") or not is_in(imported, "raftd")
+
+
 @pytest.mark.parametrize("module", MODULES)
 def test_modules_import_only_allowed_packages(module):
     if module == "raftd":

@@ -7,7 +7,10 @@ from weakref import WeakSet
 
 from raftd.client.blocking import Client
 from raftd.client.job_calls import PRIORITY
+from raftd.limits import MAX_COPIED_BYTES, MAX_CREDIT
 
+#: Maximum prefetch count and concurrency of a consumer.
+MAX_PREFETCH = MAX_CREDIT
 #: Time to run of a task. Session expiration already detects failed workers. A short value would
 #: only make tasks run twice after an outage, during which workers cannot touch their jobs.
 TASK_TTR_S = 86_400
@@ -24,6 +27,11 @@ _users: defaultdict[tuple[str | None, int], WeakSet[object]] = defaultdict(WeakS
 def to_priority(level: int | None) -> int:
     """Convert a message priority, where higher levels run first, to a job priority."""
     return PRIORITY - _PRIORITY_STEP * (level or 0)
+
+
+def count_allowed_copies(body: bytes) -> int:
+    """Return the number of copies of `body` that fit in one put."""
+    return MAX_COPIED_BYTES // len(body)
 
 
 def acquire_client(url: str | None, user: object) -> Client:
