@@ -6,14 +6,15 @@ then restarts those nodes and starts the fourth, which catches up from an empty 
 
 from __future__ import annotations
 
+import json
 import mmap
-import re
 import socket
 import tempfile
 import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 from rich import box
 from rich.console import Console
@@ -28,9 +29,6 @@ _IN_FLIGHT = 100
 _JOBS_PER_ROUND = 10_000
 _POLL_S = 0.25
 _TIMEOUT_S = 600.0
-_SNAPSHOT_MESSAGE = re.compile(
-    r"wrote a snapshot in ([\d.]+) s; the fork took ([\d.]+) ms, and the child used (\d+) MB"
-)
 
 
 class _Client:
@@ -106,6 +104,13 @@ def measure_disk(directory: Path) -> int:
     return total
 
 
+def find_snapshot_events(log: str) -> list[dict[str, Any]]:
+    """Return the events in a JSON log that report the cost of writing a snapshot."""
+    *lines, _incomplete = log.split("\n")
+    events = (json.loads(line) for line in lines if line.startswith("{"))
+    return [event for event in events if "private_mb" in event]
+
+
 class CapacityBenchmark:
     """A run of `raftd bench capacity`."""
 
@@ -120,6 +125,7 @@ class CapacityBenchmark:
         self._table.add_column()
         self._table.add_column(justify="right")
         self._cluster = LocalCluster(directory, _NODES)
+        self._cluster.options = ["--log-format", "json"]
 
     def run(self) -> None:
         """Run the benchmark and print a table. Raises LocalError."""
@@ -265,15 +271,14 @@ class CapacityBenchmark:
                     for node in nodes
                 ),
             )
-        forks = [
-            fork for node in nodes for fork in _SNAPSHOT_MESSAGE.findall(self._cluster.log(node))
-        ]
+        forks = [fork for node in nodes for fork in find_snapshot_events(self._cluster.log(node))]
         if forks:
             self._add_row("snapshots", f"{len(forks)}")
-            self._add_row("  longest fork", f"{max(float(fork[1]) for fork in forks):.1f} ms")
-            self._add_row("  longest write", f"{max(float(fork[0]) for fork in forks):.1f} s")
+            self._add_row("  longest fork", f"{max(fork['fork'] for fork in forks):.1f} ms")
+            self._add_row("  longest write", f"{max(fork['seconds'] for fork in forks):.1f} s")
             self._add_row(
-                "  peak private memory of a fork", f"{max(int(fork[2]) for fork in forks):,} MB"
+                "  peak private memory of a fork",
+                f"{max(fork['private_mb'] for fork in forks):,} MB",
             )
 
     def _restart(self) -> None:

@@ -83,13 +83,14 @@ def check_running(name: str, process: subprocess.Popen[bytes], log: Path) -> Non
 class LocalNode:
     """A node process that writes its output to the file `log`.
 
-    `popen` contains additional arguments for subprocess.Popen.
+    `options` are additional command line options, and `popen` contains additional arguments for
+    subprocess.Popen.
     """
 
     #: Function that starts the process. Tests replace it.
     start: Callable[..., Any] = subprocess.Popen
 
-    def __init__(self, config: Path, node: int, log: Path, **popen: Any) -> None:
+    def __init__(self, config: Path, node: int, log: Path, *options: str, **popen: Any) -> None:
         self.node = node
         self.log = log
         arguments = [
@@ -101,6 +102,7 @@ class LocalNode:
             str(config),
             "--node",
             str(node),
+            *options,
         ]
         with log.open("ab") as output:
             self.process = LocalNode.start(
@@ -151,6 +153,8 @@ class LocalCluster:
         self._settings = settings
         self.write_config(self.config, self.addresses)
         self.running: dict[int, LocalNode] = {}
+        #: Additional command line options for the nodes.
+        self.options: list[str] = []
         #: Certificate files for connections to nodes with TLS.
         self.tls: TlsFiles | None = None
 
@@ -204,7 +208,7 @@ class LocalCluster:
     def start(self, node: int) -> None:
         with signals.delay_signals():
             self.running[node] = LocalNode(
-                self.find_config(node), node, self.directory / f"{node}.log"
+                self.find_config(node), node, self.directory / f"{node}.log", *self.options
             )
 
     def check(self) -> None:

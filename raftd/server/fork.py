@@ -130,12 +130,14 @@ class ForkSnapshotWriter:
             stall_timer.cancel()
             took_s = time.monotonic() - started_s
             if status == 0:
+                private_mb = int(output or 0)
                 self._log.info(
                     "wrote a snapshot in {seconds} s; the fork took {fork} ms, and the child "
                     "used {own} of additional memory",
                     fork=round(forked_s * 1000, 1),
                     seconds=round(took_s, 2),
-                    own=output.decode(),
+                    own=f"{private_mb} MB" if output else "an unknown amount",
+                    private_mb=private_mb,
                 )
                 done(None)
             else:
@@ -206,10 +208,10 @@ def _size(path: str) -> int:
 
 
 def _find_private_memory() -> str:
-    """Return the amount of memory that this process does not share with its parent."""
+    """Return the megabytes that this process does not share with its parent, or "" if unknown."""
     try:
         with open("/proc/self/smaps_rollup", encoding="ascii") as file:
             kib = sum(int(line.split()[1]) for line in file if line.startswith("Private_"))
     except OSError:
-        return "an unknown amount"
-    return f"{kib >> 10} MB"
+        return ""
+    return str(kib >> 10)
