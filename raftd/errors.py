@@ -77,6 +77,11 @@ class TooOld(StorageError):
 class CorruptionError(StorageError):
     """Stored data is damaged. Nothing was changed. The message contains the file and the offset."""
 
+    def __init__(self, problem: str, *notes: str) -> None:
+        super().__init__(". ".join((problem, *notes)))
+        #: The message without `notes`, which are sentences about consequences and remedies.
+        self.problem = problem
+
 
 _STEP = re.compile(r"\.?(\w+)|\[(\d+)\]")
 _SHOWN_CHARACTERS = 60

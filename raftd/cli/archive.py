@@ -306,9 +306,8 @@ def _read_backup(fs: RealFileSystem, path: str, progress: Progress) -> tuple[Met
             progress(done, total)
         machine = loader.finish()
     except CorruptionError as damage:
-        reason = str(damage).partition(". Nothing")[0]
         raise CommandRefused(
-            f"{path} is not a raftd backup, or it is damaged: {reason}. Nothing was changed"
+            f"{path} is not a raftd backup, or it is damaged: {damage.problem}. Nothing was changed"
         ) from None
     if machine.applied_index != reader.meta.index:
         raise CommandRefused(

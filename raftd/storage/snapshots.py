@@ -98,8 +98,8 @@ class SnapshotReader:
         magic, version, length = _HEADER.unpack(head)
         if magic == _MAGIC and version != FORMAT:
             raise CorruptionError(
-                f"{path}: unsupported snapshot format {version} (supported: {FORMAT}). "
-                f"Nothing was changed"
+                f"{path}: unsupported snapshot format {version} (supported: {FORMAT})",
+                "Nothing was changed",
             )
         rest = fs.read_at(path, len(head), min(length, MAX_FRAME_BYTES) + _CRC.size)
         self._crc = crc32(rest[:length], crc32(head))
@@ -113,7 +113,7 @@ class SnapshotReader:
 
     def _raise_damaged(self, offset: int) -> NoReturn:
         raise CorruptionError(
-            f"{self._path}, offset {offset}: the snapshot is damaged. Nothing was changed. {ADVICE}"
+            f"{self._path}, offset {offset}: the snapshot is damaged", "Nothing was changed", ADVICE
         )
 
     def pieces(self) -> Iterator[bytes]:
@@ -211,8 +211,8 @@ class Snapshots:
         reader = SnapshotReader(self._fs, path)
         if path != snapshot_path(self.directory, reader.meta):
             raise CorruptionError(
-                f"{path}: wrong file name for the snapshot of entry {reader.meta.index}. "
-                "Nothing was changed"
+                f"{path}: wrong file name for the snapshot of entry {reader.meta.index}",
+                "Nothing was changed",
             )
         self.newest, self.meta = reader.verify(), reader.meta
         return self.meta
