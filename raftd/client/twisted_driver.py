@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine
 from typing import Any, NoReturn
 
 from twisted.application.service import Service
+from twisted.internet.abstract import isIPAddress, isIPv6Address
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.protocol import ClientFactory, Protocol, connectionDone
 from twisted.python.failure import Failure
@@ -159,13 +160,13 @@ class TwistedDriver(LoopDriver, Service):
         return self._reactor.callLater(delay_s, self._tick)
 
     def _connect(self, host: str, port: int) -> Cancellable | None:
-        attempt = _ConnectionAttempt(self)
+        attempt = _ConnectionAttempt(self, host, port)
         try:
             factory = attempt if self._tls is None else build_tls_wrapper(self._tls)(attempt, host)
         except ValueError as error:
             self._drop(str(error))
             return None
-        attempt.connector = self._reactor.connectTCP(host, port, factory, CONNECT_TIMEOUT_S)
+        attempt.start(factory)
         return attempt
 
 
@@ -245,17 +246,53 @@ class _Connection(Protocol):
 
 
 class _ConnectionAttempt(ClientFactory):
+    """An attempt to connect to each address of a host in turn. It is also a resolution receiver."""
+
     noisy = False
-    connector: Any
+    cancel: Callable[[], object]
 
-    def __init__(self, driver: TwistedDriver) -> None:
+    def __init__(self, driver: TwistedDriver, host: str, port: int) -> None:
         self._driver = driver
+        self._reactor = driver._reactor
+        self._host, self._port = host, port
+        self._untried: deque[str] = deque()
 
-    def cancel(self) -> None:
-        self.connector.stopConnecting()
+    def start(self, factory: ClientFactory) -> None:
+        """Start connecting with `factory`, which is this object or its TLS wrapper."""
+        self._factory = factory
+        if isIPAddress(self._host) or isIPv6Address(self._host):
+            self._connect(self._host)
+            return
+        self._resolution_timer = self._reactor.callLater(
+            CONNECT_TIMEOUT_S, self._try_next_address, f"cannot resolve the host name {self._host}"
+        )
+        self.cancel = self._resolution_timer.cancel
+        self._reactor.nameResolver.resolveHostName(self, self._host, self._port)
+
+    def _connect(self, address: str) -> None:
+        connector = self._reactor.connectTCP(address, self._port, self._factory, CONNECT_TIMEOUT_S)
+        self.cancel = connector.stopConnecting
+
+    def _try_next_address(self, reason: str) -> None:
+        """Connect to the next address, or fail with `reason` if none is left."""
+        if self._untried and not self._driver.core.is_closed:
+            self._connect(self._untried.popleft())
+        else:
+            self._driver._drop(reason)
+
+    def resolutionBegan(self, resolution: object) -> None:
+        pass
+
+    def addressResolved(self, address: Any) -> None:
+        self._untried.append(address.host)
+
+    def resolutionComplete(self) -> None:
+        # Continue from the timer, because a resolver can complete before `start` returns.
+        if self._resolution_timer.active():
+            self._resolution_timer.reset(0)
 
     def buildProtocol(self, addr: object) -> _Connection:
         return _Connection(self._driver)
 
     def clientConnectionFailed(self, connector: object, reason: Failure) -> None:
-        self._driver._drop(reason.getErrorMessage())
+        self._try_next_address(reason.getErrorMessage())
