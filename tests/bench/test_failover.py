@@ -53,7 +53,7 @@ def test_proxy_is_closed_in_the_reactor_thread(tmp_path):
 
 @pytest.mark.load
 def test_command_isolates_the_leader(tmp_path):
-    """Nodes once bypassed the proxy, because the log had their real addresses."""
+    """Nodes must not bypass the proxy by using addresses from the log."""
     done = run("bench", "failover", "--times", "1", "--data", str(tmp_path))
     assert (done.returncode, done.stderr) == (0, "")
     gaps = dict(re.findall(r"raftd, 3 nodes, ([a-z ]+), 1 of 1: ([\d,]+) ms", done.stdout))

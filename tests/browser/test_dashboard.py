@@ -147,7 +147,6 @@ def test_dead_job_has_the_same_failed_attempts_in_all_views(cluster, queue, open
 
 
 def test_history_of_dead_job_names_the_policy_and_the_client(cluster, queue, open_page):
-    """If a job dies after a worker reports an error, the cause is the worker, not a timer."""
     queue.set_policy("dies", {"max_attempts": 1})
     id = queue.put("dies", "x")
     queue.reserve("dies").fail("no route")

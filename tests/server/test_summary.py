@@ -158,7 +158,7 @@ def test_members_are_not_reported_as_disconnected_before_they_can_reply():
 
 
 def test_python_client_counts_as_one_client_of_its_node():
-    """It has two gateway sessions, which the page once counted as two clients."""
+    """A client with two gateway sessions counts as one client."""
     cluster, page = open_page()
     client = Client(cluster, page.node.config.node)
     page.node.open_session(lambda: None)
