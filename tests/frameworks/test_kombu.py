@@ -201,7 +201,7 @@ def test_restarted_worker_receives_no_earlier_broadcasts(connection, node_url):
 
 @pytest.mark.parametrize("option", ["exclusive", "auto_delete"])
 def test_exclusive_declaration_keeps_messages_of_temporary_queue(connection, node_url, option):
-    queue = kombu.Queue(f"kept.{option}", **{option: True})
+    queue = kombu.Queue(f"kept.{uuid4()}", **{option: True})
     connection.Producer().publish("kept", routing_key=queue.name, declare=[queue])
     with kombu.Connection(node_url) as other:
         kombu.Queue(queue.name, exclusive=True)(other.default_channel).declare()
