@@ -109,8 +109,8 @@ class Demo:
     def _count_missing_jobs(self) -> int:
         """Return the number of jobs that disappeared without being deleted.
 
-        The cluster counts deletes. A worker whose node was killed may not know whether its delete
-        succeeded.
+        Use the cluster's delete count, because a worker whose node was killed may not know whether
+        its delete succeeded.
         """
         host, port = self._cluster.address(self._cluster.leader(), "client")
         with Client(f"raftd://{format_address(host, port)}") as client:

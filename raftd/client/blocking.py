@@ -475,9 +475,9 @@ class Client(ThreadDriver):
         """Count the buried jobs and dead letters in a tube.
 
         Count only jobs whose last error contains `error`, that died in the tube `source_tube`, and
-        that have been dead or buried for `older` to `newer` seconds. Return the count and a
-        selection to pass to `replay`. The selection excludes jobs that die or are buried later.
-        `origin` is the former name of `source_tube`."""
+        that have been dead or buried for at least `older` and at most `newer` seconds. Return the
+        count and a selection to pass to `replay`. The selection excludes jobs that die or are
+        buried later. `origin` is the former name of `source_tube`."""
         selection = Selection(
             arguments.text("tube", tube),
             arguments.text("error", error),

@@ -404,7 +404,7 @@ class ClientSession(AnySession):
         self.waits: dict[int, Wait] = {}  # by request id
         #: Per subscription, the number of in-progress jobs that have timed out since the client's
         #: last request. Until its next request, the client is assumed not to have started
-        #: replacements.
+        #: other jobs in their place.
         self.overdue: dict[int, int] = {}
         self.watching = 0  # number of tubes in all waits
         self.declared: dict[str, Tube] = {}  # temporary tubes

@@ -209,7 +209,7 @@ class Loader:
             counts.buried += 1
 
     def _load_buried(self, tube: Tube, ids: list[int]) -> None:
-        """Load the order of buried jobs. Positions without a timestamp are reassigned."""
+        """Restore buried jobs in the order of `ids`, increasing their sort keys if necessary."""
         for id in ids:
             last = tube.buried.max()
             job = self._machine.jobs[id]

@@ -117,7 +117,7 @@ class Replica:
         self._observer.gateway_closed(incarnation)
 
         def durable() -> None:
-            # Use the number only when it is durable. Otherwise the next process could use the same
+            # Persist the incarnation before using it. Otherwise the next process could use the same
             # number after a crash, and no other node would detect the restart.
             raft.incarnation = incarnation
             gateway.reopen(incarnation)

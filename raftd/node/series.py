@@ -204,7 +204,7 @@ class History:
         """Take a sample incrementally.
 
         Start this every `SAMPLE_INTERVAL_S`, after the previous sample is complete. The results are
-        available at the end.
+        available once the iterator is exhausted.
         """
         machine, counts = self._machine(), self._machine().counts
         self._events.outcomes.update(machine.now_ms)

@@ -188,8 +188,8 @@ class Progress:
         """Record that the follower's log is durable up to `index`.
 
         Return whether `match_index` advanced. Any acknowledgement ends the PROBE state, even if the
-        follower was already up to date (R33). A snapshot transfer ends when the follower has
-        reached `first_index`, the start of the leader's log (R30).
+        follower was already up to date (R33). A snapshot transfer ends when the follower has all
+        entries before `first_index`, the start of the leader's log (R30).
         """
         has_advanced = index > self.match_index
         if has_advanced:

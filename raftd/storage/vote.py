@@ -124,9 +124,9 @@ class VoteFile:
 
         The next write starts with slot a, so slot b must be intact first. After a failed fsync, the
         data that `read` returned may exist only in the kernel's page cache. If the slots are equal,
-        this can affect slot b, because b is written after a is durable. If b is older, it can
-        affect slot a. Each slot is therefore rewritten only while the other one is known to be on
-        disk.
+        slot a is durable but slot b might not be, because b is written last. If b is older, slot a
+        might not be durable. Each slot is therefore rewritten only while the other one is known to
+        be on disk.
         """
         record = encode_slot(self._sequence, identity)
         is_a_current, is_b_current = (

@@ -30,7 +30,7 @@ REMOVAL_CHECK_S = 2.0
 
 
 def find_next_id(configuration: Configuration, slot: int) -> int:
-    """Return the slot's lowest id above all ids that the cluster has used.
+    """Return the smallest id for `slot` that is greater than every id the cluster has used.
 
     A new node needs the highest id because peer connections are opened by the node with the
     higher id, and existing members may not know the new node's address yet.

@@ -113,8 +113,8 @@ def _check_majority(
 def _check_votes(run: RunRecord, leader: int, term: int, voter_sets: list[tuple[int, ...]]) -> None:
     """Check that a leader's votes guarantee that it has all committed entries (I5).
 
-    This requires either a majority of votes from nodes with intact logs, or enough votes that
-    every committed entry is certain to be on at least one of those nodes.
+    This requires either votes from a majority of nodes, all with intact logs, or votes from enough
+    nodes that at least two of them belong to every possible majority.
     """
     if voter_sets == [(leader,)]:
         return

@@ -173,7 +173,7 @@ def watch_snapshots(run: RunRecord, process: Process) -> None:
 
 
 def check_restored_state(run: RunRecord, process: Process) -> None:
-    """Check that a loaded snapshot has the state from which it was taken (I11)."""
+    """Check that a loaded snapshot matches the state from which it was taken (I11)."""
     machine = process.node.machine
     digest = run.digests.get(machine.applied_index)
     require(

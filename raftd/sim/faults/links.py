@@ -98,7 +98,7 @@ def block_replies_to_leader(sim: Simulation, fault: Fault) -> bool:
 
 
 def _schedule_stale_reads(sim: Simulation, leader: int, ms: int) -> None:
-    """Schedule reads and writes for after the leader is cut off, `ms` milliseconds from now.
+    """Schedule reads and writes to follow the leader's isolation, due in `ms` milliseconds.
 
     The clients connect immediately. They read from both the old leader and the other nodes,
     which may elect a new leader.
