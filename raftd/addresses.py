@@ -32,14 +32,14 @@ def parse_address(text: str) -> tuple[str, int | None]:
         host, separator, port = text, "", ""
         before, _, last = text.rpartition(":")
         if last.isdecimal() and _is_ipv6(before):
-            raise ValueError(f"use brackets: [{text}], or [{before}]:{last} with a port")
+            raise ValueError(f"ambiguous IPv6 address: use [{text}] or [{before}]:{last}")
     else:
         host, separator, port = text.rpartition(":") if ":" in text else (text, "", "")
     is_plain = ":" not in host and not set("/@?") & set(host)
     if separator not in ("", ":") or not host or not (is_plain or _is_ipv6(host)):
         raise ValueError("must be HOST or HOST:PORT")
     if port and not (port.isascii() and port.isdigit() and 0 < int(port) < 1 << 16):
-        raise ValueError("a port must be from 1 to 65535")
+        raise ValueError("port must be between 1 and 65535")
     return host, int(port) if port else None
 
 

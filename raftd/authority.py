@@ -156,7 +156,7 @@ def _sign(
     now, expires = datetime.now(UTC), authority.certificate.not_valid_after_utc
     if expires <= now:
         raise RaftdError(
-            f"the authority expired at {expires:%Y-%m-%d %H:%M} UTC: create a new one "
+            f"the CA certificate expired at {expires:%Y-%m-%d %H:%M} UTC: create a new one "
             "(docs/security.md)"
         )
     end = min(now + timedelta(days=days), expires)
@@ -247,7 +247,7 @@ def read_key(path: Path) -> ec.EllipticCurvePrivateKey:
     """Read a private key. Raises RaftdError."""
     key = read_private_key(path)
     if not isinstance(key, ec.EllipticCurvePrivateKey):
-        raise RaftdError(f"{path} is not an elliptic curve key, as created by `raftd tls init`")
+        raise RaftdError(f"{path} is not an elliptic curve key; use a key from `raftd tls init`")
     return key
 
 

@@ -282,13 +282,13 @@ def choose_node(config: Config, node: str | None) -> int:
         local = [id for id, address in config.nodes.items() if is_this_machine(address.host)]
         candidates = local or list(config.nodes)
         if len(candidates) > 1:
-            detail = "" if local else f", and none has the host {socket.gethostname()!r}"
+            detail = "" if local else f", and none matches the host name {socket.gethostname()!r}"
             raise ConfigError(
                 f"the configuration has several nodes{detail}: specify --node with one of {known}"
             )
         return candidates[0]
     if not node.isascii() or not node.isdigit() or config.find_slot(int(node)) not in config.nodes:
-        raise ConfigError(f"--node {node}: the configuration has no such node; available: {known}")
+        raise ConfigError(f"--node {node}: no such node in the configuration; available: {known}")
     return config.find_slot(int(node))
 
 
@@ -351,9 +351,9 @@ def check(raw: object) -> Config:
     used: dict[tuple[str, int], str] = {}
     for node, entry in config.nodes.items():
         if node < 1:
-            raise ConfigError(f"nodes.{node}: a node id must be at least 1")
+            raise ConfigError(f"nodes.{node}: node id must be at least 1")
         if node > _MAX_NODE_ID:
-            raise ConfigError(f"nodes.{node}: a node id must be at most {_MAX_NODE_ID}")
+            raise ConfigError(f"nodes.{node}: node id must be at most {_MAX_NODE_ID}")
         nodes[node] = address = _convert(entry, NodeAddress, f"nodes.{node}")
         for listener in LISTENERS:
             port = getattr(address, listener)
@@ -368,10 +368,10 @@ def check(raw: object) -> Config:
             used[address.host, port] = key
     if config.auto_membership is not None:
         if max(nodes) >= SLOTS:
-            raise ConfigError(f"nodes.{max(nodes)}: must be below {SLOTS} with auto_membership")
+            raise ConfigError(f"nodes.{max(nodes)}: must be less than {SLOTS} with auto_membership")
         if (config.auto_membership.initial_nodes or 0) > len(nodes):
             raise ConfigError(
-                f"auto_membership.initial_nodes: must be at most the number of nodes, {len(nodes)}"
+                f"auto_membership.initial_nodes: must not exceed the number of nodes ({len(nodes)})"
             )
     if config.heartbeat_ms * 2 > config.election_timeout_ms:
         raise ConfigError(
@@ -394,9 +394,7 @@ def _rename_aliases(raw: object) -> object:
     current = {key: value for key, value in raw.items() if key not in ALIASES}
     for alias, name in ALIASES.items():
         if alias in raw and current.setdefault(name, raw[alias]) != raw[alias]:
-            raise ConfigError(
-                f"{name} and its earlier name {alias} have different values: remove {alias}"
-            )
+            raise ConfigError(f"{name} and its alias {alias} have different values: remove {alias}")
     return current
 
 
@@ -411,9 +409,9 @@ _TYPES = {
     "object": "a mapping",
     "null": "null",
     "array": "a list",
-    "int": "a whole number",
+    "int": "an integer",
     "float": "a decimal number",
-    "str": "text",
+    "str": "a string",
     "bool": "a boolean",
 }
 
@@ -433,7 +431,7 @@ def _convert(raw: object, kind: type[_T], parent: str) -> _T:
         path = re.sub(r"^(key in )?\$\.?", "", path.rstrip("`"))
         key = ".".join(part for part in (parent, path) if part)
         if "`key` in" in str(error):
-            key, problem = "nodes", "node ids must be whole numbers"
+            key, problem = "nodes", "node ids must be integers"
         if problem.startswith("Expected "):
             problem = re.sub(r"`([^`]+)`", _describe_types, problem)
             problem += describe_value(raw, path) if ", got " in problem else ""

@@ -101,7 +101,7 @@ def _find_url(connection: Any) -> str:
     for url in connection.alt:
         if url.startswith("raftd") and not re.fullmatch(r"[^,?]+:\d+/?", url):
             raise ValueError(
-                f"invalid alternate URL {without_secrets(url)!r}: must have one HOST:PORT and no "
+                f"invalid alternate URL {without_secrets(url)!r}: expected one HOST:PORT and no "
                 "parameters; list all nodes in one URL instead, such as raftd://a,b,c:11301"
             )
     host = connection.hostname

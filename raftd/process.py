@@ -138,7 +138,7 @@ class ProcessService(service.MultiService):
 
     def _find_unready_reason(self, needs_leader: bool) -> str:
         if isinstance(self._current, Newcomer):
-            return "it is waiting for an id"
+            return "the node is waiting for an id"
         return self._current.find_unready_reason(needs_leader)
 
     def _signal_received(self, call: Callable[[], None], number: int, frame: object) -> None:

@@ -208,7 +208,7 @@ class RaftdService(service.MultiService):
         )
         if self.config.auto_membership is not None:
             mark_removed(self._store.directory)
-            self._log.info("if this node is started again, it joins the cluster with a new id")
+            self._log.info("if this node is restarted, it will join the cluster with a new id")
         self._reactor.callLater(REMOVAL_GRACE_S, self._reactor.stop)
 
     def _reschedule_tick(self, delay_s: float) -> None:
@@ -256,8 +256,8 @@ class RaftdService(service.MultiService):
             listeners.append(f"line {address.line_socket}")
         addresses = ", ".join(listeners)
         return (
-            f"node {self.node_id} of cluster {self.config.cluster!r} listens on {addresses}; its "
-            f"data is in {self._store.directory}"
+            f"node {self.node_id} of cluster {self.config.cluster!r} is listening on {addresses}; "
+            f"data directory: {self._store.directory}"
         )
 
     def find_unready_reason(self, needs_leader: bool) -> str:
@@ -305,7 +305,7 @@ class RaftdService(service.MultiService):
             )
         elif isinstance(cause, OSError):
             self._log.critical(
-                "FATAL: the data directory {directory} failed: {error}. This node is exiting. No "
+                "FATAL: I/O error in data directory {directory}: {error}. This node is exiting. No "
                 "acknowledged data is lost",
                 directory=self._store.directory,
                 error=cause,

@@ -129,7 +129,7 @@ class Options(usage.Options):
         node = self["node"] or ""
         if not (node.isascii() and node.isdigit() and int(node)):
             raise ConfigError(
-                "--join requires --node ID, a positive number that the cluster has never used"
+                "--join requires --node ID, a positive integer that the cluster has never used"
             )
         self.node = int(node)
         address = DEFAULT_NODE | options
@@ -156,7 +156,7 @@ class Options(usage.Options):
             return
         option = f" --config {shlex.quote(self['config'])}" if self["config"] else ""
         self.notes += [
-            f"to put a job, run in another terminal: raftd put mail hello{option}",
+            f"to put a job, run this in another terminal: raftd put mail hello{option}",
             f"to reserve it: raftd reserve mail{option}",
         ]
 

@@ -52,7 +52,7 @@ def read_lines(file: BinaryIO, name: str) -> Iterator[str]:
 def find_encoding_problem(line: bytes) -> str:
     """Return the reason why a line is not UTF-8 text, or "" if it is."""
     if b"\0" in line:
-        return "has a NUL character"
+        return "contains a NUL character"
     try:
         line.decode()
     except UnicodeDecodeError as error:

@@ -68,10 +68,10 @@ def parse_yaml(text: str) -> object:
     except yaml.YAMLError as error:
         problem = " ".join(str(error).replace(' in "<unicode string>",', " at").split())
         lines = [str(number) for number, line in enumerate(text.split("\n"), 1) if "\xa0" in line]
-        spaces = f"; there are no-break spaces in line {', '.join(lines[:3])}" if lines else ""
+        spaces = f"; found non-breaking spaces on line {', '.join(lines[:3])}" if lines else ""
         raise ValueError(f"{problem}{spaces}") from None
     except RecursionError:
-        raise ValueError("it is nested too deeply") from None
+        raise ValueError("the document is nested too deeply") from None
 
 
 def _compose(text: str) -> Any:
@@ -112,7 +112,7 @@ def _construct_mapping(node: Any, cache: dict[Any, object], line: int) -> dict[s
     mapping: dict[str, object] = {}
     for key, value in node.value:
         if not isinstance(key, yaml.ScalarNode):
-            raise ValueError(f"a key must be text, near line {line}")
+            raise ValueError(f"keys must be strings, near line {line}")
         _check_characters(key)
         if key.value == "<<" and key.style is None:
             raise ValueError(f"merge keys (<<) are not supported, near line {line}")

@@ -29,7 +29,7 @@ SAVED = {
 }
 INVALID = {
     "Latin-1": (TEXT[:8].encode() + "zweite ü".encode("latin-1"), "line 2 is not UTF-8 text"),
-    "UTF-16 without a mark": ("a\n".encode("utf-16-le"), "line 1 has a NUL character"),
+    "UTF-16 without a mark": ("a\n".encode("utf-16-le"), "line 1 contains a NUL character"),
     "damaged UTF-16": (codecs.BOM_UTF16_LE + b"a", "invalid UTF-16 after line 0"),
     "too long": (b"a\n" + b"x" * (MAX_JOB_BYTES_CEILING + 3), "line 2 is too long"),
 }
@@ -95,7 +95,7 @@ def test_empty_token_and_password_files_are_rejected(content, tmp_path):
     path = tmp_path / "f"
     path.write_bytes(content)
     for parameters in (f"token={path}", f"user=eve&password={path}"):
-        with pytest.raises(ValueError, match=f"{path}: its first line is empty"):
+        with pytest.raises(ValueError, match=f"{path}: the first line is empty"):
             parse_credentials(f"raftd://a?{parameters}")
 
 
@@ -126,4 +126,4 @@ def test_passphrase_of_an_earlier_backup_remains_valid(line, tmp_path, monkeypat
 def test_space_after_a_new_passphrase_causes_a_warning(tmp_path, capsys):
     (tmp_path / "f").write_text("secret \n")
     assert _read_passphrase(str(tmp_path / "f")) == b"secret "
-    assert "whitespace is part of the passphrase" in capsys.readouterr().err
+    assert "whitespace is treated as part of the passphrase" in capsys.readouterr().err

@@ -75,19 +75,19 @@ def test_configuration_accepts_common_notations(line, value):
 @pytest.mark.parametrize(
     ("line", "problem"),
     [
-        ("max_job_size: 1:30", "max_job_size: must be a whole number, not text '1:30'"),
-        ("max_job_size: '9'", "max_job_size: must be a whole number, not text '9'"),
-        ("max_job_size: null", "max_job_size: must be a whole number, not null"),
-        ("insecure: maybe", "insecure: must be a boolean, not text 'maybe'"),
+        ("max_job_size: 1:30", "max_job_size: must be an integer, not a string '1:30'"),
+        ("max_job_size: '9'", "max_job_size: must be an integer, not a string '9'"),
+        ("max_job_size: null", "max_job_size: must be an integer, not null"),
+        ("insecure: maybe", "insecure: must be a boolean, not a string 'maybe'"),
         ("cluster: d", "c.yaml: invalid YAML: duplicate key 'cluster', near line 5"),
         (r'local_user: "a\01"', r"invalid character '\x00', near line 5"),
         (r'"\ud83d": 1', r"invalid character '\ud83d', near line 5"),
         (r'local_user: "\U00110000"', "an escape sequence is out of range"),
         (r'local_user: "\U99999999"', "an escape sequence is out of range"),
-        ("x: &a [*a]", "invalid YAML: it is nested too deeply"),
+        ("x: &a [*a]", "invalid YAML: the document is nested too deeply"),
         ("x: !!timestamp 2026-02-30", "invalid YAML: unknown tag"),
         ("? [a]\n: b", "invalid YAML"),
-        ("insecure:\xa0true", "; there are no-break spaces in line 5"),
+        ("insecure:\xa0true", "; found non-breaking spaces on line 5"),
     ],
 )
 def test_error_names_the_value(tmp_path, line, problem):
@@ -98,7 +98,7 @@ def test_error_names_the_value(tmp_path, line, problem):
 
 
 def test_policy_error_names_the_value():
-    with pytest.raises(ValueError, match=r"^backoff\[1\]: expected a number, got text '1:30'$"):
+    with pytest.raises(ValueError, match=r"^backoff\[1\]: expected a number, got a string '1:30'$"):
         parse_document(convert_scalars(parse_yaml("backoff: [1, 1:30]"), PolicyDocument))
 
 

@@ -245,7 +245,7 @@ class CapacityBenchmark:
         wait_for(
             lambda: all(self._applied_index(node) >= max_index for node in nodes),
             _TIMEOUT_S,
-            "all nodes at the same log index",
+            "all nodes to reach the same log index",
         )
 
     def _add_usage_rows(

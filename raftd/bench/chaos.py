@@ -455,7 +455,7 @@ class Chaos:
         identity = VoteFile(RealFileSystem(), str(directory)).read()
         if identity is not None and identity.first_segment > 1:
             raise LocalError(
-                "the run was too long: the check needs the complete log, but it was compacted"
+                "cannot check the history: the log has been compacted; use a shorter run"
             )
         return (
             SegmentedLog(RealFileSystem(), str(directory / "log"), bytes)
@@ -506,7 +506,7 @@ class Chaos:
             console.print("inconclusive: no request was sent", style="red")
         elif not verdict.is_conclusive:
             console.print(
-                f"inconclusive: more than {history.MAX_UNKNOWN:.0%} of the requests have no reply",
+                f"inconclusive: more than {history.MAX_UNKNOWN:.0%} of requests received no reply",
                 style="red",
             )
 

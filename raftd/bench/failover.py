@@ -132,7 +132,7 @@ def _inject_fault(server: Server, fault: Fault) -> Callable[[], None]:
         os.kill(leader, signal.SIGKILL)
 
         def restart() -> None:
-            wait_for(lambda: _has_exited(leader), description="exit of the killed process")
+            wait_for(lambda: _has_exited(leader), description="the killed process to exit")
             server.restart()
 
         return restart

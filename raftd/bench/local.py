@@ -70,7 +70,7 @@ def wait_for(
         if result:
             return result
         time.sleep(_POLL_S)
-    raise LocalError(f"timed out after {timeout_s:g} s: {description}")
+    raise LocalError(f"timed out after {timeout_s:g} s waiting for {description}")
 
 
 def check_running(name: str, process: subprocess.Popen[bytes], log: Path) -> None:

@@ -37,7 +37,7 @@ def show_python(console: Console) -> None:
     console.out(f"{describe_python()} on {len(os.sched_getaffinity(0))} cores", highlight=False)
     if not is_python_optimized():
         console.out(
-            "warning: raftd is slower on a Python without profile-guided optimization; use your "
+            "warning: raftd is slower if Python lacks profile-guided optimization; use your "
             "distribution's Python, or build it with --enable-optimizations",
             style="yellow",
             highlight=False,

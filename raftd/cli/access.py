@@ -53,9 +53,9 @@ _ERRORS = {
     "user-exists": "user {user} already exists",
     "no-token": "user {user} has no token with this name",
     "token-exists": "user {user} already has a token with this name",
-    "no-grant": "user {user} does not have this grant: `raftd user list` shows all grants. For a "
+    "no-grant": "user {user} does not have this grant (see `raftd user list`). To revoke a "
     "denial, use --deny",
-    "too-many": "there are too many users, grants or tokens",
+    "too-many": "the limit on users, grants or tokens has been reached",
     "no-operator": "at least one user must have the right to operate the cluster. To create the "
     "first user, run `raftd init`",
 }
@@ -68,7 +68,7 @@ def _parse_duration_ms(ctx: click.Context, param: click.Parameter, value: str | 
     match = re.fullmatch(r"([1-9][0-9]{0,8})([smhdw])", value)
     if match is None:
         raise click.BadParameter(
-            f"invalid duration {value!r}: must be a number with the unit s, m, h, d or w, such as "
+            f"invalid duration {value!r}: expected a number followed by s, m, h, d or w, such as "
             "90d"
         )
     return int(match[1]) * UNITS_S[match[2]] * 1_000
@@ -343,11 +343,11 @@ def user_passwd(name: str, password_file: str | None, remove: bool, cluster: Clu
             else click.prompt("Password", hide_input=True, confirmation_prompt=True)
         )
         if not 8 <= len(text.encode(errors="replace")) <= MAX_PASSWORD_BYTES:
-            raise CommandRefused(f"invalid password: must be 8 to {MAX_PASSWORD_BYTES:,} bytes")
+            raise CommandRefused(f"password must be between 8 and {MAX_PASSWORD_BYTES:,} bytes")
         if text != text.strip() or text != text.encode(errors="replace").decode():
             raise CommandRefused(
-                "invalid password: must be valid Unicode text without leading or trailing "
-                "spaces, because clients ignore them"
+                "password must be valid Unicode without leading or trailing "
+                "whitespace, which clients strip"
             )
         salt = new_salt()
         password = Password(salt, hash_password(text, salt))

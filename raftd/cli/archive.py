@@ -169,7 +169,7 @@ def _check_feature_level(machine: StateMachine) -> None:
     if machine.level > FEATURE_LEVEL:
         raise TooOld(
             f"the cluster uses feature level {machine.level}, but this version of raftd supports "
-            f"only level {FEATURE_LEVEL}: install a newer version"
+            f"only levels up to {FEATURE_LEVEL}: install a newer version"
         )
 
 
@@ -196,7 +196,7 @@ def restore(
     if os.path.lexists(directory) and (not os.path.isdir(directory) or os.listdir(directory)):
         raise CommandRefused(
             f"{directory} is not empty: restore to another directory, or stop its node and move "
-            "the directory away. Nothing was changed"
+            "the directory elsewhere. Nothing was changed"
         )
     if new_token_file is not None:
         check_new(new_token_file)
@@ -282,7 +282,7 @@ def _describe_credentials(machine: StateMachine) -> Iterator[str]:
         return
     yield (
         "users, passwords, grants and tokens have been restored, including those that were "
-        "removed, changed or revoked later: check them with `raftd user list`"
+        "removed, changed or revoked after the backup: review them with `raftd user list`"
     )
     now_ms = max(machine.now_ms, time.time_ns() // 1_000_000)
     for name in sorted(users):

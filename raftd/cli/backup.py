@@ -48,10 +48,10 @@ def _read_passphrase(path: str | None, backup: str | None = None) -> bytes | Non
         passphrase = find_secret(option, path, content)
     except TextFileError as error:
         if backup is None:
-            warn(f"{error}. The bytes of the first line are used as the passphrase")
+            warn(f"{error}. The raw bytes of the first line are used as the passphrase")
         return line
     if backup is None and passphrase != passphrase.strip():
-        warn(f"{path}: the leading or trailing whitespace is part of the passphrase")
+        warn(f"{path}: leading or trailing whitespace is treated as part of the passphrase")
     is_legacy = backup is not None and line != passphrase and is_passphrase(backup, line)
     return line if is_legacy else passphrase
 
@@ -220,7 +220,7 @@ def _create_new_cluster(config: str | None, node: str | None, data: str | None) 
         )
     kept, meta = recovery.create_new_cluster(target, id, address, warn)
     _print_next_steps(loaded, meta, config, data)
-    click.echo(f"The previous directory is now {kept}. Remove it when you no longer need it.")
+    click.echo(f"The previous directory was moved to {kept}. Remove it when no longer needed.")
 
 
 def _member_address(config: Config, node: int) -> MemberAddress:
@@ -239,9 +239,9 @@ def _print_next_steps(loaded: Config, meta: Meta, config: str | None, data: str 
     if (slot := loaded.find_slot(node)) in loaded.nodes:
         options = ["--config", config, "--node", str(slot)] if config is not None else []
         options += ["--data", data] if data is not None else []
-        click.echo(f"Start it:\n    {shlex.join(['raftd', 'serve', *options])}")
+        click.echo(f"Start the node:\n    {shlex.join(['raftd', 'serve', *options])}")
     else:
-        click.echo("Start it with its previous options.")
+        click.echo("Start the node with its previous options.")
     listener = format_address(address.host, address.client or "…")
     join = "" if loaded.auto_membership else f" and --join {listener}"
     click.echo(f"Then start other nodes with empty data directories{join}")

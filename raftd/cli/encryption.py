@@ -102,8 +102,7 @@ class EncryptedFiles(RealFileSystem):
             )
         except (InvalidTag, ValueError):
             raise CommandRefused(
-                f"{self._path}: the passphrase is wrong, or the file is damaged. Nothing was "
-                "changed"
+                f"{self._path}: incorrect passphrase or damaged file. Nothing was changed"
             ) from None
         self._number = number
 

@@ -102,7 +102,7 @@ def reserve(tubes: tuple[str, ...], wait: float | None, as_json: bool, cluster: 
     job = client.reserve(*tubes, timeout=cluster.timeout_s if has_only_timeout else wait)
     if job is None and has_only_timeout and not sys.stdout.isatty():
         # Scripts rely on --timeout to limit only the wait for a node.
-        print_error("still waiting; use --wait to limit the time")
+        print_error("still waiting; use --wait to set a timeout")
         job = client.reserve(*tubes)
     if job is None:
         raise CommandRefused(f"no job is available in {', '.join(tubes or ('default',))}")
@@ -110,7 +110,7 @@ def reserve(tubes: tuple[str, ...], wait: float | None, as_json: bool, cluster: 
     if as_json:
         _print_job({name: getattr(job, name) for name in _RESERVATION_FIELDS})
     else:
-        attempts = f", {job.attempts} attempts failed" if job.attempts else ""
+        attempts = f", failed attempts: {job.attempts}" if job.attempts else ""
         summary = f"job {job.id} of {job.tube}, token {job.token}, {job.ttr:g} s to run"
         click.echo(summary + attempts, err=True)
         _print_body(job.body)

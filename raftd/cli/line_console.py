@@ -99,22 +99,22 @@ def read_body(words: list[bytes], commands: BinaryIO) -> bytes:
     if has_body_line(words):
         line = commands.readline()
         if not line:
-            raise CommandRefused(f"{put}: the line with the body is missing. The job was not put")
+            raise CommandRefused(f"{put}: missing job body. The job was not put")
         return line.removesuffix(b"\n").removesuffix(b"\r")
     size = body_bytes(words)
     if size is None:
         raise CommandRefused(
-            f"{put}: invalid command: must have the form 'put PRI DELAY TTR [BYTES]', with "
-            "integers; this job and the following lines were not sent"
+            f"{put}: invalid command: expected 'put PRI DELAY TTR [BYTES]' with integer "
+            "arguments; this job and the following lines were not sent"
         )
     body = commands.read(size)
     if len(body) < size:
-        raise CommandRefused(f"{put}: the body has only {len(body)} bytes. The job was not put")
+        raise CommandRefused(f"{put}: input ended after {len(body)} bytes. The job was not put")
     rest = commands.readline()
     if rest not in (b"", b"\n", b"\r\n"):
         ends_after = size + len(rest.removesuffix(b"\n").removesuffix(b"\r"))
         raise CommandRefused(
-            f"{put}: the body does not end after {size} bytes; its line ends after {ends_after}. "
+            f"{put}: expected a body of {size} bytes, got {ends_after}. "
             "This job and the following lines were not sent. To use the next line as the body, "
             "omit BYTES"
         )
@@ -237,7 +237,7 @@ def _send(client: LineClient, text: str) -> None:
             body += b"\r\n" + prompt("  ... ").encode(errors="surrogateescape")
         if len(body) > size:
             print(
-                f"(the body has {len(body)} bytes, not {size}; the job was not put. To use the "
+                f"(expected {size} body bytes, got {len(body)}; the job was not put. To use the "
                 "next line as the body, omit BYTES)",
                 flush=True,
             )

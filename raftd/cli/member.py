@@ -61,8 +61,7 @@ def show(members: Members) -> None:
     console.print(build_table(("node", "role", "peer listener", ""), rows, right=["node"]))
     if members.configuration.removed:
         console.print(
-            "removed ids, which cannot be used again: "
-            f"{', '.join(map(str, members.configuration.removed))}"
+            f"removed ids (cannot be reused): {', '.join(map(str, members.configuration.removed))}"
         )
     if not members.is_settled and (members.leader or members.configuration.outgoing):
         console.print("a membership change is in progress", style="red")
@@ -149,7 +148,7 @@ def member_add(node: int, host: str, peer: int, client: int, cluster: Cluster) -
     command, because they add themselves.
     """
     cluster.request(AddMemberRequest(1, node, host, peer, client), Done)
-    click.echo(f"node {node} is a learner. Start it: it becomes a voter when it has caught up")
+    click.echo(f"node {node} is a learner. Once started and caught up, it will become a voter")
 
 
 @member.command("promote", short_help="Make a learner a voter.")
@@ -210,7 +209,7 @@ def _suggest_revocation(node: int, cluster: Cluster) -> None:
         if config is None and slot != node:
             # Do not guess the file: it could be the certificate of a running node.
             number = "N"
-            text += f"Below, N is {slot} with auto_membership, and {node} without it. "
+            text += f"Replace N below with {slot} if auto_membership is on, otherwise {node}. "
     path = path or "cluster.yaml"
     certificate = os.path.join(os.path.dirname(path), "tls", f"node-{number}.pem")
     command = shlex.join(["raftd", "tls", "revoke", certificate, "--config", path])
@@ -293,7 +292,7 @@ def member_replace(
             _remove_member(old, cluster)
             is_replaced = True
         cluster.request(AddMemberRequest(1, new, host, peer, client), Done)
-    click.echo(f"node {new} is a member; waiting until it has caught up and is a voter")
+    click.echo(f"node {new} is a member; waiting for it to catch up and become a voter")
     deadline_s = time.monotonic() + wait
     while (
         new not in (current := _request_members(cluster)).configuration.voters
@@ -301,7 +300,7 @@ def member_replace(
     ):
         if time.monotonic() >= deadline_s:
             raise RaftdError(
-                f"node {new} has not caught up within {wait:g} s: check that it is running, "
+                f"node {new} did not catch up within {wait:g} s: check that it is running, "
                 "and run the command again"
                 + ("" if is_replaced else f". Node {old} is still a member")
             )

@@ -131,7 +131,7 @@ def put(
         raise click.UsageError("--until and --unique-for require --unique")
     is_single = lines is None and len(bodies) + len(files) <= 1
     if (run_at is not None or unique is not None) and not is_single:
-        raise click.UsageError("--run-at and --unique can put only one job")
+        raise click.UsageError("--run-at and --unique cannot be used with multiple jobs")
     if lines is None and not has_bodies and sys.stdin.isatty():
         raise click.UsageError(
             "no job to put: specify BODY, --file or --lines, or pipe the body to standard input"

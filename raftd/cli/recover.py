@@ -98,8 +98,8 @@ def _recover(fs: RealFileSystem, directory: str, accept_tail: bool) -> Iterator[
     newest = log.entries[-1] if log.entries else log.meta
     last, term = (newest.index, newest.term) if newest is not None else (0, 0)
     yield (
-        f"node {identity.node} of cluster {identity.cluster!r}: all entries up to entry {last}, of "
-        f"term {term}, are undamaged"
+        f"node {identity.node} of cluster {identity.cluster!r}: log is intact up to entry {last} "
+        f"(term {term})"
     )
     if is_removed:
         yield (
@@ -112,7 +112,7 @@ def _recover(fs: RealFileSystem, directory: str, accept_tail: bool) -> Iterator[
         yield f"the last {tail.size} bytes of log/{tail.name} are damaged: {tail.reason}"
     if not identity.uncertain and not has_uncertain_tail:
         yield (
-            "an incomplete last write is removed at the next start; no acknowledged entry is lost"
+            "the incomplete write will be discarded at startup; no acknowledged entry is lost"
             if tail is not None
             else "no problems found"
         )

@@ -129,8 +129,8 @@ def _print_summary(outcomes: list[Outcome], seconds: float, jobs: int, console: 
         "elections won": f"{sum(outcome.elections for outcome in outcomes):,}",
         "violations": f"{sum(bool(outcome.violation) for outcome in outcomes)}",
         "hash of all traces": _combine_hashes(outcomes),
-        "events per second and process": f"{steps / seconds / jobs:,.0f}",
-        "simulated seconds per second and process": f"{simulated_s / seconds / jobs:,.1f}",
+        "events per second per process": f"{steps / seconds / jobs:,.0f}",
+        "simulated seconds per second per process": f"{simulated_s / seconds / jobs:,.1f}",
     }
     for name, value in rows.items():
         table.add_row(name, value)

@@ -233,21 +233,21 @@ def render(results: Results, width: int) -> RenderableType:
     rows, warnings = [], []
     for address, result in results.items():
         if isinstance(result, RaftdError):
-            warnings.append(f"{format_address(*address)} does not reply: {result}")
+            warnings.append(f"{format_address(*address)} is not responding: {result}")
         else:
             rows.append(_row(address, result, leader))
             warnings += _node_warnings(result)
             if leader is not None and not result.leader:
                 warnings.append(
                     f"node {result.node} has no contact with the leader, node {leader.node}: other "
-                    "nodes may refuse its connections"
+                    "nodes may be refusing its connections"
                     + ("" if result.peer_problems else ". See its log for the reason")
                 )
     if len({status.cluster_id for status in replies if status.cluster_id}) > 1:
         warnings.append("these nodes belong to different clusters, each with its own jobs")
     if any(status.space_is_scarce for status in replies):
         warnings.append(
-            "new jobs are rejected: too few nodes have free disk space. Delete jobs or free disk "
+            "new jobs are rejected: too few nodes have free disk space. Delete jobs or free up "
             "space"
         )
     if replies and not any(status.leader for status in replies):
@@ -261,24 +261,24 @@ def render(results: Results, width: int) -> RenderableType:
 def _node_warnings(status: NodeStatus) -> Iterator[str]:
     node = f"node {status.node}"
     for peer, problem in status.peer_problems.items():
-        yield f"{node} has no working connection with node {peer}: {problem}"
+        yield f"{node} cannot communicate with node {peer}: {problem}"
     if status.is_draining:
         yield f"{node} is draining: it rejects new jobs until it receives SIGUSR1 again"
     if status.is_insecure:
         yield f"{node} is reachable from other machines without TLS: all clients have full access"
     if status.is_low_on_disk:
-        yield f"{node} is low on disk space: {format_size(status.free_bytes)} are free"
+        yield f"{node} is low on disk space: {format_size(status.free_bytes)} free"
     if status.snapshot_failing_s:
         yield (
-            f"{node} has failed to write snapshots for {status.snapshot_failing_s:.0f} s: see its "
-            "log for the reason"
+            f"{node} has been unable to write a snapshot for {status.snapshot_failing_s:.0f} s: "
+            "see its log for details"
         )
     ahead_ms = status.clock_ahead_ms or 0
     if abs(ahead_ms) > MAX_CLOCK_SKEW_MS:
         difference = f"{abs(ahead_ms) / 1000:.1f} s {'ahead of' if ahead_ms > 0 else 'behind'}"
         yield (
             f"the wall clock of {node} is {difference} the leader's: synchronize the clocks. "
-            "Schedules follow the clock of the leader"
+            "Schedules use the leader's clock"
         )
 
 

@@ -24,7 +24,7 @@ def parse_time(value: str) -> datetime:
     match = _TIME.fullmatch(value.strip())
     if match is None:
         raise click.BadParameter(
-            f"invalid time {value!r}: must be a date and a time such as 2027-01-01T09:00 or "
+            f"invalid time {value!r}: expected a date and time, such as 2027-01-01T09:00 or "
             "2027-01-01T09:00:30+01:00"
         )
     *numbers, fraction, offset = match.groups("")

@@ -81,7 +81,7 @@ def init(config: str, directory: Path | None, days: int) -> None:
     write(target / "README", _README.encode())
     path = "tls" if directory is None else directory.absolute()
     nodes = ", ".join(map(str, loaded.nodes))
-    click.echo(f"Created certificates for the nodes {nodes} in {target}.")
+    click.echo(f"Created certificates for nodes {nodes} in {target}.")
     if loaded.tls is not None:
         return
     click.echo(
@@ -132,7 +132,7 @@ def renew(config: str, directory: Path | None, days: int, node: tuple[int, ...])
     for id in node:
         if id not in loaded.nodes:
             raise CommandRefused(
-                f"--node {id}: the configuration has no such node. Nothing was changed"
+                f"--node {id}: node not found in the configuration. Nothing was changed"
             )
     authority = _read_authority(directory)
     for id in node or loaded.nodes:
@@ -140,7 +140,7 @@ def renew(config: str, directory: Path | None, days: int, node: tuple[int, ...])
         key = reusable_key(directory, name)
         signed = new_node(authority, loaded.cluster, id, hosts, days, key)
         save(directory, name, signed)
-        note = f"; {name}.key is new: copy both files" if key is None else ""
+        note = f"; generated a new {name}.key: copy both files" if key is None else ""
         _print_expiry(directory, name, signed, note)
     for path, certificate in [] if node else [*find_certificates(directory)]:
         user = find_user(loaded.cluster, find_uris(certificate))
@@ -204,7 +204,7 @@ def client(user: str, config: str, directory: Path | None, days: int, renew: boo
     authority = _read_authority(directory)
     key = reusable_key(directory, user) if renew else None
     if renew and key is None:
-        click.echo(f"{key_path} is new, because the old key was revoked", err=True)
+        click.echo(f"generated a new {key_path} because the old key was revoked", err=True)
     save(directory, user, new_client(authority, load(config).cluster, user, days, key))
     files = {
         "ca": f"{directory}/ca.pem",
@@ -234,17 +234,15 @@ def revoke(certificates: tuple[Path, ...], config: str, directory: Path | None) 
     to_revoke = [read_certificates(path)[0] for path in certificates]
     for path, certificate in zip(certificates, to_revoke, strict=True):
         if certificate == authority.certificate:
-            raise CommandRefused(
-                f"{path} is the authority, which cannot be revoked. Nothing was changed"
-            )
+            raise CommandRefused(f"cannot revoke the CA certificate {path}. Nothing was changed")
         if not has_signed(authority, certificate):
             raise CommandRefused(
-                f"{path} was not signed by the authority in {directory}. Nothing was changed"
+                f"{path} was not signed by the CA in {directory}. Nothing was changed"
             )
     crl_path, previous_crl = directory / "crl.pem", None
     if not crl_path.exists():
         click.echo(
-            f"{crl_path} is a new list: it does not include previously revoked certificates",
+            f"{crl_path} not found: creating a new list without any earlier revocations",
             err=True,
         )
     other_crls = b""
@@ -254,7 +252,7 @@ def revoke(certificates: tuple[Path, ...], config: str, directory: Path | None) 
         else:  # the list of an authority that is being replaced
             other_crls += crl.public_bytes(Encoding.PEM)
     write(crl_path, create_revocation_list(authority, to_revoke, previous_crl) + other_crls)
-    click.echo(f"Copy {crl_path} to each node, to the path of `crl` in its configuration")
+    click.echo(f"Copy {crl_path} to the configured `tls.crl` path on each node")
 
 
 @tls.command(short_help="Check node and client certificates.")
@@ -283,7 +281,7 @@ def check(config: str, warn: int) -> None:
     loaded = load(config)
     if loaded.tls is None:
         raise CommandRefused(
-            f"{config} has no `tls`: run `raftd tls init` to create certificates, and add the "
+            f"{config} has no `tls` section: run `raftd tls init` and add the "
             "settings that it prints"
         )
     nodes = [node for node in loaded.nodes if Path(loaded.tls.for_node(node).key).exists()]
@@ -311,12 +309,12 @@ def check(config: str, warn: int) -> None:
         else:
             text = f"node {node}: valid until {expires:%Y-%m-%d %H:%M} UTC"
             if days < warn:
-                text += f", in {days} days: renew {certificates.expires_first}"
+                text += f" (expires in {days} days): renew {certificates.expires_first}"
             click.echo(text)
         is_ok = is_ok and days >= warn
     revocations = Revocations([])
     if loaded.tls.crl is None:
-        click.echo("`tls` has no `crl`: nodes accept revoked certificates")
+        click.echo("`tls.crl` is not set: nodes will accept revoked certificates")
     else:
         with suppress(RaftdError):  # already reported for each node
             revocations = Revocations(read_crls(loaded.tls.crl))
@@ -347,8 +345,7 @@ def _read_authority(directory: Path) -> CertifiedKey:
 
     if not (directory / "ca.key").exists():
         raise RaftdError(
-            f"the CA key, {directory}/ca.key, does not exist: specify its directory with "
-            "--directory"
+            f"CA key {directory}/ca.key does not exist: specify its directory with --directory"
         )
     key = read_key(directory / "ca.key")
     for certificate in read_certificates(directory / "ca.pem"):

@@ -82,7 +82,7 @@ def _parse_fields(fields: Iterable[str], update: bool) -> dict[str, Any]:
     for field in fields:
         name, equals, value = field.partition("=")
         if not equals:
-            raise click.UsageError(f"invalid field {field!r}: must be FIELD=VALUE")
+            raise click.UsageError(f"invalid field {field!r}: expected FIELD=VALUE")
         if name in policy:
             raise click.UsageError(f"field {name!r} is specified twice")
         if not value and not update:
@@ -91,7 +91,7 @@ def _parse_fields(fields: Iterable[str], update: bool) -> dict[str, Any]:
             )
         if name == "dead_letter" and value.lower() == "null":
             raise click.UsageError(
-                f"field {name!r}: {value} is ambiguous: to have no dead letter tube, "
+                f"field {name!r}: {value} is ambiguous: to unset the dead letter tube, "
                 f"{removal.format(name)}; to use a tube with this name, quote it: "
                 f"'{name}=\"{value}\"'"
             )
@@ -165,9 +165,9 @@ def apply_policies(file: str, prune: bool, dry_run: bool, cluster: Cluster) -> N
 
 #: Reasons why a replay skips jobs, by action.
 _SKIP_REASONS = {
-    "move": "Their tube is full, or they were buried and have no source tube: use --to or --kick",
-    "kick": "They are dead letters, which are already ready",
-    "delete": "They no longer exist, or a worker has reserved them",
+    "move": "The destination tube is full, or the jobs are buried and require --to or --kick",
+    "kick": "Dead letters are already ready and cannot be kicked",
+    "delete": "The jobs no longer exist or are reserved by a worker",
 }
 
 
@@ -263,7 +263,7 @@ def _read_policies(file: str) -> dict[str, Any]:
     tubes = read_yaml(file)
     if not isinstance(tubes, dict) or not tubes:
         raise CommandRefused(
-            f"{file} has no policies: it must map each tube to the fields of its policy"
+            f"{file} contains no policies: expected a mapping of tube names to policies"
         )
     documents: dict[str, Any] = {}
     for name, fields in tubes.items():
@@ -289,8 +289,8 @@ def _check_cycles(documents: dict[str, Any], current: dict[str, Any]) -> None:
     for name in documents:
         if forms_cycle(name, policy_after):
             raise CommandRefused(
-                f"tube {name!r}: its dead letters would form a cycle or pass through too many "
-                "tubes: change dead_letter"
+                f"invalid dead_letter for tube {name!r}: the chain of dead letter tubes "
+                "would contain a cycle or exceed the maximum length"
             )
 
 

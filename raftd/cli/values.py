@@ -109,7 +109,7 @@ def parse_endpoint(value: str, default_port: int, listener: str = "client") -> H
         host, port = parse_address(value)
     except ValueError:
         raise click.BadParameter(
-            f"invalid address {without_secrets(value)!r}: must be HOST:PORT of a {listener} "
+            f"invalid address {without_secrets(value)!r}: expected the HOST:PORT of a {listener} "
             "listener, with brackets around an IPv6 address"
         ) from None
     return host, port or default_port

@@ -188,15 +188,13 @@ def _load_function(name: str) -> Any:
     module, colon, path = name.partition(":")
     if not (module and colon and path):
         raise click.UsageError(
-            f"invalid function {name!r}: must be MODULE:FUNCTION, such as tasks:send_mail"
+            f"invalid function {name!r}: expected MODULE:FUNCTION, such as tasks:send_mail"
         )
     sys.path.insert(0, "")
     try:
         function = attrgetter(path)(importlib.import_module(module))
     except ModuleNotFoundError as error:
-        raise click.UsageError(
-            f"{name!r}: module {error.name!r} is neither in this directory nor installed"
-        ) from None
+        raise click.UsageError(f"cannot import {name!r}: no module named {error.name!r}") from None
     except AttributeError as error:
         raise click.UsageError(f"{name!r}: {error}") from None
     if not callable(function):

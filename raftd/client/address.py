@@ -20,7 +20,7 @@ def url_or_default(url: str | None) -> str:
     """
     if not isinstance(url, str | None):
         raise ValueError(
-            f"url: must be text such as {SCHEME}HOST,HOST:PORT, not {type(url).__name__}"
+            f"url must be a string, not {type(url).__name__} (example: {SCHEME}HOST1,HOST2:PORT)"
         )
     return url if url is not None else os.environ.get("RAFTD_URL") or DEFAULT_URL
 

@@ -50,7 +50,7 @@ def accepts_which(method: Method) -> Method:
 def text(name: str, value: str) -> str:
     """Return `value` as a str. Raises Refused if it is not valid Unicode text."""
     if not isinstance(value, str):
-        _reject(name, "text", value)
+        _reject(name, "a string", value)
     value = str.__str__(value)  # msgspec cannot encode subclasses of str
     if not value.isascii() and value != value.encode(errors="replace").decode():
         raise Refused(f"{name} must be valid Unicode text")
@@ -64,7 +64,7 @@ def whole_number(name: str, value: int) -> int:
     try:
         return int(index(value))
     except TypeError:
-        _reject(name, "a whole number", value)
+        _reject(name, "an integer", value)
 
 
 def whole_number_or_none(name: str, value: int | None) -> int | None:
@@ -75,7 +75,7 @@ def count(name: str, value: int, maximum: int = MAX_CREDIT) -> int:
     """Return a number of jobs from 1 to `maximum`."""
     value = whole_number(name, value)
     if not 1 <= value <= maximum:
-        raise Refused(f"{name} {value}: must be from 1 to {maximum:,}")
+        raise Refused(f"{name} must be between 1 and {maximum:,}, not {value}")
     return value
 
 
@@ -97,7 +97,7 @@ def milliseconds(name: str, seconds: float) -> int:
     """Convert a time in seconds to milliseconds."""
     if not isinstance(seconds, int | float) or not 0 <= seconds < 1e12:
         raise Refused(
-            f"{name}: invalid time {_shorten(seconds)}: must be a number of seconds, 0 or greater"
+            f"invalid {name} {_shorten(seconds)}: expected a non-negative number of seconds"
         )
     return round(seconds * 1000)
 
@@ -125,7 +125,7 @@ def tubes(names: Iterable[str | Iterable[str]]) -> list[str]:
     found: list[str] = []
     for name in names or ("default",):
         if isinstance(name, int | float):
-            raise Refused(f"tubes: must be strings, not {name!r}; did you mean timeout={name!r}?")
+            raise Refused(f"tubes must be strings, not {name!r}; did you mean timeout={name!r}?")
         if isinstance(name, list | tuple | set | frozenset):
             found += [text("tubes", part) for part in name]
         else:
@@ -145,7 +145,7 @@ def body(name: str, value: Body | None, json: object = msgspec.UNSET) -> bytes:
     if isinstance(value, bytes | bytearray | memoryview):
         return bytes(value)
     if not isinstance(value, str):
-        raise Refused(f"{name}: invalid body of type {type(value).__name__}: must be bytes or str")
+        raise Refused(f"{name} must be bytes or str, not {type(value).__name__}")
     return text(name, value).encode()
 
 
@@ -165,7 +165,7 @@ def mapping(name: str, value: Mapping[str, Any]) -> Mapping[str, Any]:
 
 
 def _reject(name: str, expected: str, value: object) -> NoReturn:
-    raise Refused(f"{name}: must be {expected}, not {type(value).__name__} {_shorten(value)}")
+    raise Refused(f"{name} must be {expected}, not {type(value).__name__} {_shorten(value)}")
 
 
 def _shorten(value: object) -> str:

@@ -573,7 +573,7 @@ class Client(ThreadDriver):
         if no node confirms the request, in which case the jobs may have been released."""
         if not isinstance(self._end(keeps_jobs=True), r.Ended):
             raise OutcomeUnknown(
-                "no node has confirmed the detach; the jobs may have been released"
+                "the detach request was not acknowledged; the jobs may have been released"
             )
 
     #: Former name.

@@ -68,9 +68,9 @@ class Connection:
             self._socket.close()
             if isinstance(error, NotAuthorized | Refused):
                 raise
-            reason = str(error) if tls else f"{error} (if it requires TLS, use raftds://)"
+            reason = str(error) if tls else f"{error} (if the node requires TLS, use raftds://)"
             if isinstance(error, TimedOut):
-                reason = f"no hello within {hello_timeout_s:g} s; is this the client listener?"
+                reason = f"handshake timed out after {hello_timeout_s:g} s; is this a client port?"
             raise Unreachable(reason) from None
         self._decoder.greeted()
 

@@ -63,7 +63,7 @@ def parse_credentials(url: str) -> CredentialFiles:
     token, user, password = (parameters.get(name, "") for name in ("token", "user", "password"))
     if bool(user) != bool(password) or (token and user):
         raise ValueError(
-            f"invalid URL {without_secrets(url)!r}: must have token=FILE, or user=NAME and "
+            f"invalid URL {without_secrets(url)!r}: specify token=FILE or both user=NAME and "
             "password=FILE"
         )
     variable = "" if token or user else os.environ.get("RAFTD_TOKEN", "")
@@ -79,7 +79,7 @@ def _read_secret(parameter: str, path: str) -> str:
 
     try:
         secret = read_first_line(path).strip()
-        reason = "" if secret else "its first line is empty"
+        reason = "" if secret else "the first line is empty"
     except OSError as error:
         secret, reason = "", error.strerror or str(error)
     if not secret:

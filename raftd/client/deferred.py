@@ -638,7 +638,7 @@ class TwistedClient(TwistedDriver):
         async def run() -> None:
             if not isinstance(await self._end(keeps_jobs=True), r.Ended):
                 raise OutcomeUnknown(
-                    "no node has confirmed the detach; the jobs may have been released"
+                    "the detach request was not acknowledged; the jobs may have been released"
                 )
 
         return start(run())

@@ -70,7 +70,7 @@ class Driver(ABC):
         cluster: str = "",
     ) -> None:
         if not isinstance(timeout, int | float):
-            raise ValueError(f"timeout: must be a number of seconds, not {timeout!r}")
+            raise ValueError(f"timeout must be a number of seconds, not {timeout!r}")
         name = name or f"{os.uname().nodename}:{os.getpid()}"
         self.core = self.core_type(
             parse_addresses(url), name, SystemRandom(), retry or Retry(), cluster

@@ -69,8 +69,8 @@ class StaleToken(LostReservation, NotFound):
 
 def version_conflict(name: str, version: int) -> Conflict:
     """Return the exception for a policy or schedule that now has `version` (0: removed)."""
-    state = f"it now has version {version}" if version else "it no longer exists"
-    return Conflict(f"{name} was changed by another client: {state}; check it and try again")
+    state = f"is now at version {version}" if version else "does not exist"
+    return Conflict(f"version conflict: {name} {state}; review the current state and try again")
 
 
 def describe_error(error: BaseException | str) -> str:

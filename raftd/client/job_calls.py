@@ -79,11 +79,11 @@ def put(
             case r.NotFound():
                 raise NotFound(f"tube {name} does not exist; no job was put")
             case r.OutOfMemory():
-                raise TubeFull("the cluster rejects new jobs: it is low on memory or disk space")
+                raise TubeFull("cannot put jobs: the cluster is low on memory or disk space")
             case r.TubeFull():
-                raise TubeFull(f"tube {name} is full according to its policy; no job was put")
+                raise TubeFull(f"tube {name} is full (policy limit reached); no job was put")
             case r.KeyReused():
-                raise KeyReused(f"key {key!r} was already used for other jobs")
+                raise KeyReused(f"idempotency key {key!r} was already used for different jobs")
 
     return Call(
         operation,
@@ -122,7 +122,7 @@ def _delay_until(run_at: datetime | None, delay: float) -> float:
     if run_at is None:
         return delay
     if not isinstance(run_at, datetime) or run_at.tzinfo is None:
-        raise Refused("run_at must be a datetime with a time zone")
+        raise Refused("run_at must be a timezone-aware datetime")
     if delay:
         raise Refused("delay and run_at cannot be combined")
     return max(0.0, run_at.timestamp() - time())

@@ -129,8 +129,8 @@ class Link:
             return True
         if not self.is_attached:
             self.problem = (
-                f"no reply to the hello within {self._hello_timeout_s:g} s: "
-                "the node has no majority, or the port is not a client listener"
+                f"handshake timed out after {self._hello_timeout_s:g} s: "
+                "the node has no quorum, or the port is not a client listener"
             )
             return now_s < self._hello_until_s
         silent_s = now_s - self._received_s

@@ -54,7 +54,7 @@ def _reject(name: str, reply: object) -> None:
         case r.ScheduleRefused(reason="conflict", version=version):
             raise version_conflict(f"schedule {name!r}", version)
         case r.ScheduleRefused():
-            raise Refused(f"the number of schedules must be at most {MAX_SCHEDULES:,}")
+            raise Refused(f"cannot create schedule {name!r}: limit of {MAX_SCHEDULES:,} reached")
         case r.TubeFull():
             raise TubeFull(
                 f"no job was put: the tube of schedule {name!r} is full, or the cluster is low on "

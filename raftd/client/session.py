@@ -96,11 +96,11 @@ def _convert_rejection(reply: object) -> object:
             return Refused(text)
         case r.NotAuthorized():
             return NotAuthorized(
-                "not authorized: the user lacks the permission or no longer exists; "
+                "not authorized: the user lacks the required permission or no longer exists; "
                 "see `raftd user whoami`"
             )
         case r.OverQuota():
-            return OverQuota("this user's quota is exhausted; nothing was changed")
+            return OverQuota("user quota exceeded; nothing was changed")
     return reply
 
 
@@ -301,7 +301,7 @@ class Session(ABC):
             if pending.can_wait:
                 yield pending.done, r.Jobs([]) if self.is_attached else self._unreachable()
             elif pending.id <= self._applied_id:
-                yield pending.done, TimedOut("the operation took effect, but its reply is late")
+                yield pending.done, TimedOut("the operation took effect, but the reply timed out")
             else:
                 yield pending.done, self._timeout_error(pending)
         for id in [id for id, read in self._reads.items() if read.deadline_s <= now_s]:
@@ -311,14 +311,14 @@ class Session(ABC):
         if not pending.was_sent:
             return self._unreachable()
         return OutcomeUnknown(
-            "no reply in time; the operation may have taken effect or may do so later"
+            "request timed out; the operation may have taken effect or may do so later"
         )
 
     def _unreachable(self) -> Unreachable:
         if self.is_attached:
             where = format_address(*self.address)
-            return Unreachable(f"{where} did not reply in time; it is busy or has no majority")
-        return Unreachable(f"no node was reachable in time: {self._link.problem}")
+            return Unreachable(f"request to {where} timed out; the node is busy or has no quorum")
+        return Unreachable(f"timed out connecting to the cluster: {self._link.problem}")
 
     # -- requests -----------------------------------------------------------------------------
 

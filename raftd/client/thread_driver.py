@@ -121,7 +121,7 @@ class ThreadDriver(Driver):
     def _call(self, call: Call[T]) -> T:
         """Send a request and return its result."""
         if threading.current_thread() is self._thread:
-            raise RuntimeError("a client callback must not call the client")
+            raise RuntimeError("cannot call client methods from a client callback")
         self._check_process()
         completed: SimpleQueue[None] = SimpleQueue()  # much faster than an Event
         result: list[Any] = []

@@ -111,11 +111,11 @@ def set_policies(policies: Policies, versions: Mapping[str, int]) -> Call[int]:
                 raise version_conflict(f"the policy of tube {tube!r}", version)
             case r.PolicyRefused(reason="circle", tube=tube):
                 raise Refused(
-                    f"dead_letter of tube {tube!r}: dead letters would form a cycle or pass "
-                    f"through more than {MAX_DEAD_LETTER_CHAIN} tubes"
+                    f"invalid dead_letter for tube {tube!r}: the chain of dead letter tubes "
+                    f"would contain a cycle or exceed {MAX_DEAD_LETTER_CHAIN} tubes"
                 )
             case r.PolicyRefused():
-                raise Refused(f"the number of policies must be at most {MAX_POLICIES:,}")
+                raise Refused(f"cannot create policy: limit of {MAX_POLICIES:,} reached")
 
     return Call(operations.SetPolicies(changes), r.PoliciesSet, lambda reply: reply.version, reject)
 
@@ -169,7 +169,7 @@ def replay(
 ) -> Call[Step]:
     if not isinstance(selection, operations.Selection):
         raise Refused(
-            "selection: must be the selection that count_dead returned, not "
+            "selection must be a Selection object returned by count_dead(), not "
             f"{type(selection).__name__}"
         )
     arguments.check_choice("action", action, "move", "kick", "delete")

@@ -193,7 +193,7 @@ def build_tls_wrapper(files: TlsFiles) -> Callable[[Any, str], Any]:
                 ssl.Certificate.loadPEM(marker + part) for part in read(files.ca).split(marker)[1:]
             ]
             if not authorities:
-                raise ValueError("the file has no certificate")
+                raise ValueError("no certificate found in the file")
             trusted = ssl.trustRootFromCertificates(authorities)
         if files.certificate is not None:
             # Avoid ssl.PrivateCertificate, which uses a deprecated pyOpenSSL API.

@@ -48,8 +48,9 @@ def parse_parameters(url: str) -> dict[str, str]:
     for name, value in pairs:
         if name not in _TLS_PARAMETERS + _CREDENTIAL_PARAMETERS or not value or name in parameters:
             raise ValueError(
-                f"invalid URL {without_secrets(url)!r}: parameters can be ca=FILE, "
-                "certificate=FILE, key=FILE, token=FILE, password=FILE and user=NAME, each once"
+                f"invalid URL {without_secrets(url)!r}: unknown, empty or duplicate parameter; "
+                "expected ca=FILE, certificate=FILE, key=FILE, token=FILE, password=FILE "
+                "or user=NAME"
             )
         if name in _TLS_PARAMETERS and not url.startswith(SECURE_SCHEME):
             raise ValueError(

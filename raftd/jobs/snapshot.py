@@ -76,7 +76,7 @@ class Loader:
         try:
             self._load(p.decode(piece))
         except (*UNDECODABLE, KeyError, IndexError) as error:
-            raise CorruptionError(f"the snapshot has an invalid piece: {error!r}") from None
+            raise CorruptionError(f"the snapshot contains invalid data: {error!r}") from None
 
     def finish(self) -> StateMachine:
         """Return the state machine. Raises CorruptionError if pieces are missing."""

@@ -205,7 +205,7 @@ class Administration:
             if raft.tick_count >= forwarded.until_tick:
                 del self._forwarded[number]
                 text = (
-                    f"node {forwarded.leader}, the leader, has not replied: "
+                    f"the leader (node {forwarded.leader}) has not replied: "
                     "the request may or may not have taken effect"
                 )
                 forwarded.on_result(AdminResult(Outcome.UNKNOWN, text))

@@ -52,23 +52,23 @@ class Admission:
         if hello.cluster != self._config.cluster:
             return Refusal(
                 RefusalCode.OTHER_CLUSTER,
-                f"it belongs to cluster {hello.cluster!r}, this node to {self._config.cluster!r}",
+                f"node {node} belongs to cluster {hello.cluster!r}, not {self._config.cluster!r}",
             )
         is_bootstrapped = bool(hello.cluster_id or identity.cluster_id)
         if not is_bootstrapped and hello.voters != self._config.voters:
             text = (
-                f"its configuration lists nodes {hello.voters}, but this node's lists "
-                f"{self._config.voters}: they must be the same on all nodes"
+                f"the configuration of node {node} lists nodes {hello.voters}, expected "
+                f"{self._config.voters}: the list must be the same on all nodes"
             )
             return Refusal(RefusalCode.OTHER_CONFIGURATION, text)
         if hello.cluster_id and identity.cluster_id and hello.cluster_id != identity.cluster_id:
             text = (
-                "it belongs to another cluster of the same name "
+                f"node {node} belongs to another cluster with the same name "
                 f"({hello.cluster_id.hex()}, not {identity.cluster_id.hex()})"
             )
             return Refusal(RefusalCode.OTHER_CLUSTER, text)
         if node == self._config.node:
-            return Refusal(RefusalCode.OTHER_NODE, f"it has the same id as this node, {node}")
+            return Refusal(RefusalCode.OTHER_NODE, f"both nodes have the same id ({node})")
         removal = self.find_removal(node)
         if removal is not None:
             return removal
@@ -80,8 +80,8 @@ class Admission:
             )
         if hello.level < machine.level:
             text = (
-                f"its raftd supports feature level {hello.level}, but this cluster uses level "
-                f"{machine.level}: upgrade it"
+                f"node {node} supports feature level {hello.level}, but this cluster uses level "
+                f"{machine.level}: upgrade node {node}"
             )
             return Refusal(RefusalCode.TOO_OLD, text)
         known = machine.directories.get(node) or identity.peers.get(node, hello.directory_id)

@@ -298,7 +298,7 @@ class Compaction:
         The entry must have been applied.
         """
         if self._space.is_low:
-            done(None, "disk space is low on this node: use another node, or free disk space")
+            done(None, "disk space is low on this node: use another node, or free up space")
         else:
             self._backups.request(index, self._snapshots.newest, done, self._raft.tick_count)
 
@@ -367,9 +367,7 @@ class Compaction:
             cluster_id and meta.configuration.cluster_id != cluster_id
         ):
             self._on_note(
-                Note(
-                    f"ignored a snapshot from another cluster ({meta.cluster!r}) from node {sender}"
-                )
+                Note(f"ignored a snapshot from node {sender}: wrong cluster {meta.cluster!r}")
             )
         elif self._raft.begin_installation(snapshot):
             self._on_note(Note(f"loading snapshot at index {snapshot.index} from node {sender}"))

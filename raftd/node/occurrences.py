@@ -49,7 +49,7 @@ def find_time_problem(plan: Plan) -> str:
     except CronSimError as error:
         return f"cron: {str(error)[:1].lower()}{str(error)[1:]} in {plan.cron!r}; {fields}"
     except StopIteration:
-        return f"cron: {plan.cron!r} is never due"
+        return f"cron: {plan.cron!r} does not match any date"
     return ""
 
 

@@ -39,7 +39,7 @@ class SettingsCheck:
                 continue
             text = (
                 f"changing the cluster's {name} from {used} to {configured}, the value in "
-                "this node's configuration, because it is the leader"
+                "this node's configuration, because this node is the leader"
                 if raft.is_leader
                 else f"{name} is {configured} in this node's configuration, but the cluster "
                 f"uses {used}, the leader's value. If this node becomes leader, {configured} "

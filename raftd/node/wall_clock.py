@@ -90,7 +90,7 @@ class MachineClocks:
             self._on_note(
                 Note(
                     f"the system clock has jumped {direction} by {abs(jump_ms) / 1000:.1f} s. "
-                    f"Schedules follow it; delays and other durations are not affected"
+                    f"Schedules use the new time; delays and other durations are not affected"
                 )
             )
 
@@ -108,15 +108,15 @@ class MachineClocks:
             self._log_base_ms = stored.log_ms + passed_ms - self._now_ms
             if abs(passed_ms - wall_s * 1000) > MAX_CLOCK_SKEW_MS:
                 text = (
-                    f"this machine's clocks disagree: since the last reading, {wall_s:.1f} s "
-                    f"have passed according to the system clock, and {passed_ms / 1000:.1f} s "
-                    "according to the boot clock, which determines delays and other durations"
+                    f"this machine's clocks disagree: since this node last saved the time, the "
+                    f"system clock has advanced by {wall_s:.1f} s and the boot clock by "
+                    f"{passed_ms / 1000:.1f} s. Delays and other durations use the boot clock"
                 )
                 self._on_note(Note(text, is_warning=True))
             return
         counted_s = (self.log_ms - stored.log_ms) / 1000
         text = (
-            f"since the last reading, {wall_s:.1f} s have passed according to the system clock; "
+            f"the system clock has advanced by {wall_s:.1f} s since this node last saved the time; "
             f"delays and other durations advance by {counted_s:.1f} s"
         )
         self._on_note(Note(text, is_warning=abs(counted_s - wall_s) * 1000 > MAX_CLOCK_SKEW_MS))

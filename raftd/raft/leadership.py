@@ -162,7 +162,7 @@ class Leadership:
         if raft.membership.latest.outgoing or raft.membership.index > raft.log.commit_index:
             raise Refused(
                 Outcome.CHANGE_IN_PROGRESS,
-                "another change is in progress; wait until it is complete (`raftd member list`)",
+                "another change is in progress; wait for it to complete (`raftd member list`)",
             )
         configuration = transform(raft.membership.latest)
         inactive = [

@@ -31,17 +31,17 @@ _CIPHERS = ssl.AcceptableCiphers.fromOpenSSLCipherString("ECDHE+AESGCM:ECDHE+CHA
 _REVOKED = 23
 #: Messages for OpenSSL verification errors.
 _REASONS = {
-    3: "its authority has no revocation list",
-    8: "the revocation list is not signed by its authority",
-    9: "it is not valid yet",
-    10: "it has expired",
+    3: "no revocation list found for the issuing CA",
+    8: "the revocation list has an invalid signature",
+    9: "the certificate is not yet valid",
+    10: "the certificate has expired",
     12: "the revocation list has expired",
-    18: "it is self-signed",
-    19: "it is not signed by an authority in `ca`",
-    20: "it is not signed by an authority in `ca`",
-    21: "it is not signed by an authority in `ca`",
-    _REVOKED: "it is revoked",
-    26: "its extended key usage does not allow this use",
+    18: "the certificate is self-signed",
+    19: "the certificate is not signed by an authority in `ca`",
+    20: "the certificate is not signed by an authority in `ca`",
+    21: "the certificate is not signed by an authority in `ca`",
+    _REVOKED: "the certificate has been revoked",
+    26: "the certificate's extended key usage does not allow this purpose",
 }
 
 
@@ -108,7 +108,7 @@ class Certificates:
             )
             return
         self._log.info(
-            "loaded new certificates, which expire at {expires}", expires=f"{self.expires:%Y-%m-%d}"
+            "loaded new certificates, valid until {expires}", expires=f"{self.expires:%Y-%m-%d}"
         )
         self._close_revoked()
 
@@ -123,7 +123,7 @@ class Certificates:
             transport.abortConnection()
         if revoked:
             self._log.warn(
-                "closed {count} connections: their certificates are revoked", count=len(revoked)
+                "closed {count} connections with revoked certificates", count=len(revoked)
             )
 
     def peer_context(self) -> SSL.Context:
@@ -160,7 +160,7 @@ class Certificates:
         revoked = read_crls(files.crl) if files.crl is not None else []
         if not is_node(self._cluster, self._node, find_uris(leaf)):
             raise ConfigError(
-                f"{files.certificate}: not a certificate of this node: must contain "
+                f"{files.certificate}: the certificate was not issued for this node: expected "
                 f"URI:{node_uri(self._cluster, self._node)}"
             )
         if key.public_key() != leaf.public_key():

@@ -52,7 +52,7 @@ IDLE_TIMEOUT_S = 15.0
 #: The reply to unauthorized requests other than operations. All client versions support it.
 _NOT_AUTHORIZED = w.Failed(
     Outcome.NOT_AUTHORIZED,
-    "not authorized (`raftd user whoami` shows the permissions)",
+    "not authorized (`raftd user whoami` shows your permissions)",
 )
 
 
@@ -244,7 +244,7 @@ class ClientProtocol(HelloProtocol):
         if not self.node.supports_users:
             text = "not all nodes support users yet; start and upgrade all nodes"
         elif not self.node.has_users and not self._is_local:
-            text = "create the first user on the same host as a node (`raftd init`)"
+            text = "the first user must be created from the node's own host (`raftd init`)"
         if text:
             self._reply_now(request.id, w.Failed(Outcome.INVALID, text))
             return
@@ -393,7 +393,7 @@ class ClientProtocol(HelloProtocol):
             self._idle_timer = self._clock.callLater(IDLE_TIMEOUT_S, self._check_idle)
         elif not self.is_closed:
             self._log.info(
-                "closed the connection from client {name!r}: no data for {seconds:g} s",
+                "closed the connection from client {name!r}: no data received for {seconds:g} s",
                 name=self._name,
                 seconds=IDLE_TIMEOUT_S,
             )

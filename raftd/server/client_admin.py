@@ -109,7 +109,7 @@ async def create_backup(connection: ClientConnection) -> object:
         return r.NotAuthorized()
     snapshot, problem = await back_up(connection.node)
     if snapshot is None:
-        return w.Failed(Outcome.NO_SNAPSHOT, f"no snapshot could be written: {problem}")
+        return w.Failed(Outcome.NO_SNAPSHOT, f"could not write a snapshot: {problem}")
     return w.BackupReply(snapshot.index, snapshot.size_bytes)
 
 

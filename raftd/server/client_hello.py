@@ -88,7 +88,7 @@ class HelloProtocol(ClientConnection):
         """Raise FrameError if the hello is invalid."""
         cluster = self.node.config.cluster
         if hello.cluster not in ("", cluster):
-            raise FrameError(f"wrong cluster {hello.cluster!r}: this is {cluster!r}")
+            raise FrameError(f"wrong cluster {hello.cluster!r}: this node belongs to {cluster!r}")
         if not isinstance(hello, w.SessionHello) or not hello.session:
             return
         if len(hello.session) != SESSION_TOKEN_BYTES:
@@ -208,12 +208,12 @@ class HelloProtocol(ClientConnection):
             self._wait_for_hello()
         elif self._is_paused:
             self._refuse(
-                f"the cluster did not check the login within {HELLO_TIMEOUT_S:g} s; try again",
+                f"the cluster could not verify the login within {HELLO_TIMEOUT_S:g} s; try again",
                 Outcome.NO_LEADER,
             )
         elif not self.is_closed:
             self._limiter.refusals[self.listener, "login-timeout"] += 1
-            self._refuse(f"no hello within {HELLO_TIMEOUT_S:g} s")
+            self._refuse(f"no hello message received within {HELLO_TIMEOUT_S:g} s")
 
     def _refuse(
         self,

@@ -152,11 +152,7 @@ class ForkSnapshotWriter:
                 return
             is_terminated = True
             os.kill(child, signal.SIGKILL)  # not reaped yet, so the id is still valid
-            done(
-                OSError(
-                    f"terminated the child process: its file has not grown for {self._stall_s:g} s"
-                )
-            )
+            done(OSError(f"terminated the child process: no data written for {self._stall_s:g} s"))
 
         stall_timer = self._reactor.callLater(self._stall_s, check_progress, -1)
         _ChildPipe(self._reactor, read_fd, on_exit)

@@ -31,13 +31,13 @@ def find_unready_reason(node: Node, is_draining: bool, needs_leader: bool = True
     """
     raft = node.raft
     if is_draining:
-        return "it is draining"
+        return "the node is draining"
     if needs_leader and not raft.leader:
         return "no leader is known"
     lag = raft.log.commit_index - node.machine.applied_index
     is_joining = node.config.has_slots and raft.node not in raft.voters
     if raft.is_installing or lag > READY_LAG_ENTRIES or is_joining:
-        return "it is catching up"
+        return "the node is catching up"
     return ""
 
 

@@ -100,7 +100,8 @@ def _rejoin(seed: HostPort, config: Config, identity: Identity, has_file: bool) 
         if members.configuration.cluster_id not in (b"", identity.cluster_id):
             raise ConfigError(
                 f"{config.data}/{identity.node} contains data from another cluster, "
-                f"{identity.cluster!r}; move it away, or omit --join to stay in that cluster"
+                f"{identity.cluster!r}; move the directory elsewhere, or omit --join to stay in "
+                "that cluster"
             )
         config = _with_timings(config, members, has_file)
         note = f"already a member of cluster {identity.cluster!r}"
@@ -172,7 +173,7 @@ def _become_member(
             )
             raise ConfigError(
                 f"node {node} is already a member at {address}; start it there, or use another id "
-                f"(and run `raftd member remove {node}` if it never ran)"
+                f"(and run `raftd member remove {node}` if that node was never started)"
             )
         return
     _request(connection, AddMemberRequest(2, node, own.host, own.peer, own.client or 0), Done)

@@ -184,15 +184,15 @@ class ConnectionLimiter:
         if host is None and not self._is_full:
             self._is_full = True
             self._log.warn(
-                "refusing clients: {most} are connected, the maximum allowed by the open file "
-                "limit (ulimit -n minus {reserved} descriptors)",
+                "refusing clients: limit of {most} connections reached "
+                "(ulimit -n minus {reserved} reserved file descriptors)",
                 most=self.max_connections,
                 reserved=RESERVED_DESCRIPTORS,
             )
         elif host is not None and self._last_refused_host != host and self.can_log(host):
             self._last_refused_host = host
             self._log.warn(
-                "refusing clients from {host}: {count} are connected, the maximum for one address",
+                "refusing clients from {host}: limit of {count} connections per address reached",
                 count=self._by_host[host],
                 host=host,
             )

@@ -86,8 +86,8 @@ class Links(service.MultiService):
         known, own = configuration.addresses.get(self._node_id), self._addresses[self._node_id]
         if known is not None and (known.host, known.peer) != (own.host, own.peer):
             self._log.warn(
-                "other nodes may not reach this node: its registered address is {known}, but it "
-                "listens on {own}. Start it at the old address, or replace it "
+                "this node may be unreachable: its registered address is {known}, but it "
+                "listens on {own}. Restart the node at the registered address, or replace it "
                 "(docs/operations.md: Add, replace and remove nodes)",
                 known=format_address(known.host, known.peer),
                 own=format_address(own.host, own.peer),
@@ -103,8 +103,8 @@ class Links(service.MultiService):
             node for node in nodes if node != self._node_id and node not in self._peers.reachable
         ]
         self._log.warn(
-            "no leader: commands wait. This node cannot reach {missing} of the nodes {nodes}; "
-            "{needed} are required{reasons}",
+            "no leader: commands are blocked. Unreachable voters: {missing} of {nodes}; "
+            "a quorum requires {needed}{reasons}",
             nodes=nodes,
             missing=missing or "none",
             needed=describe_majority(raft.membership.voter_sets),
@@ -124,7 +124,7 @@ class Links(service.MultiService):
         for peer in sorted(self._peers.node.raft.voters):
             problem = self._peers.find_problem(peer)
             if not problem and peer > self._node_id and peer not in self._peers.reachable:
-                problem = "it has not connected to this node; see its log"
+                problem = "the peer has not connected to this node; see the peer's log"
             if problem:
                 problems[peer] = problem
         return problems

@@ -77,7 +77,7 @@ class PeerProtocol(Protocol):
         self._hello_timeout = self._peers.clock.callLater(
             HELLO_TIMEOUT_S,
             self._refuse,
-            Refusal(RefusalCode.TIMEOUT, f"no hello within {HELLO_TIMEOUT_S:g} s"),
+            Refusal(RefusalCode.TIMEOUT, f"no hello message received within {HELLO_TIMEOUT_S:g} s"),
         )
         self.transport.write(encode_hello(self._peers.node.hello()))
 
@@ -327,13 +327,13 @@ class PeerTransport:
             older.close()  # the peer has reconnected, so this connection is stale
         # After a refusal, wait for the first message, because the peer may refuse again.
         if peer not in self._logged_reasons:
-            self._log.info("connected with node {peer}", peer=peer)
+            self._log.info("connected to node {peer}", peer=peer)
         self.node.link_changed(peer)
 
     def message_received(self, peer: int) -> None:
         """Handle a message other than a refusal."""
         if self._logged_reasons.pop(peer, None) is not None:
-            self._log.info("connected with node {peer}", peer=peer)
+            self._log.info("connected to node {peer}", peer=peer)
 
     def connection_count(self, peer: int) -> int:
         """Return how many connections have been established with the peer."""
@@ -361,7 +361,7 @@ class PeerTransport:
             del self._open[connection.peer]
             if connection.peer not in self._logged_reasons:
                 self._log.info(
-                    "lost the connection with node {peer}: {reason}",
+                    "lost the connection to node {peer}: {reason}",
                     peer=connection.peer,
                     reason=reason,
                 )
@@ -376,9 +376,9 @@ class PeerTransport:
 
     def was_refused(self, peer: int, refusal: Refusal) -> None:
         self.refusals_received += 1
-        if self._should_log(peer, f"it refuses the connection: {refusal.text}"):
+        if self._should_log(peer, f"the peer refused the connection: {refusal.text}"):
             self._log.warn(
-                "node {peer} refuses this node: {reason}", peer=peer, reason=refusal.text
+                "node {peer} refused this node: {reason}", peer=peer, reason=refusal.text
             )
         self.node.was_refused(refusal)
 

@@ -216,7 +216,7 @@ class ClientConnection(Protocol, ABC):
         if self._in_flight:
             if self._limiter.can_log(self.host):
                 self._log.info(
-                    "closed the connection from {host}: its login has expired or was revoked",
+                    "closed the connection from {host}: credentials expired or revoked",
                     host=self.host or "the Unix socket",
                 )
             self.abort()
@@ -356,7 +356,7 @@ class ClientConnection(Protocol, ABC):
         self._reply_timer = None
         if self._reply_count == before and self._in_flight:
             self._log.info(
-                "closed a connection: the client has closed its side, and there was no reply "
+                "closed a connection: the client half-closed it, and no reply was sent "
                 "for {seconds:g} s",
                 seconds=self._no_progress_s,
             )
@@ -375,7 +375,7 @@ class ClientConnection(Protocol, ABC):
         unsent_bytes = unsent(self.transport)
         if unsent_bytes and self._written - unsent_bytes == self._sent_at_last_check:
             self._log.info(
-                "closed a connection: the client has read nothing for {seconds:g} s",
+                "closed a connection: the client has not read any data for {seconds:g} s",
                 seconds=self._no_progress_s,
             )
             self.abort()
@@ -456,7 +456,7 @@ class ClientConnection(Protocol, ABC):
         try:
             self._read()
         except Exception:  # an exception in the node's loop would terminate the process
-            self._log.failure("internal error: closed the connection; the node continues")
+            self._log.failure("internal error: closed the connection; the node is still running")
             self.abort()
 
     def _flush(self) -> None:

@@ -108,7 +108,7 @@ class IterationReactor(EPollReactor):
                 try:
                     call(*arguments)
                 except Exception:  # as with Twisted's timers, the other calls must still run
-                    self._log.failure("internal error; the process continues")
+                    self._log.failure("internal error; the process is still running")
 
     doIteration = doPoll
 

@@ -51,9 +51,9 @@ class EventReporter:
         if change.role is Role.LEADER:
             text = f"this node ({self._node}) became leader in term {term}: {reason}"
         elif change.role is Role.CANDIDATE:
-            text = f"election: this node requests votes in term {term}: {reason}"
+            text = f"election: this node is requesting votes in term {term}: {reason}"
         elif change.role is Role.PRE_CANDIDATE:
-            text = f"no leader: this node starts a pre-vote (term {term}): {reason}"
+            text = f"no leader: this node is starting a pre-vote (term {term}): {reason}"
         elif change.leader:
             text = f"node {change.leader} is the leader in term {term}"
         else:
@@ -81,9 +81,9 @@ class EventReporter:
 
     def gateway_closed(self, incarnation: int) -> None:
         text = (
-            "the cluster released the jobs of this node's clients, because this node did not "
+            "the cluster released the jobs reserved through this node, which did not "
             "respond within the session timeout; "
-            f"closed their connections and restarted the gateway as incarnation {incarnation}"
+            f"closed client connections and restarted the gateway as incarnation {incarnation}"
         )
         self._report("gateway-closed", text, True, incarnation=incarnation)
 

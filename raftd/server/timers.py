@@ -39,7 +39,7 @@ class PollingService(Service):
         try:
             await self._poll()
         except Exception:  # LoopingCall would stop permanently
-            self._log.failure("internal error; the process continues")
+            self._log.failure("internal error; the process is still running")
 
     def startService(self) -> None:
         super().startService()

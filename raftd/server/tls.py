@@ -114,19 +114,19 @@ class _HandshakeFactory(Factory):
         return _ServerHandshake(self._listener, addr)
 
 
-_UNTRUSTED = "it does not trust this node's certificate: "
+_UNTRUSTED = "the peer does not trust this node's certificate: "
 #: Maps OpenSSL errors to user-facing messages.
 _MESSAGES = {
-    "peer did not return a certificate": "it has no certificate",
-    "wrong version number": "it uses plain text, or another version of TLS",
-    "http request": "it uses plain text",
-    "unsupported protocol": "its TLS version is too old",
-    "no shared cipher": "it supports none of the required ciphers",
-    "tlsv1 alert unknown ca": f"{_UNTRUSTED}it is signed by another authority",
+    "peer did not return a certificate": "the peer sent no certificate",
+    "wrong version number": "the peer is using plain text or an unsupported TLS version",
+    "http request": "the peer is using plain text",
+    "unsupported protocol": "the peer's TLS version is too old",
+    "no shared cipher": "the peer supports none of the required ciphers",
+    "tlsv1 alert unknown ca": f"{_UNTRUSTED}unknown certificate authority",
     "sslv3 alert bad certificate": f"{_UNTRUSTED}the host name does not match",
-    "sslv3 alert certificate expired": f"{_UNTRUSTED}it has expired",
-    "sslv3 alert certificate revoked": f"{_UNTRUSTED}it is revoked",
-    "tlsv13 alert certificate required": "it requires a certificate from this node",
+    "sslv3 alert certificate expired": f"{_UNTRUSTED}certificate expired",
+    "sslv3 alert certificate revoked": f"{_UNTRUSTED}certificate revoked",
+    "tlsv13 alert certificate required": "the peer requires a certificate from this node",
 }
 # Newer versions of OpenSSL use a different prefix.
 _MESSAGES |= {name.replace("sslv3", "ssl/tls"): text for name, text in _MESSAGES.items()}
@@ -136,7 +136,7 @@ def describe_tls_failure(reason: Failure, transport: Any = None) -> str:
     """Return the reason why a TLS connection was lost."""
     verify_error = getattr(transport, "verify_error", "")
     if verify_error:
-        return f"its certificate is not trusted: {verify_error}"
+        return f"the peer is not trusted: {verify_error}"
     if not isinstance(reason.value, SSL.Error):
         return str(reason.getErrorMessage())
     parts = (
@@ -144,7 +144,7 @@ def describe_tls_failure(reason: Failure, transport: Any = None) -> str:
     )
     return (
         "; ".join(_MESSAGES.get(part[2], part[2]) for part in parts)
-        or "the TLS connection was closed early"
+        or "the TLS connection was closed unexpectedly"
     )
 
 
@@ -244,7 +244,7 @@ class SecureListener(Factory):
         if len(self._timeouts) > self._max_handshakes:
             oldest = next(iter(self._timeouts))
             self._cancel_timeout(oldest)
-            self._abort(self._connections[oldest], "too many TLS handshakes are incomplete")
+            self._abort(self._connections[oldest], "too many pending TLS handshakes")
 
     def _timed_out(self, protocol: _TlsDetector) -> None:
         """Handle a handshake timeout by closing the connection. If plain text is allowed, keep a
@@ -284,7 +284,7 @@ class SecureListener(Factory):
             self.connection_finished(connection)
             return self.factory
         self._cancel_timeout(connection)
-        self.failed(address, "it uses plain text, but this listener requires TLS")
+        self.failed(address, "the peer is using plain text, but this listener requires TLS")
         if self.name == "http":
             connection.write(
                 b"HTTP/1.1 400 Bad Request\r\nContent-Length: 0\r\nConnection: close\r\n\r\n"

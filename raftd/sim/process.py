@@ -368,7 +368,7 @@ class Process:
         self.world.was_removed(self)
 
     def gateway_closed(self, incarnation: int) -> None:
-        self.log(f"the cluster closed its gateway; it continues as incarnation {incarnation}")
+        self.log(f"gateway closed by the cluster; continuing as incarnation {incarnation}")
 
     def gateway_timed_out(self, node: int, incarnation: int) -> None:
         self.log(f"closed the sessions of inactive node {node}")

@@ -118,10 +118,10 @@ def _describe_damage(scan: Scan, is_last: bool) -> str:
     if scan.damage is Damage.FOREIGN:
         return scan.reason
     if scan.damage is Damage.CORRUPT or not is_last:
-        return f"{where}, and later data proves that it was durable"
+        return f"{where}; later data shows that this write had been synced to disk"
     if scan.damage is Damage.TORN:
-        return f"{where}: an interrupted or current write, which was never acknowledged"
-    return f"{where}: it may have been acknowledged"
+        return f"{where}: an interrupted or in-progress write that was never acknowledged"
+    return f"{where}: this write may have been acknowledged"
 
 
 def find_snapshots(fs: FileSystem, directory: str, verify: bool) -> Iterator[SnapshotReport]:

@@ -202,7 +202,7 @@ class SegmentedLog:
             elif parsed is None and name.endswith(_SUFFIX):
                 raise CorruptionError(
                     f"{self._directory}/{name}: invalid log segment name. "
-                    f"Nothing was changed. Restore the name or remove the file"
+                    f"Nothing was changed. Restore the original name or remove the file"
                 )
         for position, (number, segment_id, name) in enumerate(segments):
             if number != self.number + 1:
@@ -239,7 +239,8 @@ class SegmentedLog:
             proof = "a later batch" if scan.damage is Damage.CORRUPT else "a later segment"
             raise CorruptionError(
                 f"{self._directory}/{name}, offset {scan.bad_offset}: {scan.reason}, "
-                f"and {proof} proves that it was durable. Nothing was changed. {ADVICE}"
+                f"and {proof} shows that this write had been synced to disk. "
+                f"Nothing was changed. {ADVICE}"
             )
         return Tail(name, scan.end, len(data) - scan.end, scan.damage, scan.reason)
 

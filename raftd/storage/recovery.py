@@ -37,7 +37,7 @@ def check_snapshot(directory: str, meta: Meta, identity: Identity) -> None:
     cluster_id = meta.configuration.cluster_id
     if meta.cluster != identity.cluster or identity.cluster_id not in (b"", cluster_id):
         raise StorageError(
-            f"{directory}/snap has a snapshot from another cluster "
+            f"{directory}/snap contains a snapshot from another cluster "
             f"({meta.cluster!r}, {cluster_id.hex()}). Nothing was changed. "
             "Use the data directory of this node"
         )

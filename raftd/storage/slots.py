@@ -50,7 +50,8 @@ class SlotDirectories:
         ]
         if len(found) > 1:
             raise StorageError(
-                f"{' and '.join(found)} belong to the same slot: move the outdated data away"
+                f"{' and '.join(found)} belong to the same slot: move the outdated directory "
+                "elsewhere"
             )
         return found[0] if found else None
 

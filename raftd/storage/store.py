@@ -145,7 +145,7 @@ class Store:
             identity = self._vote.read()
             opened = self._create() if identity is None else self._recover(identity)
             if self._fs.make_private(self.directory):
-                text = f"other users could read {self.directory}; removed their permissions"
+                text = f"{self.directory} was accessible to other users; restricted it to the owner"
                 opened.notes.append(Note(text, is_warning=True))
             self._update_free_bytes()
             return opened

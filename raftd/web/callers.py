@@ -137,7 +137,7 @@ class Callers:
             user, colon, password = credentials.partition(":")
             if not colon:
                 raise _require_login(
-                    call, "Authorization: must be Bearer TOKEN, or Basic with a name and a password"
+                    call, "Authorization: expected a Bearer token or Basic credentials"
                 )
         if not colon or password.startswith(TOKEN_PREFIX):
             return self._authentication.by_token(user, password) or Login("token", user)

@@ -155,7 +155,7 @@ class ClusterApi(QueueApi):
             HTTP_REPLY_TIMEOUT_S,
             request.call.problem,
             "outcome-unknown",
-            "The cluster did not reply in time. GET /v1/cluster shows the outcome.",
+            "The cluster did not reply in time. Check the outcome with GET /v1/cluster.",
         )
         try:
             result = await execute_audited(self._node, admin_request, record)

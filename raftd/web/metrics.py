@@ -73,7 +73,7 @@ class NodeCollector(Collector):
             }
             text = "1 if this node is connected to the member."
             yield _gauge("raftd_peer_connected", text, links, "peer")
-            text = "Connections with this node that other nodes have refused."
+            text = "Peer connections refused by other nodes."
             yield _counter("raftd_refused_by_peers", text, peers.refusals_received)
         text = "Elections started by this node."
         yield _counter("raftd_elections", text, self._counters.elections)

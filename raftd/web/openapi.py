@@ -64,7 +64,7 @@ _REPLAYED_HEADER = {
 }
 _KEY_DESCRIPTION = (
     "A repeated request with the same key has no effect and returns the original reply. "
-    f"Keys are kept for an hour, up to {MAX_IDEMPOTENCY_KEYS:,} keys."
+    f"Up to {MAX_IDEMPOTENCY_KEYS:,} keys are kept, each for one hour."
 )
 _Object = dict[str, Any]
 

@@ -190,7 +190,7 @@ class PolicyApi(QueueApi):
                     "bad-policy",
                     "dead_letter: the dead letter tubes form a cycle, or their chain is too long",
                 )
-        raise Rejected("bad-policy", f"maximum number of policies reached ({MAX_POLICIES:,})")
+        raise Rejected("bad-policy", f"limit of {MAX_POLICIES:,} policies reached")
 
     @route("GET", "/v1/tubes/{tube}/dead", Needs.READ, query=_DeadQuery)
     async def _count_dead(self, request: RoutedCall) -> DeadCount:

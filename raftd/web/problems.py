@@ -38,13 +38,13 @@ PROBLEMS: dict[str, ProblemKind] = {
     "not-authenticated": ProblemKind(
         401,
         "Authentication is required",
-        "Use a token (Authorization: Bearer TOKEN), a name and password over TLS, or a "
-        "certificate.",
+        "Use a token (Authorization: Bearer TOKEN), a user name and password over TLS, or a "
+        "client certificate.",
     ),
     "not-authorized": ProblemKind(
         403,
         "The user is not authorized",
-        "A cluster operator can grant the right (`raftd grant`).",
+        "A cluster operator can grant the permission (`raftd grant`).",
     ),
     "cross-site": ProblemKind(
         403,
@@ -69,7 +69,7 @@ PROBLEMS: dict[str, ProblemKind] = {
         404, "The tube does not exist", "Declare it with PUT, or put a job into it."
     ),
     "no-such-job": ProblemKind(
-        404, "The job does not exist", "It was deleted, or the user cannot read it."
+        404, "The job does not exist", "The job was deleted, or the user has no read access."
     ),
     "no-such-method": ProblemKind(
         405,
@@ -88,7 +88,7 @@ PROBLEMS: dict[str, ProblemKind] = {
     "reserved": ProblemKind(
         409,
         "The job is reserved",
-        "Pass the token of the reservation; DELETE accepts it as ?token=.",
+        "Pass the reservation token; DELETE accepts it as ?token=.",
     ),
     "not-kickable": ProblemKind(
         409, "The job is neither buried nor delayed", "Only buried and delayed jobs can be kicked."
@@ -96,7 +96,7 @@ PROBLEMS: dict[str, ProblemKind] = {
     "tube-full": ProblemKind(
         429,
         "The tube is full",
-        "The tube policy limits its size. No jobs were created. Try again later.",
+        "The tube has reached its policy's size limit. No jobs were created. Try again later.",
     ),
     "too-many-passwords": ProblemKind(
         429,
@@ -116,7 +116,7 @@ PROBLEMS: dict[str, ProblemKind] = {
     "schedule-changed": ProblemKind(
         409,
         "The schedule version does not match",
-        "It was modified concurrently. Read the current version and try again.",
+        "Another request changed the version. Read the current version and try again.",
     ),
     "bad-schedule": ProblemKind(
         422, "The schedule is invalid", "See `detail` for the invalid field."
@@ -125,7 +125,7 @@ PROBLEMS: dict[str, ProblemKind] = {
     "policy-changed": ProblemKind(
         409,
         "The policy version does not match",
-        "It was modified concurrently. Read the current version and try again.",
+        "Another request changed the version. Read the current version and try again.",
     ),
     "bad-policy": ProblemKind(422, "The policy is invalid", "See `detail` for the invalid field."),
     "older-node": ProblemKind(409, "Not all nodes support this feature", "Upgrade all nodes."),

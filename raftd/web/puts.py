@@ -59,7 +59,7 @@ class Unique(s.Input):
         Literal["deleted", "reserved"],
         Meta(
             description=(
-                "When the key is released: when the job is `deleted` or dead, or when "
+                "Whether to release the key when the job is `deleted` or dead, or when "
                 "it is first `reserved`."
             )
         ),

@@ -331,7 +331,7 @@ def convert(value: Any, kind: Any, label: str) -> Any:
 def describe_error(error: Exception) -> str:
     """Convert a msgspec error to a user-facing message."""
     if "truncated" in str(error):
-        return "invalid JSON: it is empty or incomplete, or contains an unpaired surrogate"
+        return "invalid JSON: the input is empty or incomplete, or contains an unpaired surrogate"
     return _PATTERN.sub(
         lambda found: "a name of " + TUBE_NAME if "A-Za-z0-9" in found[0] else "visible ASCII",
         str(error),

@@ -166,7 +166,5 @@ class ScheduleApi(QueueApi):
                 )
                 raise Rejected("schedule-changed", detail)
             case r.ScheduleRefused():
-                raise Rejected(
-                    "bad-schedule", f"maximum number of schedules reached ({MAX_SCHEDULES:,})"
-                )
+                raise Rejected("bad-schedule", f"limit of {MAX_SCHEDULES:,} schedules reached")
         return reply

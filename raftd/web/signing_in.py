@@ -17,7 +17,7 @@ from raftd.web.users import grant_view
 
 
 class NewSession(s.Input):
-    is_read_only: Annotated[bool, Meta(description="The session rejects changes.")] = False
+    is_read_only: Annotated[bool, Meta(description="Make the session read-only.")] = False
 
 
 class SessionView(Struct):

@@ -157,7 +157,7 @@ class Call:
     def fail(self) -> None:
         """Log the current exception and reply with 500."""
         if self.channel.site.limiter.can_log(self.channel.host):
-            _log.failure("internal error: returned HTTP 500; the node continues")
+            _log.failure("internal error: returned HTTP 500; the node is still running")
         self.problem("internal")
 
     def when_sent(self, on_sent: Callable[[bool], None]) -> None:
@@ -343,7 +343,7 @@ class Channel(http.HTTPChannel):
         assert self.call is not None
         hosts = len(self.requests[0].requestHeaders.getRawHeaders(b"Host", ()))
         if hosts > 1 or (not hosts and self.version == _HTTP_1_1):
-            self.call.problem("bad-request", "the request must have one Host header")
+            self.call.problem("bad-request", "the request must have exactly one Host header")
         else:
             Deferred.fromCoroutine(respond(self.call, self.site.handler))
 

@@ -50,8 +50,8 @@ _MIN_EVERY_MS = 100
 
 _USER = re.compile(rf"[A-Za-z0-9][A-Za-z0-9._-]{{0,{MAX_USER_NAME_LENGTH - 1}}}")
 _USER_NAME = (
-    f"1 to {MAX_USER_NAME_LENGTH} of the characters A-Z a-z 0-9 . _ - "
-    "with a leading letter or digit"
+    f"1 to {MAX_USER_NAME_LENGTH} characters from A-Z a-z 0-9 . _ - "
+    "(starting with a letter or digit)"
 )
 INVALID_USER = f"user: must be {_USER_NAME}"
 INVALID_PATTERN = "tubes: must be a tube name, which can contain one * as a wildcard"
@@ -158,12 +158,12 @@ def _check_tube(name: str, tube: str) -> str:
 def _check_schedule_name(name: str, schedule: str) -> str:
     if is_schedule_name(schedule):
         return ""
-    return f"{name}: must be 1 to {MAX_SCHEDULE_NAME_LENGTH} of the characters {SCHEDULE_NAME}"
+    return f"{name}: must be 1 to {MAX_SCHEDULE_NAME_LENGTH} characters from {SCHEDULE_NAME}"
 
 
 def _check_unique_key(name: str, key: str) -> str:
     is_valid = 1 <= len(key) <= MAX_UNIQUE_KEY_LENGTH
-    return "" if is_valid else f"unique: must have 1 to {MAX_UNIQUE_KEY_LENGTH} characters"
+    return "" if is_valid else f"unique: must be 1 to {MAX_UNIQUE_KEY_LENGTH} characters long"
 
 
 def _check_policy_changes(name: str, changes: list[PolicyChange]) -> str:

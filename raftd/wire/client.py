@@ -702,7 +702,7 @@ def _decode_hello_reply(kind: type[_Hello], body: bytes) -> _Hello:
         return decode_body(_remove_magic(body), kind)
     reply = decode_response(body).reply
     if not isinstance(reply, Failed):
-        raise FrameError(f"invalid reply to a hello: {type(reply).__name__}")
+        raise FrameError(f"invalid reply to the hello message: {type(reply).__name__}")
     raise UnknownUser(reply.text) if is_authorization_failure(reply) else HelloRefused(reply.text)
 
 

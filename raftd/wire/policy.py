@@ -24,7 +24,7 @@ _MIN_FACTOR, _MAX_FACTOR = 1_100, 100_000
 _MAX_RATE = 1_000_000 * THOUSANDTHS
 _MAX_BURST = 1_000_000
 
-TUBE_NAME = "1 to 200 of the characters A-Z a-z 0-9 - + / ; . $ _ ( ) without a leading -"
+TUBE_NAME = "1 to 200 characters from A-Z a-z 0-9 - + / ; . $ _ ( ) without a leading -"
 TubeName = Annotated[
     str,
     # (?!\n): $ also matches before a newline at the end
@@ -66,7 +66,7 @@ class PolicyDocument(Struct, kw_only=True, forbid_unknown_fields=True, omit_defa
     dead_letter: (
         Annotated[
             TubeName,
-            Meta(description="Tube for dead jobs. Without it, they are buried in this tube."),
+            Meta(description="Tube for dead jobs. If unset, dead jobs are buried in this tube."),
         ]
         | None
     ) = None
@@ -148,11 +148,11 @@ _LIMITS = {
 _FIELD = re.compile(r" - at `\$\.?([^`]*)`$")
 _TYPES = {
     "float": "a number",
-    "int": "a whole number",
-    "str": "text",
+    "int": "an integer",
+    "str": "a string",
     "bool": "true or false",
     "array": "a list",
-    "object": "fields",
+    "object": "a mapping",
     "null": "null",
 }
 _Document = TypeVar("_Document", bound=Struct)
@@ -179,7 +179,7 @@ def _simplify(text: str, kind: type[Struct], value: object) -> str:
     )
     if "unknown field" in text and not prefix:
         names = ", ".join(item.encode_name for item in msgspec.structs.fields(kind))
-        text = f"{text}; the fields are {names}"
+        text = f"{text}; valid fields are {names}"
     if "matching regex" in text:
         text = f"must be {TUBE_NAME}"
     if ", got `" in text and field is not None:

@@ -39,7 +39,7 @@ class Options(msgspec.Struct, frozen=True):
 
     def log_stop(self, running: int) -> None:
         if running:
-            log.warning("stopping: %d jobs have %g s to finish", running, self.grace_s)
+            log.warning("stopping: waiting up to %g s for %d running jobs", self.grace_s, running)
 
 
 def exit_now(status: int) -> NoReturn:

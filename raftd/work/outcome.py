@@ -100,7 +100,7 @@ def check_result(result: object) -> TypeError | None:
     elif not isinstance(result, Awaitable | AsyncGenerator):
         return None
     return TypeError(
-        f"the function returned a {type(result).__name__}, which is never run; "
+        f"the function returned a {type(result).__name__} object that will never be run; "
         "generators and synchronously wrapped `async def` functions are not supported"
     )
 

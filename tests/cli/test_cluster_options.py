@@ -97,6 +97,6 @@ def test_configuration_selects_nodes_and_certificates(tmp_path, monkeypatch):
 def test_invalid_options_are_rejected(tmp_path):
     both = ("--url", "raftd://a", "--config", "c")
     assert "--url and --config cannot be combined" in show(*both, status=2)
-    assert "must be HOST:PORT" in show("--url", "a:b", status=2)
+    assert "expected the HOST:PORT" in show("--url", "a:b", status=2)
     missing = show("--config", f"{tmp_path}/none", status=1)
     assert missing == f"raftd: {tmp_path}/none: No such file or directory\n"

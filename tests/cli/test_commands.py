@@ -310,7 +310,7 @@ def test_status_shows_nodes_that_do_not_reply():
     result = run("status", f"127.0.0.1:{port}")
     assert (result.returncode, result.stdout) == (
         1,
-        f"127.0.0.1:{port} does not reply: Connection refused\n",
+        f"127.0.0.1:{port} is not responding: Connection refused\n",
     )
     (one,) = json.loads(run("status", "--json", f"127.0.0.1:{port}").stdout)
     assert one == {"address": f"127.0.0.1:{port}", "error": "Connection refused"}

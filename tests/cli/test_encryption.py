@@ -49,7 +49,7 @@ def test_any_part_of_an_encrypted_file_can_be_read(tmp_path_factory, data):
 
 def test_wrong_passphrase_is_rejected(tmp_path):
     path = write_encrypted(tmp_path / "b", [b"x"])
-    with pytest.raises(CommandRefused, match="the passphrase is wrong, or the file is damaged"):
+    with pytest.raises(CommandRefused, match="incorrect passphrase or damaged file"):
         EncryptedFiles(path, b"Secret")
 
 

@@ -190,7 +190,7 @@ def test_log_dump_prints_readable_entries_of_a_damaged_log(stopped_node, tmp_pat
     result = run("log", "dump", "--data", str(data), "--json")
     assert result.returncode == 1
     assert 0 < len(result.stdout.splitlines()) < 18
-    assert "and later data proves that it was durable" in result.stderr
+    assert "later data shows that this write had been synced to disk" in result.stderr
 
 
 def test_log_dump_works_with_damaged_vote_files(stopped_node, tmp_path):
@@ -365,8 +365,7 @@ def test_encrypted_backup_requires_its_passphrase(stopped_node, tmp_path):
     )
     wrong = run("restore", encrypted, *new_node, "--passphrase-file", str(tmp_path / "wrong"))
     assert (
-        wrong.stderr
-        == f"raftd: {encrypted}: the passphrase is wrong, or the file is damaged. Nothing was "
+        wrong.stderr == f"raftd: {encrypted}: incorrect passphrase or damaged file. Nothing was "
         "changed\n"
     )
     plain = run(
@@ -403,7 +402,7 @@ def test_start_removes_permissions_of_other_users_from_the_data_directory(tmp_pa
         cluster.start(1)
         cluster.leader()
         assert directory.stat().st_mode & 0o777 == 0o700
-        assert f"other users could read {directory}; removed their permissions" in cluster.log(1)
+        assert f"{directory} was accessible to other users; restricted" in cluster.log(1)
 
 
 @pytest.mark.parametrize("damage", ["a bit", "cut", "empty", "another file"])
@@ -565,10 +564,10 @@ def test_new_cluster_can_be_created_without_a_configuration_file(tmp_path):
         cluster.close()
     result = run("recover", "--data", str(tmp_path / "data"), "--node", "2", "--new-cluster")
     assert (result.returncode, result.stderr) == (0, "")
-    assert "Start it with its previous options" in result.stdout
+    assert "Start the node with its previous options" in result.stdout
     result = run("recover", "--data", str(tmp_path / "data"), "--node", "2")
     assert "no problems found" in result.stdout
-    assert ", of term " in result.stdout
+    assert " (term " in result.stdout
 
 
 def test_restore_and_recover_find_the_data_of_an_automatic_id(stopped_node, tmp_path):

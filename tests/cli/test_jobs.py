@@ -78,7 +78,7 @@ def test_put_reads_bodies_from_arguments_files_and_standard_input(raftd, queue, 
     assert (queue.peek(int(id)).text, queue.peek(int(id)).state) == ("from a pipe", "delayed")
     (first_id,) = raftd("put", tube, "once", "--key", f"key {tube}").split()
     assert raftd("put", tube, "once", "--key", f"key {tube}").split() == [first_id]
-    assert "was already used for other jobs" in get_error(
+    assert "was already used for different jobs" in get_error(
         "put", tube, "another", "--key", f"key {tube}"
     )
 
@@ -242,12 +242,12 @@ def test_tube_policy_can_be_set_shown_and_removed(raftd, queue, tube, tmp_path):
         f"  dead_letter: {tube}.dead\n"
     )
     assert raftd("tube", "show", tube) == output
-    assert f"it now has version {version}" in get_error(
+    assert f"is now at version {version}" in get_error(
         "tube", "set", tube, "max_jobs=5", "--version", 0
     )
     assert "field 'max_jobs' has no value" in get_error("tube", "set", tube, "max_jobs=", status=2)
     assert "unknown field `max_job`" in get_error("tube", "set", tube, "max_job=5")
-    assert "must be FIELD=VALUE" in get_error("tube", "set", tube, "max_jobs", status=2)
+    assert "expected FIELD=VALUE" in get_error("tube", "set", tube, "max_jobs", status=2)
     assert "has no policy" in get_error("tube", "show", f"{tube}-none")
     assert queue.policy(tube).version == version
     raftd("tube", "unset", tube)
@@ -288,7 +288,7 @@ def test_put_with_a_unique_key_and_at_a_scheduled_time(raftd, queue, tube):
     ).split() == [first_id]
     (delayed,) = raftd("put", tube, "c", "--run-at", "2100-01-01T00:00:00+01:00").split()
     assert queue.peek(int(delayed)).state == "delayed"
-    assert "can put only one job" in get_error(
+    assert "cannot be used with multiple jobs" in get_error(
         "put", tube, "d", "e", "--unique", "report", status=2
     )
     assert "invalid time 'tomorrow'" in get_error(
@@ -423,11 +423,11 @@ def test_tube_apply_applies_all_policies_or_none(raftd, queue, tube, tmp_path):
     for text, message in (
         (
             "a: {max_jobs: 5}\nb: {max_jobs: many}\n",
-            "tube 'b': max_jobs: expected a whole number, got text",
+            "tube 'b': max_jobs: expected an integer, got a string",
         ),
         ("a: {max_jobs: 5}\na: {max_jobs: 6}\n", "duplicate key 'a'"),
-        ("- a\n", "must map each tube to the fields of its policy"),
-        ("a: {dead_letter: b}\nb: {dead_letter: a}\n", "would form a cycle"),
+        ("- a\n", "expected a mapping of tube names to policies"),
+        ("a: {dead_letter: b}\nb: {dead_letter: a}\n", "would contain a cycle"),
     ):
         file.write_text(text)
         for options in ([], ["--dry-run"]):
@@ -450,7 +450,7 @@ def test_output_of_tube_show_applies_without_changes(raftd, queue, tmp_path):
     assert raftd("tube", "apply", tmp_path / "f", "--prune") == ""
     assert list(queue.policies()) == before
     assert "null is ambiguous" in get_error("tube", "set", "on", "dead_letter=null", status=2)
-    assert "got text '1:30'" in get_error("tube", "set", "on", "ttl_s=1:30")
+    assert "got a string '1:30'" in get_error("tube", "set", "on", "ttl_s=1:30")
     for name in names:
         queue.set_policy(name, None)
 
@@ -504,7 +504,7 @@ def test_peek_tubes_and_stats(raftd, queue, tube):
         (["kick"], "specify either TUBE or --job"),
         (["kick", "t", "--job", "1"], "specify either TUBE or --job"),
         (["peek"], "specify either ID or --tube"),
-        (["tubes", "--url", "raftd://x:0"], "a port must be from 1 to 65535"),
+        (["tubes", "--url", "raftd://x:0"], "port must be between 1 and 65535"),
     ],
 )
 def test_invalid_command_line_is_rejected(arguments, message):

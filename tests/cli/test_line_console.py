@@ -65,10 +65,10 @@ def test_pipe_gets_all_replies(cluster):
 def test_incomplete_body_is_not_sent(cluster):
     output, error = run_in_pipe(cluster, b"use short\nput 0 0 60 50\ntoo short\n", status=1)
     assert output == b"USING short\n"
-    assert b"put 0 0 60 50: the body has only 10 bytes. The job was not put" in error
+    assert b"put 0 0 60 50: input ended after 10 bytes. The job was not put" in error
     output, error = run_in_pipe(cluster, b"use short\nput 0 0 60\n", status=1)
     assert output == b"USING short\n"
-    assert b"put 0 0 60: the line with the body is missing" in error
+    assert b"put 0 0 60: missing job body" in error
 
 
 @pytest.mark.parametrize(
@@ -83,7 +83,7 @@ def test_wrong_body_size_ends_the_console(cluster, body, size, ends_after):
     commands = f"use umlauts\nput 0 0 60 {size}\n{body}\nuse wrong\nput 0 0 60\nwrong\n"
     output, error = run_in_pipe(cluster, commands.encode(), status=1)
     assert output == b"USING umlauts\n"
-    message = f"the body does not end after {size} bytes; its line ends after {ends_after}."
+    message = f"expected a body of {size} bytes, got {ends_after}."
     assert message.encode() in error
     assert run_in_pipe(cluster, b"use umlauts\npeek-ready\n")[0] == b"USING umlauts\nNOT_FOUND\n"
 
@@ -105,7 +105,7 @@ def test_bodies_are_sent_unchanged(cluster):
 def test_body_of_an_invalid_put_is_not_run_as_a_command(cluster, put):
     output, error = run_in_pipe(cluster, b"use before\n" + put + b"\nuse body\nstats\n", status=1)
     assert output == b"USING before\n"
-    assert b"must have the form 'put PRI DELAY TTR [BYTES]'" in error
+    assert b"expected 'put PRI DELAY TTR [BYTES]'" in error
 
 
 def test_unreachable_node_and_invalid_address_are_errors():

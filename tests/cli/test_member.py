@@ -84,7 +84,7 @@ def test_revocation_hint_considers_slots(removing_node, tmp_path, arguments, fil
     output = CliRunner().invoke(main, f"member remove {arguments}").output
     assert f"revoke tls/{file} " in output
     assert ("only if you retire the slot" in output) is can_be_shared
-    assert ("N is 4 with auto_membership, and 104 without" in output) is (file == "node-N.pem")
+    assert ("4 if auto_membership is on, otherwise 104" in output) is (file == "node-N.pem")
 
 
 def test_member_remove_reports_a_failed_login_without_retrying(monkeypatch):

@@ -78,7 +78,7 @@ def find_user(machine, token):
 def test_restore_lists_tokens_that_are_valid_again(directory):
     machine, warnings = restore_backup(directory)
     assert [find_user(machine, token) for token in ("one", "two")] == ["root", "mailer"]
-    assert "including those that were removed, changed or revoked later" in warnings[0]
+    assert "including those that were removed, changed or revoked after the backup" in warnings[0]
     assert [line.partition(" until ")[0] for line in warnings[1:]] == [
         "token laptop of user mailer is valid",
         "token first of user root is valid and does not expire",

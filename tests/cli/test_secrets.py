@@ -45,10 +45,10 @@ def test_error_contains_the_name_of_an_existing_file(tmp_path):
 @pytest.mark.parametrize(
     ("password", "problem"),
     [
-        ("correct horse ", "without leading or trailing spaces"),
-        ("\tcorrect horse", "without leading or trailing spaces"),
+        ("correct horse ", "without leading or trailing whitespace"),
+        ("\tcorrect horse", "without leading or trailing whitespace"),
         ("correct größe".encode("latin-1"), "line 1 is not UTF-8 text"),
-        ("short", "must be 8 to 1,024 bytes"),
+        ("short", "must be between 8 and 1,024 bytes"),
     ],
 )
 def test_password_that_clients_could_not_use_is_rejected(password, problem, tmp_path, monkeypatch):

@@ -38,7 +38,7 @@ def render_table(*replies) -> str:
 )
 def test_failed_snapshots_are_in_the_table_and_in_json(reply, count, failing_s, has_remark):
     node_status = status._with_failures(STATUS, reply)
-    assert ("has failed to write snapshots for 65 s" in render_table(node_status)) is has_remark
+    assert ("unable to write a snapshot for 65 s" in render_table(node_status)) is has_remark
     (row,) = status.as_fields({ADDRESS: node_status})
     assert row["status"]["snapshot_failures"] == count
     assert row["status"]["snapshot_failing_s"] == failing_s
@@ -48,7 +48,7 @@ def test_node_without_contact_with_the_leader_is_reported():
     """It may have lost its disk or have been removed, so that the other nodes refuse it."""
     leader = msgspec.structs.replace(STATUS, node=3, role="leader", leader=3)
     warning = (
-        "node 1 has no contact with the leader, node 3: other nodes may refuse its connections"
+        "node 1 has no contact with the leader, node 3: other nodes may be refusing its connections"
     )
     for known_leader in (0, 3):
         follower = msgspec.structs.replace(STATUS, node=1, role="follower", leader=known_leader)
@@ -60,7 +60,7 @@ def test_reason_for_refusal_is_reported():
     failures = SnapshotFailures(0, 0, {3: "its disk was wiped"})
     refused = status._with_failures(msgspec.structs.replace(STATUS, leader=0), failures)
     shown = render_table(leader, refused)
-    assert "node 1 has no working connection with node 3: its disk was wiped" in shown
+    assert "node 1 cannot communicate with node 3: its disk was wiped" in shown
     assert "See its log" not in shown
 
 

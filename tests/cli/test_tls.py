@@ -53,7 +53,7 @@ def test_init_creates_all_certificates_and_overwrites_no_files(directory):
     )
     assert (
         result.output
-        == "Created certificates for the nodes 1, 2 in tls.\nAdd to the configuration file:\n\n"
+        == "Created certificates for nodes 1, 2 in tls.\nAdd to the configuration file:\n\n"
         f"tls:\n{names}"
     )
     modes = {path.name: path.stat().st_mode & 0o777 for path in (directory / "tls").iterdir()}
@@ -115,14 +115,14 @@ def test_renew_keeps_keys_and_check_reports_expiry(directory):
     run_tls("init -c c.yaml --days 3")
     (directory / "c.yaml").write_text(CONFIG + TLS)
     expiring = run_tls("check -c c.yaml")
-    assert (expiring.exit_code, expiring.output.count("UTC, in 2 days: renew")) == (1, 2)
+    assert (expiring.exit_code, expiring.output.count("(expires in 2 days): renew")) == (1, 2)
     key = (directory / "tls/node-1.key").read_bytes()
     assert run_tls("renew -c c.yaml").exit_code == 0
     assert (directory / "tls/node-1.key").read_bytes() == key
     assert run_tls("check -c c.yaml").exit_code == 0
     assert (
         run_tls("renew -c c.yaml --node 9").output
-        == "raftd: --node 9: the configuration has no such node. Nothing was changed\n"
+        == "raftd: --node 9: node not found in the configuration. Nothing was changed\n"
     )
     (directory / "tls/node-1.key").write_bytes((directory / "tls/node-2.key").read_bytes())
     assert "node 1: " in run_tls("check -c c.yaml").output
@@ -157,7 +157,7 @@ def test_client_certificate_can_be_created_renewed_and_revoked(directory):
     other_authority = run_tls("revoke other/operator.pem -c c.yaml")
     assert (
         other_authority.output
-        == "raftd: other/operator.pem was not signed by the authority in tls. Nothing was changed\n"
+        == "raftd: other/operator.pem was not signed by the CA in tls. Nothing was changed\n"
     )
     (directory / "tls/crl.pem").write_text("no")
     assert "must contain PEM revocation lists" in run_tls("revoke tls/me.pem -c c.yaml").output
@@ -173,12 +173,12 @@ def test_renewing_a_revoked_certificate_creates_a_new_key(directory):
     before = {name: read_key_file(directory / f"tls/{name}") for name in ("node-1", "node-2", "me")}
     assert run_tls("revoke tls/node-1.pem tls/me.pem -c c.yaml").exit_code == 0
     renewed = run_tls("renew -c c.yaml").output.splitlines()
-    assert [line.endswith("; node-1.key is new: copy both files") for line in renewed] == [
+    assert [line.endswith("; generated a new node-1.key: copy both files") for line in renewed] == [
         True,
         False,
         False,  # the operator
     ]
-    assert "me.key is new" in run_tls("client me --renew -c c.yaml").output
+    assert "me.key because the old key was revoked" in run_tls("client me --renew -c c.yaml").output
     after = {name: read_key_file(directory / f"tls/{name}") for name in before}
     assert [name for name in before if after[name] != before[name]] == ["node-1", "me"]
     run_tls("renew -c c.yaml")
@@ -266,7 +266,7 @@ def test_revoke_keeps_lists_of_other_authorities_and_rejects_the_authority(direc
     revocation_lists = read_crls(str(directory / "new/crl.pem"))
     assert sorted(len(revocation_list) for revocation_list in revocation_lists) == [0, 1]
     result = run_tls("revoke tls/ca.pem -c c.yaml")
-    assert "is the authority, which cannot be revoked" in result.output
+    assert "cannot revoke the CA certificate" in result.output
 
 
 def test_certificates_expire_no_later_than_their_authority(directory):
@@ -277,7 +277,7 @@ def test_certificates_expire_no_later_than_their_authority(directory):
     (node,) = read_certificates(directory / "tls/node-1.pem")
     assert node.not_valid_after_utc == authority.certificate.not_valid_after_utc
     save(directory / "tls", "ca", new_authority("demo", 0))
-    assert "the authority expired at " in run_tls("renew -c c.yaml").output
+    assert "the CA certificate expired at " in run_tls("renew -c c.yaml").output
     assert read_certificates(directory / "tls/node-1.pem") == [node]
 
 
@@ -295,14 +295,14 @@ def test_check_names_the_file_that_expires_first(directory):
     (directory / "tls/crl.pem").write_bytes(signed.public_bytes(Encoding.PEM))
     expired, expiring = run_tls("check -c c.yaml").output.splitlines()
     assert expired.startswith(f"node 1: {directory}/tls/node-1.pem expired at ")
-    assert expiring.endswith(f", in 5 days: renew {directory}/tls/crl.pem")
+    assert expiring.endswith(f" (expires in 5 days): renew {directory}/tls/crl.pem")
 
 
 def test_revoke_reports_a_missing_revocation_list(directory):
     run_tls("init -c c.yaml")
     (directory / "tls/crl.pem").unlink()
     result = run_tls("revoke tls/operator.pem -c c.yaml")
-    assert "crl.pem is a new list" in result.output
+    assert "crl.pem not found: creating a new list" in result.output
     assert "new list" not in run_tls("revoke tls/node-1.pem -c c.yaml").output
 
 
@@ -313,14 +313,14 @@ def test_renew_rejects_an_unknown_client_name(directory):
 
 
 def test_errors_for_missing_and_invalid_files(directory):
-    assert "the CA key, tls/ca.key, does not exist" in run_tls("renew -c c.yaml").output
+    assert "CA key tls/ca.key does not exist" in run_tls("renew -c c.yaml").output
     run_tls("init -c c.yaml")
     run_tls("init -c c.yaml -d other")
     (directory / "tls/ca.pem").write_bytes((directory / "other/ca.pem").read_bytes())
     assert "does not match any certificate in" in run_tls("client me -c c.yaml").output
     assert (
         run_tls("check -c c.yaml").output
-        == "raftd: c.yaml has no `tls`: run `raftd tls init` to create certificates, and add the "
+        == "raftd: c.yaml has no `tls` section: run `raftd tls init` and add the "
         "settings that it prints\n"
     )
     (directory / "odd.yaml").write_text(CONFIG.replace("queue.example", "a..b"))

@@ -34,7 +34,7 @@ def test_host_and_port_are_parsed(text, host, port):
     "text", ["", ":1", "a:b", "a:0", "a:1:2", "[::1", "[::1]1", "::1:80", "a/b"]
 )
 def test_invalid_and_ambiguous_addresses_are_rejected(text):
-    with pytest.raises(ValueError, match=r"must be|use brackets"):
+    with pytest.raises(ValueError, match=r"must be|ambiguous IPv6 address"):
         parse_address(text)
     with pytest.raises(ValueError, match="invalid URL"):
         parse_addresses(f"raftd://x,{text}")

@@ -242,22 +242,22 @@ def test_unambiguous_arguments_of_other_types_are_accepted(queue, tube):
 
 def test_error_of_an_invalid_argument_names_it(queue, tube):
     for call, problem in (
-        (lambda: queue.reserve("mail", 5), "tubes: must be strings, not 5; did you mean timeout=5"),
-        (lambda: next(iter(queue.jobs(None))), "tubes: must be text, not NoneType"),
-        (lambda: queue.delete("seven"), "id: must be a whole number, not str 'seven'"),
-        (lambda: queue.delete(7.5), "id: must be a whole number, not float"),
-        (lambda: queue.release(7, None), "token: must be a whole number"),
-        (lambda: queue.put_many(tube, "abc"), "bodies: must be a list of bodies, not str 'abc'"),
-        (lambda: queue.put_many(tube, {"a": 1}), "bodies: must be a list of bodies, not dict"),
-        (lambda: queue.put(tube, {"a": 1}), "body: invalid body of type dict"),
-        (lambda: queue.put(tube, "a", priority="high"), "priority: must be a whole number"),
-        (lambda: queue.put(tube, "a", key=17), "key: must be text, not int 17"),
-        (lambda: queue.put(17, "a"), "tube: must be text, not int 17"),
-        (lambda: queue.put(tube, "a", ttr="5"), "ttr: invalid time '5'"),
-        (lambda: queue.set_policies([tube]), "policies: must be a mapping, not list"),
-        (lambda: queue.set_policy(tube, {}, "new"), "version: must be a whole number"),
-        (lambda: queue.count_dead(tube, error=5), "error: must be text, not int 5"),
-        (lambda: queue.replay(tube), "selection: must be the selection that count_dead returned"),
+        (lambda: queue.reserve("mail", 5), "tubes must be strings, not 5; did you mean timeout=5"),
+        (lambda: next(iter(queue.jobs(None))), "tubes must be a string, not NoneType"),
+        (lambda: queue.delete("seven"), "id must be an integer, not str 'seven'"),
+        (lambda: queue.delete(7.5), "id must be an integer, not float"),
+        (lambda: queue.release(7, None), "token must be an integer"),
+        (lambda: queue.put_many(tube, "abc"), "bodies must be a list of bodies, not str 'abc'"),
+        (lambda: queue.put_many(tube, {"a": 1}), "bodies must be a list of bodies, not dict"),
+        (lambda: queue.put(tube, {"a": 1}), "body must be bytes or str, not dict"),
+        (lambda: queue.put(tube, "a", priority="high"), "priority must be an integer"),
+        (lambda: queue.put(tube, "a", key=17), "key must be a string, not int 17"),
+        (lambda: queue.put(17, "a"), "tube must be a string, not int 17"),
+        (lambda: queue.put(tube, "a", ttr="5"), "invalid ttr '5'"),
+        (lambda: queue.set_policies([tube]), "policies must be a mapping, not list"),
+        (lambda: queue.set_policy(tube, {}, "new"), "version must be an integer"),
+        (lambda: queue.count_dead(tube, error=5), "error must be a string, not int 5"),
+        (lambda: queue.replay(tube), "selection must be a Selection object"),
     ):
         with pytest.raises(Refused, match=f"^{problem}"):
             call()
@@ -265,9 +265,9 @@ def test_error_of_an_invalid_argument_names_it(queue, tube):
 
 
 def test_error_of_an_invalid_client_names_the_argument(make, cluster):
-    with pytest.raises(ValueError, match=r"^url: must be text such as raftd://.* not list"):
+    with pytest.raises(ValueError, match=r"^url must be a string, not list"):
         make([url(cluster)])
-    with pytest.raises(ValueError, match=r"^timeout: must be a number of seconds, not '5'"):
+    with pytest.raises(ValueError, match=r"^timeout must be a number of seconds, not '5'"):
         make(url(cluster), timeout="5")
 
 
@@ -299,7 +299,7 @@ def test_tube_policy(queue, tube):
     with pytest.raises(Conflict, match=f"version {version}"):
         queue.set_policy(tube, None, version=0)
     queue.put_many(tube, ["a", "b"])
-    with pytest.raises(TubeFull, match="full according to its policy"):
+    with pytest.raises(TubeFull, match="policy limit reached"):
         queue.put(tube, "c")
     job = queue.reserve(tube, timeout=5)
     job.fail(ValueError("it broke"))
@@ -469,14 +469,14 @@ def test_tube_defaults_results_and_run_at(queue, tube):
     ("policy", "wrong"),
     [
         ({"max_attemps": 1}, "unknown field `max_attemps`"),
-        ({"max_attempts": 0}, "max_attempts: expected a whole number >= 1"),
+        ({"max_attempts": 0}, "max_attempts: expected an integer >= 1"),
         ({"max_attempts": "5"}, "max_attempts"),
         ({"ttl_s": -1}, "ttl_s"),
-        ({"ttl_s": "1h"}, "ttl_s: expected a number, got text"),
+        ({"ttl_s": "1h"}, "ttl_s: expected a number, got a string"),
         ({"backoff": {"initial_s": 1, "factor": 0.5}}, "factor"),
         ({"backoff": {"initial_s": 10, "max_s": 5}}, "must not be less than initial_s"),
         ({"dead_letter": "a b"}, "dead_letter"),
-        ({"dead_letter": "TUBE"}, "would form a cycle"),
+        ({"dead_letter": "TUBE"}, "would contain a cycle"),
         ({"on_expire": "dead_letter", "ttl_s": 1}, "on_expire: requires dead_letter"),
         ({"overflow": "drop_oldest"}, "overflow: requires max_jobs"),
         ({"overflow": "drop"}, "expected reject or drop_oldest or dead_letter_oldest"),

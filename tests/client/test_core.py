@@ -367,7 +367,7 @@ def test_timeout_while_connected_does_not_show_an_earlier_problem():
     peer.attach()
     peer.core.read(w.MembersRequest, 0, 1, peer.results.append)
     peer.later(1)
-    assert str(peer.results[0]).startswith("node:1 did not reply in time")
+    assert str(peer.results[0]).startswith("request to node:1 timed out")
 
 
 def test_subscription_fails_when_its_permission_is_revoked():

@@ -156,7 +156,7 @@ def test_low_disk_space_prevents_backups():
     cluster.run(1_000)
     asked = Asked(cluster, 2)
     assert asked.answers == [
-        (None, "disk space is low on this node: use another node, or free disk space")
+        (None, "disk space is low on this node: use another node, or free up space")
     ]
 
 

@@ -75,8 +75,8 @@ def test_older_node_is_refused_with_remedy():
     hello = msgspec.structs.replace(cluster[1].hello(), level=FEATURE_LEVEL)
     refusal = cluster[2].handle_hello(hello, lambda: None)
     assert refusal.text == (
-        f"its raftd supports feature level {FEATURE_LEVEL}, but this cluster uses level {NEWER}: "
-        "upgrade it"
+        f"node 1 supports feature level {FEATURE_LEVEL}, but this cluster uses level {NEWER}: "
+        "upgrade node 1"
     )
     assert refusal.code is RefusalCode.TOO_OLD
 

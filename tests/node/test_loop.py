@@ -438,7 +438,7 @@ def test_nodes_of_new_cluster_require_equal_configurations():
     refusal = cluster[2].handle_hello(
         msgspec.structs.replace(hello, voters=(1, 2, 3, 4)), lambda: accepted.append(True)
     )
-    assert "they must be the same on all nodes" in refusal.text
+    assert "the list must be the same on all nodes" in refusal.text
     assert accepted == []
 
 
@@ -456,8 +456,8 @@ def test_admission_to_bootstrapped_cluster():
     assert "is not a member of this cluster: add it with `raftd member add`" in met(
         node=4, cluster_id=b""
     )
-    assert "another cluster of the same name" in met(cluster_id=b"x" * 16)
-    assert "it has the same id as this node, 2" in met(node=2)
+    assert "another cluster with the same name" in met(cluster_id=b"x" * 16)
+    assert "both nodes have the same id (2)" in met(node=2)
     assert "its disk was wiped or replaced" in met(directory_id=b"y" * 16)
     assert accepted == []
     # Its configuration file is old, which no longer matters.

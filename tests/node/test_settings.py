@@ -35,7 +35,8 @@ def test_different_settings_are_logged_with_both_values():
     assert sorted(line for line in lines if "max_job_size" in line) == sorted(
         [
             f"node {node}: changing the cluster's max_job_size from {MAX_JOB_BYTES} to 1000, the "
-            "value in this node's configuration, because it is the leader. Configure the same "
+            "value in this node's configuration, because this node is the leader. "
+            "Configure the same "
             "value on all nodes",
             *(
                 f"node {each}: max_job_size is {MAX_JOB_BYTES} in this node's configuration, "

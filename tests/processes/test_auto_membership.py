@@ -45,7 +45,7 @@ def test_empty_nodes_wait_for_cluster_and_replace_lost_members(tmp_path):
         shutil.rmtree(data / "1")
         (data / "2").rename(tmp_path / "unmounted")
         start(1, 2)
-        wait_for(lambda: "Slot 2: it has no data" in (tmp_path / "1.log").read_text())
+        wait_for(lambda: "Slot 2: the node has no data" in (tmp_path / "1.log").read_text())
         assert [probe(nodes[1], path) for path in ("/healthz", "/readyz")] == [200, 503]
         kill(2)
         shutil.rmtree(data / "new-2")

@@ -125,11 +125,11 @@ def test_single_node_cluster_grows_by_a_join(tmp_path: Path):
         ),
         (
             ["--join", "127.0.0.1:1"],
-            "--join requires --node ID, a positive number that the cluster has never used",
+            "--join requires --node ID, a positive integer that the cluster has never used",
         ),
         (
             ["--join", "127.0.0.1:1", "--node", "x"],
-            "--join requires --node ID, a positive number that the cluster has never used",
+            "--join requires --node ID, a positive integer that the cluster has never used",
         ),
         (
             ["--join", "127.0.0.1:1", "--node", "4", "--line", "many"],
@@ -196,12 +196,12 @@ def test_member_replace_replaces_a_lost_node(tmp_path: Path):
         assert list_members(cluster) == {1: "voter", 2: "voter", 3: "voter"}
         timed_out = run("member", "replace", "3", "4", *address_options, "--wait", "1")
         assert timed_out.returncode == 1
-        assert "has not caught up within 1 s: check that it is running" in timed_out.stderr
+        assert "did not catch up within 1 s: check that it is running" in timed_out.stderr
         with run_node(cluster, build_arguments(cluster, 4, 1, ports)):
             replaced = run("member", "replace", "3", "4", *address_options)
             assert (replaced.returncode, replaced.stderr) == (0, "")
             assert replaced.stdout.splitlines() == [
-                "node 4 is a member; waiting until it has caught up and is a voter",
+                "node 4 is a member; waiting for it to catch up and become a voter",
                 "node 4 has caught up and is a voter",
                 "node 3 has been removed",
             ]
@@ -282,7 +282,7 @@ def test_join_rejects_data_of_another_cluster(tmp_path: Path):
         refused = run_twistd(arguments, tmp_path)
         assert refused.returncode == 1
         assert "data from another cluster, 'test'" in refused.stderr
-        assert "move it away" in refused.stderr
+        assert "move the directory elsewhere" in refused.stderr
         assert list_members(new) == {1: "voter"}
 
 
@@ -305,7 +305,7 @@ def test_error_for_a_line_listener_suggests_the_client_listener(tmp_path: Path):
         result = run("member", "list", "--endpoint", ":".join(map(str, cluster.line_address(1))))
         assert (
             result.returncode,
-            "is this the client listener?" in result.stderr,
+            "is this a client port?" in result.stderr,
         ) == (1, True)
 
 

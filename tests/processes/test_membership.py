@@ -201,7 +201,7 @@ def test_new_node_takes_over_the_address_of_a_lost_node(tmp_path):
         shutil.rmtree(tmp_path / "data" / "2")
         result = cluster.raftd(*replace)
         assert "node 2 has been removed" in result.stdout, result
-        assert "node 4 has not caught up within 1 s" in result.stderr
+        assert "node 4 did not catch up within 1 s" in result.stderr
         # The command continues after an interruption.
         cluster.start(4)
         result = cluster.raftd(*replace[:-1], "20")

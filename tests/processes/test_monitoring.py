@@ -68,7 +68,7 @@ def test_metrics_report_connections_draining_and_refused_nodes(tmp_path):
         )
         shutil.rmtree(tmp_path / "data/3")
         cluster.start(3)
-        wait_for(lambda: "refuses this node" in cluster.log(3), description="the refusal")
+        wait_for(lambda: "refused this node" in cluster.log(3), description="the refusal")
         assert read(3, "refused_by_peers_total") > 0
 
 

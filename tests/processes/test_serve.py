@@ -149,7 +149,7 @@ def test_node_defaults_to_entry_of_this_machine(monkeypatch, machine, host):
     monkeypatch.setattr(socket, "gethostname", lambda: machine)
     nodes = {1: {"host": "q-10.raftd", "peer": 1}, 3: {"host": "q", "peer": 1}}
     values = {"cluster": "t", "data": "data", "nodes": nodes}
-    with pytest.raises(ConfigError, match="none has the host"):
+    with pytest.raises(ConfigError, match="none matches the host name"):
         config.choose_node(config.check(values), None)
     nodes[2] = {"host": host, "peer": 1}
     assert config.choose_node(config.check(values), None) == 2

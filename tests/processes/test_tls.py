@@ -151,7 +151,7 @@ def assert_refused(url: str) -> str:
 
 def test_client_without_a_certificate_is_refused(cluster):
     assert "certificate required" in assert_refused(cluster.url(1, certificate=None))
-    wait_for_log(cluster, 1, "to the client listener: it has no certificate")
+    wait_for_log(cluster, 1, "to the client listener: the peer sent no certificate")
 
 
 def test_plain_text_connections_are_logged_at_each_listener(cluster):
@@ -167,15 +167,16 @@ def test_plain_text_connections_are_logged_at_each_listener(cluster):
         wait_for_log(
             cluster,
             1,
-            f"refused a connection from {source} to the {name} listener: it uses plain text",
+            f"refused a connection from {source} to the {name} listener: "
+            "the peer is using plain text",
         )
 
 
 @pytest.mark.parametrize(
     ("node", "name", "days", "reason"),
     [
-        (2, "expired", -1, "its certificate is not trusted: it has expired"),
-        (3, "foreign", 30, "it is not signed by an authority in `ca`"),
+        (2, "expired", -1, "the peer is not trusted: the certificate has expired"),
+        (3, "foreign", 30, "the certificate is not signed by an authority in `ca`"),
     ],
 )
 def test_expired_and_foreign_certificates_are_refused(cluster, node, name, days, reason):
@@ -210,7 +211,7 @@ def test_node_reports_the_certificate_of_an_unreachable_peer(tmp_path):
     with cluster:
         cluster.client(2).close()
         wait_for(
-            lambda: b"certificate is not trusted" in read_readiness(), description="the reason"
+            lambda: b"not trusted: the certificate" in read_readiness(), description="the reason"
         )
 
 
@@ -290,7 +291,7 @@ def test_1000_unfinished_handshakes_do_not_block_clients(cluster):
         ),
         (
             lambda files: os.replace(files / "client.pem", files / "node-1.pem"),
-            "not a certificate of this node: must contain URI:raftd://test/node/1",
+            "not issued for this node: expected URI:raftd://test/node/1",
         ),
     ],
     ids=[
@@ -358,7 +359,7 @@ def test_revoked_certificate_is_refused(tmp_path):
         os.kill(cluster.running[1].process.pid, signal.SIGHUP)
         wait_for_log(cluster, 1, "loaded new certificates")
         assert_refused(cluster.url(1, certificate="lost"))
-        wait_for_log(cluster, 1, "its certificate is not trusted: it is revoked")
+        wait_for_log(cluster, 1, "the peer is not trusted: the certificate has been revoked")
         with Client(cluster.url(1)) as queue:
             assert queue.put("t", "x") == 2
 
@@ -379,7 +380,7 @@ def test_node_with_the_certificate_of_another_cluster_does_not_start(tmp_path):
         assert certificate
         cluster.start(2)
         assert cluster.running[2].process.wait(20) == 1
-        assert "not a certificate of this node" in cluster.log(2)
+        assert "not issued for this node" in cluster.log(2)
 
 
 def test_reachable_node_requires_tls_or_the_insecure_option(tmp_path):

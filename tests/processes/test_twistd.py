@@ -53,7 +53,7 @@ def test_default_is_one_node_on_loopback_that_logs_its_address(tmp_path):
         process = forks.start(["-n", "raftd"], stdout=output, cwd=tmp_path)
     try:
         wait_for(
-            lambda: process.poll() is not None or "listens on" in log.read_text(),
+            lambda: process.poll() is not None or "listening on" in log.read_text(),
             description="the node listening or ending",
         )
         if "cannot listen on 127.0.0.1:1130" in log.read_text():
@@ -67,7 +67,7 @@ def test_default_is_one_node_on_loopback_that_logs_its_address(tmp_path):
         process.terminate()
         process.wait(timeout=10)
     output = log.read_text()
-    (line,) = [line for line in output.splitlines() if "listens on" in line]
+    (line,) = [line for line in output.splitlines() if "listening on" in line]
     assert "127.0.0.1:11300" in line
     assert str(tmp_path / DEFAULT_DATA / "1") in line
     assert (tmp_path / DEFAULT_DATA / "1" / "vote.a").exists()
@@ -117,7 +117,7 @@ def test_startup_message_names_all_listeners(tmp_path):
         nodes={1: {"host": "127.0.0.1", "line": line, "peer": peer, "http": http}},
     )
     node = LocalNode(tmp_path / "c.yaml", 1, tmp_path / "log")
-    listeners = f"listens on line 127.0.0.1:{line}, peer 127.0.0.1:{peer}, http 127.0.0.1:{http};"
+    listeners = f"listening on line 127.0.0.1:{line}, peer 127.0.0.1:{peer}, http 127.0.0.1:{http};"
     try:
         wait_for(
             lambda: listeners in (tmp_path / "log").read_text(), description="the start-up line"
@@ -224,11 +224,11 @@ INVALID = {
     "an unknown key": ("cluster: t\ndata: d\nnodes: {}\nfsync: off", "unknown key `fsync`"),
     "a port out of range": (
         "cluster: t\ndata: d\nnodes: {1: {host: 127.0.0.1, peer: 70000}}",
-        "nodes.1.peer: must be a whole number <= 65535",
+        "nodes.1.peer: must be an integer <= 65535",
     ),
     "a port that is a word": (
         "cluster: t\ndata: d\nnodes: {1: {host: 127.0.0.1, peer: p}}",
-        "nodes.1.peer: must be a whole number, not text",
+        "nodes.1.peer: must be an integer, not a string",
     ),
     "an unknown listener": (
         "cluster: t\ndata: d\nnodes: {1: {host: 127.0.0.1, peer: 1, ftp: 2}}",
@@ -240,13 +240,13 @@ INVALID = {
     ),
     "an id that is a word": (
         "cluster: t\ndata: d\nnodes: {one: {host: 127.0.0.1, peer: 9}}",
-        "nodes: node ids must be whole numbers",
+        "nodes: node ids must be integers",
     ),
     "an empty file": ("", "must be a mapping, not null"),
     "a duplicate key": ("cluster: t\ncluster: u", "duplicate key 'cluster'"),
     "an id of zero": (
         "cluster: t\ndata: d\nnodes: {0: {host: 127.0.0.1, peer: 9}}",
-        "nodes.0: a node id must be at least 1",
+        "nodes.0: node id must be at least 1",
     ),
     "a timing": (
         "cluster: t\ndata: d\nnodes: {1: {host: 127.0.0.1, peer: 9}}\nheartbeat_ms: 200",
@@ -258,7 +258,7 @@ INVALID = {
     ),
     "a size": (
         "cluster: t\ndata: d\nnodes: {1: {host: 127.0.0.1, peer: 9}}\nmax_job_size: 99999999",
-        "max_job_size: must be a whole number <= 16777216",
+        "max_job_size: must be an integer <= 16777216",
     ),
 }
 
@@ -283,7 +283,7 @@ def test_unknown_node_id_causes_a_one_line_error(tmp_path, node):
     result = run_twistd("-n", "raftd", "--config", "c.yaml", f"--node={node}", cwd=tmp_path)
     assert (result.returncode, result.stderr) == (
         1,
-        f"raftd: --node {node}: the configuration has no such node; available: 1\n",
+        f"raftd: --node {node}: no such node in the configuration; available: 1\n",
     )
 
 
@@ -431,7 +431,7 @@ def test_r17_a_failing_disk_ends_the_process_with_status_70(tmp_path):
     except Closed:
         pass
     assert process.wait(timeout=10) == 70
-    assert "FATAL: the data directory" in log.read_text()
+    assert "FATAL: I/O error in data directory" in log.read_text()
     assert "File too large" in log.read_text()
     with ProcessCluster(tmp_path, 1) as cluster:  # the same data, without the limit
         client = cluster.client(1)

@@ -72,7 +72,7 @@ def test_log_of_node_has_no_control_characters(tmp_path):
     directory = tmp_path / "\x1b[31mred"
     directory.mkdir()
     with LocalCluster(directory, 1) as cluster:
-        wait_for(lambda: "its data is in" in cluster.log(1), description="the first line")
+        wait_for(lambda: "is listening on" in cluster.log(1), description="the first line")
         assert r"\x1b[31mred/data/1" in cluster.log(1)
         assert "\x1b" not in cluster.log(1)
 

@@ -152,7 +152,7 @@ class PeerTransportTests(SynchronousTestCase):
         self.assertEqual(self.listener.retry_policy(2)(0), 1.0)
         self.node.reason = None
         self.connect().dataReceived(HELLO + encode(PreVote(3, 2, 1)))
-        self.assertEqual(self.lines[-1], "connected with node 2")
+        self.assertEqual(self.lines[-1], "connected to node 2")
 
     def test_node_with_tls_refuses_plain_text_unless_configured(
         self,
@@ -195,7 +195,7 @@ class PeerTransportTests(SynchronousTestCase):
             self.assertTrue(protocol.transport.disconnecting)
             protocol.connectionLost(Failure(ConnectionDone()))
         self.assertEqual(
-            self.lines, ["connected with node 2", "node 2 refuses this node: its disk was wiped"]
+            self.lines, ["connected to node 2", "node 2 refused this node: its disk was wiped"]
         )
 
     def test_reason_for_missing_connection_is_known(self) -> None:
@@ -214,7 +214,7 @@ class PeerTransportTests(SynchronousTestCase):
         refused = self.connect(expected=2)
         refused.dataReceived(HELLO + encode(Refusal(RefusalCode.OTHER_DIRECTORY, "wiped")))
         refused.connectionLost(Failure(ConnectionDone()))
-        self.assertEqual(self.listener.find_problem(2), "it refuses the connection: wiped")
+        self.assertEqual(self.listener.find_problem(2), "the peer refused the connection: wiped")
         connected = self.connect(expected=2)
         connected.dataReceived(HELLO + encode(PreVote(3, 2, 1)))
         self.assertEqual(self.listener.find_problem(2), "")

@@ -158,9 +158,9 @@ async def test_log_has_reasons_for_missing_connections(tmp_path):
         with capturedLogs() as events:
             await service._links._log_no_leader()
         (line,) = map(formatEvent, events)
-        assert "cannot reach [1, 3] of the nodes [1, 2, 3]" in line
+        assert "Unreachable voters: [1, 3] of [1, 2, 3]" in line
         assert "Node 1: Connection was refused by other side" in line
-        assert "Node 3: it has not connected to this node; see its log" in line
+        assert "Node 3: the peer has not connected to this node; see the peer's log" in line
     finally:
         await service.stopService()
 

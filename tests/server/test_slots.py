@@ -44,7 +44,7 @@ REPLIES = {2: EMPTY, 3: EMPTY, 4: EMPTY, 5: None}
     ("changes", "text"),
     [
         ({"auto_membership": None}, "requires `auto_membership"),
-        ({"auto_membership": {"initial_nodes": 6}}, "at most the number of nodes"),
+        ({"auto_membership": {"initial_nodes": 6}}, "must not exceed the number of nodes"),
         ({"nodes": {100: {"host": "a", "peer": 1}}}, "below 100"),
     ],
 )

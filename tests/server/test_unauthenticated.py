@@ -141,4 +141,4 @@ def test_empty_authorization_header_does_not_mean_the_certificate(listeners):
     request = b"GET /v1/tubes HTTP/1.1\r\nHost: a\r\nAuthorization:\r\n\r\n"
     response = listeners.http().connect().send(request, 100)
     assert response.startswith(b"HTTP/1.1 401 ")
-    assert b"Authorization: must be Bearer TOKEN" in response
+    assert b"Authorization: expected a Bearer token" in response

@@ -54,7 +54,7 @@ def test_read_that_fails_once_is_repeated(disk):
 
 def test_permanent_damage_is_reported(disk):
     (segment,) = find_segments(ConcurrentlyWrittenDisk(disk, 100), DATA, None)
-    assert "proves that it was durable" in segment.problem
+    assert "had been synced to disk" in segment.problem
     looked_at = ConcurrentlyWrittenDisk(disk, 100)
-    with pytest.raises(CorruptionError, match="proves that it was durable"):
+    with pytest.raises(CorruptionError, match="had been synced to disk"):
         read_consistently(looked_at, DATA, lambda: read_log(looked_at, DATA), bool)

@@ -326,7 +326,7 @@ def test_only_the_newest_segment_can_end_with_zeros():
     machine.disk.open(f"{DATA}/log/00000002-{bytes(range(1, 17)).hex()}.log")
     machine.disk.crash(keep=lambda path, sector: True)
     with pytest.raises(
-        CorruptionError, match=r"log/00000001-.*a later segment proves that it was durable"
+        CorruptionError, match=r"log/00000001-.*a later segment shows .* synced to disk"
     ):
         machine.start()
 
@@ -351,7 +351,7 @@ def test_damage_before_the_last_segment_is_corruption():
     before = {path: bytes(file.cached) for path, file in machine.disk.files.items()}
     with pytest.raises(CorruptionError, match=r"log/00000002-.*offset \d+") as error:
         machine.start()
-    assert "durable" in str(error.value)
+    assert "synced to disk" in str(error.value)
     assert {
         path: bytes(file.cached)
         for path, file in machine.disk.files.items()
@@ -482,7 +482,7 @@ def test_damage_before_a_seal_is_corruption():
     machine.clock.advance(0.05)  # the seal
     machine.disk.crash()
     machine.corrupt_last_batch(1_000)
-    with pytest.raises(CorruptionError, match="a later batch proves that it was durable"):
+    with pytest.raises(CorruptionError, match="a later batch shows .* synced to disk"):
         machine.start()
 
 

@@ -132,7 +132,7 @@ def test_snapshot_from_another_cluster_is_rejected():
     machine.write([entry(1)])
     machine.disk.crash()
     written(machine, b"".join(encode(msgspec.structs.replace(META, cluster="other"), PIECES)))
-    with pytest.raises(StorageError, match="has a snapshot from another cluster"):
+    with pytest.raises(StorageError, match="contains a snapshot from another cluster"):
         machine.start()
 
 

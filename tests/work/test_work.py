@@ -306,7 +306,7 @@ def test_stop_finishes_running_jobs_and_reserves_no_more(number, function, queue
     assert status == 0, log
     assert are_deleted(queue, slow)
     assert queue.peek(late).state == "ready"
-    assert "stopping: 1 jobs have 25 s to finish" in log
+    assert "stopping: waiting up to 25 s for 1 running jobs" in log
 
 
 def test_shutdown_does_not_count_as_failed_attempt(function, queue, workers):
@@ -361,7 +361,7 @@ def test_function_that_returns_a_coroutine_or_generator_fails(name, queue, worke
     process = workers.start(f"tasks:{name}")
     wait_for(lambda: queue.peek(job).attempts > 0, 20, "the job fails")
     workers.stop(process)
-    assert "which is never run" in queue.peek(job).error
+    assert "will never be run" in queue.peek(job).error
     assert "it ran" not in workers.notes()
 
 
@@ -640,8 +640,8 @@ def test_command_survives_ctrl_c_and_ends_with_its_reservation(queue, workers):
     [
         ([], "specify either MODULE:FUNCTION or --exec COMMAND"),
         (["tasks:work", "--exec", "cat"], "MODULE:FUNCTION and --exec cannot be combined"),
-        (["tasks"], "must be MODULE:FUNCTION"),
-        (["no_module:work"], "module 'no_module' is neither"),
+        (["tasks"], "expected MODULE:FUNCTION"),
+        (["no_module:work"], "no module named 'no_module'"),
         (["tasks:nothing"], "has no attribute 'nothing'"),
         (["tasks:no_function"], "is not a function"),
         (["tasks:nothing", "--processes", "2"], "has no attribute 'nothing'"),
@@ -652,7 +652,7 @@ def test_command_survives_ctrl_c_and_ends_with_its_reservation(queue, workers):
             "must be at least the value of --threads (4)",
         ),
         (["tasks:work", "--tube", "-bad"], "tube"),
-        (["tasks:work", "--url", "raftd://a:0"], "a port must be from 1 to 65535"),
+        (["tasks:work", "--url", "raftd://a:0"], "port must be between 1 and 65535"),
     ],
 )
 def test_invalid_command_line(arguments: list[str], error: str, workers: Any) -> None:

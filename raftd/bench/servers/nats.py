@@ -55,7 +55,7 @@ class NatsServer(ExternalServer):
         if self._fsync and parse_version(version) < [2, 10]:
             raise NotInstalled(
                 f"nats-server {version} does not support `sync_interval: always`; "
-                "put version 2.10 or newer on PATH"
+                "version 2.10 or later is required on PATH"
             )
         self.name = f"NATS JetStream {version}, {'fsync' if self._fsync else 'no fsync'}"
         self._ports, route_ports = free_ports(_NODES), free_ports(_NODES)

@@ -62,16 +62,14 @@ class SlotManager(PollingService):
         elif request.node:
             is_removed = raft.membership.is_removed(request.node, raft.log.commit_index)
             is_same_cluster = request.cluster_id in (b"", identity.cluster_id)
-            reply(
-                Removed() if is_removed and is_same_cluster else Declined("not known to be removed")
-            )
+            reply(Removed() if is_removed and is_same_cluster else Declined("no record of removal"))
         elif identity.peers.get(request.slot) == request.directory_id:
             # The cluster was bootstrapped with this directory as an initial voter.
             peers = {**identity.peers, identity.node: identity.directory_id}
             del peers[request.slot]
             reply(self._admit(request.slot, identity.voters, peers))
         elif not raft.is_leader:
-            reply(Declined("it is a follower" if raft.leader else "it has data, but no leader"))
+            reply(Declined("not the leader" if raft.leader else "the node has data but no leader"))
         elif occupants := [id for id in raft.membership.members if id % SLOTS == request.slot]:
             self._vacate(occupants[0], reply)
         else:
@@ -92,7 +90,7 @@ class SlotManager(PollingService):
                 self._log.warn(
                     "removed node {old}: a node without data has taken its slot", old=old
                 )
-            reply(Declined(result.text or f"it has removed the lost node {old}"))
+            reply(Declined(result.text or f"removed node {old}, which previously held this slot"))
 
         if self._is_connected(old):
             reply(Declined(f"node {old} is still running in this slot"))

@@ -65,8 +65,8 @@ def _describe(reply: JoinReply | None) -> str:
         case Declined(reason):
             return reason[:UNTRUSTED_TEXT_CHARACTERS].rstrip(".")
         case Empty(voters=voters):
-            return f"it has no data, and its initial nodes are {list(voters)}"
-    return "its host name does not exist"
+            return f"the node has no data (initial nodes: {list(voters)})"
+    return "host name not found"
 
 
 class Newcomer(MultiService):
@@ -97,7 +97,7 @@ class Newcomer(MultiService):
     def startService(self) -> None:
         self._identity = self._directories.prepare()
         self._own_reply: JoinReply = (
-            Declined("it has the data of a removed node")
+            Declined("the data directory belongs to a removed node")
             if self._directories.find_removed()
             else Empty(self._identity.directory_id, self._config.initial_voters)
         )

@@ -45,10 +45,10 @@ def check_request(
 ) -> Declined | None:
     """Return the reply to a request that is unauthenticated or not meant for `node`, or None."""
     if not is_certified(config, transport, request.slot):
-        return Declined(f"the certificate does not belong to slot {request.slot} of its cluster")
+        return Declined(f"the certificate does not belong to slot {request.slot} of this cluster")
     slot = config.find_slot(node)
     if (request.cluster, request.to) != (config.cluster, slot):
-        return Declined(f"its address is used by slot {slot} of cluster {config.cluster!r}")
+        return Declined(f"the address is used by slot {slot} of cluster {config.cluster!r}")
     return None
 
 
@@ -122,7 +122,7 @@ class Requester:
         def message_received(transport: Any, message: object) -> None:
             nonlocal reply
             if not is_certified(config, transport, slot):
-                reply = Declined("its certificate belongs to another slot or cluster")
+                reply = Declined("the peer's certificate belongs to another slot or cluster")
             elif isinstance(message, JoinReply):
                 reply = message
 

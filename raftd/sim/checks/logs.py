@@ -97,7 +97,7 @@ def entry_appended(run: RunRecord, record: ProcessRecord, entry: Entry) -> None:
         require(
             _follows(before.configuration, logged.configuration),
             "I10",
-            f"{logged} follows {before}: their quorums may not intersect",
+            f"configuration {logged} follows {before}: their quorums may not intersect",
         )
         record.configurations.append(logged)
 
@@ -109,7 +109,7 @@ def commit_advanced(run: RunRecord, process: Process, record: ProcessRecord) -> 
     require(
         not known or record.prefix_hashes[known - 1] == run.committed_hashes[known - 1],
         "I6",
-        f"node {process.node_id} committed a different entry {known}",
+        f"node {process.node_id} committed a conflicting entry at index {known}",
     )
     replicas = [
         node

@@ -133,7 +133,7 @@ def watch_snapshots(run: RunRecord, process: Process) -> None:
         require(
             run.digests.setdefault(machine.applied_index, digest) == digest,
             "I12",
-            f"node {node} takes a snapshot of a different state",
+            f"node {node} takes a snapshot that does not match the expected state",
         )
         process.world.count_event("(snapshot written)")
         take(machine, is_due)
@@ -179,7 +179,7 @@ def check_restored_state(run: RunRecord, process: Process) -> None:
     require(
         machine.digest() == digest,
         "I11",
-        f"node {process.node_id} restores a different state at entry {machine.applied_index}",
+        f"node {process.node_id} restores an incorrect state at entry {machine.applied_index}",
     )
 
 
@@ -194,7 +194,7 @@ def check_backup(run: RunRecord, index: int, data: bytes) -> None:
         None,
         machine.digest(),
     )
-    require(is_valid, "I11", f"a backup of entry {index} contains a different state")
+    require(is_valid, "I11", f"a backup of entry {index} contains an incorrect state")
 
 
 def compare_states(run: RunRecord) -> None:
