@@ -61,7 +61,7 @@ class CertifiedKey(NamedTuple):
 
 
 def new_authority(cluster: str, days: int) -> CertifiedKey:
-    """Create a certificate authority for a cluster. It cannot sign other authorities."""
+    """Create a certificate authority for a cluster. It cannot issue intermediate CAs."""
     key = ec.generate_private_key(_CURVE)
     # The name is unique, because a cluster has two authorities while one is being replaced.
     name = _common_name(f"raftd {_truncate(cluster, 40)} {os.urandom(4).hex()}")

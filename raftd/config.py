@@ -26,7 +26,7 @@ _T = TypeVar("_T")
 _MAX_NODE_ID = (1 << 64) - 1
 
 Port = Annotated[int, msgspec.Meta(ge=1, le=65_535)]
-#: The keys of a node that are ports.
+#: The node settings that specify listener ports.
 LISTENERS = ("line", "client", "peer", "http", "health")
 
 
@@ -53,15 +53,15 @@ class NodeAddress(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return self.listen or self.host
 
 
-#: Cluster names that are domain names.
+#: Matches cluster names that are valid as the host part of a URI.
 _DOMAIN = re.compile(r"[A-Za-z0-9_~-]{1,63}(\.[A-Za-z0-9_~-]{1,63})*")
 
 
 def _uri_prefixes(cluster: str) -> list[str]:
     """Return a cluster's URI prefixes: the current one, then the legacy one if it differs.
 
-    Go rejects a certificate if a URI's host is not a domain name, even when percent-encoded. Other
-    names therefore go in the path.
+    Go's X.509 parser rejects a certificate if a URI's host is not a domain name, even when
+    percent-encoded. Other names therefore go in the path.
     """
     name = quote(cluster, safe="")
     legacy = f"raftd://{name}"
@@ -107,7 +107,7 @@ class TlsMode(StrEnum):
     """Whether listeners require TLS."""
 
     REQUIRED = "required"
-    #: Listeners accept TLS and plain text, while a cluster switches between them.
+    #: Listeners accept both TLS and plaintext, for migrating a cluster to or from TLS.
     ACCEPT = "accept"
     #: The same as a configuration without `tls`.
     OFF = "off"
@@ -158,7 +158,7 @@ class Tls(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Dashboard(StrEnum):
-    """The dashboard at `/` of the HTTP listener."""
+    """The access mode of the dashboard, which the HTTP listener serves at `/`."""
 
     FULL = "full"
     #: No user can modify the queue from the dashboard.
@@ -171,7 +171,7 @@ class AutoMembership(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     - `initial_nodes`: number of slots, starting with the lowest, that form a new cluster. The
       cluster never scales down below this number. The default is all slots.
-    - `remove_after_ms`: time after which a member without a DNS name counts as scaled down.
+    - `remove_after_ms`: how long a member must be disconnected and absent from DNS before removal.
     """
 
     initial_nodes: Annotated[int, msgspec.Meta(ge=1)] | None = None
@@ -181,8 +181,8 @@ class AutoMembership(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The configuration of a cluster, usually the same on all nodes.
 
-    - `insecure`: whether nodes without TLS can be reachable from other machines.
-    - `local_user`: default user for local line connections (loopback or the Unix
+    - `insecure`: whether nodes may listen on non-loopback addresses without TLS.
+    - `local_user`: default user for local line protocol connections (loopback or the Unix
       socket) that do not log in.
     - `http_names`: host names that browsers can use in addition to those of the nodes, such as the
       name of an ingress.
@@ -274,7 +274,7 @@ def resolve_paths(config: Config, base: str, data: str | None = None) -> Config:
 
 
 def choose_node(config: Config, node: str | None) -> int:
-    """Return the key in `nodes` that --node selects, or that of this host. Raises ConfigError."""
+    """Return the `nodes` key selected by --node, by default this host's. Raises ConfigError."""
     known = ", ".join(map(str, sorted(config.nodes)))
     if node == "auto" and config.auto_membership is None:
         raise ConfigError("--node auto requires `auto_membership: {}` in the configuration file")
@@ -309,7 +309,7 @@ def is_this_machine(host: str) -> bool:
 
 
 def check_exposure(config: Config, node: int) -> None:
-    """Raise ConfigError if the node is reachable from other machines without TLS or `insecure`."""
+    """Raise ConfigError if the node is remotely reachable without TLS and `insecure` is unset."""
     address = config.address(node)
     if config.tls is None and not config.insecure and not is_loopback(address.interface):
         raise ConfigError(

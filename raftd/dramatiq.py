@@ -112,8 +112,8 @@ class RaftdBroker(Broker):
     def join(self, queue_name: str, *, timeout: int | None = None, fail_fast: bool = False) -> None:
         """Wait until a queue has no ready, delayed or reserved messages.
 
-        Raises QueueJoinTimeout after `timeout` milliseconds. With `fail_fast`, as in StubBroker,
-        raises an exception (DramatiqError) if the queue then has a message that failed permanently.
+        Raises QueueJoinTimeout after `timeout` milliseconds. With `fail_fast` (as in StubBroker),
+        raises DramatiqError if the drained queue contains a permanently failed message.
         """
         self._check(queue_name)
         until_s = None if timeout is None else time.monotonic() + timeout / 1000

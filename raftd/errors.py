@@ -79,7 +79,7 @@ class CorruptionError(StorageError):
 
     def __init__(self, problem: str, *notes: str) -> None:
         super().__init__(". ".join((problem, *notes)))
-        #: The message without `notes`, which are sentences about consequences and remedies.
+        #: The message without `notes`, which explain the consequences and how to recover.
         self.problem = problem
 
 

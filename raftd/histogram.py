@@ -29,7 +29,7 @@ COUNTS = (1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 1_024, 2_048, 4_096)
 
 
 def quantile(bounds: Sequence[float], counts: Sequence[int], fraction: float) -> float:
-    """Return the quantile `fraction` of the values in a histogram, or NaN if it is empty.
+    """Return a quantile of a histogram, or NaN if the histogram is empty.
 
     `fraction` is between 0 and 1, and `counts` has the format of `Histogram.counts`. The result is
     interpolated within its bucket, like `histogram_quantile` in Prometheus. It cannot exceed the

@@ -294,7 +294,7 @@ class Channel(virtual.Channel):
         elif options.get("auto_delete"):
             lifetime = _Lifetime(True, min(expires_s or _AUTO_DELETE_S, _AUTO_DELETE_S))
         else:
-            # A time to live includes the delay, so it would discard tasks with an ETA.
+            # Ignore the TTL: it includes the delay, so tasks with an ETA could expire early.
             lifetime, ttl_s = _Lifetime(False, expires_s), None
         is_new = self._declare(to_tube(queue), lifetime, ttl_s)
         if is_new:

@@ -1,4 +1,4 @@
-"""Limits that several modules share, with their units and reasons.
+"""Limits shared by several modules, with their units and rationale.
 
 Limits that only one module uses are defined in that module. Settings for operators are defined in
 `config.py`. The constants are the same in all processes. The fields of `Limits` are passed to
@@ -35,8 +35,7 @@ HELLO_TIMEOUT_S = 5.0
 #: Seconds after which a closing connection to another node is aborted.
 CLOSE_TIMEOUT_S = 1.0
 
-#: Maximum time in seconds for an HTTP reply, plus any reserve timeout. It is longer than an
-#: election.
+#: HTTP reply timeout in seconds, in addition to any reserve timeout. It allows for an election.
 HTTP_REPLY_TIMEOUT_S = 5.0
 
 #: Seconds between checks for disconnected clients on connections that are not being read.
@@ -47,9 +46,9 @@ HANGUP_CHECK_S = 1.0
 CERTIFICATE_CHECK_S = 5.0
 CERTIFICATE_WARNING_DAYS = 21
 
-#: Interval in seconds at which a node requests the leader's wall clock, and the difference in
-#: milliseconds above which it warns. Replies that take longer than `CLOCK_REPLY_TIMEOUT_MS` are
-#: ignored, because the measurement error is half the round-trip time.
+#: Interval in seconds at which a node compares its wall clock with the leader's, and the skew in
+#: milliseconds above which it logs a warning. Replies that take longer than
+#: `CLOCK_REPLY_TIMEOUT_MS` are ignored, because the measurement error is half the round-trip time.
 CLOCK_CHECK_S = 5.0
 MAX_CLOCK_SKEW_MS = 1_000
 CLOCK_REPLY_TIMEOUT_MS = 500
@@ -89,13 +88,13 @@ MIN_FREE_DISK_BYTES = 256 << 20
 #: queues behind more than a megabyte.
 SNAPSHOT_CHUNKS_IN_FLIGHT = 4
 
-#: Size in bytes of the smallest unit that a disk writes atomically. Disks with sectors of 4 KiB
-#: write eight units atomically.
+#: Size in bytes of the smallest unit that a disk writes atomically. A 4 KiB sector consists of
+#: eight such units.
 SECTOR_BYTES = 512
 
 # -- descriptors --------------------------------------------------------------------------------
 
-#: Maximum number of open files that a node requests from the system. Each client also needs memory.
+#: Highest open file limit that a node requests. It is capped because each client also uses memory.
 MAX_DESCRIPTORS = 1 << 16
 
 #: Maximum number of unauthenticated peer connections. If there are more, the oldest is closed.
@@ -107,7 +106,7 @@ MAX_REFUSAL_LINES = 10
 REFUSAL_LOG_PERIOD_S = 10.0
 MAX_REFUSAL_SOURCES = 100
 
-#: Maximum number of characters from an unauthenticated client in a log line.
+#: Maximum number of characters of unauthenticated input to include in a log line.
 UNTRUSTED_TEXT_CHARACTERS = 200
 
 # -- counts -------------------------------------------------------------------------------------
@@ -145,8 +144,8 @@ MAX_SESSION_TUBES = 256
 #: has not confirmed. A single job may exceed the limit.
 MAX_DELIVERED_BYTES = 1 << 20
 
-#: Maximum size in bytes of all bodies in one put, or of one job if that is larger. They must fit in
-#: a frame and in a batch.
+#: Maximum total size in bytes of the bodies in one put, which must fit in a frame and in a batch. A
+#: single job may exceed the limit.
 MAX_PUT_BYTES = 1 << 20
 
 #: Maximum size in bytes of the copies that one put creates in additional tubes. The log stores each
@@ -188,8 +187,8 @@ MAX_SCHEDULE_NAME_LENGTH = 200
 #: Maximum length of a unique key in characters.
 MAX_UNIQUE_KEY_LENGTH = 255
 
-#: Maximum number of users, grants and tokens per user, and changes per command; and the maximum
-#: length in characters of user names, token names and tube patterns.
+#: Access control limits: the number of users, grants per user, tokens per user and changes per
+#: command, and the length in characters of user names, token names and tube patterns.
 MAX_USERS = 10_000
 MAX_GRANTS_PER_USER = 100
 MAX_TOKENS_PER_USER = 100
@@ -233,9 +232,9 @@ MAX_TOKEN_LENGTH = 128
 #: Maximum number of policies that one command sets atomically.
 MAX_POLICIES_PER_OPERATION = 1_000
 
-#: Maximum size in bytes of the committed entries that are applied at a time, or the size of one
-#: entry if that is larger. A loop iteration does this up to four times, and stops when it has
-#: applied this size in total. This lets a node keep sending heartbeats while it replays a long log.
+#: Maximum size in bytes of the committed entries applied in one round. A single entry may exceed
+#: the limit. A loop iteration runs up to four rounds, stopping once their total reaches this size.
+#: This lets a node keep sending heartbeats while it replays a long log.
 MAX_APPLY_BYTES = 64 << 10
 
 #: Maximum size in bytes of unsent replies before a connection is closed. A single job may exceed
@@ -257,18 +256,18 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True):
     #: Target size in bytes of the applied entry cache, which can grow to twice this size. Followers
     #: that keep up with the leader do not cause disk reads.
     log_memory_bytes: int = 16 << 20
-    #: Size of a snapshot piece in bytes, or of one job if that is larger. A piece is loaded in one
-    #: loop iteration.
+    #: Size in bytes of a snapshot piece, the unit loaded in one loop iteration. A single job may
+    #: exceed this size.
     snapshot_piece_bytes: int = 128 << 10
     #: Size of the data in one InstallSnapshot, in bytes.
     snapshot_chunk_bytes: int = 256 << 10
 
     # snapshots
-    #: Minimum size in bytes of the entries that are applied between snapshots.
+    #: Minimum log growth between snapshots, in bytes.
     snapshot_min_bytes: int = 16 << 20
-    #: A snapshot is written when the entries since the last one are this many times as large as
-    #: that snapshot, clamped between `snapshot_min_bytes` and `snapshot_log_bytes`. This keeps the
-    #: cost of snapshots proportional to log growth.
+    #: A snapshot is written when the log has grown by this multiple of the previous snapshot's
+    #: size. The threshold is clamped between `snapshot_min_bytes` and `snapshot_log_bytes`. This
+    #: keeps the cost of snapshots proportional to log growth.
     snapshot_factor: int = 2
     #: Ticks to keep a backup snapshot after it was last read (one minute).
     backup_hold_ticks: int = 6_000
@@ -277,14 +276,14 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True):
     backup_ticks: int = 1_000
 
     # replication
-    #: Size in bytes of the entries in one AppendEntries, or of one entry if that is larger. A
-    #: larger message would delay the next heartbeat.
+    #: Maximum size in bytes of the entries in one AppendEntries, to avoid delaying heartbeats. A
+    #: single entry may exceed the limit.
     append_bytes: int = 1 << 20
     #: Maximum number and size in bytes of unacknowledged AppendEntries for each follower.
     window_messages: int = 256
     window_bytes: int = 16 << 20
-    #: Size in bytes of the uncommitted entries at which the leader refuses batches. Their gateways
-    #: resend them.
+    #: The leader rejects new batches once uncommitted entries total this many bytes. Gateways
+    #: resend rejected batches.
     uncommitted_bytes: int = 64 << 20
     #: Number of committed entries that are applied at a time.
     apply_entries: int = 512
@@ -295,7 +294,7 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True):
     gateway_in_flight: int = 4
     #: Bytes of unapplied commands at which a gateway starts rejecting puts.
     gateway_bytes: int = 64 << 20
-    #: Size in bytes of the commands in one batch, or of one command if that is larger. For the
+    #: Maximum size of a batch in bytes. A single command may exceed the limit. For the
     #: number of commands, see `jobs/budget.py`.
     batch_bytes: int = 512 << 10
 

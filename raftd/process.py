@@ -41,7 +41,7 @@ class ProcessService(service.MultiService):
     """The top-level service of `raftd serve` and `twistd raftd`.
 
     `node` and `voters` are as in `RaftdService`. `find_changes` returns the keys that have changed
-    in the configuration file, if there is a file. `notes` are logged after the start. With
+    in the configuration file, if there is a file. `notes` are logged after startup. With
     `auto_membership`, `node` is a slot, and a `Newcomer` runs until the slot has an id.
     """
 
@@ -115,15 +115,15 @@ class ProcessService(service.MultiService):
             super().privilegedStartService()
 
     def startService(self) -> None:
-        # By default these signals terminate the process. Reading the data directory can take
-        # minutes.
+        # Install the handlers first: reading the data directory can take minutes, and these signals
+        # would otherwise terminate the process.
         for number, call in ((signal.SIGHUP, self._reload), (signal.SIGUSR1, self._drain)):
             signal.signal(number, partial(self._signal_received, call))
         with self._exit_on_error():
             super().startService()
         for note in self._notes:
             self._log.info("{note}", note=note)
-        # Waiting for a leader would block the start of the first node until the second has started.
+        # Do not wait for a leader, or starting the first node would block until a quorum is up.
         self._reactor.callWhenRunning(systemd.notify, "READY=1")
 
     def run(self) -> None:

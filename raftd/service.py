@@ -56,7 +56,7 @@ from raftd.storage.vote import Identity
 from raftd.web.application import WebApplication
 
 #: Seconds that a graceful shutdown waits for the leadership transfer before waiting for the disk.
-#: The two timeouts must total less than two seconds.
+#: This and `STOP_TIMEOUT_S` must total less than two seconds.
 TRANSFER_TIMEOUT_S = 0.5
 #: Seconds that a graceful shutdown waits for the disk. A node must exit within 2 s of SIGTERM.
 STOP_TIMEOUT_S = 1.0
@@ -276,7 +276,7 @@ class RaftdService(service.MultiService):
     # -- stopping -----------------------------------------------------------------------------
 
     def stopService(self) -> defer.Deferred[None]:
-        """Shut down. All acknowledged data is on disk, so only the lock needs a clean release."""
+        """Transfer leadership if necessary, and shut down. Acknowledged data is already on disk."""
         return defer.Deferred.fromCoroutine(self._transfer_and_stop())
 
     async def _transfer_and_stop(self) -> None:
@@ -298,7 +298,7 @@ class RaftdService(service.MultiService):
             await stopped.addTimeout(STOP_TIMEOUT_S, self._reactor)
 
     def _fatal(self, cause: BaseException) -> None:
-        """Log the cause and exit, because continuing could break a guarantee (R17, R35)."""
+        """Log the cause and exit, because continuing is unsafe (R17 and R35 in docs/rules.md)."""
         if isinstance(cause, TooOld):
             self._log.critical(
                 "FATAL: {error}. This node is exiting. No acknowledged data is lost", error=cause

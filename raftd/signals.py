@@ -19,7 +19,7 @@ _delayed_signal: int | None = None
 
 
 def exit_on_signals() -> None:
-    """Raise SystemExit in the main thread when one of the signals arrives."""
+    """Raise SystemExit in the main thread when a termination signal arrives."""
 
     def handle(number: int, frame: object) -> None:
         global _delayed_signal
@@ -57,7 +57,7 @@ def _raise_again(unraisable: sys.UnraisableHookArgs) -> None:
 def delay_signals() -> Iterator[None]:
     """Context manager that delays signals until it exits.
 
-    Otherwise, a signal that arrives while a child process is starting could leave it orphaned.
+    Otherwise, a signal that arrives while a child process is starting could orphan the child.
     """
     global _delay_depth, _delayed_signal
     _delay_depth += 1

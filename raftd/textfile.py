@@ -1,4 +1,4 @@
-"""Text files with the encodings and line endings of common editors and spreadsheets."""
+"""Read text files in the encodings and line endings used by common editors and spreadsheets."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
 """YAML parsing with the YAML 1.2 core schema.
 
-The type of an unquoted value depends on its field: in a text field, `1.10` and `off` are text. For
-compatibility with earlier versions of raftd, which used YAML 1.1, boolean fields also accept `yes`,
-`no`, `on` and `off`, and number fields accept underscores.
+The type of an unquoted value depends on its field: in a string field, `1.10` and `off` are strings.
+For compatibility with earlier versions of raftd, which used YAML 1.1, boolean fields also accept
+`yes`, `no`, `on` and `off`, and number fields accept underscores.
 """
 
 from __future__ import annotations
@@ -108,7 +108,7 @@ def _check_characters(node: Any) -> None:
 
 
 def _construct_mapping(node: Any, cache: dict[Any, object], line: int) -> dict[str, object]:
-    """Return the value of a mapping node. All keys are text, without conversion."""
+    """Return the value of a mapping node. Keys are always strings."""
     mapping: dict[str, object] = {}
     for key, value in node.value:
         if not isinstance(key, yaml.ScalarNode):
@@ -183,7 +183,7 @@ def resolve(text: str) -> object:
 
 
 class _Dumper(yaml.SafeDumper):  # type: ignore[misc]  # PyYAML has no types
-    """YAML writer that quotes text which YAML 1.1 or 1.2 would read as another type."""
+    """YAML writer that quotes strings that YAML 1.1 or 1.2 would read as another type."""
 
 
 _Dumper.add_implicit_resolver(

@@ -141,7 +141,7 @@ class ClientWorkload:
         self._duplicated: set[str] = set()
         self._completed: Counter[str] = Counter()
         self._possibly_completed: set[str] = set()
-        self._must_survive: set[JobAndToken] = set()  # reservations held through a killed node
+        self._must_survive: set[JobAndToken] = set()  # reservations of a killed node's clients
         self._stop_working = asyncio.Event()
         self._producers: list[_Producer] = []
         self._workers: list[_Worker] = []
@@ -171,7 +171,7 @@ class ClientWorkload:
             thread.start()
 
     def node_killed(self, address: HostPort) -> None:
-        """Record the reservations held through this node, which must survive its failure."""
+        """Record the reservations that must survive the failure of the node at `address`."""
 
         async def record() -> None:
             for worker in self._workers:

@@ -327,7 +327,7 @@ _register_commands(
 
 
 def _prepare_largest_session(queue: Queue) -> int:
-    """Make the session with the most reservations watch only an empty tube; return its number."""
+    """Return the session with the most reservations, after switching it to an empty tube."""
     if "empty" not in queue.machine.tubes:
         queue.batch([c.Watch(2, "empty"), c.Ignore(2, "default")])
     return 2

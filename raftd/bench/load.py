@@ -264,7 +264,7 @@ def main() -> None:
     """Run the load generator with the JSON options in the first argument.
 
     Print an empty line once connected, another after the warm-up, and finally the result as JSON.
-    After the first and the last line, wait for a line on stdin.
+    After printing the first line and after printing the result, wait for a line on stdin.
     """
     spec = msgspec.json.decode(sys.argv[1], type=Spec)
     _, max_files = resource.getrlimit(resource.RLIMIT_NOFILE)

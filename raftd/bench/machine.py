@@ -19,7 +19,7 @@ _SYNCS = 50
 
 def is_python_optimized() -> bool:
     """Return whether the interpreter was built with profile-guided optimization (PGO)."""
-    # Debian optimizes its executable, but records the options of its shared library.
+    # Debian's executable uses PGO, but sysconfig reports the shared library's build options.
     is_debian_build = sys.base_prefix == "/usr" and Path("/etc/debian_version").exists()
     options = sysconfig.get_config_var("CONFIG_ARGS") or ""
     return is_debian_build or "--enable-optimizations" in options

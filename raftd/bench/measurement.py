@@ -77,7 +77,7 @@ def _measure(server: Server, row: Row, options: LoadOptions) -> Round:
 
 
 def _prepare(server: Server, row: Row, options: LoadOptions) -> list[Spec]:
-    """Create the tubes, and return the options of each load generator."""
+    """Create the tubes, and return the options for each load generator."""
     run = uuid.uuid4().hex
     tubes = tuple(f"bench-{run}-{number}" for number in range(min(options.tubes, row.connections)))
     for tube in tubes:

@@ -79,7 +79,7 @@ def cpu_time_s(pid: int) -> float:
 
 
 def written_bytes(pid: int) -> int:
-    """Return the bytes that a process and its descendants have written to disk."""
+    """Return the number of bytes that a process and its descendants have written to disk."""
     return int(_sum_over_tree(_read_written_bytes, pid))
 
 
@@ -94,7 +94,8 @@ def _sum_over_tree(read: Callable[[int], float], pid: int) -> float:
 def _read_cpu_time_s(pid: int) -> float:
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     exited_children_ticks = int(fields[13]) + int(fields[14])  # cutime and cstime, see proc(5)
-    # The result of clock_getcpuclockid(3). Ticks are too coarse to sum over hundreds of processes.
+    # Compute the clock ID as clock_getcpuclockid(3) does. The tick counts in /proc are too coarse
+    # to sum over hundreds of processes.
     clock = ~pid << 3 | 2
     return time.clock_gettime(clock) + exited_children_ticks / os.sysconf("SC_CLK_TCK")
 

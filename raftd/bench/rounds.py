@@ -126,13 +126,13 @@ class ServerResults(msgspec.Struct):
 
     @property
     def follower_us(self) -> float | None:
-        """Median CPU time per follower, or None if there are no followers."""
+        """A follower's median CPU time per operation in µs, or None if unavailable."""
         others = [statistics.mean(cpu[1:]) for cpu in self.cpu_us if len(cpu) > 1]
         return statistics.median(others) if others else None
 
     @property
     def total_us(self) -> float | None:
-        """Median total CPU time across all processes, or None if unknown."""
+        """Median CPU time per operation in µs, summed over all processes, or None if unknown."""
         return statistics.median(sum(cpu) for cpu in self.cpu_us) if self.cpu_us else None
 
     def per_operation(self, count: int | None) -> float | None:

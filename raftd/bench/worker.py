@@ -47,7 +47,7 @@ def measure(url: str, tube: str, jobs: int, prefetch: int, wait: bool) -> tuple[
 
 
 def run(jobs: int, prefetch: int, rounds: int, data: Path | None, console: Console) -> None:
-    """Measure both ways to delete a job alternately, and print the medians. Raises LocalError."""
+    """Measure deletes with and without `wait`, and print the medians. Raises LocalError."""
     show_python(console)
     results: dict[bool, list[tuple[float, float]]] = {False: [], True: []}
     with RaftdServer(data) as server, console.status("measuring"):

@@ -116,10 +116,10 @@ _OUT = click.option(
 
 @contextmanager
 def _issue_token(path: str | None) -> Iterator[bytes]:
-    """Context manager that provides the hash of a new token, and prints or saves the token.
+    """Context manager that yields the hash of a new token, and prints or saves the token.
 
-    The token may be the only way to log in. It is therefore written to `path` before the cluster
-    changes, and discarded only if the request certainly had no effect.
+    The token may be the only way to log in. It is therefore written to `path` before the request is
+    sent, and discarded only if the request is known to have had no effect.
     """
     token = new_token()
     if path is not None:
@@ -154,9 +154,9 @@ def _print_token(token: str, path: str | None) -> None:
 
 
 def _check_operator_remains(cluster: Cluster, name: str, token: str | None) -> None:
-    """Raise CommandRefused if no operator could log in after a credential has been removed.
+    """Raise CommandRefused if removing a credential would lock out all operators.
 
-    The credential is the token `token` of the user `name`, or the whole user if `token` is None.
+    `token` names the token to remove from the user `name`. If it is None, the user is removed.
     Only passwords and non-expiring tokens count. Certificates do not, because the cluster does not
     know which certificates exist.
     """

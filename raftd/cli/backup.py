@@ -127,7 +127,7 @@ def restore(
 ) -> None:
     """Create a new cluster from the backup FILE, with this node as its only member.
 
-    The node's data directory must be empty. The command prints how to start the nodes afterwards.
+    The node's data directory must be empty. The command prints instructions for starting the nodes.
 
     Reserved jobs become ready, and new jobs get higher ids than all existing jobs. Users are also
     restored, with all tokens that were valid at the time of the backup, even if they have been
@@ -181,7 +181,7 @@ def recover(
 
     --new-cluster makes the node the only member of a new cluster, with all jobs in its data
     directory, and keeps the old directory next to the new one. Use it if too few nodes remain to
-    form a majority. Jobs that existed only on the lost nodes are lost.
+    form a majority. Jobs stored only on other nodes are lost.
     """
     from raftd.cli import recover as recovery
 
@@ -230,7 +230,7 @@ def _member_address(config: Config, node: int) -> MemberAddress:
 
 
 def _print_next_steps(loaded: Config, meta: Meta, config: str | None, data: str | None) -> None:
-    """Print how to start the new cluster whose snapshot has the metadata `meta`."""
+    """Print instructions for starting the new cluster. `meta` is its snapshot metadata."""
     ((node, address),) = meta.configuration.addresses.items()
     click.echo(
         f"{loaded.data}/{node}: node {node} is the only member of the new cluster {meta.cluster!r} "

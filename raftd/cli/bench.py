@@ -264,7 +264,7 @@ def bench_layers(save: bool) -> None:
 @click.option("--against", type=click.Choice(["nats"]), multiple=True, help=_AGAINST_HELP)
 @_DATA
 def bench_failover(times: int, against: tuple[str, ...], data: Path | None) -> None:
-    """Kill, pause and isolate the leader of a loaded three-node cluster, and transfer leadership.
+    """Kill, pause and isolate the leader of a busy three-node cluster, and transfer leadership.
 
     Print the longest gap between acknowledged puts.
 

@@ -110,8 +110,8 @@ def check_reply(reply: object, reply_type: type[_T]) -> _T:
 def cluster_options(timeout_s: float | None = _TIMEOUT_S, *aliases: str) -> Decorator:
     """Return a decorator that adds --url and --config, and passes the argument `cluster`.
 
-    It also adds --timeout, unless the default `timeout_s` is None. `aliases` are additional names
-    of --url.
+    It also adds --timeout, unless the default `timeout_s` is None. `aliases` are alternative names
+    for --url.
     """
     url_option = click.option(
         "--url",
@@ -154,7 +154,7 @@ def admin_options(timeout_s: float = _TIMEOUT_S) -> Decorator:
 
 
 def _replace_hosts(hosts: str) -> str:
-    """Return $RAFTD_URL with `hosts` as its client listeners."""
+    """Return $RAFTD_URL with its addresses replaced by `hosts`."""
     if "," not in hosts:
         hosts = format_address(*parse_endpoint(hosts, DEFAULT_PORT))
     scheme, separator, rest = url_or_default(None).rpartition("://")
@@ -198,7 +198,7 @@ def _read_url(path: str) -> str:
         if local:
             parameters |= {"certificate": local[0].certificate, "key": local[0].key}
     if "key" in parameters:
-        # The client would also send this token, and the node would reject it if it has expired.
+        # The client would also send this token, and the node would reject it if it had expired.
         os.environ.pop("RAFTD_TOKEN", None)
     else:
         default = parse_parameters(url_or_default(None))

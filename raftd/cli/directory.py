@@ -26,7 +26,7 @@ def directory_options(command: Callback) -> Callback:
 
 
 def data_directory(command: Callback) -> Callback:
-    """Add the options of `directory_options`, and pass the directory as argument `directory`."""
+    """Apply `directory_options`, and pass the selected path as the `directory` argument."""
 
     @wraps(command)
     def with_directory(

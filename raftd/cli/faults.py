@@ -79,7 +79,7 @@ def sim(
 
     The run checks all invariants. A seed always produces the same run.
 
-    Exit with status 1 if an invariant was violated or a mutant was not detected.
+    Exit with status 1 if an invariant was violated or a mutant (an injected bug) was not detected.
     """
     from raftd.cli import sim as simulations
     from raftd.sim.mutants import MUTANTS

@@ -35,7 +35,7 @@ _TOKEN = click.option(
 _PRIORITY = click.option("--priority", type=PRIORITY, help="New priority; 0 is the most urgent.")
 _ERROR = click.option("--error", default="", help="Error message to store with the job.")
 _RESERVATION_FIELDS = ("id", "token", "tube", "priority", "ttr", "attempts", "body")
-#: Additional names of JSON fields, as in `/v1`.
+#: JSON field aliases that match the `/v1` HTTP API.
 _ALIASES = {
     "age": "age_s",
     "delay": "delay_s",
@@ -53,7 +53,7 @@ _JOBS_PER_KICK = 1_000
 
 
 def _print_job(fields: dict[str, Any]) -> None:
-    """Print a job as JSON. Its body is text, or base64 with `encoding` if it is not UTF-8."""
+    """Print a job as JSON. A non-UTF-8 body is base64-encoded, as indicated by `encoding`."""
     try:
         fields["body"] = fields["body"].decode()
     except UnicodeDecodeError:  # msgspec encodes bytes as base64
@@ -67,7 +67,7 @@ def _tube_fields(stats: Stats) -> dict[str, Any]:
 
 
 def _print_body(body: bytes) -> None:
-    """Print the body unchanged, or with control characters replaced if the output is a terminal."""
+    """Print the body, replacing control characters only if the output is a terminal."""
     sys.stdout.flush()
     if sys.stdout.isatty():
         click.echo(printable_text(body.decode(errors="backslashreplace").removesuffix("\n")))

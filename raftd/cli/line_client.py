@@ -76,7 +76,7 @@ class LineClient:
         self._on_event = on_event
         self._changed = threading.Condition()
         self._socket: socket.socket | None = None
-        self._pending: deque[bytes] = deque()  # commands without a reply
+        self._pending: deque[bytes] = deque()  # commands awaiting a reply
         self._is_closed = False
         self._error: Exception | None = None
 
@@ -180,7 +180,7 @@ class LineClient:
                     self._changed.notify_all()
 
     def _reconnect(self, pending: list[bytes]) -> None:
-        """Connect to the next reachable address. `pending` are the commands without a reply."""
+        """Connect to the next reachable address. `pending` lists the unanswered commands."""
         commands = ", ".join(command.decode(errors="replace") for command in pending)
         self._on_event(
             f"lost the connection to {format_address(*self.address)}"

@@ -35,7 +35,7 @@ LINE_PORT = 11300
 
 
 def find_line_listeners(cluster: Cluster) -> list[HostPort]:
-    """Return the line listeners in a configuration file, or of the nodes in a URL.
+    """Return the line protocol addresses of the nodes in a configuration file or URL.
 
     A URL contains only client ports. The line port is assumed to be the client port minus one, as
     in the configuration files in `conf`. Raises ConfigError.
@@ -124,8 +124,8 @@ def read_body(words: list[bytes], commands: BinaryIO) -> bytes:
 def run_piped(addresses: list[HostPort], tls: TlsFiles | None, commands: BinaryIO) -> None:
     """Send the commands, and print their replies.
 
-    Raises NotConnected. If a put is invalid, raises CommandRefused after the replies to all earlier
-    commands.
+    Raises NotConnected. If a put is invalid, raises CommandRefused after printing the replies to
+    all earlier commands.
     """
     client = LineClient(addresses, _print_reply, lambda text: None, reconnects=False, tls=tls)
     client.connect()

@@ -165,7 +165,7 @@ def redact(value: Any) -> Any:
 
 
 def command_name(kind: type) -> str:
-    """Return the name of a command, operation or access change in JSON."""
+    """Return the JSON name of a command, operation or access change."""
     return _COMMAND_NAMES.get(kind) or re.sub(r"\B([A-Z])", r"_\1", kind.__name__).lower()
 
 

@@ -30,7 +30,7 @@ from raftd.wire.client import (
 )
 
 _POLL_INTERVAL_S = 0.2
-#: Maximum time to confirm a removal with another node. It is long enough for an election.
+#: Seconds to wait for another node to confirm a removal. This allows for an election.
 _CONFIRM_TIMEOUT_S = 5.0
 
 
@@ -174,8 +174,8 @@ def member_remove(node: int, cluster: Cluster) -> None:
 def _remove_member(node: int, cluster: Cluster) -> None:
     """Remove a member. Raises RaftdError.
 
-    If the request was sent to the node being removed, it may exit before it replies. In this case,
-    another node confirms the removal.
+    If the node being removed receives the request, that node may exit before replying. In this
+    case, another node confirms the removal.
     """
     with cluster.connect() as connection:
         reply: object

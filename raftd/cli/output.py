@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from rich.console import Console
     from rich.table import Table
 
-#: Width of output to a pipe or a file, in which lines are not wrapped.
+#: Output width for pipes and files, large enough to prevent line wrapping.
 _PIPE_WIDTH = 10_000
 #: Called with the amount of completed work and the total, which is None if it is unknown.
 Progress = Callable[[int, int | None], None]
@@ -84,7 +84,7 @@ def printable_text(text: str) -> str:
 
 
 def print_fields(fields: Mapping[str, object], min_width: int = 0) -> None:
-    """Print a line for each field. The column of names has at least `min_width` characters."""
+    """Print a line for each field. The name column is at least `min_width` characters wide."""
     width = max(min_width, max(map(len, fields)) + 2)
     for name, value in fields.items():
         text = "" if value is None else printable(str(value))

@@ -24,8 +24,7 @@ if TYPE_CHECKING:
     from raftd.client.blocking import Client
 
 _INPUT = click.Path(exists=True, dir_okay=False, allow_dash=True)
-#: Maximum number of lines in one put, and their maximum size in bytes. Several such puts fit in one
-#: batch.
+#: Maximum number of lines and bytes per put. Several such puts fit in one batch.
 _LINES_PER_PUT = 500
 _LINE_BYTES_PER_PUT = 256 << 10
 

@@ -41,9 +41,9 @@ def create_new_cluster(
 ) -> tuple[str, Meta]:
     """Create a new cluster from the data directory of `node`, its only member.
 
-    This is the last resort if a majority of the nodes are lost. The new cluster includes all
-    entries in the directory, including uncommitted entries. The old directory is kept under another
-    name. Return that name, and the metadata of the new snapshot. `warn` is called if entries may be
+    This is the last resort if a majority of the nodes are lost. The new cluster contains all
+    entries in the directory, even uncommitted ones. The old directory is kept under another name.
+    Return that name, and the metadata of the new snapshot. `warn` is called if entries may be
     missing. Raises RaftdError or OSError, in which case nothing is changed.
     """
     fs = RealFileSystem()
@@ -132,6 +132,6 @@ def _recover(fs: RealFileSystem, directory: str, accept_tail: bool) -> Iterator[
         segments.recover(identity.first_segment, log.meta.base if log.meta is not None else NO_BASE)
         yield f"removed the damaged log tail; a copy is in log/{segments.cut(tail)}"
     vote = VoteFile(fs, directory)
-    vote.read()  # `write` continues its sequence number
+    vote.read()  # load the sequence number that `write` increments
     vote.write(msgspec.structs.replace(identity, uncertain=False))
     yield ("lifted the voting restriction; entries that were only in the removed log tail are lost")

@@ -18,7 +18,7 @@ from raftd.errors import CommandRefused
 from raftd.storage.filesystem import RealFileSystem
 from raftd.storage.snapshots import Meta
 
-#: Name of a backup until it is complete, and the prefix of its temporary file.
+#: File name of a backup in progress, and the prefix of its temporary file.
 _INCOMPLETE = ".raftd-incomplete"
 
 

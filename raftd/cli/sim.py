@@ -33,7 +33,7 @@ _BATCH_SEEDS = 10_000
 
 
 def apply_mutant(mutant: str | None) -> AbstractContextManager[None]:
-    """Return a context manager that applies the mutant, if any."""
+    """Return a context manager that applies the mutant (an injected bug), if any."""
     return mutants.applied(mutant) if mutant is not None else nullcontext()
 
 
@@ -157,7 +157,7 @@ def load_plan(path: Path) -> Plan:
 
 
 def create_plan(seed: int) -> Plan:
-    """Return the plan of a seed."""
+    """Generate the simulation plan for a seed."""
     options = draw(seed)
     return Plan(options, plan(options))
 

@@ -194,7 +194,7 @@ def _with_failures(status: Status, failures: object) -> NodeStatus:
 
 
 def _row(address: HostPort, status: Status, leader: Status | None) -> dict[str, object]:
-    """Return a node's cells by heading."""
+    """Return a node's table row, keyed by column heading."""
     match = lag = gateway = clients = "–"
     if leader is not None:
         index = leader.last_index if leader.node == status.node else leader.match.get(status.node)
@@ -283,7 +283,7 @@ def _node_warnings(status: NodeStatus) -> Iterator[str]:
 
 
 def _fit_table(rows: list[dict[str, object]], width: int) -> RenderableType:
-    """Return a table without the optional columns that do not fit."""
+    """Return a table, dropping optional columns until it fits in `width`."""
     widths = {
         heading: max(len(heading), *(len(str(row[heading])) for row in rows)) + 1
         for heading in rows[0]

@@ -15,7 +15,7 @@ _TIME = re.compile(
 
 
 def parse_time(value: str) -> datetime:
-    """Parse a time in ISO 8601, or in the format in which raftd prints times. Raises BadParameter.
+    """Parse a timestamp in ISO 8601 or in raftd's output format. Raises BadParameter.
 
     A time without an offset is local time. If it does not exist because clocks go forward, return
     the first time after the change, as schedules do. If it occurs twice because clocks go back,

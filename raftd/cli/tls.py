@@ -116,7 +116,7 @@ operator.key  key of operator.pem
     help="Id of a node to renew. Can be repeated.  [default: all nodes and clients]",
 )
 def renew(config: str, directory: Path | None, days: int, node: tuple[int, ...]) -> None:
-    """Create new certificates, signed by the authority in the directory.
+    """Renew certificates, using the existing certificate authority.
 
     Copy them to the nodes and clients. A node's key changes only if it was revoked, in which case
     copy the key too. Nodes reload changed files within seconds, without dropping connections.
@@ -152,7 +152,7 @@ def renew(config: str, directory: Path | None, days: int, node: tuple[int, ...])
 
 
 def _find_hosts(config: Config, node: int) -> list[str]:
-    """Return the names under which clients reach a node."""
+    """Return the host names and addresses that clients use to reach a node."""
     from raftd.web.origin import host_name
 
     return [config.address(node).host, *filter(None, map(host_name, config.http_names))]
@@ -339,7 +339,7 @@ def _find_directory(directory: Path | None, config: str) -> Path:
 
 
 def _read_authority(directory: Path) -> CertifiedKey:
-    """Read the certificate and the key of the authority. Raises RaftdError."""
+    """Read the CA certificate and key. Raises RaftdError."""
     from raftd.authority import CertifiedKey, read_key
     from raftd.server.pem import read_certificates
 

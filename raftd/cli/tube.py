@@ -280,7 +280,7 @@ def _read_policies(file: str) -> dict[str, Any]:
 
 
 def _check_cycles(documents: dict[str, Any], current: dict[str, Any]) -> None:
-    """Raise CommandRefused if dead letters would form a cycle."""
+    """Raise CommandRefused if the dead letter tubes would form a cycle."""
 
     def policy_after(name: str) -> Any:
         document = documents[name] if name in documents else current.get(name)

@@ -1,4 +1,4 @@
-"""Values that several commands accept: numbers, addresses and files that contain a secret."""
+"""Argument types shared by several commands: numbers, addresses and secret files."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`raftd log list` and `raftd log verify`: the condition of the files in a data directory."""
+"""`raftd log list` and `raftd log verify`: integrity checks for a data directory."""
 
 from __future__ import annotations
 

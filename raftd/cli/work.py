@@ -83,12 +83,12 @@ def work(
 ) -> None:
     """Reserve jobs, and call a Python function or run a command for each job.
 
-    MODULE can be in the current directory. A job is deleted when the function returns. If the
-    function raises an exception, the attempt fails, and the job becomes ready again after
+    MODULE can be imported from the current directory. A job is deleted when the function returns.
+    If the function raises an exception, the attempt fails, and the job becomes ready again after
     --retry-delay. For other outcomes, raise an exception from raftd.work: Snooze(seconds),
-    Retry(seconds), DeadLetter(error), or Dead(error) to bury the job. The function can be an
-    `async def` function: up to --threads calls run concurrently. With --exec, a job is deleted if
-    the command exits with status 0.
+    Retry(seconds), DeadLetter(error), or Dead(error) to bury the job. For an `async def` function,
+    up to --threads calls run concurrently. With --exec, a job is deleted if the command exits with
+    status 0.
 
     After SIGTERM or Ctrl-C, the worker stops reserving jobs, and running jobs have --grace seconds
     to finish. After this time, or after a second signal, unfinished jobs are released without

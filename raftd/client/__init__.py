@@ -1,4 +1,4 @@
-"""Clients of a raftd cluster: `Client` for threads, `AsyncClient` for asyncio, and `TwistedClient`.
+"""Python clients for raftd: `Client` (blocking), `AsyncClient` (asyncio) and `TwistedClient`.
 
 The clients do not import server code. Classes are imported lazily, so a program loads only the
 client that it needs.

@@ -14,7 +14,7 @@ DEFAULT_URL = "raftd://127.0.0.1:11301"
 
 
 def url_or_default(url: str | None) -> str:
-    """Return `url`, falling back to $RAFTD_URL and then to the local node if it is None.
+    """Return `url` or, if it is None, $RAFTD_URL or the local node's URL.
 
     Raises ValueError if `url` is not a string.
     """
@@ -26,7 +26,7 @@ def url_or_default(url: str | None) -> str:
 
 
 def parse_addresses(url: str | None) -> list[HostPort]:
-    """Return the client listeners in `url`, or in the default URL if it is None.
+    """Return the node addresses in `url`, or in the default URL if `url` is None.
 
     A host without a port uses the port of the next host that specifies one. Raises ValueError.
 

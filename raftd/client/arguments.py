@@ -72,7 +72,7 @@ def whole_number_or_none(name: str, value: int | None) -> int | None:
 
 
 def count(name: str, value: int, maximum: int = MAX_CREDIT) -> int:
-    """Return a number of jobs from 1 to `maximum`."""
+    """Validate and return a job count, which must be between 1 and `maximum`."""
     value = whole_number(name, value)
     if not 1 <= value <= maximum:
         raise Refused(f"{name} must be between 1 and {maximum:,}, not {value}")
@@ -110,7 +110,7 @@ def check_choice(name: str, value: str, *choices: str) -> None:
 
 
 def tube(name: str) -> str:
-    """Return a valid tube name as a str."""
+    """Validate a tube name and return it as a str."""
     name = text("tube", name)
     if not is_tube_name(name):
         raise Refused(INVALID_TUBE)
@@ -120,7 +120,7 @@ def tube(name: str) -> str:
 def tubes(names: Iterable[str | Iterable[str]]) -> list[str]:
     """Return a flat list of tube names, by default `["default"]`. Items can be lists of names.
 
-    A number was probably meant as a timeout, so the error message suggests `timeout=`.
+    If an item is a number, it was probably meant as a timeout, so the error suggests `timeout=`.
     """
     found: list[str] = []
     for name in names or ("default",):

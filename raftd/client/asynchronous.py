@@ -51,9 +51,10 @@ from raftd.wire.schedule import ScheduleDocument
 class AsyncJob(JobView):
     """A reserved job.
 
-    When used as a context manager, the job is deleted on success, failed if an exception is raised,
-    and released if the task is cancelled. Until the job is finished, the client renews its
-    reservation automatically. All methods raise LostReservation if the reservation has expired.
+    When used as a context manager, the job is deleted on success, marked as failed on an exception,
+    and released if the caller is interrupted. Until the job is finished, the client renews its
+    reservation automatically. Methods that modify the job raise LostReservation if the reservation
+    has expired.
 
     With `wait=False`, a method that finishes the job returns without waiting for the commit. The
     client retries until a node replies, and reports the result to `on_finished`."""
@@ -75,14 +76,14 @@ class AsyncJob(JobView):
         return self._client._is_held(self._reservation)
 
     def on_lost(self, call: Callable[[], object]) -> None:
-        """Invoke the callback once if the reservation expires. The callback must not block."""
+        """Register a callback to run once if the reservation expires. It must not block."""
         self._client._set_on_lost(self._reservation, call)
 
     #: Former name.
     when_lost = on_lost
 
     def on_finished(self, call: Callable[[RaftdError | None], object]) -> None:
-        """Invoke the callback with the result of a call with `wait=False`: None, or the error.
+        """Register a callback for the outcome of a `wait=False` call: None or an exception.
 
         The callback must not block. Without a callback, errors are logged."""
         self._client._set_on_finished(self._reservation, call)
@@ -96,7 +97,7 @@ class AsyncJob(JobView):
     async def release(
         self, delay: float = 0, priority: int | None = None, *, wait: bool = True
     ) -> None:
-        """Return the job to the queue after `delay` seconds. This is not a failed attempt."""
+        """Requeue the job after `delay` seconds, without counting a failed attempt."""
         operation = o.Release(
             self._jobs, milliseconds("delay", delay), arguments.priority(priority)
         )
@@ -117,7 +118,7 @@ class AsyncJob(JobView):
     ) -> None:
         """Report a failed attempt, and return the job to the queue after `delay` seconds.
 
-        With a delay of 0, or with `unless_backoff`, the tube's backoff policy applies. If there is
+        If `delay` is 0 or `unless_backoff` is true, the tube's backoff policy applies. If there is
         neither a delay nor a backoff, `default_backoff` selects a delay that doubles with each
         attempt, from 0.1 to 10 seconds. `error` is stored with the job."""
         operation = o.Fail(
@@ -137,11 +138,11 @@ class AsyncJob(JobView):
         await self._apply(operation, wait)
 
     async def dead_letter(self, error: BaseException | str = "", *, wait: bool = True) -> None:
-        """Declare the job dead: move it to the dead letter tube, if any, or bury it."""
+        """Move the job to the dead letter tube, or bury it if none is configured."""
         await self._apply(o.DeadLetter(self._jobs, arguments.error(error)), wait)
 
     async def touch(self) -> None:
-        """Restart the time to run. The client also does this automatically."""
+        """Renew the reservation for another time to run. The client does this automatically."""
         await self._apply(o.Touch(self._jobs), wait=True)
 
     async def _apply(self, operation: o.Operation, wait: bool) -> None:
@@ -199,7 +200,7 @@ class AsyncJobs:
         self._client._set_on_arrival(self._subscription, call)
 
     def set_prefetch(self, prefetch: int) -> None:
-        """Change the number of jobs that are reserved at a time."""
+        """Set the maximum number of jobs reserved at a time."""
         prefetch = arguments.count("prefetch", prefetch)
         self._client._invoke(self._client.core.set_prefetch, self._subscription, prefetch)
 
@@ -258,12 +259,12 @@ class AsyncClient(AsyncDriver):
         """Put a job whose body is `body`, or `json` encoded as JSON, and return its id.
 
         The job becomes ready after `delay` seconds or at the time `run_at`. `ttr` and `priority`
-        default to the values in the tube's policy, or 60 seconds and 65,536. If the same put was
-        made with the same `key` within the last hour, return the id of that job instead.
+        default to the values in the tube's policy, or 60 seconds and 65,536. `key` is an
+        idempotency key: repeating the put within an hour returns the id of the original job.
 
         The job expires if it is still waiting after `ttl` seconds. Each tube in `copy_to` receives
         a copy in the same atomic operation. With `only_existing`, tubes that do not exist are
-        skipped, and NotFound is raised if no tube exists."""
+        skipped, and NotFound is raised if none of them exists."""
         body = arguments.body("body", body, json)
         options = delay, run_at, ttr, ttl, priority, key, copy_to, only_existing
         return await self._call(job_calls.put_one(tube, body, *options))
@@ -286,7 +287,7 @@ class AsyncClient(AsyncDriver):
     ) -> UniquePutResult:
         """Put a job, unless the tube has a job with the same `unique` key.
 
-        Return the id of the job and whether it is new. The key blocks other jobs until its job is
+        Return the id of the job and whether it is new. The key prevents duplicates until its job is
         deleted or dead (or first reserved, with `until="reserved"`), but for no longer than
         `unique_for` seconds. See `put` for the other arguments."""
         body = arguments.body("body", body, json)
@@ -350,8 +351,8 @@ class AsyncClient(AsyncDriver):
         Up to `prefetch` jobs are reserved at a time. Finishing a job makes room for the next.
 
         `concurrency` is the number of jobs that the program processes at the same time. The client
-        increases it automatically. If the program crashes, the cluster counts a failed attempt for
-        that many jobs, but not for jobs that were only prefetched."""
+        increases it if more jobs are in progress. If the program crashes, the cluster counts a
+        failed attempt for that many jobs, but not for jobs that were only prefetched."""
         valid = job_calls.check_subscription(arguments.tubes(tubes), prefetch, concurrency)
         return AsyncJobs(self, self._subscribe(valid.tubes, valid.credit, valid.concurrency))
 
@@ -413,7 +414,7 @@ class AsyncClient(AsyncDriver):
         return await self._call(job_calls.peek_next(tube, state))
 
     async def declare(self, tube: str, *, temporary: bool = False) -> bool:
-        """Keep a tube even when it is empty. Return whether the declaration is new.
+        """Declare a tube, so that it persists when empty. Return whether the declaration is new.
 
         A `temporary` tube is removed with its jobs once it is unused and all sessions that declared
         it have ended. Declare it again if `session` changes."""
@@ -451,7 +452,7 @@ class AsyncClient(AsyncDriver):
         """Set the policy of a tube, or remove it with None. Return the new version.
 
         `version` is the expected version of the current policy, or 0 if it must not exist.
-        Raises Conflict, and Refused for an invalid policy."""
+        Raises Conflict on a version mismatch, or Refused if the policy is invalid."""
         tube = arguments.text("tube", tube)
         versions = {} if version is None else {tube: version}
         return await self.set_policies({tube: policy}, versions)
@@ -482,10 +483,10 @@ class AsyncClient(AsyncDriver):
     ) -> tuple[int, Selection]:
         """Count the buried jobs and dead letters in a tube.
 
-        Count only jobs whose last error contains `error`, that died in the tube `source_tube`, and
+        Count only jobs whose last error contains `error`, that came from `source_tube`, and
         that have been dead or buried for at least `older` and at most `newer` seconds. Return the
-        count and a selection to pass to `replay`. The selection excludes jobs that die or are
-        buried later. `origin` is the former name of `source_tube`."""
+        count and a selection to pass to `replay`. The selection excludes jobs that are
+        dead-lettered or buried later. `origin` is the former name of `source_tube`."""
         selection = Selection(
             arguments.text("tube", tube),
             arguments.text("error", error),
@@ -504,9 +505,9 @@ class AsyncClient(AsyncDriver):
     ) -> tuple[int, int]:
         """Move, kick or delete the jobs that `count_dead` selected.
 
-        `move` moves each job to the tube `to`, by default to the tube in which it died. Return the
-        number of jobs processed and the number skipped, for example because the tube is full.
-        The jobs are processed in steps. No job is processed twice."""
+        The `move` action sends each job to the tube `to`, which defaults to the job's source tube.
+        Return the number of jobs processed and the number skipped, for example because the tube is
+        full. The jobs are processed in steps. No job is processed twice."""
         done = skipped = 0
         after: int | None = 0
         while after is not None:
@@ -545,7 +546,7 @@ class AsyncClient(AsyncDriver):
         """Create or replace a schedule, or remove it with None. Return the new version.
 
         `version` is the expected version of the current schedule, or 0 if it must not exist.
-        Raises Conflict, and Refused for an invalid schedule."""
+        Raises Conflict on a version mismatch, or Refused if the schedule is invalid."""
         return await self._call(schedule_calls.set_schedule(name, schedule, version))
 
     async def pause_schedule(self, name: str) -> None:

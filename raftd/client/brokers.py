@@ -17,7 +17,7 @@ TASK_TTR_S = 86_400
 #: Amount subtracted from the job priority for each level of message priority.
 _PRIORITY_STEP = 1_000
 #: Maximum number of connections or consumers per client. A client can have 16 subscriptions, and
-#: each connection can need two.
+#: each connection may need two.
 _USERS_PER_CLIENT = 8
 
 #: The connections and consumers that share each client, by URL and client number.
@@ -35,7 +35,7 @@ def count_allowed_copies(body: bytes) -> int:
 
 
 def acquire_client(url: str | None, user: object) -> Client:
-    """Return a shared client that has room for the subscriptions of `user`."""
+    """Return a shared client with spare capacity for `user`, a connection or consumer."""
     number = 0
     while True:
         # Add first and check afterwards, to avoid a lock that could be held during a fork.

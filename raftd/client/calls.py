@@ -1,4 +1,4 @@
-"""A call: a request and the conversion of its reply.
+"""The `Call` class, which pairs a request with a parser for its reply.
 
 `job_calls.py`, `tube_calls.py` and `schedule_calls.py` build the calls for all clients.
 """

@@ -1,4 +1,4 @@
-"""A blocking connection to a node for the command line, with a timeout for each request."""
+"""A blocking connection to a node, with per-request timeouts. Used by the `raftd` command."""
 
 from __future__ import annotations
 
@@ -137,5 +137,5 @@ def connect_to_any(
 
 
 def printable(text: str) -> str:
-    """Replace characters that could control a terminal."""
+    """Replace control characters so that the text is safe to print on a terminal."""
     return "".join(letter if letter.isprintable() else "?" for letter in text)

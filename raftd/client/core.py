@@ -30,9 +30,9 @@ from raftd.jobs import operations
 from raftd.jobs import replies as r
 from raftd.limits import MAX_JOBS_PER_OPERATION
 
-#: Seconds to wait until a node confirms the end of the session.
+#: Seconds to wait for a node to confirm the end of the session.
 END_TIMEOUT_S = 2.0
-#: Total size in bytes of pushed jobs after which the client confirms them. Nodes stop pushing at
+#: The client confirms pushed jobs once they total this many bytes. Nodes stop pushing at
 #: 1 MiB of unconfirmed jobs.
 _CONFIRM_BYTES = 256 << 10
 
@@ -203,7 +203,7 @@ class Core(Session):
         deadline_s: float,
         done: Done,
     ) -> None:
-        """Apply an operation to a job that stays reserved, such as a touch."""
+        """Apply an operation that leaves the job reserved, such as a touch."""
 
         def reply_received(result: object) -> None:
             if isinstance(result, r.UnchangedJobs) and result.jobs:
@@ -314,7 +314,8 @@ class Core(Session):
     def _job_finished(self, reservation: Reservation) -> None:
         """Return one credit to a finished job's subscription.
 
-        Credit is sent in batches, or at the next tick.
+        Each credit lets the node push one more job. Credits are sent once they reach half the
+        prefetch count, or at the next tick.
         """
         subscription = reservation.subscription
         if (

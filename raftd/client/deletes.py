@@ -13,9 +13,9 @@ from raftd.jobs import operations
 from raftd.jobs import replies as r
 from raftd.limits import MAX_CREDIT, MAX_JOBS_PER_OPERATION
 
-#: Number of deletes before batching begins. This equals the maximum prefetch of a client.
+#: Number of deletes before batching begins. This equals the maximum prefetch count.
 _SEPARATE_DELETES = MAX_CREDIT
-#: Number of operations in flight at which deletes are batched.
+#: Deletes are batched only while at least this many operations are in flight.
 _BUSY_OPERATIONS = 4
 
 

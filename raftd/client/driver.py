@@ -121,7 +121,7 @@ class Driver(ABC):
         files.context()
 
     def _invoke(self, method: Callable[[*Arguments, float], T], *arguments: *Arguments) -> T:
-        """Call a method of the core with the current time as last argument, and send the output."""
+        """Call a core method with the current time as its last argument, and send the output."""
         with self._lock:
             result = method(*arguments, self._now_s)
             self._flush()

@@ -63,7 +63,7 @@ class LostReservation(RaftdError):
 class StaleToken(LostReservation, NotFound):
     """The token does not match the job's current reservation.
 
-    This is also a `NotFound`, which earlier versions raised.
+    This also subclasses `NotFound` for backward compatibility.
     """
 
 

@@ -24,8 +24,8 @@ from raftd.wire import client as w
 
 PRIORITY = 65_536
 TTR_S = 60.0
-#: Maximum number of jobs per `reserve_many` call. It sends several requests, because a single large
-#: command would delay other clients.
+#: Maximum number of jobs per `reserve_many` call. The call is split into several requests, because
+#: a single large command would delay other clients.
 MAX_RESERVE_COUNT = 1_000
 _FINGERPRINT_BYTES = 16
 
@@ -115,7 +115,7 @@ def put_unique(
 
 
 def _delay_until(run_at: datetime | None, delay: float) -> float:
-    """Return the delay in seconds until `run_at`, or `delay` if it is None.
+    """Return the delay in seconds until `run_at`, or `delay` if `run_at` is None.
 
     Raises Refused if both are given, or if `run_at` has no time zone.
     """

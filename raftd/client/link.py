@@ -14,7 +14,7 @@ from raftd.wire.frames import FrameDecoder
 
 log = logging.getLogger("raftd.client")
 
-#: Timeout in seconds for the reply to the hello. A node without a majority does not reply.
+#: Seconds to wait for a reply to the hello (handshake). A node without a quorum does not reply.
 _HELLO_TIMEOUT_S = 2.0
 #: Timeout in seconds for a hello with a password, which the node must hash.
 _PASSWORD_HELLO_TIMEOUT_S = 5.0
@@ -77,7 +77,7 @@ class Link:
         self._out = [w.encode_hello(hello)]
 
     def lost(self, now_s: float, reason: str) -> None:
-        """Select the address and time of the next attempt."""
+        """Record a lost connection, and choose the address and time of the next attempt."""
         self.problem = reason or self.problem
         if self.is_attached:
             log.info("lost the connection to %s: %s", format_address(*self.address), self.problem)

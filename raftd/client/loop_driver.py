@@ -50,7 +50,7 @@ class LoopDriver(Driver):
         self._flush()
 
     def _flush(self) -> None:
-        """Send the core's pending output, and move the timer if the next tick is due earlier."""
+        """Send the core's pending output, and reschedule the timer if a tick is due earlier."""
         data = self.core.output()
         if data and self._stream is not None:
             self._stream.write(data)
@@ -81,7 +81,7 @@ class LoopDriver(Driver):
             self._drop(reason)
 
     def _drop(self, reason: str) -> None:
-        """End the connection or the attempt. `reason` is "" if the core detected the problem."""
+        """Disconnect or stop connecting. `reason` is "" if the core detected the problem."""
         stream, self._stream, self._connecting = self._stream, None, None
         if stream is not None:
             stream.abort()

@@ -1,4 +1,4 @@
-"""The records that a client keeps for its reserved jobs and its subscriptions."""
+"""Client-side state of reserved jobs and subscriptions."""
 
 from __future__ import annotations
 
@@ -113,10 +113,10 @@ class Subscription:
         self.error: RaftdError | None = None
         self.is_closed = False
         self.id = 0  # subscribe request id, or 0 before it is sent
-        self.received = 0  # number of the last pushed job
+        self.received = 0  # sequence number of the last pushed job
         self.unconfirmed_bytes = 0  # size of pushed bodies since the last confirmation
-        #: Number of finished jobs since credit was last sent. If `prefetch` is reduced, it becomes
-        #: negative, until enough jobs are finished.
+        #: Number of finished jobs since credit was last sent. Reducing `prefetch` can make this
+        #: negative until enough jobs finish.
         self.unsent_credit = 0
 
     def fail(self, error: RaftdError) -> None:

@@ -86,8 +86,8 @@ class JobInfo(_Body, msgspec.Struct, frozen=True):
     `error` the most recent error.
 
     If the job was declared dead, `death` is the reason: `attempts`, `expired`, `overflow` or
-    `rejected`. `origin` is the tube in which it died, `death_attempts` the number of failed
-    attempts at that time, and `dead_for` the time since then. For other jobs `death` is "".
+    `rejected`. `origin` is its source tube, `death_attempts` the number of failed attempts when it
+    was declared dead, and `dead_for` the time since then. For other jobs `death` is "".
 
     `buried_for` is the time since the job was buried. It is None for other jobs, and for jobs that
     were buried before feature level 6.
@@ -116,7 +116,7 @@ class JobInfo(_Body, msgspec.Struct, frozen=True):
     dead_for: float
     buried_for: float | None
 
-    # The names that HTTP and `--json` use.
+    # Aliases that match the field names in the HTTP API and in `--json` output.
     age_s = _Alias[float]("age")
     delay_s = _Alias[float]("delay")
     ttr_s = _Alias[float]("ttr")
@@ -173,7 +173,7 @@ class ScheduleInfo(ScheduleState[datetime], frozen=True):
 
 
 class Step(NamedTuple):
-    """Result of one replay step: the number of jobs processed and skipped.
+    """Result of one `replay` or `clear` step: the number of jobs processed and skipped.
 
     `after` is the position of the next step, or None after the last step.
     """
@@ -186,7 +186,7 @@ class Step(NamedTuple):
 class CountStep(NamedTuple):
     """Result of one counting step: the number of dead letters and buried jobs found.
 
-    `selection` is the selection to pass to the next step and to `replay`. `after` is the position
+    Pass `selection` to the next step and to `replay`. `after` is the position
     of the next step, or None after the last step.
     """
 

@@ -43,7 +43,7 @@ Done = Callable[[Any], None]
 
 #: Maximum number of requests in flight. It is below the nodes' limit of 128.
 _MAX_IN_FLIGHT = 96
-#: Seconds between checks for timeouts and due touches.
+#: Seconds between checks for timeouts and for reservations that need renewal.
 _TICK_S = 0.05
 #: Seconds between refreshes of the member list.
 _MEMBERS_INTERVAL_S = 30.0
@@ -257,7 +257,7 @@ class Session(ABC):
             self._link.write(read.request, now_s)
 
     def _session_ended(self) -> list[Callable[[], object]]:
-        """Repeat or fail the operations of the ended session. Return callbacks to invoke."""
+        """Retry or fail pending operations when the session ends. Return callbacks to invoke."""
         sent = self._remove_sent()
         self._unsent.extendleft(pending for pending in reversed(sent) if pending.can_repeat)
         text = "the session ended before a reply arrived; the operation may have taken effect"

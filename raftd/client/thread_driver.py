@@ -1,4 +1,4 @@
-"""I/O driver for the blocking client. A background thread touches jobs while workers are busy."""
+"""I/O driver for the blocking client. A background thread renews reservations."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ class ThreadDriver(Driver):
         self._wake_at_s = 0.0  # time until which the I/O thread sleeps
         self._is_connecting = False  # includes the TLS handshake
         self._unsent = b""
-        #: Results of name resolution that have not been tried yet.
+        #: Resolved addresses that have not been tried yet.
         self._untried: dict[HostPort, list[Any]] = {}
         self._thread = threading.Thread(target=self._run, name="raftd client", daemon=True)
         self._thread.start()
@@ -241,7 +241,7 @@ class ThreadDriver(Driver):
         )
 
     def _connect(self, host: str, port: int) -> None:
-        """Start connecting to the next address of a host. The name is resolved without the lock."""
+        """Start connecting to a host's next address. The lock is not held during DNS lookup."""
         try:
             untried = self._untried.get((host, port)) or socket.getaddrinfo(
                 host, port, type=socket.SOCK_STREAM

@@ -47,7 +47,7 @@ class TlsFiles(NamedTuple):
         return context
 
     def describe_problem(self, error: Exception) -> str:
-        """Return the message for an error that occurred while the files were loaded."""
+        """Describe an error that occurred while loading the files."""
         for path in filter(os.path.isfile, filter(None, self)):
             with suppress(OSError), open(path, "rb") as file:
                 if "-----BEGIN".encode("utf-16-le") in file.read():  # matches both byte orders

@@ -151,7 +151,7 @@ def count_dead(
 ) -> Call[CountStep]:
     """Count jobs that have been dead or buried for `older` to `newer` seconds.
 
-    The selection in the result excludes jobs that die or are buried later.
+    The selection in the result excludes jobs that are dead-lettered or buried later.
     """
     check(operations.Replay(selection, "move"))
     older_ms, newer_ms = milliseconds("older", older), milliseconds("newer", newer or 0)

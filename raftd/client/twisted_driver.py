@@ -246,7 +246,7 @@ class _Connection(Protocol):
 
 
 class _ConnectionAttempt(ClientFactory):
-    """An attempt to connect to each address of a host in turn. It is also a resolution receiver."""
+    """A factory that tries each address of a host in turn. It also receives the DNS results."""
 
     noisy = False
     cancel: Callable[[], object]

@@ -87,7 +87,7 @@ class Access:
         self._tubes: dict[tuple[str, Right], Tubes] = {}
 
     def replace(self, name: str, user: User | None) -> None:
-        """Add, replace or remove (None) the user `name`."""
+        """Add or replace the user `name`, or remove that user if `user` is None."""
         old = self.users.get(name)
         if old is not None:
             for token in old.tokens.values():

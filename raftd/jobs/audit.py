@@ -24,7 +24,7 @@ def record(
     user: str | None = None,
     log: deque[g.Record] | None = None,
 ) -> None:
-    """Add a record. By default, it goes in the tube log and names the session's user.
+    """Add a record. `log` defaults to the tube audit log, and `user` to the session's user.
 
     If the action can remove the acting user, look up the name first and pass it as `user`.
     """

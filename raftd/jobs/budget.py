@@ -4,8 +4,8 @@ Work is counted in steps. A step is the cost of accessing one item of a table, a
 small virtual machine. Unlike a time limit, a step limit stops an entry at the same point on all
 nodes.
 
-- The commands in a batch cost at most `commands` steps, unless there is only one. The gateway that
-  creates the batch enforces this.
+- The commands in a batch cost at most `commands` steps, unless the batch has only one command. The
+  gateway that creates the batch enforces this.
 - All other work in an entry is limited to `entry - commands` steps: timers, closed sessions, kicked
   jobs, and jobs for waiting sessions. Work carried over from earlier entries can use `left_over` of
   these steps. The remaining work is done by later entries, which the leader appends. In addition,
@@ -148,7 +148,7 @@ CALENDAR_STEPS = 25_000
 #: Cost of closing a client connection after the cluster has closed this node's gateway.
 ABANDON_SESSION_STEPS = 300
 
-#: Costs of a read with its reply, of each item in the reply, and of each item that is only scanned.
+#: Read costs: the base cost, the cost per item returned, and the cost per item only scanned.
 READ_STEPS = 200
 READ_ITEM_STEPS = 12
 SCANNED_STEPS = 2

@@ -334,7 +334,7 @@ class _Payload(
 class Batch(_Payload, frozen=True, tag=1):
     """Commands from one gateway. Batches are numbered consecutively from 1 in each incarnation.
 
-    A numbered batch never changes. It may be logged several times but is applied only once.
+    A numbered batch never changes. It may appear in the log several times but is applied once.
     """
 
     node: int
@@ -420,7 +420,7 @@ STATUS_LEVEL = 6
 #: Minimum feature level for burial timestamps and for auditing replays that start at any job.
 REPLAYS_LEVEL = 6
 
-#: From this level on, an attempt counts as failed only if the program received the job, and a
+#: From this level on, an attempt counts as failed only if the application received the job, and a
 #: planned node shutdown does not count as a failure.
 ATTEMPTS_LEVEL = 7
 

@@ -139,7 +139,7 @@ def wait_timed_out(queue: Queue, timer: Timer, id: tuple[int, int, int]) -> None
     if kind is Kind.SOON:
         deadline_soon_ms = _find_deadline_soon(queue, session)
         if (deadline_soon_ms or 0) != session.deadline_soon_ms:
-            # A reserved job was touched, or finished with its token.
+            # A reserved job was touched, or another session finished it using its token.
             queue.timers.remove(timer)
             _schedule_deadline_soon(queue, session, deadline_soon_ms)
             return

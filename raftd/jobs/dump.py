@@ -1,7 +1,7 @@
 """Write a snapshot.
 
-Every node that supports the cluster's feature level can load it: newer fields are omitted, and
-newer piece types are written only if their state exists.
+Every node that supports the cluster's feature level can load the snapshot: newer fields are
+omitted, and newer piece types are written only if their state exists.
 """
 
 from __future__ import annotations
@@ -104,7 +104,7 @@ def _dump_jobs(queue: Queue, piece_bytes: int) -> Iterator[p.Piece]:
     for id in sorted(queue.jobs):
         job = queue.jobs[id]
         _, tube, *row = msgspec.structs.astuple(job)
-        # The field is unused, or is a position that differs between nodes.
+        # Normalize `deadline_ms`: unused values and old burial positions can differ between nodes.
         if not job.has_deadline:
             row[_DEADLINE] = job.burial_position if job.state is State.BURIED else 0
         rows.append((id, numbers[tube.name], *row))

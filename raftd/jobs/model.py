@@ -1,6 +1,6 @@
 """Data structures of the queue: jobs, tubes, sessions and gateways.
 
-The transitions between job states are listed in `transitions.py`.
+The operations that change a job's state are listed in `transitions.py`.
 
                      put with delay            put
                           │                     │
@@ -43,7 +43,7 @@ _MAX_UNSORTED_RESERVATIONS = 16
 JobIndex = SortedPages[tuple[int, int]]
 #: (node id, session number)
 SessionKey = tuple[int, int]
-#: Node number in the key of a client session, which belongs to no node.
+#: Node id in the key of a client session, which belongs to no node.
 NO_NODE = 0
 
 
@@ -54,7 +54,7 @@ class State(IntEnum):
     BURIED = 3
 
 
-#: Exceeds the number of jobs that can be buried in one millisecond of log time. Entries appended
+#: Upper bound on the number of jobs buried in one millisecond of log time. Entries appended
 #: together share a timestamp, but this many bury commands would take up megabytes.
 BURIALS_PER_MS = 100_000
 
@@ -87,7 +87,7 @@ class Job(Struct, gc=False):
 
     @property
     def attempts(self) -> int:
-        """Number of reservations that did not end by release or bury, including the current one."""
+        """Number of reservations not ended by a release or bury, including the current one."""
         return self.reserves - self.releases - self.buries
 
     @property
@@ -123,7 +123,7 @@ class PolicyRecord(Struct, gc=False):
     For a dead job, the record holds the reason (`dead_reason`, "" for other jobs), the time, the
     number of failed attempts, and the tube in which the job died (`origin`).
 
-    `unique` is the job's unique key. Its tube rejects other jobs with this key until
+    `unique` is the job's unique key. The tube rejects other jobs with this key until
     `unique_until_ms` (0 for no limit) or, if `until_reserved` is set, until the first reservation.
     A dead job gives up its key and reclaims it when replayed.
     """
@@ -402,8 +402,8 @@ class ClientSession(AnySession):
         #: Replies to reserves that blocked.
         self.late_replies: dict[int, list[tuple[int, int]]] = {}
         self.waits: dict[int, Wait] = {}  # by request id
-        #: Per subscription, the number of in-progress jobs that have timed out since the client's
-        #: last request. Until its next request, the client is assumed not to have started
+        #: For each subscription, the number of in-progress jobs that have timed out since the
+        #: client's last request. Until its next request, the client is assumed not to have started
         #: other jobs in their place.
         self.overdue: dict[int, int] = {}
         self.watching = 0  # number of tubes in all waits

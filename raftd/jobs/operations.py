@@ -270,7 +270,7 @@ class Clear(_Operation, frozen=True, tag=22):
 
 
 class Plan(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
-    """The job that a schedule puts, and when to put it, by the leader's wall clock.
+    """A schedule's job and its timing, which is based on the leader's wall clock.
 
     The schedule fires according to a `cron` expression in time zone `zone`, every `every_ms`, or
     once at `at_ms` (milliseconds since 1970). With `puts_missed`, one job is put for all missed
@@ -337,7 +337,7 @@ ScheduleOperation = SetSchedule | PauseSchedule | RunSchedule
 #: Operations on tubes.
 TubeOperation = Kick | Pause | Declare | Undeclare | SetPolicies | Replay | Clear
 
-#: Operations for which a connection can use `commands.Perform`.
+#: Operations that a connection can submit through `commands.Perform`.
 ConnectionOperation = Put | JobsOperation | TubeOperation | ScheduleOperation
 
 #: Client protocol operations.

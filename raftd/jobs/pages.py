@@ -1,10 +1,10 @@
 """A sorted collection with bounded work per operation.
 
 A heap with lazy removal is fast on average, but a single call can skip or rebuild half a million
-removed items, on all nodes in the same entry. Here, removed items are deleted immediately. The
-items are kept in sorted pages of up to `PAGE_ITEMS` items. Adding and removing use binary search
-for the page and for the position in it, and move at most one page in memory. A thousand pages hold
-up to half a million items.
+removed items, stalling all nodes at the same log entry. This collection deletes items immediately
+instead. The items are kept in sorted pages of up to `PAGE_ITEMS` items. Adding and removing use
+binary search for the page and for the position in it, and move at most one page in memory. A
+thousand pages hold up to half a million items.
 """
 
 from __future__ import annotations

@@ -105,7 +105,7 @@ def _require(
 
 
 def require_user(queue: Queue, session: AnySession, command: Any) -> None:
-    """Require no permission: the command affects only the session, or checks each job itself."""
+    """Require only authentication, for commands that are session-local or do their own checks."""
 
 
 def require(right: Right) -> Check:
@@ -145,9 +145,10 @@ def require_policies(queue: Queue, session: AnySession, operation: o.SetPolicies
 
 
 def require_replay(queue: Queue, session: AnySession, operation: o.Replay) -> Refusal | None:
-    """Require permission to put jobs into the target tube, but not into the source tubes.
+    """Require manage permission on the replayed tube and put permission on an explicit target.
 
-    The source tubes are exempt because their own policies moved the jobs here.
+    Returning jobs to their source tubes needs no put permission, because those tubes' own policies
+    dead-lettered the jobs.
     """
     target = operation.to if operation.action == "move" else ""
     required = [(Right.MANAGE, operation.which.tube), *([(Right.PUT, target)] if target else [])]

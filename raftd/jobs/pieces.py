@@ -1,6 +1,7 @@
 """The stored format of the records ("pieces") that make up a snapshot.
 
-Counts (jobs by state, users of a tube) and timers are not stored, but derived from the objects.
+Counts (jobs by state, sessions using a tube) and timers are not stored, but derived from the
+objects.
 """
 
 from __future__ import annotations
@@ -138,7 +139,7 @@ class AllWaiters(Piece, frozen=True, tag=14):
 class Clients(Piece, frozen=True, tag=17):
     """State of all client sessions. Since feature level 3.
 
-    Holds the last session number and the sessions that are disconnected but not yet detached.
+    Holds the last session number and the detached sessions whose waits are not yet suspended.
     """
 
     last_number: int
@@ -174,7 +175,7 @@ class Wait(Piece, frozen=True, tag=19):
 class Unfinished(Piece, frozen=True, tag=32):
     """Unfinished jobs for a subscription with known concurrency. Since feature level 7.
 
-    The subscription belongs to the last loaded client session. See `Wait` and
+    The subscription belongs to the last loaded client session. See `model.Wait` and
     `ClientSession.overdue`.
     """
 
@@ -185,7 +186,7 @@ class Unfinished(Piece, frozen=True, tag=32):
 
 
 class Prefetched(Piece, frozen=True, tag=33):
-    """See `Clients.prefetched`. Since feature level 7."""
+    """Reservation tokens of prefetched jobs (`queue.Clients`). Since feature level 7."""
 
     tokens: list[int]
 
@@ -288,7 +289,7 @@ class Holders(Piece, frozen=True, tag=35):
 
 
 class Records(Piece, frozen=True, tag=30):
-    """Records from either the user and member log or the tube log. Since feature level 5."""
+    """Audit records of user and membership changes, or of tube changes. Since feature level 5."""
 
     is_tube_log: bool
     rows: list[Record]

@@ -1,7 +1,7 @@
 """Tube policies (docs/queues.md).
 
-A policy applies at the time of each event, so a change also affects existing jobs. The exception is
-a job's time to live, which is fixed when the job enters the tube.
+A policy is evaluated each time a job event occurs, so a change also affects existing jobs. The
+exception is a job's time to live, which is fixed when the job enters the tube.
 
 Functions that move, requeue or dead-letter a job expect the caller to have dequeued it.
 """

@@ -106,7 +106,7 @@ def job_reserved(queue: Queue, job: Job) -> None:
 
 
 def job_kicked(queue: Queue, job: Job) -> None:
-    """Reset the attempts and the time to live of a kicked job that is dead or has limits."""
+    """Reset a kicked job's attempts and expiry if it is dead or has a policy or a time to live."""
     record = queue.policies.policy_records.get(job.id)
     has_limits = job.tube.policy is not None or job.id in queue.policies.ttls
     if not has_limits and (record is None or not record.dead_reason):

@@ -19,12 +19,12 @@ Stats = list[tuple[str, int | str]]
 
 
 def peek(id: int) -> Query:
-    """Return the job, whatever its state or tube, or None."""
+    """Build a query that returns the job, regardless of its state or tube, or None."""
     return lambda machine, now_ms, node, session: machine.jobs.get(id)
 
 
 def _peek_first(select: Callable[[Tube], JobIndex]) -> Query:
-    """Return the first job in one of the current tube's queues, or None."""
+    """Build a query that returns the first job in one of the current tube's queues, or None."""
 
     def query(machine: StateMachine, now_ms: int, node: int, session: int) -> Job | None:
         first = select(_used(machine, node, session)).min()
@@ -68,7 +68,7 @@ def _used(machine: StateMachine, node: int, session: int) -> Tube:
 
 
 def stats_job(id: int) -> Query:
-    """Return the fields of beanstalkd's stats-job in the same order, or None."""
+    """Build a query that returns the stats-job fields in beanstalkd's order, or None."""
 
     def query(machine: StateMachine, now_ms: int, node: int, session: int) -> Stats | None:
         job = machine.jobs.get(id)
@@ -96,7 +96,7 @@ def stats_job(id: int) -> Query:
 
 
 def stats_tube(name: str) -> Query:
-    """Return the fields of beanstalkd's stats-tube in the same order, or None."""
+    """Build a query that returns the stats-tube fields in beanstalkd's order, or None."""
 
     def query(machine: StateMachine, now_ms: int, node: int, session: int) -> Stats | None:
         tube = machine.tubes.get(name)

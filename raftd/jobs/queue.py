@@ -89,7 +89,7 @@ class Queue:
         self.applied_index = 0
         self.now_ms = 0
         self.settings = Settings(MAX_JOB_BYTES, SESSION_TIMEOUT_MS)
-        self.settings_index = 0  # index of the entry that set them, or 0
+        self.settings_index = 0  # index of the entry that set `settings`, or 0
         self.is_disk_space_low = False
         #: Declared tubes in order of declaration, and the users that declared them
         #: (`Access.identity`, "" without authentication).

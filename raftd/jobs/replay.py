@@ -127,7 +127,7 @@ def _process(
 def _record(
     queue: Queue, session: AnySession, action: str, tube: str, after: int, reply: r.Replayed
 ) -> None:
-    """Add one audit record for all steps, unless all jobs were rejected."""
+    """Add a single audit record for the whole operation, unless all jobs were rejected."""
     is_continued = after and (
         queue.level < REPLAYS_LEVEL or audit.was_recorded_last(queue, session, action, tube)
     )

@@ -185,7 +185,7 @@ class UnchangedJobs(_Reply, frozen=True, tag=26):
 class TooMany(_Reply, frozen=True, tag=27):
     """The request was rejected because it exceeds a session limit.
 
-    Waiting reserves, subscriptions, watched tubes, credit and unconfirmed replies are limited.
+    Limits apply to waiting reserves, subscriptions, watched tubes, credit and unconfirmed replies.
     """
 
 
@@ -223,7 +223,7 @@ class Replayed(_Reply, frozen=True, tag=34):
     """Result of one replay step.
 
     `done` jobs were moved, kicked, deleted or counted; `skipped` jobs matched but could not be
-    processed. Unless `is_done`, the next step starts after id `after`.
+    processed. Unless `is_done` is set, the next step starts after id `after`.
     """
 
     done: int

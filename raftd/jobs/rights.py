@@ -137,7 +137,7 @@ class RemoveUser(_Change, frozen=True, tag=2):
 
 
 class SetPassword(_Change, frozen=True, tag=3):
-    """Set the password of a user, or remove it (None)."""
+    """Set a user's password. A value of None removes the password."""
 
     password: Password | None
 

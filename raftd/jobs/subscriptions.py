@@ -1,6 +1,6 @@
 """Reserves and subscriptions in client sessions.
 
-A wait takes the id of the request that created it, the session's `last_id` at that time.
+A wait takes the id of the request that created it, which is the session's `last_id` at that time.
 """
 
 from __future__ import annotations

@@ -62,10 +62,10 @@ def _end(queue: Queue, session: ClientSession, end: o.End) -> None:
 
 
 def _for_each_job(change: Callable[..., r.Reply]) -> Transition:
-    """Return an operation that calls `change` for each of its jobs.
+    """Return a transition that calls `change` for each job in an operation.
 
-    The reply lists the jobs that were not changed, without reasons. Except for a touch, it is
-    `NotAuthorized` if no job was changed and permission was denied for at least one.
+    The reply lists the jobs that were not changed, without reasons. Except for a touch, the reply
+    is `NotAuthorized` if no job was changed and permission was denied for at least one.
     """
 
     def apply(queue: Queue, session: AnySession, operation: o.JobsOperation) -> r.OperationReply:

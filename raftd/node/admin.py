@@ -1,6 +1,6 @@
 """Administrative requests, which any node accepts and forwards to the leader.
 
-The node that received the request returns the result. Requests are not in the log: if the leader
+The node that received the request returns the result. Requests are not replicated: if the leader
 fails, their outcome is `Outcome.UNKNOWN`.
 """
 

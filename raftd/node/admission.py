@@ -72,7 +72,7 @@ class Admission:
         removal = self.find_removal(node)
         if removal is not None:
             return removal
-        # A node with a cluster id may be a new member that this node has not heard of yet.
+        # A node with a cluster id may be a new member that is not yet known to this node.
         if not self._is_member(node) and not hello.cluster_id:
             return Refusal(
                 RefusalCode.NOT_MEMBER,
@@ -102,7 +102,7 @@ class Admission:
         return None
 
     def _is_member(self, node: int) -> bool:
-        """Return whether `node` is a member, or its removal has not been committed.
+        """Return whether `node` is a member, including one whose removal is uncommitted.
 
         Until the removal is committed, the cluster may need the node to elect a leader (R27).
         """

@@ -17,8 +17,8 @@ OnBackup = Callable[[Snapshot | None, str], None]
 class Backups:
     """Backup requests, and the snapshots that are kept for them.
 
-    Requests within `backup_ticks` share a snapshot, because each snapshot costs a fork and disk
-    space.
+    Requests made within `backup_ticks` of each other share a snapshot, because each snapshot costs
+    a fork and disk space.
     """
 
     def __init__(self, limits: Limits) -> None:

@@ -6,9 +6,9 @@
                       ──▶ installed, log removed ──▶ state replaced
 
 The log between the last two snapshots is kept so that slightly lagging followers do not need a
-snapshot. When disk space is low, this log is purged, and snapshots are taken more often, because
-only a snapshot reclaims space from deleted jobs. An idle node also takes a snapshot and purges this
-log if that would free enough space.
+snapshot. When disk space is low, that part of the log is purged, and snapshots are taken more
+often, because only a snapshot reclaims space from deleted jobs. An idle node also takes a snapshot
+and purges the log if doing so would free enough space.
 """
 
 from __future__ import annotations
@@ -84,7 +84,7 @@ class Compaction:
         self._taken_tick = 0
         #: Tick at which to retry after a scheduled snapshot failed.
         self._retry_tick: int | None = None
-        #: Number of consecutive purges held back by a snapshot transfer.
+        #: Number of consecutive purges limited by a snapshot transfer.
         self._purges_delayed = 0
         #: Size of the entries applied since the last snapshot.
         self._log_bytes = 0
@@ -196,7 +196,7 @@ class Compaction:
     def take(self, machine: StateMachine, is_due: bool) -> None:
         """Write a snapshot of `machine`.
 
-        `is_due` means that the log before the previous snapshot can be purged afterwards.
+        If `is_due` is true, the log before the previous snapshot can be purged afterwards.
         """
         index = machine.applied_index
         term = self._raft.log.term_at(index)

@@ -91,7 +91,7 @@ class Gateway:
         self.commit_s = Histogram(LATENCIES)
         #: Number of commands in a batch.
         self.batch_commands = Histogram(COUNTS)
-        #: Sessions whose commands have an unknown outcome and that have not been notified yet.
+        #: Sessions yet to be notified that the outcome of their commands is unknown.
         self._abandoned: deque[CommandQueue] = deque()
         #: Sessions with local replies that exceeded the budget of an earlier loop iteration.
         self._deferred: OrderedDict[Session, None] = OrderedDict()

@@ -5,8 +5,8 @@ from __future__ import annotations
 from raftd.jobs.machine import StateMachine
 from raftd.storage.store import Store
 
-#: Ticks between checks (60 s), and the most bytes a node can apply in that time and still count as
-#: idle.
+#: Ticks between checks (60 s), and the maximum number of bytes a node can apply in that time and
+#: still count as idle.
 IDLE_TICKS = 6_000
 IDLE_BYTES = 64 << 10
 

@@ -81,7 +81,7 @@ class JobEventBuffer:
         self._followed_from: EventId = (machine.applied_index, _MAX_NUMBER)
         #: The last event that was overwritten.
         self._overwritten: tuple[Any, ...] | None = None
-        self._entry = self._number = 0  # of the last event
+        self._entry = self._number = 0  # id of the last event
 
     def _add(self, kind: JobEventKind, job: Job, session: SessionKey | None) -> None:
         machine, ring, end, state = self._machine, self._ring, self.end, job.state

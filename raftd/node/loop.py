@@ -1,10 +1,10 @@
 """The main loop of a node, which connects Raft, storage, messages, the state machine and replies.
 
 After each reactor iteration with input, `Node` runs one iteration of its own. It proposes the
-received commands in batches, writes them together, sends one message to each peer, and applies and
-replies to them together. Most of the cost is therefore per iteration and not per command. This
-module has no reactor and no sockets: the clock, transport, store and source of random numbers are
-arguments, real or simulated.
+received commands in batches, persists them in one write, sends one message to each peer, then
+applies the committed commands and sends their replies. Most of the cost is therefore per iteration
+and not per command. This module has no reactor and no sockets: the clock, transport, store and
+source of random numbers are arguments, real or simulated.
 """
 
 from __future__ import annotations
@@ -339,7 +339,7 @@ class Node(NodeState):
         if sender not in self.raft.membership.members and type(message) is not AdminReply:
             removal = self._admission.find_removal(sender)
             if removal is not None:
-                # The node does not know that it was removed, and the leader no longer sends to it
+                # The sender does not know that it was removed, and the leader no longer sends to it
                 # (R27). A removed leader must still reply to the node that requested its removal.
                 self._transport.send(sender, removal)
                 self.wake()

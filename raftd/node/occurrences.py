@@ -73,8 +73,8 @@ def following(plan: Plan, due_ms: int, now_ms: int) -> int:
 def after_jump(plan: Plan, next_ms: int, last_ms: int, now_ms: int) -> int:
     """Return the next occurrence according to a clock that has jumped to `now_ms`.
 
-    `next_ms` is the next occurrence as planned before the jump, and `last_ms` the last one that was
-    put. A single occurrence that fired early is not repeated. If several did, the clock was ahead
+    `next_ms` is the next occurrence as planned before the jump, and `last_ms` the last one that
+    fired. A single occurrence that fired early is not repeated. If several did, the clock was ahead
     for longer than the schedule's interval, and the schedule resumes immediately. Raises the same
     exceptions as `first`.
     """

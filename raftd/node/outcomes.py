@@ -1,6 +1,6 @@
 """Counts of completed and failed jobs, for metrics.
 
-They are stored outside the tubes, because a tube is removed whenever it is empty and unused.
+The counts are stored separately, because a tube is removed whenever it is empty and unused.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Queue time series: rates, counts and latencies over spans from 15 minutes to a day.
 
-They are available without a monitoring system and use a bounded amount of memory. They are computed
-from existing counters, which are read at fixed intervals.
+The series are available without a monitoring system and use a bounded amount of memory. They are
+computed from existing counters, which are read at fixed intervals.
 """
 
 from __future__ import annotations

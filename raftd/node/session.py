@@ -54,7 +54,7 @@ def size_of(command: Command) -> int:
 
 
 def scan_nothing(machine: StateMachine) -> int:
-    """Return 0: the query scans only the items in its result."""
+    """Return 0, for queries that scan only the items they return."""
     return 0
 
 
@@ -150,7 +150,7 @@ class CommandQueue(ABC):
     @property
     @abstractmethod
     def close_command(self) -> CloseCommand:
-        """The command that is logged when the connection closes."""
+        """The command that is submitted to the log when the connection closes."""
 
     @abstractmethod
     def reply_received(self, reply: Reply, index: int) -> None:

@@ -18,7 +18,7 @@ class SettingsCheck:
     def __init__(self, node: NodeState, on_note: Callable[[Note], None]) -> None:
         self._node = node
         self._on_note = on_note
-        #: The settings that were compared last, and whether this node was the leader.
+        #: The most recently compared settings, and whether this node was the leader.
         self._checked: tuple[Settings, bool] | None = None
 
     def poll(self) -> None:

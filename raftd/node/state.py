@@ -149,5 +149,5 @@ class NodeState:
 
     @property
     def free_bytes(self) -> int:
-        """The free disk space."""
+        """The free disk space in bytes."""
         return self.store.free_bytes

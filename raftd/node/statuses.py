@@ -1,6 +1,6 @@
 """Status of the other members.
 
-It is requested only while a client displays it, to avoid constant traffic.
+Status is requested only while a client displays it, to avoid constant traffic.
 """
 
 from __future__ import annotations

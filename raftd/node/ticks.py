@@ -50,7 +50,7 @@ class Ticks:
     def count(self, early_ms: int = 0) -> int:
         """Set the time and count the elapsed ticks, up to the number scheduled.
 
-        The cap excludes time during which the process was suspended.
+        The cap ensures that time during which the process was suspended is not counted.
         `early_ms` is the tolerance for early ticks. Return the monotonic time.
         """
         now_ms = self.set_time()

@@ -18,8 +18,8 @@ from raftd.storage.vote import ClockReadings
 from raftd.wire.peer import ClockReply, ClockRequest
 
 #: Maximum age of the stored clock readings, in milliseconds. After a restart, log time continues
-#: from the stored value or later. If the wall clock is then behind, at most this much log time is
-#: lost.
+#: from the stored value or later. If the wall clock is behind at startup, at most this much log
+#: time is lost.
 READINGS_INTERVAL_MS = 600_000
 
 
@@ -164,7 +164,7 @@ def _drift_ms(before: ClockReadings, after: ClockReadings) -> float:
 
 
 class WallClock:
-    """The difference between this node's wall clock and the leader's, which schedules follow.
+    """The difference between this node's wall clock and the leader's, which drives schedules.
 
     The node requests the leader's time regularly and assumes that it was read halfway between
     request and reply, so the error is at most half the round-trip time. A difference of more than
@@ -178,7 +178,7 @@ class WallClock:
         send: Callable[[int, ClockRequest | ClockReply], None],
         on_note: Callable[[Note], None],
     ) -> None:
-        #: Milliseconds that the wall clock is ahead of the leader's, or None if unknown.
+        #: How far the wall clock is ahead of the leader's in milliseconds, or None if unknown.
         self.ahead_ms: int | None = None
         self._raft = raft
         self._clocks = clocks

@@ -144,7 +144,7 @@ class Raft(RaftState):
     def idle_ticks(self) -> int:
         """The number of ticks until `tick` may have an effect.
 
-        It is at least 1, and at most half an election timeout on a follower.
+        The result is at least 1, and at most half an election timeout on a follower.
         """
         if self._leader is not None:
             return max(1, self._leader.idle_ticks)
@@ -214,8 +214,8 @@ class Raft(RaftState):
         """Start a linearizable read.
 
         Once the read can be served, `ready` returns a ReadState with `context`. If the leader or
-        the term changes, this may never happen, and the caller must retry. Raises NotLeader if no
-        leader is known.
+        the term changes, the read may never be confirmed, and the caller must retry. Raises
+        NotLeader if no leader is known.
         """
         if self._leader is not None:
             self._leader.reads.add(self.node, context)
@@ -237,9 +237,9 @@ class Raft(RaftState):
     def partial_message_received(self, sender: int) -> None:
         """Reset the election timeout when part of a long message arrives from the leader.
 
-        This applies only after an AppendEntries on the same connection. A restarted leader may be
-        requesting votes. A follower that mistook these bytes for a heartbeat would never elect a
-        new leader.
+        This applies only after an AppendEntries on the same connection. Otherwise the data could be
+        a vote request from a restarted leader, and a follower that mistook it for a heartbeat would
+        never elect a new leader.
         """
         if sender == self.leader and self._follower.is_leader_confirmed:
             self.elapsed_ticks = 0

@@ -56,7 +56,7 @@ class Election:
             self.campaign("no contact with a leader within the election timeout")
 
     def _adapt_timeout(self, requested_tick: int) -> None:
-        """Adapt the election timeout to the duration of the election that was just won.
+        """Adapt the election timeout to the duration of a successful election or pre-vote.
 
         The votes were requested at tick `requested_tick`.
         """
@@ -97,7 +97,7 @@ class Election:
         return raft.membership.can_be_voter(raft.node, raft.log.commit_index)
 
     def campaign(self, reason: str) -> None:
-        """Start a pre-election (PreVote), or an election if this node is the only voter."""
+        """Start a pre-vote (PreVote), or an election if this node is the only voter."""
         raft, log = self._raft, self._raft.log
         if raft.is_leader or not self._is_promotable:
             return
@@ -139,15 +139,15 @@ class Election:
         ):
             return
         # A pre-vote counts normally even if the voter has an uncertain log tail, because a
-        # pre-election does not elect a leader.
+        # pre-vote does not elect a leader.
         self._tally.count(sender, message.granted)
         if self._tally.won:
             # If this is a reply to an earlier request, the calculated timeout is too short. The
             # following election corrects it.
             self._adapt_timeout(self._pre_votes_requested_tick)
-            self._start("won the pre-election")
+            self._start("won the pre-vote")
         elif self._tally.lost:
-            raft.become(Role.FOLLOWER, 0, "lost the pre-election")
+            raft.become(Role.FOLLOWER, 0, "lost the pre-vote")
 
     def vote_reply_received(self, sender: int, message: RequestVoteReply) -> None:
         if self._raft.role is Role.CANDIDATE and message.term == self._raft.term:

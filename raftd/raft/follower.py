@@ -72,7 +72,7 @@ class Follower:
         raft.clear_uncertain_tail()
 
     def acknowledge(self, leader: int, read_round: int = 0) -> None:
-        """Acknowledge the highest index that is both committed and durable here.
+        """Acknowledge the highest index that is both committed and durable on this node.
 
         Do nothing if the current term is not durable yet.
         """

@@ -85,8 +85,8 @@ class Leader:
         raft = self._raft
         self.leadership.tick()
         if raft.is_disk_stalled and raft.peers:
-            # R34: heartbeats from a leader that cannot commit would prevent an election. A single
-            # node remains the leader.
+            # R34: heartbeats from a leader that cannot commit would prevent an election. The leader
+            # of a single-node cluster does not step down.
             raft.become(
                 Role.FOLLOWER, 0, "a disk write has taken longer than two election timeouts"
             )
@@ -179,7 +179,7 @@ class Leader:
             raft.become(Role.FOLLOWER, 0, "this node is no longer a voter")
 
     def _release_reads(self) -> None:
-        """Confirm the reads whose round a majority has acknowledged."""
+        """Confirm the reads whose round has been acknowledged by a majority."""
         raft = self._raft
         rounds = {peer: progress.read_round for peer, progress in self.replication.progress.items()}
         rounds[raft.node] = self.reads.round

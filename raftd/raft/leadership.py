@@ -1,4 +1,4 @@
-"""Leadership transfer (R32), membership changes and disk space, on the leader."""
+"""The leader's handling of leadership transfer (R32), membership changes and low disk space."""
 
 from __future__ import annotations
 
@@ -109,14 +109,14 @@ class Leadership:
 
     @property
     def has_space(self) -> bool | None:
-        """Whether the active nodes with enough disk space can commit without the other nodes.
+        """Whether the active nodes with enough disk space form a quorum.
 
         None if unknown: too few nodes are active, or this leader was just elected and more replies
         may arrive.
         """
         raft, followers = self._raft, self._replication.progress
         active = {peer for peer in followers if self._is_active(peer)} | {raft.node}
-        # A follower that is receiving a snapshot cannot commit.
+        # A follower that is receiving a snapshot cannot acknowledge new entries.
         unavailable = {
             peer
             for peer, progress in followers.items()

@@ -51,7 +51,7 @@ class Log:
         (first index, term). `memory_bytes` is described in `Limits`.
         """
         self._memory_bytes = memory_bytes
-        # The term before the first entry is unknown, so the first entry counts as purged too.
+        # Treat the first retained entry as purged, because its predecessor's term is unknown.
         self.offset, self.offset_term = (
             retained_term_starts[0] if retained_term_starts else (base.index, base.term)
         )
@@ -141,7 +141,7 @@ class Log:
         return max(self.offset, min(index, last))
 
     def append(self, entries: Sequence[Entry]) -> None:
-        """Append entries that the caller has numbered."""
+        """Append entries whose indexes have already been assigned."""
         for entry in entries:
             if entry.index != self.last_index + 1:
                 raise ValueError(f"entry {entry.index} does not follow {self.last_index}")
@@ -203,7 +203,7 @@ class Log:
             self.durable_index = max(self.durable_index, self._writes.popleft()[1])
 
     def commit_to(self, index: int) -> bool:
-        """Advance the commit index. Return whether it has changed."""
+        """Advance the commit index. Return whether it changed."""
         if index <= self.commit_index:
             return False
         if index > self.last_index:

@@ -28,7 +28,7 @@ class LogClock:
         self._term = 0
         self._received_ms: int | None = None
         self._received_at_ms = 0
-        # The estimate when `_received_ms` was received. Later estimates are not lower.
+        # Lower bound for estimates: the estimate at the time `_received_ms` arrived.
         self._min_ms = 0
 
     def estimate_ms(self, now_ms: int) -> int | None:

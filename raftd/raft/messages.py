@@ -14,7 +14,7 @@ import msgspec
 
 from raftd.raft.outcomes import Outcome
 
-#: Bytes that each entry counts towards windows and limits, in addition to its data.
+#: Per-entry overhead in bytes, counted towards flow control windows and size limits.
 ENTRY_OVERHEAD_BYTES = 32
 
 
@@ -40,7 +40,7 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkno
 
     @property
     def size_bytes(self) -> int:
-        """The size that counts towards windows and limits."""
+        """The entry's size for flow control and size limits, including overhead."""
         return len(self.data) + ENTRY_OVERHEAD_BYTES
 
 
@@ -138,8 +138,8 @@ class AppendEntries(_Message, frozen=True, tag=5):
 
     `clock_ms` is the leader's log time. `read_round` is the latest ReadIndex round, which the reply
     confirms. `known_incarnation` is the latest incarnation of the receiver that has replied to the
-    leader (0 before the first reply). `first_contact_index` is the leader's last log index from
-    when that incarnation first replied.
+    leader (0 before the first reply). `first_contact_index` is the leader's last log index at the
+    time when that incarnation first replied.
     """
 
     prev_log_index: int

@@ -19,7 +19,7 @@ class Outcome(IntEnum):
     DONE = 0
     #: The request may have taken effect. Check the member list to find out.
     UNKNOWN = 1
-    #: The request is invalid. This and all later outcomes mean that nothing was changed.
+    #: The request is invalid. This and all higher codes mean that nothing was changed.
     INVALID = 2
     BUSY = 3
     DRAINING = 4
@@ -45,7 +45,7 @@ class Outcome(IntEnum):
     #: The remaining voters would not have a quorum.
     NO_MAJORITY_LEFT = 21
     NO_SNAPSHOT = 22
-    #: The client is not authenticated or lacks the permission.
+    #: The client is not authenticated or lacks the required permission.
     NOT_AUTHORIZED = 23
 
 

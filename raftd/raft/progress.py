@@ -5,7 +5,7 @@
       │ └─ required entries are only in a snapshot ┤  │
       │                                            ▼  │
       │                                       SNAPSHOT
-      │                                            │  └─ follower has reached the leader's log
+      │                                            │  └─ follower can resume from the log
       └── refusal, lost connection, restart ───────┘
 
 In PROBE, the leader sends one message at a time to find the last common entry, and resends it with

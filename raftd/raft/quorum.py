@@ -4,11 +4,12 @@ The voters of a cluster are a set of node ids. A joint configuration has two set
 new voters, which are counted separately (R25). All votes and replicas are counted here.
 
 **Uncertain log tails.** A node whose last log batch was corrupted may have lost entries that it had
-acknowledged. Its vote is restricted, because the candidate may lack those entries too. A candidate
-wins with a majority of votes from voters with an intact log, or with n - majority + 2 votes from
-any voters. This suffices because at most one voter's disk is damaged at a time. A committed entry
-remains on at least majority - 1 other voters, and only majority - 2 voters have not voted for the
-candidate, so at least one of its votes is from a voter that has the entry.
+acknowledged. Its vote does not count towards an ordinary majority, because the candidate may lack
+those entries too. A candidate wins with a majority of votes from voters with an intact log, or with
+n - majority + 2 votes from any voters. This suffices because at most one voter's disk is damaged at
+a time. A committed entry remains on at least majority - 1 other voters, and only majority - 2
+voters have not voted for the candidate, so at least one vote for the candidate comes from a voter
+that has the entry.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ def has_majority(voter_sets: VoterSets, members: Collection[int]) -> bool:
 
 
 class Tally:
-    """The votes in an election or pre-election. A candidate must win in every voter set."""
+    """The votes in an election or pre-vote. A candidate must win in every voter set."""
 
     def __init__(self, voter_sets: VoterSets) -> None:
         self._voter_sets = [frozenset(voters) for voters in voter_sets]

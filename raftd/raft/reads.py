@@ -46,7 +46,7 @@ class PendingReads:
     def take_confirmed(
         self, voter_sets: VoterSets, rounds: Mapping[int, int]
     ) -> list[tuple[int, int, int]]:
-        """Remove and return the reads whose round a majority has confirmed.
+        """Remove and return the reads whose round has been confirmed by a majority.
 
         Each item is (requester, context, index).
         """

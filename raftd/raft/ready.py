@@ -31,7 +31,7 @@ class HardState(msgspec.Struct, frozen=True):
 class Persist(msgspec.Struct, frozen=True):
     """A write that follows all writes with lower numbers. `hard_state` is None if it is unchanged.
 
-    If an earlier write included the first index, the entries overwrite the log from there.
+    If the first entry's index was already written, the log is overwritten from that index onward.
     """
 
     number: int
@@ -69,9 +69,9 @@ class EntriesFetch(msgspec.Struct, frozen=True):
 
 
 class ChunkFetch(msgspec.Struct, frozen=True):
-    """A chunk of a snapshot that must be read for a follower.
+    """A request to read a snapshot chunk from disk for a follower.
 
-    The caller passes it to `raft.replication.chunk_fetched`.
+    The caller passes the result to `raft.replication.chunk_fetched`.
     """
 
     peer: int

@@ -54,7 +54,7 @@ class Replication:
                 self.progress[node].is_message_due = True
 
     def notify_commit(self, nodes: Iterable[int]) -> None:
-        """Send the commit index to these peers, unless it has already been sent with entries."""
+        """Send the commit index to these peers, unless it has already been sent."""
         for node in nodes:
             progress = self.progress.get(node)
             if progress is not None and progress.sent_commit_index < self._log.commit_index:
@@ -137,7 +137,7 @@ class Replication:
                 f"entry {progress.next_index} for node {peer} is not in the log or a snapshot"
             )
         transfer = progress.transfer
-        # The log no longer has the entries after an older snapshot.
+        # Restart the transfer if the entries that follow its snapshot have been purged.
         if transfer is None or transfer.snapshot.index < self._log.offset:
             transfer = progress.send_snapshot(snapshot)
         if not transfer.is_offset_requested:
@@ -214,7 +214,7 @@ class Replication:
     # -- data from the disk -------------------------------------------------------------------
 
     def entries_fetched(self, fetch: EntriesFetch, entries: Sequence[Entry]) -> None:
-        """Use entries that were read from the disk for a follower.
+        """Handle entries that were read from disk for a follower.
 
         They may include replaced entries, which are recognized by their terms.
         """

@@ -111,7 +111,7 @@ class RaftState:
         return self.clock.estimate_ms(self.now_ms)
 
     def send(self, to: int, message: Message) -> None:
-        """Queue a message that does not wait for the disk."""
+        """Queue a message to be sent without waiting for pending disk writes."""
         self.output.send_now.append((to, message))
 
     def become(self, role: Role, leader: int, reason: str) -> None:
@@ -150,7 +150,7 @@ class RaftState:
             self.log.commit_to(snapshot.index)
 
     def clear_uncertain_tail(self) -> None:
-        """Record that the log tail is certain, if a later entry is committed and durable here.
+        """Clear `uncertain` once the entry at `tail_certain_index` is committed and durable.
 
         The leader appended that entry after its first contact with this process, so this node has
         received all earlier entries too.

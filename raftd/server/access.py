@@ -28,8 +28,8 @@ from raftd.raft.messages import (
     TransferLeadership,
 )
 
-#: The cost of scanning an item with a permission check, in steps. (Measured: 0.3 µs, and 0.1 µs
-#: without the check.)
+#: The cost of scanning an item with a permission check, in work budget steps. It takes about 0.3
+#: µs, compared with 0.1 µs without the check.
 _STEPS_WITH_PERMISSION = 3
 
 _EVERY_TUBE = Tubes([Grant(Right.READ, ALL_TUBES)], Right.READ)
@@ -163,7 +163,7 @@ def keep_hidden_dead_letter(permissions: Permissions, change: PolicyChange) -> P
 def hide_unreadable_origin(permissions: Permissions, replay: Replay) -> Replay:
     """Return a replay that matches no jobs if the client cannot read the source tube in its filter.
 
-    Otherwise the numbers in the reply would reveal whether this tube exists.
+    Otherwise the counts in the reply would reveal whether this tube exists.
     """
     which = replay.which
     if not which.origin or permissions.can_read(which.origin):
@@ -208,7 +208,7 @@ def submit_login(
     """Submit the session's login. This must precede its first command.
 
     If the client has a node's certificate, a linearizable read first checks that the node is a
-    member, because the state machine does not know the members. If it is not a member, the session
+    member, because the state machine does not know the members. If the check fails, the session
     is closed and `on_refused` is called.
     """
     login = get_permissions().login

@@ -40,7 +40,7 @@ class Connection(Protocol):
 class Authentication:
     """Authenticates clients on all listeners.
 
-    `local_user` is the user for local line connections that do not log in.
+    `local_user` is the user assigned to local line protocol connections that do not log in.
     """
 
     def __init__(self, clock: Any, cluster: str = "", local_user: str | None = None) -> None:

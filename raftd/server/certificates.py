@@ -1,7 +1,7 @@
-"""The certificate of a node and the authorities that it trusts.
+"""A node's certificate and the certificate authorities that it trusts.
 
-Changed PEM files are loaded without a restart. A node's certificate contains the name of its
-cluster and its id (`URI:raftd://CLUSTER/node/ID`). Host names are not checked.
+Changed PEM files are loaded without a restart. A node's certificate contains the cluster name and
+the node id (`URI:raftd://CLUSTER/node/ID`). Host names are not checked.
 """
 
 from __future__ import annotations
@@ -93,8 +93,8 @@ class Certificates:
         return (self.expires - datetime.now(UTC)).total_seconds()
 
     def reload(self, is_forced: bool = False) -> None:
-        """Load the files if they have changed or `is_forced`. If they are invalid, keep the current
-        certificates."""
+        """Load the files if they have changed or `is_forced` is true. If they are invalid, keep the
+        current certificates."""
         file_stats = self._stat_files()
         if file_stats == self._file_stats and not is_forced:
             return

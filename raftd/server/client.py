@@ -44,8 +44,8 @@ from raftd.wire.checks import find_access_problem, find_problem
 from raftd.wire.legacy import LegacyFailed, LegacyRequest, to_command
 
 _REQUEST_BYTES = 64
-#: Seconds without data after which a connection with a session is closed. The client's host may
-#: have failed, and pending reserves would still receive jobs.
+#: Idle timeout in seconds for connections with a session. Without it, pending reserves would keep
+#: receiving jobs after the client's host has failed.
 IDLE_TIMEOUT_S = 15.0
 
 
@@ -86,7 +86,7 @@ class ClientProtocol(HelloProtocol):
         self._applied_id = 0
         self._request_sizes: dict[int, int] = {}  # sizes of pending requests by id
         self._waiting_reserves: set[int] = set()  # ids of pending reserves with a timeout
-        #: Descriptions of the newest requests for the log, in a cluster with users.
+        #: Descriptions of recent requests for log messages, in a cluster with users.
         self._descriptions: dict[int, str] = {}
         self._idle_timer: Any = None
         self._has_received_data = False

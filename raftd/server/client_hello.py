@@ -183,8 +183,8 @@ class HelloProtocol(ClientConnection):
     def _accept_hello(self, reply: w.NodeHello | w.AttachedHello) -> None:
         self._greeted = True
         self._stop_waiting_for_hello()
-        # The largest requests are puts. Accept slightly larger frames, so that the client receives
-        # an error message for a job that is too large.
+        # The largest requests are puts. Accept frames of about twice that size, so that the client
+        # receives an error message for a job that is too large.
         self._decoder.greeted(
             2 * max(self.node.max_job_size, MAX_PUT_BYTES) + MAX_HELLO_FRAME_BYTES
         )

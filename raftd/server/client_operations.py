@@ -79,7 +79,7 @@ def describe(operation: operations.Operation) -> str:
 
 
 def max_bytes(operation: operations.Operation) -> int:
-    """Return the maximum size of an operation and its reply."""
+    """Return the maximum size of the job bodies in an operation or its reply."""
     if isinstance(operation, operations.Put):
         return sum(len(job.body) for job in operation.jobs)
     return (

@@ -49,7 +49,7 @@ class _View(NamedTuple):
 
 
 class _Read(NamedTuple):
-    """The handler of a read request. `scanned` returns the number of items that it scans."""
+    """The handler of a read request. `scanned` returns its cost in work budget steps."""
 
     find: Callable[[_View, Any], object]
     scanned: Callable[[StateMachine], int] = scan_nothing

@@ -6,9 +6,9 @@ collections are therefore disabled. Instead, `CycleCollector` collects once a mi
 queue has grown substantially. If the queue is large, it then excludes all existing objects from
 later collections (`gc.freeze`), so that the next collection is short.
 
-Excluded objects are still freed when nothing refers to them, but reference cycles among them are
-not. Client connections and the state of the queue must therefore not be part of a cycle when they
-are no longer used (`tests/server/test_collector.py`).
+Frozen objects are still freed by reference counting, but cycles among them are never collected.
+Client connections and the state of the queue must therefore not be part of a cycle once they are
+discarded (`tests/server/test_collector.py`).
 """
 
 from __future__ import annotations

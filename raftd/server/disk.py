@@ -12,8 +12,9 @@ from raftd.server.reactor import find_call_soon
 
 _Job = tuple[Callable[[], None], Callable[[BaseException | None], None]]
 
-#: The disk is fast if one of the last `_RECENT_JOBS` jobs took less than `_FAST_S` seconds. The
-#: other jobs may have waited for the CPU, in which case a handoff to the thread is even slower.
+#: The disk is considered fast if any of the last `_RECENT_JOBS` jobs took less than `_FAST_S`
+#: seconds. The other jobs may have waited for the CPU, in which case a handoff to the thread is
+#: even slower.
 _FAST_S = 0.0005
 _RECENT_JOBS = 16
 #: A job that takes this many seconds indicates a stall. A stall blocks the reactor only once,
@@ -46,7 +47,7 @@ class DiskThread:
         """Run `job` in the thread. Then call `done` in the reactor thread with the exception it
         raised, or None.
 
-        If the job `is_small` and the disk is fast and idle, the job runs in the reactor thread
+        If `is_small` is true and the disk is fast and idle, the job runs in the reactor thread
         instead, after this iteration's output has been sent.
         """
         is_fast = self._jobs_since_fast < _RECENT_JOBS <= self._jobs_since_stall

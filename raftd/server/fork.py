@@ -1,6 +1,6 @@
-"""Snapshots are written by a forked child process, so that the node is only blocked by the fork.
+"""Snapshots are written by a forked child process, so that the node blocks only during the fork.
 
-The child shares its parent's memory until one of them changes a page. It closes all inherited
+The child shares its parent's memory (copy-on-write). It closes all inherited
 descriptors (the lock, listeners and clients), resets the signal handlers, logs nothing, is killed
 when its parent exits, and runs no exit handlers.
 """
@@ -151,7 +151,7 @@ class ForkSnapshotWriter:
                 stall_timer = self._reactor.callLater(self._stall_s, check_progress, size)
                 return
             is_terminated = True
-            os.kill(child, signal.SIGKILL)  # not reaped yet, so the id is still valid
+            os.kill(child, signal.SIGKILL)  # not reaped yet, so the PID is still valid
             done(OSError(f"terminated the child process: no data written for {self._stall_s:g} s"))
 
         stall_timer = self._reactor.callLater(self._stall_s, check_progress, -1)

@@ -17,7 +17,7 @@ from twisted.python.failure import Failure
 from raftd.limits import HELLO_TIMEOUT_S, MAX_HELLO_FRAME_BYTES
 from raftd.node.loop import Node
 
-#: Maximum number of committed entries that a ready node has not applied.
+#: Maximum number of committed entries that a node can have left to apply and still be ready.
 READY_LAG_ENTRIES = 10_000
 #: Maximum number of waiting connections. The oldest is closed, so idle clients cannot block probes.
 MAX_PROBES = 8

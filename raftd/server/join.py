@@ -2,8 +2,8 @@
 
 Before it starts, the new node requests the list of members from any member, and asks to be added.
 An id can only be used once, so everything that could prevent startup is checked first. When the
-node is restarted with the same options, it only checks that the cluster is the same. It also starts
-if the member is unreachable, because its log contains the membership.
+node is restarted with the same options, it only checks that the cluster is the same. The node then
+starts even if the member is unreachable, because its own log contains the membership.
 """
 
 from __future__ import annotations

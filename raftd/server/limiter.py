@@ -25,23 +25,23 @@ from raftd.limits import (
 from raftd.server.reactor import find_call_soon
 from raftd.server.sockets import source_key
 
-#: Milliseconds of each reactor iteration for client requests.
+#: Milliseconds of each reactor iteration that can be spent on client requests.
 CLIENT_BUDGET_MS = 10
 #: Descriptors that clients cannot use. They are reserved for the log, listeners and peer
 #: connections. A node that cannot open its next log segment must stop.
 RESERVED_DESCRIPTORS = 256
-#: A fraction of 1/RESERVED_SHARE of the connections is reserved for authenticated clients.
+#: One in every RESERVED_SHARE connection slots is reserved for authenticated clients.
 RESERVED_SHARE = 4
 #: The maximum number of closing connections above the limit. They still use descriptors.
 MAX_CLOSING_CONNECTIONS = 64
 #: Seconds between checks for unauthenticated connections that have timed out.
 _LOGIN_CHECK_S = 1.0
-#: The minimum number of clients, even if too few descriptors remain.
+#: The lower bound of the connection limit, which applies even if descriptors are scarce.
 MIN_CLIENTS = 16
 
 
 class RefusalLog:
-    """Limits the number of log messages about refused clients by source address.
+    """Rate-limits log messages about refused clients, per source address.
 
     Otherwise the messages about one client could hide those about others. The number of omitted
     messages is logged.
@@ -136,7 +136,8 @@ class ConnectionLimiter:
         self._is_full = False  # whether reaching the limit has been logged
         self._waiting: OrderedDict[LimitedConnection, None] = OrderedDict()
         self._paused: OrderedDict[LimitedConnection, None] = OrderedDict()
-        #: Unauthenticated connections with the time of their start or last request, oldest first.
+        #: Unauthenticated connections and when each was opened or last sent a request, oldest
+        #: first.
         self._unauthenticated: OrderedDict[UnauthenticatedConnection, float] = OrderedDict()
         self._login_check_timer: Any = None
         self._required_after_s = 0.0  # the last time at which authentication was not required
@@ -229,7 +230,7 @@ class ConnectionLimiter:
             self._unauthenticated.move_to_end(connection)
 
     def _make_room(self, host: str | None = None) -> bool:
-        """Close the oldest unauthenticated connection, only from `host` if it is given.
+        """Close the oldest unauthenticated connection (from `host`, if given).
 
         Return False if no connection can be closed, or if too many are already closing.
         """
@@ -244,7 +245,7 @@ class ConnectionLimiter:
                 return True
 
     def _close_unauthenticated(self, connection: UnauthenticatedConnection, reason: str) -> bool:
-        """Close the connection, unless its client is authenticated now."""
+        """Close the connection, unless its client has since been authenticated."""
         is_authenticated = connection.check_login()
         self.logged_in(connection)
         if not is_authenticated:

@@ -296,7 +296,7 @@ class LineProtocol(ClientConnection):
     def _replied_to(
         self, verb: str, args: tuple[int | str | bytes, ...], reply: object, index: int
     ) -> None:
-        """Send the reply. In a cluster with users, log rejected commands."""
+        """Send the reply, and log the command if it was not authorized."""
         if type(reply) is r.NotAuthorized:
             names = [arg for arg in args if isinstance(arg, str)]
             self.refused(" ".join([verb, *names]))

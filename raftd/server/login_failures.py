@@ -19,7 +19,7 @@ _FIRST_WAIT_S = 0.1
 
 class Failures:
     """Recent failed logins by source address, and by user and source address. Each failure
-    increases the delay of the next attempt."""
+    increases the delay before the next attempt."""
 
     def __init__(self, clock: Any) -> None:
         self._clock = clock

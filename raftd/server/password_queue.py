@@ -56,8 +56,8 @@ class PasswordQueue:
     def __init__(self, clock: Any, failures: Failures) -> None:
         self._clock = clock
         self._failures = failures
-        #: Waiting attempts by source address. The most recently served address comes first; new
-        #: addresses are appended.
+        #: Waiting attempts by source address. New addresses are appended and a served address moves
+        #: to the front. Ties are broken from the back.
         self._passwords: OrderedDict[str, deque[_Attempt]] = OrderedDict()
         self._next_check_timer: Any = None  # runs when the next attempt is allowed
         self._is_hashing = False
@@ -100,7 +100,7 @@ class PasswordQueue:
             done(None)
 
     def _fast_hash(self, attempt: _Attempt) -> bytes:
-        """Return a fast hash of the password. Its key exists only in this process."""
+        """Return a fast hash of the password. The HMAC key exists only in this process."""
         return hmac.digest(self._secret, attempt.salt + attempt.password.encode(), "sha256")
 
     def _find_digest(self, attempt: _Attempt) -> bytes | None:

@@ -350,7 +350,7 @@ class PeerTransport:
             self._failures[peer] = reason.rstrip(".")
 
     def find_problem(self, peer: int) -> str:
-        """Return why this node has no working connection with the peer, or "" if it is unknown."""
+        """Return why this node has no working connection with the peer, or "" if unknown."""
         return self._failures.get(peer) or self._logged_reasons.get(peer, "")
 
     def closed(self, connection: PeerProtocol, reason: str) -> None:

@@ -28,8 +28,8 @@ from raftd.server.limiter import ConnectionLimiter
 from raftd.server.sockets import is_secure, tune, unsent, write_immediately
 from raftd.server.stats import Counters
 
-#: The maximum time in milliseconds for one connection in each reactor iteration. It is a part of
-#: `limiter.CLIENT_BUDGET_MS`, so that one client cannot delay the others for long.
+#: The maximum time in milliseconds spent on one connection per reactor iteration, so that one
+#: client cannot delay the others for long. It counts toward `limiter.CLIENT_BUDGET_MS`.
 CLIENT_SHARE_MS = 1
 #: The number of requests between checks of the clock.
 _REQUESTS_PER_CLOCK_CHECK = 8
@@ -92,7 +92,7 @@ class ClientConnection(Protocol, ABC):
             QUIT ───────────────────▶ ENDING ────────▶ CLOSED    (CLOSE: from every state)
 
     The connection does not read while the output buffer is full, while it waits for the next
-    iteration, and while too many requests are pending.
+    iteration, or while too many requests are pending.
     """
 
     transport: Any
@@ -121,7 +121,7 @@ class ClientConnection(Protocol, ABC):
         self._output_full = False
         self._is_paused = False
         self._is_reading = True
-        self._is_queued = False  # whether received data waits for a later reactor iteration
+        self._is_queued = False  # whether input is deferred to a later reactor iteration
 
     # -- for the subclass ---------------------------------------------------------------------
 
@@ -342,7 +342,7 @@ class ClientConnection(Protocol, ABC):
             self.node.wake()
 
     def _watch_replies(self) -> None:
-        """Close a half-closed connection if it receives no reply for too long.
+        """Close a half-closed connection if none of its pending requests completes in time.
 
         Its client has probably given up. Without a majority, the commands of such clients would
         accumulate and be executed later.
@@ -464,7 +464,7 @@ class ClientConnection(Protocol, ABC):
             return
         data = b"".join(self._out)
         self._out.clear()
-        # A single reply is always sent.
+        # The limit leaves room for one reply of the maximum size.
         if self._output_full and unsent(self.transport) > MAX_REPLY_BYTES + self.node.max_job_size:
             self._log.info("closed a connection: the client is not reading its replies")
             self.abort()

@@ -17,11 +17,12 @@ from twisted.internet.epollreactor import EPollReactor
 from twisted.internet.main import installReactor
 from twisted.logger import Logger
 
-#: The maximum number of polls, and their maximum duration in seconds, before waiting calls run.
-#: Otherwise many clients that connect or disconnect could delay ticks.
+#: The maximum number of polls, and their maximum total duration in seconds, before pending calls
+#: run. Otherwise a flood of connects or disconnects could delay Raft ticks.
 MAX_POLLS = 16
 MAX_POLLS_S = 0.002
-#: The minimum interval in seconds between readings of the CPU clock, which need a system call.
+#: The minimum interval in seconds between readings of the CPU clock, each of which is a system
+#: call.
 _CPU_CLOCK_INTERVAL_S = 0.002
 
 _Call = tuple[Callable[..., object], tuple[object, ...]]
@@ -68,8 +69,8 @@ class IterationReactor(EPollReactor):
     def call_soon(self, call: Callable[..., object], *arguments: object) -> None:
         """Call a function once no socket is readable, waiting at most MAX_POLLS or MAX_POLLS_S.
 
-        After a reply, clients send their next commands in quick succession. Waiting for all of
-        these commands costs little more than handling the first. Functions scheduled from a
+        After a reply, clients send their next commands in quick succession. Handling these commands
+        as one batch costs little more than handling the first alone. Functions scheduled from a
         callback run after the next poll.
         """
         self._call_soon.append((call, arguments))

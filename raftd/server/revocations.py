@@ -36,7 +36,7 @@ def identify(certificate: x509.Certificate) -> CertificateId:
 
 
 def key_hash(key: PublicKeyTypes) -> bytes:
-    """Return the SHA-256 of a public key."""
+    """Return the SHA-256 digest of a public key."""
     return hashlib.sha256(
         key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
     ).digest()

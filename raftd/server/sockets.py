@@ -28,7 +28,7 @@ def is_tls_handshake(data: bytes) -> bool:
 
 
 def source_key(host: str | None) -> str:
-    """Return the key for limits by source address: an IPv4 address, or a /64 network for IPv6.
+    """Return the key for per-address limits: an IPv4 address, or a /64 network for IPv6.
 
     `host` is None for a Unix socket.
     """
@@ -105,7 +105,7 @@ def remove_stale_socket(path: str) -> str | None:
 
 
 def tune(transport: Any) -> None:
-    """Send small packets immediately, and detect dead clients."""
+    """Disable Nagle's algorithm and enable TCP keepalive."""
     if hasattr(transport, "setTcpNoDelay"):
         transport.setTcpNoDelay(True)
     if hasattr(transport, "setTcpKeepAlive"):

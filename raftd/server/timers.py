@@ -15,7 +15,7 @@ from twisted.logger import Logger
 def repeat(
     clock: Any, interval_s: float, call: Callable[..., object], *args: object
 ) -> TimerService:
-    """Return a service that calls a function when it starts, and then periodically."""
+    """Return a service that calls a function at startup and then periodically."""
     timer = TimerService(interval_s, call, *args)
     timer.clock = clock
     return timer
@@ -24,7 +24,8 @@ def repeat(
 class PollingService(Service):
     """A service that runs a coroutine function periodically, one call at a time.
 
-    Unlike TimerService, it continues after an error, and stops without waiting for a call.
+    Unlike TimerService, it continues after an error, and stops without waiting for a call in
+    progress.
     """
 
     _log = Logger("raftd")

@@ -1,6 +1,6 @@
 """TLS for all listeners.
 
-A connection reaches the protocol of its listener only after the handshake.
+A connection is passed to its listener's protocol only after the handshake.
 """
 
 from __future__ import annotations

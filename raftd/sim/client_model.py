@@ -576,7 +576,7 @@ def _make_schedule_operation(tag: int) -> Any:
     )
 
 
-#: Changes to one job. They take the model, the session key, the job id, any token and the options.
+#: Per-job handlers. Each takes the model, session key, job ID, token (if any) and options.
 _JOB_OPERATIONS: dict[int, Any] = {
     DELETE: lambda model, *args: model.run_line_command(7, *args),
     RELEASE: lambda model, key, id, token, delay_ms, pri: model.run_line_command(

@@ -41,8 +41,8 @@ _SERVE_TIMEOUT_MS = 3_000
 #: Time for which an idle cluster must keep its leader.
 _STABLE_MS = 2_000
 _MAX_TIMER_DELAY_MS = 1_000
-#: Load the repaired cluster until the fraction of unanswered calls falls to _MAX_UNKNOWN or the
-#: total reaches _MAX_CALLS.
+#: Send requests to the repaired cluster until the fraction of unanswered calls falls to
+#: _MAX_UNKNOWN or the number of calls reaches _MAX_CALLS.
 _MAX_UNKNOWN = 0.15
 _MAX_CALLS = 4_000
 #: Timeout for a burst of requests. With one entry per message and slow disks, a cluster commits
@@ -84,7 +84,7 @@ class ConvergenceCheck:
         sim.healed = True
         sim.note("healing")
         sim.broken = set(sim.unusable)
-        # With an uncertain log tail, all other nodes may have to vote.
+        # If a node has an uncertain log tail, an election may need every other node's vote.
         if not sim.uncertain_nodes():
             candidates = [node for node in sim.nodes if node not in sim.broken]
             voters = set(sim.checks.configuration.voters)
@@ -164,7 +164,7 @@ class ConvergenceCheck:
             timeout_ms, self._has_leader, lambda: f"no leader within {timeout_ms} ms after healing"
         )
         # To commit its first entry, the leader needs a majority that has caught up. This takes a
-        # long time with small windows and slow disks.
+        # long time with small replication windows and slow disks.
         sim.wait(
             _IDLE_TIMEOUT_MS, self._has_serving_leader, lambda: "the leader did not commit an entry"
         )

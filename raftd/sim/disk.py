@@ -377,7 +377,7 @@ class Disk(MemoryFileSystem):
         return f"{path}: {description}"
 
     def _scan(self, path: str) -> records.Scan:
-        """Return the content of the newest segment."""
+        """Scan the durable contents of `path`, which must be the newest segment."""
         return records.scan_segment(
             bytes(self.files[path].platter), *_parse_segment_name(path), None, is_newest=True
         )

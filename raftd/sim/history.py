@@ -345,7 +345,7 @@ def _check_order(calls: list[Call], problems: list[str]) -> dict[int, int]:
         events.append((call.sent_at, 0, call))
         if call.replied_at is not None and call.index:
             events.append((call.replied_at, 1, call))
-    # On a tie, sort requests before replies, because they may have been sent first.
+    # On a tie, sort the request first: it may have been sent before the reply arrived.
     events.sort(key=lambda event: event[:2])
     max_index = 0
     acknowledged: dict[int, int] = {}
@@ -398,7 +398,8 @@ class _UnmatchedCalls:
     ) -> bool:
         """Remove the first call from this session or, failing that, from an unknown session.
 
-        `is_known` indicates whether the session's connection has been identified.
+        If `is_known` is true, the session's connection has been identified, and calls from
+        unknown sessions are not considered.
         """
         owners: list[tuple[object, object]] = (
             [(command.session, None)] if is_known else [(None, command.session_key), (None, None)]

@@ -148,7 +148,7 @@ class Model:
         self.last_id = self.last_token = self.total = self.timeouts = 0
         self._order = 0  # order of waits and buried jobs
         self._replies: list[Answer] = []
-        #: The command for each reply to the last entry, without its session.
+        #: The command (without its session) that caused each of the last entry's replies.
         self.reply_commands: list[list[Any]] = []
         #: Commands that overtook a waiting reserve in the same session. This list must stay empty:
         #: during a wait, a gateway sends only commands that cancel it.
@@ -954,7 +954,7 @@ class Model:
         return [TOUCHED]
 
     def run_line_command(self, tag: int, key: Key, *args: Any) -> Any:
-        """Run a line command that does not depend on the used and watched tubes."""
+        """Run a line command that does not depend on which tubes the session uses or watches."""
         return _LINE_COMMANDS[tag](self, key, {}, *args)
 
     def _kick(self, key: Key, session: dict[str, Any], count: int) -> list[Any]:

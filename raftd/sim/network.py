@@ -87,7 +87,7 @@ class SimConnection:
             other.node_id: _Endpoint(other, node.node_id),
         }
         self.is_broken = False
-        self.buffered: list[tuple[int, int, bytes]] = []  # receiver, number and data on cut links
+        self.buffered: list[tuple[int, int, bytes]] = []  # (receiver, chunk number, data) while cut
         self.buffered_since_us: int | None = None
 
 
@@ -112,7 +112,7 @@ class Network:
         self._random = random
         self._observer = observer
         self._connections: dict[tuple[int, int], SimConnection] = {}
-        #: Last refusal by node and refused peer, so that it is logged only once.
+        #: Last connection refusal for each (node, peer), used to avoid duplicate log messages.
         self._refused: dict[tuple[int, int], Refusal] = {}
 
     # -- connections --------------------------------------------------------------------------

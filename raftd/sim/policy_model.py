@@ -307,7 +307,7 @@ def _is_key_taken(model: Model, job: Job, tube: str) -> bool:
 
 
 def _revive(model: Model, job: Job) -> None:
-    """Clear a job's dead state. It keeps its unique key unless the key is taken or has expired."""
+    """Clear a job's dead state. Drop its unique key if the key has expired or been reused."""
     loses_key = _has_expired_key(model, job) or _is_key_taken(model, job, job["tube"])
     job |= {"dead_reason": "", "origin": "", "died": 0, "attempts": 0}
     if loses_key:

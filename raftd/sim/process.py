@@ -3,9 +3,9 @@
 All input passes through `call_soon` or `later`. A stopped process (SIGSTOP) receives its input when
 it resumes. The handling of one input is a *step*. Invariants are checked after each step.
 
-Each step takes simulated time, based on its cost and the number of messages sent. The process
-receives no input meanwhile, so expensive work delays ticks and heartbeats as it would in
-production.
+Each process step takes simulated time, based on the work done (counted in *budget steps*) and the
+number of messages sent. The process receives no input during that time, so expensive work delays
+ticks and heartbeats as it would in production.
 """
 
 from __future__ import annotations
@@ -208,8 +208,8 @@ class Process:
         self.write_start_ticks: deque[int] = deque()
         self._backlog: deque[tuple[Callable[..., object], tuple[Any, ...]]] = deque()
         self._busy_until_us = 0
-        self._counted_steps = 0  # steps that have been converted to time
-        self._new_messages = 0  # messages that have not been converted to time
+        self._counted_steps = 0  # budget steps already charged as simulated time
+        self._new_messages = 0  # sent messages not yet charged as simulated time
         self._is_resuming = False
         clock: Any = NodeClock(world.scheduler, self.later, rate, random.randrange(1, 1_000_000))
         self._tick_us = int(TICK_MS * 1000 / rate)

@@ -22,7 +22,7 @@ OPERATIONS = 500
 
 #: Faults, and their maximum rates per simulated second in a run that includes them.
 FAULTS: dict[str, float] = {
-    "power loss": 0.5,  # a machine loses power, and some or all of its unsynced data
+    "power loss": 0.5,  # a power failure discards some or all of a machine's unsynced data
     "power loss in a write": 0.4,  # a machine loses power between two storage operations
     "power loss after a reply": 0.2,  # a leader loses power right after acknowledging a put
     "kill": 0.4,  # SIGKILL

@@ -26,7 +26,7 @@ class File(Protocol):
         """Make all written data durable (fdatasync). Raises OSError."""
 
     def truncate(self, size: int) -> None:
-        """Truncate the file to `size` bytes. Make this and all written data durable."""
+        """Truncate the file to `size` bytes. Make the new size and all written data durable."""
 
     def close(self) -> None: ...
 
@@ -77,7 +77,7 @@ class FileSystem(Protocol):
     def rename(self, path: str, to: str) -> None:
         """Rename a file to an unused name in its directory.
 
-        This is durable after `sync_directory`.
+        The rename is durable after `sync_directory`.
         """
 
     def sync_directory(self, path: str) -> None:
@@ -137,7 +137,7 @@ class RealFileSystem:
                 if not os.path.isdir(directory):
                     raise
             self.sync_directory(os.path.dirname(directory) or ".")
-        # An earlier process may have created it and crashed before the sync.
+        # An earlier process may have created the directory and crashed before syncing it.
         if not missing:
             self.sync_directory(os.path.dirname(path) or ".")
 

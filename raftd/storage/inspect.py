@@ -189,9 +189,9 @@ def read_consistently(
 ) -> _T:
     """Return the result of `read`, which may read several files.
 
-    A running node may change the files between two reads. If the result is not `is_consistent` or
-    `read` fails, and the node has written in the meantime, read again. If `read` fails twice, its
-    exception propagates.
+    A running node may change the files between two reads. If `read` fails or `is_consistent`
+    rejects its result, retry if the vote file changed in the meantime. The first failure is always
+    retried. The number of retries is limited.
     """
     failed = False  # a concurrent write can cause one failure
     for _ in range(_MAX_READS):

@@ -5,8 +5,8 @@ an index at or below the last one replaces that entry and all later ones. A segm
 contains its number and random id.
 
 While the log is busy, zeros are preallocated at the end of the newest segment, because syncing a
-file that does not grow takes half the time. A seal, an empty batch after the last one, removes
-them.
+file that does not grow takes half the time. Sealing the log (appending an empty batch) removes the
+zeros.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from raftd.storage.records import (
 _SUFFIX = ".log"
 
 #: Bounds on the preallocation size, which is otherwise a quarter of the segment's size so that a
-#: small log stays small. Larger batches grow the file without preallocation.
+#: small log stays small. Batches of at least that size grow the file without preallocation.
 _MIN_PREALLOCATED_BYTES = 4 << 10
 _MAX_PREALLOCATED_BYTES = 256 << 10
 
@@ -349,7 +349,7 @@ class SegmentedLog:
     # -- purging ------------------------------------------------------------------------------
 
     def purgeable(self, index: int) -> tuple[int, int]:
-        """Return which segments can be deleted if no entry up to `index` is needed.
+        """Determine which segments can be deleted once entries up to `index` are obsolete.
 
         The result is the number of the first segment to keep and the last index before it.
         """
@@ -430,7 +430,7 @@ class SegmentedLog:
         extra_bytes = min(max(self._written // 4, _MIN_PREALLOCATED_BYTES), _MAX_PREALLOCATED_BYTES)
         if batch_bytes < extra_bytes:
             self._file_bytes = self._written + extra_bytes
-            # A multiple of the sector size marks a preallocated file (`records.py`).
+            # A sector-aligned file size identifies a preallocated file (`records.py`).
             self._file_bytes += -self._file_bytes % SECTOR_BYTES
             file.write(self._written, bytes(self._file_bytes - self._written))
 

@@ -20,7 +20,7 @@ Reading stops at the first invalid position. There are three cases:
 
 The newest segment may end with preallocated zeros. Its data ends where a batch header would begin
 and only zeros follow. A file is preallocated if and only if its size is a multiple of the sector
-size. This detects a sealed segment that has lost its last sectors.
+size. This rule makes it possible to detect a sealed segment that has lost its last sectors.
 
 A sector of zeros proves a torn write, because a complete batch never contains one. If a batch would
 contain a zeroed sector, for example in a job body, its records are masked with the segment id, and

@@ -23,7 +23,10 @@ _REMOVED_MARK = "removed"
 
 
 def mark_removed(directory: str) -> None:
-    """Record that the node was removed. The marker is not synced; peers report it again."""
+    """Record that the node was removed.
+
+    The marker is not synced: if it is lost, peers report the removal again.
+    """
     with suppress(OSError):
         RealFileSystem().open(f"{directory}/{_REMOVED_MARK}").close()
 

@@ -34,7 +34,7 @@ _T = TypeVar("_T")
 FORMAT = 1
 
 _MAGIC = b"raftdsnp"
-_HEADER = struct.Struct("<8sII")  # magic, format, length of the meta; then the crc of both
+_HEADER = struct.Struct("<8sII")  # magic, format, metadata length; then the metadata and a crc
 _CRC = struct.Struct("<I")
 _PIECE = struct.Struct("<II")  # length, crc
 SUFFIX = ".snap"
@@ -53,7 +53,7 @@ class Meta(msgspec.Struct, frozen=True):
 
     @property
     def base(self) -> Base:
-        """The last entry, as `Raft` uses it."""
+        """The snapshot's last entry, in the form that `Raft` expects."""
         return Base(self.index, self.term, self.time_ms)
 
 
@@ -360,7 +360,7 @@ class Snapshots:
 
     @property
     def is_receiving(self) -> bool:
-        """Whether part of a snapshot has been received."""
+        """Whether an incoming snapshot exists, either partial or complete."""
         return self._receiving is not None
 
     @property

@@ -72,8 +72,8 @@ class Opened(NamedTuple):
 class Store:
     """The data directory. Call `open` once, then `persist` and `update_identity`, then `close`.
 
-    `fail` is called with the first OSError and must terminate the process. After that, no callback
-    is called.
+    `fail` is called with the first OSError and must terminate the process. No further callbacks run
+    after that.
     """
 
     def __init__(
@@ -186,7 +186,8 @@ class Store:
         if base.index:
             notes.append(Note(f"found a snapshot of the state at entry {base.index}"))
         self._vote.repair(identity)
-        # Missing if the first start was interrupted. It must not exist before the vote is durable.
+        # `log/` is missing if the first startup was interrupted. It must not be created until the
+        # vote file is durable.
         self._fs.make_directory(f"{self.directory}/log")
         self.snapshots.clean()
         tail = recovered.tail

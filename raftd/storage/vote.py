@@ -36,8 +36,8 @@ class ClockReadings(msgspec.Struct, frozen=True):
 class Identity(msgspec.Struct, frozen=True):
     """The identity and persistent state of a data directory.
 
-    - `node`, `cluster` and `voters` come from the initial configuration. With a different one,
-      majorities might not overlap with those that this node was part of.
+    - `node`, `cluster` and `voters` come from the initial configuration. If they changed, new
+      quorums might not overlap with those that this node was part of.
     - `term`, `voted_for` and `uncertain` (an uncertain log tail) are Raft's hard state.
     - `incarnation` counts the processes that have used the directory.
     - `segment` is the newest log segment, `first_segment` the oldest that is still needed.

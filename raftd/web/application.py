@@ -33,7 +33,7 @@ from raftd.web.v1 import v1
 
 
 def find_host_names(config: Config) -> frozenset[str]:
-    """Return the names that browsers can use for the nodes. Raises ConfigError."""
+    """Return the host names that browsers can use to reach the nodes. Raises ConfigError."""
     for name in config.http_names:
         if not host_name(name):
             raise ConfigError(f"http_names: invalid host name {name!r}")

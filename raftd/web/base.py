@@ -1,4 +1,4 @@
-"""The base class for `/v1` calls that use the queue."""
+"""The base class for `/v1` endpoints that use the queue."""
 
 from __future__ import annotations
 
@@ -33,7 +33,8 @@ class Page(s.Input):
 
 
 class Version(s.Input):
-    """The expected current version, or 0 to create only. A mismatch is an error."""
+    """The expected current version, or 0 if the resource must not exist yet. A mismatch is an
+    error."""
 
     version: s.NonNegative | msgspec.UnsetType = msgspec.UNSET
 
@@ -43,7 +44,7 @@ class Version(s.Input):
 
 
 class QueueApi:
-    """Calls that run a command or a query."""
+    """Endpoints that run a command or a query."""
 
     def __init__(self, node: Node, clock: Any, counters: Counters) -> None:
         self._node = node
@@ -56,7 +57,7 @@ class QueueApi:
         return Exchange(self._node, self._clock, request.call, within_s, no_effect_on_timeout=True)
 
     async def _require(self, level: int) -> None:
-        """Raise Rejected if a node does not support this feature level.
+        """Raise Rejected unless all nodes support this feature level.
 
         In a new cluster, this first waits until the versions of all nodes are known.
         """
@@ -88,7 +89,7 @@ class QueueApi:
         """Run a linearizable query and return its result.
 
         `query` receives the state and the log time, and can raise Rejected. `scanned` returns the
-        number of items that it scans.
+        number of items that the query scans.
         """
 
         def checked(machine: StateMachine, now_ms: int, node: int, session: int) -> Any:

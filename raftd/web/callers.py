@@ -30,7 +30,7 @@ _CHALLENGES = 'Bearer realm="raftd", Basic realm="raftd", charset="UTF-8"'
 
 
 class Callers:
-    """Authenticates each request before its path is handled."""
+    """Authenticates each request before it is routed."""
 
     def __init__(
         self, node: Node, clock: Any, authentication: Authentication, sessions: BrowserSessions
@@ -54,7 +54,7 @@ class Callers:
         if session is not None:
             self._resume(call, session)
         elif authorization is None and _is_session_query(call):
-            # The page uses this call to find out whether the user must sign in.
+            # The dashboard uses this request to find out whether the user must sign in.
             call.login = self._authentication.by_certificate(call.transport)
         else:
             login = call.channel.known_logins.get(authorization or "")
@@ -100,8 +100,8 @@ class Callers:
         )
 
     async def _log_in(self, call: Call, authorization: str | None) -> Login:
-        """Log in with the Authorization header, or with the certificate if it is None. Return the
-        login. Raises Rejected."""
+        """Log in with the Authorization header, or with the certificate if the header is absent.
+        Return the login. Raises Rejected."""
         login = await self._find_login(call, authorization)
         is_valid = bool(login.proof) or login.how not in ("token", "password")
         if is_valid and Permissions(self._node, login).user is None:

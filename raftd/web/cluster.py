@@ -66,8 +66,8 @@ class Cluster(Struct):
 
 
 class SeriesView(Struct):
-    """Measurements from this node, oldest first, with one value every `step_s` seconds, null if
-    unknown.
+    """Measurements from this node, oldest first, with one value every `step_s` seconds (null if
+    unknown).
 
     Rates per second: new jobs (`put`), reservations (`taken`), removed jobs (`gone`), expired
     reservations (`timed_out`). The other series are job counts by state, and commit and fsync

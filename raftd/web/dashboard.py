@@ -23,7 +23,7 @@ _KINDS = {
     ".svg": "image/svg+xml",
 }
 #: The Content-Security-Policy. It allows only resources from the nodes, and forbids inline scripts,
-#: HTML from strings (Trusted Types) and frames.
+#: HTML from strings (Trusted Types) and framing.
 _POLICY = (
     "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src "
     "'self' {others}; base-uri 'none'; "
@@ -47,8 +47,7 @@ def is_page(parts: list[str]) -> bool:
 
 
 def find_dashboard_origins(config: Config) -> list[str]:
-    """Return every configured node's dashboard origin. A page switches to another node if its node
-    fails."""
+    """Return every configured node's dashboard origin. The dashboard uses them for failover."""
     schemes = ["https"] if config.tls is not None else []
     if config.tls is None or config.tls.mode is not TlsMode.REQUIRED:
         schemes.append("http")
@@ -66,7 +65,7 @@ def find_dashboard_origins(config: Config) -> list[str]:
 
 
 class DashboardFiles:
-    """Serves the files. `others` are the other nodes' dashboard origins."""
+    """Serves the files. `others` lists the dashboard origins of all nodes."""
 
     def __init__(self, mode: Dashboard, others: list[str]) -> None:
         self._policy = _POLICY.format(others=" ".join(others))

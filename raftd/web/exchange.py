@@ -1,4 +1,4 @@
-"""Execution of commands and queries for an HTTP call, with a deadline."""
+"""Execution of commands and queries for an HTTP request, with a deadline."""
 
 from __future__ import annotations
 
@@ -27,9 +27,9 @@ _REFUSALS = (r.NotAuthorized, r.OverQuota)
 
 
 class SessionPool:
-    """Idle sessions for reuse by later calls with the same login.
+    """Idle sessions for reuse by later requests with the same login.
 
-    Closing a session costs a command, and often a log entry that delays the client's next call.
+    Closing a session costs a command, and often a log entry that delays the client's next request.
     """
 
     def __init__(self, node: Node, clock: Any) -> None:
@@ -63,13 +63,13 @@ class SessionPool:
 
 
 class Exchange:
-    """A call's session. It ends with the `with` block.
+    """A context manager that provides a session for one HTTP request.
 
     If the coroutine has not finished after `within_s` seconds, or if its outcome can no longer be
-    determined, the call receives an error and the coroutine is cancelled. It is also cancelled if
-    the client disconnects. If `no_effect_on_timeout`, commands that complete after the timeout are
-    undone or harmless, so the error states that nothing was changed. Pass a `pool` only if the
-    commands leave no state in the session.
+    determined, the client receives an error and the coroutine is cancelled. It is also cancelled if
+    the client disconnects. Set `no_effect_on_timeout` if commands that complete after the timeout
+    are undone or harmless; the error then states that nothing was changed. Pass a `pool` only if
+    the commands leave no state in the session.
     """
 
     def __init__(
@@ -154,8 +154,8 @@ class Exchange:
     ) -> Any:
         """Run a linearizable query, which can raise Rejected. Return the result.
 
-        The state may not contain the session, because reads do not write to the log. `scanned`
-        returns the number of items that the query scans in addition to its result.
+        The session might not exist in the state machine, because reads do not write to the log.
+        `scanned` returns the number of items that the query scans in addition to its result.
         """
 
         def checked(machine: StateMachine, now_ms: int, node: int, session: int) -> object:

@@ -28,7 +28,7 @@ _SECURITY_HEADERS = {
 def encode_head(
     version: bytes, status: int, kind: str, length: int | None, headers: Mapping[str, str]
 ) -> bytes:
-    """Return the head of a reply whose body has the media type `kind`.
+    """Return the status line and headers of a reply whose body has the media type `kind`.
 
     `length` is the size of the body, or None for a stream. `headers` override the default headers.
     """

@@ -1,8 +1,8 @@
-"""Reserving jobs (`/v1/reserve`), and calls for one job (`/v1/jobs`).
+"""Reserving jobs (`/v1/reserve`), and endpoints for individual jobs (`/v1/jobs`).
 
-Reserved jobs belong to the session of the call until the reply has been sent, and are released if
-the client disconnects first. After that, the client only needs their tokens and can use other
-connections.
+Reserved jobs belong to the request's session until the reply has been sent, and are released if
+the client disconnects first. After that, the client needs only the reservation tokens and can use
+any connection.
 """
 
 from __future__ import annotations
@@ -35,10 +35,10 @@ from raftd.wire.schedule import Base64
 
 #: The maximum number of events in the history of a job.
 MAX_HISTORY_EVENTS = 1_000
-#: The maximum time in seconds that a call waits for jobs. Proxies and clients often give up after a
-#: minute.
+#: The maximum time in seconds that a request waits for jobs. Proxies and clients often give up
+#: after a minute.
 MAX_RESERVE_WAIT_S = 55
-#: The maximum number of tubes in a reserve call. Each tube requires a command.
+#: The maximum number of tubes in a reserve request. Each tube requires a command.
 MAX_RESERVE_TUBES = 100
 
 
@@ -148,8 +148,8 @@ class Touched(Struct):
 
 
 class History(Struct):
-    """The newest 1,000 events of a job on this node. Events before the log entry `known_from` are
-    unknown."""
+    """A job's most recent events (up to 1,000), as recorded by this node. Events before the log
+    entry `known_from` are unknown."""
 
     job: s.JobId
     known_from: int
@@ -259,10 +259,10 @@ class JobApi(QueueApi):
             raise self._explain(request, otherwise, *rights)
 
     def _explain(self, request: RoutedCall, otherwise: str, *rights: Right) -> Rejected:
-        """Return the error for a call that has not changed the job in the path.
+        """Return the error for a request that did not change the job in the path.
 
-        The problem is `otherwise` if the caller has one of the `rights` on the job. If not, it only
-        reveals that the job exists if the caller can read it.
+        The problem type is `otherwise` if the caller has one of the `rights` on the job. If not,
+        the error reveals the job's existence only to callers who can read it.
         """
         job, permissions = self._node.machine.jobs.get(request.parts["id"]), request.permissions
         if job is None:

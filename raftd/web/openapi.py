@@ -17,7 +17,7 @@ from raftd.web.shapes import PARTS
 from raftd.web.site import JSON
 from raftd.web.sse import EVENT_STREAM
 
-#: Problem types common to all calls, calls with a body, writes, and authenticated calls.
+#: Problem types common to all requests, requests with a body, writes, and authenticated requests.
 _COMMON_PROBLEMS = (
     "bad-request",
     "unknown-name",

@@ -69,10 +69,10 @@ def has_foreign_name(
 
 
 def _is_browser(method: str, header: Callable[[str], str | None]) -> bool:
-    # Browsers always send the origin with methods other than GET. For an image on a page that hides
-    # its origin, they send neither of the two headers over plain HTTP. Such requests are detected
-    # by User-Agent and Accept-Language. Other clients with a Mozilla user agent do not send
-    # Accept-Language.
+    # Browsers always send the origin with methods other than GET and HEAD. For an image on a page
+    # that hides its origin, they send neither Origin nor Sec-Fetch-Site over plain HTTP. Such
+    # requests are detected by User-Agent and Accept-Language. Other clients with a Mozilla user
+    # agent do not send Accept-Language.
     hides_origin = (
         method == "GET"
         and (header("User-Agent") or "").startswith("Mozilla/")

@@ -10,12 +10,12 @@ import msgspec
 CONTENT_TYPE = "application/problem+json"
 #: The path that lists and explains all problems.
 PATH = "/v1/problems"
-#: The headers of a temporary problem.
+#: Headers sent with transient errors.
 RETRY_SOON = {"Retry-After": "1"}
 
 
 class Rejected(Exception):
-    """An error that becomes the reply to a call. `problem` is a name in `PROBLEMS`."""
+    """An error that is returned to the client. `problem` is a name in `PROBLEMS`."""
 
     def __init__(
         self, problem: str, detail: str = "", headers: Mapping[str, str] | None = None

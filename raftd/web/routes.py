@@ -43,7 +43,7 @@ class Nothing(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class Needs(Enum):
-    """The permission that a call needs in a cluster with users."""
+    """The permission that an endpoint requires in a cluster with users."""
 
     NOTHING = auto()  # no login
     #: A login. Commands are checked when they are applied, and replies omit unreadable tubes.
@@ -58,8 +58,8 @@ class Route(msgspec.Struct, frozen=True, kw_only=True):
 
     `path` contains parameters in the format `{name}`. `body` is the type of the JSON body, or None.
     `raw` is the type of the headers if the body can also be binary. `reply_type` is the type of the
-    reply, or None. `problems` are the problem types of this call, in addition to the common ones
-    (`openapi.py`).
+    reply, or None. `problems` are the problem types of this endpoint, in addition to the common
+    ones (`openapi.py`).
     """
 
     method: str
@@ -79,7 +79,7 @@ class Route(msgspec.Struct, frozen=True, kw_only=True):
     kind: str = JSON  # the media type of the reply
     failures: tuple[int, ...] = ()  # status codes with the body `{"success": false}`
     events: dict[str, Any] = {}  # payload types of server-sent events, by name
-    links: dict[str, dict[str, Any]] = {}  # OpenAPI links: calls that can use the reply, by name
+    links: dict[str, dict[str, Any]] = {}  # OpenAPI links to related endpoints, by name
     summary: str
     name: str
     handler: Callable[..., Any]

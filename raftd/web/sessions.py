@@ -2,8 +2,8 @@
 
 Browsers need a cookie because they cannot send other credentials for event streams. The cookie is a
 random value that this process stores for up to twelve hours. Scripts cannot read it, and browsers
-do not send it with requests from other sites. They do send it to all ports of a host, so changes
-also require a secret that only the dashboard page knows.
+do not send it with requests from other sites. They do send it to all ports of a host, so write
+requests also require a CSRF token that only the dashboard page knows.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ MAX_BROWSER_SESSIONS = 1_000
 #: The maximum number of characters of a Cookie header that are searched.
 MAX_COOKIE_LENGTH = 8 << 10
 
-#: The header that carries the page secret. It is empty before the user has signed in.
+#: The header that carries the CSRF token. It is empty before the user has signed in.
 CSRF_HEADER = "Raftd-Page"
 
 
@@ -35,8 +35,8 @@ _VALUE = re.compile(r"[A-Za-z0-9_-]{43}")
 
 
 class BrowserSession:
-    """A session. `identity` distinguishes users who had the same name at different times. If
-    `is_read_only`, the session rejects changes."""
+    """A session. `identity` distinguishes users who had the same name at different times. A
+    read-only session rejects changes."""
 
     def __init__(self, clock: Any, login: Login, identity: str, is_read_only: bool) -> None:
         self.id = secrets.token_urlsafe(32)

@@ -106,11 +106,12 @@ class Who(Struct):
 class JobView(Struct):
     """A job.
 
-    `left_s`: the remaining delay or time to run. `held_by`: the session that has reserved it;
+    `left_s`: the remaining delay or time to run. `held_by`: the session that has reserved the job;
     `node` is 0 for sessions of the client protocol. `attempts`: the number of failed attempts.
     `error`: the reason for the last failure, if known. `buried_at`: null unless the job was buried
     at feature level 6 or later. `dead_reason`, `source_tube`, `attempts_at_death` and `dead_for_s`
-    repeat `death` with the names that the Python clients and the command line use.
+    duplicate the fields of `death` under the names that the Python clients and the command line
+    use.
     """
 
     id: JobId
@@ -203,7 +204,7 @@ class TokenView(Struct):
 
 
 class QuotaView(Struct):
-    """A user's quota. 0: no limit."""
+    """A user's quota. A value of 0 means no limit."""
 
     jobs_per_s: int
     bytes_per_s: int

@@ -24,8 +24,9 @@ class SessionView(Struct):
     """The caller's login.
 
     `user`: null without a login. `sees_all`: can read every tube, or operate the cluster.
-    `operates`: can operate the cluster. `is_read_only`: the session rejects changes. `secret`:
-    required for changes, in the Raftd-Page header; only the reply to POST contains it.
+    `operates`: can operate the cluster. `is_read_only`: the session rejects changes. `secret`: the
+    CSRF token, which write requests must send in the Raftd-Page header; only the reply to POST
+    contains it.
     """
 
     cluster: str

@@ -55,7 +55,7 @@ _HTTP_1_1 = b"HTTP/1.1"
 
 
 class Call:
-    """A request. `parts` are the percent-decoded parts of the path."""
+    """A request. `parts` are the percent-decoded path segments."""
 
     def __init__(
         self, channel: Channel, method: bytes, target: bytes, headers: Headers, body: bytes
@@ -83,7 +83,7 @@ class Call:
         self.session: BrowserSession | None = None
         #: Called once if the client disconnects before the reply.
         self.on_disconnect: Callable[[], None] = do_nothing
-        #: Called if the login ends while the call waits or its reply is streamed.
+        #: Called if the login expires or is revoked during a long poll or a streamed reply.
         self.on_login_ended: Callable[[], None] = do_nothing
 
     def header(self, name: str) -> str | None:
@@ -220,7 +220,7 @@ class Stream:
 
     @property
     def unsent(self) -> int:
-        """The number of bytes that the client has not received."""
+        """The number of buffered bytes that have not been sent yet."""
         return unsent(self._channel.transport)
 
     def finish(self) -> None:
@@ -314,7 +314,7 @@ class Channel(http.HTTPChannel):
         self.timeOut = HTTP_IDLE_S
         #: Cached logins, keyed by Authorization header or browser session.
         self.known_logins: dict[str | BrowserSession, Login] = {}
-        #: The newest request and its HTTP version.
+        #: The most recent request and its HTTP version.
         self.call: Call | None = None
         self.version = _HTTP_1_1
         self.is_refused = False
@@ -353,7 +353,7 @@ class Channel(http.HTTPChannel):
     def begin_reply(
         self, status: int, kind: str, length: int | None, headers: Mapping[str, str]
     ) -> bytes:
-        """Return the head of the reply, which the caller must send. See `encode_head`."""
+        """Return the status line and headers, which the caller must send. See `encode_head`."""
         self.site.counters.http_answers[status] += 1
         if not self.persistent:
             headers = {**headers, "Connection": "close"}
@@ -454,8 +454,7 @@ class Channel(http.HTTPChannel):
             self._respondToBadRequestAndDisconnect()
 
     def rawDataReceived(self, data: bytes) -> None:
-        """Drop requests that arrive before the reply to the current request, and close the
-        connection after this reply.
+        """Drop pipelined requests, and close the connection after the current reply.
 
         Keep reading in order to detect a disconnect.
         """

@@ -290,7 +290,7 @@ class EventListener(Subscriber):
         )
 
     def restart_if_ahead(self) -> None:
-        """Restart at the current position if the client's last event is not in this log."""
+        """Restart from the end of the log if the client's last event is not in this log."""
         node = self._node
         if self._after[0] > node.machine.applied_index:
             self._after = (0, 0)

@@ -1,7 +1,7 @@
 """Dashboard data as server-sent events (`/summary`).
 
 Each page has only one stream, because browsers limit the number of connections to a host. The
-stream carries summaries rather than individual job events, and covers only the visible tubes. No
+stream carries summaries rather than individual job events, and covers only the tubes on display. No
 summaries are computed while no page is open.
 """
 
@@ -54,7 +54,7 @@ STALL_TIMEOUT_S = 30.0
 
 
 class SummaryQuery(TubePage):
-    """The visible part of the queue: a list of tubes as in `/v1/tubes`, or one `tube`."""
+    """The part of the queue on display: a list of tubes as in `/v1/tubes`, or one `tube`."""
 
     limit: Annotated[int, msgspec.Meta(ge=0, le=200)] = 50
     tube: TubeName | None = None
@@ -62,8 +62,8 @@ class SummaryQuery(TubePage):
 
 class NodeRow(msgspec.Struct):
     """A member with its last reported status. `is_heard`: whether it has recently replied to this
-    node, or null just after polling starts. `match_index`: the member's last log entry, as
-    known to the leader."""
+    node, or null just after polling starts. `match_index`: the highest log index that the leader
+    knows to be replicated on the member."""
 
     node: int
     state: str
@@ -99,7 +99,7 @@ class Totals(msgspec.Struct):
 
 
 class TubeRow(msgspec.Struct):
-    """A tube. `points`: the numbers of new and removed jobs in each of the last samples, or null if
+    """A tube. `points`: the numbers of new and removed jobs in each recent sample, or null if
     there is no new sample. `workers` and `worker_list` are set only for a single tube."""
 
     tube: s.TubeView
@@ -110,7 +110,7 @@ class TubeRow(msgspec.Struct):
 
 class SummaryView(msgspec.Struct):
     """A summary. Only users who can read all tubes get `queue`, `rates`, `nodes` and `roles`.
-    `rates`: the values of the newest sample. `pages`: the HTTP listeners of the other members, by
+    `rates`: the values of the newest sample. `pages`: the HTTP addresses of the other members, by
     node id."""
 
     now: str
@@ -351,14 +351,14 @@ class Viewer(Subscriber):
         self.samples = -1
         self._summary = summary
         self._updated_s = 0.0
-        #: The earliest time of the next summary, which limits the cost of the page, and whether a
+        #: The earliest time of the next summary, which limits the page's CPU usage, and whether a
         #: summary is scheduled for that time.
         self.not_before_s = 0.0
         self.is_delayed = False
 
     def send(self, clock_s: float) -> None:
-        """Send a summary, unless the client is reading too slowly. If the login has ended, send
-        `over` and close the stream."""
+        """Send a summary, unless the client is reading too slowly. If the login is no longer valid,
+        send `over` and close the stream."""
         if self._is_paused:
             if clock_s - self._updated_s > STALL_TIMEOUT_S:
                 self.stream.abort()

@@ -1,8 +1,8 @@
 """Sorted and filtered lists of tubes.
 
 Tubes are sorted at most once a second, across several reactor iterations, and all users share the
-result. The other values are only computed for the tubes on the requested page. Additional users
-therefore cost little, even with ten thousand tubes.
+result. Values other than the sort key are computed only for the tubes on the requested page.
+Additional users therefore cost little, even with ten thousand tubes.
 """
 
 from __future__ import annotations
@@ -51,9 +51,9 @@ _Cursor = Annotated[str, msgspec.Meta(max_length=250)]
 
 
 class TubePage(s.Input):
-    """A page of a list. `sort`: the order is descending, except for `name`. `contains`: a substring
-    of the name. `having`: only tubes that have a job in this state, have a waiting client, or are
-    paused."""
+    """Sorting, filtering and pagination options for a list of tubes. `sort`: the order is
+    descending, except for `name`. `contains`: a substring of the name. `having`: only tubes that
+    have a job in this state, have a waiting client, or are paused."""
 
     sort: Sort = "name"
     contains: Annotated[str, msgspec.Meta(max_length=200)] = ""

@@ -1,9 +1,10 @@
 """Topics and messages: a small REST API shared by several queue systems.
 
 A topic is a declared tube, and a message is a job with the default priority and no delay. Reading a
-message removes it. Clients wait for one second, so every call receives a reply within 0.9 s. The
-reply is 503 if nothing was committed in this time. Commands that have not been sent to the cluster
-are then dropped. If a call to read a message receives 503, the message is kept or restored.
+message removes it. Clients time out after one second, so every request receives a reply within 0.9
+s. The reply is 503 if nothing was committed in this time. Commands that have not been sent to the
+cluster are then dropped. If a request to read a message receives 503, the message is kept or
+restored.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ from raftd.web.shapes import DEFAULT_PRIORITY, DEFAULT_TTR_MS
 from raftd.web.site import Call
 from raftd.wire.policy import TubeName
 
-#: The maximum time in seconds until the reply. Clients wait for one second.
+#: The deadline for a reply, in seconds. Clients time out after one second.
 TOPIC_TIMEOUT_S = 0.85
 _REASON_CHARACTERS = 200
 _TOO_LARGE = "the message exceeds max_job_size"
@@ -203,11 +204,11 @@ class Topics:
 
     @route("GET", "/message/{topic}", failures=(400, 403, 404, 503))
     async def _take_message(self, call: Call, name: str) -> Message:
-        """Remove and return the oldest message of a topic."""
+        """Remove and return the next message in a topic."""
         with self._begin(call) as exchange:
             # If this node knows the topic, no query is necessary: a topic that was just deleted is
-            # empty, which results in the same reply. Users who are not allowed to process its jobs
-            # also receive 404.
+            # empty, which results in the same reply. In a cluster with users, the query always
+            # runs, so that unauthorized users receive 403 whether or not the topic exists.
             if self._node.has_users or name not in self._node.machine.topics:
                 query = require_tube_right(
                     exchange.permissions, queries.is_topic(name), name, Right.WORK

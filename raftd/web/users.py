@@ -1,4 +1,4 @@
-"""Calls to list users and the audit log (`/v1/users`, `/v1/audit`).
+"""Endpoints that list users and the audit log (`/v1/users`, `/v1/audit`).
 
 Users can only be changed with `raftd user`, `raftd token` and `raftd grant`.
 """

@@ -39,7 +39,7 @@ class ProblemList(msgspec.Struct):
     problems: list[ProblemView]
 
 
-#: Calls outside `/v1` that are part of the specification.
+#: Endpoints outside `/v1` that are part of the specification.
 OTHER_ROUTES = [*collect_routes(Topics), *collect_routes(Events), *collect_routes(Summary)]
 
 

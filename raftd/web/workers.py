@@ -21,8 +21,8 @@ MAX_LISTED_WORKERS = 100
 
 class WorkerView(msgspec.Struct):
     """A worker. `node` and `client` identify its session, as in a job's `held_by`. `name`: chosen
-    by the client, or empty. `user`: shown only to operators. `connected_to`: a node, or null.
-    `oldest_job`: the job that it has held the longest."""
+    by the client, or empty. `user`: shown only to operators. `connected_to`: the node that the
+    worker is connected to, or null. `oldest_job`: the job that the worker has held the longest."""
 
     node: int
     client: int

@@ -221,7 +221,7 @@ class ResultRequest(_Request, frozen=True, tag=28):
 
 
 class CountRequest(_Request, frozen=True, tag=29):
-    """Count dead letters and buried jobs among the next jobs after `after`.
+    """Count dead letters and buried jobs in the next batch of jobs with ids above `after`.
 
     The reply is a `Counted`. In the first request, the selection's `up_to` is 0. The node then
     limits the selection to existing jobs that have been dead or buried for at least `older_ms` and
@@ -328,8 +328,9 @@ class Status(_Message, frozen=True, tag=40):
 
     `clock_ahead_ms` is the difference between this node's wall clock and the leader's, or None if
     it is unknown. `is_insecure` means that the node accepts unencrypted connections in addition to
-    TLS, or connections from other machines without TLS. Nodes at feature level 1 do not report
-    `clock_ahead_ms` and `is_insecure`.
+    TLS, accepts connections from other machines without TLS, or uses TLS but has no users and does
+    not require client certificates. Nodes at feature level 1 do not report `clock_ahead_ms` and
+    `is_insecure`.
     """
 
     node: int
@@ -404,7 +405,7 @@ class Chunk(_Message, frozen=True, tag=45):
 
 
 class Failed(_Message, frozen=True, tag=41):
-    """The request failed. `text` describes the remedy.
+    """The request failed. `text` is the error message.
 
     With `Outcome.UNKNOWN`, the request may have been applied.
     """
@@ -547,8 +548,8 @@ class ResultFound(_Message, frozen=True, tag=50):
 class Counted(_Message, frozen=True, tag=51):
     """Number of selected jobs.
 
-    Unless `is_done`, more jobs must be scanned: repeat the request with this selection (`which`)
-    and `after`.
+    If `is_done` is false, more jobs must be scanned: repeat the request with this selection
+    (`which`) and `after`.
     """
 
     count: int
@@ -561,8 +562,8 @@ class ScheduleInfo(_Message, frozen=True):
     """State of a schedule.
 
     `next_ms` and `last_ms` are the times of the next and the last occurrence in milliseconds since
-    1970, or 0 if there is none or it is not known yet. `last_job` is the id of the last job. `put`
-    and `skipped` count occurrences.
+    the Unix epoch, or 0 if there is none or it is not known yet. `last_job` is the id of the last
+    job. `put` and `skipped` count occurrences.
     """
 
     name: str
@@ -612,7 +613,7 @@ class AuditRecord(_Message, frozen=True):
     """An audit record: `user` performed the action `what` on the target `to` through `node`.
 
     `number` increases by one with each record. `index` is the index of the log entry, and `ago_ms`
-    the log time since then.
+    the log time elapsed since that entry.
     """
 
     number: int
@@ -727,7 +728,7 @@ def decode_request(body: bytes) -> Request | LegacyRequest | Unknown:
 
 
 def _decode_unknown(body: bytes, error: Exception) -> Unknown:
-    """Return the id of a request that cannot be decoded, and the reason. Raises FrameError."""
+    """Return an `Unknown` for a request that cannot be decoded. Raises FrameError."""
     match decode_body(body, list):
         case [int(OperationRequest.__struct_config__.tag), int(id), _, _, [operation, *_], *_]:
             subject = f"operation {operation!r:.20}"

@@ -1,7 +1,7 @@
 """Messages for assigning node ids in a cluster with `auto_membership`.
 
-The node sends a request to a peer listener in place of a hello, and receives one reply. A member
-sends its hello first, which the node ignores.
+A joining node sends a request to a peer listener in place of a hello, and receives one reply. A
+member sends its hello first, which the joining node ignores.
 """
 
 from __future__ import annotations

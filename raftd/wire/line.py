@@ -83,7 +83,7 @@ def _parse_tube(rest: bytes) -> tuple[str] | None:
 
 
 def _numbers(*maxima: int) -> _Parser:
-    """Return a parser for one number per maximum."""
+    """Return a parser for space-separated numbers with the given upper bounds."""
     pattern = re.compile(b" *" + b" +".join([b"([0-9]+)"] * len(maxima)))
 
     def parse(rest: bytes) -> tuple[int, ...] | None:
@@ -197,8 +197,8 @@ VERBS = {
 }
 COMMANDS = {name: verb.command for name, verb in VERBS.items() if verb.command}
 
-#: Verbs and their parsers by line prefix. As in beanstalkd, a verb that takes arguments is unknown
-#: unless a space follows it, except for pause-tube, and quit ignores the rest of the line.
+#: Verbs and their parsers by line prefix. As in beanstalkd, a verb that takes arguments (other than
+#: `pause-tube`) is recognized only if a space follows it, and `quit` ignores the rest of the line.
 _VERBS: dict[bytes, tuple[str, _Parser]] = {
     **{
         name.encode() + (b" " if verb.arguments else b""): (name, _PARSERS[verb.arguments])

@@ -72,7 +72,7 @@ class ClockRequest(msgspec.Struct, frozen=True, array_like=True, tag=31, gc=Fals
 
 
 class ClockReply(msgspec.Struct, frozen=True, array_like=True, tag=32, gc=False):
-    """Wall clock time, in milliseconds since 1970."""
+    """Wall clock time, in milliseconds since the Unix epoch."""
 
     asked_ms: int
     wall_ms: int

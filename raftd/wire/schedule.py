@@ -102,7 +102,7 @@ class ScheduleState(Struct, Generic[_Time], frozen=True):
         to_time: Callable[[int], _Time],
         body_omitted: bool = False,
     ) -> Self:
-        """Convert a schedule from its wire format. `to_time` converts milliseconds since 1970."""
+        """Convert a schedule from its wire format. `to_time` converts Unix time in milliseconds."""
         return cls(
             schedule.name,
             schedule.version,

@@ -70,7 +70,7 @@ class Attempt:
         )
 
     def log_outcome(self, problem: RaftdError | None = None) -> None:
-        """Log the committed outcome, or the `problem` that prevented its commit."""
+        """Log the committed outcome, or the `problem` that prevented it from being committed."""
         result = self._outcome.result
         level = logging.INFO if result in ("done", "snoozed") else logging.WARNING
         if problem is not None:

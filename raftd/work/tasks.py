@@ -15,13 +15,13 @@ from raftd.work.options import REPORT_TIMEOUT_S, Options, exit_now
 from raftd.work.outcome import Attempt
 from raftd.work.signals import handle_stop_signals
 
-#: Seconds to wait for cancelled tasks after the grace period and a second signal, respectively.
+#: Seconds to wait for cancelled tasks after the grace period, and after a second signal.
 _CANCEL_TIMEOUT_S = 3.0
 _FORCED_EXIT_TIMEOUT_S = 0.5
 
 
 class Tasks:
-    """A worker that runs jobs as asyncio tasks until SIGTERM or SIGINT.
+    """A worker that runs jobs as asyncio tasks until it receives a stop signal.
 
     Shutdown works as in `Threads`, except that running tasks are cancelled. A task is also
     cancelled if its job's reservation expires.

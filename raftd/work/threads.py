@@ -20,7 +20,7 @@ _CHECK_INTERVAL_S = 1.0
 _FORCED_EXIT_TIMEOUT_S = 0.5
 #: Seconds allowed for closing the client, which waits for the function's calls with `wait=False`.
 _CLOSE_TIMEOUT_S = 3.0
-#: Maximum number of outcomes that wait to be logged. If the log is blocked, the threads then wait.
+#: Maximum number of outcomes waiting to be logged. Worker threads block at this limit.
 _MAX_UNLOGGED = 1_000
 
 #: A signal number, a thread that has ended, the exception that ended a thread, or an attempt and
@@ -29,7 +29,7 @@ _Event = int | threading.Thread | BaseException | tuple[Attempt, RaftdError | No
 
 
 class Threads:
-    """A worker that runs jobs in threads until SIGTERM or SIGINT.
+    """A worker that runs jobs in threads until it receives a stop signal.
 
     On the first signal, the worker stops reserving jobs and the grace period begins. When that
     period expires or a second signal arrives, unfinished jobs are released without recording a

@@ -326,7 +326,7 @@ def test_r06_pre_candidates_forget_a_failed_leader():
         cluster[node].campaign("both at once")
         assert cluster[node].leader == 0
     cluster.settle()
-    assert cluster[1].term == cluster[2].term == 2  # both nodes won their pre-election
+    assert cluster[1].term == cluster[2].term == 2  # both nodes won their pre-vote
     cluster.tick(6 * T)
     assert len(cluster.leaders()) == 1
 

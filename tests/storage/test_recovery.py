@@ -482,7 +482,7 @@ def test_damage_before_a_seal_is_corruption():
     machine.clock.advance(0.05)  # the seal
     machine.disk.crash()
     machine.corrupt_last_batch(1_000)
-    with pytest.raises(CorruptionError, match="a later batch shows .* synced to disk"):
+    with pytest.raises(CorruptionError, match=r"a later batch shows .* synced to disk"):
         machine.start()
 
 

@@ -17,7 +17,7 @@ _RECV_BYTES = 64 << 10
 
 
 class Connection(ABC):
-    """A client connection. All methods raise OSError or LoadError.
+    """A client connection. Any method can raise OSError or LoadError.
 
     `receive` adds completed operations to `puts_done` and `deletes_done`, which the load generator
     resets. All jobs use the tube `tube` and have the body `body`, which must not contain a line

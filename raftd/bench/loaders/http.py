@@ -17,7 +17,7 @@ _RESERVE_TIMEOUT_S = 30
 class HttpConnection(Connection):
     """A connection that puts, reserves or deletes one job per request.
 
-    The API does not support pipelining, so requests wait here for the previous response.
+    The API does not support pipelining, so each request is queued until the previous one completes.
     """
 
     def __init__(self, address: tuple[str, int], tube: str, body: bytes) -> None:

@@ -66,7 +66,7 @@ class NatsConnection(Connection):
         Until both are ready, puts and pulls are silently dropped. Raises OSError (TimeoutError if
         either is not ready).
         """
-        # The stream rejects the message because of its header, and the consumer has no message.
+        # The header makes the stream reject the message, so the pull finds nothing to consume.
         self._request(tube, b"", b"NATS/1.0\r\nNats-Expected-Stream: another stream\r\n\r\n")
         self._request(f"$JS.API.CONSUMER.MSG.NEXT.{tube}.{CONSUMER}", b'{"batch":1,"no_wait":true}')
 

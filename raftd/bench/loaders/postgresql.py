@@ -1,7 +1,7 @@
 """A PostgreSQL client that uses a table as a queue, with prepared statements and SKIP LOCKED.
 
 A put, a reserve and a delete each commit before the next step begins. Statements that are sent
-together share a transaction, because a connection cannot overlap its commits.
+together share a transaction, because a connection can have only one commit in progress.
 """
 
 from __future__ import annotations

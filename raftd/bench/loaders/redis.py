@@ -21,7 +21,7 @@ def _encode(*words: bytes) -> bytes:
 class RedisConnection(Connection):
     """A connection that uses the list `tube`, and a list `tube:PORT` for its reserved jobs."""
 
-    #: Command that follows each group of commands. Its reply must be 1.
+    #: Optional command sent after each group of commands. It must return 1.
     _barrier = b""
 
     def __init__(self, address: tuple[str, int], tube: str = "", body: bytes = b"") -> None:
@@ -36,7 +36,7 @@ class RedisConnection(Connection):
         self._body = body
         self._rest = b""
         self._replies: list[bytes] = []
-        #: The step and the number of commands of each unanswered group, oldest first.
+        #: Operation and command count of each group that awaits replies, oldest first.
         self._pending: deque[tuple[_Step, int]] = deque()
 
     def request(self, *words: str) -> int:

@@ -34,7 +34,7 @@ class NotInstalled(LocalError):
 class Server(ABC):
     """A context manager that runs a server, with its files in a temporary directory in `data`.
 
-    All methods raise LocalError, LoadError or OSError.
+    Any method can raise LocalError, LoadError or OSError.
     """
 
     #: Name in reports, including the version.

@@ -37,7 +37,7 @@ enable_bitmapscan = off
 plan_cache_mode = force_generic_plan
 jit = off
 """
-#: Any local user can connect without a password, so the superuser is excluded.
+#: Superuser logins are not allowed, because any local user can connect without a password.
 _ACCESS = f"host postgres,replication {USER} {HOST}/32 trust\n"
 _CREATE_USER = f"CREATE USER {USER} REPLICATION; CREATE SCHEMA AUTHORIZATION {USER}\n"
 
@@ -100,14 +100,14 @@ class PostgresqlServer(ExternalServer):
 
 
 def _find_postgres() -> Path:
-    """Return the server on PATH, or else the newest Debian version. Raises NotInstalled."""
+    """Find `postgres` on PATH, or else the newest Debian installation. Raises NotInstalled."""
     packaged = [str(path) for path in Path("/usr/lib/postgresql").glob("*/bin/postgres")]
     program = shutil.which("postgres") or max(packaged, key=parse_version, default="postgres")
     return Path(find_program(program, "postgresql")).resolve()
 
 
 def _assign_owner(directory: Path) -> dict[str, Any]:
-    """Give `directory` to the user who runs the server, and return the arguments for Popen.
+    """Make the server's user the owner of `directory`, and return the arguments for Popen.
 
     PostgreSQL cannot run as root. If the current user is root, the server runs as `nobody`.
     """

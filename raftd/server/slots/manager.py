@@ -83,7 +83,8 @@ class SlotManager(PollingService):
         return Admitted(node, voters, peers, cluster_id, self._node.has_users)
 
     def _vacate(self, old: int, reply: Callable[[JoinReply], None]) -> None:
-        """Remove the lost member of a slot. The next request then finds the slot vacant."""
+        """Remove a slot's member unless it is connected. The next request then finds the slot
+        vacant."""
 
         def finished(result: AdminResult) -> None:
             if result.is_done:

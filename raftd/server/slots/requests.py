@@ -43,7 +43,7 @@ async def is_name_missing(reactor: Any, host: str) -> bool:
 def check_request(
     config: Config, node: int, transport: Any, request: JoinRequest
 ) -> Declined | None:
-    """Return the reply to a request that is unauthenticated or not meant for `node`, or None."""
+    """Return `Declined` if the request is unauthenticated or not meant for `node`, else None."""
     if not is_certified(config, transport, request.slot):
         return Declined(f"the certificate does not belong to slot {request.slot} of this cluster")
     slot = config.find_slot(node)

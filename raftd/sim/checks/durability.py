@@ -60,8 +60,8 @@ def check_recovery(run: RunRecord, process: Process, record: ProcessRecord) -> N
     node.incarnation = incarnation
     if node.acknowledged_index:
         expected_hash = node.durable[node.acknowledged_index - 1][1]
-        # A snapshot at or after this index contains all committed entries. Uncommitted entries
-        # may have been replaced.
+        # A snapshot at or after this index covers every committed entry up to the index.
+        # Uncommitted entries may have been replaced.
         kept = opened.base.index >= node.acknowledged_index or record.prefix_hashes[
             node.acknowledged_index - 1 : node.acknowledged_index
         ] == [expected_hash]

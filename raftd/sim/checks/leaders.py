@@ -135,7 +135,8 @@ def _check_votes(run: RunRecord, leader: int, term: int, voter_sets: list[tuple[
 def _check_clock(run: RunRecord, process: Process) -> None:
     """Check that log time is continuous across an election if any voter had an estimate.
 
-    The new leader must not be ahead of every earlier leader or behind every voter's estimate.
+    The new leader's log time must not exceed that of the most advanced earlier leader. If all
+    voters sent an estimate, it must also be no earlier than the lowest estimate.
     `log_time.py` covers elections with no estimates.
     """
     node, raft, now_us = process.node_id, process.node.raft, process.world.scheduler.now_us
@@ -171,7 +172,7 @@ def watch_messages(run: RunRecord, process: Process) -> None:
     step: Callable[[int, Message], None] = raft.step
 
     def checked(sender: int, message: Message) -> None:
-        # Ignore votes that arrive after the election.
+        # Ignore votes that arrive after the node has won the election.
         if type(message) is RequestVoteReply and message.granted and not raft.is_leader:
             run.processes[process].votes.add((message.term, sender))
         if type(message) is AppendEntriesReply:

@@ -81,18 +81,18 @@ class ProcessRecord:
         self.leader_since: tuple[int, int] | None = None
         self.commit_index = 0
         self.applied_index = 0
-        #: Total number of steps.
+        #: Total work done, in budget steps.
         self.total_steps = 0
-        #: Steps spent on single-request entries since the last loop iteration.
+        #: Extra budget steps allowed for expensive entries in the current loop iteration.
         self.request_steps = 0
-        #: Term and voter of each vote received before the election.
+        #: Term and voter of each vote received while this process was not the leader.
         self.votes: set[tuple[int, int]] = set()
         #: Term, incarnation and match index of each peer, while this process is leader.
         self.matches: dict[int, tuple[int, int, int]] = {}
         self.configurations: list[LoggedConfiguration] = []
         #: Index of the newest configuration, and the tick at which this leader appended it.
         self.configured_at = (-1, 0)
-        #: Term, tick and index of the newest configuration at the last check.
+        #: Term, tick and latest configuration index at the last quorum check.
         self.last_majority_check = (0, 0, 0)
 
     def entry_id(self, index: int) -> tuple[int, int]:

@@ -12,14 +12,14 @@ from raftd.sim.checks.records import (
 )
 from raftd.sim.process import Process
 
-#: A loop iteration can cost this many entries, plus slack (in steps) for one read and one reply
-#: that overrun their budgets.
+#: Maximum cost of a loop iteration: a multiple of the per-entry budget, plus slack (in budget
+#: steps) for one read and one reply that overrun their budgets.
 _ITERATION_ENTRIES = 3
 _ITERATION_SLACK = 1_000
 
 
 def check_step(run: RunRecord, process: Process) -> None:
-    """Check the cost of the last step, and any change to the log or the role."""
+    """Check the cost of the last process step, and any change to the log or the role."""
     record = run.processes[process]
     raft = process.node.raft
     iteration_steps = process.node.budgets.used

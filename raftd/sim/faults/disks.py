@@ -50,7 +50,7 @@ def fill(sim: Simulation, fault: Fault) -> bool:
 
 
 def limit_space(sim: Simulation, fault: Fault) -> bool:
-    """Leave little free space on one disk or on all disks."""
+    """Limit the free space on one disk or on all disks."""
     for disk in sim.disks.values() if fault.numbers[2] % 2 else [sim.disks[fault.node]]:
         disk.leave_space(_FREE_BYTES[fault.numbers[3] % len(_FREE_BYTES)])
         sim.scheduler.after(

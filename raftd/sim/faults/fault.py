@@ -10,7 +10,7 @@ from raftd.sim.process import Process
 class Fault(msgspec.Struct, frozen=True):
     """The target and the duration of a fault. `process` is None if the node is not running.
 
-    `numbers` are the random values from the plan. The first two have selected the node and the
+    `numbers` are the random values from the plan. The first two determine the node and the
     duration, and the injector derives its remaining choices from the last two.
     """
 

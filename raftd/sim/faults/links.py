@@ -89,7 +89,7 @@ def block_replies_to_leader(sim: Simulation, fault: Fault) -> bool:
         if not sim.healed:
             sim.network.extra_delay_us.update({(other, leader): delay_us for other in others})
 
-    # Increase the delay gradually, because a full timeout without replies ends the leadership.
+    # Increase the delay gradually, because the leader steps down if replies stop for too long.
     for delay_us in range(0, cut_after_us, timeout_us // 3):
         sim.scheduler.after(delay_us, set_delay, delay_us)
     sim.scheduler.after(cut_after_us, lambda: sim.healed or cut_links(sim, links, cut_ms))
@@ -98,7 +98,7 @@ def block_replies_to_leader(sim: Simulation, fault: Fault) -> bool:
 
 
 def _schedule_stale_reads(sim: Simulation, leader: int, ms: int) -> None:
-    """Schedule reads and writes to follow the leader's isolation, due in `ms` milliseconds.
+    """Schedule reads and writes to run after the leader is isolated, `ms` milliseconds from now.
 
     The clients connect immediately. They read from both the old leader and the other nodes,
     which may elect a new leader.

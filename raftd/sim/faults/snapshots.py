@@ -21,7 +21,7 @@ _SNAPSHOT_TRIES = 10_000
 
 
 def _take_follower_offline(sim: Simulation, fault: Fault) -> bool:
-    """Stop a follower long enough to need a snapshot. Return False if it cannot be stopped."""
+    """Stop a follower for so long that it needs a snapshot. Return whether it was stopped."""
     if fault.process is None or fault.process.node.raft.is_leader or len(sim.nodes) < 3:
         return False
     sim.end(fault.process, power=bool(fault.numbers[2] & 1))
