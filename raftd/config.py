@@ -319,13 +319,13 @@ def check_exposure(config: Config, node: int) -> None:
         )
 
 
-def find_changes(running: Config, node: int, path: str, keeps_data: bool) -> list[str]:
+def find_changes(running: Config, node: int, path: str, has_data_override: bool) -> list[str]:
     """Return the keys in the file whose values differ from the running configuration.
 
-    With `keeps_data`, the data directory is set by an option, not by the file. Raises ConfigError
-    if the node could not start with the file.
+    With `has_data_override`, the data directory is set by an option, not by the file. Raises
+    ConfigError if the node could not start with the file.
     """
-    config = load(path, running.data if keeps_data else None)
+    config = load(path, running.data if has_data_override else None)
     choose_node(config, str(node))
     check_exposure(config, node)
     return list(_differences(msgspec.to_builtins(running), msgspec.to_builtins(config)))

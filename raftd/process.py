@@ -19,7 +19,7 @@ from raftd.errors import ConfigError, StorageError
 from raftd.server import systemd
 from raftd.server.health import HealthFactory
 from raftd.server.network import listen_tcp
-from raftd.server.slots.newcomer import Newcomer
+from raftd.server.slots.newcomer import JoiningNode
 from raftd.server.timers import repeat
 from raftd.service import RaftdService
 from raftd.storage.slots import SlotDirectories
@@ -42,7 +42,7 @@ class ProcessService(service.MultiService):
 
     `node` and `voters` are as in `RaftdService`. `find_changes` returns the keys that have changed
     in the configuration file, if there is a file. `notes` are logged after startup. With
-    `auto_membership`, `node` is a slot, and a `Newcomer` runs until the slot has an id.
+    `auto_membership`, `node` is a slot, and a `JoiningNode` runs until the slot has an id.
     """
 
     _log = Logger("raftd")
@@ -76,11 +76,13 @@ class ProcessService(service.MultiService):
         if interval_s := systemd.find_watchdog_interval_s():
             repeat(reactor, interval_s, systemd.notify, "WATCHDOG=1").setServiceParent(self)
 
-    def _create_service(self, node: int, voters: tuple[int, ...] | None) -> RaftdService | Newcomer:
+    def _create_service(
+        self, node: int, voters: tuple[int, ...] | None
+    ) -> RaftdService | JoiningNode:
         if self.config.auto_membership is not None:
             identity = self._directories.read_identity()
             if identity is None:
-                return Newcomer(
+                return JoiningNode(
                     self.config, node, self._directories, self._reactor, self._replace_newcomer
                 )
             node, voters = identity.node, identity.voters
@@ -137,7 +139,7 @@ class ProcessService(service.MultiService):
         return super().stopService()
 
     def _find_unready_reason(self, needs_leader: bool) -> str:
-        if isinstance(self._current, Newcomer):
+        if isinstance(self._current, JoiningNode):
             return "the node is waiting for an id"
         return self._current.find_unready_reason(needs_leader)
 

@@ -38,7 +38,7 @@ from raftd.server.fork import ForkSnapshotWriter
 from raftd.server.health import find_unready_reason
 from raftd.server.line import LineServerFactory
 from raftd.server.links import REMOVAL_GRACE_S, Links
-from raftd.server.network import Network, find_address, is_certified
+from raftd.server.network import Network, find_address, is_authenticated_peer
 from raftd.server.peer import PeerFactory, PeerTransport
 from raftd.server.reactor import IterationReactor, Pauses, find_call_soon
 from raftd.server.reporter import EventReporter
@@ -136,7 +136,7 @@ class RaftdService(service.MultiService):
         )
         network = self.network = Network(config, node, reactor)
         limiter = network.limiter
-        self._peers = PeerTransport(reactor, self._random, partial(is_certified, config))
+        self._peers = PeerTransport(reactor, self._random, partial(is_authenticated_peer, config))
         self._peers.refusal_log = limiter.refusal_log
         self._links = Links(self._node_config, self._peers, network, reactor)
         counters = self._counters = Counters()
@@ -195,7 +195,7 @@ class RaftdService(service.MultiService):
         if isinstance(self._reactor, IterationReactor):
             self._reactor.pauses = self._counters.pauses = Pauses(
                 lambda: self._reactor.seconds() - self._snapshot_writer.forked_s,
-                lambda: time.thread_time() - self._snapshot_writer.forked_work_s,
+                lambda: time.thread_time() - self._snapshot_writer.fork_cpu_s,
             )
         self._ticks = task.LoopingCall(self._tick, node)
         self._ticks.clock = self._reactor

@@ -179,7 +179,7 @@ def _parse_host_port(value: str) -> tuple[str, int]:
     )
 
 
-def find_port_remedy(options: Options, port: int | str) -> str:
+def port_conflict_hint(options: Options, port: int | str) -> str:
     """Return instructions for changing a port, or "" if the node does not use the port."""
     address = options.config.address(options.node)
     listener = next((name for name in LISTENERS if getattr(address, name) == port), None)
@@ -223,7 +223,7 @@ def makeService(options: Options) -> Any:
             host, port = error.interface, error.port
             address = os.fsdecode(port) if host is None else format_address(host, port)
             reason = f"cannot listen on {address}: {error.socketError}"
-            reason += find_port_remedy(options, port)
+            reason += port_conflict_hint(options, port)
         if "statusPipe" in parent:  # twistd has detached this process from the terminal
             Logger("raftd").critical("{reason}", reason=reason)
             raise CannotStart(reason)

@@ -132,7 +132,7 @@ class Script:
         files = self.cluster.disks[int(node)].files
         file = files[max(path for path in files if path.endswith(".log"))]
         file.cached[len(file.cached.rstrip(b"\0")) - 3] ^= 0x20
-        file.platter[:] = file.cached
+        file.durable[:] = file.cached
 
     def do_status(self) -> None:
         for node, process in sorted(self.cluster.processes.items()):

@@ -7,8 +7,8 @@ import socket
 from typing import Self
 
 from raftd.bench.loaders.beanstalkd import BeanstalkdConnection
-from raftd.bench.local import LocalError
 from raftd.bench.servers.base import Server
+from raftd.errors import LocalError
 
 #: Maximum number of puts in flight. This keeps the socket buffers from filling up.
 _PUTS_IN_FLIGHT = 500

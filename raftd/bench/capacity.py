@@ -20,8 +20,9 @@ from rich import box
 from rich.console import Console
 from rich.table import Table
 
-from raftd.bench.local import LocalCluster, LocalError, wait_for
+from raftd.bench.local import LocalCluster, wait_for
 from raftd.client.connection import Connection
+from raftd.errors import LocalError
 from raftd.wire.client import Status, StatusRequest
 
 _NODES = 4

@@ -31,11 +31,11 @@ from twisted.logger import LogEvent, globalLogPublisher
 
 from raftd import signals
 from raftd.bench.client_workload import ClientWorkload
-from raftd.bench.local import LocalCluster, LocalError
+from raftd.bench.local import LocalCluster
 from raftd.bench.policy_workload import PolicyWorkload
 from raftd.bench.proxy import Pair, Proxy
 from raftd.bench.recorded import RecordedClient, SinglePutClient, StatusMonitor
-from raftd.errors import StorageError
+from raftd.errors import LocalError, StorageError
 from raftd.raft.messages import Entry, EntryKind
 from raftd.sim import history
 from raftd.storage.filesystem import RealFileSystem

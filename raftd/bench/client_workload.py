@@ -60,7 +60,7 @@ class RecordedCore(Core):
         super().connected(now_s, credentials)
         self._sent_frames, self._received_frames = FrameDecoder(), FrameDecoder()
         for decoder in (self._sent_frames, self._received_frames):
-            decoder.greeted()
+            decoder.raise_size_limit()
 
     def output(self) -> bytes:
         data = super().output()

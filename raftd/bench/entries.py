@@ -25,7 +25,7 @@ from raftd.jobs.budget import COSTS
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import State
 from raftd.jobs.policy import Policy, PolicyChange
-from raftd.jobs.queue import Answer
+from raftd.jobs.queue import AddressedReply
 from raftd.limits import MAX_JOBS_PER_PUT, MAX_WATCHED_TUBES
 
 _BODY = b"x" * 200
@@ -65,7 +65,7 @@ class Queue:
         self.machine = StateMachine()
         self.now_ms = 1_700_000_000_000
         #: Replies to the last entry.
-        self.replies: list[Answer] = []
+        self.replies: list[AddressedReply] = []
         self._seqs: dict[int, int] = {}
         self.apply(c.Features(c.FEATURE_LEVEL))
         for node in (1, 2, 3):
@@ -240,7 +240,7 @@ _register_commands(
         c.PutMany(
             5,
             queue.tube_name(next(queue.counter)),
-            [c.NewJob(5, 0, 60_000, _BODY)] * MAX_JOBS_PER_PUT,
+            [operations.NewJob(5, 0, 60_000, _BODY)] * MAX_JOBS_PER_PUT,
         )
     ],
 )
@@ -431,7 +431,7 @@ def _expire_delays(queue: Queue) -> Iterator[tuple[int, float]]:
 def _put_all(queue: Queue, tube: str, policy: Policy) -> None:
     """Put `queue.size.jobs` jobs into a tube with a policy."""
     queue.apply_all([c.SetPolicies(5, [PolicyChange(tube, policy)])])
-    put = c.PutMany(5, tube, [c.NewJob(5, 0, _TTR_MS, b"x")] * MAX_JOBS_PER_PUT)
+    put = c.PutMany(5, tube, [operations.NewJob(5, 0, _TTR_MS, b"x")] * MAX_JOBS_PER_PUT)
     for _ in range(queue.size.jobs // MAX_JOBS_PER_PUT):
         queue.batch([put])
         queue.apply_pending()
@@ -497,7 +497,8 @@ def _drop_oldest(queue: Queue) -> Iterator[tuple[int, float]]:
                     c.PutMany(
                         5,
                         "limited",
-                        [c.NewJob(5, 0, _LONG_TTR_MS, b"x")] * min(max_jobs, MAX_JOBS_PER_PUT),
+                        [operations.NewJob(5, 0, _LONG_TTR_MS, b"x")]
+                        * min(max_jobs, MAX_JOBS_PER_PUT),
                     )
                 ]
             ),

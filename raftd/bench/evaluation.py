@@ -16,12 +16,13 @@ from rich.console import Console
 from rich.table import Table
 
 from raftd.bench.loaders.beanstalkd import BeanstalkdConnection
-from raftd.bench.local import LocalError, wait_for
+from raftd.bench.local import wait_for
 from raftd.bench.node_stats import fetch_stats
 from raftd.bench.report import pyplot
 from raftd.bench.servers.base import Server
 from raftd.bench.servers.raftd import RaftdServer
 from raftd.client.connection import NoReply
+from raftd.errors import LocalError
 
 NODES = (3, 5, 7, 13)
 SIZES = (4, 200, 640)

@@ -29,12 +29,13 @@ from twisted.internet.threads import blockingCallFromThread
 
 from raftd.bench.chaos import ProxiedCluster
 from raftd.bench.load import CONNECTIONS
-from raftd.bench.loaders.connection import Connection, LoadError
-from raftd.bench.local import LocalError, wait_for
+from raftd.bench.loaders.connection import Connection
+from raftd.bench.local import wait_for
 from raftd.bench.servers import COMPARISON_SERVERS
 from raftd.bench.servers.base import NotInstalled, Server
 from raftd.bench.servers.raftd import RaftdServer
 from raftd.client.connection import Connection as AdminConnection
+from raftd.errors import LoadError, LocalError
 from raftd.tables import ensure_width
 from raftd.wire.client import Failed, TransferRequest
 

@@ -90,7 +90,7 @@ def _encode_puts(seq: int) -> bytes:
 def _run_codec() -> int:
     """Encode AppendEntries messages of one batch each, then decode the resulting stream."""
     decoder = FrameDecoder()
-    decoder.greeted()
+    decoder.raise_size_limit()
     for seq in range(1, _BATCHES + 1):
         entry = Entry(1, seq, seq, EntryKind.BATCH, _encode_puts(seq))
         decoder.feed(peer.encode(AppendEntries(1, seq - 1, 1, (entry,), 0, seq, 0, 1, 0)))

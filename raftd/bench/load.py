@@ -29,13 +29,14 @@ import msgspec
 
 from raftd.bench.loaders.amqp import AmqpConnection
 from raftd.bench.loaders.beanstalkd import BeanstalkdConnection
-from raftd.bench.loaders.connection import REPLY_TIMEOUT_S, Connection, LoadError
+from raftd.bench.loaders.connection import REPLY_TIMEOUT_S, Connection
 from raftd.bench.loaders.http import HttpConnection
 from raftd.bench.loaders.nats import NatsConnection
 from raftd.bench.loaders.postgresql import PostgresqlConnection
 from raftd.bench.loaders.raftd import RaftdConnection
 from raftd.bench.loaders.redis import RedisConnection, RedisWaitConnection
 from raftd.client.tls import TlsFiles
+from raftd.errors import LoadError
 
 _NS = 1_000_000_000
 #: Unit of the recorded latencies.

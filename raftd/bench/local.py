@@ -22,8 +22,7 @@ import yaml
 from raftd import signals
 from raftd.bench.node_stats import fetch_stats
 from raftd.client.tls import TlsFiles
-from raftd.errors import LocalError as LocalError
-from raftd.errors import NoReply
+from raftd.errors import LocalError, NoReply
 
 #: Command that runs twistd with this Python interpreter.
 TWISTD = [sys.executable, "-c", "from twisted.scripts.twistd import run; run()"]

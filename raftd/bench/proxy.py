@@ -102,7 +102,7 @@ class _Side(Protocol):
         self.other: _Side | None = None
         self._proxy = proxy
         self._decoder = FrameDecoder()
-        self._decoder.greeted()
+        self._decoder.raise_size_limit()
         self._is_break_planned = False
         self._is_open = False
 

@@ -81,7 +81,7 @@ class RecordedConnection(Protocol):
                 self.transport.loseConnection()
                 return
             self._greeted = True
-            self._decoder.greeted()
+            self._decoder.raise_size_limit()
             self._on_ready(session)
 
     def send(self, request: w.Request) -> None:

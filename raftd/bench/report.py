@@ -13,9 +13,9 @@ from rich.console import Console
 from rich.table import Table
 
 from raftd.bench.load import Work
-from raftd.bench.local import LocalError
 from raftd.bench.machine import describe_python
 from raftd.bench.rounds import Row, ServerResults
+from raftd.errors import LocalError
 
 QUANTILES = (0.5, 0.99, 0.999, 1.0)
 

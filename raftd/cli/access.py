@@ -21,7 +21,7 @@ from raftd.cli.output import (
     print_table,
     with_aliases,
 )
-from raftd.cli.values import Callback, check_new, read_secret, write_secret
+from raftd.cli.values import Callback, check_does_not_exist, read_secret, write_secret
 from raftd.client.connection import NotAuthorized, Unreachable
 from raftd.errors import CommandRefused, ConfigError, RaftdError
 from raftd.jobs.replies import AccessChanged, AccessRefused
@@ -196,7 +196,7 @@ def init(name: str, out: str | None, cluster: Cluster) -> None:
     limited to the rights granted to them. Authentication cannot be disabled later.
     """
     if out is not None:
-        check_new(out)
+        check_does_not_exist(out)
     if cluster.request(WhoAmIRequest(1), UsersFound).users:
         raise CommandRefused("the cluster already has users: to add another, run `raftd user add`")
     with _issue_token(out) as digest:

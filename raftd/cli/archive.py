@@ -22,13 +22,14 @@ from raftd.cli.cluster import Cluster
 from raftd.cli.directory import list_nodes
 from raftd.cli.encryption import EncryptedFiles, encrypt, is_encrypted
 from raftd.cli.output import Progress
-from raftd.cli.values import check_new, write_secret
+from raftd.cli.values import check_does_not_exist, write_secret
 from raftd.errors import CommandRefused, CorruptionError, TooOld
 from raftd.jobs.access import Token
 from raftd.jobs.commands import FEATURE_LEVEL
+from raftd.jobs.dump import dump
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.rights import Right
-from raftd.jobs.snapshot import Loader, dump, load
+from raftd.jobs.snapshot import Loader, load
 from raftd.passwords import hash_token, new_token
 from raftd.raft.membership import decode
 from raftd.raft.messages import Configuration, EntryKind, MemberAddress
@@ -51,7 +52,7 @@ def back_up(
     The file is encrypted if `passphrase` is not None. Raises NoReply, RaftdError or OSError, in
     which case no file is created.
     """
-    check_new(path)
+    check_does_not_exist(path)
     reply = cluster.request(BackupRequest(1), BackupReply)
     free = RealFileSystem().free(os.path.dirname(os.path.abspath(path)))
     if reply.size_bytes > free:
@@ -80,7 +81,7 @@ def back_up_directory(
 
     `warn` is called if entries are missing. Raises RaftdError or OSError.
     """
-    check_new(path)
+    check_does_not_exist(path)
     fs = RealFileSystem()
     with lock_directory(fs, directory):
         log = read_log(fs, directory)
@@ -157,7 +158,7 @@ def _write(path: str, parts: Iterator[bytes], passphrase: bytes | None = None) -
             fs if passphrase is None else EncryptedFiles(temporary, passphrase), temporary
         )
         reader.verify()
-        check_new(path)
+        check_does_not_exist(path)
         os.rename(temporary, path)
         fs.sync_directory(os.path.dirname(os.path.abspath(path)))
     finally:
@@ -199,7 +200,7 @@ def restore(
             "the directory elsewhere. Nothing was changed"
         )
     if new_token_file is not None:
-        check_new(new_token_file)
+        check_does_not_exist(new_token_file)
     check_node_is_stopped(address)
     if is_encrypted(path) and passphrase is None:
         raise CommandRefused(

@@ -37,7 +37,7 @@ def _read_passphrase(path: str | None, backup: str | None = None) -> bytes | Non
     Earlier versions used the bytes of the first line, including a byte-order mark. For existing
     backups, such passphrases remain valid. Files with random bytes are also accepted.
     """
-    from raftd.cli.encryption import is_passphrase
+    from raftd.cli.encryption import is_correct_passphrase
 
     if path is None:
         return None
@@ -52,7 +52,7 @@ def _read_passphrase(path: str | None, backup: str | None = None) -> bytes | Non
         return line
     if backup is None and passphrase != passphrase.strip():
         warn(f"{path}: leading or trailing whitespace is treated as part of the passphrase")
-    is_legacy = backup is not None and line != passphrase and is_passphrase(backup, line)
+    is_legacy = backup is not None and line != passphrase and is_correct_passphrase(backup, line)
     return line if is_legacy else passphrase
 
 

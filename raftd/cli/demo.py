@@ -16,9 +16,10 @@ from rich.progress import BarColumn, Progress, TextColumn
 from rich.table import Table
 
 from raftd.addresses import format_address
-from raftd.bench.local import LocalCluster, LocalError, wait_for
+from raftd.bench.local import LocalCluster, wait_for
 from raftd.bench.workload import Workload
 from raftd.client.blocking import Client
+from raftd.errors import LocalError
 from raftd.tables import ensure_width
 
 NODES = 3

@@ -34,7 +34,7 @@ def is_encrypted(path: str) -> bool:
         return file.read(len(_MAGIC)) == _MAGIC
 
 
-def is_passphrase(path: str, passphrase: bytes) -> bool:
+def is_correct_passphrase(path: str, passphrase: bytes) -> bool:
     """Return whether the passphrase decrypts the last chunk of the file."""
     try:
         return is_encrypted(path) and bool(EncryptedFiles(path, passphrase))

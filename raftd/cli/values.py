@@ -85,7 +85,7 @@ def find_secret(option: str, path: str, content: bytes) -> bytes:
     return secret
 
 
-def check_new(path: str) -> None:
+def check_does_not_exist(path: str) -> None:
     """Raise CommandRefused if the path exists."""
     if os.path.lexists(path):
         raise CommandRefused(f"{path} already exists: choose another name. Nothing was changed")
@@ -93,7 +93,7 @@ def check_new(path: str) -> None:
 
 def write_secret(path: str, secret: str) -> None:
     """Write a secret to a new file that only its owner can read. Raises CommandRefused."""
-    check_new(path)
+    check_does_not_exist(path)
     try:
         with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
             file.write(f"{secret}\n".encode())

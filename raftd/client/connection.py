@@ -72,7 +72,7 @@ class Connection:
             if isinstance(error, TimedOut):
                 reason = f"handshake timed out after {hello_timeout_s:g} s; is this a client port?"
             raise Unreachable(reason) from None
-        self._decoder.greeted()
+        self._decoder.raise_size_limit()
 
     def __enter__(self) -> Self:
         return self

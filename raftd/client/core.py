@@ -22,7 +22,7 @@ from raftd.client.deletes import DeleteBatch
 from raftd.client.errors import OutcomeUnknown, Refused, Unreachable
 from raftd.client.reservations import Reservation as Reservation
 from raftd.client.reservations import Subscription as Subscription
-from raftd.client.reservations import find_missed, lost_reservation
+from raftd.client.reservations import find_expired_reservations, lost_reservation
 from raftd.client.retry import Retry
 from raftd.client.session import Done, Session, ignore
 from raftd.errors import RaftdError
@@ -103,7 +103,7 @@ class Core(Session):
         if isinstance(reply, r.Pushed):
             self._pushed(id, reply, now_s)
         elif isinstance(reply, r.Jobs):
-            self._release_unknown(reply.jobs)
+            self._release_unclaimed(reply.jobs)
         elif isinstance(reply, RaftdError) and id in self._subscriptions:
             self._subscriptions.pop(id).fail(reply)  # the permission was revoked
 
@@ -227,7 +227,7 @@ class Core(Session):
             self._enqueue(operations.Touch(batch), partial(self._touched, batch))
 
     def _touched(self, batch: list[operations.JobAndToken], result: object) -> None:
-        for key in find_missed(batch, result):
+        for key in find_expired_reservations(batch, result):
             if key in self.reservations:
                 self._reservation_lost(self.reservations[key])
 
@@ -241,7 +241,7 @@ class Core(Session):
         if isinstance(result, r.Jobs):
             self._release([(job.id, job.token) for job in result.jobs])
 
-    def _release_unknown(self, jobs: list[r.Job]) -> None:
+    def _release_unclaimed(self, jobs: list[r.Job]) -> None:
         """Release jobs that arrived after their request was cancelled."""
         keys = [(job.id, job.token) for job in jobs]
         self._release([key for key in keys if key not in self.reservations])
@@ -280,7 +280,7 @@ class Core(Session):
     def _pushed(self, id: int, pushed: r.Pushed, now_s: float) -> None:
         subscription = self._subscriptions.get(id)
         if subscription is None or subscription.is_closed:
-            self._release_unknown([pushed.job])
+            self._release_unclaimed([pushed.job])
             return
         if pushed.number <= subscription.received:
             return  # the job already arrived on an earlier connection
@@ -373,7 +373,7 @@ class Core(Session):
 
     def _cancelled(self, result: object) -> None:
         if isinstance(result, r.Jobs):
-            self._release_unknown(result.jobs)
+            self._release_unclaimed(result.jobs)
         self._cancelling -= 1
         if not self._cancelling:
             call, self._on_cancelled = self._on_cancelled, ignore

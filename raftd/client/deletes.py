@@ -7,7 +7,7 @@ therefore sends its first deletes separately, so that a repeated crash is attrib
 
 from __future__ import annotations
 
-from raftd.client.reservations import find_missed
+from raftd.client.reservations import find_expired_reservations
 from raftd.client.session import Done
 from raftd.jobs import operations
 from raftd.jobs import replies as r
@@ -16,7 +16,7 @@ from raftd.limits import MAX_CREDIT, MAX_JOBS_PER_OPERATION
 #: Number of deletes before batching begins. This equals the maximum prefetch count.
 _SEPARATE_DELETES = MAX_CREDIT
 #: Deletes are batched only while at least this many operations are in flight.
-_BUSY_OPERATIONS = 4
+_MIN_IN_FLIGHT_FOR_BATCHING = 4
 
 
 class DeleteBatch:
@@ -33,7 +33,7 @@ class DeleteBatch:
     def is_due(self, in_flight: int) -> bool:
         """Return whether to send the batch, given the number of operations in flight."""
         return (
-            in_flight < _BUSY_OPERATIONS
+            in_flight < _MIN_IN_FLIGHT_FOR_BATCHING
             or self._total <= _SEPARATE_DELETES
             or len(self.callbacks) >= MAX_JOBS_PER_OPERATION
         )
@@ -43,7 +43,7 @@ class DeleteBatch:
         callbacks, self.callbacks = self.callbacks, {}
 
         def reply_received(reply: object) -> None:
-            missed = set(find_missed(callbacks, reply))
+            missed = set(find_expired_reservations(callbacks, reply))
             for (id, token), done in callbacks.items():
                 done(r.UnchangedJobs([id] if (id, token) in missed else []) if missed else reply)
 

@@ -110,7 +110,7 @@ class Link:
                 self._has_replied = True
                 yield answer
             else:
-                decoder.greeted()
+                decoder.raise_size_limit()
                 hello = w.decode_attached_hello(body)
                 self.is_attached = True
                 where = format_address(*self.address)

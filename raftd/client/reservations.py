@@ -25,7 +25,7 @@ def lost_reservation(id: int) -> LostReservation:
     )
 
 
-def find_missed(
+def find_expired_reservations(
     keys: Iterable[operations.JobAndToken], reply: object
 ) -> Iterator[operations.JobAndToken]:
     """Yield the reservations that have expired according to `reply`.

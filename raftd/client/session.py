@@ -48,7 +48,7 @@ _TICK_S = 0.05
 #: Seconds between refreshes of the member list.
 _MEMBERS_INTERVAL_S = 30.0
 #: Seconds during which the client continues to resend an operation that has timed out.
-_ABANDONED_S = 30.0
+_RESEND_AFTER_TIMEOUT_S = 30.0
 
 
 def ignore(result: object = None) -> None:
@@ -296,7 +296,7 @@ class Session(ABC):
             if pending.is_abandoned:
                 del (self._waiting if pending.can_wait else self._in_flight)[pending.id]
                 continue
-            pending.deadline_s = now_s + _ABANDONED_S
+            pending.deadline_s = now_s + _RESEND_AFTER_TIMEOUT_S
             self._abandon(pending)
             if pending.can_wait:
                 yield pending.done, r.Jobs([]) if self.is_attached else self._unreachable()

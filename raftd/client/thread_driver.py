@@ -297,7 +297,7 @@ class ThreadDriver(Driver):
                 self._drop("the node closed the connection")
             elif not self.core.received(data, self._now_s):
                 self._drop("")
-            elif isinstance(self._socket, SecureSocket) and self._socket.is_at_end:
+            elif isinstance(self._socket, SecureSocket) and self._socket.is_at_eof:
                 self._drop("the node closed the connection")
 
     def _drop(self, reason: str) -> None:

@@ -153,7 +153,7 @@ class SecureSocket:
         #: Whether the handshake is waiting to send rather than to receive.
         self.wants_to_write = False
         #: Whether the peer has closed the connection. poll() does not always report this.
-        self.is_at_end = False
+        self.is_at_eof = False
 
     def do_handshake(self) -> bool:
         """Continue the handshake and return whether it is complete. Raises OSError."""
@@ -173,14 +173,14 @@ class SecureSocket:
     def recv(self, size: int) -> bytes:
         """Return all received data, or b"" at EOF. Raises BlockingIOError if none is ready."""
         parts: list[bytes] = []
-        while not self.is_at_end:
+        while not self.is_at_eof:
             try:
                 part = _call_nonblocking(self._socket.recv, size)
             except BlockingIOError:
                 if not parts:
                     raise
                 break
-            self.is_at_end = not part
+            self.is_at_eof = not part
             parts.append(part)
         return b"".join(parts)
 

@@ -73,7 +73,7 @@ class Access:
         #: The audit log. User and membership changes are kept apart from tube changes, so that
         #: frequent tube changes cannot evict permission records.
         self.records: deque[Record] = deque(maxlen=MAX_AUDIT_RECORDS)
-        self.tube_records: deque[Record] = deque(maxlen=MAX_AUDIT_RECORDS)
+        self.tube_audit_records: deque[Record] = deque(maxlen=MAX_AUDIT_RECORDS)
         #: User (`identity`) that reserved each job, by job id. Reservations that were made before
         #: the first user was added or before `RESERVATION_OWNER_LEVEL` are not tracked.
         self.holders: dict[int, str] = {}

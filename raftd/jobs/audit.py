@@ -34,17 +34,17 @@ def record(
         (session.attached_to or (NO_NODE, 0)) if isinstance(session, ClientSession) else session.key
     )
     access = queue.access
-    logs = (access.records, access.tube_records)
+    logs = (access.records, access.tube_audit_records)
     number = 1 + max((records[-1].number for records in logs if records), default=0)
     user = find_user(queue, session) if user is None else user
-    (access.tube_records if log is None else log).append(
+    (access.tube_audit_records if log is None else log).append(
         g.Record(number, queue.applied_index, queue.now_ms, user, node, action, target)
     )
 
 
 def was_recorded_last(queue: Queue, session: AnySession, action: str, target: str) -> bool:
     """Return whether the latest tube record is for the same user, action and target."""
-    records = queue.access.tube_records
+    records = queue.access.tube_audit_records
     if not records:
         return False
     last = records[-1]

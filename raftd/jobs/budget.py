@@ -7,7 +7,7 @@ nodes.
 - The commands in a batch cost at most `commands` steps, unless the batch has only one command. The
   gateway that creates the batch enforces this.
 - All other work in an entry is limited to `entry - commands` steps: timers, closed sessions, kicked
-  jobs, and jobs for waiting sessions. Work carried over from earlier entries can use `left_over` of
+  jobs, and jobs for waiting sessions. Work carried over from earlier entries can use `carryover` of
   these steps. The remaining work is done by later entries, which the leader appends. In addition,
   each job that is put into a full tube can drop one job.
 - In each loop iteration, entries, reads and local replies have separate budgets, so that none of
@@ -31,40 +31,40 @@ from raftd.limits import MAX_REPLAY_JOBS, MAX_REPLAY_SCAN, MAX_SESSION_TUBES, Li
 class Costs(msgspec.Struct, frozen=True):
     """Costs in steps.
 
-    `tube` is charged per watched tube, `job` per job in a bulk put, and `paused` for removing a
-    paused tube. `died` is an extra charge for each job that a policy moves or drops.
+    `tube` is charged per watched tube, `job` per job in a bulk put, and `paused_tube` for removing
+    a paused tube. `eviction` is an extra charge for each job that a policy moves or drops.
     """
 
     entry: int
     commands: int
-    left_over: int
+    carryover: int
     command: int
     timer: int
-    closed: int
-    requeued: int
-    granted: int
-    kicked: int
+    session_close: int
+    requeue: int
+    reservation: int
+    kick: int
     job: int
     tube: int
-    paused: int
-    died: int
+    paused_tube: int
+    eviction: int
 
     def command_cost(self, command: c.Command, watched: int) -> int:
         """Return the cost of `command` in a session that watches up to `watched` tubes."""
         match command:
             case c.Reserve():
-                steps = self.granted + 2 * watched * self.tube
+                steps = self.reservation + 2 * watched * self.tube
             case c.SessionRequest() | c.Replay() | c.Perform():
                 steps = self.operation_cost(command.what)
             case c.ReserveJob():
-                steps = self.granted
+                steps = self.reservation
             case c.Touch(id=0):
                 # This ends a waiting reserve (`Session.stop_waiting`) in each watched tube.
                 steps = watched * self.tube
             case c.PutUnique():
                 steps = self.job
             case c.ChangeAccess(changes=changes):
-                steps = len(changes) * self.died
+                steps = len(changes) * self.eviction
             case c.Attach() | c.AttachAs() | c.Detach():
                 steps = MAX_SESSION_TUBES * self.tube
             case _:
@@ -79,9 +79,9 @@ class Costs(msgspec.Struct, frozen=True):
             return len(operation.jobs) * (1 + copies) * self.job + copies * self.command
         if type(operation) is o.Reserve:
             scan = len(operation.tubes) * self.tube
-            return operation.count * (self.granted + scan) + scan
+            return operation.count * (self.reservation + scan) + scan
         if isinstance(operation, o.JobsOperation):
-            per_job = self.kicked if type(operation) is o.KickJobs else self.command
+            per_job = self.kick if type(operation) is o.KickJobs else self.command
             return len(operation.jobs) * per_job
         match operation:
             case c.PutMany(jobs=items):
@@ -93,9 +93,9 @@ class Costs(msgspec.Struct, frozen=True):
             case o.Flow() | o.Cancel() | o.End():
                 return MAX_SESSION_TUBES * self.tube
             case o.Replay() | o.Clear():
-                return MAX_REPLAY_SCAN * self.tube + MAX_REPLAY_JOBS * (self.kicked + self.died)
+                return MAX_REPLAY_SCAN * self.tube + MAX_REPLAY_JOBS * (self.kick + self.eviction)
             case o.Kick() | c.Kick() | c.KickJob():
-                return self.kicked
+                return self.kick
         return 0
 
 
@@ -103,17 +103,17 @@ class Costs(msgspec.Struct, frozen=True):
 COSTS = Costs(
     entry=50_000,
     commands=20_000,
-    left_over=15_000,
+    carryover=15_000,
     command=40,
     timer=40,
-    closed=40,
-    requeued=40,
-    granted=40,
-    kicked=40,
+    session_close=40,
+    requeue=40,
+    reservation=40,
+    kick=40,
     job=20,
     tube=1,
-    paused=30,
-    died=40,
+    paused_tube=30,
+    eviction=40,
 )
 
 #: Costs before feature level 2: up to 4,096 timers or requeued jobs per entry, and no limit for
@@ -121,22 +121,22 @@ COSTS = Costs(
 COSTS_BEFORE_LEVEL_2 = Costs(
     entry=4_096,
     commands=0,
-    left_over=4_096,
+    carryover=4_096,
     command=0,
     timer=1,
-    closed=1,
-    requeued=1,
-    granted=0,
-    kicked=0,
+    session_close=1,
+    requeue=1,
+    reservation=0,
+    kick=0,
     job=0,
     tube=0,
-    paused=0,
-    died=0,
+    paused_tube=0,
+    eviction=0,
 )
 
 
 #: The most frequent commands, which incur only the base cost.
-PLAIN = frozenset({c.Put, c.Delete, c.Release, c.Bury, c.Use, c.Watch, c.Ignore})
+BASE_COST_COMMANDS = frozenset({c.Put, c.Delete, c.Release, c.Bury, c.Use, c.Watch, c.Ignore})
 
 #: Costs of locally generated replies: a single line, and a long reply such as `stats`.
 LINE_STEPS = 100

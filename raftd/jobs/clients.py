@@ -66,9 +66,9 @@ def detach(queue: Queue, gateway: Gateway, number: int) -> None:
 def suspend_detached(queue: Queue) -> None:
     """Suspend the waits of detached sessions, up to the step limit."""
     detaching = queue.clients.detaching
-    while detaching and queue.steps < queue.limit:
+    while detaching and queue.steps < queue.step_limit:
         session = detaching.pop(next(iter(detaching)))
-        queue.steps += queue.costs.closed
+        queue.steps += queue.costs.session_close
         waits.suspend(queue, session)
         session.until_ms = queue.now_ms + queue.settings.session_timeout_ms
         queue.timers.add((session.until_ms, Kind.DETACHED, session.number))

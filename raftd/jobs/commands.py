@@ -13,7 +13,7 @@ import msgspec
 from raftd.errors import UNDECODABLE
 from raftd.jobs import operations
 from raftd.jobs.levels import Since
-from raftd.jobs.operations import NewJob as NewJob
+from raftd.jobs.operations import NewJob
 from raftd.jobs.policy import PolicyChange
 from raftd.jobs.rights import Change, Login
 

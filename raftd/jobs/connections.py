@@ -194,7 +194,7 @@ def close_sessions(queue: Queue) -> None:
     """Remove closed sessions from their tubes and requeue their jobs, up to the step limit."""
     clients.suspend_detached(queue)
     closing, costs = queue.closing, queue.costs
-    while closing and queue.steps < queue.limit:
+    while closing and queue.steps < queue.step_limit:
         session = closing[0]
         if type(session) is Session and session.watched:
             reservations.detach(queue, session)
@@ -202,10 +202,10 @@ def close_sessions(queue: Queue) -> None:
         oldest = session.reserved.min()
         if oldest is None:
             closing.popleft()
-            queue.steps += costs.closed
+            queue.steps += costs.session_close
             continue
         session.reserved.pop_min()
-        queue.steps += costs.requeued
+        queue.steps += costs.requeue
         token, id = oldest
         job = queue.jobs.get(id)
         if job is not None and job.state is State.RESERVED and job.token == token:

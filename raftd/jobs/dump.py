@@ -119,7 +119,7 @@ def _dump_jobs(queue: Queue, piece_bytes: int) -> Iterator[p.Piece]:
 def _dump_policies(policies: Policies, max_items: int) -> Iterator[p.Piece]:
     counts = (policies.last_version, policies.died, policies.expired, policies.dropped)
     rows = (
-        (tube.name, tube.version, tube.policy, tube.next_us, tube.limited_until_ms)
+        (tube.name, tube.version, tube.policy, tube.bucket_full_us, tube.limited_until_ms)
         for tube in policies.tubes.values()
         if tube.policy
     )
@@ -166,9 +166,9 @@ def _dump_clients(clients: Clients, max_items: int, piece_bytes: int) -> Iterato
                 list(wait.unconfirmed),
             )
             if wait.concurrency:
-                overdue = session.overdue.get(wait.request_id, 0)
+                recent_timeouts = session.recent_timeouts.get(wait.request_id, 0)
                 yield p.Unfinished(
-                    wait.request_id, wait.concurrency, overdue, list(wait.unfinished)
+                    wait.request_id, wait.concurrency, recent_timeouts, list(wait.unfinished)
                 )
         replies = (
             (id, None, reply) if isinstance(reply, list) else (id, reply, [])
@@ -237,6 +237,6 @@ def _dump_access(queue: Queue, sessions: list[Session], max_items: int) -> Itera
     ]
     yield from map(p.Logins, _batches(logins, max_items))
     yield from map(p.Holders, _batches(sorted(access.holders.items()), max_items))
-    for is_tube_log, log in ((False, access.records), (True, access.tube_records)):
+    for is_tube_log, log in ((False, access.records), (True, access.tube_audit_records)):
         for records in _batches(log, max_items):
             yield p.Records(is_tube_log, records)

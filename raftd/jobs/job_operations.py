@@ -253,8 +253,8 @@ def kick(queue: Queue, session: AnySession, kick: o.Kick) -> r.Kicked:
     count, max_jobs = 0, min(kick.count, MAX_KICKED_JOBS)
     while count < max_jobs and (first := jobs.min()) is not None:
         if count == 0:
-            queue.limit += queue.costs.kicked  # a reply of 0 must mean "nothing to kick"
-        elif queue.steps >= queue.limit and queue.costs.kicked:
+            queue.step_limit += queue.costs.kick  # a reply of 0 must mean "nothing to kick"
+        elif queue.steps >= queue.step_limit and queue.costs.kick:
             break
         _kick(queue, session, queue.jobs[first[1]])
         count += 1
@@ -272,7 +272,7 @@ def kick_job(queue: Queue, session: AnySession, id: int) -> r.Kicked | Refusal:
 
 
 def _kick(queue: Queue, session: AnySession, job: Job) -> None:
-    queue.steps += queue.costs.kicked
+    queue.steps += queue.costs.kick
     reservations.dequeue(queue, job)
     job.kicks += 1
     policy_records.job_kicked(queue, job)
@@ -281,7 +281,7 @@ def _kick(queue: Queue, session: AnySession, job: Job) -> None:
 
 #: The function that applies each operation to one job and checks the permission. It receives the
 #: job's id, its reservation token if the operation has tokens, and the operation's other fields.
-CHANGES: dict[type[o.JobsOperation], Callable[..., r.Reply]] = {
+JOB_HANDLERS: dict[type[o.JobsOperation], Callable[..., r.Reply]] = {
     o.Delete: delete,
     o.Release: release,
     o.Fail: fail,

@@ -31,7 +31,7 @@ class KeyUse(NamedTuple):
     jobs: int
 
 
-class Keys:
+class IdempotencyKeys:
     """Keys in order of use. `max_keys` must be the same on all nodes."""
 
     def __init__(self, max_keys: int = MAX_IDEMPOTENCY_KEYS) -> None:

@@ -32,7 +32,7 @@ from raftd.jobs import replies as r
 from raftd.jobs.disposal import clear_in_steps
 from raftd.jobs.dump import dump
 from raftd.jobs.model import Gateway, JobEventKind
-from raftd.jobs.queue import Answer, Queue
+from raftd.jobs.queue import AddressedReply, Queue
 from raftd.jobs.timers import Kind, Timer
 
 #: Step limit for work outside of entries.
@@ -47,7 +47,7 @@ class Effects(msgspec.Struct):
     previous one is missing.
     """
 
-    answers: list[Answer]
+    answers: list[AddressedReply]
     notified_nodes: set[int]
     gaps: set[int]
 
@@ -70,12 +70,12 @@ class StateMachine(Queue):
         self.now_ms = time_ms
         self.select_costs()
         costs = self.costs
-        self.limit = self.steps + costs.left_over
+        self.step_limit = self.steps + costs.carryover
         reservations.dispatch_remaining(self)
         fire_timers(self)
         connections.close_sessions(self)
         # Steps charged by `charge_to_batch` are already included in the limit.
-        self.limit += costs.entry - costs.commands - costs.left_over
+        self.step_limit += costs.entry - costs.commands - costs.carryover
         if data:
             self._apply_payload(c.decode_payload(data), effects)
             connections.close_sessions(self)
@@ -191,7 +191,7 @@ class StateMachine(Queue):
             clients.end_session(self, session)
         for closing in self.closing:
             closing.releases = True
-        self.limit = _NO_LIMIT
+        self.step_limit = _NO_LIMIT
         connections.close_sessions(self)
         reservations.dispatch_remaining(self)  # remove closed sessions from the queues
         self.gateways.clear()
@@ -225,7 +225,7 @@ _SESSION_COMMANDS = {c.Attach, c.AttachAs, c.Detach, c.ReleaseSessions, c.CloseS
 
 def fire_timers(queue: Queue) -> None:
     """Fire the timers that are due, up to the step limit."""
-    while queue.steps < queue.limit:
+    while queue.steps < queue.step_limit:
         timer = queue.timers.min()
         if timer is None or timer[0] > queue.now_ms:
             return

@@ -28,7 +28,7 @@ from typing import Literal
 from msgspec import Struct
 
 from raftd.jobs.pages import SortedPages
-from raftd.jobs.policy import Death, Policy
+from raftd.jobs.policy import DeadReason, Policy
 from raftd.jobs.replies import OperationReply
 from raftd.jobs.rights import Login
 from raftd.limits import MAX_DELIVERED_BYTES
@@ -131,7 +131,7 @@ class PolicyRecord(Struct, gc=False):
     ignored_attempts: int = 0
     expires_ms: int = 0
     has_expired: bool = False
-    dead_reason: Death | Literal[""] = ""
+    dead_reason: DeadReason | Literal[""] = ""
     died_ms: int = 0
     attempts: int = 0
     origin: str = ""
@@ -223,7 +223,7 @@ class Tube:
     policy: Policy | None = None
     version: int = 0  # policy version
     #: State of the rate limit: log time in microseconds at which the token bucket is full.
-    next_us: int = 0
+    bucket_full_us: int = 0
     #: Log time at which the next token is available, or 0 if the tube is not throttled.
     limited_until_ms: int = 0
 
@@ -379,8 +379,8 @@ class ClientSession(AnySession):
         "last_id",
         "late_replies",
         "name",
-        "overdue",
         "owner",
+        "recent_timeouts",
         "token",
         "until_ms",
         "waits",
@@ -405,7 +405,7 @@ class ClientSession(AnySession):
         #: For each subscription, the number of in-progress jobs that have timed out since the
         #: client's last request. Until its next request, the client is assumed not to have started
         #: other jobs in their place.
-        self.overdue: dict[int, int] = {}
+        self.recent_timeouts: dict[int, int] = {}
         self.watching = 0  # number of tubes in all waits
         self.declared: dict[str, Tube] = {}  # temporary tubes
 
@@ -476,7 +476,7 @@ class Wait:
     @property
     def in_progress(self) -> int:
         """Number of jobs at the front of `unfinished` that are in progress."""
-        return max(0, self.concurrency - self.session.overdue.get(self.request_id, 0))
+        return max(0, self.concurrency - self.session.recent_timeouts.get(self.request_id, 0))
 
     @property
     def accepts_jobs(self) -> bool:

@@ -17,7 +17,7 @@ from raftd.jobs.keys import KeyUse
 from raftd.jobs.levels import Since
 from raftd.jobs.model import Lease, State
 from raftd.jobs.operations import Plan
-from raftd.jobs.policy import Death, Policy
+from raftd.jobs.policy import DeadReason, Policy
 from raftd.jobs.replies import OperationReply
 from raftd.jobs.rights import Grant, Login, Password, Quota, Record
 
@@ -176,12 +176,12 @@ class Unfinished(Piece, frozen=True, tag=32):
     """Unfinished jobs for a subscription with known concurrency. Since feature level 7.
 
     The subscription belongs to the last loaded client session. See `model.Wait` and
-    `ClientSession.overdue`.
+    `ClientSession.recent_timeouts`.
     """
 
     request_id: int
     concurrency: int
-    overdue: int
+    recent_timeouts: int
     tokens: list[int]
 
 
@@ -218,10 +218,12 @@ class Errors(Piece, frozen=True, tag=22):
     rows: list[tuple[int, str]]
 
 
-#: name, version, policy, next_us, limited_until_ms
+#: name, version, policy, bucket_full_us, limited_until_ms
 PolicyRow = tuple[str, int, Policy, int, int]
 #: The job, and the fields of its `PolicyRecord`.
-PolicyRecordRow = tuple[int, int, int, bool, Death | Literal[""], int, int, str, str, int, bool]
+PolicyRecordRow = tuple[
+    int, int, int, bool, DeadReason | Literal[""], int, int, str, str, int, bool
+]
 
 
 class Policies(Piece, frozen=True, tag=24):

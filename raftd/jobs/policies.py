@@ -16,7 +16,7 @@ from operator import gt
 from raftd.jobs import leases, policy_records, queues, reservations
 from raftd.jobs import replies as r
 from raftd.jobs.model import Job, JobEventKind, SessionKey, State, Tube
-from raftd.jobs.policy import NO_POLICY, Death, Policy, PolicyChange, forms_cycle
+from raftd.jobs.policy import NO_POLICY, DeadReason, Policy, PolicyChange, forms_cycle
 from raftd.jobs.queue import Queue
 from raftd.jobs.timers import Kind
 from raftd.limits import MAX_POLICIES
@@ -58,7 +58,7 @@ def apply_changes(queue: Queue, changes: list[PolicyChange]) -> r.PoliciesSet | 
         leases.reset(queue, tube, tube.is_temporary)
         # Refill the bucket only if the rate has changed. Otherwise changes would bypass the limit.
         if old is None or policy is None or (old.rate, old.burst) != (policy.rate, policy.burst):
-            tube.next_us = 0
+            tube.bucket_full_us = 0
             reservations.clear_rate_limit(queue, tube)
         reservations.dispatch(queue, tube)
         queue.drop_if_unused(tube)
@@ -114,8 +114,8 @@ def _select_evicted(queue: Queue, tube: Tube, jobs: int, size_bytes: int) -> lis
     if policy.overflow == "reject" or excess_jobs > len(tube.ready):
         return None
     evicted: list[Job] = []
-    cost = queue.costs.died
-    max_jobs = jobs + max(0, queue.limit - queue.steps) // cost
+    cost = queue.costs.eviction
+    max_jobs = jobs + max(0, queue.step_limit - queue.steps) // cost
     for job in _least_urgent_jobs(queue, tube):
         if (excess_jobs <= 0 and excess_bytes <= 0) or len(evicted) == max_jobs:
             break
@@ -195,11 +195,11 @@ def job_failed(
 
 
 def last_attempt_failed(
-    queue: Queue, job: Job, reason: Death, event: JobEventKind, session: SessionKey | None
+    queue: Queue, job: Job, reason: DeadReason, event: JobEventKind, session: SessionKey | None
 ) -> None:
     """Report a failed attempt, and dead-letter `job`."""
     _report_event(queue, job, event, session)
-    queue.steps += queue.costs.died
+    queue.steps += queue.costs.eviction
     dead_letter_job(queue, job, reason)
 
 
@@ -252,7 +252,7 @@ def ttl_expired(queue: Queue, job: Job) -> None:
 def _expire(queue: Queue, job: Job) -> None:
     tube = job.tube
     queue.policies.expired += 1
-    queue.steps += queue.costs.died
+    queue.steps += queue.costs.eviction
     if (tube.policy or NO_POLICY).on_expire == "dead_letter":
         dead_letter_job(queue, job, "expired")
         return
@@ -264,7 +264,7 @@ def _expire(queue: Queue, job: Job) -> None:
 # -- dead letters -------------------------------------------------------------------------------
 
 
-def dead_letter_job(queue: Queue, job: Job, reason: Death) -> None:
+def dead_letter_job(queue: Queue, job: Job, reason: DeadReason) -> None:
     """Move `job` to the dead letter tube, or bury it if there is no such tube or it is full."""
     tube = job.tube
     target = (tube.policy or NO_POLICY).dead_letter

@@ -87,7 +87,7 @@ class PolicyChange(
 
 #: Why a job is dead: it ran out of attempts, it expired, its tube was full, or a worker rejected
 #: it.
-Death = Literal["attempts", "expired", "overflow", "rejected"]
+DeadReason = Literal["attempts", "expired", "overflow", "rejected"]
 
 
 def forms_cycle(tube: str, find_policy: Callable[[str], Policy | None]) -> bool:

@@ -6,7 +6,7 @@ from raftd.jobs.commands import UNIQUE_LEVEL
 from raftd.jobs.finished import FinishedJob
 from raftd.jobs.model import Job, PolicyRecord, Tube
 from raftd.jobs.operations import Unique
-from raftd.jobs.policy import NO_POLICY, Death
+from raftd.jobs.policy import NO_POLICY, DeadReason
 from raftd.jobs.queue import Queue
 from raftd.jobs.timers import Kind
 
@@ -139,7 +139,7 @@ def job_removed(queue: Queue, job: Job) -> None:
     add_to_dead_count(queue, job.tube, -(record.dead_reason != ""))
 
 
-def job_died(queue: Queue, job: Job, reason: Death) -> None:
+def job_died(queue: Queue, job: Job, reason: DeadReason) -> None:
     """Record that `job` is dead."""
     queue.policies.died += 1
     queue.policies.ttls.pop(job.id, None)  # it must not expire again as a dead letter

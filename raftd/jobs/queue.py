@@ -9,7 +9,7 @@ from raftd.jobs.access import Access
 from raftd.jobs.budget import COSTS, COSTS_BEFORE_LEVEL_2, Costs
 from raftd.jobs.commands import Settings
 from raftd.jobs.finished import FinishedJobs
-from raftd.jobs.keys import Keys
+from raftd.jobs.keys import IdempotencyKeys
 from raftd.jobs.model import (
     NO_NODE,
     NO_POLICY_RECORD,
@@ -32,7 +32,7 @@ from raftd.limits import MAX_JOB_BYTES, SESSION_TIMEOUT_MS
 
 DEFAULT_TUBE = "default"
 
-Answer = tuple[int, int, r.Reply]  # node, session, reply
+AddressedReply = tuple[int, int, r.Reply]  # node, session, reply
 
 
 def ignore_job_event(event: JobEventKind, job: Job, session: SessionKey | None) -> None:
@@ -94,7 +94,7 @@ class Queue:
         #: Declared tubes in order of declaration, and the users that declared them
         #: (`Access.identity`, "" without authentication).
         self.topics: dict[str, str] = {}
-        self.keys = Keys()
+        self.keys = IdempotencyKeys()
         self.clients = Clients()
         self.policies = Policies()
         self.schedules = Schedules()
@@ -128,11 +128,11 @@ class Queue:
         self.undispatched: OrderedDict[str, Tube] = OrderedDict()
         #: Total steps used, for entry and loop iteration budgets. Not part of the state.
         self.steps = 0
-        self.limit = 0  # value of `steps` at which the current part of the entry stops
+        self.step_limit = 0  # value of `steps` at which the current part of the entry stops
         self._costs_since_level_2 = costs
         self.costs = COSTS_BEFORE_LEVEL_2
         #: Replies to the current entry, in order. Not part of the state.
-        self.answers: list[Answer] = []
+        self.answers: list[AddressedReply] = []
 
     @property
     def items(self) -> int:
@@ -154,7 +154,7 @@ class Queue:
     def charge_to_batch(self, steps: int) -> None:
         """Count steps that the gateway already budgeted, and raise the entry's limit to match."""
         self.steps += steps
-        self.limit += steps
+        self.step_limit += steps
 
     def send_reply(self, session: ClientSession, reply: r.Reply) -> None:
         """Send a reply to the connection that is attached to the session, if any."""
@@ -199,7 +199,7 @@ class Queue:
         del self.tubes[tube.name]
         self.undispatched.pop(tube.name, None)
         if tube.pause_until_ms:
-            self.steps += self.costs.paused
+            self.steps += self.costs.paused_tube
             self.timers.remove((tube.pause_until_ms, Kind.PAUSE, tube.name))
 
     def is_limited(self, tube: Tube) -> bool:

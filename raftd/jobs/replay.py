@@ -120,7 +120,7 @@ def _process(
             done += 1
         else:
             skipped += 1
-    queue.charge_to_batch(scanned * costs.tube + (done + skipped) * (costs.kicked + costs.died))
+    queue.charge_to_batch(scanned * costs.tube + (done + skipped) * (costs.kick + costs.eviction))
     return r.Replayed(done, skipped, ids[scanned - 1] if scanned else after, is_last)
 
 

@@ -26,7 +26,7 @@ def apply_request(queue: Queue, gateway: Gateway, command: SessionRequest) -> No
     id, operation = command.id, command.what
     transitions.charge_operation(queue, operation)
     session.confirm(command.answered, command.waiting)
-    session.overdue.clear()
+    session.recent_timeouts.clear()
     refusal = transitions.check_permission(queue, session, operation)
     if id <= session.last_id:
         if refusal is None:

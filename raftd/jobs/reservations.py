@@ -23,7 +23,7 @@ def dispatch(queue: Queue, tube: Tube) -> None:
         first = tube.ready.min()
         if first is None:
             return
-        if queue.steps >= queue.limit and queue.costs.granted:
+        if queue.steps >= queue.step_limit and queue.costs.reservation:
             queue.undispatched[tube.name] = tube
             return
         waiter = next(iter(tube.waiters))
@@ -36,7 +36,7 @@ def dispatch(queue: Queue, tube: Tube) -> None:
         reply: r.Reply
         # The permission may have been revoked while the session waited.
         if queue.access.is_enabled and not permissions.has_right(queue, waiter, Right.WORK, tube):
-            queue.steps += queue.costs.granted
+            queue.steps += queue.costs.reservation
             end_wait(queue, waiter)
             reply = r.NotAuthorized()
         else:
@@ -46,7 +46,7 @@ def dispatch(queue: Queue, tube: Tube) -> None:
 
 def dispatch_remaining(queue: Queue) -> None:
     """Resume dispatching for tubes where an earlier entry hit its step limit."""
-    while queue.undispatched and queue.steps < queue.limit:
+    while queue.undispatched and queue.steps < queue.step_limit:
         _, tube = queue.undispatched.popitem(last=False)
         dispatch(queue, tube)
 
@@ -68,7 +68,7 @@ def deliver_job(queue: Queue, tube: Tube, wait: Wait, job: Job) -> None:
         return
     # The permission may have been revoked while the session waited.
     if not permissions.has_right(queue, session, Right.WORK, tube):
-        queue.steps += queue.costs.granted + len(wait.tubes) * queue.costs.tube
+        queue.steps += queue.costs.reservation + len(wait.tubes) * queue.costs.tube
         if wait.is_subscription:
             waits.close_wait(queue, wait)
             waits.send_reply(queue, session, wait.request_id, r.NotAuthorized())
@@ -158,7 +158,7 @@ def reserve_and_reply(queue: Queue, session: Session, job: Job) -> r.Reserved:
 def reserve(queue: Queue, session: AnySession, job: Job) -> None:
     """Reserve `job` for `session`."""
     dequeue(queue, job)
-    queue.steps += queue.costs.granted
+    queue.steps += queue.costs.reservation
     queue.last_token += 1
     job.token = queue.last_token
     job.holder = session.key
@@ -172,7 +172,7 @@ def reserve(queue: Queue, session: AnySession, job: Job) -> None:
         permissions.job_reserved(queue, session, job)
     queue.timers.add((job.deadline_ms, Kind.TTR, job.id))
     if tube.policy is not None:
-        take_token(queue, tube)
+        consume_rate_token(queue, tube)
     if queue.policies.policy_records:
         policy_records.job_reserved(queue, job)
     queue.on_job_event(JobEventKind.RESERVED, job, session.key)
@@ -214,18 +214,18 @@ def dequeue(queue: Queue, job: Job) -> None:
 # -- rate limits --------------------------------------------------------------------------------
 
 
-def take_token(queue: Queue, tube: Tube) -> None:
+def consume_rate_token(queue: Queue, tube: Tube) -> None:
     """Consume one of the tube's rate limit tokens for a new reservation.
 
     The limit is a token bucket that holds `burst` tokens and refills at `rate`. While it is empty,
-    the tube is limited. `tube.next_us` is the time at which the bucket is full again.
+    the tube is limited. `tube.bucket_full_us` is the time at which the bucket is full again.
     """
     policy = tube.policy
     if policy is None or not policy.rate:
         return
     token_us = _RATE_UNIT_US // policy.rate
-    tube.next_us = max(tube.next_us, queue.now_ms * _US_PER_MS) + token_us
-    until_ms = (tube.next_us - (policy.burst - 1) * token_us) // _US_PER_MS
+    tube.bucket_full_us = max(tube.bucket_full_us, queue.now_ms * _US_PER_MS) + token_us
+    until_ms = (tube.bucket_full_us - (policy.burst - 1) * token_us) // _US_PER_MS
     if until_ms > queue.now_ms:
         clear_rate_limit(queue, tube)  # a reserve by id ignores the limit
         tube.limited_until_ms = until_ms

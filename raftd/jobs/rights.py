@@ -86,7 +86,7 @@ class Tubes:
 #: Authentication method. `token`, `password`: `proof` is a hash to compare with the stored one.
 #: `certificate`: verified by TLS. `local`: the listener accepts only this user. `node`: the client
 #: is a cluster node, with all permissions.
-How = Literal["token", "password", "certificate", "local", "node"]
+AuthMethod = Literal["token", "password", "certificate", "local", "node"]
 
 
 class Login(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
@@ -96,7 +96,7 @@ class Login(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkno
     with a token, which identifies its user.
     """
 
-    how: How
+    how: AuthMethod
     user: str
     proof: bytes = b""
 

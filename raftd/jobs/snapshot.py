@@ -13,7 +13,6 @@ from raftd.jobs import pieces as p
 from raftd.jobs import policy_records, waits
 from raftd.jobs.access import User
 from raftd.jobs.commands import FEATURE_LEVEL
-from raftd.jobs.dump import dump as dump
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import (
     NO_NODE,
@@ -129,7 +128,9 @@ class Loader:
             case p.Holders():
                 access.holders.update(piece.rows)
             case p.Records():
-                (access.tube_records if piece.is_tube_log else access.records).extend(piece.rows)
+                (access.tube_audit_records if piece.is_tube_log else access.records).extend(
+                    piece.rows
+                )
             case p.Directories():
                 machine.directories.update(piece.rows)
             case p.Topics():
@@ -172,7 +173,7 @@ class Loader:
 
     def _load_policy(self, row: p.PolicyRow) -> None:
         tube = self._machine.policies.tubes[row[0]] = self._machine.tubes[row[0]]
-        _, tube.version, tube.policy, tube.next_us, tube.limited_until_ms = row
+        _, tube.version, tube.policy, tube.bucket_full_us, tube.limited_until_ms = row
         if tube.limited_until_ms:
             self._machine.timers.add((tube.limited_until_ms, Kind.RATE, tube.name))
 
@@ -261,8 +262,8 @@ class Loader:
                 wait = self._client.waits[piece.request_id]
                 wait.concurrency = piece.concurrency
                 wait.unfinished = dict.fromkeys(piece.tokens, True)
-                if piece.overdue:
-                    wait.session.overdue[piece.request_id] = piece.overdue
+                if piece.recent_timeouts:
+                    wait.session.recent_timeouts[piece.request_id] = piece.recent_timeouts
             case p.Prefetched():
                 clients.prefetched.update(piece.tokens)
             case p.Replies():

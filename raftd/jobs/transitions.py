@@ -114,7 +114,7 @@ TRANSITIONS: dict[type, tuple[Transition, Check | None]] = {
     o.Subscribe: (subscriptions.subscribe, require(Right.WORK)),
     o.Flow: (subscriptions.flow, require_user),
     o.Cancel: (subscriptions.cancel, require_user),
-    **{kind: (_for_each_job(change), require_user) for kind, change in jobs.CHANGES.items()},
+    **{kind: (_for_each_job(change), require_user) for kind, change in jobs.JOB_HANDLERS.items()},
     o.Kick: (jobs.kick, require(Right.MANAGE)),
     o.Pause: (tubes.pause, require(Right.MANAGE)),
     o.Declare: (tubes.declare, require(Right.MANAGE)),

@@ -77,7 +77,7 @@ def add_wait(queue: Queue, wait: Wait) -> None:
 def close_wait(queue: Queue, wait: Wait) -> None:
     session = wait.session
     queue.clients.prefetched.update(islice(wait.unfinished, wait.in_progress, None))
-    session.overdue.pop(wait.request_id, None)
+    session.recent_timeouts.pop(wait.request_id, None)
     del session.waits[wait.request_id]
     leave_queues(wait)
     if wait.until_ms:
@@ -133,6 +133,8 @@ def job_timed_out(queue: Queue, job: Job) -> bool:
         if job.token in wait.unfinished:
             if job.token not in islice(wait.unfinished, wait.in_progress):
                 return False
-            wait.session.overdue[wait.request_id] = wait.session.overdue.get(wait.request_id, 0) + 1
+            wait.session.recent_timeouts[wait.request_id] = (
+                wait.session.recent_timeouts.get(wait.request_id, 0) + 1
+            )
             return True
     return True

@@ -17,8 +17,9 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from math import inf
 
+from raftd.jobs.dump import dump
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.snapshot import Loader, dump
+from raftd.jobs.snapshot import Loader
 from raftd.limits import TICK_MS
 from raftd.node.backups import Backups, OnBackup
 from raftd.node.disk_space import DiskSpace
@@ -89,7 +90,7 @@ class Compaction:
         #: Size of the entries applied since the last snapshot.
         self._log_bytes = 0
         #: Size of the entries applied since the last snapshot, ignoring backup-only snapshots.
-        self._bytes_since_due = 0
+        self._bytes_since_regular_snapshot = 0
         raft.snapshot = self._snapshots.newest
         #: Whether the next purge also removes the log before the newest snapshot.
         self._purge_to_latest_snapshot = False
@@ -147,7 +148,7 @@ class Compaction:
         """Count the size of applied entries towards the next snapshot."""
         size = sum(entry.size_bytes for entry in entries)
         self._log_bytes += size
-        self._bytes_since_due += size
+        self._bytes_since_regular_snapshot += size
         self._idle.applied(size)
 
     def poll(self, machine: StateMachine) -> None:
@@ -191,7 +192,9 @@ class Compaction:
                 if self._raft.tick_count - self._taken_tick >= LOW_DISK_SNAPSHOT_TICKS
                 else self._store.segment_bytes
             )
-        return self._bytes_since_due >= max(1, min(min_bytes, self._config.snapshot_log_bytes))
+        return self._bytes_since_regular_snapshot >= max(
+            1, min(min_bytes, self._config.snapshot_log_bytes)
+        )
 
     def take(self, machine: StateMachine, is_due: bool) -> None:
         """Write a snapshot of `machine`.
@@ -206,7 +209,7 @@ class Compaction:
         self._log_bytes = 0
         self._idle.snapshot_taken(machine)
         if is_due:
-            self._bytes_since_due = 0
+            self._bytes_since_regular_snapshot = 0
             self._retry_tick = None
         configuration = self._raft.membership.configuration_at(index)
         meta = Meta(self._config.cluster, configuration, index, term, machine.now_ms)
@@ -391,7 +394,7 @@ class Compaction:
         )
 
     def _snapshot_installed(self, snapshot: Snapshot, meta: Meta, machine: StateMachine) -> None:
-        self._log_bytes = self._bytes_since_due = 0
+        self._log_bytes = self._bytes_since_regular_snapshot = 0
         self._idle.snapshot_taken(machine)
         self._retry_tick = None
         self._failing_since_s = None

@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 from raftd.histogram import COUNTS, LATENCIES, Histogram
 from raftd.jobs import operations
-from raftd.jobs.budget import ABANDON_SESSION_STEPS, PLAIN, Costs, StepBudget
+from raftd.jobs.budget import ABANDON_SESSION_STEPS, BASE_COST_COMMANDS, Costs, StepBudget
 from raftd.jobs.commands import (
     FEATURE_LEVEL,
     Batch,
@@ -105,7 +105,7 @@ class Gateway:
         self._open()
 
     def _reset(self) -> None:
-        self._with_commands: OrderedDict[CommandQueue, None] = OrderedDict()
+        self._sessions_with_commands: OrderedDict[CommandQueue, None] = OrderedDict()
         self._close_commands: deque[CloseCommand | ReleaseSessions] = deque()
         self._unapplied: deque[_UnappliedBatch] = deque()
         self._last_seq = 0
@@ -126,7 +126,7 @@ class Gateway:
         """Counts of unfinished work by name. All are 0 when no client is waiting for a reply."""
         return {
             "batches": len(self._unapplied),
-            "sessions with commands": len(self._with_commands),
+            "sessions with commands": len(self._sessions_with_commands),
             "close commands": len(self._close_commands),
             "reads": len(self.reads),
             "pending bytes of sessions": self.pending_bytes
@@ -209,7 +209,7 @@ class Gateway:
             return
         # Ignore sessions that are about to be abandoned.
         if session.number in self.sessions:
-            self._with_commands[session] = None
+            self._sessions_with_commands[session] = None
 
     def release_sessions(self, on_released: Callable[[], object]) -> None:
         """Release all connections' jobs for a graceful shutdown, and stop sending commands.
@@ -217,7 +217,7 @@ class Gateway:
         `on_released` is called when the release has been applied.
         """
         self._on_released = on_released
-        self._with_commands.clear()
+        self._sessions_with_commands.clear()
         self._close_commands.append(ReleaseSessions(0))
 
     def forget(self, session: CommandQueue, close_command: CloseCommand | None) -> None:
@@ -227,7 +227,7 @@ class Gateway:
         delivered, because the replicated state keeps the session until then.
         """
         self.sessions.pop(session.number, None)
-        self._with_commands.pop(session, None)
+        self._sessions_with_commands.pop(session, None)
         if isinstance(session, Session):
             self._deferred.pop(session, None)
             self.reads.pop(session, None)
@@ -247,7 +247,7 @@ class Gateway:
     @property
     def _can_batch(self) -> bool:
         has_room = len(self._unapplied) < self._limits.gateway_in_flight
-        return has_room and bool(self._with_commands or self._close_commands)
+        return has_room and bool(self._sessions_with_commands or self._close_commands)
 
     def collect(self, now_ms: int) -> list[Forward]:
         """Return the batches to send to the leader now. The leader must be known."""
@@ -276,8 +276,8 @@ class Gateway:
             commands.append(self._close_commands.popleft())
             steps += costs.command
         is_full = False
-        while self._with_commands and not is_full:
-            session = next(iter(self._with_commands))
+        while self._sessions_with_commands and not is_full:
+            session = next(iter(self._sessions_with_commands))
             queued = session.queued
             is_served = False
             while queued:
@@ -285,7 +285,7 @@ class Gateway:
                 command_bytes = size_of(command)
                 steps += (
                     costs.command
-                    if type(command) in PLAIN
+                    if type(command) in BASE_COST_COMMANDS
                     else costs.command_cost(command, session.watched)
                 )
                 if commands and (size_bytes + command_bytes > max_bytes or steps > max_steps):
@@ -298,10 +298,10 @@ class Gateway:
             if is_served and session.state is State.USED:
                 session.batched()
             if not queued:
-                del self._with_commands[session]
+                del self._sessions_with_commands[session]
             elif is_served:
                 # The next batch starts with a session that has not been served yet.
-                self._with_commands.move_to_end(session)
+                self._sessions_with_commands.move_to_end(session)
         self._last_seq += 1
         self.batch_commands.observe(len(commands))
         if (level := self._get_level()) < FEATURE_LEVEL:

@@ -78,7 +78,7 @@ class JobEventBuffer:
         self._machine = machine
         machine.on_job_event = self._add
         self._begin = self.end
-        self._followed_from: EventId = (machine.applied_index, _MAX_NUMBER)
+        self._last_unrecorded: EventId = (machine.applied_index, _MAX_NUMBER)
         #: The last event that was overwritten.
         self._overwritten: tuple[Any, ...] | None = None
         self._entry = self._number = 0  # id of the last event
@@ -120,7 +120,7 @@ class JobEventBuffer:
     def _last_unavailable(self) -> EventId:
         """The (entry, number) of the latest event that is no longer available."""
         if self._overwritten is None or self.end - len(self._ring) <= self._begin:
-            return self._followed_from
+            return self._last_unrecorded
         entry, number, *_ = self._overwritten
         return entry, number
 
@@ -134,7 +134,7 @@ class JobEventBuffer:
         """The first entry whose events are all available."""
         return self._last_unavailable[0] + 1
 
-    def misses(self, event_id: EventId) -> bool:
+    def may_have_gap_after(self, event_id: EventId) -> bool:
         """Return whether events after `event_id` may have been overwritten or are unknown."""
         return event_id < self._last_unavailable
 

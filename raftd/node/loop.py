@@ -34,7 +34,7 @@ from raftd.node.state import NodeState
 from raftd.node.statuses import Statuses
 from raftd.node.ticks import Ticks
 from raftd.node.timers import TimerProposals
-from raftd.node.wall_clock import MachineClocks, WallClock
+from raftd.node.wall_clock import ClockSkewMonitor, SystemClocks
 from raftd.raft.messages import (
     Admin,
     AdminReply,
@@ -103,7 +103,7 @@ class Node(NodeState):
         self._replica = Replica(
             self, observer, self.wake, partial(environment.clock.callLater, 0, self._call_or_abort)
         )
-        self._clocks = MachineClocks(
+        self._clocks = SystemClocks(
             environment.boot_clock,
             opened.identity.clocks,
             lambda readings: store.update_identity(lambda: None, clocks=readings),
@@ -136,7 +136,7 @@ class Node(NodeState):
             observer.message_logged,
         )
         self._administration = Administration(self.raft, transport.send)
-        self.wall_clock = WallClock(
+        self.wall_clock = ClockSkewMonitor(
             self.raft, self._clocks, transport.send, observer.message_logged
         )
         self.statuses = Statuses(self.raft, transport.send)

@@ -62,7 +62,7 @@ def first(plan: Plan, now_ms: int) -> int:
     return plan.at_ms or _next_time_ms(plan, now_ms, now_ms)
 
 
-def following(plan: Plan, due_ms: int, now_ms: int) -> int:
+def next_occurrence(plan: Plan, due_ms: int, now_ms: int) -> int:
     """Return the first occurrence after `now_ms`, or 0 if there is none.
 
     Intervals are counted from the occurrence at `due_ms`. Raises the same exceptions as `first`.

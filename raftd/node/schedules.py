@@ -14,7 +14,7 @@ from raftd.jobs.schedules import Schedule
 from raftd.limits import MAX_SCHEDULES
 from raftd.node import occurrences
 from raftd.node.proposals import can_propose, try_propose
-from raftd.node.wall_clock import MachineClocks
+from raftd.node.wall_clock import SystemClocks
 from raftd.raft.core import Raft
 
 #: Delay in milliseconds after which an occurrence counts as missed. Schedules also ignore a clock
@@ -31,7 +31,7 @@ _RETRY_MS = 60_000
 class ScheduleProposals:
     """Proposes `Tick` entries."""
 
-    def __init__(self, raft: Raft, clocks: MachineClocks) -> None:
+    def __init__(self, raft: Raft, clocks: SystemClocks) -> None:
         self._raft = raft
         self._clocks = clocks
         #: Log index of the last entry proposed for each schedule.
@@ -118,10 +118,10 @@ def _next_tick(schedule: Schedule, now_ms: int) -> Tick:
     if not due_ms:
         return Tick(name, version, 0, occurrences.first(plan, now_ms), False)
     if now_ms - due_ms <= MISSED_AFTER_MS or plan.at_ms:
-        return Tick(name, version, due_ms, occurrences.following(plan, due_ms, due_ms), True)
+        return Tick(name, version, due_ms, occurrences.next_occurrence(plan, due_ms, due_ms), True)
     # All past occurrences were missed, except any that fired before the clock jumped.
-    is_missed = due_ms > last_ms or occurrences.following(plan, due_ms, last_ms) <= now_ms
-    next_ms = occurrences.following(plan, due_ms, now_ms)
+    is_missed = due_ms > last_ms or occurrences.next_occurrence(plan, due_ms, last_ms) <= now_ms
+    next_ms = occurrences.next_occurrence(plan, due_ms, now_ms)
     return Tick(name, version, due_ms, next_ms, plan.puts_missed and is_missed)
 
 

@@ -66,7 +66,7 @@ class _Quantiles:
         self._histogram = histogram
         self._previous = [0] * len(histogram.counts)
 
-    def since(self, *fractions: float) -> list[float]:
+    def sample(self, *fractions: float) -> list[float]:
         """Return each quantile, or NaN for all of them if the histogram has no new values."""
         now = list(self._histogram.counts)
         new = [value - before for value, before in zip(now, self._previous, strict=True)]
@@ -222,8 +222,8 @@ class History:
             counts.reserved,
             counts.delayed,
             counts.buried,
-            *self._commit.since(0.5, 0.99),
-            *self._fsync.since(0.99),
+            *self._commit.sample(0.5, 0.99),
+            *self._fsync.sample(0.99),
         ]
         for series in self.series:
             series.add(values)

@@ -9,7 +9,13 @@ from enum import Enum, auto
 from typing import Any, NamedTuple, Protocol
 
 from raftd.jobs import operations
-from raftd.jobs.budget import LINE_STEPS, PLAIN, READ_ITEM_STEPS, READ_STEPS, SCANNED_STEPS
+from raftd.jobs.budget import (
+    BASE_COST_COMMANDS,
+    LINE_STEPS,
+    READ_ITEM_STEPS,
+    READ_STEPS,
+    SCANNED_STEPS,
+)
 from raftd.jobs.commands import (
     CloseSession,
     Command,
@@ -43,7 +49,7 @@ def size_of(command: Command) -> int:
     """Estimate the memory that a command uses, in bytes."""
     if type(command) is Put:
         return _COMMAND_BYTES + len(command.body)
-    if type(command) in PLAIN:
+    if type(command) in BASE_COST_COMMANDS:
         return _COMMAND_BYTES
     operation = command.what if type(command) is SessionRequest else command
     if type(operation) is PutMany or type(operation) is operations.Put:
@@ -61,18 +67,19 @@ def scan_nothing(machine: StateMachine) -> int:
 class Read(NamedTuple):
     """A linearizable read issued by a session.
 
-    `scanned` returns the number of items that the query scans in addition to those in its result.
+    `count_scanned` returns the number of items that the query scans in addition to those in its
+    result.
     """
 
     session: Session
     query: Query
     done: Done
-    scanned: Callable[[StateMachine], int]
+    count_scanned: Callable[[StateMachine], int]
 
     def steps(self, machine: StateMachine, result: object) -> int:
         """Return the cost of the read."""
         items = len(result) if isinstance(result, list) else 0
-        return READ_STEPS + items * READ_ITEM_STEPS + self.scanned(machine) * SCANNED_STEPS
+        return READ_STEPS + items * READ_ITEM_STEPS + self.count_scanned(machine) * SCANNED_STEPS
 
 
 #: A connection's final command.
@@ -250,10 +257,10 @@ class Session(CommandQueue):
             self._start_command((command, size), done)
 
     def read(
-        self, query: Query, done: Done, scanned: Callable[[StateMachine], int] = scan_nothing
+        self, query: Query, done: Done, count_scanned: Callable[[StateMachine], int] = scan_nothing
     ) -> None:
-        """Run a linearizable query. `done` receives its result. `scanned` is as in `Read`."""
-        self._queue_request(_Request(Session._start_read, (query, scanned), done))
+        """Run a linearizable query. `done` receives its result. `count_scanned` is as in `Read`."""
+        self._queue_request(_Request(Session._start_read, (query, count_scanned), done))
 
     def local(self, make_reply: Callable[[], object], done: Done, steps: int = LINE_STEPS) -> None:
         """Call `make_reply` after all earlier requests. `done` receives its result.
@@ -350,8 +357,8 @@ class Session(CommandQueue):
         self, argument: tuple[Query, Callable[[StateMachine], int]], done: Done
     ) -> None:
         self._is_blocked = True
-        query, scanned = argument
-        self._gateway.await_read_index([Read(self, query, done, scanned)])
+        query, count_scanned = argument
+        self._gateway.await_read_index([Read(self, query, done, count_scanned)])
 
     def _start_local(self, argument: tuple[Callable[[], object], int], done: Done) -> None:
         done(argument[0](), 0)

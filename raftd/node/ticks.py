@@ -7,7 +7,7 @@ from collections.abc import Callable
 from raftd.histogram import LATENCIES, Histogram
 from raftd.limits import TICK_MS
 from raftd.node.environment import Environment
-from raftd.node.wall_clock import MachineClocks
+from raftd.node.wall_clock import SystemClocks
 from raftd.note import Note
 from raftd.raft.core import Raft
 
@@ -22,7 +22,7 @@ class Ticks:
         self,
         environment: Environment,
         raft: Raft,
-        clocks: MachineClocks,
+        clocks: SystemClocks,
         on_note: Callable[[Note], None],
     ) -> None:
         self._environment = environment

@@ -36,7 +36,7 @@ class BootClock(NamedTuple):
 NO_BOOT_CLOCK = BootClock()
 
 
-class MachineClocks:
+class SystemClocks:
     """The wall clock, and log time derived from the system clocks.
 
     While the node runs and knows log time, it stores log time together with the readings of both
@@ -163,7 +163,7 @@ def _drift_ms(before: ClockReadings, after: ClockReadings) -> float:
     )
 
 
-class WallClock:
+class ClockSkewMonitor:
     """The difference between this node's wall clock and the leader's, which drives schedules.
 
     The node requests the leader's time regularly and assumes that it was read halfway between
@@ -174,7 +174,7 @@ class WallClock:
     def __init__(
         self,
         raft: Raft,
-        clocks: MachineClocks,
+        clocks: SystemClocks,
         send: Callable[[int, ClockRequest | ClockReply], None],
         on_note: Callable[[Note], None],
     ) -> None:

@@ -211,8 +211,10 @@ class ClientProtocol(HelloProtocol):
             done(downgrade(reply, self._level), index)
 
         query = make_query(request, self.node.job_events, self.permissions)
-        scanned = scan_nothing if getattr(request, "tube", "") else READS[type(request)].scanned
-        self.session.read(query, answered, scanned)
+        count_scanned = (
+            scan_nothing if getattr(request, "tube", "") else READS[type(request)].count_scanned
+        )
+        self.session.read(query, answered, count_scanned)
         self.node.wake()
 
     def _handle_legacy(self, request: LegacyRequest) -> None:

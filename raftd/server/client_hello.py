@@ -185,7 +185,7 @@ class HelloProtocol(ClientConnection):
         self._stop_waiting_for_hello()
         # The largest requests are puts. Accept frames of about twice that size, so that the client
         # receives an error message for a job that is too large.
-        self._decoder.greeted(
+        self._decoder.raise_size_limit(
             2 * max(self.node.max_job_size, MAX_PUT_BYTES) + MAX_HELLO_FRAME_BYTES
         )
         self.send(w.encode_hello(reply))

@@ -49,10 +49,10 @@ class _View(NamedTuple):
 
 
 class _Read(NamedTuple):
-    """The handler of a read request. `scanned` returns its cost in work budget steps."""
+    """The handler of a read request. `count_scanned` returns its cost in work budget steps."""
 
     find: Callable[[_View, Any], object]
-    scanned: Callable[[StateMachine], int] = scan_nothing
+    count_scanned: Callable[[StateMachine], int] = scan_nothing
 
 
 def make_query(read: w.Read, events: JobEventBuffer, get_permissions: PermissionsGetter) -> Query:
@@ -279,13 +279,13 @@ def _find_own_user(view: _View, read: w.WhoAmIRequest) -> w.UsersFound:
 
 def count_audit_records(machine: StateMachine) -> int:
     """Return the number of records in the audit log. Each request scans all of them."""
-    return len(machine.access.records) + len(machine.access.tube_records)
+    return len(machine.access.records) + len(machine.access.tube_audit_records)
 
 
 def audit(machine: StateMachine, now_ms: int, before: int, max_records: int) -> w.AuditFound:
     """Return up to `max_records` records before number `before`, newest first. If `before` is 0,
     start from the newest record."""
-    logs = (reversed(machine.access.records), reversed(machine.access.tube_records))
+    logs = (reversed(machine.access.records), reversed(machine.access.tube_audit_records))
     merged = merge(*logs, key=lambda record: record.number, reverse=True)
     newest = (record for record in merged if not before or record.number < before)
     found = list(islice(newest, max_records + 1))

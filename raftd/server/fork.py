@@ -71,7 +71,7 @@ class ForkSnapshotWriter:
         self._stall_s = stall_s
         #: Total elapsed time and CPU time that this process has spent forking, in seconds.
         self.forked_s = 0.0
-        self.forked_work_s = 0.0
+        self.fork_cpu_s = 0.0
         # Resolve the function before the fork: in the child, the dynamic loader's lock could be
         # held by a thread that no longer exists.
         self._prctl = ctypes.CDLL(None, use_errno=True).prctl
@@ -117,7 +117,7 @@ class ForkSnapshotWriter:
             self._run_child(parent, write_fd, path, parts)
         forked_s = time.monotonic() - started_s
         self.forked_s += forked_s
-        self.forked_work_s += time.thread_time() - started_cpu_s
+        self.fork_cpu_s += time.thread_time() - started_cpu_s
         os.close(write_fd)
 
         is_terminated = False

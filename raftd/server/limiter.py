@@ -210,20 +210,20 @@ class ConnectionLimiter:
 
     # -- unauthenticated clients --------------------------------------------------------------
 
-    def await_login(self, connection: UnauthenticatedConnection) -> None:
+    def start_login_timeout(self, connection: UnauthenticatedConnection) -> None:
         """Close the connection unless its client logs in within LOGIN_TIMEOUT_S."""
         self._unauthenticated.setdefault(connection, self._clock.seconds())
         if self._login_check_timer is None:
             self._login_check_timer = self._clock.callLater(_LOGIN_CHECK_S, self._check_logins)
 
-    def logged_in(self, connection: UnauthenticatedConnection) -> None:
+    def cancel_login_timeout(self, connection: UnauthenticatedConnection) -> None:
         """Cancel the login timeout after a login or disconnect."""
         self._unauthenticated.pop(connection, None)
         if not self._unauthenticated and self._login_check_timer is not None:
             self._login_check_timer.cancel()
             self._login_check_timer = None
 
-    def renew(self, connection: UnauthenticatedConnection) -> None:
+    def restart_login_timeout(self, connection: UnauthenticatedConnection) -> None:
         """Restart the login timeout after a request that requires no login."""
         if connection in self._unauthenticated:
             self._unauthenticated[connection] = self._clock.seconds()
@@ -247,7 +247,7 @@ class ConnectionLimiter:
     def _close_unauthenticated(self, connection: UnauthenticatedConnection, reason: str) -> bool:
         """Close the connection, unless its client has since been authenticated."""
         is_authenticated = connection.check_login()
-        self.logged_in(connection)
+        self.cancel_login_timeout(connection)
         if not is_authenticated:
             self.refusals[connection.listener, reason] += 1
             if self.can_log(connection.host):
@@ -276,7 +276,7 @@ class ConnectionLimiter:
 
     # -- time ---------------------------------------------------------------------------------
 
-    def has_time(self, now_s: float) -> bool:
+    def has_time_budget(self, now_s: float) -> bool:
         """Return whether more requests can be handled in this iteration."""
         if self._slice_ends_s is None:
             self._slice_ends_s = now_s + CLIENT_BUDGET_MS / 1000
@@ -300,7 +300,7 @@ class ConnectionLimiter:
         the back of the queue."""
         self._slice_ends_s = None
         for _ in range(len(self._waiting)):
-            if not self.has_time(self._clock.seconds()):
+            if not self.has_time_budget(self._clock.seconds()):
                 break
             connection, _ = self._waiting.popitem(last=False)
             connection.resume()

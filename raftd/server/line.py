@@ -83,7 +83,7 @@ _READS: dict[str, tuple[Callable[..., q.Query], Callable[[Any], bytes]]] = {
 _WITHOUT_LOGIN = frozenset({"quit", "error"})
 
 
-def _all_tubes(machine: StateMachine) -> int:
+def _estimate_tube_scan(machine: StateMachine) -> int:
     """Return the cost of scanning all tubes, including those that the reply omits."""
     return estimate_scan_steps(machine, len(machine.tubes)) if machine.access.is_enabled else 0
 
@@ -247,7 +247,7 @@ class LineProtocol(ClientConnection):
     def _handle_read(self, verb: str, query: q.Query, encode: Callable[[Any], bytes]) -> None:
         size = _REQUEST_BYTES + self.node.max_job_size
 
-        scanned = _all_tubes if verb == "list-tubes" else scan_nothing
+        count_scanned = _estimate_tube_scan if verb == "list-tubes" else scan_nothing
 
         def done(result: object, index: int) -> None:
             if isinstance(result, r.NotAuthorized):
@@ -257,7 +257,7 @@ class LineProtocol(ClientConnection):
 
         self.request_started(size)
         self.session.register()
-        self.session.read(query, done, scanned)
+        self.session.read(query, done, count_scanned)
         self.node.wake()
 
     def _handle_locally(self, verb: str, args: tuple[int | str | bytes, ...]) -> None:

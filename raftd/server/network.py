@@ -44,7 +44,7 @@ def load_certificates(config: Config, node: int) -> Certificates | None:
         raise ConfigError(f"tls: {unusable}") from None
 
 
-def is_certified(config: Config, transport: Any, peer: int) -> bool:
+def is_authenticated_peer(config: Config, transport: Any, peer: int) -> bool:
     """Return whether the connection's certificate, if required, belongs to the peer."""
     if not is_secure(transport):
         return config.tls is None or config.tls.mode is TlsMode.ACCEPT

@@ -109,7 +109,7 @@ class PeerProtocol(Protocol):
             return
         hello = decode_hello(body)
         self._hello_timeout.cancel()
-        if not self._peers.is_certified(self.transport, hello.node):
+        if not self._peers.is_authenticated_peer(self.transport, hello.node):
             text = f"the certificate does not belong to node {hello.node} of this cluster"
             self._refuse(Refusal(RefusalCode.OTHER_NODE, text))
             return
@@ -128,7 +128,7 @@ class PeerProtocol(Protocol):
             return
         self._state = State.WAITING
         self.peer = hello.node
-        self._decoder.greeted()
+        self._decoder.raise_size_limit()
         self.transport.pauseProducing()
         refusal = self._peers.node.handle_hello(hello, self._accepted)
         if refusal is not None:
@@ -244,10 +244,10 @@ class PeerTransport:
         self,
         clock: Any,
         random: Random,
-        is_certified: Callable[[Any, int], bool] = lambda transport, peer: True,
+        is_authenticated_peer: Callable[[Any, int], bool] = lambda transport, peer: True,
     ) -> None:
-        #: See `network.is_certified`.
-        self.is_certified = is_certified
+        #: See `network.is_authenticated_peer`.
+        self.is_authenticated_peer = is_authenticated_peer
         #: See `SlotManager.handle_join`. None without `auto_membership`.
         self.handle_join: Callable[[Any, JoinRequest, Callable[[JoinReply], None]], None] | None = (
             None

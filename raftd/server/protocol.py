@@ -190,14 +190,14 @@ class ClientConnection(Protocol, ABC):
         is_accepted = self.authentication.log_in(self.node, login, self)
         self.session.login = login if is_accepted else None
         if self.permissions().user is not None:
-            self._limiter.logged_in(self)
+            self._limiter.cancel_login_timeout(self)
         return is_accepted
 
     def log_out(self) -> None:
         """Treat the client as unauthenticated."""
         self.session.login = None
         self.authentication.log_out(self)
-        self._limiter.await_login(self)
+        self._limiter.start_login_timeout(self)
 
     @property
     def is_login_required(self) -> bool:
@@ -254,7 +254,7 @@ class ClientConnection(Protocol, ABC):
         if user is None:
             # Unlike `log_out`, stay registered for `login_ended`, which aborts waiting requests.
             self.session.login = None
-            self._limiter.await_login(self)
+            self._limiter.start_login_timeout(self)
         reason = reason or ("not-authorized" if user is not None else "not-authenticated")
         self._limiter.refusals[self.listener, reason] += 1
         if self._limiter.can_log(self.host):
@@ -277,7 +277,7 @@ class ClientConnection(Protocol, ABC):
         tune(self.transport)
         self.transport.registerProducer(self, True)
         self.session = self.node.open_session(self.abort)
-        self._limiter.await_login(self)
+        self._limiter.start_login_timeout(self)
         login = self.authentication.by_certificate(self.transport)
         if login is not None:
             self.log_in(login)
@@ -290,7 +290,7 @@ class ClientConnection(Protocol, ABC):
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         self._advance(Event.CLOSE)
         self._limiter.forget(self)
-        self._limiter.logged_in(self)
+        self._limiter.cancel_login_timeout(self)
         self._limiter.release(self.host)
         self.authentication.log_out(self)
         for timer in (self._progress_timer, self._reply_timer):
@@ -399,7 +399,7 @@ class ClientConnection(Protocol, ABC):
             if count % _REQUESTS_PER_CLOCK_CHECK == 0:
                 if count:
                     now_s = self._clock.seconds()
-                if not self._limiter.has_time(now_s) or now_s > until_s:
+                if not self._limiter.has_time_budget(now_s) or now_s > until_s:
                     break
             if not self._handle_next():
                 self._set_reading(self._can_handle_next)

@@ -72,7 +72,7 @@ class Counters:
         self.find_peer_problems: Callable[[], dict[int, str]] = dict
         self.elections = 0
         self.leader_changes = 0
-        self.http_answers: Counter[int] = Counter()
+        self.http_replies: Counter[int] = Counter()
         #: The client and peer connections. The service sets both.
         self.limiter: ConnectionLimiter | None = None
         self.peers: PeerTransport | None = None

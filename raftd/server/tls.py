@@ -237,7 +237,7 @@ class SecureListener(Factory):
         connection = protocol.transport
         self._connections[connection] = protocol
         if not self._is_for_peers:
-            self._limiter.await_login(protocol)
+            self._limiter.start_login_timeout(protocol)
         self._timeouts[connection] = self._clock.callLater(
             HELLO_TIMEOUT_S, self._timed_out, protocol
         )
@@ -273,7 +273,7 @@ class SecureListener(Factory):
         if connection in self._connections:
             protocol = self._connections.pop(connection)
             if not self._is_for_peers:
-                self._limiter.logged_in(protocol)
+                self._limiter.cancel_login_timeout(protocol)
                 self._limiter.release(protocol.host)
 
     def factory_for(self, first: bytes, address: Any, connection: Any) -> Any:

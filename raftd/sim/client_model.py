@@ -96,7 +96,7 @@ def detach(model: Model, session: Session) -> None:
 def suspend_detached(model: Model) -> None:
     while model.detaching and model.remaining_steps > 0:
         session = model.clients[model.detaching.pop(0)]
-        model.spend(model.cost["closed"])
+        model.spend(model.cost["session_close"])
         _suspend(model, session)
         session["until"] = model.now_ms + model.session_timeout_ms
 
@@ -156,7 +156,7 @@ def apply_request(
         if known >= answered or known in waiting
     }
     for wait in session["waits"]:
-        wait["overdue"] = 0
+        wait["recent_timeouts"] = 0
     if id <= session["last"]:
         _repeat_reply(model, session, id)
         return
@@ -203,16 +203,16 @@ def _steps(model: Model, operation: list[Any]) -> int:
     if tag == RESERVE:
         tubes, count, _ = args
         return int(
-            count * (cost["granted"] + len(tubes) * cost["tube"]) + len(tubes) * cost["tube"]
+            count * (cost["reservation"] + len(tubes) * cost["tube"]) + len(tubes) * cost["tube"]
         )
     if tag == SUBSCRIBE:
         return 2 * len(args[0]) * int(cost["tube"])
     if tag == SET_POLICIES:
         return len(args[0]) * int(cost["job"])
     if tag == KICK_JOBS:
-        return len(args[0]) * int(cost["kicked"])
+        return len(args[0]) * int(cost["kick"])
     if tag == KICK:
-        return int(cost["kicked"])
+        return int(cost["kick"])
     return len(args[0]) * int(cost["command"]) if tag in _JOB_OPERATIONS else 0
 
 
@@ -316,7 +316,7 @@ def _new_wait(
         "until": until,
     }
     wait |= {"suspended": False, "orders": {}, "pushed": 0, "unconfirmed": []}
-    wait |= {"concurrency": 0, "overdue": 0, "tokens": []}
+    wait |= {"concurrency": 0, "recent_timeouts": 0, "tokens": []}
     session["waits"].append(wait)
     return wait
 
@@ -334,7 +334,7 @@ def unfinished(model: Model, wait: Wait) -> list[int]:
 
 
 def _prefetched(model: Model, wait: Wait) -> list[int]:
-    return unfinished(model, wait)[max(0, wait["concurrency"] - wait["overdue"]) :]
+    return unfinished(model, wait)[max(0, wait["concurrency"] - wait["recent_timeouts"]) :]
 
 
 def _keep_prefetched(model: Model, wait: Wait) -> None:
@@ -348,7 +348,7 @@ def job_timed_out(model: Model, job: dict[str, Any]) -> bool:
         if job["token"] in _prefetched(model, wait):
             return False
         if job["token"] in unfinished(model, wait):
-            wait["overdue"] += 1
+            wait["recent_timeouts"] += 1
     return job["token"] not in model.prefetched
 
 
@@ -432,7 +432,7 @@ def serve(model: Model, tube: str, wait: Wait, job: dict[str, Any]) -> None:
     if not wait["subscription"]:
         session["waits"].remove(wait)
         # Drop unused tubes now, before the next timer can unpause one of them.
-        model.forget_tubes()
+        model.drop_unused_tubes()
         session["unconfirmed_reserves"][wait["request_id"]] = [(job["id"], job["token"])]
         _send_reply(model, session, wait["request_id"], [JOBS, [_describe_job(job)]])
         return
@@ -458,7 +458,7 @@ def timed_out(model: Model, number: int, id: int) -> None:
 
 def _end_reserve(model: Model, session: Session, wait: Wait) -> None:
     session["waits"].remove(wait)
-    model.forget_tubes()
+    model.drop_unused_tubes()
     session["unconfirmed_reserves"][wait["request_id"]] = []
     if not wait["suspended"]:
         _send_reply(model, session, wait["request_id"], [JOBS, []])
@@ -530,7 +530,7 @@ def _fail(
     unless_backoff: bool = False,
     default_backoff: bool = False,
 ) -> None:
-    has_backoff = policies.find_rule(model, job, "backoff")
+    has_backoff = policies.policy_field(model, job, "backoff")
     job["delay"] = 0 if unless_backoff and has_backoff else delay_ms
     if default_backoff and not has_backoff and not delay_ms and model.level >= _BACKOFF_LEVEL:
         job["delay"] = policies.delay(_DEFAULT_BACKOFF, job["id"], policies.attempts(job) + 1)
@@ -541,7 +541,7 @@ def _fail(
 def _dead_letter(model: Model, job: Job, error: str) -> None:
     job["state"] = "dequeued"
     _keep_error(model, job["id"], error)
-    model.spend(model.cost["died"])
+    model.spend(model.cost["eviction"])
     policies.dead_letter(model, job, "rejected")
 
 

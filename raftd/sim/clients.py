@@ -13,7 +13,7 @@ from zlib import crc32
 import msgspec
 
 from raftd.jobs import commands as c
-from raftd.jobs import queries
+from raftd.jobs import operations, queries
 from raftd.jobs import replies as r
 from raftd.jobs.budget import LONG_REPLY_STEPS
 from raftd.jobs.machine import StateMachine
@@ -64,7 +64,7 @@ class ClientWorld(Protocol):
 
     checks: Checks
 
-    def process_for(self, number: int) -> Process | None:
+    def choose_process(self, number: int) -> Process | None:
         """Return a process that accepts connections, selected by `number`, or None."""
 
     def process_at(self, node: int) -> Process | None:
@@ -126,7 +126,7 @@ class SimClient:
             self.leave()
             return
         if verb == "half close":
-            self.stop_waiting()
+            self.half_close()
             return
         if self._is_input_closed:
             if self.pending:
@@ -170,7 +170,7 @@ class SimClient:
         if connection is not None:
             connection.process.call_soon(connection.leave)
 
-    def stop_waiting(self) -> None:
+    def half_close(self) -> None:
         """Half-close the connection. The client can still receive replies."""
         if self._connection is not None and not self._is_input_closed:
             self._is_input_closed = True
@@ -195,7 +195,7 @@ class SimClient:
             process = (
                 self._world.process_at(self._fixed_node)
                 if self._fixed_node
-                else self._world.process_for(number)
+                else self._world.choose_process(number)
             )
             if process is not None:
                 self._connections += 1
@@ -286,7 +286,7 @@ class SimClient:
     def _put_with_key(self, session: int, number: int, conflict: int) -> c.PutMany:
         """Return a put with an idempotency key. The key may already belong to other jobs."""
         jobs = [
-            c.NewJob(
+            operations.NewJob(
                 1,
                 _DELAYS_MS[number % 4] if number % 3 == 0 else 0,
                 4_000,
@@ -379,7 +379,9 @@ class SimClient:
                 ]
             case _:
                 tubes = [f"tube{position}" for position in range(self._tubes)]
-                new_jobs = [c.NewJob(target % 3, 0, 1_500, b"one of many") for _ in range(count)]
+                new_jobs = [
+                    operations.NewJob(target % 3, 0, 1_500, b"one of many") for _ in range(count)
+                ]
                 put_all: list[c.Command] = [
                     command
                     for tube in tubes

@@ -29,7 +29,7 @@ _WAIT_FIELDS = (
     "pushed",
     "unconfirmed",
     "concurrency",
-    "overdue",
+    "recent_timeouts",
 )
 
 Description = dict[Any, Any]
@@ -74,7 +74,7 @@ def describe_machine(machine: StateMachine) -> list[Description]:
             "waiting": [waiter.id for waiter in tube.waiters],
             "paused until": tube.pause_until_ms or None,
             "bytes": tube.bytes,
-            "policy": [tube.version, tube.next_us, tube.limited_until_ms or None]
+            "policy": [tube.version, tube.bucket_full_us, tube.limited_until_ms or None]
             if tube.policy is not None
             else None,
             "put, deleted": [tube.total_jobs, tube.cmd_delete],
@@ -120,7 +120,7 @@ def describe_machine(machine: StateMachine) -> list[Description]:
                     *(wait.until_ms or None, wait.pushed, list(wait.unconfirmed)),
                     *(
                         wait.concurrency,
-                        session.overdue.get(wait.request_id, 0),
+                        session.recent_timeouts.get(wait.request_id, 0),
                         list(wait.unfinished),
                     ),
                 ]

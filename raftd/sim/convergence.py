@@ -103,7 +103,7 @@ class ConvergenceCheck:
         sim.slow_until_us.clear()
         for disk in sim.disks.values():
             disk.clear_faults()
-            disk.make_space()
+            disk.clear_disk_full()
             disk.remove_limit()
         for node in sorted(sim.broken & sim.running.keys() - self._send_only_nodes):
             sim.end(sim.running[node], power=True)

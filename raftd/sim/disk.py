@@ -1,7 +1,7 @@
 """An in-memory disk that loses unsynced data in a power failure.
 
 Each file has two images. Processes read and write `cached` (the page cache), and a sync copies
-changes to `platter` (durable storage). On a power failure, the caller chooses which unsynced
+changes to `durable`. On a power failure, the caller chooses which unsynced
 sectors survive.
 """
 
@@ -29,7 +29,7 @@ def keep_nothing(path: str, sector: int) -> bool:
 class _FileContent:
     def __init__(self) -> None:
         self.cached = bytearray()
-        self.platter = bytearray()
+        self.durable = bytearray()
         self.dirty: set[int] = set()  # sectors that the next sync writes
         #: Previous durable content, by offset.
         self.previous_content: dict[int, bytes] = {}
@@ -37,7 +37,7 @@ class _FileContent:
 
     def copy(self) -> _FileContent:
         copy = _FileContent()
-        copy.cached[:], copy.platter[:] = self.cached, self.platter
+        copy.cached[:], copy.durable[:] = self.cached, self.durable
         copy.dirty, copy.previous_content = set(self.dirty), dict(self.previous_content)
         copy.is_directory_entry_durable = self.is_directory_entry_durable
         return copy
@@ -66,16 +66,16 @@ class MemoryFile:
         dirty, image.dirty = image.dirty, set()
         self._disk.maybe_inject_fault("sync")
         self._disk.syncs += 1
-        image.platter.extend(bytes(max(0, len(image.cached) - len(image.platter))))
+        image.durable.extend(bytes(max(0, len(image.cached) - len(image.durable))))
         size = self._disk.sector
         for start in (sector * size for sector in dirty):
-            image.previous_content[start] = bytes(image.platter[start : start + size])
-            image.platter[start : start + size] = image.cached[start : start + size]
+            image.previous_content[start] = bytes(image.durable[start : start + size])
+            image.durable[start : start + size] = image.cached[start : start + size]
 
     def truncate(self, size: int) -> None:
         self._disk.maybe_inject_fault("write")
         image = self._image
-        del image.cached[size:], image.platter[size:]
+        del image.cached[size:], image.durable[size:]
         image.dirty = {number for number in image.dirty if number * self._disk.sector < size}
         self.sync()  # does not retry sectors from an earlier failed sync
 
@@ -126,16 +126,16 @@ class MemoryFileSystem:
                 del self.files[path]
                 continue
             image.is_directory_entry_durable = True
-            size = len(image.platter)
+            size = len(image.durable)
             for start in range(0, len(image.cached), self.sector):
                 stop = start + self.sector
-                if image.cached[start:stop] != image.platter[start:stop] and keep(
+                if image.cached[start:stop] != image.durable[start:stop] and keep(
                     path, start // self.sector
                 ):
                     size = max(size, min(stop, len(image.cached)))
-                    image.platter.extend(bytes(max(0, size - len(image.platter))))
-                    image.platter[start:stop] = image.cached[start:stop]
-            image.cached[:] = image.platter
+                    image.durable.extend(bytes(max(0, size - len(image.durable))))
+                    image.durable[start:stop] = image.cached[start:stop]
+            image.cached[:] = image.durable
             image.dirty.clear()
 
     def copy(self) -> MemoryFileSystem:
@@ -251,7 +251,7 @@ class Disk(MemoryFileSystem):
         """Interrupt the process after the given number of writes and syncs."""
         self._interrupt = (operations, power)
 
-    def make_space(self) -> None:
+    def clear_disk_full(self) -> None:
         """Clear the disk-full condition."""
         self.is_full = False
 
@@ -260,7 +260,7 @@ class Disk(MemoryFileSystem):
         """The total size of all files."""
         return sum(len(image.cached) for image in self.files.values())
 
-    def leave_space(self, size: int) -> None:
+    def limit_free_space(self, size: int) -> None:
         """Limit the free space to `size` bytes until `remove_limit` is called."""
         self.capacity = self.used + size
 
@@ -299,7 +299,7 @@ class Disk(MemoryFileSystem):
         for path, image in {**self._removed, **self.files}.items():
             if image.is_directory_entry_durable:
                 copy = surviving.files[path] = _FileContent()
-                copy.cached = copy.platter = image.platter  # shared, because the copy is read-only
+                copy.cached = copy.durable = image.durable  # shared, because the copy is read-only
         return surviving
 
     # -- offline damage -----------------------------------------------------------------------
@@ -314,7 +314,7 @@ class Disk(MemoryFileSystem):
         paths = [
             path
             for path in sorted(self.files)
-            if path.endswith(suffix) and self.files[path].platter
+            if path.endswith(suffix) and self.files[path].durable
         ]
         if kind == "truncated":
             paths = paths[:-1]  # storage cannot detect that the last segment is truncated
@@ -326,8 +326,8 @@ class Disk(MemoryFileSystem):
             del self.files[path]
             return f"{path}: deleted"
         if kind == "truncated":
-            size = random.randrange(len(image.platter))
-            del image.platter[size:]
+            size = random.randrange(len(image.durable))
+            del image.durable[size:]
             return self._damaged(path, f"truncated to {size} bytes")
         if target == "tail":
             path = paths[-1]  # damage the last batch, which may have been acknowledged
@@ -336,9 +336,9 @@ class Disk(MemoryFileSystem):
             if not scan.end:
                 return None  # the segment header is incomplete
             offset = random.randrange(scan.last_batch, scan.end)
-            image.platter[offset] ^= 1 << random.randrange(8)
+            image.durable[offset] ^= 1 << random.randrange(8)
             return self._damaged(path, f"flipped a bit at offset {offset} in the last batch")
-        last = len(image.platter)
+        last = len(image.durable)
         if suffix == (".log",) and path == paths[-1] and kind != "corrupt":
             last = self._scan(path).last_batch  # storage cannot detect zeros after this offset
         # Only whole sectors can revert to older content.
@@ -351,12 +351,12 @@ class Disk(MemoryFileSystem):
             return None
         start = random.choice(sectors)
         if kind == "corrupt":
-            offset = random.randrange(start, min(start + self.sector, len(image.platter)))
-            image.platter[offset] ^= 1 << random.randrange(8)
+            offset = random.randrange(start, min(start + self.sector, len(image.durable)))
+            image.durable[offset] ^= 1 << random.randrange(8)
             return self._damaged(path, f"flipped a bit at offset {offset}")
         older = image.previous_content.get(start, b"")
-        image.platter[start : start + self.sector] = older.ljust(
-            min(self.sector, len(image.platter) - start), b"\0"
+        image.durable[start : start + self.sector] = older.ljust(
+            min(self.sector, len(image.durable) - start), b"\0"
         )
         return self._damaged(path, f"reverted the sector at offset {start}")
 
@@ -373,13 +373,13 @@ class Disk(MemoryFileSystem):
 
     def _damaged(self, path: str, description: str) -> str:
         image = self.files[path]
-        image.cached[:] = image.platter
+        image.cached[:] = image.durable
         return f"{path}: {description}"
 
     def _scan(self, path: str) -> records.Scan:
         """Scan the durable contents of `path`, which must be the newest segment."""
         return records.scan_segment(
-            bytes(self.files[path].platter), *_parse_segment_name(path), None, is_newest=True
+            bytes(self.files[path].durable), *_parse_segment_name(path), None, is_newest=True
         )
 
 

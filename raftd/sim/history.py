@@ -384,7 +384,9 @@ class _UnmatchedCalls:
             self.answered, None if can_wait else command.entry, command, is_known, acknowledged
         )
 
-    def take_unknown(self, command: _Command, is_known: bool, acknowledged: dict[int, int]) -> bool:
+    def take_unanswered(
+        self, command: _Command, is_known: bool, acknowledged: dict[int, int]
+    ) -> bool:
         """Remove an unanswered call that matches `command`. Return whether one was found."""
         return self._take(self.unknown, None, command, is_known, acknowledged)
 
@@ -443,7 +445,7 @@ def _match_commands(
         # Match answered calls first, because unanswered calls may not have been applied.
         found = any(
             calls.take_answered(command, is_known, acknowledged) for calls in candidates
-        ) or any(calls.take_unknown(command, is_known, acknowledged) for calls in candidates)
+        ) or any(calls.take_unanswered(command, is_known, acknowledged) for calls in candidates)
         if not found:
             problems.append(
                 f"phantom: entry {command.entry} contains {command.command}, "

@@ -44,7 +44,7 @@ def timed_out(model: Model, tube: str) -> None:
     if lease["used"] + lease["duration"] > model.now_ms:
         lease["due"] = 0
         return
-    model.spend(model.cost["died"])
+    model.spend(model.cost["eviction"])
     for state, order in (("ready", "pri"), ("delayed", "deadline"), ("buried", "buried")):
         if jobs := [(job[order], job["id"]) for job in model.in_state(state, tube)]:
             model.remove(model.jobs[min(jobs)[1]])

@@ -51,37 +51,37 @@ _REPLAYS_LEVEL = 6
 _LEGACY_COSTS = {
     "entry": 4_096,
     "commands": 0,
-    "left_over": 4_096,
+    "carryover": 4_096,
     "command": 0,
     "timer": 1,
-    "closed": 1,
-    "requeued": 1,
-    "granted": 0,
-    "kicked": 0,
+    "session_close": 1,
+    "requeue": 1,
+    "reservation": 0,
+    "kick": 0,
     "job": 0,
     "tube": 0,
-    "paused": 0,
-    "died": 0,
+    "paused_tube": 0,
+    "eviction": 0,
 }
 #: Default costs in steps at feature level 2 and above.
 _DEFAULT_COSTS = {
     "entry": 50_000,
     "commands": 20_000,
-    "left_over": 15_000,
+    "carryover": 15_000,
     "command": 40,
     "timer": 40,
-    "closed": 40,
-    "requeued": 40,
-    "granted": 40,
-    "kicked": 40,
+    "session_close": 40,
+    "requeue": 40,
+    "reservation": 40,
+    "kick": 40,
     "job": 20,
     "tube": 1,
-    "paused": 30,
-    "died": 40,
+    "paused_tube": 30,
+    "eviction": 40,
 }
 
 Key = tuple[int, int]  # node and session
-Answer = tuple[int, int, list[Any]]
+AddressedReply = tuple[int, int, list[Any]]
 
 
 class Model:
@@ -147,7 +147,7 @@ class Model:
         self.applied_requests: list[tuple[bytes, int, list[Any]]] = []
         self.last_id = self.last_token = self.total = self.timeouts = 0
         self._order = 0  # order of waits and buried jobs
-        self._replies: list[Answer] = []
+        self._replies: list[AddressedReply] = []
         #: The command (without its session) that caused each of the last entry's replies.
         self.reply_commands: list[list[Any]] = []
         #: Commands that overtook a waiting reserve in the same session. This list must stay empty:
@@ -291,7 +291,7 @@ class Model:
 
     # -- entries ------------------------------------------------------------------------------
 
-    def apply_entry(self, time_ms: int, data: bytes) -> list[Answer]:
+    def apply_entry(self, time_ms: int, data: bytes) -> list[AddressedReply]:
         """Apply an entry, and return its replies. An empty entry only advances log time.
 
         Raises ValueError for an invalid entry.
@@ -302,19 +302,19 @@ class Model:
         leases.update(self)
         self._replies, self.reply_commands = [], []
         self.cost = self._current_costs if self.level >= 2 else _LEGACY_COSTS
-        self.remaining_steps = self.cost["left_over"]
+        self.remaining_steps = self.cost["carryover"]
         self._dispatch_remaining()
         while self.remaining_steps > 0 and (timer := self._first_due()) is not None:
             self.spend(self.cost["timer"])
             self._fire_timer(*timer)
-            self.forget_tubes()  # a command in this entry may recreate a tube
+            self.drop_unused_tubes()  # a command in this entry may recreate a tube
         self._close_sessions()
-        self.forget_tubes()
-        self.remaining_steps += self.cost["entry"] - self.cost["commands"] - self.cost["left_over"]
+        self.drop_unused_tubes()
+        self.remaining_steps += self.cost["entry"] - self.cost["commands"] - self.cost["carryover"]
         if data:
             self._apply_payload(msgspec.msgpack.decode(data))
             self._close_sessions()
-        self.forget_tubes()
+        self.drop_unused_tubes()
         return self._replies
 
     @property
@@ -368,10 +368,10 @@ class Model:
             for session in self.closing
         )
 
-    def forget_tubes(self) -> None:
+    def drop_unused_tubes(self) -> None:
         leases.update(self)
         existing = self.tubes()
-        self.spend(len(self.pauses.keys() - existing) * self.cost["paused"])
+        self.spend(len(self.pauses.keys() - existing) * self.cost["paused_tube"])
         for table in (self.pauses, self.pause_lengths, self.pause_counts, self.puts, self.deletes):
             for name in table.keys() - existing:
                 del table[name]
@@ -484,7 +484,7 @@ class Model:
             ready, waiters = self.in_state("ready", tube), self.waiters(tube)
             if not ready or not waiters:
                 return
-            if self.remaining_steps <= 0 and self.cost["granted"]:
+            if self.remaining_steps <= 0 and self.cost["reservation"]:
                 self.undispatched.append(tube)
                 return
             if "orders" in waiters[0]:
@@ -523,7 +523,7 @@ class Model:
             self.add_reply(session["key"], command, reply)
 
     def reserve(self, key: Key, job: dict[str, Any]) -> list[Any]:
-        self.spend(self.cost["granted"])
+        self.spend(self.cost["reservation"])
         self.last_token += 1
         job |= {
             "state": "reserved",
@@ -532,7 +532,7 @@ class Model:
             "deadline": self.now_ms + job["ttr"],
         }
         job["reserves"] += 1
-        policies.take_token(self, job["tube"])
+        policies.consume_rate_token(self, job["tube"])
         policies.job_reserved(job)
         return [RESERVED, job["id"], job["body"], self.last_token]
 
@@ -569,7 +569,7 @@ class Model:
             if session["watched"]:
                 self._detach(session)
             elif session["held"]:
-                self.spend(self.cost["requeued"])
+                self.spend(self.cost["requeue"])
                 held, token = session["held"].pop(0)
                 if held in self.in_state("reserved") and held["token"] == token:
                     if session.get("releases", False) or token in self.prefetched:
@@ -577,7 +577,7 @@ class Model:
                     else:
                         policies.job_failed(self, held, 0)
             else:
-                self.spend(self.cost["closed"])
+                self.spend(self.cost["session_close"])
                 self.closing.pop(0)
         leases.update(self)
 
@@ -594,7 +594,7 @@ class Model:
             self._end_wait(session)
         self.spend(len(session["watched"]) * self.cost["tube"])
         session["watched"], session["used"] = [], "default"
-        self.forget_tubes()
+        self.drop_unused_tubes()
 
     # -- commands -----------------------------------------------------------------------------
 
@@ -628,7 +628,7 @@ class Model:
         self.steps += self.cost["command"]
         if tag == SESSION_REQUEST:
             clients.apply_request(self, node, number, *args)
-            self.forget_tubes()
+            self.drop_unused_tubes()
             return
         if key not in self.sessions and self._is_closing((*key, self.gateways[node][0])):
             return
@@ -652,7 +652,7 @@ class Model:
         reply = _LINE_COMMANDS[tag](self, key, session, *args)
         if reply is not None:
             self.add_reply(key, [tag, *args], reply)
-        self.forget_tubes()
+        self.drop_unused_tubes()
 
     def _put(
         self,
@@ -968,15 +968,15 @@ class Model:
         kicked = 0
         for job in (buried or delayed)[: max(0, min(count, _MAX_KICKED))]:
             if not kicked:
-                self.remaining_steps += self.cost["kicked"]  # at least one job is kicked
-            elif self.remaining_steps <= 0 and self.cost["kicked"]:
+                self.remaining_steps += self.cost["kick"]  # at least one job is kicked
+            elif self.remaining_steps <= 0 and self.cost["kick"]:
                 break
             self._kick_one(job)
             kicked += 1
         return [KICKED, kicked]
 
     def _kick_one(self, job: dict[str, Any]) -> None:
-        self.spend(self.cost["kicked"])
+        self.spend(self.cost["kick"])
         job["kicks"] += 1
         job["state"] = "dequeued"
         policies.job_kicked(self, job)

@@ -71,7 +71,7 @@ class _Endpoint:
         self.peer = peer
         self.is_open = False  # whether the peer's Hello has been accepted
         self.decoder = FrameDecoder()
-        self.decoder.greeted()
+        self.decoder.raise_size_limit()
         self.received_early: list[bytes] = []  # data received before the endpoint was open
         self.sent = 0  # number of chunks sent to this endpoint
         self.read = 0  # number of chunks read
@@ -259,7 +259,7 @@ class Network:
         if connection.is_broken or not end.is_open or not end.process.alive:
             return
         decoder = FrameDecoder()
-        decoder.greeted()
+        decoder.raise_size_limit()
         decoder.feed(data)
         body = decoder.next_frame()
         assert body is not None
@@ -295,12 +295,12 @@ class Network:
             connection.buffered_since_us = self._scheduler.now_us
             self._scheduler.after(
                 PEER_TCP_TIMEOUT_MS * 1000,
-                self._hold_timed_out,
+                self._buffer_timed_out,
                 connection,
                 connection.buffered_since_us,
             )
 
-    def _hold_timed_out(self, connection: SimConnection, since_us: int) -> None:
+    def _buffer_timed_out(self, connection: SimConnection, since_us: int) -> None:
         if not connection.is_broken and connection.buffered_since_us == since_us:
             self._observer.count_event("connection timed out")
             node, other = sorted(connection.ends)

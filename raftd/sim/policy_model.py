@@ -85,7 +85,7 @@ def policy_record(job: Job) -> list[Any]:
     return [job[name] for name in _NEW_POLICY_RECORD]
 
 
-def find_rule(model: Model, job: Job, field: str) -> Any:
+def policy_field(model: Model, job: Job, field: str) -> Any:
     """Return a field of the policy of the job's tube, or None if there is no policy."""
     return model.policies.get(job["tube"], {}).get(field)
 
@@ -126,7 +126,7 @@ def set_all(model: Model, changes: list[Any]) -> list[Any]:
             continue
         leases.reset(model, tube)
         model.dispatch(tube)
-        model.forget_tubes()
+        model.drop_unused_tubes()
     return [POLICIES_SET, model.last_version]
 
 
@@ -143,7 +143,7 @@ def is_limited(model: Model, tube: str) -> bool:
     return bool(policy["limited"] is not None or is_at_limit)
 
 
-def take_token(model: Model, tube: str) -> None:
+def consume_rate_token(model: Model, tube: str) -> None:
     policy = model.policies.get(tube)
     if policy is None or not policy["rate"]:
         return
@@ -189,7 +189,7 @@ def _select_evicted(model: Model, tube: str, jobs: int, size: int) -> list[Job] 
     existing = sum(job["tube"] == tube for job in model.jobs.values())
     if policy["max_jobs"] and existing + jobs - policy["max_jobs"] > len(ready):
         return None
-    cost = model.cost["died"]
+    cost = model.cost["eviction"]
     max_removed = jobs + max(0, model.remaining_steps) // cost
     to_remove: list[Job] = []
     while not _fits(model, tube, to_remove, jobs, size) and len(to_remove) < min(
@@ -243,7 +243,7 @@ def _dead_letter_has_room(model: Model, tube: str, jobs: list[Job]) -> bool:
 
 
 def _find_ttl(model: Model, job: Job) -> int:
-    return min(filter(None, (job["ttl"], find_rule(model, job, "ttl"))), default=0)
+    return min(filter(None, (job["ttl"], policy_field(model, job, "ttl"))), default=0)
 
 
 def start_ttl(model: Model, job: Job) -> None:
@@ -342,7 +342,7 @@ def job_failed(model: Model, job: Job, delay_ms: int) -> None:
     if policy is None:
         requeue(model, job, delay_ms)
     elif policy["max_attempts"] and attempts(job) >= policy["max_attempts"]:
-        model.spend(model.cost["died"])
+        model.spend(model.cost["eviction"])
         dead_letter(model, job, "attempts")
     else:
         job["delay"] = delay_ms or delay(policy, job["id"], attempts(job))
@@ -369,14 +369,14 @@ def timed_out(model: Model, job: Job) -> None:
 
 def _expire(model: Model, job: Job) -> None:
     model.ended["expired"] += 1
-    model.spend(model.cost["died"])
-    if find_rule(model, job, "on_expire") == "dead_letter":
+    model.spend(model.cost["eviction"])
+    if policy_field(model, job, "on_expire") == "dead_letter":
         dead_letter(model, job, "expired")
     else:
         model.remove(job)
         if job["tube"] in model.policies:
             model.dispatch(job["tube"])
-        model.forget_tubes()
+        model.drop_unused_tubes()
 
 
 def dead_letter(model: Model, job: Job, reason: str) -> None:
@@ -386,7 +386,7 @@ def dead_letter(model: Model, job: Job, reason: str) -> None:
     job |= {"dead_reason": reason, "died": model.now_ms, "attempts": attempts(job), "origin": tube}
     if model.level < _UNIQUE_LEVEL:
         _free_unique_key(job)
-    target = find_rule(model, job, "dead_letter")
+    target = policy_field(model, job, "dead_letter")
     if not target or not _dead_letter_has_room(model, tube, [job]):
         model.bury(job)
         return
@@ -488,7 +488,7 @@ def _process_page(
         else:
             skipped += 1
     model.steps += scanned * model.cost["tube"] + (done + skipped) * (
-        model.cost["kicked"] + model.cost["died"]
+        model.cost["kick"] + model.cost["eviction"]
     )
     return [REPLAYED, done, skipped, last, is_last]
 

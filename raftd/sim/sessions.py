@@ -64,7 +64,7 @@ class SessionWorld(Protocol):
     checks: Checks
     scheduler: Scheduler
 
-    def process_for(self, number: int) -> Process | None: ...
+    def choose_process(self, number: int) -> Process | None: ...
 
     def record_event(self, event: str, *numbers: int, detail: str = "") -> None: ...
 
@@ -287,7 +287,7 @@ class SimSession:
         if not self.core.tick(self._now_s):
             self.break_connection()
         if self._connection is None and self.core.wants_connection(self._now_s):
-            process = self._world.process_for(self._random.randrange(1 << 30))
+            process = self._world.choose_process(self._random.randrange(1 << 30))
             if process is not None and process.node.supports_client_sessions:
                 self._connection = _Connection(
                     self, process, partial(self._world.scheduler.after, 0)
@@ -398,7 +398,7 @@ class _RequestDecoder:
 
     def __init__(self) -> None:
         self._decoder = FrameDecoder()
-        self._decoder.greeted()
+        self._decoder.raise_size_limit()
 
     def feed_all(self, data: bytes) -> list[Any]:
         self._decoder.feed(data)

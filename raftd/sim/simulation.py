@@ -148,7 +148,7 @@ class Simulation(World):
             else None
         )
 
-    def process_for(self, number: int) -> Process | None:
+    def choose_process(self, number: int) -> Process | None:
         """Return a process that accepts connections, selected by `number`, or None."""
         usable = [
             process

@@ -165,8 +165,8 @@ SESSION_VERBS = {
 #: duration of a step is relative to the budget.
 BUDGETS: tuple[Costs, ...] = (
     COSTS,
-    msgspec.structs.replace(COSTS, entry=800, commands=300, left_over=250, tube=5),
-    msgspec.structs.replace(COSTS, entry=260, commands=100, left_over=80, tube=20),
+    msgspec.structs.replace(COSTS, entry=800, commands=300, carryover=250, tube=5),
+    msgspec.structs.replace(COSTS, entry=260, commands=100, carryover=80, tube=20),
 )
 
 #: Small values for fields of `Limits`, so that runs reach these limits.

@@ -150,8 +150,8 @@ class _BlockReader:
 class SegmentedLog:
     """The directory `log/`.
 
-    Call `recover` first, then `cut` if it finds an unreadable tail. For each batch, call `prepare`
-    and then the function that it returns.
+    Call `recover` first, then `truncate_tail` if it finds an unreadable tail. For each batch, call
+    `prepare` and then the function that it returns.
     """
 
     def __init__(
@@ -244,7 +244,7 @@ class SegmentedLog:
             )
         return Tail(name, scan.end, len(data) - scan.end, scan.damage, scan.reason)
 
-    def cut(self, tail: Tail) -> str:
+    def truncate_tail(self, tail: Tail) -> str:
         """Truncate the unreadable tail after saving a copy. Return the copy's file name.
 
         The operation is durable and idempotent.

@@ -195,7 +195,7 @@ class Store:
             if tail.damage is Damage.UNCERTAIN and not is_only_voter:
                 identity = replace(identity, uncertain=True)
                 self._vote.write(identity)  # before the tail is removed
-            copy_name = self._log.cut(tail)
+            copy_name = self._log.truncate_tail(tail)
             notes.append(describe_removed_tail(tail, copy_name, is_only_voter))
         self._log.sync_recovered()
         first = identity.first_segment

@@ -18,13 +18,13 @@ from raftd.server.limiter import ConnectionLimiter
 from raftd.server.reporter import EventReporter
 from raftd.server.stats import Counters, own_status
 from raftd.server.timers import repeat
-from raftd.web.callers import Callers
+from raftd.web.callers import RequestAuthenticator
 from raftd.web.dashboard import DashboardFiles, find_dashboard_origins
 from raftd.web.operations import Operations
 from raftd.web.origin import host_name
 from raftd.web.problems import Rejected
 from raftd.web.sessions import BrowserSessions
-from raftd.web.site import NO_PATH, Call, Site
+from raftd.web.site import NO_PATH, HttpRequest, Site
 from raftd.web.stream import Events
 from raftd.web.summary import Summary
 from raftd.web.tables import TubeTable
@@ -61,9 +61,9 @@ class WebApplication(service.MultiService):
         self._clock = clock
         self._counters = counters
         self._reporter = reporter
-        self._callers: Callers | None = None
-        self._apis: tuple[Callable[[Call], Awaitable[bool]], ...] = ()
-        self._handlers: tuple[Callable[[Call], bool], ...] = ()
+        self._callers: RequestAuthenticator | None = None
+        self._apis: tuple[Callable[[HttpRequest], Awaitable[bool]], ...] = ()
+        self._handlers: tuple[Callable[[HttpRequest], bool], ...] = ()
         self._is_sampling = False
 
     def attach(self, node: Node) -> None:
@@ -79,7 +79,7 @@ class WebApplication(service.MultiService):
         repeat(clock, SAMPLE_INTERVAL_S, self._sample, history).setServiceParent(self)
         table = TubeTable(clock, history)
         sessions = BrowserSessions(clock, self._config.cluster, node.config.node)
-        self._callers = Callers(node, clock, self.site.authentication, sessions)
+        self._callers = RequestAuthenticator(node, clock, self.site.authentication, sessions)
         self._apis = (
             v1(node, clock, counters, table, sessions, dashboard).handles,
             Topics(
@@ -108,7 +108,7 @@ class WebApplication(service.MultiService):
 
         run_next_slice()
 
-    async def _serve(self, call: Call) -> None:
+    async def _serve(self, call: HttpRequest) -> None:
         if self._callers is None:
             raise Rejected("not-ready")
         if call.parts == [NO_PATH]:

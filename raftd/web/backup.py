@@ -13,7 +13,7 @@ from raftd.server.access import check_operator
 from raftd.server.waiting import back_up
 from raftd.web.base import QueueApi
 from raftd.web.problems import Rejected
-from raftd.web.routes import RAW, Needs, RoutedCall, route
+from raftd.web.routes import RAW, RequiredPermission, RoutedRequest, route
 from raftd.web.site import Stream
 
 #: The maximum time in seconds to write the snapshot.
@@ -24,9 +24,14 @@ class BackupApi(QueueApi):
     """The backup endpoint."""
 
     @route(
-        "GET", "/v1/backup", Needs.OPERATE, reply_type=bytes, kind=RAW, problems=("no-snapshot",)
+        "GET",
+        "/v1/backup",
+        RequiredPermission.OPERATE,
+        reply_type=bytes,
+        kind=RAW,
+        problems=("no-snapshot",),
     )
-    async def _back_up(self, request: RoutedCall) -> None:
+    async def _back_up(self, request: RoutedRequest) -> None:
         """Download a backup for `raftd restore`."""
         call = request.call
         if call.is_cross_site:  # a link on another site could start a download of all data

@@ -20,7 +20,7 @@ from raftd.server.waiting import wait_for
 from raftd.web import shapes as s
 from raftd.web.exchange import Exchange, SessionPool
 from raftd.web.problems import Rejected
-from raftd.web.routes import Needs, RoutedCall
+from raftd.web.routes import RequiredPermission, RoutedRequest
 
 
 class Page(s.Input):
@@ -52,7 +52,7 @@ class QueueApi:
         self._counters = counters
         self._pool = SessionPool(node, clock)
 
-    def _exchange(self, request: RoutedCall, within_s: float = HTTP_REPLY_TIMEOUT_S) -> Exchange:
+    def _exchange(self, request: RoutedRequest, within_s: float = HTTP_REPLY_TIMEOUT_S) -> Exchange:
         """Return an exchange for work that has no effect after a timeout."""
         return Exchange(self._node, self._clock, request.call, within_s, no_effect_on_timeout=True)
 
@@ -69,7 +69,7 @@ class QueueApi:
                 raise Rejected("older-node")
 
     async def _command(
-        self, request: RoutedCall, command: Callable[..., c.Command], *args: Any
+        self, request: RoutedRequest, command: Callable[..., c.Command], *args: Any
     ) -> Any:
         """Create a command with the session number and `args`, and run it. Return the reply.
 
@@ -82,22 +82,22 @@ class QueueApi:
 
     async def _read(
         self,
-        request: RoutedCall,
+        request: RoutedRequest,
         query: Callable[[StateMachine, int], Any],
-        scanned: Callable[[StateMachine], int] = scan_nothing,
+        count_scanned: Callable[[StateMachine], int] = scan_nothing,
     ) -> Any:
         """Run a linearizable query and return its result.
 
-        `query` receives the state and the log time, and can raise Rejected. `scanned` returns the
-        number of items that the query scans.
+        `query` receives the state and the log time, and can raise Rejected. `count_scanned` returns
+        the number of items that the query scans.
         """
 
         def checked(machine: StateMachine, now_ms: int, node: int, session: int) -> Any:
-            if request.needs is Needs.READ and not request.permissions.can_read(
+            if request.needs is RequiredPermission.READ and not request.permissions.can_read(
                 request.parts["tube"]
             ):
                 return r.NotAuthorized()
             return query(machine, now_ms)
 
         with self._exchange(request) as exchange:
-            return await exchange.read(checked, scanned)
+            return await exchange.read(checked, count_scanned)

@@ -18,7 +18,7 @@ from raftd.web.dashboard import is_page
 from raftd.web.exchange import Exchange
 from raftd.web.problems import RETRY_SOON, Rejected
 from raftd.web.sessions import CSRF_HEADER, BrowserSession, BrowserSessions
-from raftd.web.site import Call
+from raftd.web.site import HttpRequest
 
 #: Paths that do not require a login.
 _PUBLIC_PATHS = (["healthz"], ["readyz"], ["v1", "openapi.json"], ["v1", "problems"])
@@ -29,7 +29,7 @@ _COOKIE_PATHS = ("v1", "summary", "events")
 _CHALLENGES = 'Bearer realm="raftd", Basic realm="raftd", charset="UTF-8"'
 
 
-class Callers:
+class RequestAuthenticator:
     """Authenticates each request before it is routed."""
 
     def __init__(
@@ -40,10 +40,10 @@ class Callers:
         self._clock = clock
         self._authentication = authentication
 
-    async def authenticate(self, call: Call) -> None:
+    async def authenticate(self, call: HttpRequest) -> None:
         """Set the call's login. Raises Rejected if authentication is required or fails."""
         authorization = call.header("Authorization")
-        if call.has_foreign_name and call.parts not in _HEALTH_PATHS:
+        if call.has_unknown_host and call.parts not in _HEALTH_PATHS:
             raise Rejected("unknown-name")
         if not self._node.has_users or call.parts in _PUBLIC_PATHS or is_page(call.parts):
             # Keep a token even if no users are known, because this node may be lagging.
@@ -62,14 +62,14 @@ class Callers:
                 login = await self._log_in(call, authorization)
             call.login = login
 
-    def _find_session(self, call: Call) -> BrowserSession | None:
+    def _find_session(self, call: HttpRequest) -> BrowserSession | None:
         return (
             self._sessions.find(call.header("Cookie"), is_secure(call.transport))
             if call.parts[0] in _COOKIE_PATHS
             else None
         )
 
-    def _resume(self, call: Call, session: BrowserSession) -> None:
+    def _resume(self, call: HttpRequest, session: BrowserSession) -> None:
         """Authenticate a call with a session cookie. Raises Rejected."""
         if call.method not in ("GET", "HEAD") and not session.matches_csrf_token(
             call.header(CSRF_HEADER)
@@ -87,7 +87,7 @@ class Callers:
         call.channel.known_logins[session] = call.login = session.login
         call.session = session
 
-    def _has_certificate(self, call: Call, session: BrowserSession) -> bool:
+    def _has_certificate(self, call: HttpRequest, session: BrowserSession) -> bool:
         """Return whether the connection has the certificate that was used to sign in, if any.
 
         Without this check, the session would remain valid after the certificate is revoked.
@@ -99,7 +99,7 @@ class Callers:
             or login == self._authentication.by_certificate(call.transport)
         )
 
-    async def _log_in(self, call: Call, authorization: str | None) -> Login:
+    async def _log_in(self, call: HttpRequest, authorization: str | None) -> Login:
         """Log in with the Authorization header, or with the certificate if the header is absent.
         Return the login. Raises Rejected."""
         login = await self._find_login(call, authorization)
@@ -123,7 +123,7 @@ class Callers:
         call.channel.known_logins[authorization or ""] = login
         return login
 
-    async def _find_login(self, call: Call, authorization: str | None) -> Login:
+    async def _find_login(self, call: HttpRequest, authorization: str | None) -> Login:
         """Return an unverified login for the credentials. Raises Rejected."""
         if authorization is None:
             login = self._authentication.by_certificate(call.transport)
@@ -151,7 +151,7 @@ class Callers:
             raise Rejected("too-many-passwords", headers=RETRY_SOON)
         return login
 
-    async def _confirm(self, call: Call, login: Login) -> bool:
+    async def _confirm(self, call: HttpRequest, login: Login) -> bool:
         """Return whether the login is valid. This is a linearizable read, because this node may be
         lagging."""
         permissions = Permissions(self._node, login)
@@ -159,7 +159,7 @@ class Callers:
             return bool(await exchange.read(is_login_valid(lambda: permissions)))
 
 
-def _log_in_connection(call: Call, login: Login) -> None:
+def _log_in_connection(call: HttpRequest, login: Login) -> None:
     """Log the connection in. Raises Rejected if the connection quota is exceeded."""
     if not call.channel.log_in(login):
         call.login = login
@@ -169,17 +169,17 @@ def _log_in_connection(call: Call, login: Login) -> None:
         )
 
 
-def _is_session_query(call: Call) -> bool:
+def _is_session_query(call: HttpRequest) -> bool:
     return call.parts == ["v1", "session"] and call.method in ("GET", "HEAD")
 
 
-def _require_login(call: Call, detail: str = "") -> Rejected:
+def _require_login(call: HttpRequest, detail: str = "") -> Rejected:
     """Log that the call has no valid credentials. Return the exception to raise."""
     call.log_refusal("not-authenticated")
     return Rejected("not-authenticated", detail, _make_challenge(call))
 
 
-def _make_challenge(call: Call) -> dict[str, str]:
+def _make_challenge(call: HttpRequest) -> dict[str, str]:
     """Return the WWW-Authenticate header.
 
     The dashboard only receives `Bearer`, because browsers show their own login dialog for `Basic`.

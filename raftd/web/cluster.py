@@ -25,7 +25,7 @@ from raftd.server.stats import Counters
 from raftd.web import shapes as s
 from raftd.web.base import QueueApi
 from raftd.web.problems import Rejected
-from raftd.web.routes import Needs, RoutedCall, route
+from raftd.web.routes import RequiredPermission, RoutedRequest, route
 
 _PROBLEMS = ("refused", "outcome-unknown")
 
@@ -131,17 +131,17 @@ class ClusterApi(QueueApi):
         self._history = history
 
     @route("GET", "/v1/cluster")
-    async def _show(self, request: RoutedCall) -> Cluster:
+    async def _show(self, request: RoutedRequest) -> Cluster:
         """Show the members and the leader."""
         return cluster_view(self._node)
 
-    @route("GET", "/v1/series", Needs.OVERVIEW, query=_Span)
-    async def _show_series(self, request: RoutedCall) -> SeriesView:
+    @route("GET", "/v1/series", RequiredPermission.OVERVIEW, query=_Span)
+    async def _show_series(self, request: RoutedRequest) -> SeriesView:
         """Show rates, counts and latencies over time."""
         series = self._history.series[_SPANS.index(request.query.span)]
         return SeriesView(series.step_s, **{name: series.points(name) for name in FIELDS})
 
-    async def _administer(self, request: RoutedCall, admin_request: AdminRequest) -> Cluster:
+    async def _administer(self, request: RoutedRequest, admin_request: AdminRequest) -> Cluster:
         """Record an admin request in the audit log, then execute it. Return the cluster."""
         with self._exchange(request) as exchange:
             if not await exchange.read(check_operator(exchange.permissions)):
@@ -167,24 +167,38 @@ class ClusterApi(QueueApi):
         problem = "outcome-unknown" if result.outcome is Outcome.UNKNOWN else "refused"
         raise Rejected(problem, result.text)
 
-    @route("POST", "/v1/cluster/transfer", Needs.OPERATE, body=Transfer, problems=_PROBLEMS)
-    async def _transfer(self, request: RoutedCall) -> Cluster:
+    @route(
+        "POST",
+        "/v1/cluster/transfer",
+        RequiredPermission.OPERATE,
+        body=Transfer,
+        problems=_PROBLEMS,
+    )
+    async def _transfer(self, request: RoutedRequest) -> Cluster:
         """Transfer leadership to another node."""
         return await self._administer(request, TransferLeadership(request.body.node))
 
-    @route("POST", "/v1/cluster/members", Needs.OPERATE, body=NewMember, problems=_PROBLEMS)
-    async def _add(self, request: RoutedCall) -> Cluster:
+    @route(
+        "POST",
+        "/v1/cluster/members",
+        RequiredPermission.OPERATE,
+        body=NewMember,
+        problems=_PROBLEMS,
+    )
+    async def _add(self, request: RoutedRequest) -> Cluster:
         """Add a member as a learner."""
         new = request.body
         address = MemberAddress(new.host, new.peer, new.client)
         return await self._administer(request, AddMember(new.node, address))
 
-    @route("POST", "/v1/cluster/members/{node}/promote", Needs.OPERATE, problems=_PROBLEMS)
-    async def _promote(self, request: RoutedCall) -> Cluster:
+    @route(
+        "POST", "/v1/cluster/members/{node}/promote", RequiredPermission.OPERATE, problems=_PROBLEMS
+    )
+    async def _promote(self, request: RoutedRequest) -> Cluster:
         """Promote a caught-up learner to voter."""
         return await self._administer(request, PromoteMember(request.parts["node"]))
 
-    @route("DELETE", "/v1/cluster/members/{node}", Needs.OPERATE, problems=_PROBLEMS)
-    async def _remove(self, request: RoutedCall) -> Cluster:
+    @route("DELETE", "/v1/cluster/members/{node}", RequiredPermission.OPERATE, problems=_PROBLEMS)
+    async def _remove(self, request: RoutedRequest) -> Cluster:
         """Remove a member permanently."""
         return await self._administer(request, RemoveMember(request.parts["node"]))

@@ -13,7 +13,7 @@ from typing import NamedTuple
 from raftd.addresses import format_address
 from raftd.config import Config, Dashboard, TlsMode
 from raftd.web.origin import host_name
-from raftd.web.site import Call
+from raftd.web.site import HttpRequest
 
 #: Media types by file suffix.
 _KINDS = {
@@ -71,7 +71,7 @@ class DashboardFiles:
         self._policy = _POLICY.format(others=" ".join(others))
         self._files = _read() if mode is not Dashboard.OFF else {}
 
-    def handles(self, call: Call) -> bool:
+    def handles(self, call: HttpRequest) -> bool:
         """Serve a dashboard file. Return whether the request was handled."""
         if not is_page(call.parts):
             return False

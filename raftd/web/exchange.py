@@ -17,7 +17,7 @@ from raftd.node.loop import Node
 from raftd.node.session import Session, State, scan_nothing
 from raftd.server.access import Permissions, submit_login
 from raftd.web.problems import RETRY_SOON, Rejected
-from raftd.web.site import Call, do_nothing
+from raftd.web.site import HttpRequest, do_nothing
 
 #: The maximum time in seconds that an idle session stays open.
 IDLE_SESSION_S = 0.05
@@ -76,7 +76,7 @@ class Exchange:
         self,
         node: Node,
         clock: Any,
-        call: Call,
+        call: HttpRequest,
         within_s: float = HTTP_REPLY_TIMEOUT_S,
         no_effect_on_timeout: bool = False,
         pool: SessionPool | None = None,
@@ -115,7 +115,7 @@ class Exchange:
         """The number of the session."""
         return self.session.number
 
-    def end_with_login(self) -> None:
+    def cancel_on_logout(self) -> None:
         """Reply with 401 when the caller's login expires or is revoked. Use this for long polls."""
 
         def ended() -> None:
@@ -150,12 +150,12 @@ class Exchange:
     async def read(
         self,
         query: queries.Query,
-        scanned: Callable[[StateMachine], int] = scan_nothing,
+        count_scanned: Callable[[StateMachine], int] = scan_nothing,
     ) -> Any:
         """Run a linearizable query, which can raise Rejected. Return the result.
 
         The session might not exist in the state machine, because reads do not write to the log.
-        `scanned` returns the number of items that the query scans in addition to its result.
+        `count_scanned` returns the number of items that the query scans in addition to its result.
         """
 
         def checked(machine: StateMachine, now_ms: int, node: int, session: int) -> object:
@@ -165,7 +165,7 @@ class Exchange:
                 return rejected
 
         done = self._start_wait()
-        self.session.read(checked, lambda result, index: self._resume(done, result), scanned)
+        self.session.read(checked, lambda result, index: self._resume(done, result), count_scanned)
         self._node.wake()
         return await done
 

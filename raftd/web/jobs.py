@@ -29,7 +29,7 @@ from raftd.server.waiting import wait_for
 from raftd.web import shapes as s
 from raftd.web.base import QueueApi
 from raftd.web.problems import Rejected
-from raftd.web.routes import RoutedCall, route
+from raftd.web.routes import RoutedRequest, route
 from raftd.wire.policy import TubeName
 from raftd.wire.schedule import Base64
 
@@ -175,11 +175,11 @@ class JobApi(QueueApi):
     """Job endpoints."""
 
     @route("POST", "/v1/reserve", reply_type=Reservations, body=Reserve, links=_RESERVE_LINKS)
-    async def _reserve(self, request: RoutedCall) -> None:
+    async def _reserve(self, request: RoutedRequest) -> None:
         """Reserve jobs, optionally waiting until one is available."""
         options: Reserve = request.body
         with self._exchange(request, options.timeout_s + HTTP_REPLY_TIMEOUT_S) as exchange:
-            exchange.end_with_login()
+            exchange.cancel_on_logout()
             number = exchange.number
             commands: list[c.Command] = [c.Watch(number, tube) for tube in options.tubes]
             if DEFAULT_TUBE not in options.tubes:
@@ -207,7 +207,7 @@ class JobApi(QueueApi):
                 exchange.session.leave()  # keep the reservations after the session ends
 
     @route("GET", "/v1/jobs/{id}", problems=("no-such-job",))
-    async def _show_job(self, request: RoutedCall) -> s.JobView:
+    async def _show_job(self, request: RoutedRequest) -> s.JobView:
         """Show a job."""
 
         def query(machine: StateMachine, now_ms: int) -> s.JobView:
@@ -219,7 +219,7 @@ class JobApi(QueueApi):
         return await self._read(request, query)
 
     @route("GET", "/v1/jobs/{id}/result", problems=("no-result",))
-    async def _result(self, request: RoutedCall) -> Result:
+    async def _result(self, request: RoutedRequest) -> Result:
         """Show the result of a finished job, if the tube policy retains results."""
         id = request.parts["id"]
 
@@ -235,7 +235,7 @@ class JobApi(QueueApi):
 
     async def _change_job(
         self,
-        request: RoutedCall,
+        request: RoutedRequest,
         command: Callable[..., c.Command],
         *args: Any,
         otherwise: str = "stale-token",
@@ -248,7 +248,7 @@ class JobApi(QueueApi):
 
     async def _perform(
         self,
-        request: RoutedCall,
+        request: RoutedRequest,
         operation: operations.JobsOperation,
         otherwise: str = "stale-token",
         rights: tuple[Right, ...] = (Right.WORK,),
@@ -258,7 +258,7 @@ class JobApi(QueueApi):
         if isinstance(reply, r.NotFound) or (isinstance(reply, r.UnchangedJobs) and reply.jobs):
             raise self._explain(request, otherwise, *rights)
 
-    def _explain(self, request: RoutedCall, otherwise: str, *rights: Right) -> Rejected:
+    def _explain(self, request: RoutedRequest, otherwise: str, *rights: Right) -> Rejected:
         """Return the error for a request that did not change the job in the path.
 
         The problem type is `otherwise` if the caller has one of the `rights` on the job. If not,
@@ -277,7 +277,7 @@ class JobApi(QueueApi):
         query=_WithToken,
         problems=("no-such-job", "stale-token", "reserved", "outcome-unknown"),
     )
-    async def _delete(self, request: RoutedCall) -> None:
+    async def _delete(self, request: RoutedRequest) -> None:
         """Delete a job. This requires its token if the job is reserved."""
         token = request.query.token or 0  # UNSET is false
         reply = await self._command(request, c.Delete, request.parts["id"], token)
@@ -289,7 +289,7 @@ class JobApi(QueueApi):
             raise self._explain(request, "stale-token" if token else "reserved", *rights)
 
     @route("POST", "/v1/jobs/{id}/release", body=Release, problems=_RESERVATION_PROBLEMS)
-    async def _release(self, request: RoutedCall) -> None:
+    async def _release(self, request: RoutedRequest) -> None:
         """Release a job, making it ready immediately or after a delay."""
         options: Release = request.body
         await self._change_job(
@@ -297,7 +297,7 @@ class JobApi(QueueApi):
         )
 
     @route("POST", "/v1/jobs/{id}/fail", body=Retry, problems=_PERFORM_PROBLEMS)
-    async def _fail(self, request: RoutedCall) -> None:
+    async def _fail(self, request: RoutedRequest) -> None:
         """Record a failed attempt. The job is retried unless it has no attempts left."""
         retry: Retry = request.body
         operation = operations.Fail(
@@ -309,19 +309,19 @@ class JobApi(QueueApi):
         await self._perform(request, operation)
 
     @route("POST", "/v1/jobs/{id}/dead-letter", body=Failure, problems=_PERFORM_PROBLEMS)
-    async def _dead_letter(self, request: RoutedCall) -> None:
+    async def _dead_letter(self, request: RoutedRequest) -> None:
         """Move a job to the dead letter tube now, or bury it if the policy does not name one."""
         error = request.body.error[:MAX_ERROR_LENGTH]
         reservation = request.parts["id"], request.body.token
         await self._perform(request, operations.DeadLetter([reservation], error=error))
 
     @route("POST", "/v1/jobs/{id}/bury", body=Bury, problems=_RESERVATION_PROBLEMS)
-    async def _bury(self, request: RoutedCall) -> None:
+    async def _bury(self, request: RoutedRequest) -> None:
         """Bury a job until it is kicked."""
         await self._change_job(request, c.Bury, request.body.priority, request.body.token)
 
     @route("POST", "/v1/jobs/{id}/touch", body=Held, problems=_RESERVATION_PROBLEMS)
-    async def _touch(self, request: RoutedCall) -> Touched:
+    async def _touch(self, request: RoutedRequest) -> Touched:
         """Touch a job to restart its time to run."""
         await self._change_job(request, c.Touch, request.body.token)
         job = self._node.machine.jobs.get(request.parts["id"])
@@ -332,12 +332,12 @@ class JobApi(QueueApi):
     @route(
         "POST", "/v1/jobs/{id}/kick", problems=("no-such-job", "not-kickable", "outcome-unknown")
     )
-    async def _kick_job(self, request: RoutedCall) -> None:
+    async def _kick_job(self, request: RoutedRequest) -> None:
         """Kick a buried or delayed job."""
         await self._change_job(request, c.KickJob, otherwise="not-kickable", rights=(Right.MANAGE,))
 
     @route("GET", "/v1/jobs/{id}/history", problems=("no-such-job",))
-    async def _history(self, request: RoutedCall) -> History:
+    async def _history(self, request: RoutedRequest) -> History:
         """Show the history of a job."""
         id, recent = request.parts["id"], self._node.job_events
 

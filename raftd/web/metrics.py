@@ -193,7 +193,7 @@ class NodeCollector(Collector):
         yield _gauge("raftd_held_bytes", text, node.gateway.pending_bytes)
         text = "Line protocol commands received."
         yield _counter("raftd_commands", text, counters.commands, "command")
-        yield _counter("raftd_http_answers", "HTTP replies.", counters.http_answers, "status")
+        yield _counter("raftd_http_answers", "HTTP replies.", counters.http_replies, "status")
         text = "Failed logins, unauthorized requests and refused connections."
         # Start these series at 0, or `increase` would miss the first burst of failures.
         refusals = {(listener, "failed-login"): 0 for listener in ("line", "client", "http")}

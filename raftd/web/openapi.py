@@ -12,7 +12,7 @@ import msgspec
 import raftd
 from raftd.limits import MAX_IDEMPOTENCY_KEYS
 from raftd.web import problems
-from raftd.web.routes import RAW, Needs, Nothing, Route
+from raftd.web.routes import RAW, NoParameters, RequiredPermission, Route
 from raftd.web.shapes import PARTS
 from raftd.web.site import JSON
 from raftd.web.sse import EVENT_STREAM
@@ -120,7 +120,7 @@ def _operation(route: Route, schemas: _Schemas) -> _Object:
         "parameters": list(_parameters(route, schemas)),
         "responses": _successes(route, schemas) | _errors(route, schemas),
     }
-    if route.needs is not Needs.NOTHING:
+    if route.needs is not RequiredPermission.NONE:
         operation["security"] = [{}, *({name: []} for name in _SECURITY)]
     if route.body is not None:
         content = {JSON: {"schema": schemas.add(route.body)}}
@@ -136,7 +136,7 @@ def _parameters(route: Route, schemas: _Schemas) -> Iterator[_Object]:
 
     for name in re.findall(r"{(\w+)}", route.path):
         yield describe(name, "path", PARTS[name])
-    for place, struct in ("query", route.query), ("header", route.raw or Nothing):
+    for place, struct in ("query", route.query), ("header", route.raw or NoParameters):
         for field in msgspec.structs.fields(struct):
             yield describe(field.encode_name, place, field.type)
     if route.key is not None:
@@ -165,7 +165,7 @@ def _errors(route: Route, schemas: _Schemas) -> dict[int, _Object]:
     if not route.failures:
         names += _BODY_PROBLEMS if route.body is not None else ()
         names += _WRITE_PROBLEMS if route.method != "GET" else ()
-    names += _AUTH_PROBLEMS if route.needs is not Needs.NOTHING else ()
+    names += _AUTH_PROBLEMS if route.needs is not RequiredPermission.NONE else ()
     titles = defaultdict(list)
     for name, kind in problems.PROBLEMS.items():
         if name in names:

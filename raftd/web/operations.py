@@ -10,7 +10,7 @@ from raftd.server.access import can_read_everything
 from raftd.server.health import find_unready_reason
 from raftd.server.stats import Counters
 from raftd.web.metrics import CONTENT_TYPE, Metrics
-from raftd.web.site import Call
+from raftd.web.site import HttpRequest
 
 #: How long metrics are cached, in seconds.
 METRICS_CACHE_S = 0.2
@@ -27,9 +27,9 @@ class Operations:
         self._cached_metrics = b""
         self._cached_at_s = -METRICS_CACHE_S
 
-    def handles(self, call: Call) -> bool:
+    def handles(self, call: HttpRequest) -> bool:
         """Serve /healthz, /readyz and /metrics. Return whether the request was handled."""
-        handlers: dict[str, Callable[[Call], None]]
+        handlers: dict[str, Callable[[HttpRequest], None]]
         handlers = {
             "healthz": self._serve_liveness,
             "readyz": self._serve_readiness,
@@ -44,12 +44,12 @@ class Operations:
             handler(call)
         return True
 
-    def _serve_liveness(self, call: Call) -> None:
+    def _serve_liveness(self, call: HttpRequest) -> None:
         """Reply 200 while the process runs, even without a majority: a restart would not help."""
         # The dashboards of other nodes use this check, too.
         call.reply_json(200, {"alive": True}, {"Cross-Origin-Resource-Policy": "cross-origin"})
 
-    def _serve_readiness(self, call: Call) -> None:
+    def _serve_readiness(self, call: HttpRequest) -> None:
         """Report whether clients should use this node."""
         raft, machine = self._node.raft, self._node.machine
         lag = raft.log.commit_index - machine.applied_index
@@ -59,11 +59,11 @@ class Operations:
         if not self._node.has_users:
             fields |= {"leader": raft.leader, "lag": lag}
         problems = self._counters.find_peer_problems()
-        if problems and can_read_everything(self._node, call.login) and not call.has_foreign_name:
+        if problems and can_read_everything(self._node, call.login) and not call.has_unknown_host:
             fields["peer_problems"] = problems
         call.reply_json(503 if reason else 200, fields)
 
-    def _serve_metrics(self, call: Call) -> None:
+    def _serve_metrics(self, call: HttpRequest) -> None:
         """Reply with the metrics, which are cached briefly."""
         if not can_read_everything(self._node, call.login):
             call.problem("not-authorized")

@@ -47,7 +47,7 @@ def is_cross_site(method: str, header: Callable[[str], str | None], names: Conta
         header("Origin"),
         header("Referer"),
     )
-    if has_foreign_name(method, header, names):
+    if has_unknown_host(method, header, names):
         return True
     if site is not None and site not in _ALLOWED_FETCH_SITES:
         return True
@@ -60,7 +60,7 @@ def is_cross_site(method: str, header: Callable[[str], str | None], names: Conta
     return _is_browser(method, header)
 
 
-def has_foreign_name(
+def has_unknown_host(
     method: str, header: Callable[[str], str | None], names: Container[str]
 ) -> bool:
     """Return whether a browser uses a host name that does not belong to the cluster. A page served

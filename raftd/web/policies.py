@@ -25,7 +25,7 @@ from raftd.server.access import (
 from raftd.web import shapes as s
 from raftd.web.base import Page, QueueApi, Version
 from raftd.web.problems import Rejected
-from raftd.web.routes import BadRequest, Needs, RoutedCall, route
+from raftd.web.routes import BadRequest, RequiredPermission, RoutedRequest, route
 from raftd.wire.policy import PolicyDocument, TubeName, TubePolicy, to_document, to_policy
 
 _POLICY_PROBLEMS = ("bad-policy", "policy-changed", "older-node", "outcome-unknown")
@@ -120,7 +120,7 @@ class PolicyApi(QueueApi):
     """Policy and replay endpoints."""
 
     @route("GET", "/v1/policies", query=Page)
-    async def _list_policies(self, request: RoutedCall) -> PolicyList:
+    async def _list_policies(self, request: RoutedRequest) -> PolicyList:
         """List policies, sorted by tube."""
         page = request.query
 
@@ -135,8 +135,8 @@ class PolicyApi(QueueApi):
             lambda machine: estimate_scan_steps(machine, len(machine.policies.tubes)),
         )
 
-    @route("GET", "/v1/tubes/{tube}/policy", Needs.READ, problems=("no-policy",))
-    async def _show_policy(self, request: RoutedCall) -> TubePolicy:
+    @route("GET", "/v1/tubes/{tube}/policy", RequiredPermission.READ, problems=("no-policy",))
+    async def _show_policy(self, request: RoutedRequest) -> TubePolicy:
         """Show a tube's policy."""
 
         def query(machine: StateMachine, now_ms: int) -> TubePolicy:
@@ -154,7 +154,7 @@ class PolicyApi(QueueApi):
         body=PolicyDocument,
         problems=_POLICY_PROBLEMS,
     )
-    async def _set_policy(self, request: RoutedCall) -> TubePolicy:
+    async def _set_policy(self, request: RoutedRequest) -> TubePolicy:
         """Set or replace a tube's policy."""
         try:
             policy = to_policy(request.body)
@@ -169,11 +169,11 @@ class PolicyApi(QueueApi):
         query=Version,
         problems=("policy-changed", "older-node", "outcome-unknown"),
     )
-    async def _unset_policy(self, request: RoutedCall) -> None:
+    async def _unset_policy(self, request: RoutedRequest) -> None:
         """Remove a tube's policy."""
         await self._change_policy(request, None)
 
-    async def _change_policy(self, request: RoutedCall, policy: Policy | None) -> int:
+    async def _change_policy(self, request: RoutedRequest, policy: Policy | None) -> int:
         """Set or remove the policy. Return its version. Raises Rejected."""
         change = PolicyChange(request.parts["tube"], policy, request.query.expected)
         change = keep_hidden_dead_letter(request.permissions, change)
@@ -192,8 +192,8 @@ class PolicyApi(QueueApi):
                 )
         raise Rejected("bad-policy", f"limit of {MAX_POLICIES:,} policies reached")
 
-    @route("GET", "/v1/tubes/{tube}/dead", Needs.READ, query=_DeadQuery)
-    async def _count_dead(self, request: RoutedCall) -> DeadCount:
+    @route("GET", "/v1/tubes/{tube}/dead", RequiredPermission.READ, query=_DeadQuery)
+    async def _count_dead(self, request: RoutedRequest) -> DeadCount:
         """Count dead letters and buried jobs."""
         filters: _DeadQuery = request.query
         selection = _selection(request, filters)
@@ -222,7 +222,7 @@ class PolicyApi(QueueApi):
         body_is_optional=True,
         problems=("older-node", "outcome-unknown"),
     )
-    async def _replay(self, request: RoutedCall) -> Replayed:
+    async def _replay(self, request: RoutedRequest) -> Replayed:
         """Move, kick or delete one batch of dead letters and buried jobs."""
         filters: Replay = request.body
         selection = _selection(request, filters)
@@ -239,7 +239,7 @@ class PolicyApi(QueueApi):
         body=Clear,
         problems=("older-node", "outcome-unknown"),
     )
-    async def _clear(self, request: RoutedCall) -> Replayed:
+    async def _clear(self, request: RoutedRequest) -> Replayed:
         """Delete one batch of a tube's jobs in a given state."""
         body: Clear = request.body
         operation = operations.Clear(request.parts["tube"], body.state, after=body.after)
@@ -247,7 +247,7 @@ class PolicyApi(QueueApi):
         return Replayed(reply.done, reply.skipped, reply.after, not reply.is_done)
 
 
-def _selection(request: RoutedCall, filters: _DeadQuery | Replay) -> operations.Selection:
+def _selection(request: RoutedRequest, filters: _DeadQuery | Replay) -> operations.Selection:
     return operations.Selection(
         request.parts["tube"],
         filters.error,

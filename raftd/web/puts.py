@@ -25,7 +25,7 @@ from raftd.limits import (
 from raftd.web import shapes as s
 from raftd.web.base import QueueApi
 from raftd.web.problems import RETRY_SOON, Rejected
-from raftd.web.routes import RAW, BadRequest, RoutedCall, convert, route
+from raftd.web.routes import RAW, BadRequest, RoutedRequest, convert, route
 from raftd.wire.checks import find_problem
 from raftd.wire.policy import TubeName
 from raftd.wire.schedule import Base64
@@ -132,7 +132,7 @@ class PutApi(QueueApi):
         problems=_PUT_PROBLEMS,
         links=_PUT_LINKS,
     )
-    async def _put(self, request: RoutedCall) -> s.Stored | None:
+    async def _put(self, request: RoutedRequest) -> s.Stored | None:
         """Put one or more jobs atomically, and copy them to any tubes listed in `copy_to`."""
         given = _read_jobs(request)
         put = self._parse_put(request, given)
@@ -162,7 +162,7 @@ class PutApi(QueueApi):
                 raise Rejected("job-too-large")
         raise Rejected("overloaded")
 
-    async def _find_repeated(self, request: RoutedCall, put: operations.Put) -> object:
+    async def _find_repeated(self, request: RoutedRequest, put: operations.Put) -> object:
         """Return the reply to an earlier request with the same idempotency key.
 
         While this node is draining, it still replies to repeated requests. Raises Rejected for new
@@ -180,7 +180,7 @@ class PutApi(QueueApi):
             raise Rejected("draining")
         return reply
 
-    def _parse_put(self, request: RoutedCall, given: list[NewJob]) -> operations.Put:
+    def _parse_put(self, request: RoutedRequest, given: list[NewJob]) -> operations.Put:
         """Return the operation for a request, without its fingerprint. Raises BadRequest."""
         tube: str = request.parts["tube"]
         raw_key = request.call.header("Idempotency-Key")
@@ -205,7 +205,7 @@ class PutApi(QueueApi):
         return put
 
 
-def _read_jobs(request: RoutedCall) -> list[NewJob]:
+def _read_jobs(request: RoutedRequest) -> list[NewJob]:
     """Return the jobs in a JSON body, or the job in a raw body. Raises BadRequest."""
     if not isinstance(request.body, bytes):
         return request.body if isinstance(request.body, list) else [request.body]
@@ -216,11 +216,11 @@ def _read_jobs(request: RoutedCall) -> list[NewJob]:
     return [NewJob(base64=request.body, **msgspec.structs.asdict(options))]
 
 
-def _new_job(job: NewJob, policy: Policy) -> c.NewJob:
+def _new_job(job: NewJob, policy: Policy) -> operations.NewJob:
     """Return the job with the policy's defaults applied. Raises BadRequest."""
     priority = policy.default_pri if job.priority is UNSET else job.priority
     ttr_ms = policy.default_ttr_ms if job.ttr_s is UNSET else s.ms(job.ttr_s)
-    return c.NewJob(
+    return operations.NewJob(
         s.DEFAULT_PRIORITY if priority is None else priority,
         _delay_ms(job),
         ttr_ms or s.DEFAULT_TTR_MS,
@@ -248,7 +248,7 @@ def _check_list(jobs: list[NewJob]) -> None:
         raise BadRequest("All jobs in a request must have the same `ttl_s`.", "bad-job")
 
 
-def _check_sizes(jobs: list[c.NewJob], max_job_size: int) -> None:
+def _check_sizes(jobs: list[operations.NewJob], max_job_size: int) -> None:
     total, max_total = 0, max(MAX_HTTP_BODY_BYTES, max_job_size)
     for index, job in enumerate(jobs):
         if len(job.body) > max_job_size:

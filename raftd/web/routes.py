@@ -23,7 +23,7 @@ from raftd.server.access import Permissions
 from raftd.web.problems import Rejected
 from raftd.web.sessions import CSRF_HEADER
 from raftd.web.shapes import PARTS
-from raftd.web.site import JSON, Call
+from raftd.web.site import JSON, HttpRequest
 from raftd.wire.policy import TUBE_NAME
 
 #: The maximum size in bytes of a body in which integers may be written as 3.0, which requires a
@@ -38,14 +38,14 @@ _PATTERN = re.compile(r"`str` matching regex '.*'")
 _Method = TypeVar("_Method", bound=Callable[..., Any])
 
 
-class Nothing(msgspec.Struct, forbid_unknown_fields=True):
+class NoParameters(msgspec.Struct, forbid_unknown_fields=True):
     """No parameters."""
 
 
-class Needs(Enum):
+class RequiredPermission(Enum):
     """The permission that an endpoint requires in a cluster with users."""
 
-    NOTHING = auto()  # no login
+    NONE = auto()  # no login
     #: A login. Commands are checked when they are applied, and replies omit unreadable tubes.
     USER = auto()
     READ = auto()  # the right to read the tube in the path
@@ -65,10 +65,10 @@ class Route(msgspec.Struct, frozen=True, kw_only=True):
     method: str
     path: str
     reply_type: Any
-    needs: Needs
+    needs: RequiredPermission
     status: int = 200
     also: tuple[int, ...] = ()  # additional success status codes
-    query: type[msgspec.Struct] = Nothing
+    query: type[msgspec.Struct] = NoParameters
     body: Any = None
     decoder: msgspec.json.Decoder[Any]  # for `body`
     body_is_optional: bool = False
@@ -115,7 +115,7 @@ class RouteTree:
 
 
 def route(
-    method: str, path: str, needs: Needs = Needs.USER, **rest: Any
+    method: str, path: str, needs: RequiredPermission = RequiredPermission.USER, **rest: Any
 ) -> Callable[[_Method], _Method]:
     """Mark a method as the handler of a route. `rest` contains other fields of `Route`.
 
@@ -154,16 +154,16 @@ def collect_routes(owner: object) -> list[Route]:
     ]
 
 
-class RoutedCall(msgspec.Struct):
+class RoutedRequest(msgspec.Struct):
     """A call with its validated path parameters, query parameters and body."""
 
     node: Node
-    call: Call
+    call: HttpRequest
     parts: dict[str, Any]
     query: Any
     #: The decoded body, or bytes if it was raw.
     body: Any
-    needs: Needs
+    needs: RequiredPermission
 
     @property
     def permissions(self) -> Permissions:
@@ -188,7 +188,7 @@ class Router:
         self._dashboard = dashboard
         self._node = node
 
-    async def handles(self, call: Call) -> bool:
+    async def handles(self, call: HttpRequest) -> bool:
         """Dispatch the request to its route. Return whether it was handled."""
         if call.parts[0] != self._prefix:
             return False
@@ -196,14 +196,16 @@ class Router:
         route = self._select_route(call, routes)
         parts = {name: _convert_part(name, value) for name, value in raw_parts.items()}
         query, body = read_query(call.query, route.query), _read_body(call, route)
-        reply = await route.handler(RoutedCall(self._node, call, parts, query, body, route.needs))
+        reply = await route.handler(
+            RoutedRequest(self._node, call, parts, query, body, route.needs)
+        )
         if reply is not None:
             call.reply_json(route.status, reply)
         elif route.reply_type is None:
             call.reply(route.status, b"")
         return True
 
-    def _select_route(self, call: Call, routes: dict[str, Route]) -> Route:
+    def _select_route(self, call: HttpRequest, routes: dict[str, Route]) -> Route:
         """Return the route for the call's method if the caller can use it. Raises Rejected."""
         method = "GET" if call.method == "HEAD" else call.method
         route = routes.get(method)
@@ -219,23 +221,23 @@ class Router:
             raise Rejected("not-authorized")
         return route
 
-    def _is_read_only(self, call: Call) -> bool:
+    def _is_read_only(self, call: HttpRequest) -> bool:
         """Return whether the call belongs to a read-only dashboard session."""
         if call.session is not None and call.session.is_read_only:
             return True
         return self._dashboard is Dashboard.READ_ONLY and call.header(CSRF_HEADER) is not None
 
-    def _is_allowed(self, call: Call, needs: Needs) -> bool:
+    def _is_allowed(self, call: HttpRequest, needs: RequiredPermission) -> bool:
         """Return whether the caller has the permission, according to this node's state."""
         permissions = Permissions(self._node, call.login)
-        if needs is Needs.OVERVIEW:
+        if needs is RequiredPermission.OVERVIEW:
             return permissions.can_read_all
-        if needs is Needs.OPERATE:
+        if needs is RequiredPermission.OPERATE:
             return permissions.is_operator
-        return needs is Needs.NOTHING or permissions.user is not None
+        return needs is RequiredPermission.NONE or permissions.user is not None
 
 
-def _read_body(call: Call, route: Route) -> Any:
+def _read_body(call: HttpRequest, route: Route) -> Any:
     """Return the decoded body. Raises BadRequest."""
     if route.body is None:
         if call.body:

@@ -20,7 +20,7 @@ from raftd.web import shapes as s
 from raftd.web.base import Page, QueueApi, Version
 from raftd.web.exchange import Exchange
 from raftd.web.problems import RETRY_SOON, Rejected
-from raftd.web.routes import RoutedCall, route
+from raftd.web.routes import RoutedRequest, route
 from raftd.wire.client import ScheduleInfo
 from raftd.wire.schedule import ScheduleDocument, ScheduleState, to_plan
 
@@ -48,7 +48,7 @@ class ScheduleApi(QueueApi):
     """Schedule endpoints."""
 
     @route("GET", "/v1/schedules", query=Page)
-    async def _list_schedules(self, request: RoutedCall) -> ScheduleList:
+    async def _list_schedules(self, request: RoutedRequest) -> ScheduleList:
         """List schedules, sorted by name, without bodies."""
         page = request.query
 
@@ -67,7 +67,7 @@ class ScheduleApi(QueueApi):
         )
 
     @route("GET", "/v1/schedules/{name}", problems=("no-schedule",))
-    async def _show_schedule(self, request: RoutedCall) -> ScheduleView:
+    async def _show_schedule(self, request: RoutedRequest) -> ScheduleView:
         """Show a schedule."""
 
         def query(machine: StateMachine, now_ms: int) -> ScheduleView:
@@ -92,7 +92,7 @@ class ScheduleApi(QueueApi):
             "outcome-unknown",
         ),
     )
-    async def _set_schedule(self, request: RoutedCall) -> ScheduleView:
+    async def _set_schedule(self, request: RoutedRequest) -> ScheduleView:
         """Create or replace a schedule."""
         try:
             plan = to_plan(request.body)
@@ -112,7 +112,7 @@ class ScheduleApi(QueueApi):
         query=Version,
         problems=("schedule-changed", "older-node", "outcome-unknown"),
     )
-    async def _remove_schedule(self, request: RoutedCall) -> None:
+    async def _remove_schedule(self, request: RoutedRequest) -> None:
         """Remove a schedule. Existing jobs are not affected."""
         name = request.parts["name"]
         await self._submit(request, operations.SetSchedule(name, None, request.query.expected))
@@ -124,7 +124,7 @@ class ScheduleApi(QueueApi):
         body_is_optional=True,
         problems=("no-schedule", "older-node", "outcome-unknown"),
     )
-    async def _pause_schedule(self, request: RoutedCall) -> ScheduleView:
+    async def _pause_schedule(self, request: RoutedRequest) -> ScheduleView:
         """Pause or resume a schedule."""
         operation = operations.PauseSchedule(request.parts["name"], request.body.paused)
         return await self._change(request, operation)
@@ -135,13 +135,13 @@ class ScheduleApi(QueueApi):
         status=201,
         problems=("no-schedule", "tube-full", "older-node", "outcome-unknown"),
     )
-    async def _run_schedule(self, request: RoutedCall) -> s.Stored:
+    async def _run_schedule(self, request: RoutedRequest) -> s.Stored:
         """Put a schedule's job now."""
         reply = await self._submit(request, operations.RunSchedule(request.parts["name"]))
         return s.Stored([reply.first])
 
     async def _change(
-        self, request: RoutedCall, operation: operations.ScheduleOperation
+        self, request: RoutedRequest, operation: operations.ScheduleOperation
     ) -> ScheduleView:
         """Run an operation and return the changed schedule. Raises Rejected."""
         await self._submit(request, operation)
@@ -150,7 +150,7 @@ class ScheduleApi(QueueApi):
             raise Rejected("no-schedule")
         return _schedule_view(schedule)
 
-    async def _submit(self, request: RoutedCall, operation: operations.ScheduleOperation) -> Any:
+    async def _submit(self, request: RoutedRequest, operation: operations.ScheduleOperation) -> Any:
         """Run an operation and return the reply. Raises Rejected."""
         reply: r.ScheduleReply = await self._command(request, c.ChangeSchedule, operation)
         match reply:

@@ -14,7 +14,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import Job, JobEventKind, State
-from raftd.jobs.policy import Death as DeathReason
+from raftd.jobs.policy import DeadReason
 from raftd.node import job_events
 from raftd.server.client_reads import describe_job
 from raftd.wire.policy import TubeName
@@ -92,7 +92,7 @@ class Death(Struct):
     """The reason why a job was declared dead, with the tube, the time and the number of failed
     attempts. `tube` is empty if the caller cannot read it."""
 
-    reason: DeathReason
+    reason: DeadReason
     tube: str
     at: str
     attempts: int

@@ -11,7 +11,7 @@ from raftd.node.loop import Node
 from raftd.server.sockets import is_secure
 from raftd.web import shapes as s
 from raftd.web.problems import Rejected
-from raftd.web.routes import BadRequest, Needs, RoutedCall, route
+from raftd.web.routes import BadRequest, RequiredPermission, RoutedRequest, route
 from raftd.web.sessions import BrowserSessions
 from raftd.web.users import grant_view
 
@@ -48,12 +48,12 @@ class SessionApi:
         self._sessions = sessions
         self._dashboard = dashboard
 
-    @route("GET", "/v1/session", Needs.NOTHING)
-    async def _show_session(self, request: RoutedCall) -> SessionView:
+    @route("GET", "/v1/session", RequiredPermission.NONE)
+    async def _show_session(self, request: RoutedRequest) -> SessionView:
         """Show the caller's login and permissions."""
         return self._view(request)
 
-    def _view(self, request: RoutedCall, secret: str = "") -> SessionView:
+    def _view(self, request: RoutedRequest, secret: str = "") -> SessionView:
         """Serialize the login. `secret` is only sent in the reply to the sign-in.
         Otherwise other servers on this host, which receive the cookie, could request it."""
         node, call, session = self._node, request.call, request.call.session
@@ -86,7 +86,7 @@ class SessionApi:
         changes_only_session=True,
         problems=("no-users",),
     )
-    async def _sign_in(self, request: RoutedCall) -> None:
+    async def _sign_in(self, request: RoutedRequest) -> None:
         """Start a browser session. The reply sets a cookie for later calls."""
         call = request.call
         if call.login is None or not self._node.has_users:
@@ -107,7 +107,7 @@ class SessionApi:
         )
 
     @route("DELETE", "/v1/session", changes_only_session=True)
-    async def _sign_out(self, request: RoutedCall) -> None:
+    async def _sign_out(self, request: RoutedRequest) -> None:
         """End the browser session."""
         call, session = request.call, request.call.session
         if session is not None:

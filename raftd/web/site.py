@@ -1,6 +1,6 @@
 """The HTTP server: twisted.web's parser with limits on connections, sizes and durations.
 
-Each complete request is passed to the handler as a `Call`. The handler replies to it once,
+Each complete request is passed to the handler as an `HttpRequest`. The handler replies to it once,
 immediately or later.
 """
 
@@ -31,7 +31,7 @@ from raftd.server.sockets import unsent, write_immediately
 from raftd.server.stats import Counters
 from raftd.web import problems
 from raftd.web.heads import encode_head
-from raftd.web.origin import BROWSER_HEADERS, has_foreign_name, is_cross_site
+from raftd.web.origin import BROWSER_HEADERS, has_unknown_host, is_cross_site
 from raftd.web.sessions import BrowserSession
 
 #: Seconds between checks for a fully sent reply.
@@ -54,7 +54,7 @@ NO_PATH = "*"
 _HTTP_1_1 = b"HTTP/1.1"
 
 
-class Call:
+class HttpRequest:
     """A request. `parts` are the percent-decoded path segments."""
 
     def __init__(
@@ -98,9 +98,9 @@ class Call:
         )
 
     @property
-    def has_foreign_name(self) -> bool:
+    def has_unknown_host(self) -> bool:
         """Whether a browser used an unrecognized host name."""
-        return self._may_be_browser and has_foreign_name(
+        return self._may_be_browser and has_unknown_host(
             self.method, self.header, self.channel.site.names
         )
 
@@ -234,11 +234,11 @@ class Stream:
 
 
 #: A function that replies to a call, immediately or later.
-Handler = Callable[[Call], Awaitable[object]]
+Handler = Callable[[HttpRequest], Awaitable[object]]
 _log = Logger("raftd.http")
 
 
-async def respond(call: Call, handler: Handler) -> None:
+async def respond(call: HttpRequest, handler: Handler) -> None:
     """Call the handler. If it raises an exception, reply with an error."""
     try:
         await handler(call)
@@ -277,15 +277,15 @@ class _Request:
     def handleContentChunk(self, data: bytes) -> None:
         channel = self._channel
         self._body += data
-        channel.site.arriving_bytes += len(data)
+        channel.site.buffered_body_bytes += len(data)
         self.gotLength(len(self._body))
-        if channel.site.arriving_bytes > MAX_BUFFERED_BODY_BYTES:
+        if channel.site.buffered_body_bytes > MAX_BUFFERED_BODY_BYTES:
             channel.refuse("overloaded", "too many incomplete requests; try again")
         if channel.is_refused:
             self._release_body()
 
     def requestReceived(self, method: bytes, target: bytes, version: bytes) -> None:
-        call = Call(self._channel, method, target, self.requestHeaders, bytes(self._body))
+        call = HttpRequest(self._channel, method, target, self.requestHeaders, bytes(self._body))
         self._release_body()
         self._channel.call_received(call, version)
 
@@ -293,7 +293,7 @@ class _Request:
         self._release_body()
 
     def _release_body(self) -> None:
-        self._channel.site.arriving_bytes -= len(self._body)
+        self._channel.site.buffered_body_bytes -= len(self._body)
         self._body.clear()
 
 
@@ -315,7 +315,7 @@ class Channel(http.HTTPChannel):
         #: Cached logins, keyed by Authorization header or browser session.
         self.known_logins: dict[str | BrowserSession, Login] = {}
         #: The most recent request and its HTTP version.
-        self.call: Call | None = None
+        self.call: HttpRequest | None = None
         self.version = _HTTP_1_1
         self.is_refused = False
         self._request_timeout_call: Any = None
@@ -324,7 +324,7 @@ class Channel(http.HTTPChannel):
         self._was_all_sent = False  # whether all replies had been sent when the connection was lost
         self._dropped = 0  # bytes that arrived before the reply to the current request
 
-    def call_received(self, call: Call, version: bytes) -> None:
+    def call_received(self, call: HttpRequest, version: bytes) -> None:
         """Handle a complete request. Under load, wait for a later reactor iteration, so that
         heartbeats are not delayed."""
         if self.is_refused:
@@ -332,8 +332,8 @@ class Channel(http.HTTPChannel):
         self._cancel_request_timeout()
         self.call, self.version = call, version
         limiter = self.site.limiter
-        limiter.renew(self)
-        if limiter.has_time(self.site.clock.seconds()):
+        limiter.restart_login_timeout(self)
+        if limiter.has_time_budget(self.site.clock.seconds()):
             self.resume()
         else:
             limiter.wait(self)
@@ -354,7 +354,7 @@ class Channel(http.HTTPChannel):
         self, status: int, kind: str, length: int | None, headers: Mapping[str, str]
     ) -> bytes:
         """Return the status line and headers, which the caller must send. See `encode_head`."""
-        self.site.counters.http_answers[status] += 1
+        self.site.counters.http_replies[status] += 1
         if not self.persistent:
             headers = {**headers, "Connection": "close"}
         return encode_head(self.version, status, kind, length, headers)
@@ -374,15 +374,15 @@ class Channel(http.HTTPChannel):
         self.known_logins.clear()
         is_accepted = self.site.authentication.log_in(self.site.node, login, self)
         if is_accepted:
-            self.site.limiter.logged_in(self)
+            self.site.limiter.cancel_login_timeout(self)
         else:
-            self.site.limiter.await_login(self)
+            self.site.limiter.start_login_timeout(self)
         return is_accepted
 
     def connectionMade(self) -> None:
         super().connectionMade()
         self.site.channels.add(self)
-        self.site.limiter.await_login(self)
+        self.site.limiter.start_login_timeout(self)
 
     def setTimeout(self, period: float | None) -> Any:
         """Keep the idle timer running during requests, because replacing it is expensive."""
@@ -413,13 +413,13 @@ class Channel(http.HTTPChannel):
     def login_ended(self) -> None:
         """Log the connection out when its login expires or is revoked."""
         self.known_logins.clear()
-        self.site.limiter.await_login(self)
+        self.site.limiter.start_login_timeout(self)
         if self.call is not None:
             self.call.on_login_ended()
 
     def when_sent(self, on_sent: Callable[[bool], None]) -> None:
-        """See `Call.when_sent`. The first check is in the next iteration, because a disconnect may
-        not have been detected yet."""
+        """See `HttpRequest.when_sent`. The first check is in the next iteration, because a
+        disconnect may not have been detected yet."""
         self.callLater(0, partial(self._check_sent, on_sent, unsent(self.transport), 0.0))
 
     def _check_sent(self, on_sent: Callable[[bool], None], before: int, idle_s: float) -> None:
@@ -503,7 +503,7 @@ class Channel(http.HTTPChannel):
         self._was_all_sent = not unsent(self.transport)
         self._cancel_request_timeout()
         self.site.authentication.log_out(self)
-        self.site.limiter.logged_in(self)
+        self.site.limiter.cancel_login_timeout(self)
         self.site.limiter.forget(self)
         self.site.channels.discard(self)
         super().connectionLost(reason)
@@ -543,7 +543,7 @@ class Site(ServerFactory):
         self.names = names
         self.channels: set[Channel] = set()
         #: The total size of incomplete request bodies.
-        self.arriving_bytes = 0
+        self.buffered_body_bytes = 0
 
     def stop(self) -> None:
         """Reply to all open calls with the problem `stopping`."""

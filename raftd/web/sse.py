@@ -12,12 +12,12 @@ from zope.interface import implementer
 from raftd.node.loop import Node
 from raftd.server.access import Permissions
 from raftd.web.problems import Rejected
-from raftd.web.site import Call, Stream
+from raftd.web.site import HttpRequest, Stream
 
 EVENT_STREAM = "text/event-stream"
 
 
-def check_stream_request(call: Call, is_full: bool) -> None:
+def check_stream_request(call: HttpRequest, is_full: bool) -> None:
     """Raise Rejected if the call cannot start a stream. `is_full` means that the maximum number of
     streams is open."""
     if call.method not in ("GET", "HEAD"):
@@ -40,7 +40,7 @@ class Subscriber:
 
     stream: Stream
 
-    def __init__(self, node: Node, call: Call, on_closed: Callable[[Any], None]) -> None:
+    def __init__(self, node: Node, call: HttpRequest, on_closed: Callable[[Any], None]) -> None:
         self.permissions = Permissions(node, call.login)
         self.is_open = False
         self._node = node
@@ -48,7 +48,7 @@ class Subscriber:
         self._on_closed = on_closed
         self._is_paused = False
 
-    def start(self, call: Call) -> bool:
+    def start(self, call: HttpRequest) -> bool:
         """Start the reply. Return False if the client has disconnected, or for HEAD requests."""
         stream = call.stream(f"{EVENT_STREAM}; charset=utf-8", self)
         if stream is not None:

@@ -18,7 +18,7 @@ from raftd.node.loop import Node
 from raftd.server.reporter import EventReporter
 from raftd.web import shapes as s
 from raftd.web.routes import BadRequest, read_query, route
-from raftd.web.site import Call
+from raftd.web.site import HttpRequest
 from raftd.web.sse import Subscriber, check_stream_request, encode_event
 from raftd.wire.policy import TubeName
 
@@ -113,7 +113,7 @@ class Events:
         self._heartbeat.clock = clock
         self._heartbeat.start(EVENT_HEARTBEAT_S, now=False)
 
-    def handles(self, call: Call) -> bool:
+    def handles(self, call: HttpRequest) -> bool:
         if call.parts != ["events"]:
             return False
         check_stream_request(call, len(self._listeners) >= MAX_EVENT_STREAMS)
@@ -136,7 +136,7 @@ class Events:
         },
         problems=("cross-site", "too-many-streams"),
     )
-    def _stream_events(self, call: Call) -> None:
+    def _stream_events(self, call: HttpRequest) -> None:
         """Stream job and node events."""
         recent = self._node.job_events
         filters = read_query(call.query, EventQuery)
@@ -154,7 +154,7 @@ class Events:
         status: Any = self._node.status()
         role = RoleEvent(status["node"], status["role"], status["term"], status["leader"], "")
         listener.send("role", role)
-        if after is not None and recent.misses(after):
+        if after is not None and recent.may_have_gap_after(after):
             listener.send_gap(recent.first_complete_entry)
         self.resume(listener)
 
@@ -232,7 +232,7 @@ class EventListener(Subscriber):
         filters: EventQuery,
         position: int,
         after: _EventId,
-        call: Call,
+        call: HttpRequest,
     ) -> None:
         super().__init__(node, call, events.forget)
         self._events = events

@@ -25,7 +25,7 @@ from raftd.server.reporter import EventReporter
 from raftd.web import shapes as s
 from raftd.web.cluster import Cluster, MemberView, cluster_view
 from raftd.web.routes import read_query, route
-from raftd.web.site import Call
+from raftd.web.site import HttpRequest
 from raftd.web.sse import Subscriber, check_stream_request, encode_event
 from raftd.web.tables import Rows, TubePage, TubeTable, parse_cursor
 from raftd.web.workers import WorkerView, list_workers
@@ -161,7 +161,7 @@ class Summary:
         self._updated_s = 0.0  # the time of the last update
         self._reported_state: tuple[int, int] | None = None  # the state of the node at that time
 
-    def handles(self, call: Call) -> bool:
+    def handles(self, call: HttpRequest) -> bool:
         if call.parts != ["summary"]:
             return False
         check_stream_request(call, self._is_full(Permissions(self._node, call.login).user))
@@ -175,7 +175,7 @@ class Summary:
         events={"summary": SummaryView, "over": OverEvent},
         problems=("bad-place", "cross-site", "too-many-streams"),
     )
-    def _stream_summary(self, call: Call) -> None:
+    def _stream_summary(self, call: HttpRequest) -> None:
         """Stream dashboard data."""
         view = read_query(call.query, SummaryQuery)
         parse_cursor(view)
@@ -344,7 +344,7 @@ class Summary:
 class Viewer(Subscriber):
     """A dashboard page that receives summaries."""
 
-    def __init__(self, summary: Summary, node: Node, call: Call, view: SummaryQuery) -> None:
+    def __init__(self, summary: Summary, node: Node, call: HttpRequest, view: SummaryQuery) -> None:
         super().__init__(node, call, summary.forget)
         self.view = view
         #: The number of samples at the last summary.

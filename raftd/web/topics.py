@@ -17,7 +17,7 @@ import msgspec
 
 from raftd.errors import UNDECODABLE
 from raftd.jobs import commands as c
-from raftd.jobs import queries
+from raftd.jobs import operations, queries
 from raftd.jobs import replies as r
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.rights import Right
@@ -31,9 +31,16 @@ from raftd.server.access import (
 from raftd.server.stats import Counters
 from raftd.web.exchange import Exchange, SessionPool
 from raftd.web.problems import Rejected
-from raftd.web.routes import Needs, RouteTree, collect_routes, describe_error, route, to_utf8
+from raftd.web.routes import (
+    RequiredPermission,
+    RouteTree,
+    collect_routes,
+    describe_error,
+    route,
+    to_utf8,
+)
 from raftd.web.shapes import DEFAULT_PRIORITY, DEFAULT_TTR_MS
-from raftd.web.site import Call
+from raftd.web.site import HttpRequest
 from raftd.wire.policy import TubeName
 
 #: The deadline for a reply, in seconds. Clients time out after one second.
@@ -105,7 +112,7 @@ class _Failed(Exception):
         self.headers = {"X-Raftd-Error": ascii(reason[:_REASON_CHARACTERS])[1:-1]} if reason else {}
 
 
-def _decode(kind: type[_T], call: Call) -> _T:
+def _decode(kind: type[_T], call: HttpRequest) -> _T:
     try:
         return msgspec.json.decode(to_utf8(call.body), type=kind)
     except UNDECODABLE as error:
@@ -131,7 +138,7 @@ class Topics:
         self._leader_address = leader_address
         self._routes = RouteTree(collect_routes(self))
 
-    async def handles(self, call: Call) -> bool:
+    async def handles(self, call: HttpRequest) -> bool:
         """Serve a topic API request. Return whether the request was handled."""
         found, parts = self._routes.find(call.parts)
         if not found:
@@ -153,8 +160,8 @@ class Topics:
                 call.reply_json(failed.status, _FAILURE_BODY, failed.headers)
         return True
 
-    @route("GET", "/status", Needs.OVERVIEW)
-    async def _show_status(self, call: Call) -> NodeStatus:
+    @route("GET", "/status", RequiredPermission.OVERVIEW)
+    async def _show_status(self, call: HttpRequest) -> NodeStatus:
         """Show this node's role."""
         if not can_read_everything(self._node, call.login):
             raise Rejected("not-authorized")
@@ -163,7 +170,7 @@ class Topics:
         return NodeStatus(role, status["term"], status["leader"], status["node"])
 
     @route("PUT", "/topic", body=NewTopic, failures=(400, 403, 503))
-    async def _create_topic(self, call: Call) -> Success:
+    async def _create_topic(self, call: HttpRequest) -> Success:
         """Create a topic."""
         name = _decode(NewTopic, call).topic
         with self._begin(call) as exchange:
@@ -173,14 +180,14 @@ class Topics:
         return _SUCCESS_BODY
 
     @route("GET", "/topic", failures=(400, 503))
-    async def _list_topics(self, call: Call) -> TopicList:
+    async def _list_topics(self, call: HttpRequest) -> TopicList:
         """List the topics."""
         with self._begin(call) as exchange:
             query = filter_unreadable(exchange.permissions, queries.list_topics)
             return TopicList(True, await exchange.read(query, _count_scanned_topics))
 
     @route("PUT", "/message", body=NewMessage, failures=(400, 403, 404, 503))
-    async def _put_message(self, call: Call) -> Success:
+    async def _put_message(self, call: HttpRequest) -> Success:
         """Put a message into a topic."""
         new_message = _decode(_AnyMessage, call)
         body = new_message.message.encode()
@@ -188,7 +195,7 @@ class Topics:
             raise _Failed(400, _TOO_LARGE)
         if self._counters.draining:
             raise _Failed(503)
-        jobs = [c.NewJob(DEFAULT_PRIORITY, 0, DEFAULT_TTR_MS, body)]
+        jobs = [operations.NewJob(DEFAULT_PRIORITY, 0, DEFAULT_TTR_MS, body)]
         with self._begin(call, self._pool) as exchange:
             reply = await exchange.submit(
                 c.PutMany(exchange.number, new_message.topic, jobs, only_topic=True)
@@ -203,7 +210,7 @@ class Topics:
         raise _Failed(503)  # the settings have just changed, or disk space is low
 
     @route("GET", "/message/{topic}", failures=(400, 403, 404, 503))
-    async def _take_message(self, call: Call, name: str) -> Message:
+    async def _take_message(self, call: HttpRequest, name: str) -> Message:
         """Remove and return the next message in a topic."""
         with self._begin(call) as exchange:
             # If this node knows the topic, no query is necessary: a topic that was just deleted is
@@ -235,7 +242,7 @@ class Topics:
                 await exchange.submit(restore)
             return _as_message(reply.body)
 
-    def _begin(self, call: Call, pool: SessionPool | None = None) -> _TopicExchange:
+    def _begin(self, call: HttpRequest, pool: SessionPool | None = None) -> _TopicExchange:
         return _TopicExchange(self._node, self._clock, call, TOPIC_TIMEOUT_S, pool=pool)
 
 

@@ -26,7 +26,7 @@ from raftd.web import shapes as s
 from raftd.web.base import QueueApi
 from raftd.web.exchange import Exchange
 from raftd.web.problems import Rejected
-from raftd.web.routes import Needs, RoutedCall, route
+from raftd.web.routes import RequiredPermission, RoutedRequest, route
 from raftd.web.tables import TubePage, TubeTable, parse_cursor
 
 _TUBE_LINKS: dict[str, dict[str, Any]] = {
@@ -148,7 +148,7 @@ class TubeApi(QueueApi):
         self._table = table
 
     @route("GET", "/v1/tubes", query=TubePage, problems=("bad-place",))
-    async def _list_tubes(self, request: RoutedCall) -> TubeList:
+    async def _list_tubes(self, request: RoutedRequest) -> TubeList:
         """List tubes, sorted by name or by a value such as the number of jobs."""
         page: TubePage = request.query
         parse_cursor(page)
@@ -171,7 +171,7 @@ class TubeApi(QueueApi):
     @route(
         "PUT", "/v1/tubes/{tube}", problems=("no-such-tube", "outcome-unknown"), links=_TUBE_LINKS
     )
-    async def _declare(self, request: RoutedCall) -> s.TubeView:
+    async def _declare(self, request: RoutedRequest) -> s.TubeView:
         """Declare a tube, so that it persists even when empty."""
         await self._command(request, c.Declare, request.parts["tube"])
         return self._view(self._node.machine, request.parts["tube"])
@@ -180,8 +180,8 @@ class TubeApi(QueueApi):
         """Serialize the tube. Raises Rejected if it does not exist."""
         return self._table.view(machine, _find_tube(machine, name), now_ms or machine.now_ms)
 
-    @route("GET", "/v1/tubes/{tube}", Needs.READ, problems=("no-such-tube",))
-    async def _show_tube(self, request: RoutedCall) -> s.TubeView:
+    @route("GET", "/v1/tubes/{tube}", RequiredPermission.READ, problems=("no-such-tube",))
+    async def _show_tube(self, request: RoutedRequest) -> s.TubeView:
         """Show a tube."""
         return await self._read(
             request, lambda machine, now_ms: self._view(machine, request.parts["tube"], now_ms)
@@ -192,7 +192,7 @@ class TubeApi(QueueApi):
         "/v1/tubes/{tube}",
         problems=("no-such-tube", "not-declared", "tube-not-empty", "outcome-unknown"),
     )
-    async def _undeclare(self, request: RoutedCall) -> None:
+    async def _undeclare(self, request: RoutedRequest) -> None:
         """Delete an empty declared tube."""
         reply = await self._command(request, c.Undeclare, request.parts["tube"])
         if isinstance(reply, r.NotEmpty):
@@ -204,7 +204,7 @@ class TubeApi(QueueApi):
     @route(
         "POST", "/v1/tubes/{tube}/pause", body=Pause, problems=("no-such-tube", "outcome-unknown")
     )
-    async def _pause(self, request: RoutedCall) -> s.TubeView:
+    async def _pause(self, request: RoutedRequest) -> s.TubeView:
         """Pause a tube, so that its jobs cannot be reserved."""
         name = request.parts["tube"]
         reply = await self._command(request, c.PauseTube, name, s.ms(request.body.seconds))
@@ -219,7 +219,7 @@ class TubeApi(QueueApi):
         body_is_optional=True,
         problems=("no-such-tube", "older-node", "outcome-unknown"),
     )
-    async def _kick(self, request: RoutedCall) -> Kicked:
+    async def _kick(self, request: RoutedRequest) -> Kicked:
         """Kick buried jobs, or delayed jobs if none are buried."""
         name, state = request.parts["tube"], request.body.state
         limit = min(request.body.count, MAX_JOBS_PER_OPERATION)
@@ -244,11 +244,11 @@ class TubeApi(QueueApi):
     @route(
         "GET",
         "/v1/tubes/{tube}/next",
-        Needs.READ,
+        RequiredPermission.READ,
         query=_PeekQuery,
         problems=("no-such-tube", "no-such-job"),
     )
-    async def _peek(self, request: RoutedCall) -> s.JobView:
+    async def _peek(self, request: RoutedRequest) -> s.JobView:
         """Show the next job in a given state, without reserving it."""
         name, state = request.parts["tube"], request.query.state
 
@@ -260,8 +260,14 @@ class TubeApi(QueueApi):
 
         return await self._read(request, query)
 
-    @route("GET", "/v1/tubes/{tube}/jobs", Needs.READ, query=_JobPage, problems=("no-such-tube",))
-    async def _list_jobs(self, request: RoutedCall) -> JobList:
+    @route(
+        "GET",
+        "/v1/tubes/{tube}/jobs",
+        RequiredPermission.READ,
+        query=_JobPage,
+        problems=("no-such-tube",),
+    )
+    async def _list_jobs(self, request: RoutedRequest) -> JobList:
         """List a tube's jobs in a given state, without bodies."""
         page: _JobPage = request.query
 
@@ -277,8 +283,8 @@ class TubeApi(QueueApi):
         scanned = MAX_COUNTED_JOBS if page.state == "reserved" else page.limit
         return await self._read(request, query, lambda machine: scanned)
 
-    @route("GET", "/v1/stats", Needs.OVERVIEW)
-    async def _stats(self, request: RoutedCall) -> QueueStats:
+    @route("GET", "/v1/stats", RequiredPermission.OVERVIEW)
+    async def _stats(self, request: RoutedRequest) -> QueueStats:
         """Show queue and node statistics."""
         node, machine, counters = self._node, self._node.machine, self._counters
         counts = machine.counts

@@ -21,7 +21,7 @@ from raftd.server.client_reads import (
 )
 from raftd.web import shapes as s
 from raftd.web.base import QueueApi
-from raftd.web.routes import Needs, RoutedCall, route
+from raftd.web.routes import RequiredPermission, RoutedRequest, route
 from raftd.wire import client as w
 
 
@@ -85,8 +85,8 @@ def _user_view(user: w.UserInfo) -> s.UserView:
 
 
 class UsersApi(QueueApi):
-    @route("GET", "/v1/users", Needs.OPERATE, query=_Page)
-    async def _list_users(self, request: RoutedCall) -> UserList:
+    @route("GET", "/v1/users", RequiredPermission.OPERATE, query=_Page)
+    async def _list_users(self, request: RoutedRequest) -> UserList:
         """List users and their permissions."""
         page: _Page = request.query
 
@@ -96,8 +96,8 @@ class UsersApi(QueueApi):
 
         return await self._read(request, query, lambda machine: len(machine.access.users))
 
-    @route("GET", "/v1/audit", Needs.OPERATE, query=_Before)
-    async def _list_records(self, request: RoutedCall) -> RecordList:
+    @route("GET", "/v1/audit", RequiredPermission.OPERATE, query=_Before)
+    async def _list_records(self, request: RoutedRequest) -> RecordList:
         """List the audit log, newest first."""
         page: _Before = request.query
 

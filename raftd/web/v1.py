@@ -16,7 +16,7 @@ from raftd.web.jobs import JobApi
 from raftd.web.openapi import specification
 from raftd.web.policies import PolicyApi
 from raftd.web.puts import PutApi
-from raftd.web.routes import Needs, RoutedCall, Router, collect_routes, route
+from raftd.web.routes import RequiredPermission, RoutedRequest, Router, collect_routes, route
 from raftd.web.schedules import ScheduleApi
 from raftd.web.sessions import BrowserSessions
 from raftd.web.signing_in import SessionApi
@@ -48,14 +48,14 @@ class _About:
 
     document = b""
 
-    @route("GET", problems.PATH, Needs.NOTHING)
-    async def _problems_explained(self, request: RoutedCall) -> ProblemList:
+    @route("GET", problems.PATH, RequiredPermission.NONE)
+    async def _problems_explained(self, request: RoutedRequest) -> ProblemList:
         """List all problem types."""
         kinds = problems.PROBLEMS.items()
         return ProblemList([ProblemView(f"{problems.PATH}#{name}", *kind) for name, kind in kinds])
 
-    @route("GET", "/v1/openapi.json", Needs.NOTHING, reply_type=dict[str, Any])
-    async def _specification(self, request: RoutedCall) -> None:
+    @route("GET", "/v1/openapi.json", RequiredPermission.NONE, reply_type=dict[str, Any])
+    async def _specification(self, request: RoutedRequest) -> None:
         """Return this specification."""
         request.call.reply(200, self.document)
 

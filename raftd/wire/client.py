@@ -19,7 +19,7 @@ from raftd.jobs.rights import Change, Grant, Quota
 from raftd.raft.messages import Configuration
 from raftd.raft.outcomes import Outcome
 from raftd.wire.frames import decode_body, frame
-from raftd.wire.legacy import LegacyRequest as LegacyRequest
+from raftd.wire.legacy import LegacyRequest
 from raftd.wire.tolerant import drop_unknown_fields
 
 _MAGIC = b"raftd-client"
@@ -429,7 +429,7 @@ class JobInfo(_Message, frozen=True):
     `left_ms` is the remaining delay or time to run. `failures` is the number of failed attempts,
     and `error` is the most recent error, or "".
 
-    For a dead job, `death` is the reason (`raftd.jobs.policy.Death`; "" for other jobs),
+    For a dead job, `death` is the reason (`raftd.jobs.policy.DeadReason`; "" for other jobs),
     `origin` the tube in which it died, `attempts` the number of failed attempts at that time, and
     `dead_ms` the time since then. `buried_ms` is the time since it was buried, or None if it is not
     buried or was buried before feature level 6.

@@ -41,8 +41,8 @@ def decode_body(body: bytes, kind: type[_T], name: str = "frame") -> _T:
 class FrameDecoder:
     """Decodes frames from received bytes. A frame that exceeds the limit is not buffered.
 
-    The limit is low until `greeted` is called, so that unauthenticated clients cannot use much
-    memory.
+    The limit is low until `raise_size_limit` is called, so that unauthenticated clients cannot use
+    much memory.
     """
 
     def __init__(self) -> None:
@@ -50,7 +50,7 @@ class FrameDecoder:
         self._buffer = Buffer()
         self._body_size: int | None = None  # size of the current frame, if known
 
-    def greeted(self, limit: int = MAX_FRAME_BYTES) -> None:
+    def raise_size_limit(self, limit: int = MAX_FRAME_BYTES) -> None:
         """Raise the frame size limit to `limit` bytes once the hello has been received."""
         self._limit = limit
 

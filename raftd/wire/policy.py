@@ -10,7 +10,6 @@ from msgspec import Meta, Struct
 
 from raftd.errors import describe_value
 from raftd.jobs.policy import THOUSANDTHS, OnExpire, Overflow, Policy
-from raftd.jobs.policy import forms_cycle as forms_cycle
 from raftd.wire.line import is_tube_name
 
 _U32 = 0xFFFF_FFFF

@@ -14,7 +14,7 @@ from queue import Empty, SimpleQueue
 from typing import NoReturn
 
 from raftd.work.options import exit_now
-from raftd.work.signals import STOP_SIGNALS, request_stop, signal_name, stop_only_by_parent
+from raftd.work.signals import STOP_SIGNALS, ignore_stop_signals, request_stop, signal_name
 
 #: Time in seconds before a worker process is restarted.
 _RESTART_DELAY_S = 1.0
@@ -129,7 +129,7 @@ class Processes:
 
     def _run_worker(self, reader: int) -> NoReturn:
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-        stop_only_by_parent()
+        ignore_stop_signals()
         signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS)
 
         stopping = threading.Event()

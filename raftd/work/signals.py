@@ -30,7 +30,7 @@ def handle_stop_signals(on_signal: Callable[[int], object]) -> None:
         _on_stop_request = on_signal
 
 
-def stop_only_by_parent() -> None:
+def ignore_stop_signals() -> None:
     """Ignore stop signals, so that only `request_stop` stops this worker.
 
     Call this before `handle_stop_signals`. systemd sends SIGTERM to every process, which would

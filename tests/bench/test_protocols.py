@@ -6,10 +6,10 @@ import re
 
 import pytest
 
-from raftd.bench.loaders.connection import LoadError
 from raftd.bench.loaders.raftd import RaftdConnection
 from raftd.bench.local import LocalCluster
 from raftd.client import Client
+from raftd.errors import LoadError
 from tests.cli.test_commands import run
 from tests.client.test_clients import url
 

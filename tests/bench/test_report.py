@@ -9,9 +9,9 @@ import pytest
 from rich.console import Console
 
 from raftd.bench import evaluation, machine, report
-from raftd.bench.local import LocalError
 from raftd.bench.rounds import Counts, Round, Row, ServerResults
 from raftd.bench.servers.raftd import RaftdServer
+from raftd.errors import LocalError
 
 
 def measured() -> dict[tuple[Row, str], ServerResults]:

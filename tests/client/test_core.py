@@ -43,7 +43,7 @@ class Peer:
     def sent(self) -> list[Any]:
         """Return the operations that the core has sent since the last call."""
         decoder = FrameDecoder()
-        decoder.greeted()
+        decoder.raise_size_limit()
         decoder.feed(self.core.output())
         found = []
         while (body := decoder.next_frame()) is not None:

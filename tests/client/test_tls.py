@@ -133,9 +133,9 @@ def test_close_after_data_is_detected(directory):
     with pytest.raises(ssl.SSLError):  # the close alert is sent, that of the client is missing
         there.unwrap()
     got = receive(client)
-    if not client.is_at_end:  # the data and the close alert arrived separately
+    if not client.is_at_eof:  # the data and the close alert arrived separately
         got += receive(client)
-    assert (got, client.is_at_end, client.recv(10)) == (b"the last answer", True, b"")
+    assert (got, client.is_at_eof, client.recv(10)) == (b"the last answer", True, b"")
 
 
 def test_send_to_a_closed_connection_raises_os_error(directory):

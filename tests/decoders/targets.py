@@ -32,7 +32,7 @@ def _pieces(data: bytes, random: Random) -> list[bytes]:
 def frames(data: bytes, random: Random) -> bool:
     """Check that the decoder returns complete frames and no more data than it has received."""
     decoder = FrameDecoder()
-    decoder.greeted(random.choice((16, 4_096, MAX_FRAME_BYTES)))
+    decoder.raise_size_limit(random.choice((16, 4_096, MAX_FRAME_BYTES)))
     given = 0
     try:
         for piece in _pieces(frame(data[: len(data) // 2]) + data, random):

@@ -18,9 +18,9 @@ from twisted.internet.task import Clock
 
 from raftd.limits import MAX_FRAME_BYTES
 from raftd.server.authentication import Authentication
-from raftd.web.callers import Callers
+from raftd.web.callers import RequestAuthenticator
 from raftd.web.sessions import BrowserSessions
-from raftd.web.site import Call, Site
+from raftd.web.site import HttpRequest, Site
 from raftd.wire import client as w
 from raftd.wire.frames import frame
 from tests.decoders.__main__ import peak_bytes
@@ -66,7 +66,7 @@ class FuzzedNode:
         self.authentication = Authentication(clock)
         counters = self.listeners.counters[1]
         sessions = BrowserSessions(clock, "sim", 1)
-        self._callers = Callers(self.node, clock, self.authentication, sessions)
+        self._callers = RequestAuthenticator(self.node, clock, self.authentication, sessions)
         self._router = router_of(self.node, clock, counters, sessions)
         limiter = self.listeners.limiter[1]
         # twisted.web resets its timers, which the scheduler of the simulation does not support.
@@ -91,7 +91,7 @@ class FuzzedNode:
         self.cluster.run(100)
         make_users(self.listeners, TOKEN)
 
-    async def _respond(self, call: Call) -> None:
+    async def _respond(self, call: HttpRequest) -> None:
         await self._callers.authenticate(call)
         if not await self._router.handles(call):
             call.reply_json(404, {})

@@ -15,10 +15,11 @@ from raftd.jobs import operations
 from raftd.jobs import replies as r
 from raftd.jobs import rights as g
 from raftd.jobs.budget import COSTS
+from raftd.jobs.dump import dump
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.policy import Policy, PolicyChange
 from raftd.jobs.rights import Grant, Login, Right, Tubes
-from raftd.jobs.snapshot import dump, load
+from raftd.jobs.snapshot import load
 from raftd.jobs.transitions import TRANSITIONS, TRANSLATIONS
 from raftd.limits import MAX_AUDIT_RECORDS, MAX_GRANTS_PER_USER
 from tests.jobs.test_machine import Queue, put
@@ -254,7 +255,7 @@ def test_a_session_from_before_the_first_user_belongs_to_its_token():
     change = c.ChangeAccess(1, [g.AddUser("root"), g.AddGrant("root", Grant(Right.OPERATE, "*"))])
     assert queue.do(change) == [(1, r.AccessChanged())]
     assert queue.do(
-        c.SessionRequest(2, 1, 1, [], operations.Put("t", [c.NewJob(1, 0, 1_000, b"")]))
+        c.SessionRequest(2, 1, 1, [], operations.Put("t", [operations.NewJob(1, 0, 1_000, b"")]))
     ) == [(2, r.RequestReply(1, r.NotAuthorized()))]
     assert only(queue.do(c.AttachAs(91, SESSION, OPERATOR), later=1)[-1:]).epoch == 2
 
@@ -274,7 +275,7 @@ def test_policies_and_schedules_require_permissions_for_all_their_tubes():
         ),
         r.PoliciesSet,
     )
-    plan = operations.Plan("payroll", c.NewJob(1, 0, 1_000, b""), every_ms=1_000)
+    plan = operations.Plan("payroll", operations.NewJob(1, 0, 1_000, b""), every_ms=1_000)
     assert (
         only(queue.do(c.ChangeSchedule(1, operations.SetSchedule("beat", plan))))
         == r.NotAuthorized()
@@ -375,7 +376,7 @@ def test_quota_of_bytes():
     queue = Secured()
     queue.as_user(1, queue.user("ann", (Right.PUT, "*")))
     queue.change(g.SetQuota("ann", g.Quota(bytes_per_s=100)))
-    many = c.PutMany(1, "t", [c.NewJob(1, 0, 1_000, b"x" * 300)] * 2)
+    many = c.PutMany(1, "t", [operations.NewJob(1, 0, 1_000, b"x" * 300)] * 2)
     assert [type(only(queue.do(many))) for _ in range(2)] == [
         r.InsertedMany,
         r.OverQuota,
@@ -391,7 +392,7 @@ def test_earlier_puts_do_not_count_for_a_new_quota():
     queue = Secured()
     queue.as_user(1, queue.user("ann", (Right.PUT, "*")))
     queue.change(g.SetQuota("ann", g.Quota(jobs_per_s=1)))
-    queue.do(c.PutMany(1, "t", [c.NewJob(1, 0, 1_000, b"x")] * 500))
+    queue.do(c.PutMany(1, "t", [operations.NewJob(1, 0, 1_000, b"x")] * 500))
     assert only(queue.do(put())) == r.OverQuota()
     queue.change(g.SetQuota("ann", g.Quota(bytes_per_s=1_000)))
     assert [type(only(queue.do(put()))) for _ in range(2)] == [r.Inserted, r.Inserted]
@@ -426,7 +427,9 @@ def test_changes_are_recorded_with_their_user():
     queue.do(c.SetPolicies(1, [PolicyChange("mail", Policy(max_jobs=5))]))
     queue.do(c.Operate(1, "remove-member", "3"))
     access = queue.machine.access
-    records = sorted([*access.records, *access.tube_records], key=lambda record: record.number)
+    records = sorted(
+        [*access.records, *access.tube_audit_records], key=lambda record: record.number
+    )
     actions = [(record.user, record.node, record.what, record.to) for record in records]
     assert actions[:2] == [("", 1, "add-user", "root"), ("", 1, "grant", "root put *")]
     assert actions[6:] == [
@@ -469,7 +472,7 @@ def test_no_audit_records_before_level_5():
     """An older version could not load a snapshot with audit records."""
     queue = Queue(level=c.ACCESS_LEVEL - 1)
     queue.do(c.Declare(1, "mail"))
-    assert not queue.machine.access.tube_records
+    assert not queue.machine.access.tube_audit_records
 
 
 def test_all_commands_and_operations_have_a_transition():
@@ -503,7 +506,7 @@ def test_closed_sessions_have_no_login_after_a_snapshot():
         queue.do(c.Reserve(session, None))
     queue.as_user(9, OPERATOR)
     queue.machine.costs = queue.machine._costs_since_level_2 = msgspec.structs.replace(
-        COSTS, entry=300, commands=100, left_over=100
+        COSTS, entry=300, commands=100, carryover=100
     )
     queue.do(c.CloseSession(1))
     other = load(list(dump(queue.machine)), machine=StateMachine(queue.machine.costs))
@@ -533,14 +536,16 @@ def test_removing_a_missing_object_is_not_recorded():
     for _ in range(20):
         queue.do(*(c.PauseTube(2, "default", 0) for _ in range(MAX_AUDIT_RECORDS // 20)))
     assert list(queue.machine.access.records)[: len(before)] == before
-    assert not any(record.what == "remove-schedule" for record in queue.machine.access.tube_records)
+    assert not any(
+        record.what == "remove-schedule" for record in queue.machine.access.tube_audit_records
+    )
 
 
 def test_each_user_has_separate_idempotency_keys():
     queue = Secured()
     queue.as_user(1, queue.user("ann", (Right.PUT, "*")))
     queue.as_user(2, queue.user("bob", (Right.PUT, "*")))
-    jobs = [c.NewJob(1, 0, 1_000, b"x")]
+    jobs = [operations.NewJob(1, 0, 1_000, b"x")]
     assert only(queue.do(c.PutMany(1, "t", jobs, "order-2", b"f"))) == r.InsertedMany(1, 1, False)
     assert only(queue.do(c.PutMany(2, "t", jobs, "order-2", b"f"))) == r.InsertedMany(2, 1, False)
     assert only(queue.do(c.PutMany(2, "t", jobs, "order-2", b"g"))) == r.KeyReused()
@@ -551,7 +556,7 @@ def test_all_types_of_puts_count_towards_the_quota():
     queue = Secured()
     queue.as_user(1, queue.user("ann", (Right.PUT, "*"), (Right.MANAGE, "*")))
     queue.change(g.SetQuota("ann", g.Quota(bytes_per_s=10)))
-    job = c.NewJob(1, 0, 1_000, b"x" * 1_000)
+    job = operations.NewJob(1, 0, 1_000, b"x" * 1_000)
     queue.do(
         c.ChangeSchedule(
             1, operations.SetSchedule("beat", operations.Plan("t", job, every_ms=1_000))

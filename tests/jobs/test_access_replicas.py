@@ -16,14 +16,15 @@ from raftd.jobs import commands as c
 from raftd.jobs import operations
 from raftd.jobs import rights as g
 from raftd.jobs.budget import COSTS
+from raftd.jobs.dump import dump
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.policy import Policy, PolicyChange
 from raftd.jobs.rights import Grant, Login, Right
-from raftd.jobs.snapshot import dump, load
+from raftd.jobs.snapshot import load
 from tests.jobs.test_access import OPERATOR, ROOT, by_token, token_of
 from tests.jobs.test_machine import NOW
 
-SMALL = msgspec.structs.replace(COSTS, entry=400, commands=200, left_over=100)
+SMALL = msgspec.structs.replace(COSTS, entry=400, commands=200, carryover=100)
 TUBES = ("mine", "mine2", "theirs", "default")
 NAMES = ("ann", "bob")
 ENTRIES = 120
@@ -73,7 +74,7 @@ class Life:
         random = self.random
         session, tube, id = random.randrange(1, 7), random.choice(TUBES), random.randrange(1, 40)
         token = random.choice((0, 0, random.randrange(1, 40)))
-        job = c.NewJob(1, 0, 1_000, b"j")
+        job = operations.NewJob(1, 0, 1_000, b"j")
         lines: list[c.Command] = [
             c.LogIn(session, self.login()),
             c.CloseSession(session),

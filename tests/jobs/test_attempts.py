@@ -14,7 +14,7 @@ from tests.jobs.test_policies import Policies
 
 SESSION_TIMEOUT_MS = 5_000
 #: Step limits with which an entry closes no session, but the next one does.
-NOTHING_LEFT_OVER = msgspec.structs.replace(COSTS, entry=0, commands=0, left_over=0)
+NO_CARRYOVER = msgspec.structs.replace(COSTS, entry=0, commands=0, carryover=0)
 
 
 class Worker(Policies):
@@ -145,7 +145,7 @@ def test_planned_shutdown_releases_the_jobs_of_connections(restarted):
     queue = Policies(mail=Policy(max_attempts=1, dead_letter="dead"))
     id = queue.put()
     queue.do(c.Watch(2, "mail"), c.Reserve(2, 0))
-    queue.machine.costs = queue.machine._costs_since_level_2 = NOTHING_LEFT_OVER
+    queue.machine.costs = queue.machine._costs_since_level_2 = NO_CARRYOVER
     queue.do(c.ReleaseSessions(0))
     assert queue.where(id) == ("mail", "reserved")
     if restarted:
@@ -167,7 +167,7 @@ def test_session_without_a_connection_receives_no_jobs():
     """The session still waits for jobs if the entry that detaches it has no steps left."""
     queue = Policies()
     queue.request(operations.Subscribe(["mail"], 4))
-    queue.machine.costs = queue.machine._costs_since_level_2 = NOTHING_LEFT_OVER
+    queue.machine.costs = queue.machine._costs_since_level_2 = NO_CARRYOVER
     id = queue.do(c.Detach(11), c.Put(1, 10, 0, 60_000, b"b", "mail"))[-1][1].id
     assert queue.machine.clients.detaching
     queue.machine._costs_since_level_2 = COSTS

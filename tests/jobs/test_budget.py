@@ -13,10 +13,12 @@ import msgspec
 import pytest
 
 from raftd.jobs import commands as c
+from raftd.jobs import operations
 from raftd.jobs import replies as r
 from raftd.jobs.budget import COSTS
+from raftd.jobs.dump import dump
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.snapshot import Loader, dump
+from raftd.jobs.snapshot import Loader
 from raftd.limits import MAX_JOBS_PER_PUT, MAX_KICKED_JOBS, MAX_WATCHED_TUBES
 from tests.jobs.test_machine import Queue, put
 
@@ -85,7 +87,7 @@ def test_kicks_of_an_entry_share_its_steps_and_each_kicks_a_job():
     queue.in_batches([put(delay=3_600_000) for _ in range(5_000)])
     replies = [reply for _, reply in queue.do(*[c.Kick(1, 1_000_000)] * 73)]
     kicked = [reply.count for reply in replies]
-    assert kicked[0] == (COSTS.entry - COSTS.commands) // COSTS.kicked + 1
+    assert kicked[0] == (COSTS.entry - COSTS.commands) // COSTS.kick + 1
     assert kicked[1:] == [1] * 72
     assert sum(kicked) == len(queue.machine.tubes["default"].ready)
     assert queue.is_bounded()
@@ -256,7 +258,7 @@ def test_remaining_tubes_are_dispatched_in_order_after_a_restore():
 def test_many_jobs_for_sessions_with_long_watch_lists():
     queue = Measured()
     watching(queue, sessions=120, tubes=MAX_WATCHED_TUBES - 1, waiting=True)
-    jobs = [c.NewJob(1, 0, 60_000, b"b")] * MAX_JOBS_PER_PUT
+    jobs = [operations.NewJob(1, 0, 60_000, b"b")] * MAX_JOBS_PER_PUT
     assert queue.do(c.PutMany(1, "t3", jobs))[-1] == (1, r.InsertedMany(1, MAX_JOBS_PER_PUT, False))
     assert queue.machine.undispatched
     queue.settle()
@@ -315,8 +317,8 @@ def test_removing_paused_tubes_costs_steps():
     before = queue.machine.steps
     queue.do(*[c.CloseSession(session) for session in range(2, 62)])
     assert queue.settle() > 20
-    assert queue.machine.steps - before >= 60 * 500 * COSTS.paused
-    assert queue.longest <= COSTS.entry + MAX_WATCHED_TUBES * (COSTS.paused + 4 * COSTS.tube)
+    assert queue.machine.steps - before >= 60 * 500 * COSTS.paused_tube
+    assert queue.longest <= COSTS.entry + MAX_WATCHED_TUBES * (COSTS.paused_tube + 4 * COSTS.tube)
     assert len(queue.machine.timers) == 0
 
 

@@ -5,9 +5,9 @@ from msgspec import msgpack
 
 from raftd.jobs import commands as c
 from raftd.jobs import operations as o
+from raftd.jobs.dump import dump
 from raftd.jobs.levels import downgrade, required_level
 from raftd.jobs.policy import Policy, PolicyChange
-from raftd.jobs.snapshot import dump
 from tests.jobs.test_policies import Policies
 
 

@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 
 from raftd.jobs import commands as c
-from raftd.jobs import queries
+from raftd.jobs import operations, queries
 from raftd.jobs import replies as r
 from raftd.jobs.budget import COSTS, COSTS_BEFORE_LEVEL_2
-from raftd.jobs.keys import KEY_WINDOW_MS, MAX_EVICTIONS, Keys
+from raftd.jobs.keys import KEY_WINDOW_MS, MAX_EVICTIONS, IdempotencyKeys
 from raftd.jobs.machine import StateMachine
 from raftd.limits import MAX_WATCHED_TUBES
 
@@ -278,7 +278,7 @@ def test_waiting_sessions_keep_their_order_if_timers_exceed_the_step_limit():
     queue = Queue()
     queue.do(c.Use(1, "t"), c.PauseTube(1, "t", 1_000), put())
     queue.do(c.Watch(2, "t"), c.Ignore(2, "default"), c.Reserve(2, None))
-    queue.do(c.Use(1, "default"), *[put(delay=500) for _ in range(COSTS.left_over // COSTS.timer)])
+    queue.do(c.Use(1, "default"), *[put(delay=500) for _ in range(COSTS.carryover // COSTS.timer)])
     queue.now += 1_000
     # in the same entry, the delays reach the step limit before the pause ends
     assert queue.do(c.Watch(3, "t"), c.Ignore(3, "default"), c.Reserve(3, 0))[-1] == (
@@ -458,7 +458,7 @@ def test_a_declared_tube_with_jobs_cannot_be_undeclared():
 
 def test_only_topic_requires_a_declared_tube():
     queue = Queue()
-    message = c.PutMany(1, "t", [c.NewJob(5, 0, 60_000, b"m")], only_topic=True)
+    message = c.PutMany(1, "t", [operations.NewJob(5, 0, 60_000, b"m")], only_topic=True)
     assert queue.do(message, c.Declare(1, "t"), message)[::2] == [
         (1, r.NotFound()),
         (1, r.InsertedMany(1, 1, False)),
@@ -471,7 +471,7 @@ def test_only_topic_requires_a_declared_tube():
 
 def many(*bodies: bytes, key: str = "", fingerprint: bytes = b"f", session: int = 1) -> c.PutMany:
     return c.PutMany(
-        session, "t", [c.NewJob(5, 0, 60_000, body) for body in bodies], key, fingerprint
+        session, "t", [operations.NewJob(5, 0, 60_000, body) for body in bodies], key, fingerprint
     )
 
 
@@ -521,7 +521,7 @@ def test_idempotency_keys_expire():
 
 def test_the_number_of_idempotency_keys_is_limited():
     queue = Queue()
-    queue.machine.keys = Keys(3)
+    queue.machine.keys = IdempotencyKeys(3)
     queue.do(*(many(b"x", key=f"k{n}") for n in range(5)))
     assert list(queue.machine.keys.used) == ["k2", "k3", "k4"]
     assert not queue.do(many(b"x", key="k0"))[0][1].is_repeat

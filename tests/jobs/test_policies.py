@@ -11,11 +11,12 @@ from raftd.jobs import commands as c
 from raftd.jobs import operations, policies, replay
 from raftd.jobs import replies as r
 from raftd.jobs.budget import COSTS
+from raftd.jobs.dump import dump
 from raftd.jobs.finished import MAX_EVICTIONS, FinishedJob, FinishedJobs
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import JobEventKind, State
 from raftd.jobs.policy import MAX_DEAD_LETTER_CHAIN, Policy, PolicyChange
-from raftd.jobs.snapshot import dump, load
+from raftd.jobs.snapshot import load
 from raftd.limits import MAX_JOBS_PER_PUT, MAX_POLICIES, MAX_REPLAY_JOBS
 from raftd.sim.model import Model
 from tests.jobs.test_budget import Measured
@@ -363,7 +364,7 @@ def test_the_time_to_live_is_fixed_by_the_put_and_ends_with_the_policy():
 def test_a_full_tube_rejects_jobs():
     queue = Policies(mail=Policy(max_jobs=2), bytes=Policy(max_bytes=10))
     assert (queue.put(), queue.put(delay=1_000), queue.put()) == (1, 2, 0)
-    many = c.PutMany(1, "mail", [c.NewJob(1, 0, 1_000, b"x")])
+    many = c.PutMany(1, "mail", [operations.NewJob(1, 0, 1_000, b"x")])
     assert queue.do(many) == [(1, r.TubeFull())]
     queue.request(operations.Delete([(1, 0)]))
     assert queue.put() == 3
@@ -485,7 +486,7 @@ def test_setting_the_same_rate_does_not_refill_the_bucket():
 
 def test_a_high_rate_permits_several_jobs_per_millisecond():
     queue = Policies(mail=Policy(rate=5_000_000))
-    queue.do(c.PutMany(1, "mail", [c.NewJob(1, 0, 60_000, b"x")] * 100))
+    queue.do(c.PutMany(1, "mail", [operations.NewJob(1, 0, 60_000, b"x")] * 100))
     taken = []
     for _ in range(10):
         taken.append(len(queue.take(count=100)))
@@ -722,13 +723,13 @@ def test_a_replay_has_one_audit_record():
     for after in (0, ids[0], ids[1]):
         queue.request(operations.Replay(selection, "move", after=after))
     queue.request(operations.Replay(selection, "delete", after=ids[1]))
-    records = [(one.what, one.to) for one in queue.machine.access.tube_records]
+    records = [(one.what, one.to) for one in queue.machine.access.tube_audit_records]
     assert records == [("set-policy", "mail"), ("replay-move", "dead"), ("replay-delete", "dead")]
     queue.machine.level = 5
     queue.request(operations.Replay(selection, "kick", after=ids[1]))
     queue.request(operations.Replay(selection, "delete"))
     queue.request(operations.Replay(selection, "delete"))
-    assert [one.what for one in queue.machine.access.tube_records][3:] == [
+    assert [one.what for one in queue.machine.access.tube_audit_records][3:] == [
         "replay-delete",
         "replay-delete",
     ]
@@ -739,10 +740,10 @@ def test_a_replay_that_is_rejected_is_not_in_the_audit_log():
     dead_letters(queue, 1)
     queue.put()
     assert replayed(queue) == (0, 1)
-    assert [one.what for one in queue.machine.access.tube_records] == ["set-policy"]
+    assert [one.what for one in queue.machine.access.tube_audit_records] == ["set-policy"]
     queue.machine.level = 6
     assert replayed(queue) == (0, 1)
-    assert queue.machine.access.tube_records[-1].what == "replay-move"
+    assert queue.machine.access.tube_audit_records[-1].what == "replay-move"
 
 
 @pytest.mark.parametrize("dead_letter", ["dead", ""])
@@ -822,7 +823,7 @@ def test_a_tube_is_cleared_in_one_state():
     assert sorted(queue.machine.jobs) == [last - 1, last, late]
     assert cleared(queue, "mail", "delayed") == r.Replayed(1, 0, last - 1, True)
     assert cleared(queue, "none", "buried") == r.Replayed(0, 0, 0, True)
-    assert [one.what for one in queue.machine.access.tube_records][-2:] == [
+    assert [one.what for one in queue.machine.access.tube_audit_records][-2:] == [
         "clear-ready",
         "clear-delayed",
     ]
@@ -831,7 +832,7 @@ def test_a_tube_is_cleared_in_one_state():
 def test_clearing_a_large_tube_is_bounded():
     queue = Policies()
     for _ in range(5):
-        queue.do(c.PutMany(1, "mail", [c.NewJob(1, 0, 10_000, b"x")] * MAX_JOBS_PER_PUT))
+        queue.do(c.PutMany(1, "mail", [operations.NewJob(1, 0, 10_000, b"x")] * MAX_JOBS_PER_PUT))
     what, steps, is_done = operations.Clear("mail", "ready"), 0, False
     while not is_done:
         reply = cleared(queue, "mail", "ready", 0, what.after)
@@ -911,8 +912,8 @@ def test_steps_of_a_replay_are_limited_and_can_be_repeated():
     queue = Policies(mail=Policy(ttl_ms=1_000, on_expire="dead_letter", dead_letter="dead"))
     count = 2_000
     for _ in range(count // MAX_JOBS_PER_PUT):
-        queue.do(c.PutMany(1, "mail", [c.NewJob(1, 0, 10_000, b"x")] * MAX_JOBS_PER_PUT))
-        queue.do(c.PutMany(1, "other", [c.NewJob(1, 0, 10_000, b"x")] * MAX_JOBS_PER_PUT))
+        queue.do(c.PutMany(1, "mail", [operations.NewJob(1, 0, 10_000, b"x")] * MAX_JOBS_PER_PUT))
+        queue.do(c.PutMany(1, "other", [operations.NewJob(1, 0, 10_000, b"x")] * MAX_JOBS_PER_PUT))
     queue.later(1_000)
     queue.settle()
     queue.longest, after, done, steps = 0, 0, 0, 0
@@ -1006,7 +1007,7 @@ def test_many_simultaneous_events_are_processed_by_several_entries(how):
         "expire and die": Policy(ttl_ms=10_000, on_expire="dead_letter", dead_letter="dead"),
     }.get(how, Policy(max_attempts=1, dead_letter="dead"))
     queue = Policies(mail=policy)
-    many = c.PutMany(1, "mail", [c.NewJob(1, 0, 10_000, b"x")] * MAX_JOBS_PER_PUT)
+    many = c.PutMany(1, "mail", [operations.NewJob(1, 0, 10_000, b"x")] * MAX_JOBS_PER_PUT)
     for _ in range(count // MAX_JOBS_PER_PUT):
         queue.do(many)
     if how.startswith("die"):
@@ -1018,7 +1019,7 @@ def test_many_simultaneous_events_are_processed_by_several_entries(how):
         queue.later(10_000)
     entries = queue.settle()
     assert queue.is_bounded()
-    assert entries >= count * COSTS.died // COSTS.entry
+    assert entries >= count * COSTS.eviction // COSTS.entry
     policies = queue.machine.policies
     assert (policies.expired, policies.died) == (
         count if "expire" in how else 0,
@@ -1038,8 +1039,10 @@ def test_many_simultaneous_events_are_processed_by_several_entries(how):
 )
 def test_rejected_puts_scan_few_jobs(policy):
     queue = Policies()
-    queue.do(c.PutMany(1, "mail", [c.NewJob(1, 0, 10_000, b"x")] * 740))
-    queue.do(c.PutMany(1, "mail", [c.NewJob(1, 60_000, 10_000, b"xxxxx")] * MAX_JOBS_PER_PUT))
+    queue.do(c.PutMany(1, "mail", [operations.NewJob(1, 0, 10_000, b"x")] * 740))
+    queue.do(
+        c.PutMany(1, "mail", [operations.NewJob(1, 60_000, 10_000, b"xxxxx")] * MAX_JOBS_PER_PUT)
+    )
     queue.set(mail=policy)
     looked: list[int] = []
     find = policies._least_urgent_jobs
@@ -1053,19 +1056,19 @@ def test_rejected_puts_scan_few_jobs(policy):
         patch.setattr(policies, "_least_urgent_jobs", counted)
         replies = queue.do(*[c.Put(1, 1, 0, 10_000, bytes(10), "mail")] * 500)
     assert {type(reply) for _, reply in replies} == {r.TubeFull}
-    assert len(looked) <= 2 * 500 + COSTS.entry // COSTS.died
+    assert len(looked) <= 2 * 500 + COSTS.entry // COSTS.eviction
     assert queue.is_bounded()
 
 
 def test_jobs_dropped_while_sessions_close_do_not_reduce_the_steps_of_commands():
     """The limit was reset without the steps that had been added to it (seed 8300654)."""
-    costs = msgspec.structs.replace(COSTS, entry=200, commands=100, left_over=80)
+    costs = msgspec.structs.replace(COSTS, entry=200, commands=100, carryover=80)
     machine, model = StateMachine(costs), Model(msgspec.structs.asdict(costs))
     dying, full = (
         Policy(max_attempts=1, dead_letter="dead"),
         Policy(max_jobs=1, overflow="drop_oldest"),
     )
-    jobs = [c.NewJob(1, 0, 60_000, b"x")] * 8
+    jobs = [operations.NewJob(1, 0, 60_000, b"x")] * 8
     batches: list[list[c.Command]] = [
         [
             c.SetPolicies(1, [PolicyChange("mail", dying), PolicyChange("dead", full)]),
@@ -1108,7 +1111,7 @@ def test_a_restore_into_a_new_cluster_releases_all_jobs():
 def test_a_large_put_drops_a_limited_number_of_small_jobs():
     queue = Policies(mail=Policy(max_bytes=2_000, overflow="drop_oldest"))
     for _ in range(2):
-        queue.do(c.PutMany(1, "mail", [c.NewJob(1, 0, 10_000, b"x")] * MAX_JOBS_PER_PUT))
+        queue.do(c.PutMany(1, "mail", [operations.NewJob(1, 0, 10_000, b"x")] * MAX_JOBS_PER_PUT))
     assert queue.put(body=bytes(1_500)) == 0
     assert queue.machine.tubes["mail"].bytes == 2_000
     assert queue.put(body=bytes(700)) > 0

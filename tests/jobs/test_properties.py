@@ -16,10 +16,11 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 from raftd.jobs import commands as c
 from raftd.jobs import operations, queries
 from raftd.jobs.budget import COSTS, Costs
+from raftd.jobs.dump import dump
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import State
 from raftd.jobs.policy import Policy, PolicyChange
-from raftd.jobs.snapshot import Loader, dump
+from raftd.jobs.snapshot import Loader
 from raftd.sim.compare import describe_machine, describe_model
 from raftd.sim.model import Model
 
@@ -134,7 +135,9 @@ commands = st.one_of(
         sessions,
         tubes,
         st.lists(
-            st.builds(c.NewJob, pris, delays, ttrs, st.just(b"one of many")), min_size=1, max_size=3
+            st.builds(operations.NewJob, pris, delays, ttrs, st.just(b"one of many")),
+            min_size=1,
+            max_size=3,
         ),
         st.sampled_from(["", "key", "other key"]),
         st.sampled_from([b"", b"asked"]),
@@ -492,7 +495,9 @@ class PolicyLife(Life):
         if count == 1:
             self.run(1, [c.Put(1, pri, delay, 1_000, bytes(size), tube)])
         else:
-            self.run(1, [c.PutMany(1, tube, [c.NewJob(pri, delay, 1_000, bytes(size))] * count)])
+            self.run(
+                1, [c.PutMany(1, tube, [operations.NewJob(pri, delay, 1_000, bytes(size))] * count)]
+            )
 
     @rule(
         tube=st.sampled_from(POLICY_TUBES),
@@ -503,7 +508,7 @@ class PolicyLife(Life):
         line=st.booleans(),
     )
     def the_only_one_of_its_kind_is_put(self, tube, unique, delay, key, step, line):
-        job = c.NewJob(5, delay, 1_000, b"unique")
+        job = operations.NewJob(5, delay, 1_000, b"unique")
         if line:
             self.run(1, [c.PutUnique(1, tube, job, unique, key, b"asked")], step)
         else:
@@ -639,7 +644,7 @@ class PolicyLife(Life):
 class SmallBudget(QueueLife):
     """Low step limits: most work remains for later entries."""
 
-    costs = msgspec.structs.replace(COSTS, entry=150, commands=50, left_over=50, tube=10)
+    costs = msgspec.structs.replace(COSTS, entry=150, commands=50, carryover=50, tube=10)
 
 
 class SmallBudgetOfPolicies(PolicyLife):

@@ -152,7 +152,7 @@ def test_repeated_backups_share_snapshots_and_two_are_kept():
 
 def test_low_disk_space_prevents_backups():
     cluster = filled()
-    cluster.disks[2].leave_space(100_000)
+    cluster.disks[2].limit_free_space(100_000)
     cluster.run(1_000)
     asked = Asked(cluster, 2)
     assert asked.answers == [
@@ -184,6 +184,6 @@ def test_unread_backups_expire_and_low_disk_space_removes_them():
     cluster.run(4_000)
     assert snapshots(cluster) == 1
     cluster = with_two()
-    cluster.disks[2].leave_space(100_000)
+    cluster.disks[2].limit_free_space(100_000)
     cluster.run(1_000)
     assert snapshots(cluster) == 1

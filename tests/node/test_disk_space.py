@@ -29,7 +29,7 @@ def put(cluster: SimCluster, node: int) -> object:
 
 def test_one_low_disk_of_three_does_not_reject_puts():
     cluster = started()
-    cluster.disks[follower(cluster)].leave_space(1 << 20)
+    cluster.disks[follower(cluster)].limit_free_space(1 << 20)
     cluster.run(3_000)
     assert scarce(cluster) == {False}
     assert type(put(cluster, cluster.leader)) is r.Inserted
@@ -44,7 +44,7 @@ def test_two_low_disks_of_three_reject_puts_on_all_nodes(whose):
     worker = Client(cluster, others[0])
     worker.put(b"before")
     for node in low:
-        cluster.disks[node].leave_space(1 << 20)
+        cluster.disks[node].limit_free_space(1 << 20)
     assert cluster.run(3_000, lambda: scarce(cluster) == {True})
     assert [type(put(cluster, node)) for node in cluster.config.voters] == [r.OutOfMemory] * 3
     worker.reserve()
@@ -72,7 +72,7 @@ def test_put_after_disk_space_entry_in_log_is_rejected():
     node = follower(cluster)
     cluster.network.count_copies = lambda sender, to, message: 0 if to == node else 1
     for other in cluster.config.voters:
-        cluster.disks[other].leave_space(1 << 20)
+        cluster.disks[other].limit_free_space(1 << 20)
     cluster.run(1_500, lambda: cluster[cluster.leader].machine.is_disk_space_low)
     cluster.network.count_copies = None
     client = Client(cluster, node)
@@ -89,7 +89,7 @@ def test_inactive_node_counts_as_low_on_disk_space():
     cluster = started()
     leader = cluster.leader
     others = [node for node in cluster.config.voters if node != leader]
-    cluster.disks[others[0]].leave_space(1 << 20)
+    cluster.disks[others[0]].limit_free_space(1 << 20)
     cluster.run(2_000)
     assert scarce(cluster) == {False}
     cluster.crash(others[1])
@@ -101,7 +101,7 @@ def test_inactive_node_counts_as_low_on_disk_space():
 def test_new_leader_keeps_disk_space_state():
     cluster = started()
     for disk in cluster.disks.values():
-        disk.leave_space(1 << 20)
+        disk.limit_free_space(1 << 20)
     assert cluster.run(3_000, lambda: scarce(cluster) == {True})
     old = cluster.leader
     cluster.crash(old)
@@ -123,7 +123,7 @@ def test_low_disk_space_causes_earlier_compaction_and_purges_log():
         client.put(b"x" * 500)
         cluster.run(20)
     assert cluster[1].raft.log.offset == 0  # nothing has been compacted yet
-    cluster.disks[1].leave_space(1 << 20)
+    cluster.disks[1].limit_free_space(1 << 20)
     cluster.run(2_000)
     assert scarce(cluster) == {True}
     for reply in list(client.results):
@@ -286,7 +286,7 @@ def announced(cluster: SimCluster, node: int, since: int) -> list[bool]:
 def test_new_leader_with_low_disk_waits_for_other_nodes():
     cluster = started()
     heir = follower(cluster)
-    cluster.disks[heir].leave_space(KILO)
+    cluster.disks[heir].limit_free_space(KILO)
     cluster.run(2_000)
     since = cluster[heir].raft.log.last_index
     results: list[AdminResult] = []
@@ -300,7 +300,7 @@ def test_restarted_node_reports_low_disk_space_immediately():
     cluster = started()
     low = [node for node in cluster.config.voters if node != cluster.leader]
     for node in low:
-        cluster.disks[node].leave_space(100 * KILO)
+        cluster.disks[node].limit_free_space(100 * KILO)
     assert cluster.run(3_000, lambda: scarce(cluster) == {True})
     since = cluster[cluster.leader].raft.log.last_index
     cluster.crash(low[0])
@@ -313,7 +313,7 @@ def test_follower_that_receives_snapshot_counts_as_low_on_disk_space():
     cluster = started()
     leader = cluster.leader
     slow = follower(cluster)
-    cluster.disks[leader].leave_space(100 * KILO)
+    cluster.disks[leader].limit_free_space(100 * KILO)
     cluster.run(1_000)
     assert scarce(cluster) == {False}
     other = next(node for node in cluster.config.voters if node not in (leader, slow))

@@ -75,8 +75,8 @@ def test_buffer_is_bounded_and_reports_its_first_complete_entry():
         recent[recent.end - 1].event_id
     ]
     assert list(recent.find_job_events(1)) == []
-    assert recent.misses((recent[recent.begin].entry - 1, 0))
-    assert not recent.misses(recent[recent.begin].event_id)
+    assert recent.may_have_gap_after((recent[recent.begin].entry - 1, 0))
+    assert not recent.may_have_gap_after(recent[recent.begin].event_id)
     for position in (recent.begin - 1, recent.end, -1):
         with pytest.raises(IndexError):
             recent[position]

@@ -7,8 +7,9 @@ import pytest
 
 from raftd.errors import TooOld
 from raftd.jobs.commands import FEATURE_LEVEL, Features, encode_payload
+from raftd.jobs.dump import dump
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.snapshot import Loader, dump
+from raftd.jobs.snapshot import Loader
 from raftd.limits import LIMITS, Limits
 from raftd.raft.messages import AddMember, EntryKind, MemberAddress
 from raftd.raft.outcomes import DONE, AdminResult

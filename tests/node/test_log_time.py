@@ -8,7 +8,7 @@ import pytest
 
 from raftd.jobs import commands as c
 from raftd.limits import MAX_CLOCK_SKEW_MS
-from raftd.node.wall_clock import READINGS_INTERVAL_MS, BootClock, MachineClocks
+from raftd.node.wall_clock import READINGS_INTERVAL_MS, BootClock, SystemClocks
 from raftd.sim.cluster import SimCluster
 from raftd.storage.vote import ClockReadings
 from tests.node.test_loop import Client
@@ -132,7 +132,7 @@ def test_log_time_does_not_decrease_after_orderly_stop():
 def test_readings_are_stored_when_old_or_after_clock_change():
     written: list[ClockReadings] = []
     boot_s = 7.0
-    clocks = MachineClocks(BootClock("b", lambda: boot_s), None, written.append, lambda note: None)
+    clocks = SystemClocks(BootClock("b", lambda: boot_s), None, written.append, lambda note: None)
     clocks.set_time(0, 1_000)
     clocks.follow(None)
     assert written == []

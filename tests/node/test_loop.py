@@ -12,11 +12,12 @@ import msgspec
 import pytest
 
 from raftd.jobs import commands as c
-from raftd.jobs import queries
+from raftd.jobs import operations, queries
 from raftd.jobs import replies as r
 from raftd.jobs.budget import ABANDON_SESSION_STEPS, COSTS, LONG_REPLY_STEPS, StepBudget
+from raftd.jobs.dump import dump
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.snapshot import dump, load
+from raftd.jobs.snapshot import load
 from raftd.limits import HEARTBEAT_MS, LIMITS, SESSION_TIMEOUT_MS, Limits
 from raftd.node.compaction import MAX_DEFERRED_PURGES
 from raftd.node.gateway import Gateway
@@ -332,7 +333,11 @@ def test_clients_without_quorum_do_not_leak_memory():
         client.submit(c.Watch(client.session.number, "t"))
         client.session.close()
     gateway = cluster[node].gateway
-    assert (len(gateway._with_commands), len(gateway._close_commands), gateway.pending_bytes) == (
+    assert (
+        len(gateway._sessions_with_commands),
+        len(gateway._close_commands),
+        gateway.pending_bytes,
+    ) == (
         0,
         0,
         0,
@@ -886,7 +891,9 @@ def test_state_replaced_by_snapshot_is_freed_in_parts():
     cluster = started()
     client = Client(cluster, cluster.leader)
     for _ in range(20):
-        client.submit(c.PutMany(client.session.number, "t", [c.NewJob(1, 0, 60_000, b"x")] * 1_000))
+        client.submit(
+            c.PutMany(client.session.number, "t", [operations.NewJob(1, 0, 60_000, b"x")] * 1_000)
+        )
     node = cluster[follower(cluster)]
     assert cluster.run(20_000, lambda: len(node.machine.jobs) == 20_000)
     before = weakref.ref(node.machine)
@@ -910,7 +917,9 @@ def test_loop_iteration_ends_when_entry_budget_is_exhausted():
     cluster.partition({node.config.node}, others)
     for number in range(200):
         client.submit(
-            c.PutMany(client.session.number, f"t{number}", [c.NewJob(1, 0, 60_000, b"")] * 100)
+            c.PutMany(
+                client.session.number, f"t{number}", [operations.NewJob(1, 0, 60_000, b"")] * 100
+            )
         )
         cluster.run(2)
     assert cluster.run(2_000, lambda: len(client.results) == 200)
@@ -971,7 +980,7 @@ def test_command_of_batch_size_is_not_starved():
 
     ask(first)
     large.submit(
-        c.PutMany(large.number, "t", [c.NewJob(1, 0, 60_000, b"x")] * 1_000),
+        c.PutMany(large.number, "t", [operations.NewJob(1, 0, 60_000, b"x")] * 1_000),
         lambda reply, index: None,
     )
     ask(second)

@@ -8,7 +8,7 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from raftd.jobs.operations import NewJob, Plan
-from raftd.node.occurrences import after_jump, find_time_problem, first, following
+from raftd.node.occurrences import after_jump, find_time_problem, first, next_occurrence
 
 JOB = NewJob(1, 0, 1_000, b"")
 BERLIN = ZoneInfo("Europe/Berlin")
@@ -21,7 +21,7 @@ def ms(*moment: int, zone: ZoneInfo = BERLIN) -> int:
 def times(plan: Plan, after_ms: int, count: int) -> list[str]:
     found = []
     for _ in range(count):
-        after_ms = following(plan, after_ms, after_ms)
+        after_ms = next_occurrence(plan, after_ms, after_ms)
         found.append(datetime.fromtimestamp(after_ms / 1000, BERLIN).isoformat())
     return found
 
@@ -92,15 +92,15 @@ def test_skipped_times_are_due_once_and_a_repeated_hour_has_no_times():
 def test_interval_is_regular():
     plan = Plan("t", JOB, every_ms=1_000)
     assert first(plan, 500) == 1_500
-    assert following(plan, 1_500, 1_500) == 2_500
-    assert following(plan, 1_500, 7_600) == 8_500
-    assert following(plan, 1_500, 8_500) == 9_500
+    assert next_occurrence(plan, 1_500, 1_500) == 2_500
+    assert next_occurrence(plan, 1_500, 7_600) == 8_500
+    assert next_occurrence(plan, 1_500, 8_500) == 9_500
 
 
 def test_fixed_time_in_past_is_due_once():
     plan = Plan("t", JOB, at_ms=1_000)
     assert first(plan, 5_000) == 1_000
-    assert following(plan, 1_000, 5_000) == 0
+    assert next_occurrence(plan, 1_000, 5_000) == 0
 
 
 @pytest.mark.parametrize(

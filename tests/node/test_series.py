@@ -6,6 +6,7 @@ import pytest
 
 from raftd.histogram import LATENCIES, Histogram, quantile
 from raftd.jobs import commands as c
+from raftd.jobs import operations
 from raftd.jobs.machine import StateMachine
 from raftd.node.job_events import JobEventBuffer
 from raftd.node.series import (
@@ -39,7 +40,7 @@ class Queue:
         self.entry(c.Batch(1, 1, self.seq, list(commands)))
 
     def put(self, tube: str, count: int) -> None:
-        self.run(c.PutMany(7, tube, [c.NewJob(1, 0, 60_000, b"x")] * count))
+        self.run(c.PutMany(7, tube, [operations.NewJob(1, 0, 60_000, b"x")] * count))
 
     def sample(self, times: int = 1) -> None:
         for _ in range(times):

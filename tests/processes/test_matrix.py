@@ -348,7 +348,7 @@ class ClientSession:
             w.encode_hello(w.SessionHello("", secrets.token_bytes(SESSION_TOKEN_BYTES), "", token))
         )
         w.decode_attached_hello(self._frame())
-        self._decoder.greeted()
+        self._decoder.raise_size_limit()
         self._id = 0
 
     def ask(self, operation: operations.Operation) -> object:

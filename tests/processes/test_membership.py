@@ -10,7 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from raftd.bench.local import LocalCluster, LocalError, LocalNode, wait_for
+from raftd.bench.local import LocalCluster, LocalNode, wait_for
+from raftd.errors import LocalError
 from tests import forks
 from tests.line_workload import LineWorkload
 from tests.processes.harness import ProcessCluster

@@ -24,8 +24,8 @@ BEANSTALKD = shutil.which("beanstalkd")
 START = int(os.environ.get("ORACLE_START", "1"))
 STREAMS = int(os.environ.get("ORACLE_STREAMS", "40"))
 #: Statistics that only raftd has, in any reply: they are excluded from the comparison.
-OURS = ("node", "role", "term", "leader", "commit-index", "applied-index", "nodes")
-_OUR_LINES = re.compile(rb"^(%b): .*\n" % "|".join(OURS).encode(), re.MULTILINE)
+RAFTD_ONLY_KEYS = ("node", "role", "term", "leader", "commit-index", "applied-index", "nodes")
+_OUR_LINES = re.compile(rb"^(%b): .*\n" % "|".join(RAFTD_ONLY_KEYS).encode(), re.MULTILINE)
 MASKED = re.compile(rb"^(age|time-left|pause-time-left|file): .*$", re.MULTILINE)
 #: beanstalkd quotes these names since 1.13.
 QUOTED = re.compile(rb'^(tube|name): "(.*)"$', re.MULTILINE)
@@ -412,7 +412,7 @@ def test_stats_have_the_same_keys_and_counts(servers):
         client.ask(b"put 0 0 0 99999\r\n" + b"x" * 99_999)
         assert client.delete(id)
         after = client.stats()
-        keys.append([key for key in after if key not in OURS])
+        keys.append([key for key in after if key not in RAFTD_ONLY_KEYS])
         # connections of the previous test can end meanwhile
         counted = [
             key

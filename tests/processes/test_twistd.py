@@ -17,7 +17,7 @@ import yaml
 
 from raftd import config as configuration
 from raftd.bench.local import LocalNode, free_ports, wait_for
-from raftd.tap import Options, find_port_remedy
+from raftd.tap import Options, port_conflict_hint
 from tests import forks
 from tests.processes.harness import TWISTD, Closed, LineClient, ProcessCluster
 
@@ -355,8 +355,8 @@ def test_port_in_use_prevents_startup(tmp_path):
 def test_message_about_a_default_port_has_a_configuration_with_other_ports(tmp_path):
     options = Options()
     options.parseOptions(["--data", str(tmp_path)])
-    assert find_port_remedy(options, 5) == ""
-    before, _, line = find_port_remedy(options, 11302).partition("FILE: ")
+    assert port_conflict_hint(options, 5) == ""
+    before, _, line = port_conflict_hint(options, 11302).partition("FILE: ")
     assert "--config" in before
     (tmp_path / "file").write_text(line)
     ports = configuration.load(str(tmp_path / "file")).address(1)

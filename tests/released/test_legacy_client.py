@@ -21,7 +21,7 @@ class LegacyClient:
         self._decoder = FrameDecoder()
         (hello,) = self._receive(listener.send(frame(b"raftd-client\x01" + b"\x91\xa0")))
         assert hello.startswith(b"raftd-client\x01")
-        self._decoder.greeted()
+        self._decoder.raise_size_limit()
 
     def send(self, *requests: list, ms: float = 30) -> list:
         """Return the replies to `requests`, in order, without ids and log indexes."""

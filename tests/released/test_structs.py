@@ -7,9 +7,10 @@ from typing import get_args, get_type_hints
 import msgspec
 import pytest
 
+from raftd.jobs.dump import dump
 from raftd.jobs.levels import Since
 from raftd.jobs.model import State
-from raftd.jobs.snapshot import dump, load
+from raftd.jobs.snapshot import load
 from tests.released.structs import (
     Example,
     extends,
@@ -131,7 +132,7 @@ def test_rows_of_a_snapshot():
     tube = machine.tubes["mail"]
     check_fields("_Tubes", tube, pause_ms=11, pause_until_ms=9012)
     check_fields("_Tubes", tube, total_jobs=13, cmd_delete=14, cmd_pause_tube=15)
-    check_fields("_Policies", tube, version=30, next_us=35, limited_until_ms=9036)
+    check_fields("_Policies", tube, version=30, bucket_full_us=35, limited_until_ms=9036)
     check_fields(
         "_Jobs",
         machine.jobs[1],

@@ -21,10 +21,10 @@ from raftd.server.line import LineServerFactory
 from raftd.server.reporter import EventReporter
 from raftd.server.stats import Counters
 from raftd.sim.cluster import SimCluster
-from raftd.web.callers import Callers
+from raftd.web.callers import RequestAuthenticator
 from raftd.web.operations import Operations
 from raftd.web.sessions import BrowserSessions
-from raftd.web.site import Call, Site
+from raftd.web.site import HttpRequest, Site
 from raftd.web.stream import Events
 from raftd.wire import client as w
 from raftd.wire.frames import FrameDecoder
@@ -128,13 +128,13 @@ class HttpListener:
         target, clock = listeners.cluster[node], cast(Any, listeners.cluster.scheduler)
         counters = listeners.counters[node]
         sessions = BrowserSessions(clock, "sim", node)
-        callers = Callers(target, clock, listeners.authentication[node], sessions)
+        callers = RequestAuthenticator(target, clock, listeners.authentication[node], sessions)
         reporter = EventReporter(node, counters, lambda configuration: None, lambda: None)
         self.events = Events(target, clock, reporter)
         router = router_of(target, clock, counters, sessions)
         operations = Operations(target, clock, counters)
 
-        async def handle(call: Call) -> None:
+        async def handle(call: HttpRequest) -> None:
             await callers.authenticate(call)
             if not await router.handles(call):
                 assert self.events.handles(call) or operations.handles(call)
@@ -220,7 +220,7 @@ def make_users(listeners: Listeners, token: str, node: int = 1) -> None:
 def decode_responses(data: bytes) -> list[w.Answer]:
     """Return the responses of the client protocol in `data`."""
     decoder = FrameDecoder()
-    decoder.greeted()
+    decoder.raise_size_limit()
     decoder.feed(data)
     responses = []
     while (body := decoder.next_frame()) is not None:

@@ -52,7 +52,7 @@ class Client:
     def __init__(self, listener: Listener, token: bytes = TOKEN, first: int = 1) -> None:
         self.listener = listener
         decoder = FrameDecoder()
-        decoder.greeted()
+        decoder.raise_size_limit()
         decoder.feed(listener.send(w.encode_hello(w.SessionHello("sim", token))))
         self.hello = w.decode_attached_hello(decoder.next_frame() or b"")
         self.next = first

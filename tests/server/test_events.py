@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftd.jobs import commands as c
+from raftd.jobs import operations
 from raftd.note import Note
 from raftd.raft.messages import AppendEntries
 from raftd.server.reporter import EventReporter
@@ -147,7 +148,9 @@ def test_gap_event_reports_dropped_events_of_same_log_entry():
     listener = Listener(cluster, cluster.leader)
     listener.node.job_events._ring = [None] * 4
     client = Client(cluster, cluster.leader)
-    client.submit(c.PutMany(client.session.number, "t", [c.NewJob(1, 0, 60_000, b"x")] * 6))
+    client.submit(
+        c.PutMany(client.session.number, "t", [operations.NewJob(1, 0, 60_000, b"x")] * 6)
+    )
     assert cluster.run(2_000, lambda: bool(client.results))
     first = listener.node.job_events[listener.node.job_events.begin]
     stream = listener.listen(**{"Last-Event-ID": f"{first.entry}.1"})

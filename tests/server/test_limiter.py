@@ -54,7 +54,7 @@ class BusyClient:
 
     def resume(self) -> None:
         while self.requests:
-            if not self.limiter.has_time(self.clock.seconds()):
+            if not self.limiter.has_time_budget(self.clock.seconds()):
                 self.limiter.wait(self)
                 return
             self.requests -= 1
@@ -116,11 +116,11 @@ class ConnectionLimiterTests(SynchronousTestCase):
         self.assertEqual(self.log, ["b"])
 
     def test_next_loop_iteration_has_new_time_budget(self) -> None:
-        self.assertTrue(self.limiter.has_time(self.clock.seconds()))
+        self.assertTrue(self.limiter.has_time_budget(self.clock.seconds()))
         self.clock.now_s += CLIENT_BUDGET_MS / 1000
-        self.assertFalse(self.limiter.has_time(self.clock.seconds()))
+        self.assertFalse(self.limiter.has_time_budget(self.clock.seconds()))
         self.clock.next_iteration()
-        self.assertTrue(self.limiter.has_time(self.clock.seconds()))
+        self.assertTrue(self.limiter.has_time_budget(self.clock.seconds()))
         self.clock.next_iteration()
         self.assertEqual(self.clock.calls, [])
 

@@ -325,7 +325,7 @@ class LineListenerTests(SynchronousTestCase):
             reply = self.listener.send(b"kick 9999999\r\n")
             moved.append(int(reply.removeprefix(b"KICKED ")))
         self.assertEqual(sum(moved), 2_000)
-        self.assertEqual(moved[0], (COSTS.entry - COSTS.commands) // COSTS.kicked + 1)
+        self.assertEqual(moved[0], (COSTS.entry - COSTS.commands) // COSTS.kick + 1)
 
     def test_half_closed_connection_without_progress_is_aborted(self) -> None:
         for node in self.listeners.cluster.config.voters:

@@ -62,7 +62,7 @@ def test_http_requests_are_rejected_immediately_with_an_older_node():
 def test_hello_with_session_waits_until_all_nodes_have_connected():
     listener = Listeners(3, has_leader=False).client()
     decoder = FrameDecoder()
-    decoder.greeted()
+    decoder.raise_size_limit()
     decoder.feed(listener.send(w.encode_hello(w.SessionHello("sim", TOKEN)), 3_000))
     assert w.decode_attached_hello(decoder.next_frame()).epoch == 1
 

@@ -20,7 +20,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from raftd.config import Config, Tls, TlsMode
 from raftd.limits import CLOSE_TIMEOUT_S, HELLO_TIMEOUT_S, MAX_UNKNOWN_PEERS
 from raftd.raft.messages import PreVote, PreVoteReply
-from raftd.server.network import is_certified
+from raftd.server.network import is_authenticated_peer
 from raftd.server.peer import PeerProtocol, PeerTransport, dial
 from raftd.wire.frames import FrameDecoder, frame
 from raftd.wire.peer import Hello, Refusal, RefusalCode, decode, decode_hello, encode, encode_hello
@@ -100,7 +100,7 @@ class PeerTransportTests(SynchronousTestCase):
     def decode_sent(self, protocol: PeerProtocol) -> list[object]:
         decoder = FrameDecoder()
         decoder.feed(protocol.transport.value())
-        decoder.greeted()
+        decoder.raise_size_limit()
         first = decoder.next_frame()
         assert first is not None
         messages: list[object] = [decode_hello(first)]
@@ -161,7 +161,7 @@ class PeerTransportTests(SynchronousTestCase):
 
         def configure(mode):
             config = Config("demo", "data", {}, tls=Tls("ca", "certificate", "key", mode=mode))
-            self.listener.is_certified = partial(is_certified, config)
+            self.listener.is_authenticated_peer = partial(is_authenticated_peer, config)
 
         configure(TlsMode.REQUIRED)
         refused = self.connect()

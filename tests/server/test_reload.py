@@ -47,12 +47,12 @@ def path(tmp_path):
 def test_changed_configuration_keys_are_found(path, changes, keys):
     running = config.load(str(path))
     path.write_text(yaml.safe_dump({**FILE, **changes}))
-    assert config.find_changes(running, 1, str(path), keeps_data=False) == keys
+    assert config.find_changes(running, 1, str(path), has_data_override=False) == keys
 
 
 def test_data_option_overrides_configuration_key(path, tmp_path):
     running = config.load(str(path), str(tmp_path / "option"))
-    assert config.find_changes(running, 1, str(path), keeps_data=True) == []
+    assert config.find_changes(running, 1, str(path), has_data_override=True) == []
 
 
 @pytest.mark.parametrize(
@@ -69,7 +69,7 @@ def test_configuration_that_cannot_start_node_is_rejected(path, text, problem):
     running = config.load(str(path))
     path.write_text(text)
     with pytest.raises(ConfigError, match=problem):
-        config.find_changes(running, 1, str(path), keeps_data=False)
+        config.find_changes(running, 1, str(path), has_data_override=False)
 
 
 def test_sighup_logs_changes_that_need_restart(tmp_path):

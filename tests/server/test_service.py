@@ -22,7 +22,7 @@ from raftd.limits import LIMITS, Limits
 from raftd.server.links import describe_majority
 from raftd.service import STOP_TIMEOUT_S, RaftdService
 from raftd.web.metrics import Metrics
-from raftd.web.origin import has_foreign_name
+from raftd.web.origin import has_unknown_host
 
 
 class LineClient(Protocol):
@@ -320,9 +320,9 @@ def test_browsers_can_use_configured_host_names(tmp_path, name, host):
     values = {"cluster": "t", "data": str(tmp_path), "nodes": NAMED_NODES, "http_names": [name]}
     names = RaftdService(config.check(values), 1, Clock())._web.site.names
     headers = {"Host": host, "Origin": f"https://{host}"}
-    assert not has_foreign_name("GET", headers.get, names)
-    assert has_foreign_name("GET", {**headers, "Host": "evil.example"}.get, names)
-    assert has_foreign_name("GET", {**headers, "Host": "["}.get, names)
+    assert not has_unknown_host("GET", headers.get, names)
+    assert has_unknown_host("GET", {**headers, "Host": "evil.example"}.get, names)
+    assert has_unknown_host("GET", {**headers, "Host": "["}.get, names)
 
 
 @pytest.mark.parametrize("name", ["*.example", "a b", "http://", "a:b"])

@@ -17,7 +17,7 @@ from raftd.errors import ConfigError, StorageError
 from raftd.raft.membership import Membership
 from raftd.raft.messages import Configuration
 from raftd.server.links import Links
-from raftd.server.network import find_address, is_certified
+from raftd.server.network import find_address, is_authenticated_peer
 from raftd.server.peer import PeerTransport
 from raftd.server.slots.cleanup import Cleanup
 from raftd.server.slots.manager import SlotManager
@@ -150,7 +150,9 @@ def test_certificate_covers_later_ids_only_with_auto_membership(monkeypatch):
     monkeypatch.setattr("raftd.server.tls.find_remote_uris", lambda _: {node_uri("sim", 2)})
     transport = SimpleNamespace(is_secure=True)
     for config, ids in [(CONFIG, [2, 102]), (replace(CONFIG, auto_membership=None), [2])]:
-        assert [id for id in (2, 3, 102, 103) if is_certified(config, transport, id)] == ids
+        assert [
+            id for id in (2, 3, 102, 103) if is_authenticated_peer(config, transport, id)
+        ] == ids
 
 
 @pytest.mark.parametrize(

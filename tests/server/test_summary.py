@@ -100,7 +100,7 @@ def run(cluster: SimCluster, *commands: c.Command) -> None:
 
 
 def put(cluster: SimCluster, tube: str, count: int = 1, pri: int = 1) -> None:
-    run(cluster, c.PutMany(0, tube, [c.NewJob(pri, 0, 60_000, b"x")] * count))
+    run(cluster, c.PutMany(0, tube, [operations.NewJob(pri, 0, 60_000, b"x")] * count))
 
 
 def newest(stream: FakeStream) -> dict[str, Any]:

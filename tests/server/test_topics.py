@@ -105,7 +105,7 @@ def test_message_deleted_after_timeout_is_restored_in_order(pri):
 def test_restored_message_expires_at_its_original_time(ttl_ms):
     cluster, listener = create_listener("second")
     other = Client(cluster, follower(cluster))
-    put = operations.Put("t", [c.NewJob(5, 0, 60_000, b"first")], ttl_ms=ttl_ms)
+    put = operations.Put("t", [operations.NewJob(5, 0, 60_000, b"first")], ttl_ms=ttl_ms)
     other.submit(c.Perform(other.session.number, put))
     assert cluster.run(1_000, lambda: bool(other.results))
     other.session.close()

@@ -114,14 +114,14 @@ class CrashPoint:
         for path, image in sorted(self.disk.files.items()):
             if not image.is_directory_entry_durable:
                 found.append((path, -1))
-            if len(image.cached) > len(image.platter):
+            if len(image.cached) > len(image.durable):
                 found.append((path, -2))
             size = self.disk.sector
             starts = range(0, len(image.cached), size)
             found += [
                 (path, start // size)
                 for start in starts
-                if image.cached[start : start + size] != image.platter[start : start + size]
+                if image.cached[start : start + size] != image.durable[start : start + size]
             ]
         return found
 
@@ -132,7 +132,7 @@ class CrashPoint:
         for path, image in disk.files.items():
             if (path, -2) in kept:
                 image.cached.extend(bytes(max(0, sizes[path] - len(image.cached))))
-                image.platter[:] = image.cached
+                image.durable[:] = image.cached
         return disk
 
 

@@ -718,7 +718,7 @@ def test_uncertain_tail_is_known_after_any_crash_during_its_removal():
         machine.start()
         corrupt_acknowledged_batch(machine)
         for image in machine.disk.files.values():
-            image.platter[:] = image.cached
+            image.durable[:] = image.cached
         machine.disk.fault = PowerFailure(crash_at)
         try:
             machine.start()

@@ -112,7 +112,7 @@ def test_damaged_vote_slot_is_repaired_before_the_other_is_overwritten():
             machine.write(state=HardState(4, 2))
             machine.disk.crash()
             machine.disk.files[f"{DATA}/vote.b"].cached[30] ^= 1
-            machine.disk.files[f"{DATA}/vote.b"].platter[30] ^= 1
+            machine.disk.files[f"{DATA}/vote.b"].durable[30] ^= 1
             machine.disk.fault = PowerFailure(crash_at)
             try:
                 machine.start()
@@ -139,7 +139,7 @@ def test_one_vote_slot_is_complete_after_any_crash():
         machine = Machine()
         machine.start()
         machine.write(state=HardState(4, 2))
-        machine.disk.files[f"{DATA}/vote.a"].platter[:] = b"rot"  # damaged at the next start
+        machine.disk.files[f"{DATA}/vote.a"].durable[:] = b"rot"  # damaged at the next start
         machine.disk.crash()
         machine.disk.fault = PowerFailure(crash_at)
         try:

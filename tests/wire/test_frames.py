@@ -74,7 +74,7 @@ def test_a_frame_that_exceeds_the_limit_is_refused_by_its_length():
 
 def test_the_limit_is_higher_after_the_hello():
     decoder = FrameDecoder()
-    decoder.greeted()
+    decoder.raise_size_limit()
     decoder.feed(frame(bytes(MAX_HELLO_FRAME_BYTES + 1)))
     assert len(decoder.next_frame()) == MAX_HELLO_FRAME_BYTES + 1
     decoder.feed((MAX_FRAME_BYTES + 1).to_bytes(4, "big"))

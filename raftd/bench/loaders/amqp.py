@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import struct
 
-from raftd.bench.loaders.connection import Connection, LoadError, unexpected_reply
+from raftd.bench.loaders.connection import Connection, unexpected_reply
+from raftd.errors import LoadError
 
 _METHOD, _HEADER, _BODY, _HEARTBEAT, _END = 1, 2, 3, 8, b"\xce"
 _CHANNEL = 1

@@ -7,7 +7,7 @@ import ssl
 from abc import ABC, abstractmethod
 
 from raftd.client.tls import TlsFiles, open_connection
-from raftd.errors import LoadError as LoadError
+from raftd.errors import LoadError
 
 #: Seconds to wait for a reply before failing the measurement.
 REPLY_TIMEOUT_S = 10.0

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import struct
 
-from raftd.bench.loaders.connection import Connection, LoadError
+from raftd.bench.loaders.connection import Connection
+from raftd.errors import LoadError
 
 USER = "bench"
 _PROTOCOL_VERSION = 3 << 16

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import os
 
-from raftd.bench.loaders.connection import Connection, LoadError, unexpected_reply
+from raftd.bench.loaders.connection import Connection, unexpected_reply
+from raftd.errors import LoadError
 from raftd.jobs import operations
 from raftd.jobs import replies as r
 from raftd.limits import SESSION_TOKEN_BYTES
@@ -42,7 +43,7 @@ class RaftdConnection(Connection):
         )
         while (hello_body := self._decoder.next_frame()) is None:
             self._decoder.feed(self._read())
-        self._decoder.greeted()
+        self._decoder.raise_size_limit()
         w.decode_attached_hello(hello_body)
 
     def _request(self, operation: operations.Operation, count: int = 0) -> bytes:

@@ -69,7 +69,7 @@ def _describe(reply: JoinReply | None) -> str:
     return "host name not found"
 
 
-class Newcomer(MultiService):
+class JoiningNode(MultiService):
     """The service that runs in place of a node until `on_admitted` is called with its identity."""
 
     _log = Logger("raftd")

@@ -15,7 +15,7 @@ from twisted.python.failure import Failure
 from raftd.config import Config
 from raftd.errors import FrameError
 from raftd.limits import HELLO_TIMEOUT_S
-from raftd.server.network import Network, find_address, is_certified
+from raftd.server.network import Network, find_address, is_authenticated_peer
 from raftd.server.sockets import is_secure
 from raftd.storage.vote import Identity
 from raftd.wire.frames import FrameDecoder
@@ -44,7 +44,7 @@ def check_request(
     config: Config, node: int, transport: Any, request: JoinRequest
 ) -> Declined | None:
     """Return `Declined` if the request is unauthenticated or not meant for `node`, else None."""
-    if not is_certified(config, transport, request.slot):
+    if not is_authenticated_peer(config, transport, request.slot):
         return Declined(f"the certificate does not belong to slot {request.slot} of this cluster")
     slot = config.find_slot(node)
     if (request.cluster, request.to) != (config.cluster, slot):
@@ -121,7 +121,7 @@ class Requester:
 
         def message_received(transport: Any, message: object) -> None:
             nonlocal reply
-            if not is_certified(config, transport, slot):
+            if not is_authenticated_peer(config, transport, slot):
                 reply = Declined("the peer's certificate belongs to another slot or cluster")
             elif isinstance(message, JoinReply):
                 reply = message

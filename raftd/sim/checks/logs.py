@@ -22,7 +22,7 @@ from raftd.sim.checks.records import (
 from raftd.sim.process import Process
 
 
-def _follows(before: Configuration, after: Configuration) -> bool:
+def _is_valid_transition(before: Configuration, after: Configuration) -> bool:
     """Return whether `after` may follow `before`: their quorums must always intersect (I10)."""
     if before.outgoing:
         return after.voters == before.voters and not after.outgoing
@@ -95,7 +95,7 @@ def entry_appended(run: RunRecord, record: ProcessRecord, entry: Entry) -> None:
         before = record.configurations[-1]
         logged = LoggedConfiguration(entry.index, decode(entry.data))
         require(
-            _follows(before.configuration, logged.configuration),
+            _is_valid_transition(before.configuration, logged.configuration),
             "I10",
             f"configuration {logged} follows {before}: their quorums may not intersect",
         )

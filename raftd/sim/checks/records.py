@@ -84,7 +84,7 @@ class ProcessRecord:
         #: Total work done, in budget steps.
         self.total_steps = 0
         #: Extra budget steps allowed for expensive entries in the current loop iteration.
-        self.request_steps = 0
+        self.allowed_extra_steps = 0
         #: Term and voter of each vote received while this process was not the leader.
         self.votes: set[tuple[int, int]] = set()
         #: Term, incarnation and match index of each peer, while this process is leader.

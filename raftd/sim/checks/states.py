@@ -71,7 +71,7 @@ def watch_apply(run: RunRecord, process: Process) -> None:
         )
         if steps > max_steps:
             extra_steps = _steps_beyond_budget(run, decode_payload(data) if data else None)
-            record.request_steps += extra_steps
+            record.allowed_extra_steps += extra_steps
             max_steps += extra_steps
         require(
             machine.level < 2 or steps <= max_steps,
@@ -119,7 +119,7 @@ def _steps_beyond_budget(run: RunRecord, payload: Payload | None) -> int:
         for command in [*payload.commands, *requested]
         if isinstance(command, PutMany | operations.Put)
     )
-    return request_steps + 2 * puts * run.costs.died
+    return request_steps + 2 * puts * run.costs.eviction
 
 
 def watch_snapshots(run: RunRecord, process: Process) -> None:

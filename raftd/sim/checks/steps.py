@@ -30,11 +30,11 @@ def check_step(run: RunRecord, process: Process) -> None:
         require(
             process.node.machine.level < 2
             or used
-            <= _ITERATION_ENTRIES * run.costs.entry + _ITERATION_SLACK + record.request_steps,
+            <= _ITERATION_ENTRIES * run.costs.entry + _ITERATION_SLACK + record.allowed_extra_steps,
             "cost",
             f"a loop iteration on node {process.node_id} takes {used} steps",
         )
-        record.request_steps = 0
+        record.allowed_extra_steps = 0
     log = raft.log
     entries, last_index, commit_index = record.entries, log.last_index, log.commit_index
     if len(entries) != last_index or (

@@ -11,7 +11,7 @@ _HOUR_S = 3_600
 
 def step_clock(sim: Simulation, fault: Fault) -> bool:
     """Set a wall clock forward or back permanently."""
-    sim.wall_offset_s[fault.node] += (-3_600, -1, 1, 3_600)[fault.numbers[2] % 4]
+    sim.wall_offset_s[fault.node] += (-3_600, -1, 1, 3_600)[fault.random_values[2] % 4]
     return True
 
 
@@ -19,11 +19,18 @@ def restart_with_wrong_clocks(sim: Simulation, fault: Fault) -> bool:
     """Restart all nodes or their machines, with temporarily wrong clocks on some of them."""
     processes = list(sim.running.values())
     for process in processes:
-        sim.end(process, power=bool(fault.numbers[2] & 1))
+        sim.end(process, power=bool(fault.random_values[2] & 1))
         sim.start_later(process.node_id, fault.duration_ms)
-    nodes = sim.nodes if fault.numbers[2] & 2 else [sim.nodes[fault.numbers[3] % len(sim.nodes)]]
+    nodes = (
+        sim.nodes
+        if fault.random_values[2] & 2
+        else [sim.nodes[fault.random_values[3] % len(sim.nodes)]]
+    )
     _set_clocks(
-        sim, nodes, _HOUR_S if fault.numbers[2] & 4 else -_HOUR_S, 2 * fault.duration_ms + 1_000
+        sim,
+        nodes,
+        _HOUR_S if fault.random_values[2] & 4 else -_HOUR_S,
+        2 * fault.duration_ms + 1_000,
     )
     return bool(processes)
 
@@ -32,7 +39,9 @@ def skew_leader_clock(sim: Simulation, fault: Fault) -> bool:
     """Temporarily set the leader's clock an hour forward or back."""
     leader = sim.leader()
     if leader is not None:
-        _set_clocks(sim, [leader], _HOUR_S if fault.numbers[2] & 1 else -_HOUR_S, fault.duration_ms)
+        _set_clocks(
+            sim, [leader], _HOUR_S if fault.random_values[2] & 1 else -_HOUR_S, fault.duration_ms
+        )
     return leader is not None
 
 

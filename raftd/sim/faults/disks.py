@@ -27,7 +27,7 @@ def stall(sim: Simulation, fault: Fault) -> bool:
 
 def fail_write(sim: Simulation, fault: Fault) -> bool:
     """Make the next write or sync fail."""
-    sim.disks[fault.node].fail_next(("write", "sync")[fault.numbers[2] % 2])
+    sim.disks[fault.node].fail_next(("write", "sync")[fault.random_values[2] % 2])
     return fault.process is not None
 
 
@@ -45,14 +45,14 @@ def fill(sim: Simulation, fault: Fault) -> bool:
     if disk.is_full:
         return False
     disk.is_full = True
-    sim.scheduler.after(fault.duration_ms * US_PER_MS, disk.make_space)
+    sim.scheduler.after(fault.duration_ms * US_PER_MS, disk.clear_disk_full)
     return True
 
 
 def limit_space(sim: Simulation, fault: Fault) -> bool:
     """Limit the free space on one disk or on all disks."""
-    for disk in sim.disks.values() if fault.numbers[2] % 2 else [sim.disks[fault.node]]:
-        disk.leave_space(_FREE_BYTES[fault.numbers[3] % len(_FREE_BYTES)])
+    for disk in sim.disks.values() if fault.random_values[2] % 2 else [sim.disks[fault.node]]:
+        disk.limit_free_space(_FREE_BYTES[fault.random_values[3] % len(_FREE_BYTES)])
         sim.scheduler.after(
             (_MIN_LOW_DISK_DURATION_MS + fault.duration_ms) * US_PER_MS, disk.remove_limit
         )
@@ -68,13 +68,13 @@ def corrupt(sim: Simulation, fault: Fault) -> bool:
     target = sim.damage.node or fault.node
     if target in sim.unusable:
         return False
-    if fault.numbers[3] % 2:
+    if fault.random_values[3] % 2:
         power_off_all_except(sim, target, fault.duration_ms, 3_000)
     crash(sim, target, fault.duration_ms)
     for offset in range(len(DAMAGES)):
-        if _damage_disk(sim, target, DAMAGES[(fault.numbers[2] + offset) % len(DAMAGES)]):
-            if fault.numbers[1] % 4 == 0:
-                sim.disks[target].interrupt_in(1 + fault.numbers[1] // 4 % 15, power=True)
+        if _damage_disk(sim, target, DAMAGES[(fault.random_values[2] + offset) % len(DAMAGES)]):
+            if fault.random_values[1] % 4 == 0:
+                sim.disks[target].interrupt_in(1 + fault.random_values[1] // 4 % 15, power=True)
             return True
     return False
 

@@ -35,10 +35,12 @@ def power_off_after_reply(sim: Simulation, fault: Fault) -> bool:
         sim.count_event("power loss after a reply: done")
         sim.end(leader_process, power=True)
         sim.start_later(leader, 3 * sim.options.election_timeout_ms + fault.duration_ms)
-        if fault.numbers[2] % 2:
+        if fault.random_values[2] % 2:
             damage_log_tail(
                 sim,
-                leader if fault.numbers[2] % 4 == 1 else others[fault.numbers[3] % len(others)],
+                leader
+                if fault.random_values[2] % 4 == 1
+                else others[fault.random_values[3] % len(others)],
                 fault.duration_ms,
             )
         for step in range(30):
@@ -88,10 +90,10 @@ def diverge_logs(sim: Simulation, fault: Fault) -> bool:
             None,
         )
         if new is None or (
-            fault.numbers[2] % 4 in (0, 3) and not new.node.raft.has_committed_in_term
+            fault.random_values[2] % 4 in (0, 3) and not new.node.raft.has_committed_in_term
         ):
             sim.scheduler.after(_POLL_US, poll)
-        elif fault.numbers[2] % 4 == 1:
+        elif fault.random_values[2] % 4 == 1:
             cut_links(sim, {*links, *_find_links(sim, new.node_id)}, _PARTITION_MS)
             _run_figure_8(sim, leader, new)
         else:

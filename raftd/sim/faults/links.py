@@ -29,10 +29,10 @@ def restore_links(sim: Simulation, links: set[tuple[int, int]]) -> None:
 
 def partition(sim: Simulation, fault: Fault) -> bool:
     """Partition the network in one of the `SHAPES`."""
-    first = fault.numbers[2] % len(sim.nodes)
+    first = fault.random_values[2] % len(sim.nodes)
     nodes = sim.nodes[first:] + sim.nodes[:first]
     half = len(nodes) // 2
-    shape = SHAPES[fault.numbers[3] % len(SHAPES)]
+    shape = SHAPES[fault.random_values[3] % len(SHAPES)]
     if shape == "isolation":
         reachable = {
             peer: {fault.node} if peer == fault.node else set(nodes) - {fault.node}
@@ -79,10 +79,10 @@ def block_replies_to_leader(sim: Simulation, fault: Fault) -> bool:
     if leader is None or not others:
         return False
     cut_ms = fault.duration_ms + 2 * sim.options.election_timeout_ms
-    if fault.numbers[3] % 3 == 0:
+    if fault.random_values[3] % 3 == 0:
         return cut_links(sim, {(other, leader) for other in others}, cut_ms)
     timeout_us = sim.options.election_timeout_ms * US_PER_MS
-    cut_after_us = 3 * timeout_us + fault.numbers[2] % (2 * timeout_us)
+    cut_after_us = 3 * timeout_us + fault.random_values[2] % (2 * timeout_us)
     links = {(leader, other) for other in others}
 
     def set_delay(delay_us: int) -> None:
@@ -124,21 +124,21 @@ def _schedule_stale_reads(sim: Simulation, leader: int, ms: int) -> None:
 
 
 def cut_one_way(sim: Simulation, fault: Fault) -> bool:
-    other = sim.nodes[fault.numbers[2] % len(sim.nodes)]
+    other = sim.nodes[fault.random_values[2] % len(sim.nodes)]
     return other != fault.node and cut_links(sim, {(fault.node, other)}, fault.duration_ms)
 
 
 def break_connection(sim: Simulation, fault: Fault) -> bool:
-    other = sim.nodes[fault.numbers[2] % len(sim.nodes)]
+    other = sim.nodes[fault.random_values[2] % len(sim.nodes)]
     return other != fault.node and sim.network.break_connection(
         min(fault.node, other), max(fault.node, other)
     )
 
 
 def slow_down_link(sim: Simulation, fault: Fault) -> bool:
-    other = sim.nodes[fault.numbers[2] % len(sim.nodes)]
+    other = sim.nodes[fault.random_values[2] % len(sim.nodes)]
     extra_delay_us = sim.network.extra_delay_us
-    extra_delay_us[fault.node, other] = 20_000 + fault.numbers[3] % 800_000
+    extra_delay_us[fault.node, other] = 20_000 + fault.random_values[3] % 800_000
     sim.scheduler.after(
         fault.duration_ms * US_PER_MS, extra_delay_us.pop, (fault.node, other), None
     )

@@ -26,10 +26,10 @@ _MAX_ATTEMPTS = 10
 
 def transfer_leadership(sim: Simulation, fault: Fault) -> bool:
     """Request a leadership transfer between random nodes, including failed ones."""
-    contacted = sim.process_for(fault.numbers[2])
+    contacted = sim.choose_process(fault.random_values[2])
     if contacted is None:
         return False
-    target = sim.nodes[fault.numbers[3] % len(sim.nodes)]
+    target = sim.nodes[fault.random_values[3] % len(sim.nodes)]
     contacted.call_soon(
         contacted.node.administer, TransferLeadership(target), partial(_transfer_finished, sim)
     )
@@ -44,7 +44,7 @@ def _transfer_finished(sim: Simulation, result: AdminResult) -> None:
 
 def add_node(sim: Simulation, fault: Fault) -> bool:
     """Add a new node, which starts some time after it has become a member."""
-    contacted = sim.process_for(fault.numbers[2])
+    contacted = sim.choose_process(fault.random_values[2])
     if contacted is None or not sim.spares:
         return False
     new = sim.spares.pop(0)
@@ -54,7 +54,7 @@ def add_node(sim: Simulation, fault: Fault) -> bool:
         sim.note(f"addition of node {new}: {result}")
         if result.is_done:
             sim.nodes.append(new)
-            sim.start_later(new, fault.numbers[3] % sim.options.max_fault_ms)
+            sim.start_later(new, fault.random_values[3] % sim.options.max_fault_ms)
 
     contacted.call_soon(
         contacted.node.administer, AddMember(new, MemberAddress("sim", new)), result_received
@@ -64,7 +64,7 @@ def add_node(sim: Simulation, fault: Fault) -> bool:
 
 def remove_node(sim: Simulation, fault: Fault) -> bool:
     """Remove a node if enough other nodes remain."""
-    contacted = sim.process_for(fault.numbers[2])
+    contacted = sim.choose_process(fault.random_values[2])
     voters = sim.checks.configuration.voters
     if (
         contacted is None
@@ -99,7 +99,7 @@ def interrupt_removal(sim: Simulation, fault: Fault) -> bool:
         return False
     leader_process = sim.running[leader]
     others = [voter for voter in voters if voter != leader]
-    removed = others[fault.numbers[2] % len(others)]
+    removed = others[fault.random_values[2] % len(others)]
     results: list[AdminResult] = []
     poll_us = sim.options.conditions.delay_us[0] * 4 // 5  # shorter than any message delay
     until_us = (
@@ -130,12 +130,12 @@ def interrupt_removal(sim: Simulation, fault: Fault) -> bool:
         else:
             sim.end(leader_process, power=True)
             restore_links(sim, links)
-            if fault.numbers[3] % 3 == 0 and len(others) > 2 and sim.damage.node is None:
+            if fault.random_values[3] % 3 == 0 and len(others) > 2 and sim.damage.node is None:
                 sim.damage.node = leader
                 sim.unusable.add(leader)
                 sim.count_event("interrupted removal: the leader's machine is lost")
                 return
-            if fault.numbers[3] % 3 == 1:
+            if fault.random_values[3] % 3 == 1:
                 sim.start_later(
                     leader_process.node_id, 3 * sim.options.election_timeout_ms + fault.duration_ms
                 )
@@ -168,14 +168,14 @@ def replace_node(sim: Simulation, fault: Fault) -> bool:
         RemoveMember(fault.node),
         AddMember(new, MemberAddress("sim", new)),
     ]
-    if fault.numbers[2] % 2:
+    if fault.random_values[2] % 2:
         requests.reverse()
     attempts = iter(range(_MAX_ATTEMPTS))
 
     def send_request() -> None:
         if not requests or sim.healed or next(attempts, None) is None:
             return
-        contacted = sim.process_for(fault.numbers[3])
+        contacted = sim.choose_process(fault.random_values[3])
         if contacted is None:
             sim.scheduler.after(_RETRY_MS * US_PER_MS, send_request)
         else:
@@ -198,11 +198,11 @@ def replace_node(sim: Simulation, fault: Fault) -> bool:
 
 def request_invalid_change(sim: Simulation, fault: Fault) -> bool:
     """Send an invalid administrative request, and check that it is rejected (R28)."""
-    contacted = sim.process_for(fault.numbers[2])
+    contacted = sim.choose_process(fault.random_values[2])
     if contacted is None:
         return False
     members = sorted(sim.checks.members)
-    member, unknown_node = members[fault.numbers[3] % len(members)], 1_000
+    member, unknown_node = members[fault.random_values[3] % len(members)], 1_000
     request = (
         AddMember(member, MemberAddress("sim", unknown_node)),
         AddMember(0, MemberAddress("sim", unknown_node)),
@@ -210,7 +210,7 @@ def request_invalid_change(sim: Simulation, fault: Fault) -> bool:
         RemoveMember(unknown_node),
         PromoteMember(unknown_node),
         TransferLeadership(unknown_node),
-    )[fault.numbers[3] % 6]
+    )[fault.random_values[3] % 6]
 
     def result_received(result: AdminResult) -> None:
         sim.note(f"{request}: {result}")

@@ -29,12 +29,12 @@ def kill(sim: Simulation, fault: Fault) -> bool:
 
 
 def power_off_during_write(sim: Simulation, fault: Fault) -> bool:
-    sim.disks[fault.node].interrupt_in(1 + fault.numbers[2] % 8, power=True)
+    sim.disks[fault.node].interrupt_in(1 + fault.random_values[2] % 8, power=True)
     return fault.process is not None
 
 
 def kill_during_write(sim: Simulation, fault: Fault) -> bool:
-    sim.disks[fault.node].interrupt_in(1 + fault.numbers[2] % 8, power=False)
+    sim.disks[fault.node].interrupt_in(1 + fault.random_values[2] % 8, power=False)
     return fault.process is not None
 
 
@@ -97,7 +97,7 @@ def upgrade(sim: Simulation, fault: Fault) -> bool:
     if fault.process is None or fault.process.stopped:
         return False
     sim.levels[fault.node] = FEATURE_LEVEL + 1
-    if fault.numbers[2] % 2:
+    if fault.random_values[2] % 2:
         restart_gracefully(sim, replace(fault, duration_ms=10))
     else:
         crash(sim, fault.node, 10, power=False)

@@ -24,7 +24,7 @@ def _take_follower_offline(sim: Simulation, fault: Fault) -> bool:
     """Stop a follower for so long that it needs a snapshot. Return whether it was stopped."""
     if fault.process is None or fault.process.node.raft.is_leader or len(sim.nodes) < 3:
         return False
-    sim.end(fault.process, power=bool(fault.numbers[2] & 1))
+    sim.end(fault.process, power=bool(fault.random_values[2] & 1))
     sim.start_later(fault.node, _OFFLINE_MS)
     return True
 
@@ -57,7 +57,7 @@ def interrupt_transfer(sim: Simulation, fault: Fault) -> bool:
         ):
             return False
         pair = min(fault.node, leader.node_id), max(fault.node, leader.node_id)
-        choice = fault.numbers[3] % 4
+        choice = fault.random_values[3] % 4
         sim.count_event("interrupted transfer: done")
         if choice == 0:
             sim.network.break_connection(*pair)
@@ -97,7 +97,7 @@ def corrupt_transfer(sim: Simulation, fault: Fault) -> bool:
 
 def take_backup(sim: Simulation, fault: Fault) -> bool:
     """Take a backup, and check that it contains the state at its index."""
-    contacted = sim.process_for(fault.numbers[2])
+    contacted = sim.choose_process(fault.random_values[2])
     if contacted is None:
         return False
     copied = bytearray()

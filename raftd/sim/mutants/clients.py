@@ -54,7 +54,9 @@ def _replies_to_waiting_reserves_deleted(original: Any) -> Any:
     return lambda self, answered, waiting: original(self, answered, [])
 
 
-@mutant("job delivered to a detached session", reservations, "deliver_job", by_seeds=False)
+@mutant(
+    "job delivered to a detached session", reservations, "deliver_job", detected_by_simulator=False
+)
 def _job_delivered_to_a_detached_session(original: Any) -> Any:
     def deliver_job(machine: StateMachine, tube: Any, wait: Wait, job: Any) -> None:
         session = wait.session
@@ -65,7 +67,7 @@ def _job_delivered_to_a_detached_session(original: Any) -> Any:
     return deliver_job
 
 
-@mutant("new session mistaken for the old one", Session, "_attached", by_seeds=False)
+@mutant("new session mistaken for the old one", Session, "_attached", detected_by_simulator=False)
 def _new_session_mistaken_for_the_old_one(original: Any) -> Any:
     def attached(self: Session, hello: AttachedHello, now_s: float) -> None:
         # Recognize the session by its epoch instead of its number.

@@ -11,7 +11,7 @@ from raftd.jobs import commands as c
 from raftd.jobs import connections, job_operations, machine, queues, reservations, transitions
 from raftd.jobs import operations as o
 from raftd.jobs import replies as r
-from raftd.jobs.keys import Keys
+from raftd.jobs.keys import IdempotencyKeys
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import Session as JobSession
 from raftd.jobs.model import State
@@ -68,7 +68,7 @@ def _job_reserved_for_a_closed_session(original: Any) -> Any:
 @mutant("timers fire in the wrong order", machine, "fire_timers")
 def _timers_fire_in_the_wrong_order(original: Any) -> Any:
     def fire_timers(queue: Queue) -> None:
-        while queue.steps < queue.limit and (
+        while queue.steps < queue.step_limit and (
             due := [timer for timer in queue.timers if timer[0] <= queue.now_ms]
         ):
             queue.steps += queue.costs.timer
@@ -157,7 +157,7 @@ def _deadline_of_a_touched_job_not_updated(original: Any) -> Any:
     return job_touched
 
 
-@mutant("kick without a step limit", transitions, "TRANSITIONS", by_seeds=False)
+@mutant("kick without a step limit", transitions, "TRANSITIONS", detected_by_simulator=False)
 def _kick_without_a_step_limit(original: Any) -> Any:
     def kick(original: Any, *args: Any) -> Any:
         return _without_limit(original)(*args)
@@ -182,11 +182,11 @@ def _dispatch_without_a_step_limit(original: Any) -> Any:
 
 def _without_limit(original: Any) -> Any:
     def without_limit(queue: Queue, *args: Any) -> Any:
-        before, queue.limit = queue.limit, 1 << 62
+        before, queue.step_limit = queue.step_limit, 1 << 62
         try:
             return original(queue, *args)
         finally:
-            queue.limit = before
+            queue.step_limit = before
 
     return without_limit
 
@@ -219,7 +219,7 @@ def _waiting_sessions_overtaken_between_two_entries(original: Any) -> Any:
     "remaining tubes dispatched in the wrong order",
     reservations,
     "dispatch_remaining",
-    by_seeds=False,
+    detected_by_simulator=False,
 )
 def _remaining_tubes_dispatched_in_the_wrong_order(original: Any) -> Any:
     def dispatch_remaining(queue: Queue) -> None:
@@ -230,7 +230,7 @@ def _remaining_tubes_dispatched_in_the_wrong_order(original: Any) -> Any:
     return dispatch_remaining
 
 
-@mutant("idempotency keys not stored", Keys, "find")
+@mutant("idempotency keys not stored", IdempotencyKeys, "find")
 def _idempotency_keys_not_stored(original: Any) -> Any:
     return lambda self, key, now_ms: None
 

@@ -17,14 +17,16 @@ from raftd.node.reads import Reads
 from raftd.node.replica import Replica
 from raftd.node.schedules import ScheduleProposals
 from raftd.node.session import Read, Session
-from raftd.node.wall_clock import MachineClocks
+from raftd.node.wall_clock import SystemClocks
 from raftd.raft.messages import Entry
 from raftd.raft.ready import Ready
 from raftd.sim.mutants.registry import mutant
 from raftd.wire.peer import Refusal
 
 
-@mutant("incarnation used before it is durable", Replica, "_reopen_gateway", by_seeds=False)
+@mutant(
+    "incarnation used before it is durable", Replica, "_reopen_gateway", detected_by_simulator=False
+)
 def _incarnation_used_early(original: Any) -> Any:
     def reopen(self: Replica) -> None:
         original(self)
@@ -34,12 +36,12 @@ def _incarnation_used_early(original: Any) -> Any:
     return reopen
 
 
-@mutant("log time follows the wall clock after a restart", MachineClocks, "log_ms")
+@mutant("log time follows the wall clock after a restart", SystemClocks, "log_ms")
 def _log_time_follows_wall_clock(original: Any) -> Any:
     return property(lambda self: self.wall_ms)
 
 
-@mutant("wiped disk accepted", Admission, "check", by_seeds=False)
+@mutant("wiped disk accepted", Admission, "check", detected_by_simulator=False)
 def _wiped_disk_accepted(original: Any) -> Any:
     def check(self: Admission, hello: Any, machine: StateMachine) -> Refusal | None:
         known = machine.directories.get(hello.node) or self._store.identity.peers.get(
@@ -57,7 +59,7 @@ def _wiped_disk_accepted(original: Any) -> Any:
     "directory ids not replicated",
     LeaderProposals,
     "_propose_directories",
-    by_seeds=False,
+    detected_by_simulator=False,
 )
 def _directory_ids_not_replicated(original: Any) -> Any:
     return lambda self, machine: None
@@ -112,7 +114,7 @@ def _memory_not_released(original: Any) -> Any:
     return reply_received
 
 
-@mutant("read one entry too early", Reads, "run", by_seeds=False)
+@mutant("read one entry too early", Reads, "run", detected_by_simulator=False)
 def _read_one_entry_early(original: Any) -> Any:
     def run(self: Reads, machine: StateMachine, is_open: bool) -> None:
         """Run a read one entry early, and report the later index."""
@@ -212,7 +214,7 @@ def _unlimited_batch(original: Any) -> Any:
     return make_batch
 
 
-@mutant("unlimited loop iteration", Replica, "apply", by_seeds=False)
+@mutant("unlimited loop iteration", Replica, "apply", detected_by_simulator=False)
 def _unlimited_iteration(original: Any) -> Any:
     def apply(self: Replica, entries: list[Entry]) -> list[Entry]:
         share = self._node.budgets.entries
@@ -229,15 +231,20 @@ def _reads_without_cost(original: Any) -> Any:
     return lambda self, machine, result: 0
 
 
-@mutant("closed gateway accepts commands", Gateway, "enqueue", by_seeds=False)
+@mutant("closed gateway accepts commands", Gateway, "enqueue", detected_by_simulator=False)
 def _closed_gateway_accepts_commands(original: Any) -> Any:
     def enqueue(self: Gateway, session: Session) -> None:
-        self._with_commands[session] = None
+        self._sessions_with_commands[session] = None
 
     return enqueue
 
 
-@mutant("clients not notified after a snapshot", Gateway, "snapshot_installed", by_seeds=False)
+@mutant(
+    "clients not notified after a snapshot",
+    Gateway,
+    "snapshot_installed",
+    detected_by_simulator=False,
+)
 def _clients_not_notified(original: Any) -> Any:
     return Gateway.applied
 

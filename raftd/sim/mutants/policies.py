@@ -85,7 +85,10 @@ def _number_of_dead_jobs_never_decreases(original: Any) -> Any:
 
 
 @mutant(
-    "size limit of dead letter tubes ignored", policies, "_make_dead_letter_room", by_seeds=False
+    "size limit of dead letter tubes ignored",
+    policies,
+    "_make_dead_letter_room",
+    detected_by_simulator=False,
 )
 def _size_limit_of_dead_letter_tubes_ignored(original: Any) -> Any:
     return lambda machine, tube, jobs: True
@@ -152,7 +155,7 @@ def _use_of_a_tube_does_not_postpone_its_expiration(original: Any) -> Any:
     )
 
 
-@mutant("rate limit ignored", reservations, "take_token")
+@mutant("rate limit ignored", reservations, "consume_rate_token")
 def _rate_limit_ignored(original: Any) -> Any:
     return lambda machine, tube: None
 
@@ -169,7 +172,7 @@ def _version_of_a_policy_not_checked(original: Any) -> Any:
     )
 
 
-@mutant("cycle of dead letter tubes accepted", policies, "forms_cycle", by_seeds=False)
+@mutant("cycle of dead letter tubes accepted", policies, "forms_cycle", detected_by_simulator=False)
 def _cycle_of_dead_letter_tubes_accepted(original: Any) -> Any:
     return lambda tube, find_policy: False
 
@@ -213,7 +216,7 @@ def _moved_dead_letter_still_counted_as_dead(original: Any) -> Any:
     return lambda machine, job: None
 
 
-@mutant("occurrence put by each leader", occurrences, "tick", by_seeds=False)
+@mutant("occurrence put by each leader", occurrences, "tick", detected_by_simulator=False)
 def _occurrence_put_by_each_leader(original: Any) -> Any:
     def tick(machine: Any, command: c.Tick) -> None:
         schedule = machine.schedules.by_name.get(command.name)

@@ -101,7 +101,7 @@ def _time_stamps_from_the_wall_clock(original: Any) -> Any:
     return append
 
 
-@mutant("log time estimate decreases", LogClock, "estimate_ms", by_seeds=False)
+@mutant("log time estimate decreases", LogClock, "estimate_ms", detected_by_simulator=False)
 def _estimate_decreases(original: Any) -> Any:
     def estimate_ms(self: LogClock, now_ms: int) -> int | None:
         return (
@@ -113,7 +113,12 @@ def _estimate_decreases(original: Any) -> Any:
     return estimate_ms
 
 
-@mutant("leader does not wait for a log time estimate", Election, "_conclude", by_seeds=False)
+@mutant(
+    "leader does not wait for a log time estimate",
+    Election,
+    "_conclude",
+    detected_by_simulator=False,
+)
 def _leader_does_not_wait_for_an_estimate(original: Any) -> Any:
     def conclude(self: Election) -> None:
         if self._tally.won:
@@ -201,7 +206,12 @@ def _durable_index_not_reduced(original: Any) -> Any:
     return truncate
 
 
-@mutant("whole durable log acknowledged", Follower, "append_entries_received", by_seeds=False)
+@mutant(
+    "whole durable log acknowledged",
+    Follower,
+    "append_entries_received",
+    detected_by_simulator=False,
+)
 def _whole_durable_log_acknowledged(original: Any) -> Any:
     def append_entries_received(self: Follower, sender: int, message: AppendEntries) -> None:
         messages, log = self._raft.output.send_now, self._raft.log
@@ -254,7 +264,10 @@ def _read_round_reused(original: Any) -> Any:
 
 
 @mutant(
-    "snapshot removes a matching log tail", Follower, "install_snapshot_received", by_seeds=False
+    "snapshot removes a matching log tail",
+    Follower,
+    "install_snapshot_received",
+    detected_by_simulator=False,
 )
 def _snapshot_removes_a_matching_tail(original: Any) -> Any:
     def install_snapshot_received(self: Follower, sender: int, message: InstallSnapshot) -> None:
@@ -271,7 +284,12 @@ def _snapshot_removes_a_matching_tail(original: Any) -> Any:
     return install_snapshot_received
 
 
-@mutant("replaced entries sent from the disk", Replication, "entries_fetched", by_seeds=False)
+@mutant(
+    "replaced entries sent from the disk",
+    Replication,
+    "entries_fetched",
+    detected_by_simulator=False,
+)
 def _replaced_entries_sent(original: Any) -> Any:
     def entries_fetched(self: Replication, fetch: Any, entries: Any) -> None:
         progress: Any = self.progress.get(fetch.peer)
@@ -361,7 +379,9 @@ def _removed_while_joint(original: Any) -> Any:
     return is_removed
 
 
-@mutant("truncated configuration stays in effect", Membership, "truncated", by_seeds=False)
+@mutant(
+    "truncated configuration stays in effect", Membership, "truncated", detected_by_simulator=False
+)
 def _truncated_configuration_stays(original: Any) -> Any:
     return lambda self, index: None
 

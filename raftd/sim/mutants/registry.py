@@ -28,18 +28,19 @@ LIKELY_SEEDS: dict[str, int] = {}
 
 
 def mutant(
-    name: str, owner: Any, attribute: str, *, seed: int = 0, by_seeds: bool = True
+    name: str, owner: Any, attribute: str, *, seed: int = 0, detected_by_simulator: bool = True
 ) -> Callable[[Make], Make]:
     """Register a mutant, or add a patch to an existing one.
 
-    `seed` is known to detect the mutant. Pass `by_seeds=False` if a test detects it instead.
+    `seed` is known to detect the mutant. Pass `detected_by_simulator=False` if a test detects it
+    instead.
     """
 
     def register(make: Make) -> Make:
         MUTANTS.setdefault(name, []).append(Patch(owner, attribute, make))
         if seed:
             LIKELY_SEEDS[name] = seed
-        if not by_seeds:
+        if not detected_by_simulator:
             BY_TESTS.add(name)
         return make
 

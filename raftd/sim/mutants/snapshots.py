@@ -63,7 +63,9 @@ def _pause_timers_not_restored_from_the_snapshot(original: Any) -> Any:
     return load_tube
 
 
-@mutant("tubes to dispatch missing from the snapshot", Loader, "finish", by_seeds=False)
+@mutant(
+    "tubes to dispatch missing from the snapshot", Loader, "finish", detected_by_simulator=False
+)
 def _tubes_to_dispatch_missing_from_the_snapshot(original: Any) -> Any:
     def finish(self: Loader) -> StateMachine:
         self._machine.undispatched.clear()

@@ -120,7 +120,12 @@ def _purged_too_early(original: Any) -> Any:
     return take
 
 
-@mutant("received snapshot without a directory fsync", Snapshots, "rename_received", by_seeds=False)
+@mutant(
+    "received snapshot without a directory fsync",
+    Snapshots,
+    "rename_received",
+    detected_by_simulator=False,
+)
 def _renamed_without_fsync(original: Any) -> Any:
     def rename_received(self: Snapshots, snapshot: Snapshot) -> None:
         self._fs.rename(self._received_path, self._path(snapshot))
