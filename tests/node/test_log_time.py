@@ -83,7 +83,7 @@ def test_clock_change_while_process_is_down_is_ignored(ahead_ms):
     machines.set_clocks(ahead_ms)
     assert abs(machines.restart(10_000)) <= MAX_CLOCK_SKEW_MS
     [line] = [line for line in machines.lines if "disagree" in line]
-    by_system, by_boot = map(float, re.findall(r"(-?[\d.]+) s ", line))
+    by_system, by_boot = map(float, re.findall(r"(-?[\d.]+) s\b", line))
     assert abs(by_boot - 10) <= 1
     assert abs(by_system - 10 - ahead_ms / 1000) <= 1
 

@@ -45,7 +45,7 @@ REPLIES = {2: EMPTY, 3: EMPTY, 4: EMPTY, 5: None}
     [
         ({"auto_membership": None}, "requires `auto_membership"),
         ({"auto_membership": {"initial_nodes": 6}}, "must not exceed the number of nodes"),
-        ({"nodes": {100: {"host": "a", "peer": 1}}}, "below 100"),
+        ({"nodes": {100: {"host": "a", "peer": 1}}}, "less than 100"),
     ],
 )
 def test_invalid_settings_are_rejected(changes, text):

@@ -634,7 +634,7 @@ def test_torn_tail_of_an_earlier_segment_is_corruption(fill):
         file.cached[1_024:1_536] = bytes(512)
     else:
         del file.cached[-700:]
-    with pytest.raises(CorruptionError, match="a later segment proves"):
+    with pytest.raises(CorruptionError, match="a later segment shows"):
         machine.start()
 
 
