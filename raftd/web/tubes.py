@@ -56,7 +56,11 @@ class Pause(s.Input):
 
 
 class Kick(s.Input):
-    """A request to kick up to `count` jobs. `state` restricts it to buried or delayed jobs."""
+    """A request to kick up to `count` jobs.
+
+    `state` restricts it to buried or delayed jobs. With `state`, at most 400 jobs are kicked per
+    request.
+    """
 
     count: Annotated[int, Meta(ge=1, le=MAX_KICKED_JOBS)] = 1
     state: Literal["buried", "delayed"] | None = None
