@@ -144,6 +144,14 @@ commands = st.one_of(
         st.sampled_from([False, False, True]),
     ),
 )
+
+
+@st.composite
+def batches(draw, max_size):
+    """Draw a list of commands. Unlike `st.lists(commands)`, this strategy has a short repr."""
+    return draw(st.lists(commands, min_size=1, max_size=max_size))
+
+
 policies = st.builds(
     Policy,
     max_attempts=st.sampled_from([0, 0, 1, 2]),
@@ -376,7 +384,7 @@ class Life(RuleBasedStateMachine):
 class QueueLife(Life):
     """All commands."""
 
-    @rule(node=st.sampled_from(NODES), batch=st.lists(commands, min_size=1, max_size=6), step=steps)
+    @rule(node=st.sampled_from(NODES), batch=batches(max_size=6), step=steps)
     def batch(self, node, batch, step):
         self.run(node, batch, step)
 
@@ -445,14 +453,14 @@ class QueueLife(Life):
             assert not self.entry(self.last[node], step).gaps
             assert self.machine.gateways[node].seq == before
 
-    @rule(node=st.sampled_from(NODES), batch=st.lists(commands, min_size=1, max_size=2))
+    @rule(node=st.sampled_from(NODES), batch=batches(max_size=2))
     def a_batch_is_missing(self, node, batch):
         effects = self.entry(c.Batch(node, self.incarnations[node], self.seqs[node] + 2, batch))
         assert effects.gaps == {node}
 
     @rule(
         node=st.sampled_from(NODES),
-        batch=st.lists(commands, min_size=1, max_size=2),
+        batch=batches(max_size=2),
         older=st.booleans(),
     )
     def a_batch_of_another_incarnation(self, node, batch, older):
