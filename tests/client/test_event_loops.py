@@ -1,4 +1,4 @@
-"""Test what the clients offer to event loops of other libraries, and to processes that fork."""
+"""Test the clients with third-party event loops and in forked processes."""
 
 from __future__ import annotations
 

@@ -22,7 +22,7 @@ TOKEN = "t" * 43
 
 @pytest.fixture
 def listeners() -> Listeners:
-    """Job 1 is in a tube that ann can read, job 2 in one that she cannot; both are delayed."""
+    """Jobs 1 and 2 are delayed. The user ann can read only the tube of job 1."""
     listeners = Listeners()
     session = listeners.cluster[1].open_session(lambda: None)
     replies: list[Any] = []

@@ -497,7 +497,7 @@ def test_all_commands_and_operations_have_a_transition():
 
 
 def test_closed_sessions_have_no_login_after_a_snapshot():
-    """With a login only on some nodes, nodes reserved a job for different sessions."""
+    """If only some nodes knew the login, they would reserve a job for different sessions."""
     queue = Secured()
     login = queue.user("ann", (Right.WORK, "*"))
     for session in (1, 2):

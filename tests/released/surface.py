@@ -257,7 +257,7 @@ def _signature(function: Any, path: str, skipped: int = 0) -> Iterator[str]:
 
 
 def http(known: Known) -> Iterator[str]:
-    """Yield the operations of `/v1` with their parameters and the fields of requests and replies."""
+    """Yield the operations of `/v1` with their parameters, request fields and reply fields."""
     document = _specification()
     schemas = document["components"]["schemas"]
     for path, methods in document["paths"].items():
@@ -339,7 +339,7 @@ def problems() -> Iterator[str]:
 
 
 def client_protocol() -> Iterator[str]:
-    """Yield requests with the accepted numbers of fields, and the types of the fields of replies."""
+    """Yield requests with the accepted numbers of fields, and the types of reply fields."""
     from raftd.wire import client
 
     requests = _structs(client.Request)

@@ -194,7 +194,7 @@ async def test_a_data_directory_opens_with_all_data(version):
 
 
 def test_a_snapshot_is_loaded_with_all_data(version):
-    """Its idempotency keys and sessions end soon after a start, so a node cannot show them."""
+    """Idempotency keys and sessions expire soon after startup, so a node cannot show them."""
     (path,) = (version.directory / "data/1/snap").iterdir()
     machine = load(SnapshotReader(RealFileSystem(), str(path)).pieces())
     first, count = machine.keys.used["order-17"][2:4]
