@@ -297,7 +297,7 @@ class Chaos:
         self._cluster.signal(node, signal.SIGCONT)
 
     def _cut(self, pairs: set[Pair], seconds: float) -> None:
-        self._cluster.proxy.cut(pairs, seconds, keep_frames=self._random.random() < 0.5)
+        self._cluster.proxy.cut(pairs, seconds, buffer_frames=self._random.random() < 0.5)
 
     def _isolate(self, node: int, other: int, seconds: float) -> None:
         self._count("partition: one isolated node")

@@ -405,7 +405,7 @@ def _close_session(queue: Queue) -> Iterator[tuple[int, float]]:
 
 
 @_register("closing a session with 100,000 reserved jobs")
-def _close_holder(queue: Queue) -> Iterator[tuple[int, float]]:
+def _close_worker_session(queue: Queue) -> Iterator[tuple[int, float]]:
     yield 1, queue.batch([c.CloseSession(2)])
     yield from queue.apply_pending()
 

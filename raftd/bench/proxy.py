@@ -38,11 +38,11 @@ class Link:
     def is_cut(self) -> bool:
         return float(self._proxy.reactor.seconds()) < self._cut_until_s
 
-    def cut(self, seconds: float, keep_frames: bool) -> None:
+    def cut(self, seconds: float, buffer_frames: bool) -> None:
         """Stop forwarding for `seconds`. If cuts overlap, the latest end time applies."""
         clock = self._proxy.reactor
         self._cut_until_s = max(self._cut_until_s, clock.seconds() + seconds)
-        self._keep_frames = keep_frames
+        self._keep_frames = buffer_frames
         clock.callLater(seconds, self._flush)
 
     def slow_down(self, seconds: float, delay_s: tuple[float, float]) -> None:
@@ -250,9 +250,9 @@ class Proxy:
             for node, (_, port) in addresses.items()
         ]
 
-    def cut(self, pairs: set[Pair], seconds: float, keep_frames: bool) -> None:
+    def cut(self, pairs: set[Pair], seconds: float, buffer_frames: bool) -> None:
         for pair in pairs:
-            self.links[pair].cut(seconds, keep_frames)
+            self.links[pair].cut(seconds, buffer_frames)
 
     def slow_down(self, pairs: set[Pair], seconds: float, delay_s: tuple[float, float]) -> None:
         for pair in pairs:

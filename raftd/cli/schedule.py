@@ -101,7 +101,7 @@ def add(
 @json_rows("lines")
 @cluster_options()
 def list_schedules(form: JsonFormat | None, cluster: Cluster) -> None:
-    """List the schedules by name."""
+    """List the schedules, sorted by name."""
     if form is not None:
         print_rows(cluster.client.schedules(), form)
         return

@@ -46,7 +46,8 @@ def set_unique_key(queue: Queue, job: Job, unique: Unique) -> None:
 def free_unique_key(queue: Queue, job: Job, *, keep_key: bool = False) -> None:
     """Release the job's unique key, if any, so that other jobs in the tube can use it.
 
-    If `keep_key` is set (since `UNIQUE_LEVEL`), the job remembers the key for `clear_dead_state`.
+    If `keep_key` is set and the feature level is at least `UNIQUE_LEVEL`, the key stays in the
+    job's record so that `clear_dead_state` can reclaim it.
     """
     record = queue.policies.policy_records.get(job.id)
     if record is None or not record.unique:

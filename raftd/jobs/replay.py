@@ -103,7 +103,7 @@ def _process(
 ) -> r.Replayed:
     """Process the selected jobs in `ids`. The last step has fewer than `MAX_REPLAY_SCAN` ids.
 
-    The gateway budgeted for the worst case; this charges the actual cost.
+    The batch is charged for the actual cost instead of the gateway's worst-case estimate.
     """
     costs, is_last = queue.costs, len(ids) < MAX_REPLAY_SCAN
     scanned = done = skipped = 0

@@ -90,7 +90,7 @@ def deliver_job(queue: Queue, tube: Tube, wait: Wait, job: Job) -> None:
         tube.waiters.move_to_end(wait)
     else:
         queue.steps += len(wait.tubes) * queue.costs.tube
-        waits.leave_queues(wait)
+        waits.remove_from_waiters(wait)
     pushed = r.Pushed(wait.pushed, waits.describe_job(queue, job))
     waits.send_reply(queue, session, wait.request_id, pushed)
 

@@ -79,7 +79,7 @@ def close_wait(queue: Queue, wait: Wait) -> None:
     queue.clients.prefetched.update(islice(wait.unfinished, wait.in_progress, None))
     session.recent_timeouts.pop(wait.request_id, None)
     del session.waits[wait.request_id]
-    leave_queues(wait)
+    remove_from_waiters(wait)
     if wait.until_ms:
         queue.timers.remove((wait.until_ms, Kind.CLIENT_WAIT, wait.id))
     session.watching -= len(wait.tubes)
@@ -105,7 +105,7 @@ def join_queues(wait: Wait) -> None:
         tube.waiters[wait] = None
 
 
-def leave_queues(wait: Wait) -> None:
+def remove_from_waiters(wait: Wait) -> None:
     for tube in wait.tubes:
         tube.waiters.pop(wait, None)
 
@@ -116,7 +116,7 @@ def suspend(queue: Queue, session: ClientSession) -> None:
     for wait in session.waits.values():
         if not wait.is_suspended:
             wait.is_suspended = True
-            leave_queues(wait)
+            remove_from_waiters(wait)
 
 
 def job_timed_out(queue: Queue, job: Job) -> bool:

@@ -162,7 +162,7 @@ class Node(NodeState):
     @guarded
     def administer(self, request: AdminRequest, on_result: OnResult) -> None:
         """Process an administrative request. `on_result` is called once, with the result."""
-        self.ticks.count()
+        self.ticks.advance()
         self._administration.submit(request, on_result)
         self.wake()
 
@@ -249,7 +249,7 @@ class Node(NodeState):
     @guarded
     def partial_message_received(self, peer: int) -> None:
         """Record that part of a long message has arrived from `peer`."""
-        self.ticks.count()
+        self.ticks.advance()
         self.raft.partial_message_received(peer)
 
     @guarded
@@ -335,7 +335,7 @@ class Node(NodeState):
 
     @guarded
     def receive(self, sender: int, message: PeerMessage) -> None:
-        now_ms = self.ticks.count()
+        now_ms = self.ticks.advance()
         if sender not in self.raft.membership.members and type(message) is not AdminReply:
             removal = self._admission.find_removal(sender)
             if removal is not None:
@@ -375,7 +375,7 @@ class Node(NodeState):
         self._in_iteration = True
         self.iterations += 1
         # Timeouts started in this iteration must not be based on a stale tick count.
-        now_ms = self.ticks.count()
+        now_ms = self.ticks.advance()
         self.budgets.begin()
         self.gateway.begin_iteration()
         applied_bytes = 0

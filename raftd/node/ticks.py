@@ -47,7 +47,7 @@ class Ticks:
             self._raft.set_time(now_ms, self._clocks.log_ms)
         return self._raft.now_ms
 
-    def count(self, early_ms: int = 0) -> int:
+    def advance(self, early_ms: int = 0) -> int:
         """Set the time and count the elapsed ticks, up to the number scheduled.
 
         The cap ensures that time during which the process was suspended is not counted.
@@ -64,7 +64,7 @@ class Ticks:
     def tick(self) -> int:
         """Process elapsed ticks and record the timer's delay. Return the monotonic time."""
         due_ms = self._counted_ms + self.remaining * TICK_MS
-        now_ms = self._counted_ms = self.count(TICK_MS // 2)  # timers are not exact
+        now_ms = self._counted_ms = self.advance(TICK_MS // 2)  # timers are not exact
         delay_s = max(0, now_ms - due_ms) / 1000
         self.delay_s.observe(delay_s)
         if delay_s > LONG_PAUSE_S:

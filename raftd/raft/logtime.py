@@ -32,7 +32,7 @@ class LogClock:
         self._min_ms = 0
 
     def estimate_ms(self, now_ms: int) -> int | None:
-        """Return the estimated log time, or None if this node has not received any value."""
+        """Return the estimated log time, or None if no log time has been received yet."""
         if self._received_ms is None:
             return None
         return max(self._min_ms, self._received_ms + max(0, now_ms - self._received_at_ms))

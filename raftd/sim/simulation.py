@@ -79,7 +79,7 @@ class Simulation(World):
         self.removed: set[int] = set()
         #: Nodes that refuse to start because of damage to their disks.
         self.unusable: set[int] = set()
-        #: Nodes that are not repaired after the faults.
+        #: Nodes that are not repaired when fault injection ends.
         self.broken: set[int] = set()
         self.healed = False
         #: When each node's disk returns to normal speed.

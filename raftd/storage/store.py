@@ -375,7 +375,7 @@ class Store:
         self._run(write_all, written, is_small and not self.snapshots.is_busy)
 
     def _run(self, operation: Callable[[], None], on_success: Done, is_small: bool = False) -> None:
-        """Run `operation` in the writer thread, which must be idle, then start the next one."""
+        """Run `operation` in the idle writer thread, then start the next queued operation."""
 
         def done(error: BaseException | None) -> None:
             self._is_busy = False

@@ -65,7 +65,7 @@ def has_unknown_host(
 ) -> bool:
     """Return whether a browser uses a host name that does not belong to the cluster. A page served
     by that name's owner could read the reply."""
-    return _is_browser(method, header) and not _is_own_name(header("Host"), names)
+    return _is_browser(method, header) and not _is_allowed_host(header("Host"), names)
 
 
 def _is_browser(method: str, header: Callable[[str], str | None]) -> bool:
@@ -81,7 +81,7 @@ def _is_browser(method: str, header: Callable[[str], str | None]) -> bool:
     return header("Sec-Fetch-Site") is not None or header("Origin") is not None or hides_origin
 
 
-def _is_own_name(host: str | None, names: Container[str]) -> bool:
+def _is_allowed_host(host: str | None, names: Container[str]) -> bool:
     name = host_name(host or "")
     if name == "localhost" or name in names:
         return True

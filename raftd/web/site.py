@@ -546,7 +546,7 @@ class Site(ServerFactory):
         self.buffered_body_bytes = 0
 
     def stop(self) -> None:
-        """Reply to all open calls with the problem `stopping`."""
+        """Reply to all pending requests with a `stopping` error."""
         for channel in list(self.channels):
             self.limiter.forget(channel)
             if channel.call is not None:

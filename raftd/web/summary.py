@@ -256,7 +256,7 @@ class Summary:
     # -- contents -------------------------------------------------------------------------------
 
     def describe(self, viewer: Viewer) -> SummaryView:
-        """Return the summary for a page, limited to what its user can read."""
+        """Return the dashboard summary, omitting data that the viewer may not read."""
         node, machine, view = self._node, self._node.machine, viewer.view
         permissions = viewer.permissions
         now_ms, can_read_all = permissions.now_ms, permissions.can_read_all

@@ -73,7 +73,7 @@ class Buffer:
         return chunk[start:end]
 
     def find(self, pattern: bytes, max_bytes: int | None = None) -> int:
-        """Return the number of bytes before `pattern` in the first `max_bytes` bytes, or -1."""
+        """Return the offset of `pattern` in the first `max_bytes` bytes, or -1 if not found."""
         count = self.size if max_bytes is None else min(max_bytes, self.size)
         self._gather(count)
         position = self._chunk.find(pattern, self._position, self._position + count)

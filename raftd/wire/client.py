@@ -720,7 +720,7 @@ def encode_request(request: Request | LegacyRequest) -> bytes:
 
 
 def decode_request(body: bytes) -> Request | LegacyRequest | Unknown:
-    """Decode a request. Raises FrameError if it has no id to which the node could reply."""
+    """Decode a request. Raises FrameError if the request id cannot be read."""
     try:
         return _request_decoder.decode(body)
     except UNDECODABLE as error:

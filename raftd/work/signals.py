@@ -39,10 +39,10 @@ def ignore_stop_signals() -> None:
     """
     global _on_stop_request
     _handle(lambda number: None)
-    _on_stop_request = _exit_without_jobs
+    _on_stop_request = _exit_immediately
 
 
-def _exit_without_jobs(number: int) -> None:
+def _exit_immediately(number: int) -> None:
     os._exit(0)
 
 

@@ -111,7 +111,7 @@ async def test_proxy_forwards_frames_in_order():
 @pytest_twisted.ensureDeferred
 async def test_cut_link_keeps_frames_until_heal():
     async with Pair() as pair:
-        pair.proxy.cut({(2, 1)}, 60, keep_frames=True)
+        pair.proxy.cut({(2, 1)}, 60, buffer_frames=True)
         pair.proxy.slow_down({(1, 2)}, 60, (0.01, 0.03))
         for number in range(3):
             pair.caller.transport.write(frame(b"held %d" % number))
@@ -131,7 +131,7 @@ async def test_cut_link_loses_only_whole_frames():
     async with Pair() as pair:
         pair.caller.transport.write(frame(b"one"))
         await pair.callee.wait_for(1)
-        pair.proxy.cut({(2, 1)}, 60, keep_frames=False)
+        pair.proxy.cut({(2, 1)}, 60, buffer_frames=False)
         pair.caller.transport.write(frame(b"two"))
         pair.callee.transport.write(frame(b"two went before this was asked"))
         await pair.caller.wait_for(1)
@@ -162,10 +162,10 @@ async def test_connection_breaks_within_a_frame():
 @pytest_twisted.ensureDeferred
 async def test_longest_of_overlapping_cuts_applies():
     async with Pair() as pair:
-        pair.proxy.cut({(2, 1)}, 60, keep_frames=True)
-        pair.proxy.cut({(2, 1)}, 0.01, keep_frames=True)
+        pair.proxy.cut({(2, 1)}, 60, buffer_frames=True)
+        pair.proxy.cut({(2, 1)}, 0.01, buffer_frames=True)
         pair.proxy.slow_down({(2, 1)}, 0.01, (0, 0))
-        pair.proxy.cut({(1, 2)}, 0.05, keep_frames=True)
+        pair.proxy.cut({(1, 2)}, 0.05, buffer_frames=True)
         pair.caller.transport.write(frame(b"held"))
         pair.callee.transport.write(frame(b"held for a moment"))
         await pair.caller.wait_for(1)

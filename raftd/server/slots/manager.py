@@ -83,8 +83,7 @@ class SlotManager(PollingService):
         return Admitted(node, voters, peers, cluster_id, self._node.has_users)
 
     def _vacate(self, old: int, reply: Callable[[JoinReply], None]) -> None:
-        """Remove a slot's member unless it is connected. The next request then finds the slot
-        vacant."""
+        """Remove a slot's member, unless it is connected, to free the slot for the next request."""
 
         def finished(result: AdminResult) -> None:
             if result.is_done:

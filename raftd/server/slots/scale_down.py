@@ -20,7 +20,7 @@ from raftd.server.slots.requests import (
 from raftd.server.timers import PollingService
 
 #: Number of DNS lookups within `remove_after_ms`. All must report that the name does not exist.
-_LOOKUPS = 12
+_LOOKUPS_BEFORE_REMOVAL = 12
 
 
 class ScaleDown(PollingService):
@@ -29,7 +29,7 @@ class ScaleDown(PollingService):
     def __init__(self, config: Config, peers: PeerTransport, reactor: Any) -> None:
         assert config.auto_membership is not None
         self._delay_s = config.auto_membership.remove_after_ms / 1000
-        super().__init__(reactor, self._delay_s / _LOOKUPS, self._check)
+        super().__init__(reactor, self._delay_s / _LOOKUPS_BEFORE_REMOVAL, self._check)
         self._min_voters = len(config.initial_voters)
         self._host = config.address(peers.node.config.node).host
         self._peers = peers
@@ -59,7 +59,7 @@ class ScaleDown(PollingService):
                 break
             missing.append(node)
         if missing and await is_name_missing(self._reactor, self._host):
-            missing = []  # the name service has lost all records
+            missing = []  # assume a DNS failure, because this node's name is also missing
         now_s = self._reactor.seconds()
         self._missing_since_s = {node: self._missing_since_s.get(node, now_s) for node in missing}
         node = next(iter(self._find_candidates()), 0)  # it may have changed during the lookups

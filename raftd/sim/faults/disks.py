@@ -40,7 +40,7 @@ def fail_read(sim: Simulation, fault: Fault) -> bool:
 
 
 def fill(sim: Simulation, fault: Fault) -> bool:
-    """Fill the disk for a while. It stays full across restarts."""
+    """Fill the disk for the duration of the fault. It stays full across restarts."""
     disk = sim.disks[fault.node]
     if disk.is_full:
         return False
