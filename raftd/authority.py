@@ -281,7 +281,7 @@ def write(path: Path, data: bytes, is_secret: bool = False) -> None:
             os.fsync(file.fileno())
         new.replace(path)
     except OSError as error:
-        raise RaftdError(f"{path}: {error.strerror}") from None
+        raise RaftdError(f"cannot write {path}: {error.strerror}") from None
 
 
 def save(directory: Path, name: str, signed: CertifiedKey) -> None:

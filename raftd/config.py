@@ -61,7 +61,7 @@ def _uri_prefixes(cluster: str) -> list[str]:
     """Return a cluster's URI prefixes: the current one, then the legacy one if it differs.
 
     Go's X.509 parser rejects a certificate if a URI's host is not a domain name, even when
-    percent-encoded. Other names therefore go in the path.
+    percent-encoded. A cluster name that is not a valid domain name is therefore placed in the path.
     """
     name = quote(cluster, safe="")
     legacy = f"raftd://{name}"
@@ -236,9 +236,10 @@ DEFAULT: dict[str, Any] = {"cluster": "raftd", "data": "raftd-data", "nodes": {1
 
 
 def load(path: str | None, data: str | None = None) -> Config:
-    """Load a configuration file, or the default if `path` is None. All paths are absolute.
+    """Load a configuration file, or the default configuration if `path` is None.
 
-    `data` overrides the configured data directory. Raises ConfigError.
+    All paths in the result are absolute. `data` overrides the configured data directory. Raises
+    ConfigError.
     """
     if path is None:
         raw: object = DEFAULT
@@ -274,7 +275,7 @@ def resolve_paths(config: Config, base: str, data: str | None = None) -> Config:
 
 
 def choose_node(config: Config, node: str | None) -> int:
-    """Return the `nodes` key selected by --node, by default this host's. Raises ConfigError."""
+    """Return the `nodes` key for --node, or for this host if omitted. Raises ConfigError."""
     known = ", ".join(map(str, sorted(config.nodes)))
     if node == "auto" and config.auto_membership is None:
         raise ConfigError("--node auto requires `auto_membership: {}` in the configuration file")
@@ -368,7 +369,10 @@ def check(raw: object) -> Config:
             used[address.host, port] = key
     if config.auto_membership is not None:
         if max(nodes) >= SLOTS:
-            raise ConfigError(f"nodes.{max(nodes)}: must be less than {SLOTS} with auto_membership")
+            raise ConfigError(
+                f"nodes.{max(nodes)}: node id must be less than {SLOTS} "
+                "when auto_membership is enabled"
+            )
         if (config.auto_membership.initial_nodes or 0) > len(nodes):
             raise ConfigError(
                 f"auto_membership.initial_nodes: must not exceed the number of nodes ({len(nodes)})"
@@ -417,12 +421,12 @@ _TYPES = {
 
 
 def _describe_types(match: re.Match[str]) -> str:
-    """Translate a type or a union such as `int | null`."""
+    """Return the error message wording for a msgspec type, such as `int | null`."""
     return " or ".join(_TYPES.get(name, name) for name in match[1].split(" | "))
 
 
 def _convert(raw: object, kind: type[_T], parent: str) -> _T:
-    """Convert the value of the key `parent`. Raises ConfigError."""
+    """Convert `raw` to `kind`. Raises ConfigError, with `parent` prefixed to the invalid key."""
     raw = convert_scalars(raw, kind)
     try:
         return msgspec.convert(raw, kind, strict=True)

@@ -19,7 +19,7 @@ class RaftdError(Exception):
 
 
 class ConfigError(RaftdError):
-    """The configuration is invalid. The message contains the key."""
+    """The configuration is invalid. The message names the invalid key."""
 
 
 class NotLeader(RaftdError):

@@ -161,7 +161,7 @@ class Channel(virtual.Channel):
         properties, headers = message["properties"], message["headers"]
         # kombu retries a publish with the same properties. The key prevents a duplicate.
         key = properties.setdefault("raftd_key", str(uuid4()))
-        # Expired tasks must reach a worker, which reports them as revoked.
+        # Do not set a TTL on tasks: a worker must receive an expired task to report it as revoked.
         expiration = None if "task" in headers else properties.get("expiration")
         body = dumps(message).encode()
         tubes = sorted({to_tube(queue or "") for queue in self._lookup(exchange, routing_key)})
@@ -266,7 +266,7 @@ class Channel(virtual.Channel):
         return message
 
     def finish(self, tag: str, method: Callable[..., None], *arguments: Any) -> None:
-        """Finish a message's job with a method of `Job`, without waiting for the result."""
+        """Call `method`, such as `Job.delete`, on a message's job without waiting for a reply."""
         if (job := self._unfinished.pop(tag, None)) is not None:
             method(job, *arguments, wait=False)
 
@@ -374,7 +374,7 @@ class Channel(virtual.Channel):
         return self._client.clear(tube, "delayed") + self._client.clear(tube, "ready")
 
     def close(self) -> None:
-        """Delete temporary queues now, because the shared session outlives the channel."""
+        """Close the channel and delete its temporary queues, which would otherwise outlive it."""
         try:
             if not self.closed and not self._client.last_error:
                 self._end_subscription()
@@ -461,7 +461,7 @@ class Transport(virtual.Transport):
 
 
 def _task_received(sender: Any, request: Any, **options: Any) -> None:
-    """Report the pool size of a Celery worker, so that a crash does not fail prefetched tasks."""
+    """Report a worker's pool size, so that prefetched tasks incur no failed attempt in a crash."""
     channel = request.message.channel
     if isinstance(channel, Channel):
         has_rate_limits = any(sender.task_buckets.values())  # tasks then start out of order

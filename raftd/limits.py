@@ -69,8 +69,8 @@ MAX_PEER_HANDSHAKES = 32
 MAX_JOB_BYTES = 65_535
 MAX_JOB_BYTES_CEILING = 16 << 20
 
-#: Maximum size of a frame before the hello, in bytes. It limits the memory that an unauthenticated
-#: client can use.
+#: Maximum frame size in bytes until the hello has been received. It limits the memory that an
+#: unauthenticated client can use.
 MAX_HELLO_FRAME_BYTES = 8 << 10
 
 #: Maximum size of a frame, in bytes: the largest job plus all other fields.
@@ -132,8 +132,8 @@ MAX_JOBS_PER_OPERATION = 400
 MAX_JOBS_PER_RESERVE = 100
 
 #: Per-session limits: unconfirmed replies, waiting reserves, subscriptions, jobs that can be pushed
-#: to a subscription, and tubes watched across all subscriptions. Every node stores these items, and
-#: a single log entry can require scanning all of them.
+#: to a subscription, and tubes watched across all subscriptions and waiting reserves. Every node
+#: stores these items, and a single log entry can require scanning all of them.
 MAX_UNCONFIRMED_REPLIES = 1_024
 MAX_WAITING_RESERVES = 128
 MAX_SUBSCRIPTIONS = 16
@@ -207,9 +207,10 @@ DIGEST_BYTES = 32
 #: Burst allowance of a quota, in seconds at the full rate.
 QUOTA_BURST_S = 5
 
-#: Failed logins allowed per address, or per user and address, before replies are delayed; the
-#: maximum delay in seconds (less than `HELLO_TIMEOUT_S`); the time in seconds without a failure
-#: after which the count is reset; and the maximum number of addresses and users tracked.
+#: Login throttling: the number of failures allowed per address, or per user and address, before
+#: replies are delayed; the maximum delay in seconds (less than `HELLO_TIMEOUT_S`); the time in
+#: seconds without a failure after which the count is reset; and the maximum number of addresses and
+#: users tracked.
 MAX_LOGIN_FAILURES = 3
 LOGIN_MAX_DELAY_S = 4.0
 LOGIN_FAILURE_RESET_S = 60.0
@@ -307,7 +308,7 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True):
 
     # clients
     #: Seconds without progress after which a client that does not read its replies is disconnected.
-    #: Its jobs are released.
+    #: Its jobs are requeued when its session ends.
     no_progress_s: float = 10.0
 
 

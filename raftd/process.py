@@ -1,4 +1,4 @@
-"""Process management: startup errors, signals, health checks and the supervisor."""
+"""Process management: startup errors, signals, health checks and systemd notifications."""
 
 from __future__ import annotations
 
@@ -41,8 +41,8 @@ class ProcessService(service.MultiService):
     """The top-level service of `raftd serve` and `twistd raftd`.
 
     `node` and `voters` are as in `RaftdService`. `find_changes` returns the keys that have changed
-    in the configuration file, if there is a file. `notes` are logged after startup. With
-    `auto_membership`, `node` is a slot, and a `JoiningNode` runs until the slot has an id.
+    in the configuration file; it is None if there is no file. `notes` are logged after startup.
+    With `auto_membership`, `node` is a slot, and a `JoiningNode` runs until the slot has an id.
     """
 
     _log = Logger("raftd")

@@ -80,7 +80,8 @@ class RaftdService(service.MultiService):
     """The service that runs `node` as configured in `config`.
 
     `voters` lists the voters of an existing cluster, or is None to bootstrap from `config`.
-    Creating or starting it can raise CannotListenError, ConfigError, StorageError or OSError.
+    Creating or starting the service can raise CannotListenError, ConfigError, StorageError or
+    OSError.
     """
 
     _log = Logger("raftd")

@@ -55,7 +55,7 @@ def _raise_again(unraisable: sys.UnraisableHookArgs) -> None:
 
 @contextmanager
 def delay_signals() -> Iterator[None]:
-    """Context manager that delays signals until it exits.
+    """Defer termination signals until the end of the `with` block.
 
     Otherwise, a signal that arrives while a child process is starting could orphan the child.
     """

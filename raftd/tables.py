@@ -8,9 +8,9 @@ _MIN_COLUMNS = 120
 
 
 def ensure_width(console: Console) -> Console:
-    """Make the console wide enough for all columns of a table, and return it.
+    """Widen the console to at least `_MIN_COLUMNS` characters, and return it.
 
-    On narrow terminals, long lines are wrapped. Pipes and files have no width limit.
+    A narrow terminal then wraps long table rows instead of showing truncated columns.
     """
     if console.width < _MIN_COLUMNS:
         console.width = _MIN_COLUMNS

@@ -35,7 +35,7 @@ from raftd.options import DESCRIPTION, OPTIONS
 def _fail(reason: str) -> NoReturn:
     """Print a one-line error message and exit with status 1.
 
-    A UsageError would also print all options.
+    UsageError is not used, because twistd would also print the full usage text.
     """
     from raftd.server.jsonlog import escape
     from raftd.server.systemd import is_journal

@@ -83,7 +83,7 @@ def _compose(text: str) -> Any:
 
 
 def _construct(node: Any, cache: dict[Any, object]) -> object:
-    """Return the value of a YAML node. `cache` holds earlier nodes, for aliases."""
+    """Return the value of a YAML node. `cache` lets aliases reuse already constructed values."""
     if node not in cache:
         line = node.start_mark.line + 1
         if isinstance(node, yaml.ScalarNode):

@@ -59,7 +59,7 @@ class _Client:
 
 
 class _UsageMonitor(threading.Thread):
-    """A thread that records the peak memory and disk usage of all nodes."""
+    """A thread that records the highest memory and disk usage of any node."""
 
     def __init__(self, cluster: LocalCluster) -> None:
         super().__init__(daemon=True)

@@ -238,7 +238,7 @@ class Chaos:
                 self._iterate()
 
     def _inject_fault(self) -> None:
-        """Inject a random fault. Half of the faults affect the leader.
+        """Inject a random fault. Half of the faults target the leader, the rest a random node.
 
         Faults can overlap, but a node that is already down is not killed or suspended again.
         """

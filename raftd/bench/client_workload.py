@@ -1,4 +1,4 @@
-"""Python clients for `raftd chaos`, which check that each job is put once and completed once.
+"""Python clients for `raftd chaos` that check that each job is put and completed exactly once.
 
 Producers are threads that use `Client`; workers are asyncio tasks that use `AsyncClient`. Each
 client records its wire-level requests and replies for comparison with the results that it reports.
@@ -37,7 +37,7 @@ _PREFETCH = 6
 #: Number of unfinished jobs at which producers pause, and their polling interval while paused.
 _BACKLOG = 400
 _CHECK_INTERVAL_S = 0.01
-#: Number of jobs in a put without a key.
+#: Number of jobs in a put that has no idempotency key.
 _JOBS_PER_PUT = 4
 #: Maximum job durations in seconds. A few jobs are long enough to span a node restart.
 _MAX_SHORT_JOB_S = 0.01

@@ -162,7 +162,8 @@ class Queue:
     ) -> list[int]:
         """Return the ids of up to `max_count` jobs in this state.
 
-        If `holder` (node, session) is given, select its jobs. Otherwise, sample the queue.
+        If `holder` (node, session) is given, select its jobs. Otherwise, select every seventh
+        matching job.
         """
         found = (
             id
@@ -187,7 +188,7 @@ class Queue:
         return batch
 
 
-#: Applies entries of one kind, yielding (command count, CPU seconds) for each.
+#: A function that applies entries of one kind and yields (command count, CPU seconds) for each.
 EntryBenchmark = Callable[[Queue], Iterator[tuple[int, float]]]
 BENCHMARKS: dict[str, EntryBenchmark] = {}
 

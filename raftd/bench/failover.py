@@ -127,7 +127,7 @@ class _Clients:
 
 
 def _inject_fault(server: Server, fault: Fault) -> Callable[[], None]:
-    """Inject a leader fault and return a function that clears it. Raises LocalError."""
+    """Inject a fault on the leader. Return a function that clears the fault. Raises LocalError."""
     leader = server.processes()[0]
     if fault == "kill":
         os.kill(leader, signal.SIGKILL)

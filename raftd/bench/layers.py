@@ -43,12 +43,12 @@ _BATCHES = 200
 _ADDITIONS = 1_000_000
 _NODES = (1, 2, 3)
 
-#: Runs a layer and returns the number of operations.
+#: A function that benchmarks one layer and returns the number of operations performed.
 Layer = Callable[[], int]
 
 
 def _run_parser() -> int:
-    """Parse puts, one per read."""
+    """Parse put commands, feeding them to the parser one at a time."""
     parser = LineParser(MAX_JOB_BYTES)
     line = b"put 0 0 3600 200\r\n%b\r\n" % _BODY
     for _ in range(_BATCH * _BATCHES):
@@ -227,7 +227,7 @@ def _time_layer(layer: Layer) -> float:
 
 
 def measure() -> dict[str, tuple[float, float]]:
-    """Return each layer's time per operation, in µs and in additions."""
+    """Return each layer's time per operation, in µs and as a multiple of one Python addition."""
     addition_s = min(_time_loop() for _ in range(_RUNS)) / _ADDITIONS
     return {
         name: (seconds * 1e6, seconds / addition_s)

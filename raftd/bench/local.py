@@ -33,7 +33,7 @@ _STOP_TIMEOUT_S = 10.0
 _STATS_TIMEOUT_S = 2.0
 _LOG_TAIL_LINES = 5
 
-#: Maximum number of reserved ports. Beyond this, the oldest are released.
+#: Maximum number of reserved ports. When the limit is exceeded, the oldest port is released.
 RESERVED_PORTS = 500
 _reserved: deque[socket.socket] = deque(maxlen=RESERVED_PORTS)
 
@@ -62,7 +62,7 @@ def wait_for(
     timeout_s: float = _START_TIMEOUT_S,
     description: str = "the condition",
 ) -> _T:
-    """Poll until `condition` returns a true value, and return it. Raises LocalError."""
+    """Poll `condition` and return its first true result. Raises LocalError on timeout."""
     deadline = time.monotonic() + timeout_s
     while time.monotonic() < deadline:
         result = condition()
@@ -242,5 +242,5 @@ class LocalCluster:
         return 0
 
     def leader(self) -> int:
-        """Wait for a leader and return it. Raises LocalError."""
+        """Wait for a leader to be elected and return its node ID. Raises LocalError."""
         return wait_for(self.find_leader, description="an elected leader")

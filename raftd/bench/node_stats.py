@@ -52,7 +52,7 @@ def _read_reply(connection: socket.socket, deadline_s: float) -> bytes:
             raise NoReply(_WRONG_PROTOCOL)
         remaining_s = deadline_s - time.monotonic()
         if remaining_s <= 0:
-            raise TimeoutError("timed out")
+            raise TimeoutError("timed out waiting for the reply to `stats`")
         connection.settimeout(remaining_s)
         data = connection.recv(_MAX_REPLY_BYTES)
         if not data:

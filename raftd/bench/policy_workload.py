@@ -1,8 +1,8 @@
 """Clients for `raftd chaos` that test policies and schedules.
 
-Workers fail at random. Each job must be either completed or dead-lettered, never both, within its
-tube's attempt limit. A schedule must put exactly one job per second. Requests and replies are
-recorded as in `client_workload.py`, so the model also checks unique keys.
+Workers fail at random. Each job must be either completed or dead-lettered, but not both, and must
+not exceed its tube's attempt limit. A schedule must put exactly one job per second. Requests and
+replies are recorded as in `client_workload.py`, so the model also checks unique keys.
 """
 
 from __future__ import annotations

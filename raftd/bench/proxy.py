@@ -46,7 +46,7 @@ class Link:
         clock.callLater(seconds, self._flush)
 
     def slow_down(self, seconds: float, delay_s: tuple[float, float]) -> None:
-        """Delay each frame by a random time in the range `delay_s`, for `seconds`."""
+        """For the next `seconds` seconds, delay each frame by a random time within `delay_s`."""
         self._slow_until_s, self._delay_s = self._proxy.reactor.seconds() + seconds, delay_s
 
     def heal(self) -> None:
@@ -263,7 +263,7 @@ class Proxy:
             link.heal()
 
     def break_connections(self, pair: Pair) -> None:
-        """Break this link's connections partway through the next frame."""
+        """Break the connections of the link `pair` partway through the next frame."""
         for side in self.sides:
             if side.other is not None and side.other.link is self.links[pair]:
                 side.break_in_next_frame()

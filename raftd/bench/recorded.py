@@ -119,7 +119,7 @@ class RecordedClient:
         pipeline: int,
         pause_s: float,
     ) -> None:
-        """Keep up to `pipeline` requests in flight, sent `pause_s` apart on average."""
+        """`pipeline` limits the requests in flight. `pause_s` is the mean interval between them."""
         self.calls: list[Call] = []
         #: Number of session resumptions.
         self.resumed = 0

@@ -157,7 +157,7 @@ def write_json(
     try:
         path.write_bytes(msgspec.json.format(msgspec.json.encode(document)) + b"\n")
     except OSError as error:
-        raise LocalError(f"{path}: {error.strerror}") from None
+        raise LocalError(f"cannot write {path}: {error.strerror}") from None
 
 
 def pyplot() -> Any:
@@ -199,4 +199,4 @@ def plot(measured: dict[tuple[Row, str], ServerResults], path: Path) -> None:
     try:
         figure.savefig(path, format="svg")
     except OSError as error:
-        raise LocalError(f"{path}: {error.strerror}") from None
+        raise LocalError(f"cannot write {path}: {error.strerror}") from None

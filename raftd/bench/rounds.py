@@ -33,7 +33,7 @@ class Counts(msgspec.Struct, frozen=True):
         )
 
     def plus(self, other: Counts) -> Counts:
-        """Return the sums. Values that are None in `other` remain unknown."""
+        """Add two sets of counters. A counter that is None in `other` is None in the result."""
         return Counts(
             self.written_bytes + other.written_bytes,
             (self.fsyncs or 0) + other.fsyncs if other.fsyncs is not None else None,
@@ -44,7 +44,7 @@ class Counts(msgspec.Struct, frozen=True):
 
 
 class Row(msgspec.Struct, frozen=True):
-    """A row of the results. `size` is the body size in bytes.
+    """The workload for one row of the results. `size` is the body size in bytes.
 
     `rate` is the open-loop rate in operations per second, or None for a closed loop.
     """

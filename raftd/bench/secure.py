@@ -1,4 +1,4 @@
-"""Local nodes with TLS and newly created certificates."""
+"""A local cluster that uses TLS with newly generated certificates."""
 
 from __future__ import annotations
 

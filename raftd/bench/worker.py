@@ -22,12 +22,12 @@ _MAX_ROUND_S = 3.0
 
 
 def measure(url: str, tube: str, jobs: int, prefetch: int, wait: bool) -> tuple[float, float]:
-    """Fill a new tube and consume it. Raises LocalError if a delete did not take effect.
+    """Fill a new tube and consume its jobs. Raises LocalError if a delete did not take effect.
 
     Return the jobs per second, and the worker's CPU time per job in µs.
     """
     with Client(url) as producer:
-        # One job remains, so that the tube and its statistics are not removed.
+        # Put one extra job so that the tube and its statistics are not removed.
         for remaining in range(jobs + 1, 0, -_JOBS_PER_PUT):
             producer.put_many(tube, [_BODY] * min(remaining, _JOBS_PER_PUT))
         done = 0

@@ -83,9 +83,9 @@ class Workload:
         self._join(self._producers)
 
     def finish(self, timeout_s: float = 60.0) -> None:
-        """Let the workers empty the queue, then stop them.
+        """Stop the producers, wait up to `timeout_s` for the queue to drain, and stop the workers.
 
-        Raises TimeoutError, or the exception that terminated a thread.
+        Raises TimeoutError if a thread does not stop. If a thread failed, re-raises its exception.
         """
         self.finish_putting()
         deadline = time.monotonic() + timeout_s
@@ -103,7 +103,7 @@ class Workload:
                 raise TimeoutError(f"a client received no reply for {_JOIN_TIMEOUT_S:g} s")
 
     def missing(self) -> set[bytes]:
-        """Return the acknowledged jobs that are not known to be completed."""
+        """Return the acknowledged jobs that have neither a successful nor an unanswered delete."""
         with self._lock:
             return set(self.acknowledged) - set(self.completed) - self.possibly_completed
 

@@ -156,9 +156,9 @@ def _print_token(token: str, path: str | None) -> None:
 def _check_operator_remains(cluster: Cluster, name: str, token: str | None) -> None:
     """Raise CommandRefused if removing a credential would lock out all operators.
 
-    `token` names the token to remove from the user `name`. If it is None, the user is removed.
-    Only passwords and non-expiring tokens count. Certificates do not, because the cluster does not
-    know which certificates exist.
+    `token` names the token to remove from the user `name`. If it is None, the user is removed. At
+    least one operator must keep a password or a non-expiring token. Certificates are ignored,
+    because the cluster has no record of them.
     """
     for user in _request_users(cluster, ""):
         if Grant(Right.OPERATE, ALL_TUBES) not in user.grants:
@@ -230,7 +230,7 @@ def user_add(name: str, cluster: Cluster) -> None:
 @_FORCE
 @admin_options()
 def user_remove(name: str, force: bool, cluster: Cluster) -> None:
-    """Remove the user NAME, including tokens and grants, and log out the user's connections."""
+    """Remove the user NAME with their tokens and grants, and log out their connections."""
     if not force:
         _check_operator_remains(cluster, name, None)
     _change_access(cluster, RemoveUser(name))

@@ -40,14 +40,14 @@ from raftd.storage.snapshots import Meta, SnapshotReader, encode, snapshot_path
 from raftd.storage.vote import VOTE_FILES, Identity, VoteFile
 from raftd.wire.client import BackupReply, BackupRequest, Chunk, ChunkRequest
 
-#: Name of the token that replaces the tokens of a backup.
+#: Name of the operator token that `raftd restore --drop-tokens` creates.
 _NEW_TOKEN = "restored"
 
 
 def back_up(
     cluster: Cluster, path: str, progress: Progress, passphrase: bytes | None = None
 ) -> Meta:
-    """Write everything that the cluster has acknowledged to a new file.
+    """Back up a running cluster to a new file, including all acknowledged changes.
 
     The file is encrypted if `passphrase` is not None. Raises NoReply, RaftdError or OSError, in
     which case no file is created.
@@ -79,7 +79,7 @@ def back_up_directory(
 ) -> Meta:
     """Write a backup from a stopped node's data directory, including uncommitted entries.
 
-    `warn` is called if entries are missing. Raises RaftdError or OSError.
+    `warn` is called if acknowledged entries may be missing. Raises RaftdError or OSError.
     """
     check_does_not_exist(path)
     fs = RealFileSystem()
@@ -133,7 +133,7 @@ def lock_directory(fs: RealFileSystem, directory: str) -> Iterator[None]:
 
 
 def check_directory(directory: str) -> None:
-    """Raise CommandRefused if this is not a raftd data directory."""
+    """Raise CommandRefused if `directory` is not a raftd data directory."""
     if any(os.path.exists(f"{directory}/{slot}") for slot in VOTE_FILES):
         return
     nodes = list_nodes(directory)
@@ -188,8 +188,8 @@ def restore(
     """Create `directory` from a backup, with `node` as the only member of a new cluster.
 
     Sessions are not restored, so reserved jobs become ready. With `new_token_file`, no token is
-    restored, and a new operator token is written to this file. `warn` is called with a line for
-    each valid token. Raises RaftdError or OSError, in which case nothing is changed.
+    restored, and a new operator token is written to this file. `warn` receives warnings about the
+    restored credentials. Raises RaftdError or OSError, in which case nothing is changed.
     """
     fs = RealFileSystem()
     if not os.path.isfile(path):
@@ -326,6 +326,6 @@ def check_node_is_stopped(address: MemberAddress) -> None:
     listener = (address.host, address.peer)
     with suppress(OSError), socket.create_connection(listener, timeout=1.0):
         raise CommandRefused(
-            "the node is running, or another program is using its peer listener "
-            f"{format_address(*listener)}: stop it first. Nothing was changed"
+            f"the node's peer address {format_address(*listener)} is in use: "
+            "if the node is running, stop it first. Nothing was changed"
         )

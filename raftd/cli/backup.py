@@ -32,10 +32,10 @@ _PASSPHRASE = click.option(
 
 
 def _read_passphrase(path: str | None, backup: str | None = None) -> bytes | None:
-    """Return the passphrase in the file `path`, for an existing backup or for a new one.
+    """Read the passphrase from `path`. `backup` is the file to decrypt, or None if encrypting.
 
-    Earlier versions used the bytes of the first line, including a byte-order mark. For existing
-    backups, such passphrases remain valid. Files with random bytes are also accepted.
+    Earlier versions used the raw bytes of the first line, including any byte-order mark. For
+    existing backups, such passphrases remain valid. Binary files are also accepted.
     """
     from raftd.cli.encryption import is_correct_passphrase
 
@@ -79,8 +79,9 @@ def backup(
 
     The backup contains everything that the running cluster acknowledged before the command started.
 
-    With --keep, PATH is a directory, and the file is named after the time (UTC) and the cluster id.
-    After the file is verified, all but the newest N such backups of this cluster are removed.
+    With --keep, PATH is a directory, and the file name consists of a UTC timestamp and a prefix of
+    the cluster id. After the file is verified, all but the newest N such backups of this cluster
+    are removed.
 
     With --directory, back up a stopped node's data directory instead. Use this if the cluster has
     lost its majority.

@@ -199,7 +199,7 @@ def bench_entries() -> None:
 )
 @_DATA
 def bench_capacity(jobs: int, size: int, churn: bool, data: Path | None) -> None:
-    """Fill three nodes on this machine with jobs, restart them, and add a fourth node.
+    """Fill a local three-node cluster with jobs, restart the nodes, and add a fourth node.
 
     Print the duration, memory usage and disk usage of each step. With a million small jobs, the
     benchmark runs for a few minutes and requires 3 GB of memory and 3 GB of disk space.

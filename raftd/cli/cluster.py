@@ -110,8 +110,8 @@ def check_reply(reply: object, reply_type: type[_T]) -> _T:
 def cluster_options(timeout_s: float | None = _TIMEOUT_S, *aliases: str) -> Decorator:
     """Return a decorator that adds --url and --config, and passes the argument `cluster`.
 
-    It also adds --timeout, unless the default `timeout_s` is None. `aliases` are alternative names
-    for --url.
+    It also adds --timeout, which defaults to `timeout_s`, unless `timeout_s` is None. `aliases` are
+    alternative names for --url.
     """
     url_option = click.option(
         "--url",
@@ -163,7 +163,7 @@ def _replace_hosts(hosts: str) -> str:
 
 
 def find_listeners(config: str, name: Literal["client", "line"]) -> list[HostPort]:
-    """Return the listeners of this kind in a configuration file. Raises ConfigError.
+    """Return the client or line listener addresses in the file `config`. Raises ConfigError.
 
     This machine's listeners come first, because `raftd init` requires a local connection.
     """

@@ -156,7 +156,7 @@ class Demo:
     # -- waiting and output ---------------------------------------------------------------------
 
     def _wait_for(self, condition: Callable[[], _T | None], description: str) -> _T:
-        """Wait until the condition returns a value, updating the progress bar."""
+        """Poll `condition` until it is met, updating the progress bar, and return its result."""
 
         def poll() -> _T | None:
             self._show_counts()

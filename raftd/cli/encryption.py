@@ -25,7 +25,7 @@ _SALT_BYTES = 16
 _HEADER_BYTES = len(_MAGIC) + _SALT_BYTES
 _CHUNK_BYTES = 64 << 10
 _TAG_BYTES = 16
-#: Cost of scrypt: 128 MiB and about half a second for each attempt.
+#: Cost of scrypt: 128 MiB and about half a second per key derivation.
 _SCRYPT_N, _SCRYPT_R = 1 << 17, 8
 
 
@@ -60,7 +60,8 @@ def encrypt(parts: Iterable[bytes], passphrase: bytes) -> Iterator[bytes]:
 class EncryptedFiles(RealFileSystem):
     """File system that decrypts the file `path` when it is read.
 
-    All methods raise CommandRefused if the passphrase is wrong or the file is damaged.
+    The constructor and read methods raise CommandRefused if the passphrase is wrong or the file is
+    damaged.
     """
 
     def __init__(self, path: str, passphrase: bytes) -> None:

@@ -77,7 +77,7 @@ def sim(
 ) -> None:
     """Run clusters with simulated clocks, networks and disks under random faults.
 
-    The run checks all invariants. A seed always produces the same run.
+    Each run checks all invariants, and is reproducible from its seed.
 
     Exit with status 1 if an invariant was violated or a mutant (an injected bug) was not detected.
     """

@@ -111,7 +111,7 @@ def _describe(kind: JobEventKind, job: Job, client: SessionKey | None) -> str:
 
 
 def history(fs: FileSystem, directory: str, id: int) -> tuple[list[Event], str]:
-    """Return the events of a job in a data directory, and a description of the entries they cover.
+    """Return a job's events from a data directory, and a description of the log range searched.
 
     Raises CorruptionError.
     """

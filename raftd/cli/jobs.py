@@ -106,7 +106,7 @@ def reserve(tubes: tuple[str, ...], wait: float | None, as_json: bool, cluster: 
         job = client.reserve(*tubes)
     if job is None:
         raise CommandRefused(f"no job is available in {', '.join(tubes or ('default',))}")
-    client.detach()  # keep the reservation; if this fails, the job is not shown
+    client.detach()  # keep the reservation; if this fails, the job is not printed
     if as_json:
         _print_job({name: getattr(job, name) for name in _RESERVATION_FIELDS})
     else:

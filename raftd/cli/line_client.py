@@ -58,7 +58,8 @@ class LineClient:
     """Client that connects to one of `addresses`.
 
     If `reconnects` is true, the client fails over to the next address when the connection is lost.
-    The reader thread calls `on_reply` with each reply, and `on_event` with connection messages.
+    The reader thread calls `on_reply` with each reply, and `on_event` with a status message when
+    the connection is lost or restored.
     """
 
     def __init__(
@@ -123,10 +124,10 @@ class LineClient:
             # Send without holding the lock, which the reader thread needs.
             connection.sendall(data)
         except OSError as error:
-            if self._error is not None:  # the thread has closed the connection
+            if self._error is not None:  # the reader thread has closed the connection
                 raise self._error from None
             raise NotConnected(
-                f"{format_address(*self.address)}: {error.strerror or error}"
+                f"cannot send to {format_address(*self.address)}: {error.strerror or error}"
             ) from None
 
     def wait(self) -> bool:

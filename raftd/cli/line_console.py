@@ -76,7 +76,7 @@ def _is_valid_put(words: list[bytes]) -> bool:
 
 
 def has_body_line(words: list[bytes]) -> bool:
-    """Return whether this is a put without a size, whose body is the next line."""
+    """Return whether `words` is a put that omits the size, so that the next line is the body."""
     return len(words) == 1 + _PUT_ARGS_BEFORE_SIZE and words[0] == b"put" and _is_valid_put(words)
 
 

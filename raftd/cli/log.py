@@ -94,7 +94,7 @@ def _find_tubes(command: c.Command | operations.Operation) -> set[str]:
 
 
 class _UsedTubes:
-    """The tube that each session uses, according to the `use` commands in the log."""
+    """Tracks each session's current tube by following the `use` commands in the log."""
 
     def __init__(self) -> None:
         self._used: dict[tuple[int, int, int], str] = {}
@@ -154,7 +154,7 @@ def format_time(time_ms: int) -> str:
 
 
 def redact(value: Any) -> Any:
-    """Return the value without secrets: session tokens, and hashes of passwords and tokens."""
+    """Return `value` with session tokens, password hashes and token hashes redacted."""
     if isinstance(value, msgspec.Struct):
         redacted = {
             name: _REDACTED if name in _SECRETS and isinstance(field, bytes) else redact(field)
@@ -263,7 +263,7 @@ def as_text(dumped: DumpedEntry, selection: Filter) -> str:
 
 
 def _describe_contents(entry: Entry) -> str:
-    """Return the contents of an entry as text, except its commands."""
+    """Return the contents of an entry as text, excluding its commands."""
     if entry.kind is EntryKind.CONFIG:
         configuration = decode(entry.data)
         joint = f", joint with {configuration.outgoing}" if configuration.outgoing else ""

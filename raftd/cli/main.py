@@ -83,7 +83,7 @@ def main(context: click.Context) -> None:
 
 
 def _add_alias(name: str, command: click.Command) -> None:
-    """Add a former name of a command, which `raftd --help` does not list."""
+    """Register a command's former name as an alias that is hidden from `raftd --help`."""
     alias = copy(command)
     alias.name, alias.hidden = name, True
     main.add_command(alias)

@@ -251,9 +251,10 @@ def member_replace(
 ) -> None:
     """Add the node NEW, wait until it has caught up and is a voter, then remove OLD.
 
-    Either start NEW with --join before you run this command, or specify its address with --host and
-    --peer, and start it while the command waits, with a configuration file that contains all nodes.
-    If OLD is not running, NEW can have the same address: in this case, OLD is removed first.
+    Start NEW with --join before you run this command. Alternatively, specify its address with
+    --host and --peer and, while the command waits, start NEW with a configuration file that lists
+    all nodes. If OLD is not running, NEW can have the same address: in this case, OLD is removed
+    first.
 
     If the command is interrupted, run it again.
     """

@@ -65,7 +65,7 @@ def print_rows(rows: Iterable[object], form: JsonFormat, is_indented: bool = Fal
 
 
 def with_aliases(fields: Mapping[str, Any], aliases: Mapping[str, str]) -> dict[str, Any]:
-    """Return the fields, with each aliased field repeated under its alias."""
+    """Return a copy of `fields` in which each field in `aliases` also appears under its alias."""
     return {**fields, **{alias: fields[name] for name, alias in aliases.items() if name in fields}}
 
 

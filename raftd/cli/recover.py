@@ -26,10 +26,10 @@ from raftd.storage.vote import VoteFile
 
 
 def recover(directory: str, accept_tail: bool) -> list[str]:
-    """Check a data directory, and return a list of results.
+    """Check a data directory, and return the report as a list of lines.
 
-    With `accept_tail`, remove a damaged log tail and lift the node's voting restriction. Otherwise,
-    nothing is changed. Raises RaftdError or OSError.
+    With `accept_tail`, remove a damaged log tail and lift the voting restriction that applies to a
+    node with an uncertain log tail. Otherwise, nothing is changed. Raises RaftdError or OSError.
     """
     fs = RealFileSystem()
     with lock_directory(fs, directory):

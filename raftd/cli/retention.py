@@ -1,7 +1,7 @@
-"""`raftd backup --keep`: a directory with the newest backups of a cluster.
+"""`raftd backup --keep`: backup rotation.
 
-File names contain the cluster id. The backups of other clusters are therefore never removed, even
-if a cluster was recreated with the same name.
+File names contain a prefix of the cluster id. The backups of other clusters are therefore never
+removed, even if a cluster was recreated with the same name.
 """
 
 from __future__ import annotations

@@ -38,7 +38,7 @@ def apply_mutant(mutant: str | None) -> AbstractContextManager[None]:
 
 
 def run_seed(seed: int, mutant: str | None = None) -> Outcome:
-    """Run a seed, optionally with a mutant."""
+    """Run the simulation for `seed`, optionally with a mutant applied."""
     options = draw(seed)
     gc.disable()  # garbage collection would take about 14% of the run time
     try:
@@ -167,8 +167,8 @@ def replay(
 ) -> bool:
     """Run a plan, and print its options and the hash of its trace.
 
-    With `with_trace`, print each event. With `should_minimise`, find the smallest part of a failing
-    plan that still fails, print it, and write it to `save`. Return whether all invariants held.
+    With `with_trace`, print each event. With `should_minimise`, reduce a failing plan to a minimal
+    one that still fails, print it, and write it to `save`. Return whether all invariants held.
     Raises OSError.
     """
     options, events = plan.options, plan.events
@@ -195,7 +195,7 @@ def replay(
 def _minimise(
     options: Options, events: list[Event], outcome: Outcome, console: Console
 ) -> list[Event]:
-    """Minimise `events` while the same invariant is still violated, and print the trace."""
+    """Return a minimal subset of `events` that violates the same invariant; print its trace."""
     invariant = outcome.violation.partition(":")[0]
 
     def fails(events: list[Event]) -> bool:

@@ -305,7 +305,7 @@ def as_fields(results: Results) -> list[dict[str, object]]:
 
 
 def _fields(status: Status) -> dict[str, object]:
-    """Return the status fields, including aliases and named array items."""
+    """Return the status as JSON fields, adding aliases and keyed forms of positional arrays."""
     return {
         **with_aliases(msgspec.structs.asdict(status), {"space_is_scarce": "room_is_scarce"}),
         "cluster_id": status.cluster_id.hex(),

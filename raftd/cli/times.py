@@ -37,7 +37,7 @@ def parse_time(value: str) -> datetime:
 
 
 def _localize(time: datetime) -> datetime:
-    """Return the local time with its offset."""
+    """Add the local UTC offset to a naive time, skipping forward over a daylight saving gap."""
     while True:
         local = time.astimezone()
         if local.replace(tzinfo=None) == time:

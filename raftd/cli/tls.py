@@ -118,8 +118,9 @@ operator.key  key of operator.pem
 def renew(config: str, directory: Path | None, days: int, node: tuple[int, ...]) -> None:
     """Renew certificates, using the existing certificate authority.
 
-    Copy them to the nodes and clients. A node's key changes only if it was revoked, in which case
-    copy the key too. Nodes reload changed files within seconds, without dropping connections.
+    Copy the new certificates to the nodes and clients. If a node's key was revoked, a new key is
+    generated and must also be copied. Nodes reload changed files within seconds, without dropping
+    connections.
 
     A client certificate is renewed if it is in the directory with its key and is not revoked.
     """
@@ -328,7 +329,7 @@ def check(config: str, warn: int) -> None:
         elif (expires - datetime.now(UTC)).days < warn and find_user(
             loaded.cluster, find_uris(certificate)
         ):
-            click.echo(f"{path} is valid until {expires:%Y-%m-%d %H:%M} UTC: renew or delete it")
+            click.echo(f"{path} expires at {expires:%Y-%m-%d %H:%M} UTC: renew or delete it")
             is_ok = False
     raise SystemExit(0 if is_ok else 1)
 

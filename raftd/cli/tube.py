@@ -203,8 +203,9 @@ def replay(
     dry_run: bool,
     cluster: Cluster,
 ) -> None:
-    """Move dead letters and buried jobs from TUBE to their source tubes, and print the count.
+    """Move dead letters from TUBE to their source tubes, and print the count.
 
+    Buried jobs are also selected, but those without a source tube require --to, --kick or --delete.
     Jobs that are dead-lettered or buried while the command runs are not moved. You can interrupt
     the command and run it again.
 
@@ -251,7 +252,7 @@ def _find_policy(cluster: Cluster, tube: str) -> TubePolicy:
 
 
 def _read_policies(file: str) -> dict[str, Any]:
-    """Read policies by tube. Raises ConfigError, or CommandRefused if a policy is invalid."""
+    """Return the policies in `file`, keyed by tube name. Raises ConfigError or CommandRefused."""
     from raftd.yamlfile import convert_scalars, read_yaml
 
     tubes = read_yaml(file)

@@ -78,7 +78,7 @@ def read_secret_file(option: str, path: str) -> bytes:
 
 
 def find_secret(option: str, path: str, content: bytes) -> bytes:
-    """Return the first line of a text file. Raises CommandRefused or TextFileError."""
+    """Return the first line of `content` as UTF-8. Raises CommandRefused or TextFileError."""
     secret = next(read_lines(BytesIO(content), path), "").encode()
     if not secret:
         raise CommandRefused(f"{option} {path}: the first line of the file is empty")
@@ -100,7 +100,9 @@ def write_secret(path: str, secret: str) -> None:
             file.flush()
             os.fsync(file.fileno())
     except OSError as error:
-        raise CommandRefused(f"{path}: {error.strerror}. Nothing was changed") from None
+        raise CommandRefused(
+            f"cannot write {path}: {error.strerror}. Nothing was changed"
+        ) from None
 
 
 def parse_endpoint(value: str, default_port: int, listener: str = "client") -> HostPort:

@@ -83,7 +83,7 @@ def work(
 ) -> None:
     """Reserve jobs, and call a Python function or run a command for each job.
 
-    MODULE can be imported from the current directory. A job is deleted when the function returns.
+    The current directory is searched for MODULE first. A job is deleted when the function returns.
     If the function raises an exception, the attempt fails, and the job becomes ready again after
     --retry-delay. For other outcomes, raise an exception from raftd.work: Snooze(seconds),
     Retry(seconds), DeadLetter(error), or Dead(error) to bury the job. For an `async def` function,
@@ -175,7 +175,7 @@ def _load_command(text: str) -> Any:
     try:
         argv = shlex.split(text)
     except ValueError as error:
-        raise click.UsageError(f"--exec {text!r}: {error}") from None
+        raise click.UsageError(f"cannot parse --exec {text!r}: {error}") from None
     if not argv or shutil.which(argv[0]) is None:
         raise click.UsageError(f"--exec {text!r}: command not found")
     return build_runner(argv)
@@ -196,7 +196,7 @@ def _load_function(name: str) -> Any:
     except ModuleNotFoundError as error:
         raise click.UsageError(f"cannot import {name!r}: no module named {error.name!r}") from None
     except AttributeError as error:
-        raise click.UsageError(f"{name!r}: {error}") from None
+        raise click.UsageError(f"cannot load function {name!r}: {error}") from None
     if not callable(function):
         raise click.UsageError(f"{name!r} is not a function")
     return function

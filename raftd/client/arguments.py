@@ -1,7 +1,7 @@
 """Validation and conversion of client method arguments.
 
-Values of other types are converted if the result is unambiguous. Otherwise, all functions raise
-Refused, with the name of the argument in the message.
+A value of an unexpected type is converted if the conversion is unambiguous. An invalid value raises
+Refused with a message that names the argument.
 """
 
 from __future__ import annotations
@@ -134,14 +134,14 @@ def tubes(names: Iterable[str | Iterable[str]]) -> list[str]:
 
 
 def body(name: str, value: Body | None, json: object = msgspec.UNSET) -> bytes:
-    """Return the body of a job as bytes: either `value`, or `json` in encoded form."""
+    """Return the body of a job as bytes: either `value`, or `json` serialized as JSON."""
     if json is not msgspec.UNSET:
         if value is not None:
             raise Refused(f"{name} and json cannot be combined")
         try:
             return msgspec.json.encode(json)
         except (TypeError, ValueError, OverflowError, RecursionError) as problem:
-            raise Refused(f"json: {problem}") from None
+            raise Refused(f"cannot encode the json argument: {problem}") from None
     if isinstance(value, bytes | bytearray | memoryview):
         return bytes(value)
     if not isinstance(value, str):

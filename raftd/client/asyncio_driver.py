@@ -30,7 +30,7 @@ class AsyncDriver(LoopDriver):
     _loop: asyncio.AbstractEventLoop | None = None
 
     async def close(self) -> None:
-        """Wait for jobs finished with `wait=False`, release other jobs, and end the session."""
+        """Wait for pending `wait=False` calls, release unfinished jobs, and end the session."""
         await self._end(keeps_jobs=False)
 
     async def __aenter__(self) -> Self:

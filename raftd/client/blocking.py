@@ -119,9 +119,9 @@ class Job(JobView):
     ) -> None:
         """Report a failed attempt, and return the job to the queue after `delay` seconds.
 
-        If `delay` is 0 or `unless_backoff` is true, the tube's backoff policy applies. If there is
-        neither a delay nor a backoff, `default_backoff` selects a delay that doubles with each
-        attempt, from 0.1 to 10 seconds. `error` is stored with the job."""
+        If `delay` is 0 or `unless_backoff` is true, the tube's backoff policy, if any, overrides
+        `delay`. If there is neither a delay nor a backoff, `default_backoff` selects a delay that
+        doubles with each attempt, from 0.1 to 10 seconds. `error` is stored with the job."""
         operation = o.Fail(
             self._jobs,
             milliseconds("delay", delay),
@@ -143,7 +143,7 @@ class Job(JobView):
         self._apply(o.DeadLetter(self._jobs, arguments.error(error)), wait)
 
     def touch(self) -> None:
-        """Renew the reservation for another time to run. The client does this automatically."""
+        """Renew the reservation, resetting its time to run. The client does this automatically."""
         self._apply(o.Touch(self._jobs), wait=True)
 
     def _apply(self, operation: o.Operation, wait: bool) -> None:
@@ -190,7 +190,7 @@ class Jobs:
         return Job(self._client, reservation)
 
     def get_nowait(self) -> Job | None:
-        """Return the next job without waiting, or None. Raises Unreachable after `close`."""
+        """Return the next prefetched job, or None. Raises Unreachable if the client is closed."""
         reservation = self._client._take(self._subscription)
         return Job(self._client, reservation) if reservation is not None else None
 
@@ -348,8 +348,8 @@ class Client(ThreadDriver):
         Up to `prefetch` jobs are reserved at a time. Finishing a job makes room for the next.
 
         `concurrency` is the number of jobs that the program processes at the same time. The client
-        increases it if more jobs are in progress. If the program crashes, the cluster counts a
-        failed attempt for that many jobs, but not for jobs that were only prefetched."""
+        increases this value if more jobs are in progress. If the program crashes, the cluster
+        counts a failed attempt for that many jobs, but not for jobs that were only prefetched."""
         valid = job_calls.check_subscription(arguments.tubes(tubes), prefetch, concurrency)
         return Jobs(self, self._subscribe(valid.tubes, valid.credit, valid.concurrency))
 
@@ -357,7 +357,7 @@ class Client(ThreadDriver):
     def delete(self, id: int, token: int = 0) -> None:
         """Delete a job that is not reserved, or the job that was reserved with `token`.
 
-        Raises NotFound, or LostReservation if a token is given."""
+        If no job matches, raises NotFound, or LostReservation if `token` was given."""
         problem = "" if token else "does not exist or is reserved by another client"
         self._call(job_calls.change(o.Delete(arguments.job(id, token)), problem))
 
@@ -443,7 +443,7 @@ class Client(ThreadDriver):
         policy: PolicyDocument | Mapping[str, object] | None,
         version: int | None = None,
     ) -> int:
-        """Set the policy of a tube, or remove it with None. Return the new version.
+        """Set a tube's policy, or remove it if `policy` is None. Return the new version.
 
         `version` is the expected version of the current policy, or 0 if it must not exist.
         Raises Conflict on a version mismatch, or Refused if the policy is invalid."""
@@ -475,10 +475,10 @@ class Client(ThreadDriver):
     ) -> tuple[int, Selection]:
         """Count the buried jobs and dead letters in a tube.
 
-        Count only jobs whose last error contains `error`, that came from `source_tube`, and
-        that have been dead or buried for at least `older` and at most `newer` seconds. Return the
-        count and a selection to pass to `replay`. The selection excludes jobs that are
-        dead-lettered or buried later. `origin` is the former name of `source_tube`."""
+        A job is counted only if its last error contains `error`, it came from `source_tube`, and it
+        has been dead or buried for at least `older` and at most `newer` seconds. Return the count
+        and a selection to pass to `replay`. The selection excludes jobs that are dead-lettered or
+        buried later. `origin` is the former name of `source_tube`."""
         selection = Selection(
             arguments.text("tube", tube),
             arguments.text("error", error),
@@ -498,8 +498,8 @@ class Client(ThreadDriver):
         """Move, kick or delete the jobs that `count_dead` selected.
 
         The `move` action sends each job to the tube `to`, which defaults to the job's source tube.
-        Return the number of jobs processed and the number skipped, for example because the tube is
-        full. The jobs are processed in steps. No job is processed twice."""
+        Return the number of jobs processed and the number skipped, for example because the
+        destination tube is full. The jobs are processed in steps. No job is processed twice."""
         done = skipped = 0
         after: int | None = 0
         while after is not None:
@@ -535,7 +535,7 @@ class Client(ThreadDriver):
         schedule: ScheduleDocument | Mapping[str, object] | None,
         version: int | None = None,
     ) -> int:
-        """Create or replace a schedule, or remove it with None. Return the new version.
+        """Create or replace a schedule, and return the new version. Pass None to remove it.
 
         `version` is the expected version of the current schedule, or 0 if it must not exist.
         Raises Conflict on a version mismatch, or Refused if the schedule is invalid."""

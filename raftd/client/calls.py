@@ -38,7 +38,7 @@ class Call(msgspec.Struct, Generic[T], frozen=True):
     wait_s: float | None = 0.0
     #: The reserved job that the operation changes.
     reservation: Reservation | None = None
-    #: Whether the call returns before its reply, which goes to `Reservation.on_finished`.
+    #: Whether the call returns immediately and reports its result to `Reservation.on_finished`.
     is_background: bool = False
 
     def __post_init__(self) -> None:

@@ -51,7 +51,10 @@ class Connection:
         tls: TlsFiles | None = None,
         credentials: CredentialFiles | None = None,
     ) -> None:
-        """`credentials` default to those in $RAFTD_URL or $RAFTD_TOKEN. Raises Unreachable."""
+        """Connect and authenticate. Raises Unreachable or NotAuthorized.
+
+        By default, the credentials are taken from $RAFTD_URL or $RAFTD_TOKEN.
+        """
         self._timeout_s = timeout_s
         self._decoder = FrameDecoder()
         hello_timeout_s = min(timeout_s, _HELLO_TIMEOUT_S)

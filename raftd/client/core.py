@@ -295,7 +295,7 @@ class Core(Session):
         """Return the next job for the program, or None if no job has arrived.
 
         If the number of jobs in progress reaches a new peak, report it to the cluster. If the
-        client fails, the cluster counts a failed attempt only for these jobs.
+        client fails, the cluster counts a failed attempt for at most that many jobs.
         """
         while subscription.ready:
             reservation = subscription.ready.popleft()

@@ -26,7 +26,7 @@ class CredentialFiles:
     def __init__(
         self, token_file: str = "", user: str = "", password_file: str = "", token: str = ""
     ) -> None:
-        """Raises ValueError if a file cannot be read or its first line is empty."""
+        """Load the files. Raises ValueError if a file cannot be read or its first line is empty."""
         self._token_file = token_file
         self._user = user
         self._password_file = password_file

@@ -98,7 +98,8 @@ class Driver(ABC):
     def session(self) -> int:
         """The cluster-assigned session number, or 0 before the first connection.
 
-        It changes if the cluster has ended the session, which releases all jobs.
+        If the cluster ends the session, all its jobs are released and the client starts a new
+        session with a different number.
         """
         with self._lock:
             return self.core.session
@@ -117,7 +118,7 @@ class Driver(ABC):
         """Return the file descriptor of the connection, or -1 if there is no connection."""
 
     def _check_tls(self, files: TlsFiles) -> None:
-        """Raise ValueError if the files are unusable. Each connection loads them again."""
+        """Raise ValueError if the TLS files are unusable. They are reloaded for each connection."""
         files.context()
 
     def _invoke(self, method: Callable[[*Arguments, float], T], *arguments: *Arguments) -> T:
@@ -206,7 +207,7 @@ class Driver(ABC):
             self._flush()
 
     def _take(self, subscription: Subscription) -> Reservation | None:
-        """Return the next job that has arrived, or None. Raises the subscription's error."""
+        """Return the next prefetched job, or None. Raises RaftdError if the subscription failed."""
         reservation = self._invoke(self.core.take, subscription)
         if reservation is None and subscription.error is not None:
             raise subscription.error

@@ -68,7 +68,7 @@ class StaleToken(LostReservation, NotFound):
 
 
 def version_conflict(name: str, version: int) -> Conflict:
-    """Return the exception for a policy or schedule that now has `version` (0: removed)."""
+    """Return a Conflict for a policy or schedule now at `version` (0 if it does not exist)."""
     state = f"is now at version {version}" if version else "does not exist"
     return Conflict(f"version conflict: {name} {state}; review the current state and try again")
 

@@ -57,7 +57,7 @@ def put(
         raise Refused("ttl must be greater than 0")
     ttl_ms = 0 if ttl is None else max(1, milliseconds("ttl", ttl))
     copies = tuple(arguments.tubes([copy_to])) if copy_to else ()
-    # Without these options, the fingerprint must match the one that older clients compute.
+    # Without `copy_to` and `ttl`, the fingerprint must match the one that older clients compute.
     destination = [tube, copies, ttl_ms] if copies or ttl_ms else tube
     fingerprint = _fingerprint(destination, jobs, run_at) if key else b""
     operation = operations.Put(
@@ -143,7 +143,7 @@ def _fingerprint(
 
 
 def reserve(tubes: Sequence[str], count: int, timeout: float | None) -> Call[list[r.Job]]:
-    """Return the first step of a reserve. Its result is empty if the timeout expires."""
+    """Return a call that reserves one batch of jobs. Its result is empty on timeout."""
     timeout_ms = None if timeout is None else milliseconds("timeout", timeout)
     operation = operations.Reserve(list(tubes), min(count, MAX_JOBS_PER_RESERVE), timeout_ms)
     return Call(operation, r.Jobs, lambda reply: reply.jobs, wait_s=timeout)

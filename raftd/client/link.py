@@ -56,11 +56,11 @@ class Link:
 
     @property
     def has_tried_all(self) -> bool:
-        """Whether the latest attempt has failed for every known node."""
+        """Whether the most recent connection attempt to each known node has failed."""
         return not self.is_attached and self._failures >= len(self._addresses)
 
     def add_members(self, result: object) -> None:
-        """Add the addresses of other members."""
+        """Add any new client addresses from a `Members` reply to the list of known nodes."""
         if isinstance(result, w.Members):
             for member in result.configuration.addresses.values():
                 if member.client and (member.host, member.client) not in self._addresses:

@@ -30,7 +30,8 @@ def find_expired_reservations(
 ) -> Iterator[operations.JobAndToken]:
     """Yield the reservations that have expired according to `reply`.
 
-    The reply lists only job ids. If a job has several tokens, the oldest have expired.
+    The reply lists only job ids. If `keys` contains several tokens for a job, the oldest are
+    treated as expired, one for each occurrence of the id.
     """
     if isinstance(reply, r.UnchangedJobs) and reply.jobs:
         counts = Counter(reply.jobs)
@@ -64,7 +65,7 @@ class Reservation(msgspec.Struct, eq=False):
     is_delivered: bool = False
     #: Whether the last attempt to finish the job was rejected or had an unknown outcome.
     can_retry: bool = False
-    #: Called when the reservation is lost, unless a call for this job raises the error.
+    #: Called when the reservation is lost, unless a call that finishes the job detects the loss.
     on_lost: Callable[[], object] = ignore
     #: Whether a call with `wait=False` has completed. `on_finished` receives its `error`.
     has_result: bool = False

@@ -165,17 +165,17 @@ class ScheduleInfo(ScheduleState[datetime], frozen=True):
     """A schedule and its state.
 
     `next` and `last` are the times of the next and previous occurrences, or None. `last_job` is the
-    id of the job that the previous occurrence created. `put` and `skipped` count occurrences. An
-    occurrence is skipped, for example, if it was missed, if the previous job was unfinished, or if
-    the tube was full. `body_omitted` indicates that `schedule.body` is empty because listings omit
-    bodies.
+    id of the most recent job that the schedule created. `put` counts the occurrences that created a
+    job, and `skipped` counts those that did not. An occurrence is skipped, for example, if it was
+    missed, if the previous job was unfinished, or if the tube was full. `body_omitted` indicates
+    that `schedule.body` is empty because listings omit bodies.
     """
 
 
 class Step(NamedTuple):
     """Result of one `replay` or `clear` step: the number of jobs processed and skipped.
 
-    `after` is the position of the next step, or None after the last step.
+    `after` is the cursor for the next step, or None after the last step.
     """
 
     done: int
@@ -186,8 +186,8 @@ class Step(NamedTuple):
 class CountStep(NamedTuple):
     """Result of one counting step: the number of dead letters and buried jobs found.
 
-    Pass `selection` to the next step and to `replay`. `after` is the position
-    of the next step, or None after the last step.
+    Pass `selection` to the next step and to `replay`. `after` is the cursor for the next step, or
+    None after the last step.
     """
 
     found: int

@@ -165,7 +165,7 @@ class Session(ABC):
         return not self.is_closed and self._link.wants_connection(now_s)
 
     def connected(self, now_s: float, credentials: Credentials = NO_CREDENTIALS) -> None:
-        """Report a new connection. The hello contains `credentials`."""
+        """Start the handshake on a new connection, authenticating with `credentials`."""
         hello = w.SessionHello(self._cluster, self.token, self._name, *credentials, FEATURE_LEVEL)
         self._link.connected(now_s, hello)
 
@@ -386,7 +386,7 @@ class Session(ABC):
         return [*self._in_flight.values(), *self._waiting.values()]
 
     def _remove_sent(self) -> list[_PendingOperation]:
-        """Remove all sent operations. Return the operations that still have a caller."""
+        """Remove all sent operations, and return those whose caller is still waiting."""
         sent = [pending for pending in self._sent if not pending.is_abandoned]
         self._in_flight.clear()
         self._waiting.clear()
@@ -411,7 +411,7 @@ class Session(ABC):
         self._unsent.append(_PendingOperation(operation, deadline_s, done))
 
     def _send(self, now_s: float) -> None:
-        """Send queued operations, up to the limits of the node."""
+        """Send as many queued operations as the node's limits on pending requests allow."""
         postponed: list[_PendingOperation] = []
         rejected: list[tuple[Done, Refused]] = []
         while self._unsent and self._link.is_attached and len(self._in_flight) < _MAX_IN_FLIGHT:

@@ -75,7 +75,7 @@ class ThreadDriver(Driver):
         return client
 
     def close(self) -> None:
-        """Wait for jobs finished with `wait=False`, release other jobs, and end the session."""
+        """Wait for pending `wait=False` calls, release unfinished jobs, and end the session."""
         self._end(keeps_jobs=False)
 
     def __enter__(self) -> Self:

@@ -149,14 +149,14 @@ def _to_policies(reply: w.PoliciesFound) -> list[TubePolicy]:
 def count_dead(
     selection: operations.Selection, older: float, newer: float | None, after: int
 ) -> Call[CountStep]:
-    """Count jobs that have been dead or buried for `older` to `newer` seconds.
+    """Count jobs that have been dead or buried for between `older` and `newer` seconds.
 
     The selection in the result excludes jobs that are dead-lettered or buried later.
     """
     check(operations.Replay(selection, "move"))
     older_ms, newer_ms = milliseconds("older", older), milliseconds("newer", newer or 0)
     if newer is not None and not newer_ms:
-        raise Refused("newer must be greater than 0")
+        raise Refused(f"argument 'newer' must be at least 0.001 seconds, not {newer!r}")
     return Call(
         lambda id: w.CountRequest(id, selection, older_ms, newer_ms, after),
         w.Counted,

@@ -54,7 +54,7 @@ class TwistedSubscription(Subscription):
         super().__init__(tubes, prefetch, self.dispatch, concurrency)
 
     def dispatch(self) -> None:
-        """Pass jobs that have arrived, or the end of the subscription, to waiting Deferreds."""
+        """Fire waiting Deferreds with jobs, or with None or an error if the subscription ended."""
         while self.waiting:
             if self.is_closed:
                 self.waiting.popleft().callback(None)
@@ -93,7 +93,7 @@ class TwistedDriver(LoopDriver, Service):
         self._tick()
 
     def stopService(self) -> Deferred[None]:
-        """Wait for jobs finished with `wait=False`, release other jobs, and end the session."""
+        """Wait for pending `wait=False` calls, release unfinished jobs, and end the session."""
         return self._end(keeps_jobs=False).addCallback(lambda result: None)
 
     def _end(self, keeps_jobs: bool) -> Deferred[Any]:
@@ -209,7 +209,9 @@ def build_tls_wrapper(files: TlsFiles) -> Callable[[Any, str], Any]:
         try:
             options = ssl.optionsForClientTLS(host, trusted, extraCertificateOptions=identity)
         except Exception as error:  # OpenSSL and Twisted raise many exception types
-            raise ValueError(f"{files.certificate or host}: {error}") from None
+            raise ValueError(
+                f"cannot set up TLS for {files.certificate or host}: {error}"
+            ) from None
         return TLSMemoryBIOFactory(options, True, factory)
 
     return wrap_factory

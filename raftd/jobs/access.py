@@ -71,7 +71,7 @@ class Access:
         self.is_enabled = False
         self.users: dict[str, User] = {}
         #: The audit log. User and membership changes are kept apart from tube changes, so that
-        #: frequent tube changes cannot evict permission records.
+        #: frequent tube changes cannot evict those records.
         self.records: deque[Record] = deque(maxlen=MAX_AUDIT_RECORDS)
         self.tube_audit_records: deque[Record] = deque(maxlen=MAX_AUDIT_RECORDS)
         #: User (`identity`) that reserved each job, by job id. Reservations that were made before
@@ -134,15 +134,15 @@ class Access:
         return tube in self.tubes(login, right, now_ms)
 
     def allows(self, login: Login | None, right: Right, tube: str, now_ms: int) -> bool:
-        """Return whether the login has `right` on the tube, or authentication is disabled."""
+        """Return True if the login has `right` on the tube or if authentication is disabled."""
         return not self.is_enabled or self.has_right(login, right, tube, now_ms)
 
     def is_valid_login(self, login: Login | None, now_ms: int) -> bool:
-        """Return whether the login is valid, or authentication is disabled."""
+        """Return True if the login is valid or if authentication is disabled."""
         return not self.is_enabled or self.find_user(login, now_ms) is not None
 
     def tubes(self, login: Login | None, right: Right, now_ms: int) -> Tubes:
-        """Return the tubes for which the login has the permission, for repeated checks."""
+        """Return the set of tubes on which the login has `right`."""
         name = self.find_user(login, now_ms)
         if name is None or login is None:
             return _NONE

@@ -59,7 +59,8 @@ class Costs(msgspec.Struct, frozen=True):
             case c.ReserveJob():
                 steps = self.reservation
             case c.Touch(id=0):
-                # This ends a waiting reserve (`Session.stop_waiting`) in each watched tube.
+                # `Session.stop_waiting` sends this command to end a blocked reserve, which must be
+                # removed from each watched tube.
                 steps = watched * self.tube
             case c.PutUnique():
                 steps = self.job
@@ -148,7 +149,8 @@ CALENDAR_STEPS = 25_000
 #: Cost of closing a client connection after the cluster has closed this node's gateway.
 ABANDON_SESSION_STEPS = 300
 
-#: Read costs: the base cost, the cost per item returned, and the cost per item only scanned.
+#: Read costs: the base cost, the cost per item returned, and the cost per item that is scanned but
+#: not returned.
 READ_STEPS = 200
 READ_ITEM_STEPS = 12
 SCANNED_STEPS = 2

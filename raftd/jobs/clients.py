@@ -64,7 +64,7 @@ def detach(queue: Queue, gateway: Gateway, number: int) -> None:
 
 
 def suspend_detached(queue: Queue) -> None:
-    """Suspend the waits of detached sessions, up to the step limit."""
+    """Suspend detached sessions and start their expiry timers, up to the step limit."""
     detaching = queue.clients.detaching
     while detaching and queue.steps < queue.step_limit:
         session = detaching.pop(next(iter(detaching)))

@@ -115,7 +115,7 @@ class Declare(_Command, frozen=True, tag=15):
 
 
 class PutBack(_Command, frozen=True, tag=16):
-    """Restore a deleted job when the reply could not be sent to the client in time.
+    """Restore a deleted job if the reply to the delete could not be sent in time.
 
     `ttl_ms` is the job's own time to live, and `expires_ms` is its original expiry in log time.
     """
@@ -234,7 +234,7 @@ class ChangeSchedule(_Command, frozen=True, tag=26):
 
 
 class AttachAs(_Command, frozen=True, tag=27):
-    """Attach an authenticated client to one of its user's sessions."""
+    """Like `Attach`, but with credentials. The session must not belong to another user."""
 
     since = 5
 
@@ -379,7 +379,7 @@ class Features(_Payload, frozen=True, tag=6):
 class Directory(_Payload, frozen=True, tag=7):
     """Register the random id of a node's data directory. Since feature level 2.
 
-    The first id registered for a node is permanent (R28).
+    The first id registered for a node is permanent (R28 in docs/rules.md).
     """
 
     node: int
@@ -417,15 +417,16 @@ ACCESS_LEVEL = 5
 #: Minimum feature level for exchanging node status.
 STATUS_LEVEL = 6
 
-#: Minimum feature level for burial timestamps and for auditing replays that start at any job.
+#: Minimum feature level for burial timestamps and for auditing replays that do not start at the
+#: first job.
 REPLAYS_LEVEL = 6
 
 #: From this level on, an attempt counts as failed only if the application received the job, and a
 #: planned node shutdown does not count as a failure.
 ATTEMPTS_LEVEL = 7
 
-#: From this level on, a reservation belongs to the user who made it, and a command on a job that
-#: the user can only read fails as not authorized rather than not found.
+#: From this level on, a reservation belongs to the user who made it, and changing a job that the
+#: user may only read returns `NotAuthorized` instead of `NotFound`.
 RESERVATION_OWNER_LEVEL = 7
 
 #: From this level on, schedules adjust to clock corrections, and dead jobs do not count as running.

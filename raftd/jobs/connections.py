@@ -17,7 +17,7 @@ from raftd.jobs.rights import Right
 from raftd.jobs.timers import Kind, Timer
 from raftd.limits import MAX_WATCHED_TUBES
 
-#: Remaining time to run at which a waiting worker receives DEADLINE_SOON (beanstalkd).
+#: Remaining time to run at which a waiting worker receives DEADLINE_SOON, as in beanstalkd.
 _DEADLINE_SOON_MS = 1_000
 
 
@@ -165,13 +165,13 @@ def close_gateway(queue: Queue, node: int, incarnation: int) -> None:
         return
     gateway.is_open = False
     close_connections(queue, gateway)
-    # Dict order differs on nodes that have loaded a snapshot.
+    # Sort the keys, because the dict's order differs on nodes that have loaded a snapshot.
     for number in sorted(gateway.attached):
         clients.detach(queue, gateway, number)
 
 
 def close_connections(queue: Queue, gateway: Gateway, *, releases: bool = False) -> None:
-    """Close all connection sessions. Client sessions are not affected."""
+    """Close the gateway's connection sessions. Client sessions are not affected."""
     gateway.waiting = 0
     for session in gateway.sessions.values():
         session.releases = releases

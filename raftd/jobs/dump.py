@@ -27,9 +27,9 @@ _DEADLINE = Job.__struct_fields__.index("deadline_ms") - 2
 
 
 def dump(queue: Queue, piece_bytes: int = LIMITS.snapshot_piece_bytes) -> Iterator[bytes]:
-    """Yield the state of `queue`, which must not change during the iteration.
+    """Yield the encoded snapshot pieces of `queue`, which must not change during the iteration.
 
-    A piece holds at most `piece_bytes` bytes, unless it is a single item.
+    `piece_bytes` is the approximate size limit for a piece. Items are never split across pieces.
     """
     return (p.encode(downgrade(piece, queue.level)) for piece in _dump(queue, piece_bytes))
 
@@ -133,7 +133,7 @@ def _dump_policies(policies: Policies, max_items: int) -> Iterator[p.Piece]:
     )
     yield from map(p.PolicyRecords, _batches(records, max_items))
     yield from map(p.TimesToLive, _batches(sorted(policies.ttls.items()), max_items))
-    # A result can be up to 4 KiB.
+    # Use smaller batches, because a result can be up to 4 KiB.
     yield from map(p.Finished, _batches(policies.finished.jobs.items(), max(1, max_items // 64)))
 
 
@@ -174,7 +174,7 @@ def _dump_clients(clients: Clients, max_items: int, piece_bytes: int) -> Iterato
             (id, None, reply) if isinstance(reply, list) else (id, reply, [])
             for id, reply in session.answers.items()
         )
-        # A reply can contain hundreds of jobs.
+        # Use smaller batches, because a reply can contain hundreds of jobs.
         for rows in _batches(replies, max(1, max_items // 64)):
             yield p.Replies(rows, [])
         if session.late_replies:

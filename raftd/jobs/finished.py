@@ -57,7 +57,7 @@ class FinishedJobs:
             self.forget(oldest)
 
     def add(self, id: int, job: FinishedJob) -> None:
-        """Add the newest job."""
+        """Append a job without evicting older ones."""
         self.jobs[id] = job
         self.bytes += len(job.result)
 

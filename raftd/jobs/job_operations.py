@@ -115,7 +115,7 @@ def find_reserved_job(queue: Queue, session: AnySession, id: int, token: int) ->
 def delete(
     queue: Queue, session: AnySession, id: int, token: int = 0, result: bytes = b""
 ) -> r.Deleted | Refusal:
-    """Delete a job, which need not be reserved if the session can manage its tube."""
+    """Delete a job. Deleting an unreserved job requires manage permission on its tube."""
     job = find_reserved_job(queue, session, id, token)
     if isinstance(job, Job):
         reservations.end_reservation(queue, job)
@@ -126,7 +126,7 @@ def delete(
         if not isinstance(job, Job):
             return job
         reservations.dequeue(queue, job)
-        job.state = State.READY  # the job listener counts a reserved job as completed
+        job.state = State.READY  # otherwise the job listener would count the job as completed
     tube = job.tube
     queues.remove(queue, job)
     tube.cmd_delete += 1
@@ -279,7 +279,7 @@ def _kick(queue: Queue, session: AnySession, job: Job) -> None:
     queues.make_ready(queue, job, JobEventKind.KICKED, session.key)
 
 
-#: The function that applies each operation to one job and checks the permission. It receives the
+#: Handlers by operation type. Each checks permissions and changes a single job. It receives the
 #: job's id, its reservation token if the operation has tokens, and the operation's other fields.
 JOB_HANDLERS: dict[type[o.JobsOperation], Callable[..., r.Reply]] = {
     o.Delete: delete,

@@ -20,9 +20,9 @@ MAX_EVICTIONS = 16
 
 
 class KeyUse(NamedTuple):
-    """First use of a key: `jobs` jobs were put, with consecutive ids from `first`.
+    """The result of the first put that used an idempotency key.
 
-    `time_ms` is in log time.
+    `jobs` is the number of jobs, whose ids are consecutive from `first`. `time_ms` is in log time.
     """
 
     time_ms: int

@@ -62,7 +62,8 @@ class StateMachine(Queue):
         """
         if index != self.applied_index + 1 or time_ms < self.now_ms:
             raise AssertionError(
-                f"entry {index} at {time_ms} cannot follow {self.applied_index} at {self.now_ms}"
+                f"entry {index} (log time {time_ms} ms) cannot follow "
+                f"entry {self.applied_index} (log time {self.now_ms} ms)"
             )
         self.answers = []
         effects = Effects(self.answers, set(), set())
@@ -106,7 +107,7 @@ class StateMachine(Queue):
                 self.directories.setdefault(node, directory_id)
 
     def _apply_batch(self, batch: c.Batch) -> bool:
-        """Apply a batch once. Return whether the previous batch is missing."""
+        """Apply a batch if it is next in sequence. Return whether an earlier batch is missing."""
         node = batch.node
         gateway = self.gateways.get(node)
         if (
@@ -138,8 +139,8 @@ class StateMachine(Queue):
                     continue
                 session = connections.open_session(self, gateway, number)
             elif session.waiting:
-                # Gateways hold back commands from a waiting session. If one arrives anyway, it ends
-                # the wait.
+                # Gateways hold back commands from a waiting session. A command that arrives anyway
+                # ends the wait.
                 reservations.end_wait(self, session)
                 answers.append((node, number, r.TimedOut()))
             if row is None or self.access.is_enabled:
@@ -203,9 +204,10 @@ class StateMachine(Queue):
         return clear_in_steps(self)
 
     def digest(self) -> str:
-        """Return a hash of the whole state, equal on nodes that applied the same entries (I12).
+        """Return a hash of the whole state, for the simulator and tests.
 
-        Only the simulator and tests use it. The hash can change between versions.
+        Nodes that have applied the same entries have the same hash (invariant I12). The hash can
+        change between versions.
         """
         derived = [
             [
@@ -234,7 +236,7 @@ def fire_timers(queue: Queue) -> None:
 
 
 def fire(queue: Queue, timer: Timer) -> None:
-    """Fire a timer. Timers are never stale: they are removed when their object changes."""
+    """Perform the action of a timer that is due."""
     _, kind, id = timer
     if kind is Kind.DELAY:
         job = queue.jobs[cast(int, id)]

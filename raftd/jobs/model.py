@@ -287,7 +287,7 @@ class AnySession:
         raise NotImplementedError
 
     def job_touched(self, job: Job, before_ms: int) -> None:
-        """Update the deadline of `job`, if this session holds it and tracks deadlines."""
+        """Update the deadline index, if any, after a touch. `before_ms` is the old deadline."""
 
     def detach_reservations(self) -> None:
         """Forget all reservations. The jobs stay reserved, and their tokens remain valid."""
@@ -314,8 +314,8 @@ class Session(AnySession):
     def __init__(self, key: SessionKey, incarnation: int, used: Tube) -> None:
         super().__init__(key)
         self.incarnation = incarnation  # a restarted gateway can reuse session numbers
-        #: Cache of `permissions.permitted_tubes` and its generation. Not part of the replicated
-        #: state.
+        #: Cached result of `permissions.permitted_tubes`, as (`Access.generation`, tubes). Not part
+        #: of the replicated state.
         self.permitted_tubes: tuple[int, list[Tube]] | None = None
         self.used = used
         self.watched: dict[str, Tube] = {used.name: used}
@@ -428,7 +428,7 @@ class ClientSession(AnySession):
         self.declared[tube.name] = tube
 
     def confirm(self, answered: int, waiting: list[int]) -> None:
-        """Delete the replies before request `answered`, except those to requests in `waiting`."""
+        """Discard stored replies with request ids below `answered`, except those in `waiting`."""
         answers = self.answers
         while answers and next(iter(answers)) < answered:
             id, kept = answers.popitem(last=False)

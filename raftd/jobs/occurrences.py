@@ -50,7 +50,7 @@ def tick(queue: Queue, tick: Tick) -> None:
 
 
 def _is_unfinished(queue: Queue, id: int) -> bool:
-    """Return whether the job can still be processed: it is neither dead nor buried."""
+    """Return whether the job exists and, since `SCHEDULES_LEVEL`, is neither dead nor buried."""
     job = queue.jobs.get(id)
     if job is None or queue.level < SCHEDULES_LEVEL:
         return job is not None

@@ -273,9 +273,9 @@ class Plan(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknow
     """A schedule's job and its timing, which is based on the leader's wall clock.
 
     The schedule fires according to a `cron` expression in time zone `zone`, every `every_ms`, or
-    once at `at_ms` (milliseconds since 1970). With `puts_missed`, one job is put for all missed
-    occurrences. With `skips_overlap`, an occurrence is skipped while the previous job is unfinished
-    and neither dead nor buried.
+    once at `at_ms` (milliseconds since 1970). With `puts_missed`, missed occurrences are coalesced
+    into a single job. With `skips_overlap`, an occurrence is skipped while the previous job is
+    unfinished and neither dead nor buried.
     """
 
     tube: str
@@ -321,8 +321,8 @@ class RunSchedule(_Operation, frozen=True, tag=21):
 class End(_Operation, frozen=True, tag=16):
     """End the session and release its jobs without recording a failed attempt.
 
-    With `keeps_jobs` they stay reserved until their time to run expires. Any client with the
-    reservation token can then finish a job.
+    With `keeps_jobs`, the jobs stay reserved until their time to run expires. Another session of
+    the same user can then finish a job by supplying its reservation token.
     """
 
     keeps_jobs: bool = False

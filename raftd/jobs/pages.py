@@ -17,7 +17,7 @@ from typing import Any, Generic, TypeVar
 #: Moving half a page takes about 0.1 µs. Larger pages take longer; smaller ones lengthen the page
 #: list.
 PAGE_ITEMS = 512
-#: A page with fewer items is merged with a neighbor if both are small.
+#: A page with fewer items than this is merged with a neighbor if together they fit in half a page.
 _SMALL_PAGE = PAGE_ITEMS // 4
 
 _NONE: list[Any] = []

@@ -42,7 +42,7 @@ def charge_quota(queue: Queue, session: AnySession, jobs: int, size_bytes: int) 
 def permitted_tubes(queue: Queue, session: Session) -> list[Tube]:
     """Return the watched tubes from which the session may reserve jobs.
 
-    The result is cached until a user changes.
+    The result is cached until any user is added, modified or removed.
     """
     access = queue.access
     if session.permitted_tubes is None or session.permitted_tubes[0] != access.generation:
@@ -160,8 +160,8 @@ def require_schedule(
 ) -> Refusal | None:
     """Require manage and put permissions on the schedule's tube.
 
-    Pausing requires only manage permission. If the user cannot manage the tube, the schedule is
-    reported as not found.
+    Pausing, resuming and removing require only manage permission. If permission is denied, the
+    schedule is reported as not found, unless the operation creates or replaces it.
     """
     existing = queue.schedules.by_name.get(operation.name)
     plan = operation.plan if isinstance(operation, o.SetSchedule) else None

@@ -105,7 +105,7 @@ class Closing(Piece, frozen=True, tag=9):
 
 
 class Ended(Piece, frozen=True, tag=23):
-    """A client session ended by its client. Its reservations follow. Since feature level 3."""
+    """Like `Closing`, but the jobs are released without a failed attempt. Since feature level 3."""
 
     key: tuple[int, int]
 
@@ -127,9 +127,9 @@ class Releases(Piece, frozen=True, tag=34):
 
 
 class AllWaiters(Piece, frozen=True, tag=14):
-    """Sessions waiting on a tube, used when some are closed. Since feature level 2.
+    """Like `Waiters`, for a tube whose waiters include closed sessions. Since feature level 2.
 
-    They are in order of arrival: (node, session, incarnation).
+    Each id is (node, session, incarnation).
     """
 
     tube: str
@@ -203,9 +203,9 @@ class Replies(Piece, frozen=True, tag=20):
 
 
 class Waiting(Piece, frozen=True, tag=21):
-    """A tube's waiters, used when they include client sessions. Since feature level 3.
+    """Like `Waiters`, for a tube whose waiters include client sessions. Since feature level 3.
 
-    They are in order of arrival: (node, session, incarnation), or (0, client session, request).
+    Each id is (node, session, incarnation) or (0, client session, request).
     """
 
     tube: str
@@ -220,7 +220,7 @@ class Errors(Piece, frozen=True, tag=22):
 
 #: name, version, policy, bucket_full_us, limited_until_ms
 PolicyRow = tuple[str, int, Policy, int, int]
-#: The job, and the fields of its `PolicyRecord`.
+#: The job id, followed by the fields of the job's `PolicyRecord`.
 PolicyRecordRow = tuple[
     int, int, int, bool, DeadReason | Literal[""], int, int, str, str, int, bool
 ]
@@ -298,7 +298,7 @@ class Records(Piece, frozen=True, tag=30):
 
 
 class Undispatched(Piece, frozen=True, tag=15):
-    """Tubes that must be dispatched, in order. Since feature level 2."""
+    """Tubes whose ready jobs have yet to be dispatched, in order. Since feature level 2."""
 
     tubes: list[str]
 

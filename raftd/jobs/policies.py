@@ -56,7 +56,8 @@ def apply_changes(queue: Queue, changes: list[PolicyChange]) -> r.PoliciesSet | 
             continue
         old, tube.policy = tube.policy, policy
         leases.reset(queue, tube, tube.is_temporary)
-        # Refill the bucket only if the rate has changed. Otherwise changes would bypass the limit.
+        # Refill the token bucket only if the rate or burst has changed, so that unrelated policy
+        # changes cannot bypass the rate limit.
         if old is None or policy is None or (old.rate, old.burst) != (policy.rate, policy.burst):
             tube.bucket_full_us = 0
             reservations.clear_rate_limit(queue, tube)
@@ -77,18 +78,19 @@ def resume_tube(queue: Queue, tube: Tube) -> None:
 def make_room(queue: Queue, tube: Tube, jobs: int, size_bytes: int) -> bool:
     """Make room for `jobs` new jobs of `size_bytes` in total. Return whether they fit.
 
-    Depending on `overflow`, this removes the oldest of the least urgent ready jobs: one for each
-    new job, and more while the entry's step budget lasts. If that does not make enough room, no job
-    is removed.
+    Depending on `overflow`, this removes the oldest of the least urgent ready jobs. One removal per
+    new job is always allowed; further removals are limited by the entry's step budget. If that does
+    not make enough room, no job is removed.
     """
     evicted = _select_evicted(queue, tube, jobs, size_bytes)
     return evicted is not None and _evict(queue, tube, evicted)
 
 
 def make_room_in_all(queue: Queue, names: Sequence[str], jobs: int, size_bytes: int) -> bool:
-    """Make room in each of the tubes. No job is dropped from them unless all have room."""
+    """Make room in each named tube. Return whether the new jobs fit in all of them."""
     tubes = [tube for name in names if (tube := queue.policies.tubes.get(name))]
-    # Dead letters are moved first, because their destination may be one of these tubes.
+    # Dead letters are moved first, because their destination may be one of these tubes. The other
+    # tubes evict jobs only after all of them have been checked.
     if not all(make_room(queue, tube, jobs, size_bytes) for tube in tubes if _moves_overflow(tube)):
         return False
     selected = []
@@ -265,7 +267,7 @@ def _expire(queue: Queue, job: Job) -> None:
 
 
 def dead_letter_job(queue: Queue, job: Job, reason: DeadReason) -> None:
-    """Move `job` to the dead letter tube, or bury it if there is no such tube or it is full."""
+    """Move `job` to the dead letter tube, or bury it if that tube is not configured or is full."""
     tube = job.tube
     target = (tube.policy or NO_POLICY).dead_letter
     policy_records.job_died(queue, job, reason)

@@ -26,9 +26,10 @@ class Policy(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkn
     """A tube policy. 0 or an empty value disables a rule.
 
     `backoff_ms` lists the delays after the first failed attempt, the second, and so on; the last
-    value applies to all further attempts. With a `backoff_factor` (in thousandths) it has a single
-    value, which is multiplied by the factor after each attempt, up to `backoff_max_ms`. `rate` is
-    in thousandths of a job per second. The tube is removed if it is unused for `expires_ms`.
+    value applies to all further attempts. With a `backoff_factor` (in thousandths), the list has a
+    single value, which is multiplied by the factor after each attempt, up to `backoff_max_ms`.
+    `rate` is in thousandths of a job per second. The tube is removed if it is unused for
+    `expires_ms`.
     """
 
     max_attempts: int = 0

@@ -16,7 +16,7 @@ def _get_or_create(queue: Queue, job: Job) -> PolicyRecord:
 
 
 def failed_attempts(queue: Queue, job: Job) -> int:
-    """Return the failed attempts since the last reset. `job` must not be reserved."""
+    """Return the number of failed attempts since the last reset. `job` must not be reserved."""
     return job.attempts - queue.policy_record(job).ignored_attempts
 
 
@@ -156,7 +156,7 @@ def job_died(queue: Queue, job: Job, reason: DeadReason) -> None:
 def move_job(queue: Queue, job: Job, target: Tube) -> None:
     """Assign `job` to `target`, and reset its attempts and its time to live.
 
-    The caller must call `clear_dead_state` unless the job is dead.
+    Unless the job is being dead-lettered, the caller must then call `clear_dead_state`.
     """
     record = _get_or_create(queue, job)
     record.ignored_attempts = job.attempts

@@ -81,11 +81,12 @@ class Policies:
 class Queue:
     """The replicated state of the queue.
 
-    `applied_index` and `now_ms` are part of the state and change with it (R18).
+    `applied_index` and `now_ms` are part of the state and are updated atomically with it (R18 in
+    docs/rules.md).
     """
 
     def __init__(self, costs: Costs = COSTS) -> None:
-        """`costs` apply from feature level 2 and must be the same on all nodes."""
+        """`costs` takes effect at feature level 2 and must be the same on all nodes."""
         self.applied_index = 0
         self.now_ms = 0
         self.settings = Settings(MAX_JOB_BYTES, SESSION_TIMEOUT_MS)
@@ -205,8 +206,8 @@ class Queue:
     def is_limited(self, tube: Tube) -> bool:
         """Return whether reservations from the tube are currently blocked.
 
-        The tube is paused or limited by its policy, or its jobs are set aside for sessions that are
-        already waiting.
+        This is the case if the tube is paused or limited by its policy, or if its jobs are set
+        aside for sessions that are already waiting.
         """
         return (
             tube.pause_until_ms != 0

@@ -17,9 +17,9 @@ from raftd.jobs.operations import NewJob, Unique
 from raftd.jobs.queue import Queue
 from raftd.jobs.timers import Kind
 
-#: Minimum time to run (beanstalkd).
+#: Minimum time to run, as in beanstalkd.
 _MIN_TTR_MS = 1_000
-_READY = State.READY  # the attribute lookup would dominate `make_ready`
+_READY = State.READY  # avoids a slow enum lookup in `make_ready`
 
 
 def make_ready(queue: Queue, job: Job, event: JobEventKind, session: SessionKey | None) -> None:
@@ -130,7 +130,7 @@ def restore(queue: Queue, put: c.PutBack, session: SessionKey) -> None:
 
 
 def insert_ready(queue: Queue, tube: Tube, puts: list[NewJob], session: SessionKey) -> None:
-    """Insert undelayed jobs into a tube that has no waiters.
+    """Insert ready jobs in bulk. The tube must have no waiters and no policy.
 
     This takes half the time of calling `insert` for each job.
     """

@@ -41,7 +41,7 @@ def is_selected(queue: Queue, selection: Selection, job: Job) -> bool:
 def count(queue: Queue, selection: Selection, after: int, max_jobs: int) -> r.Replayed:
     """Count the selected jobs among the next `max_jobs` jobs after the id `after`.
 
-    `skipped` is the number of buried jobs among them.
+    In the result, `done` is the count and `skipped` is the number of those jobs that are buried.
     """
     ids = queue.jobs.ids_after(after, max_jobs)
     ids_in_range = [id for id in ids if not selection.up_to or id <= selection.up_to]
@@ -56,7 +56,7 @@ def count(queue: Queue, selection: Selection, after: int, max_jobs: int) -> r.Re
 
 
 def replay(queue: Queue, session: AnySession, operation: Replay) -> r.Replayed:
-    """Process the next selected jobs."""
+    """Perform one replay step: move, kick or delete the next batch of selected jobs."""
     after, selection = operation.after, operation.which
     reply = _process(
         queue,
@@ -101,9 +101,10 @@ def _process(
     is_selected: Callable[[Job], bool],
     process: Callable[[Job], bool],
 ) -> r.Replayed:
-    """Process the selected jobs in `ids`. The last step has fewer than `MAX_REPLAY_SCAN` ids.
+    """Call `process` for up to `MAX_REPLAY_JOBS` of the selected jobs in `ids`.
 
-    The batch is charged for the actual cost instead of the gateway's worst-case estimate.
+    `ids` has fewer than `MAX_REPLAY_SCAN` items only at the end of the scan. The batch is charged
+    for the actual cost instead of the gateway's worst-case estimate.
     """
     costs, is_last = queue.costs, len(ids) < MAX_REPLAY_SCAN
     scanned = done = skipped = 0
@@ -113,7 +114,7 @@ def _process(
             break
         scanned += 1
         job = queue.jobs.get(id)
-        # An earlier job in this step may have evicted this one from its tube.
+        # Moving an earlier job in this step may have evicted this job from its tube.
         if job is None or not is_selected(job):
             continue
         if process(job):
@@ -127,7 +128,7 @@ def _process(
 def _record(
     queue: Queue, session: AnySession, action: str, tube: str, after: int, reply: r.Replayed
 ) -> None:
-    """Add a single audit record for the whole operation, unless all jobs were rejected."""
+    """Add an audit record, unless this step is a continuation or all its jobs were skipped."""
     is_continued = after and (
         queue.level < REPLAYS_LEVEL or audit.was_recorded_last(queue, session, action, tube)
     )
@@ -150,7 +151,7 @@ def _replay_job(queue: Queue, session: AnySession, operation: Replay, job: Job) 
 
 
 def _move(queue: Queue, session: AnySession, job: Job, name: str) -> bool:
-    """Move `job` to the tube `name`. Return False if the tube is full."""
+    """Move `job` to the tube `name`. Return False if the tube is full or the job was evicted."""
     before, target = job.tube, queue.tubes.get(name)
     if target is not None and not policies.make_room(queue, target, 1, len(job.body)):
         return False

@@ -1,6 +1,6 @@
 """Replies to commands. Most correspond to a beanstalkd reply of the same name.
 
-Tags 40 to 52 are reserved for `wire/client.py`.
+Tags 40 to 52 and 57 to 59 are reserved for `wire/client.py`.
 """
 
 from __future__ import annotations
@@ -94,7 +94,8 @@ class JobTooBig(_Reply, frozen=True, tag=15):
 class OutOfMemory(_Reply, frozen=True, tag=16):
     """The command was not applied; try again later.
 
-    Too many commands are pending in the gateway, or the disks are nearly full.
+    Too many commands are pending in the gateway, the disks are nearly full, or the session's watch
+    list is full.
     """
 
 
@@ -176,7 +177,8 @@ class Pushed(_Reply, frozen=True, tag=25):
 class UnchangedJobs(_Reply, frozen=True, tag=26):
     """The operation was applied, except to these jobs.
 
-    They do not exist, or are not reserved by the session.
+    A job is listed if it does not exist, is in the wrong state, or may not be changed by the
+    session.
     """
 
     jobs: list[int]

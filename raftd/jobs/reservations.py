@@ -52,13 +52,13 @@ def dispatch_remaining(queue: Queue) -> None:
 
 
 def reservation_ended(queue: Queue, tube: Tube) -> None:
-    """Dispatch again if the tube has a policy, which can limit the number of reservations."""
+    """Dispatch any jobs that were blocked by the tube's concurrency limit."""
     if tube.policy is not None and tube.waiters:
         dispatch(queue, tube)
 
 
 def deliver_job(queue: Queue, tube: Tube, wait: Wait, job: Job) -> None:
-    """Deliver the tube's next job, `job`, to its first waiter, `wait`.
+    """Reserve `job` and deliver it to `wait`, which is the tube's first waiter.
 
     If no connection is attached, suspend the session instead.
     """
@@ -79,7 +79,7 @@ def deliver_job(queue: Queue, tube: Tube, wait: Wait, job: Job) -> None:
     if not wait.is_subscription:
         waits.end_reserve(queue, wait, r.Jobs([waits.describe_job(queue, job)]))
         return
-    # A client that holds more jobs than the maximum credit is not finishing them.
+    # Track at most `MAX_CREDIT` jobs, in case the client never finishes them.
     if wait.concurrency and len(wait.unfinished) < MAX_CREDIT:
         wait.unfinished[job.token] = True
     wait.credit -= 1
@@ -217,8 +217,9 @@ def dequeue(queue: Queue, job: Job) -> None:
 def consume_rate_token(queue: Queue, tube: Tube) -> None:
     """Consume one of the tube's rate limit tokens for a new reservation.
 
-    The limit is a token bucket that holds `burst` tokens and refills at `rate`. While it is empty,
-    the tube is limited. `tube.bucket_full_us` is the time at which the bucket is full again.
+    The limit is a token bucket that holds `burst` tokens and refills at `rate`. While the bucket is
+    empty, reservations are blocked. `tube.bucket_full_us` is the time at which the bucket is full
+    again.
     """
     policy = tube.policy
     if policy is None or not policy.rate:
@@ -227,7 +228,7 @@ def consume_rate_token(queue: Queue, tube: Tube) -> None:
     tube.bucket_full_us = max(tube.bucket_full_us, queue.now_ms * _US_PER_MS) + token_us
     until_ms = (tube.bucket_full_us - (policy.burst - 1) * token_us) // _US_PER_MS
     if until_ms > queue.now_ms:
-        clear_rate_limit(queue, tube)  # a reserve by id ignores the limit
+        clear_rate_limit(queue, tube)  # a timer may be pending, as reserve-job ignores the limit
         tube.limited_until_ms = until_ms
         queue.timers.add((until_ms, Kind.RATE, tube.name))
 

@@ -84,16 +84,16 @@ class Tubes:
 
 
 #: Authentication method. `token`, `password`: `proof` is a hash to compare with the stored one.
-#: `certificate`: verified by TLS. `local`: the listener accepts only this user. `node`: the client
-#: is a cluster node, with all permissions.
+#: `certificate`: verified by TLS. `local`: a local connection acts as the configured `local_user`.
+#: `node`: the client is a cluster node, with all permissions.
 AuthMethod = Literal["token", "password", "certificate", "local", "node"]
 
 
 class Login(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
     """A client's credentials.
 
-    They are checked with each command, since they can be revoked or expire. `user` can be empty
-    with a token, which identifies its user.
+    They are checked with each command, since they can be revoked or expire. For token
+    authentication, `user` can be empty, because the token identifies the user.
     """
 
     how: AuthMethod

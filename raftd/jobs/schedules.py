@@ -30,9 +30,9 @@ class Schedule(msgspec.Struct, gc=False):
 
 
 def without_body(schedule: Schedule) -> Schedule:
-    """Return a copy without the body, so that a listing fits in one reply.
+    """Return a copy without the job body, so that a listing fits in one reply.
 
-    Listings set `body_omitted`, since a body can also be empty."""
+    Listings set `body_omitted` to distinguish an omitted body from an empty one."""
     plan = schedule.plan
     bare = msgspec.structs.replace(plan, job=msgspec.structs.replace(plan.job, body=b""))
     return msgspec.structs.replace(schedule, plan=bare)

@@ -88,7 +88,7 @@ class Loader:
         access, policies, schedules = machine.access, machine.policies, machine.schedules
         match piece:
             case p.Head():
-                # Check this before any piece that only a newer version can decode.
+                # Check the level first, because later pieces may use a newer format.
                 check_level(piece.level, self._known_level)
                 for name in piece.__struct_fields__:
                     setattr(machine, name, getattr(piece, name))
@@ -322,7 +322,7 @@ class Loader:
             elif jobs[id].token == token:
                 session.add_reservation(jobs[id], jobs)
             else:
-                raise KeyError(f"job {id} is not held by token {token}")
+                raise KeyError(f"job {id} is not reserved with token {token}")
 
     def _add_closing_session(self, key: tuple[int, int], incarnation: int) -> Session:
         self._session = session = Session(key, incarnation, self._machine.default)

@@ -111,7 +111,7 @@ def activate_wait(queue: Queue, wait: Wait) -> None:
             for job in reserved:
                 waits.send_reply(queue, session, wait.request_id, r.Pushed(number, job))
             if not reserved and token:
-                wait.credit += 1  # the client does not see the job and cannot return its credit
+                wait.credit += 1  # refund the credit, because the job will not be redelivered
             wait.unconfirmed.append((id, token, size_bytes) if reserved else (id, 0, 0))
             wait.unconfirmed_bytes += size_bytes if reserved else 0
     if wait.accepts_jobs:

@@ -1,7 +1,7 @@
 """A table of jobs by id, in pages.
 
 A dict grows by copying all items to a larger one: with 700,000 jobs this stalls a node for 200 ms.
-Growing a page takes microseconds. A page is removed with its last job.
+Growing a page takes microseconds. A page is removed when it becomes empty.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Timers of the state machine, sorted by log time. A timer is removed when its object changes."""
+"""State machine timers, sorted by log time. A canceled timer is removed immediately."""
 
 from __future__ import annotations
 

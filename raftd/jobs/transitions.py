@@ -153,7 +153,7 @@ _ESTIMATED = frozenset({o.Flow, o.Cancel, o.End, o.Replay, o.Clear})
 
 
 def charge_operation(queue: Queue, operation: o.Operation) -> None:
-    """Charge an operation the cost that the gateway budgeted, unless that is an estimate."""
+    """Charge an operation's budgeted cost, unless its transition charges the actual cost."""
     if type(operation) not in _ESTIMATED:
         queue.charge_to_batch(queue.costs.operation_cost(operation))
 

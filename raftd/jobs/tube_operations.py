@@ -93,8 +93,8 @@ def set_policies(
 def lease_timed_out(queue: Queue, tube: Tube) -> None:
     """Perform one step of removing a tube, unless it was used since the timer was set.
 
-    Each step removes one job and leaves the timer due, so that the entry's budget applies. The last
-    step removes the declaration and the policy.
+    Each step removes one job and sets the timer to fire again immediately, so that the work is
+    limited by the entry's budget. The last step removes the declaration and the policy.
     """
     assert tube.lease is not None
     due_ms = tube.lease.used_ms + tube.lease.duration_ms

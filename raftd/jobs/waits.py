@@ -52,7 +52,7 @@ def find_reserved_jobs(
 def open_wait(
     queue: Queue, session: ClientSession, names: list[str], credit: int, *, is_subscription: bool
 ) -> Wait | None:
-    """Wait for jobs in these tubes. Return None if the session would watch too many tubes.
+    """Create a wait on the named tubes. Return None if the session would watch too many tubes.
 
     The wait takes the current request's id.
     """
@@ -120,10 +120,11 @@ def suspend(queue: Queue, session: ClientSession) -> None:
 
 
 def job_timed_out(queue: Queue, job: Job) -> bool:
-    """Return whether the client was working on `job`, whose time to run has expired.
+    """Record that the time to run of `job` has expired. Return whether it was in progress.
 
-    If so, no prefetched job takes its place until the client's next request. A hung client thus
-    loses all its jobs, but only those in progress incur a failed attempt.
+    Until its next request, the client is assumed not to have started a prefetched job in place of
+    the expired one. A hung client thus loses all its jobs, but only those in progress incur a
+    failed attempt.
     """
     if job.token in queue.clients.prefetched:
         return False

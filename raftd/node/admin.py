@@ -26,7 +26,7 @@ from raftd.raft.outcomes import DONE, AdminResult, Outcome, Refused
 
 #: Ticks to wait for a reply from a leader that has been replaced.
 OLD_LEADER_REPLY_TICKS = 100
-#: Ticks to wait for the leader's reply: 1.5 times the longest election.
+#: Ticks to wait for the leader's reply (10 s), which allows time for an election.
 ADMIN_TIMEOUT_TICKS = 1_000
 #: Ticks to wait for a leader to be elected: the longest an election normally takes.
 LEADER_WAIT_TICKS = 500

@@ -96,7 +96,7 @@ class Admission:
         return None
 
     def find_removal(self, node: int) -> Refusal | None:
-        """Return the refusal for a node whose removal has been committed, or None."""
+        """Return a refusal if the removal of `node` has been committed, otherwise None."""
         if self._raft.membership.is_removed(node, self._raft.log.commit_index):
             return Refusal(RefusalCode.REMOVED, _REMOVED.format(node))
         return None

@@ -17,8 +17,8 @@ OnBackup = Callable[[Snapshot | None, str], None]
 class Backups:
     """Backup requests, and the snapshots that are kept for them.
 
-    Requests made within `backup_ticks` of each other share a snapshot, because each snapshot costs
-    a fork and disk space.
+    Each snapshot requires a fork and disk space, so a backup triggers one no sooner than
+    `backup_ticks` after the previous snapshot. All waiting requests share the new snapshot.
     """
 
     def __init__(self, limits: Limits) -> None:

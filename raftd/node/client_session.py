@@ -52,8 +52,8 @@ class ClientSession(CommandQueue):
     ) -> None:
         """Submit a request. Do nothing if the connection is closed.
 
-        `is_repeat` marks a retry. A retried put is not rejected, because it may already have been
-        applied.
+        `is_repeat` marks a retry. The gateway never rejects a retried put, because the put may
+        already have been applied.
         """
         if self.state is State.CLOSED:
             return

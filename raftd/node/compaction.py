@@ -31,8 +31,8 @@ from raftd.raft.ready import ChunkFetch, EntriesFetch
 from raftd.storage.snapshots import Meta
 from raftd.storage.store import Clock
 
-#: Number of snapshots after which the log is purged even if a snapshot transfer still needs it. The
-#: transfer then restarts.
+#: Maximum number of consecutive purges that a snapshot transfer can delay. After that, the log is
+#: purged anyway and the transfer restarts.
 MAX_DEFERRED_PURGES = 4
 #: Ticks between a failed snapshot and the next attempt (10 s).
 SNAPSHOT_RETRY_TICKS = 1_000
@@ -115,7 +115,7 @@ class Compaction:
         self._is_measuring = False
 
     def check_disk_space(self) -> None:
-        """Check whether disk space is low, and free space if it is."""
+        """Check whether disk space is low, and reclaim space if so."""
         newest = self._snapshots.newest
         next_bytes = (newest.size_bytes if newest is not None else 0) + self._log_bytes
         is_idle = not (
@@ -380,7 +380,7 @@ class Compaction:
     def _load(
         self, snapshot: Snapshot, meta: Meta, loader: Loader, pieces: Iterator[bytes]
     ) -> None:
-        """Load one part of the snapshot per reactor iteration, then install the snapshot."""
+        """Load one piece of the snapshot per reactor iteration, then install the snapshot."""
         piece = next(pieces, None)
         if piece is not None:
             loader.feed(piece)

@@ -12,12 +12,12 @@ FREE_DISK_FACTOR = 1.25
 
 
 class DiskSpace:
-    """Whether disk space is low on this node. `low_bytes` is the configured minimum."""
+    """Tracks whether disk space is low on this node. `low_bytes` is the configured minimum."""
 
     def __init__(
         self, low_bytes: int, segment_bytes: int, is_low: bool, on_note: Callable[[Note], None]
     ) -> None:
-        """`is_low` is the last known state, so that a restart does not change it."""
+        """Pass the last known state as `is_low` to preserve it across restarts."""
         self.is_low = is_low
         self._low_bytes = low_bytes
         self._segment_bytes = segment_bytes

@@ -1,9 +1,9 @@
 """Propose the batches that gateways forward to the leader.
 
-Each entry costs every node a loop iteration, a write and a message, regardless of its size.
-Therefore, while entries are being replicated, the leader collects the batches that arrive. It
-proposes them together when all entries are committed, or at the next tick, so a slow network adds a
-delay of at most one tick.
+Each round of replication costs every node a loop iteration, a write and a message, regardless of
+its size. Therefore, while entries are being replicated, the leader collects the batches that
+arrive. It proposes them together when all entries are committed, or at the next tick, so a slow
+network adds a delay of at most one tick.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ from raftd.raft.messages import EntryKind
 class ForwardProposals:
     """Batches that the leader has received from gateways.
 
-    `refuse` is called with a node and a refusal for its gateway. The leader then proposes no
-    further batches from that attempt.
+    `refuse` is called with a node and a refusal for its gateway. The leader then refuses that
+    gateway's later batches until the gateway starts a new attempt by resending them.
     """
 
     def __init__(self, raft: Raft, refuse: Callable[[int, ForwardRefused], None]) -> None:
@@ -63,7 +63,7 @@ class ForwardProposals:
             self._propose(sender, forward)
 
     def _propose(self, sender: int, forward: Forward) -> None:
-        """Propose a batch. If that fails, refuse the whole attempt to preserve the order."""
+        """Propose a batch. If that fails, refuse the rest of the attempt to preserve ordering."""
         attempt = (forward.incarnation, forward.attempt)
         if self._refused_attempts.get(sender) != attempt:
             try:

@@ -70,8 +70,9 @@ class Gateway:
     ) -> None:
         """`timeout_ms` is the initial time to wait for progress before resending batches.
 
-        `reply_budget` limits the work for local replies in one loop iteration. `costs` are the
-        costs of commands in a log entry. `get_level` returns the cluster's feature level.
+        `reply_budget` limits the work per loop iteration on local replies, which bypass the log.
+        `costs` determines how many commands fit in a batch. `get_level` returns the cluster's
+        feature level.
         """
         self.node = node
         self._costs = costs

@@ -32,11 +32,11 @@ class IdleCheck:
         self._applied_bytes += size_bytes
 
     def snapshot_taken(self, machine: StateMachine) -> None:
-        """Record the state in a new snapshot."""
+        """Record the total size of the jobs in a new snapshot of `machine`."""
         self._job_bytes = _get_job_bytes(machine)
 
     def is_snapshot_useful(self, machine: StateMachine, tick: int, store: Store) -> bool:
-        """Return whether the node is idle and a snapshot would free more space than it needs."""
+        """Return whether the node is idle and a snapshot would free at least its own size."""
         if tick < self._next_tick:
             return False
         self._next_tick = tick + IDLE_TICKS

@@ -149,7 +149,7 @@ class JobEventBuffer:
         return bisect_right(range(self.end), event_id, self.begin, key=lambda at: self[at].event_id)
 
     def tubes(self, begin: int, end: int) -> Iterator[str]:
-        """Yield the tubes of the events from position `begin` to `end`."""
+        """Yield the tube name of each event whose position is in [`begin`, `end`)."""
         ring, max_events = self._ring, len(self._ring)
         for position in range(begin, end):
             fields = ring[position % max_events]

@@ -45,7 +45,7 @@ class FeatureLevels:
         return self._levels.get(node, 0)
 
     def wait(self, level: int, on_known: Callable[[], None]) -> None:
-        """Call `on_known` once cluster support for `level` has been determined.
+        """Call `on_known` once it is known whether the cluster supports `level`.
 
         A new cluster's level stays low until all members have connected. If a member does not
         connect, `on_known` is called after `LEVEL_WAIT_TICKS`.

@@ -154,7 +154,7 @@ class Node(NodeState):
             self._environment.call_soon(self._call_or_abort, self._run_iteration)
 
     def call_at_iteration_end(self, function: Callable[[], None]) -> None:
-        """Call `function` once at the end of this or the next iteration, after all its replies."""
+        """Call `function` once, after the current or next iteration has produced its replies."""
         self._iteration_callbacks.append(function)
         if not self._in_iteration:
             self.wake()
@@ -280,7 +280,7 @@ class Node(NodeState):
         self._members.refused(refusal)
 
     def stop(self, stopped: Callable[[], None]) -> None:
-        """Stop processing input, finish the current write, then call `stopped`."""
+        """Stop processing input, finish all pending writes, then call `stopped`."""
         if not self._stopped:
             self.ticks.set_time()
             self._clocks.save(self.raft.clock_ms())

@@ -54,10 +54,10 @@ def find_time_problem(plan: Plan) -> str:
 
 
 def first(plan: Plan, now_ms: int) -> int:
-    """Return the first occurrence after `now_ms`, or the fixed time, which may have passed.
+    """Return the first occurrence after `now_ms`, or 0 if there is none.
 
-    Return 0 if there is no occurrence. Raises KeyError, ValueError or OSError if this node cannot
-    evaluate the schedule.
+    For a one-time schedule, return its time even if it is in the past. Raises KeyError, ValueError
+    or OSError if this node cannot evaluate the schedule.
     """
     return plan.at_ms or _next_time_ms(plan, now_ms, now_ms)
 
@@ -114,8 +114,8 @@ def _times(cron: str, after: datetime) -> Iterator[datetime]:
     """Yield the times matching `cron` after `after`, in the same zone. Raises CronSimError.
 
     If the expression selects every hour, the times stay regular when daylight saving time begins or
-    ends. Otherwise it selects times of day: a skipped time is due right after the change, and a
-    repeated time is due only on its first occurrence.
+    ends. Otherwise, a time of day that the clock change skips is due immediately after the change,
+    and a repeated time is due only on its first occurrence.
     """
     times = CronSim(cron, after.replace(tzinfo=None, fold=0))
     if len(times.hours) == _HOURS:

@@ -1,6 +1,7 @@
 """Counts of completed and failed jobs, for metrics.
 
-The counts are stored separately, because a tube is removed whenever it is empty and unused.
+The counts are stored separately from the tubes, because a tube is removed whenever it is empty and
+unused.
 """
 
 from __future__ import annotations
@@ -11,7 +12,8 @@ from heapq import nlargest
 
 #: The maximum number of tubes in a metric. Each tube adds several lines to every scrape.
 MAX_METRIC_TUBES = 100
-#: Milliseconds without an outcome after which a tube can be replaced by an active one.
+#: A tube with no completed or failed jobs for this many milliseconds can be replaced in the metrics
+#: by an active tube.
 IDLE_TUBE_MS = 600_000
 
 
@@ -28,10 +30,10 @@ class OutcomeCounts:
 
 
 class Outcomes:
-    """The outcomes since this process started, in total and for up to `MAX_METRIC_TUBES` tubes."""
+    """Job outcome counts since startup, in total and for up to `MAX_METRIC_TUBES` tubes."""
 
     def __init__(self) -> None:
-        #: Outcomes since the last `update`, by tube. The job listener increments them.
+        #: Outcomes since the last `update`, by tube. `JobEventBuffer` increments the counts.
         self.pending: defaultdict[str, OutcomeCounts] = defaultdict(OutcomeCounts)
         self.total = OutcomeCounts()
         self.tubes: dict[str, OutcomeCounts] = {}

@@ -141,7 +141,7 @@ class LeaderProposals:
     def _check_disk_space(self, machine: StateMachine) -> None:
         """Propose rejecting puts when disk space is low, or accepting them again.
 
-        This requires an entry, because it affects the replies to commands.
+        The change must go through the log, because it affects the replies to commands.
         """
         # The last change has been applied, so another can be proposed.
         self._proposed.discard(DiskSpace(machine.is_disk_space_low))

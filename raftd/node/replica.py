@@ -93,7 +93,7 @@ class Replica:
             self._run_later(self._discard, parts)
 
     def _state_changed(self) -> None:
-        """Report whether puts are rejected, and store whether users exist."""
+        """Update the gateway's low disk space flag, and record on disk whether users exist."""
         machine, gateway, store = self._node.machine, self._node.gateway, self._node.store
         is_low = machine.is_disk_space_low
         if is_low != gateway.is_disk_space_low:

@@ -38,7 +38,7 @@ class ScheduleProposals:
         self._proposed_indexes: dict[str, int] = {}
         #: Monotonic time at which to retry each schedule that could not be evaluated.
         self._retry_at_ms: dict[str, int] = {}
-        #: Schedules whose next occurrence was determined by another clock, or before a clock jump.
+        #: Schedules whose next occurrence was calculated by another leader or before a clock jump.
         self._to_recalculate: list[str] = []
         #: Number of clock jumps that `_to_recalculate` takes into account.
         self._handled_jumps = -1
@@ -126,7 +126,7 @@ def _next_tick(schedule: Schedule, now_ms: int) -> Tick:
 
 
 def _correct_next_tick(schedule: Schedule, now_ms: int) -> Tick | None:
-    """Return an entry that moves the next occurrence earlier, or None if its time is correct.
+    """Return an entry that moves the next occurrence earlier, or None if no change is needed.
 
     Raises the same exceptions as `occurrences.first`.
     """

@@ -60,7 +60,7 @@ def _totals(machine: StateMachine) -> Totals:
 
 
 class _Quantiles:
-    """Quantiles of the values that a histogram has counted since the last call."""
+    """Quantiles of the values added to a histogram since the last call to `sample`."""
 
     def __init__(self, histogram: Histogram) -> None:
         self._histogram = histogram
@@ -139,7 +139,7 @@ class TubeSeries:
         self.used = sample  # the last sample with changes
 
     def update(self, tube: Tube, sample: int) -> None:
-        """Add the changes since the last update to `sample`."""
+        """Record the changes since the last update under sample number `sample`."""
         now = _count_jobs(tube)
         added, removed = now[0] - self.added_before, now[1] - self.removed_before
         # The tube was removed and recreated, so its counters restarted at 0.
@@ -267,7 +267,7 @@ class History:
                 del known[name]
 
     def rates(self, tube: str) -> tuple[float, float]:
-        """Return the jobs added to and removed from a tube per second, in the last sample."""
+        """Return a tube's rates of added and removed jobs, per second, in the last sample."""
         series = self._tubes.get(tube)
         if series is None or series.used < self.samples:
             return 0.0, 0.0
@@ -275,7 +275,7 @@ class History:
         return added / SAMPLE_INTERVAL_S, removed / SAMPLE_INTERVAL_S
 
     def points(self, tube: str) -> list[tuple[int, int]]:
-        """Return the jobs added to and removed from a tube in each recent sample.
+        """Return the number of jobs added to and removed from a tube in each recent sample.
 
         The oldest sample comes first.
         """

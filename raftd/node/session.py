@@ -77,7 +77,7 @@ class Read(NamedTuple):
     count_scanned: Callable[[StateMachine], int]
 
     def steps(self, machine: StateMachine, result: object) -> int:
-        """Return the cost of the read."""
+        """Return the cost of the read, in steps of the work budget."""
         items = len(result) if isinstance(result, list) else 0
         return READ_STEPS + items * READ_ITEM_STEPS + self.count_scanned(machine) * SCANNED_STEPS
 
@@ -178,7 +178,8 @@ class CommandQueue(ABC):
     def abandon(self) -> None:
         """Call `on_lost`, because no reply can arrive.
 
-        Either the gateway was closed, or a snapshot includes the commands.
+        Either the gateway was closed, or this node installed a snapshot that already includes the
+        pending commands.
         """
         if self.state is not State.CLOSED:
             on_lost = self.on_lost
@@ -265,7 +266,7 @@ class Session(CommandQueue):
     def local(self, make_reply: Callable[[], object], done: Done, steps: int = LINE_STEPS) -> None:
         """Call `make_reply` after all earlier requests. `done` receives its result.
 
-        `steps` is the cost of the call.
+        `steps` is the cost charged to the gateway's reply budget.
         """
         self._queue_request(_Request(Session._start_local, (make_reply, steps), done))
 

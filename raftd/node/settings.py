@@ -22,7 +22,7 @@ class SettingsCheck:
         self._checked: tuple[Settings, bool] | None = None
 
     def poll(self) -> None:
-        """Log each difference once, when the applied settings are current."""
+        """Log each mismatched setting once, after this node has caught up with the log."""
         machine, raft, own = self._node.machine, self._node.raft, self._node.config.settings
         checked = (machine.settings, raft.is_leader)
         current = raft.first_index_in_term if raft.is_leader else raft.log.commit_index

@@ -81,7 +81,7 @@ class NodeState:
     def max_job_size(self) -> int:
         """The maximum size of a job in bytes.
 
-        It is replicated, so it is the same on every listener in a running cluster.
+        The setting is replicated, so it is the same on every listener in a running cluster.
         """
         settings = self.machine.settings if self.machine.settings_index else self.config.settings
         return settings.max_job_size
@@ -124,7 +124,7 @@ class NodeState:
         return self.machine.access.is_enabled or self.store.identity.has_users
 
     def status(self) -> Mapping[str, str | int]:
-        """Return the keys that raftd adds to `stats`: this node's local view."""
+        """Return the raftd-specific fields of `stats`, based on this node's local state."""
         raft = self.raft
         role = raft.role.value if raft.role.value in ("leader", "follower") else "candidate"
         return {

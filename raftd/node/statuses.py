@@ -37,7 +37,7 @@ class Statuses:
         self._send = send
 
     def request(self, feature_level: Callable[[int], int]) -> None:
-        """Request the status of all members that support it.
+        """Send a status request to each peer whose feature level supports it.
 
         `feature_level` returns the feature level of a node.
         """

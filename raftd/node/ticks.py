@@ -31,7 +31,7 @@ class Ticks:
         self._on_note = on_note
         #: How late `tick` was called, in seconds.
         self.delay_s = Histogram(LATENCIES)
-        #: Number of ticks until the next call.
+        #: Number of ticks until the next call to `Node.tick`.
         self.remaining = 1
         #: Monotonic time up to which ticks have been counted.
         self._counted_ms = int(environment.clock.seconds() * 1000)
@@ -76,7 +76,7 @@ class Ticks:
         return now_ms
 
     def limit(self, ticks: int, now_ms: int) -> None:
-        """Schedule the next call after at most `ticks`."""
+        """Ensure that the next call to `Node.tick` is due within `ticks` ticks."""
         if self.remaining > ticks:
             self.remaining = ticks
             self._environment.schedule_earlier((self._counted_ms + ticks * TICK_MS - now_ms) / 1000)

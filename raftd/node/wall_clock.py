@@ -39,11 +39,11 @@ NO_BOOT_CLOCK = BootClock()
 class SystemClocks:
     """The wall clock, and log time derived from the system clocks.
 
-    While the node runs and knows log time, it stores log time together with the readings of both
-    clocks (`follow`). After a process restart, log time is determined from the boot clock, which no
-    program can set. After a reboot, only the wall clock is available, and it may be wrong. Log time
-    is then capped at the wall clock. Otherwise readings that were stored while the wall clock was
-    behind would expire jobs as soon as the clock is corrected.
+    While the node runs and knows log time, it stores log time together with readings of the wall
+    clock and the boot clock (see `follow`). After a process restart, log time is determined from
+    the boot clock, which no program can set. After a reboot, only the wall clock is available, and
+    it may be wrong. Log time is then capped at the wall clock. Otherwise readings that were stored
+    while the wall clock was behind would expire jobs as soon as the clock is corrected.
     """
 
     def __init__(
@@ -78,7 +78,7 @@ class SystemClocks:
         return max(stored.log_ms, min(by_wall_ms, self.wall_ms))
 
     def set_time(self, now_ms: int, wall_ms: int) -> None:
-        """Set the monotonic clock and the wall clock, both in milliseconds."""
+        """Record the current monotonic and wall clock times, and log any wall clock jump."""
         self._now_ms, self.wall_ms = now_ms, wall_ms
         base_ms = wall_ms - now_ms
         if self._wall_base_ms is None:
@@ -135,7 +135,7 @@ class SystemClocks:
             self.save(log_ms)
 
     def save(self, log_ms: int | None) -> None:
-        """Store the readings, for example before a graceful shutdown."""
+        """Store the current clock readings, for example before a graceful shutdown."""
         if log_ms is not None:
             self._stored = self._read(log_ms)
             self._store(self._stored)
@@ -150,7 +150,7 @@ class SystemClocks:
 
 
 def _drift_ms(before: ClockReadings, after: ClockReadings) -> float:
-    """Return the drift between log time and the clocks.
+    """Return the largest drift of log time from either system clock between two readings.
 
     The drift is infinite after a reboot.
     """

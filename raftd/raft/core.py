@@ -81,7 +81,7 @@ class Raft(RaftState):
 
     @property
     def has_active_leader(self) -> bool:
-        """Whether this node follows an active leader. If so, it ignores vote requests (R5)."""
+        """Whether this node follows an active leader, and so ignores other candidates (R5)."""
         return (
             self.role is Role.FOLLOWER
             and self.leader != 0
@@ -110,7 +110,10 @@ class Raft(RaftState):
 
     @property
     def leadership(self) -> Leadership:
-        """Leadership transfer and membership changes. Raises NotLeader on other nodes."""
+        """The handler for leadership transfers and membership changes.
+
+        Raises NotLeader if this node is not the leader.
+        """
         if self._leader is None:
             raise NotLeader(self.leader)
         return self._leader.leadership
@@ -254,9 +257,9 @@ class Raft(RaftState):
     # -- storage ------------------------------------------------------------------------------
 
     def compacted(self, snapshot: Snapshot, purged_index: int) -> None:
-        """Record that `snapshot` is durable and the log on disk begins after `purged_index`.
+        """Record that `snapshot` is durable and the log has been purged up to `purged_index`.
 
-        `purged_index` may be unchanged.
+        `purged_index` is 0 if no entries were purged.
         """
         self.snapshot = snapshot
         if purged_index > self.log.offset:

@@ -74,8 +74,8 @@ class Election:
     def _can_campaign(self) -> bool:
         """Whether this node may start an election.
 
-        A candidate votes for itself, which requires a working disk. An earlier vote must already be
-        durable.
+        A candidate votes for itself, which requires a working disk. The current term and vote must
+        already be durable.
         """
         raft = self._raft
         return (
@@ -90,8 +90,8 @@ class Election:
         """Whether this node is a voter in any configuration that may be in effect.
 
         A node that is being removed may have the only copy of the configuration that removes it, in
-        which case no other node can win an election (R27, thesis §4.2.2). The node does not count
-        its own vote.
+        which case no other node can win an election (R27, thesis §4.2.2). Such a node does not
+        count its own vote.
         """
         raft = self._raft
         return raft.membership.can_be_voter(raft.node, raft.log.commit_index)
@@ -158,7 +158,7 @@ class Election:
             self._conclude()
 
     def timeout_now_received(self, sender: int, message: TimeoutNow) -> None:
-        """Start an election without PreVote, because other voters would ignore a PreVote (R32)."""
+        """Start an election, skipping the pre-vote, which the other voters would ignore (R32)."""
         raft = self._raft
         if message.term == raft.term and raft.leader == sender and self._can_campaign:
             self._start(f"node {sender} is transferring leadership", transfer=True)

@@ -118,7 +118,7 @@ class Leader:
         if progress is None:
             return
         if message.uncertain and raft.log.last_index == progress.first_contact_index:
-            # Without a new entry, the log tail would stay uncertain in an idle cluster.
+            # Without a new entry, the follower's log tail would stay uncertain in an idle cluster.
             self.append([(EntryKind.NOOP, b"")])
         if (
             replication.append_reply_received(progress, message)

@@ -111,8 +111,8 @@ class Leadership:
     def has_space(self) -> bool | None:
         """Whether the active nodes with enough disk space form a quorum.
 
-        None if unknown: too few nodes are active, or this leader was just elected and more replies
-        may arrive.
+        The value is None if too few nodes are active, or if this leader was just elected and more
+        replies may arrive.
         """
         raft, followers = self._raft, self._replication.progress
         active = {peer for peer in followers if self._is_active(peer)} | {raft.node}
@@ -150,8 +150,8 @@ class Leadership:
     def change(self, transform: Change) -> int:
         """Apply `transform` to the configuration, append the result and return its index.
 
-        Raises Refused if `transform` raises it, if no change is allowed now (R23, R24), or if too
-        few of the new voters are active.
+        Raises Refused if `transform` rejects the change, if no change is currently allowed (R23,
+        R24), or if too few of the new voters are active.
         """
         raft = self._raft
         self._check_no_transfer()
@@ -162,7 +162,7 @@ class Leadership:
         if raft.membership.latest.outgoing or raft.membership.index > raft.log.commit_index:
             raise Refused(
                 Outcome.CHANGE_IN_PROGRESS,
-                "another change is in progress; wait for it to complete (`raftd member list`)",
+                "another membership change is in progress; try again later (`raftd member list`)",
             )
         configuration = transform(raft.membership.latest)
         inactive = [
@@ -198,7 +198,10 @@ class Leadership:
         self._previous_commit_index = raft.log.commit_index
 
     def commit_advanced(self) -> None:
-        """Leave a committed joint configuration (R25), or step down after a removal (R27)."""
+        """Leave a committed joint configuration (R25).
+
+        If this node's own removal has been committed, prepare to step down (R27).
+        """
         raft = self._raft
         if raft.membership.index > raft.log.commit_index:
             return

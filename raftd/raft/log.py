@@ -2,8 +2,8 @@
 
 Entries are appended (`last_index`), passed to storage (`submitted_index`), and become durable
 (`durable_index`). Independently, they are committed (`commit_index`) and applied (`applied_index`).
-An entry can be committed before it is durable on this node, because a majority of other nodes has
-stored it.
+An entry can be committed before it is durable on this node, if the other nodes that have stored it
+form a majority.
 
     1 ……… offset ……… evicted_index ……… applied_index ……… commit_index ……… last_index
     in a snapshot │ only on disk         │ in memory
@@ -47,8 +47,8 @@ class Log:
     ) -> None:
         """`base` is the last entry of the snapshot. `entries` follow it and are already durable.
 
-        `retained_term_starts` lists the runs of entries up to `base` that are still on disk, as
-        (first index, term). `memory_bytes` is described in `Limits`.
+        `retained_term_starts` describes the entries up to `base` that are still on disk, with one
+        (first index, term) pair per term. `memory_bytes` is described in `Limits`.
         """
         self._memory_bytes = memory_bytes
         # Treat the first retained entry as purged, because its predecessor's term is unknown.
@@ -128,7 +128,7 @@ class Log:
         return entries
 
     def is_up_to_date(self, last_log_index: int, last_log_term: int) -> bool:
-        """Return whether a log with the given last entry is at least as up to date (§5.4.1)."""
+        """Return whether a candidate's log is at least as up to date as this log (§5.4.1)."""
         return (last_log_term, last_log_index) >= (self.last_term, self.last_index)
 
     def find_conflict_by_term(self, term: int, index: int) -> int:
@@ -144,7 +144,7 @@ class Log:
         """Append entries whose indexes have already been assigned."""
         for entry in entries:
             if entry.index != self.last_index + 1:
-                raise ValueError(f"entry {entry.index} does not follow {self.last_index}")
+                raise ValueError(f"entry {entry.index} does not follow entry {self.last_index}")
             if not self._runs or entry.term != self._runs[-1].term:
                 self._runs.append(_Run(entry.index, entry.term))
             self._entries.append(entry)
@@ -183,7 +183,7 @@ class Log:
             write[1] = min(write[1], index - 1)
 
     def take_unsubmitted(self, number: int) -> list[Entry]:
-        """Return the entries for write number `number`.
+        """Assign the entries not yet passed to storage to write `number`, and return them.
 
         If the first index was already submitted, the entries overwrite the log from that index
         onward.

@@ -1,11 +1,11 @@
 """Log time: the clock of the replicated state.
 
 The state machine sees log time only through entry timestamps. When a leader is elected, its log
-clock starts at the maximum of the last timestamp in its log and all estimates, and then follows its
-monotonic clock. Every AppendEntries contains the leader's log time. Every other node estimates log
-time as the newest value received plus the time elapsed on its own monotonic clock. As a result, an
-election does not shorten reservations, time passes during an outage, and changing the wall clock
-has no effect while at least one node is running.
+clock starts at the maximum of the last timestamp in its log and the voters' estimates, and then
+follows its monotonic clock. Every AppendEntries contains the leader's log time. Every other node
+estimates log time as the newest value received plus the time elapsed on its own monotonic clock. As
+a result, an election does not shorten reservations, time passes during an outage, and changing the
+wall clock has no effect while at least one node is running.
 
 If no voter has an estimate, all of them have just started. Each voter then derives log time from
 its system clocks (`raftd/node/wall_clock.py`), and the leader uses the lower median: a clock that

@@ -75,7 +75,7 @@ class Membership:
         )
 
     def is_voter(self, node: int, index: int) -> bool:
-        """Return whether `node` was an old or new voter after entry `index`."""
+        """Return whether `node` was a voter, incoming or outgoing, as of entry `index`."""
         configuration = self.configuration_at(index)
         return node in configuration.voters or node in configuration.outgoing
 
@@ -134,7 +134,7 @@ def format_nodes(nodes: Iterable[int]) -> str:
 
 
 def add_learner(configuration: Configuration, node: int, address: MemberAddress) -> Configuration:
-    """Add `node` as a learner. It receives the log, and votes after its promotion."""
+    """Add `node` as a learner. It receives the log but does not vote until it is promoted."""
     if node < 1:
         raise Refused(Outcome.INVALID, f"invalid node id {node}: must be 1 or greater")
     if (

@@ -2,7 +2,7 @@
 
 Names follow the paper ("In Search of an Understandable Consensus Algorithm", extended version). The
 sender is known from the connection and is not part of a message. Every message carries the sender's
-term. The exceptions are a PreVote and its grant, which carry the proposed term.
+term. The exceptions are a PreVote and a reply that grants it, which carry the proposed term.
 """
 
 from __future__ import annotations
@@ -192,7 +192,7 @@ class InstallSnapshot(_Message, frozen=True, tag=9):
 
 
 class InstallSnapshotReply(_Message, frozen=True, tag=10):
-    """Report that the receiver has the first `stored_bytes` bytes of the snapshot at entry `index`.
+    """Report that the follower has the first `stored_bytes` bytes of the snapshot at entry `index`.
 
     This does not confirm that the snapshot is installed or durable; an AppendEntriesReply does.
     """

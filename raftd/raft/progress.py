@@ -8,9 +8,10 @@
       │                                            │  └─ follower can resume from the log
       └── refusal, lost connection, restart ───────┘
 
-In PROBE, the leader sends one message at a time to find the last common entry, and resends it with
-each heartbeat. In REPLICATE, it pipelines messages, limited by count and total size. In SNAPSHOT,
-it sends chunks of the newest snapshot, a few at a time, and heartbeats detect lost chunks.
+In PROBE, the leader sends one message at a time to find the last common entry, and repeats the
+probe with each heartbeat. In REPLICATE, it pipelines messages, limited by count and total size. In
+SNAPSHOT, it sends chunks of the newest snapshot, a few at a time. If the transfer makes no progress
+for an election timeout, the leader asks the follower where to resume.
 """
 
 from __future__ import annotations
@@ -89,8 +90,8 @@ class SnapshotTransfer:
 class Progress:
     """The replication progress of a follower.
 
-    `match_index` is always less than `next_index`, and never decreases within a term and an
-    incarnation of the follower (R12).
+    `match_index` is always less than `next_index`, and never decreases unless the term or the
+    follower's incarnation changes (R12).
     """
 
     def __init__(self, next_index: int, limits: Limits) -> None:
@@ -99,7 +100,7 @@ class Progress:
         self.match_index = 0
         self.next_index = next_index
         #: The latest incarnation of the follower that has replied (0 if none has), and the leader's
-        #: last log index when it first replied.
+        #: last log index when that incarnation first replied.
         self.incarnation = 0
         self.first_contact_index = 0
         #: A new peer counts as recently active. Otherwise a new leader would step down immediately

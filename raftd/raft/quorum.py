@@ -7,7 +7,7 @@ new voters, which are counted separately (R25). All votes and replicas are count
 acknowledged. Its vote does not count towards an ordinary majority, because the candidate may lack
 those entries too. A candidate wins with a majority of votes from voters with an intact log, or with
 n - majority + 2 votes from any voters. This suffices because at most one voter's disk is damaged at
-a time. A committed entry remains on at least majority - 1 other voters, and only majority - 2
+a time. A committed entry remains on at least majority - 1 other voters, and at most majority - 2
 voters have not voted for the candidate, so at least one vote for the candidate comes from a voter
 that has the entry.
 """

@@ -80,7 +80,7 @@ class ChunkFetch(msgspec.Struct, frozen=True):
 
 
 class RoleChange(msgspec.Struct, frozen=True):
-    """A role or leader change, and the reason to log. `leader` is 0 if unknown."""
+    """A role or leader change and its reason. `leader` is 0 if unknown."""
 
     role: Role
     term: int

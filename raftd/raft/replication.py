@@ -95,7 +95,7 @@ class Replication:
                 self._append_entries(peer, progress, (), read_round)
 
     def _next_entries(self, peer: int, progress: Progress) -> tuple[Entry, ...]:
-        """Return the next entries for `peer`, or none while they are being read from the disk."""
+        """Return the next entries for `peer`, or an empty tuple while a disk read is pending."""
         first = progress.next_index
         if first > self._log.evicted_index:
             return tuple(
@@ -216,7 +216,7 @@ class Replication:
     def entries_fetched(self, fetch: EntriesFetch, entries: Sequence[Entry]) -> None:
         """Handle entries that were read from disk for a follower.
 
-        They may include replaced entries, which are recognized by their terms.
+        Entries that have since been overwritten are identified by their terms and skipped.
         """
         progress = self.progress.get(fetch.peer)
         if progress is None or progress.fetching is not fetch:

@@ -99,14 +99,14 @@ class RaftState:
 
     @property
     def is_disk_stalled(self) -> bool:
-        """Whether a write has been running for two election timeouts."""
+        """Whether a write has been pending for at least two election timeouts."""
         oldest = self.writes.oldest_tick
         return oldest is not None and self.tick_count - oldest >= 2 * self.election_ticks
 
     def clock_ms(self) -> int | None:
         """Return the current log time: exact on the leader, an estimate elsewhere.
 
-        None if this node has not received a log time since it started.
+        Return None if this node has not received a log time since it started.
         """
         return self.clock.estimate_ms(self.now_ms)
 

@@ -38,7 +38,7 @@ _EVERY_TUBE = Tubes([Grant(Right.READ, ALL_TUBES)], Right.READ)
 class Permissions(NamedTuple):
     """The current permissions of `login`, as known to `node`.
 
-    Expiration is checked against the running log clock. If the last entry's timestamp were used, an
+    Expiration is checked against the current log time. If the last entry's timestamp were used, an
     expired token would stay valid while the cluster is idle.
     """
 
@@ -52,7 +52,7 @@ class Permissions(NamedTuple):
 
     @property
     def joining(self) -> int:
-        """The node id in the client certificate if that node can still join, otherwise 0."""
+        """The node id in the client certificate if that node is eligible to join, otherwise 0."""
         if self.login is None or self.login.how != "node":
             return 0
         if self.node.config.has_slots:  # nodes join through the peer listener
@@ -102,7 +102,7 @@ class Permissions(NamedTuple):
         )
 
     def allows(self, right: Right, tube: str) -> bool:
-        """Return whether the client has the right on the tube."""
+        """Return whether the client has the permission `right` on `tube`."""
         return self.node.machine.access.allows(self._valid_login, right, tube, self.now_ms)
 
     def can_read(self, tube: str) -> bool:
@@ -226,7 +226,7 @@ def submit_login(
 
 
 def estimate_scan_steps(machine: StateMachine, items: int) -> int:
-    """Return the cost in steps of scanning `items` and checking the permission for each."""
+    """Return the cost, in work budget steps, of scanning `items` items with permission checks."""
     return items * _STEPS_WITH_PERMISSION if machine.access.is_enabled else items
 
 
@@ -238,12 +238,12 @@ def require_login(get_permissions: PermissionsGetter, query: Query) -> Query:
 def require_tube_right(
     get_permissions: PermissionsGetter, query: Query, tube: str, right: Right = Right.READ
 ) -> Query:
-    """Restrict `query` to clients that have the right on the tube."""
+    """Restrict `query` to clients that have the permission `right` on `tube`."""
     return lambda *args: query(*args) if get_permissions().allows(right, tube) else NotAuthorized()
 
 
 def require_used_tube(get_permissions: PermissionsGetter, query: Query) -> Query:
-    """Restrict `query` to clients that can read the tube used by their session."""
+    """Restrict `query` to clients that can read their current tube (selected with `use`)."""
 
     def checked(machine: StateMachine, now_ms: int, node: int, number: int) -> object:
         session = machine.session(node, number)

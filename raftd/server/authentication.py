@@ -1,6 +1,7 @@
 """Authentication of clients by certificate, source address, token or password.
 
-This module creates logins. The state machine checks them (`jobs/access.py`).
+This module converts credentials to `Login` objects, which the state machine verifies
+(`jobs/access.py`).
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from raftd.server.sockets import is_secure, source_key
 from raftd.wire.checks import is_user_name
 
 #: Maximum delay in seconds before rejecting a token. Python clients wait two seconds for a reply.
-#: After that they would assume that the node has no majority, and retry indefinitely.
+#: After that they would assume that the node cannot reach a quorum, and retry indefinitely.
 _TOKEN_DELAY_S = 1.0
 
 
@@ -115,7 +116,7 @@ class Authentication:
         return Login("certificate", name) if name else None
 
     def by_local_address(self, host: str | None) -> Login | None:
-        """Return the login of a line connection from this machine, or None for other connections.
+        """Return the login for `local_user` if it is set and the client is local, else None.
 
         `host` is None for the Unix socket.
         """

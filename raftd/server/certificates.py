@@ -67,8 +67,8 @@ class Certificates:
         self._peers: WeakKeyDictionary[Any, CertificateId] = WeakKeyDictionary()
 
     def check(self) -> None:
-        """Reload changed files, and log a warning once a day if a certificate expires soon. Call
-        this every `CERTIFICATE_CHECK_S`."""
+        """Reload changed files, and log a warning once a day if a certificate is revoked or expires
+        soon. Call this every `CERTIFICATE_CHECK_S` seconds."""
         self.reload()
         now = datetime.now(UTC)
         expires_soon = self.expires - now < timedelta(days=CERTIFICATE_WARNING_DAYS)
@@ -210,7 +210,7 @@ class Certificates:
     def _verify(
         self, connection: SSL.Connection, certificate: crypto.X509, number: int, depth: int, ok: int
     ) -> bool:
-        """Return whether both OpenSSL and this node trust a remote certificate."""
+        """Return whether a remote certificate passed OpenSSL's checks and has not been revoked."""
         transport = connection.get_app_data()  # a `tls.SecureTransport`
         if ok and depth == 0:
             self._peers[transport] = identify(certificate.to_cryptography())

@@ -119,9 +119,10 @@ class ClientProtocol(HelloProtocol):
         return True
 
     def _defer_until_supported(self, message: _Message) -> bool:
-        """Defer a request until the feature level is known. Return whether it was deferred.
+        """If a request needs a higher feature level, defer it until the versions of all nodes are
+        known. Return whether it was deferred.
 
-        The nodes of a new cluster do not yet know each other's versions.
+        In a new cluster, the feature level rises only after the nodes have exchanged versions.
         """
         level = _needed_level(message)
         if self.node.machine.level >= level:
@@ -258,7 +259,7 @@ class ClientProtocol(HelloProtocol):
     # -- the session --------------------------------------------------------------------------
 
     async def _attach(self, hello: w.SessionHello) -> None:
-        """Attach the connection to the session. No request is read before the reply."""
+        """Attach the connection to the session. Reading is paused until the hello is answered."""
         self._stop_waiting_for_hello()
         self._name = hello.client[:UNTRUSTED_TEXT_CHARACTERS]
         self.set_paused(True)
@@ -314,7 +315,7 @@ class ClientProtocol(HelloProtocol):
             self._submit(request)
 
     def _check_calendar(self, request: w.OperationRequest, plan: operations.Plan) -> None:
-        """Validate the times of a schedule, then submit the operation.
+        """Validate a schedule's timing settings, then submit the operation.
 
         Validating a cron expression is slow, so it may be deferred to a later loop iteration. The
         connection pauses until then, because operations must reach the log in id order.

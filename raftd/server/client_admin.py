@@ -59,7 +59,7 @@ async def execute_audited(
 ) -> AdminResult:
     """Record an admin request in the audit log, then execute it. A refusal adds a second record.
 
-    `record` submits an action and its target. It must raise an exception if that fails.
+    `record(action, target)` writes an audit record, and must raise an exception on failure.
     """
     action, target = describe_admin_request(request)
     if node.supports_users:  # older feature levels have no audit log
@@ -103,7 +103,7 @@ async def _record(connection: ClientConnection, action: str, target: str) -> Non
 
 
 async def create_backup(connection: ClientConnection) -> object:
-    """Write a backup and return the reply."""
+    """Write a snapshot for a backup. Return a reply with its index and size, or an error."""
     # The read ensures that this node has applied all acknowledged changes.
     if not await _is_operator(connection):
         return r.NotAuthorized()
@@ -114,7 +114,8 @@ async def create_backup(connection: ClientConnection) -> object:
 
 
 def describe_members(node: Node) -> w.Members:
-    """Return the latest membership known to this node, and its consensus timings."""
+    """Return the latest membership known to this node, with the election timeout and heartbeat
+    interval."""
     raft = node.raft
     is_committed = (
         raft.membership.index <= raft.log.commit_index and not raft.membership.latest.outgoing

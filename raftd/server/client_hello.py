@@ -61,7 +61,7 @@ class HelloProtocol(ClientConnection):
         """Attach the connection to the client's session, and reply to the hello."""
 
     async def _greet(self, hello: w.ClientHello | w.SessionHello) -> None:
-        """Log the client in and reply to its hello. No request is read before the reply."""
+        """Log the client in and reply to its hello. Requests are not read until then."""
         try:
             self._check_hello(hello)
             self._level = getattr(hello, "level", 0)
@@ -92,7 +92,7 @@ class HelloProtocol(ClientConnection):
         if not isinstance(hello, w.SessionHello) or not hello.session:
             return
         if len(hello.session) != SESSION_TOKEN_BYTES:
-            raise FrameError(f"session: must be {SESSION_TOKEN_BYTES} random bytes")
+            raise FrameError(f"session token must be {SESSION_TOKEN_BYTES} bytes long")
         if not self.node.supports_client_sessions:
             raise FrameError(
                 "not all nodes support sessions yet, or no leader has been elected since this node "
@@ -132,7 +132,7 @@ class HelloProtocol(ClientConnection):
         return login
 
     async def _wait_for(self, start: Callable[..., object], *args: Any) -> Any:
-        """Await a callback. Raises CancelledError if the connection has closed in the meantime."""
+        """Like `wait_for`, but raise CancelledError if the connection closed during the wait."""
         result = await wait_for(start, *args)
         if self.is_closed:
             raise CancelledError
@@ -221,7 +221,8 @@ class HelloProtocol(ClientConnection):
         outcome: Outcome = Outcome.INVALID,
         counted_as: str | None = "failed-login",
     ) -> None:
-        """Close the connection. `counted_as` is the metric label for an unauthorized hello."""
+        """Send an error and close the connection. If a hello is rejected as unauthorized,
+        `counted_as` is the `reason` label in the `raftd_refusals` metric."""
         if not self.is_closed:
             reason = reason[:UNTRUSTED_TEXT_CHARACTERS]
             address = self.transport.getPeer()

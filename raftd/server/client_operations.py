@@ -46,7 +46,8 @@ def find_rejection(
 def prepare(
     operation: operations.Operation, machine: StateMachine, get_permissions: PermissionsGetter
 ) -> operations.Operation:
-    """Return the operation for the log: apply defaults, and protect tubes hidden from the user."""
+    """Prepare an operation for the log: apply tube defaults, and ensure that it neither reveals an
+    unreadable source tube nor unsets an unreadable dead letter tube."""
     if isinstance(operation, operations.Put):
         return _with_defaults(operation, machine)
     if isinstance(operation, operations.SetPolicies):

@@ -189,8 +189,8 @@ def bound_selection(
 ) -> Selection:
     """Limit the selection to jobs that exist now and are already dead or buried.
 
-    The limit is the log time of the last entry, because the next entry can have a log time before
-    `now_ms`.
+    The cutoff is no later than the last applied entry's timestamp, because the next entry's
+    timestamp may be earlier than `now_ms`.
     """
     if selection.up_to:
         return selection

@@ -13,19 +13,19 @@ from raftd.server.reactor import find_call_soon
 _Job = tuple[Callable[[], None], Callable[[BaseException | None], None]]
 
 #: The disk is considered fast if any of the last `_RECENT_JOBS` jobs took less than `_FAST_S`
-#: seconds. The other jobs may have waited for the CPU, in which case a handoff to the thread is
-#: even slower.
+#: seconds. The slower jobs may have been waiting for the CPU rather than the disk, in which case
+#: using the thread would only add latency.
 _FAST_S = 0.0005
 _RECENT_JOBS = 16
-#: A job that takes this many seconds indicates a stall. A stall blocks the reactor only once,
-#: because the next `_RECENT_JOBS` jobs run in the thread.
+#: A job that takes at least this many seconds indicates a stall. A stall blocks the reactor only
+#: once, because the next `_RECENT_JOBS` jobs run in the thread.
 _STALL_S = 0.01
 
 
 class DiskThread:
     """A thread that runs one job at a time.
 
-    It starts with the first job, because threads do not survive `twistd` daemonizing. It is a
+    The thread is started on first use, because threads are lost when `twistd` daemonizes. It is a
     daemon thread, so that the process can exit even if the disk does not respond.
     """
 

@@ -142,7 +142,7 @@ class ForkSnapshotWriter:
                 done(None)
             else:
                 reason = output.decode("utf-8", "replace") or f"exit status {status}"
-                done(OSError(f"the child process failed: {reason}"))
+                done(OSError(f"the snapshot process failed: {reason}"))
 
         def check_progress(previous_size: int) -> None:
             nonlocal is_terminated, stall_timer

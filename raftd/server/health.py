@@ -19,7 +19,8 @@ from raftd.node.loop import Node
 
 #: Maximum number of committed entries that a node can have left to apply and still be ready.
 READY_LAG_ENTRIES = 10_000
-#: Maximum number of waiting connections. The oldest is closed, so idle clients cannot block probes.
+#: Maximum number of open connections. Above this limit, the oldest is closed, so that idle clients
+#: cannot block probes.
 MAX_PROBES = 8
 
 

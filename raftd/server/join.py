@@ -2,8 +2,8 @@
 
 Before it starts, the new node requests the list of members from any member, and asks to be added.
 An id can only be used once, so everything that could prevent startup is checked first. When the
-node is restarted with the same options, it only checks that the cluster is the same. The node then
-starts even if the member is unreachable, because its own log contains the membership.
+node is restarted with the same options, it only checks that the cluster is the same. That check is
+skipped if the member is unreachable, because the node's own log contains the membership.
 """
 
 from __future__ import annotations
@@ -47,8 +47,9 @@ class Joined(NamedTuple):
 def join(seed: HostPort, config: Config, node: int, has_file: bool) -> Joined:
     """Add `node` to a cluster through the member whose client address is `seed`.
 
-    `config` contains the new node's listeners. If `has_file` is false, the cluster's timeouts are
-    used. This function blocks. Raises ConfigError if the node cannot join.
+    `config` contains the new node's listeners. Without a configuration file (`has_file` is false),
+    the node adopts the cluster's timeouts. This function blocks. Raises ConfigError if the node
+    cannot join.
     """
     own = config.address(node)
     try:
@@ -158,7 +159,7 @@ def _request(connection: Connection, request: Request, reply_type: type[_T]) -> 
     if isinstance(reply, Failed):
         raise ConfigError(reply.text)
     if not isinstance(reply, reply_type):
-        raise ConfigError("unexpected reply from the node")
+        raise ConfigError(f"expected a {reply_type.__name__} reply, got {type(reply).__name__}")
     return reply
 
 

@@ -37,7 +37,7 @@ _PRIORITIES = {"critical": 2, "error": 3, "warn": 4, "info": 6, "debug": 7}
 
 
 def escape(text: str) -> str:
-    """Escape control characters as in Python, so that log output cannot manipulate a terminal."""
+    """Backslash-escape control characters, so that log output cannot manipulate a terminal."""
     if text.isprintable():
         return text
     return "".join(
@@ -93,7 +93,7 @@ def as_json(event: LogEvent) -> str:
 
 
 def _as_journal_lines(is_json: bool, event: LogEvent) -> str:
-    """Return the event with its priority before each line. The journal adds the time."""
+    """Format the event for the systemd journal, prefixing each line with its syslog priority."""
     lines = as_json(event).splitlines() if is_json else _message_lines(event)
     priority = _PRIORITIES[event["log_level"].name]
     return "".join(f"<{priority}>{line}\n" for line in lines)

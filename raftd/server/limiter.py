@@ -1,8 +1,8 @@
 """Process-wide limits on the number of clients and on their share of each reactor iteration.
 
-`protocol.py` limits individual connections. All clients share CLIENT_BUDGET_MS per iteration. The
-remaining connections wait in a queue for the next iterations. Between iterations, the node handles
-ticks and peer messages, so that client load cannot depose a leader.
+`protocol.py` limits individual connections. All clients share CLIENT_BUDGET_MS per iteration. When
+that budget is exhausted, connections are queued for later iterations. Between iterations, the node
+handles ticks and peer messages, so that client load cannot depose a leader.
 """
 
 from __future__ import annotations
@@ -180,8 +180,8 @@ class ConnectionLimiter:
         return True
 
     def _log_refusal(self, host: str | None) -> None:
-        """Log that there are too many connections, in total or from `host`. This is logged only
-        once until the situation changes."""
+        """Log that there are too many connections, in total or from `host`. Repeated messages are
+        suppressed."""
         if host is None and not self._is_full:
             self._is_full = True
             self._log.warn(
@@ -245,7 +245,7 @@ class ConnectionLimiter:
                 return True
 
     def _close_unauthenticated(self, connection: UnauthenticatedConnection, reason: str) -> bool:
-        """Close the connection, unless its client has since been authenticated."""
+        """Close the connection if it is still unauthenticated. Return whether it was closed."""
         is_authenticated = connection.check_login()
         self.cancel_login_timeout(connection)
         if not is_authenticated:
@@ -316,7 +316,7 @@ class ConnectionLimiter:
             self._paused[connection] = None
 
     def check_hangups(self) -> None:
-        """Detect disconnects on paused connections. Call this every HANGUP_CHECK_S."""
+        """Detect disconnects on paused connections. Call this every HANGUP_CHECK_S seconds."""
         self.refusal_log.end_periods()
         poll = select.poll()
         by_descriptor: dict[int, LimitedConnection] = {}

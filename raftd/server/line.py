@@ -220,7 +220,7 @@ class LineProtocol(ClientConnection):
         self._sizes.append(size)
 
     def _reply(self, line: bytes) -> None:
-        """Reply to the oldest request."""
+        """Reply to the oldest pending request."""
         self.write_reply(line, self._sizes.popleft())
 
     def _handle_command(self, command: c.Command, done: Done) -> None:
@@ -238,7 +238,7 @@ class LineProtocol(ClientConnection):
                 self._is_worker = True
                 self._counters.workers += 1
         elif type(command) is c.Perform and self.node.machine.level < required_level(command):
-            self._handle_locally("error", (UNKNOWN_COMMAND,))  # the reply of an older node
+            self._handle_locally("error", (UNKNOWN_COMMAND,))  # reply as an older node would
             return
         self.request_started(size)
         self.session.submit(command, done)

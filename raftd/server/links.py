@@ -94,7 +94,7 @@ class Links(service.MultiService):
             )
 
     async def _log_no_leader(self) -> None:
-        """Log why this node cannot serve commands."""
+        """If no leader is known, log a warning that lists the unreachable voters."""
         raft = self._peers.node.raft
         if raft.leader:
             return

@@ -54,7 +54,8 @@ def is_authenticated_peer(config: Config, transport: Any, peer: int) -> bool:
 
 
 class Network(service.MultiService):
-    """The listeners and certificates of `node`. Creating or starting it can raise ConfigError."""
+    """A service for a node's listeners and certificates. Raises ConfigError on creation or startup
+    if they cannot be set up."""
 
     def __init__(self, config: Config, node: int, reactor: Any) -> None:
         super().__init__()

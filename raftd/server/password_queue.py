@@ -57,7 +57,7 @@ class PasswordQueue:
         self._clock = clock
         self._failures = failures
         #: Waiting attempts by source address. New addresses are appended and a served address moves
-        #: to the front. Ties are broken from the back.
+        #: to the front. Among addresses with equal failure counts, the last is served first.
         self._passwords: OrderedDict[str, deque[_Attempt]] = OrderedDict()
         self._next_check_timer: Any = None  # runs when the next attempt is allowed
         self._is_hashing = False
@@ -134,7 +134,7 @@ class PasswordQueue:
         return True
 
     def _hash_next(self) -> None:
-        """Hash the password of the next allowed attempt, unless a password is being hashed."""
+        """Start hashing the next eligible attempt's password, unless a hash is in progress."""
         if self._next_check_timer is not None and self._next_check_timer.active():
             self._next_check_timer.cancel()
         self._drop_stale_attempts()

@@ -156,7 +156,7 @@ class PeerProtocol(Protocol):
             self._peers.node.receive(self.peer, message)
 
     def _refuse(self, refusal: Refusal) -> None:
-        """Send and log the reason, and close the connection."""
+        """Log the refusal, send it to the peer and close the connection."""
         if self._state is State.CLOSED:
             return
         self._peers.refused(self.peer or self._expected, self.transport.getPeer(), refusal.text)
@@ -164,7 +164,7 @@ class PeerProtocol(Protocol):
         self.close()
 
     def close(self) -> None:
-        """Close the connection once the peer has read the last message, or after a timeout. Reading
+        """Close the connection once all buffered data has been sent, or after a timeout. Reading
         resumes because a TLS shutdown waits for the peer's reply."""
         if self._state is State.CLOSED:
             return
@@ -214,7 +214,7 @@ class PeerFactory(Factory):
 class PeerService(ClientService):
     """Maintains a connection to one node."""
 
-    # Twisted logs each attempt, once a second for a node that is down.
+    # Suppress Twisted's logging, which would report a retry every second while a node is down.
     _log = Logger(observer=cast(Any, lambda event: None))
 
 
@@ -272,7 +272,7 @@ class PeerTransport:
         self._backoff = backoffPolicy(_RETRY_FIRST_S, _RETRY_LAST_S, 1.5, random.random)
 
     def build(self, expected: int) -> PeerProtocol | None:
-        """Return a protocol, or None if too many unauthenticated connections are open.
+        """Return a new `PeerProtocol`, or None if too many unauthenticated connections are open.
 
         Closing connections count towards the limit, because they still use a file descriptor.
         """
@@ -325,13 +325,13 @@ class PeerTransport:
         self._connection_counts[peer] += 1
         if older is not None:
             older.close()  # the peer has reconnected, so this connection is stale
-        # After a refusal, wait for the first message, because the peer may refuse again.
+        # After a refusal, defer logging until the first message, because the peer may refuse again.
         if peer not in self._logged_reasons:
             self._log.info("connected to node {peer}", peer=peer)
         self.node.link_changed(peer)
 
     def message_received(self, peer: int) -> None:
-        """Handle a message other than a refusal."""
+        """Clear any earlier refusal and log the recovery, now that the peer has sent a message."""
         if self._logged_reasons.pop(peer, None) is not None:
             self._log.info("connected to node {peer}", peer=peer)
 

@@ -34,7 +34,8 @@ CLIENT_SHARE_MS = 1
 #: The number of requests between checks of the clock.
 _REQUESTS_PER_CLOCK_CHECK = 8
 #: The maximum number and total size of pending requests. Above these limits, the connection stops
-#: reading. A reserve counts as the largest possible job. A single request is always allowed.
+#: reading. The size of a reserve request is taken to be the maximum job size. A single request is
+#: always allowed.
 MAX_PENDING_REQUESTS = 128
 MAX_PENDING_BYTES = 1 << 20
 
@@ -113,7 +114,7 @@ class ClientConnection(Protocol, ABC):
         self._in_flight = 0
         self._bytes_in_flight = 0
         self._written = 0  # total bytes passed to the transport
-        self._sent_at_last_check = 0  # bytes that its socket had sent at the last check
+        self._sent_at_last_check = 0  # total bytes sent as of the last progress check
         self._progress_timer: Any = None
         self._reply_count = 0
         self._reply_timer: Any = None
@@ -146,7 +147,7 @@ class ClientConnection(Protocol, ABC):
         self._bytes_in_flight += size
 
     def request_withdrawn(self, size: int) -> None:
-        """Undo `request_started`. The request starts again later."""
+        """Undo `request_started` for a request that will be counted again later."""
         self._in_flight -= 1
         self._bytes_in_flight -= size
 
@@ -344,8 +345,8 @@ class ClientConnection(Protocol, ABC):
     def _watch_replies(self) -> None:
         """Close a half-closed connection if none of its pending requests completes in time.
 
-        Its client has probably given up. Without a majority, the commands of such clients would
-        accumulate and be executed later.
+        Its client has probably given up. During a loss of quorum, commands from such clients would
+        otherwise accumulate and be executed later.
         """
         if self._reply_timer is None:
             self._reply_timer = self._clock.callLater(
@@ -365,7 +366,7 @@ class ClientConnection(Protocol, ABC):
             self._watch_replies()
 
     def _watch_progress(self) -> None:
-        """Close the connection if the client does not read its replies."""
+        """Start a timer that closes the connection if the client stops reading its replies."""
         if self._progress_timer is None:
             self._sent_at_last_check = self._written - unsent(self.transport)
             self._progress_timer = self._clock.callLater(self._no_progress_s, self._check_progress)
@@ -387,7 +388,7 @@ class ClientConnection(Protocol, ABC):
     # -- internals ----------------------------------------------------------------------------
 
     def _read(self) -> None:
-        """Handle received requests within the limits."""
+        """Handle buffered requests, subject to the time budget and the pending request limits."""
         if self._is_queued:
             return
         now_s = self._clock.seconds()
@@ -413,7 +414,7 @@ class ClientConnection(Protocol, ABC):
     def _can_handle_next(self) -> bool:
         """Whether another request can start.
 
-        A single pending request is allowed regardless of its size, because a paused connection
+        The size limit does not apply while only one request is pending, because a paused connection
         cannot detect that the client has disconnected.
         """
         if (

@@ -67,7 +67,8 @@ class IterationReactor(EPollReactor):
         self.pauses: Pauses | None = None
 
     def call_soon(self, call: Callable[..., object], *arguments: object) -> None:
-        """Call a function once no socket is readable, waiting at most MAX_POLLS or MAX_POLLS_S.
+        """Call a function once no socket is readable, or at the latest after MAX_POLLS polls or
+        MAX_POLLS_S seconds.
 
         After a reply, clients send their next commands in quick succession. Handling these commands
         as one batch costs little more than handling the first alone. Functions scheduled from a

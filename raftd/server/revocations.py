@@ -12,8 +12,8 @@ from cryptography.hazmat.primitives.asymmetric.types import PublicKeyTypes
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 #: The CRL entry extension that contains the `key_hash` of the revoked certificate. All certificates
-#: with this key are revoked, including earlier and later ones, because a renewal can keep a stolen
-#: key.
+#: with this key are revoked, including earlier and later ones, because a renewed certificate may
+#: reuse a stolen key.
 KEY_HASH = x509.ObjectIdentifier("2.25.231334653074918533759245277220032054866")
 _KEY_HASH_TAG = b"\x04\x20"  # an OCTET STRING of 32 bytes
 

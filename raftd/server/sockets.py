@@ -75,7 +75,7 @@ def write_immediately(transport: Any, data: bytes) -> None:
 
 
 def unsent(transport: Any) -> int:
-    """Return the number of written bytes that the socket has not sent."""
+    """Return the number of bytes still in the transport's write buffers."""
     if is_secure(transport):
         return sum(map(len, transport._appSendBuffer)) + unsent(transport.transport)
     if not isinstance(transport, tcp.Connection):
@@ -92,7 +92,7 @@ def remove_stale_socket(path: str) -> str | None:
     except FileNotFoundError:
         return None
     except OSError as error:
-        return f"{path}: {error.strerror}"
+        return f"cannot access socket {path}: {error.strerror}"
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe:
         try:
             probe.connect(path)
@@ -100,7 +100,7 @@ def remove_stale_socket(path: str) -> str | None:
             os.unlink(path)
             return None
         except OSError as error:
-            return f"{path}: {error.strerror}"
+            return f"cannot access socket {path}: {error.strerror}"
     return f"{path}: another process is listening; stop it first"
 
 

@@ -123,7 +123,7 @@ def stats(node: Node, counters: Counters) -> Stats:
 
 
 def overview(node: Node, counters: Counters) -> Status:
-    """Return `stats` and the node's role in its cluster, for operators."""
+    """Return the node's Raft, storage and queue status, for operators."""
     machine, raft = node.machine, node.raft
     counts = machine.counts
     snapshot = raft.snapshot

@@ -43,7 +43,7 @@ def find_remote_name(transport: Any) -> str:
 
 
 class SecureTransport(TLSMemoryBIOProtocol):
-    """A connection with TLS.
+    """A TLS connection.
 
     `verify_error` is the reason why the remote certificate is not trusted, or "".
     """
@@ -215,7 +215,7 @@ class SecureListener(Factory):
         self._clock = clock
         self._limiter = limiter
         self._tls = _TlsFactory(context, False, _HandshakeFactory(self))
-        #: Connections that are still handshaking, with their timeouts, oldest first.
+        #: Timers for connections whose handshake is in progress, oldest first.
         self._timeouts: OrderedDict[Any, Any] = OrderedDict()
         self._is_for_peers = name == "peer"
         self._max_handshakes = MAX_PEER_HANDSHAKES if self._is_for_peers else MAX_HANDSHAKES
@@ -309,8 +309,8 @@ class SecureListener(Factory):
 
 @implementer(interfaces.IStreamClientEndpoint)
 class SecureEndpoint:
-    """An endpoint with TLS. In `accept` mode, it switches between TLS and plain text after each
-    failure.
+    """A TLS client endpoint. In `accept` mode, it switches between TLS and plain text after each
+    failed handshake.
 
     `successes` returns the number of successful connections to the node.
     """

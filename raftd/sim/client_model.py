@@ -500,7 +500,7 @@ def _put(
 
 
 def _for_each_job(change: Any) -> Any:
-    """Return an operation that calls `change` for each job, and lists the jobs not found."""
+    """Return a handler that calls `change` for each job and reports the jobs not found."""
 
     def apply(model: Model, session: Session, id: int, jobs: list[Any], *args: Any) -> list[Any]:
         key, jobs = session["key"], [[job] if isinstance(job, int) else job for job in jobs]

@@ -152,7 +152,7 @@ class SimClient:
         self.do("put", (0, 0, variant, 3))
 
     def peek_newest(self) -> None:
-        """Read the most recently acknowledged job."""
+        """Peek at the job whose put was acknowledged most recently."""
         self.do("peek", (0, 0, 0, 0))
 
     def disconnect(self) -> None:
@@ -188,8 +188,8 @@ class SimClient:
     def _connect(self, number: int) -> _Connection | None:
         """Return the open connection or a new one, or None if no node accepts connections.
 
-        A stopped process accepts no new connections, but receives requests on open connections when
-        it resumes.
+        A suspended process accepts no new connections, but receives requests on open connections
+        when it resumes.
         """
         if self._connection is None:
             process = (
@@ -410,7 +410,8 @@ class SimClient:
             call.clock_ms = now_ms
             if now_ms < machine.now_ms:
                 raise Violation(
-                    f"I22: a read has log time {now_ms}, but the last entry has {machine.now_ms}"
+                    f"I22: the log time of a read ({now_ms} ms) is earlier than "
+                    f"that of the last applied entry ({machine.now_ms} ms)"
                 )
             return query(machine, now_ms, node, session)
 

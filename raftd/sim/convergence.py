@@ -41,7 +41,7 @@ _SERVE_TIMEOUT_MS = 3_000
 #: Time for which an idle cluster must keep its leader.
 _STABLE_MS = 2_000
 _MAX_TIMER_DELAY_MS = 1_000
-#: Send requests to the repaired cluster until the fraction of unanswered calls falls to
+#: Requests are sent to the repaired cluster until the fraction of unanswered calls falls to
 #: _MAX_UNKNOWN or the number of calls reaches _MAX_CALLS.
 _MAX_UNKNOWN = 0.15
 _MAX_CALLS = 4_000
@@ -218,9 +218,9 @@ class ConvergenceCheck:
         )
 
     def _end_sessions(self) -> None:
-        """Attach to all client sessions, then end them.
+        """Wait for all clients to attach, then remove the schedules and end the sessions.
 
-        Each step has to wait for any backlog in the log.
+        The timeouts are long because each step may be queued behind a backlog of log entries.
         """
         sim = self._sim
         if max(process.node.machine.level for process in self._alive.values()) < CLIENTS_LEVEL:
@@ -260,8 +260,8 @@ class ConvergenceCheck:
         """Send requests until only a small fraction of the run's calls are unanswered.
 
         Too many unanswered calls make the history inconclusive. The requests also exercise the
-        state left by the faults. Some may go unanswered too: with low limits, a node may install a
-        snapshot and lose track of the outcome of earlier calls.
+        state left by the faults. Some of them may also go unanswered: with small limits, a node may
+        install a snapshot and lose track of the outcome of earlier calls.
         """
         sim = self._sim
         verbs = {
@@ -363,7 +363,7 @@ class ConvergenceCheck:
             for call in client.pending:
                 if call.command == [RESERVE, None]:
                     break
-                problems.append(f"{call.command} of {call.session_key}")
+                problems.append(f"{call.command} from session {call.session_key}")
         return problems
 
     def _are_all_caught_up(self) -> bool:
@@ -455,6 +455,6 @@ class ConvergenceCheck:
             entries, self._sim.calls, Model(msgspec.structs.asdict(checks.costs))
         )
         if verdict.problems:
-            raise Violation(f"history: {verdict.problems[0]}")
+            raise Violation(f"history check failed: {verdict.problems[0]}")
         if not verdict.is_conclusive:
             self._sim.count_event("(inconclusive history: too many unanswered requests)")

@@ -1,8 +1,8 @@
 """An in-memory disk that loses unsynced data in a power failure.
 
 Each file has two images. Processes read and write `cached` (the page cache), and a sync copies
-changes to `durable`. On a power failure, the caller chooses which unsynced
-sectors survive.
+changes to `durable`. When simulating a power failure, the caller chooses which unsynced sectors
+survive.
 """
 
 from __future__ import annotations
@@ -16,7 +16,8 @@ from raftd.limits import SECTOR_BYTES
 from raftd.storage import records
 from raftd.storage.filesystem import File
 
-#: Returns whether an unsynced sector survives, given the path and the sector number.
+#: Returns whether an unsynced sector survives, given the path and the sector number. Sector -1
+#: represents the directory entry.
 Keep = Callable[[str, int], bool]
 
 _UNLIMITED = 1 << 50  # bytes
@@ -248,7 +249,7 @@ class Disk(MemoryFileSystem):
         self._planned_errors[operation] = OSError(error_code, "simulated")
 
     def interrupt_in(self, operations: int, power: bool) -> None:
-        """Interrupt the process after the given number of writes and syncs."""
+        """Make the Nth write or sync from now raise Interrupted, where N is `operations`."""
         self._interrupt = (operations, power)
 
     def clear_disk_full(self) -> None:
@@ -361,7 +362,7 @@ class Disk(MemoryFileSystem):
         return self._damaged(path, f"reverted the sector at offset {start}")
 
     def corrupt_received_snapshot(self, random: Random) -> bool:
-        """Flip a bit in a partially received snapshot. Return whether there was any data."""
+        """Flip a bit in a partially received snapshot. Return False if there is no data yet."""
         image = next(
             (self.files[path] for path in sorted(self.files) if path.endswith("received.part")),
             None,
@@ -383,8 +384,8 @@ class Disk(MemoryFileSystem):
         )
 
 
-#: Kinds of damage, each an effect and a target file. "corrupt tail" (a bit flip in the last batch)
-#: has extra weight because it is the only kind that resembles a torn write.
+#: Kinds of damage. Each name consists of an effect and a target. "corrupt tail" (a bit flip in the
+#: last batch) has extra weight because it is the only kind that resembles a torn write.
 DAMAGES = (
     *("corrupt tail",) * 4,
     *("corrupt log", "stale log", "truncated log", "missing log"),

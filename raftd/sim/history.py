@@ -398,10 +398,10 @@ class _UnmatchedCalls:
         is_known: bool,
         acknowledged: dict[int, int],
     ) -> bool:
-        """Remove the first call from this session or, failing that, from an unknown session.
+        """Remove the first eligible call from `calls`. Return whether one was found.
 
-        If `is_known` is true, the session's connection has been identified, and calls from
-        unknown sessions are not considered.
+        Calls from the command's session are preferred. Calls whose session is unknown are
+        considered only if the command's connection has not been identified (`is_known` is false).
         """
         owners: list[tuple[object, object]] = (
             [(command.session, None)] if is_known else [(None, command.session_key), (None, None)]

@@ -22,7 +22,7 @@ def reset(model: Model, tube: str) -> None:
 
 
 def update(model: Model) -> None:
-    """Renew the leases of the tubes that are in use, and set a timer for all others."""
+    """Renew the leases of the tubes that are in use, and set an expiry timer for all others."""
     for tube, lease in model.leases.items():
         if _is_in_use(model, tube):
             lease["used"] = model.now_ms

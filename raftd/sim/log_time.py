@@ -15,8 +15,8 @@ _MAX_DRIFT = 0.04
 class LogTimeCheck:
     """A check that each new leader's log time is consistent with that of earlier leaders.
 
-    Log time may jump ahead only if enough machines have restarted for their wall clocks to
-    determine it. It may fall behind only if at least one machine has restarted.
+    Log time may jump ahead only if so many machines have rebooted that the new leader must rely on
+    wall clocks. It may fall behind only if at least one machine has rebooted.
     """
 
     def __init__(self) -> None:

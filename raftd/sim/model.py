@@ -4,8 +4,8 @@ The model is as simple as possible: it scans all jobs and sessions instead of ma
 counters. It shares no code with `raftd/jobs`. Commands ([tag, session, …]) and replies ([tag, …])
 are plain lists, as in the log.
 
-The model also counts steps, because all nodes must exhaust an entry's budget at the same command
-(docs/decisions.md: Bounded work).
+The model also counts work in budget steps, because all nodes must exhaust an entry's budget at the
+same command (docs/decisions.md: Bounded work).
 """
 
 from __future__ import annotations
@@ -93,7 +93,7 @@ class Model:
         self.cost = _LEGACY_COSTS
         #: Steps left in this entry's budget for deferred and indirect work, such as timers.
         self.remaining_steps = 0
-        #: Total number of steps.
+        #: Total work done, in budget steps.
         self.steps = 0
         #: Closed sessions that still reference tubes or hold jobs, in the order they were closed.
         self.closing: list[dict[str, Any]] = []
@@ -151,7 +151,7 @@ class Model:
         #: The command (without its session) that caused each of the last entry's replies.
         self.reply_commands: list[list[Any]] = []
         #: Commands that overtook a waiting reserve in the same session. This list must stay empty:
-        #: during a wait, a gateway sends only commands that cancel it.
+        #: while a reserve is waiting, a gateway sends only commands that cancel the reserve.
         self.overtaking_commands: list[tuple[Key, list[Any]]] = []
 
     # -- queries ------------------------------------------------------------------------------
@@ -184,7 +184,7 @@ class Model:
         )
 
     def waiters(self, tube: str) -> list[dict[str, Any]]:
-        """Return a tube's waiters in order: sessions (even if closed) and client requests."""
+        """Return the sessions (even if closed) and client requests waiting on a tube, in order."""
         waiting = [
             waiter
             for waiter in [*self.sessions.values(), *self.closing]
@@ -211,7 +211,7 @@ class Model:
         return min(held) - _DEADLINE_WARNING_MS if held else None
 
     def read(self, query_fields: list[Any], session_key: Key | None, now_ms: int) -> Any:
-        """Return the result of a query at log time `now_ms`. The order of names is arbitrary."""
+        """Return the result of a query at log time `now_ms`. `list-tubes` returns sorted names."""
         name, *args = query_fields
         session = self.sessions.get(
             session_key or (0, 0), {"used": "default", "watched": ["default"]}
@@ -297,7 +297,7 @@ class Model:
         Raises ValueError for an invalid entry.
         """
         if time_ms < self.now_ms:
-            raise ValueError(f"log time decreases from {self.now_ms} to {time_ms}")
+            raise ValueError(f"log time decreased from {self.now_ms} to {time_ms}")
         self.now_ms = time_ms
         leases.update(self)
         self._replies, self.reply_commands = [], []
@@ -381,7 +381,7 @@ class Model:
         return next((timer for timer in self.timers() if timer[0] <= self.now_ms), None)
 
     def timers(self) -> list[tuple[int, int, Any]]:
-        """Return all timers in order: time, kind and subject."""
+        """Return all timers as (time, kind, subject) tuples, in firing order."""
         found: list[tuple[int, int, Any]] = list(self._closed_session_timers)
         for job in self.jobs.values():
             if job["state"] in ("delayed", "reserved"):

@@ -359,7 +359,7 @@ class Network:
                 self._schedule_arrival(connection, to, number, data)
 
     def heal(self) -> None:
-        """Restore all links to full speed."""
+        """Restore all cut links and remove any additional delays."""
         self.extra_delay_us = {}
         self.cut_off(set())
 

@@ -1,7 +1,7 @@
 """Reference model of tube policies, used by `model.py`.
 
-A policy is a dict of its logged fields, version and rate limiter state. Each job's policy record is
-stored in the job itself (`_NEW_POLICY_RECORD`).
+A policy is a dict that holds the fields from its log entry, its version and its rate limiter state.
+Each job's policy record is stored in the job itself (`_NEW_POLICY_RECORD`).
 """
 
 from __future__ import annotations
@@ -86,7 +86,7 @@ def policy_record(job: Job) -> list[Any]:
 
 
 def policy_field(model: Model, job: Job, field: str) -> Any:
-    """Return a field of the policy of the job's tube, or None if there is no policy."""
+    """Return a policy field for the job's tube, or None if the tube has no policy."""
     return model.policies.get(job["tube"], {}).get(field)
 
 

@@ -1,7 +1,7 @@
 """A node process: production code with a simulated clock, network and disk.
 
-All input passes through `call_soon` or `later`. A stopped process (SIGSTOP) receives its input when
-it resumes. The handling of one input is a *step*. Invariants are checked after each step.
+All input passes through `call_soon` or `later`. A suspended process (SIGSTOP) receives its input
+when it resumes. The handling of one input is a *step*. Invariants are checked after each step.
 
 Each process step takes simulated time, based on the work done (counted in *budget steps*) and the
 number of messages sent. The process receives no input during that time, so expensive work delays
@@ -130,7 +130,7 @@ class Worker:
                 error = raised
             process.call_soon(done, error)
 
-        # Use the scheduler directly, because disk I/O continues while the process is stopped.
+        # Use the scheduler directly, because disk I/O continues while the process is suspended.
         process.world.scheduler.after(process.world.disk_us(process.node_id), execute)
 
     def stall(self) -> None:
@@ -251,7 +251,7 @@ class Process:
     # -- input --------------------------------------------------------------------------------
 
     def call_soon(self, call: Callable[..., object], *args: object) -> None:
-        """Call a function in the process as soon as the process is neither stopped nor busy."""
+        """Call a function in this process as soon as the process is neither suspended nor busy."""
         if not self.alive:
             return
         if self.stopped or self._backlog or self.world.scheduler.now_us < self._busy_until_us:
@@ -280,7 +280,7 @@ class Process:
             )
 
     def _resume(self) -> None:
-        """Deliver the delayed input until the process is busy again."""
+        """Deliver queued input until the process is busy again."""
         self._is_resuming = False
         while (
             self._backlog
@@ -296,7 +296,7 @@ class Process:
         return self.world.scheduler.after(delay_us, self.call_soon, call, *args)
 
     def _tick(self) -> None:
-        """Tick the node. Like LoopingCall, skip ticks while the process is stopped."""
+        """Tick the node. Like LoopingCall, skip ticks while the process is suspended."""
         if self.stopped:
             self._tick_in(1)
         else:
@@ -318,11 +318,11 @@ class Process:
             )
 
     def stop(self) -> None:
-        """Stop the process (SIGSTOP)."""
+        """Suspend the process (SIGSTOP)."""
         self.stopped = True
 
     def resume(self) -> None:
-        """Resume the process (SIGCONT), and deliver its delayed input."""
+        """Resume the process (SIGCONT), and deliver its queued input."""
         self.stopped = False
         self._resume()
 

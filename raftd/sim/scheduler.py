@@ -64,7 +64,7 @@ class Scheduler:
         return call
 
     def step(self, until_us: int) -> bool:
-        """Run the next call that is due by `until_us`. Return whether there was a call.
+        """Run the next call that is due by `until_us`. Return whether a call was run.
 
         If nothing is due, advance the clock to `until_us`.
         """

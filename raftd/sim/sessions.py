@@ -214,7 +214,7 @@ class SimSession:
             self._request(operation)
 
     def _generate_operation(self, reserved: Reservation, number: int) -> Any:
-        """Return an operation on the reserved job or, if no token is needed, the newest jobs."""
+        """Return an operation on `reserved`, or on the newest jobs if it needs no reservation."""
         kind = GENERATED_OPERATIONS[number % len(GENERATED_OPERATIONS)]
         jobs, *options = msgspec.structs.fields(kind)
         return kind(

@@ -77,7 +77,7 @@ class Simulation(World):
         self.levels = dict.fromkeys(self.nodes, FEATURE_LEVEL)
         #: Nodes that have stopped because they are no longer members.
         self.removed: set[int] = set()
-        #: Nodes that refuse to start because of damage to their disks.
+        #: Nodes that cannot start because their disk is damaged or their machine is lost.
         self.unusable: set[int] = set()
         #: Nodes that are not repaired when fault injection ends.
         self.broken: set[int] = set()
@@ -158,7 +158,7 @@ class Simulation(World):
         return usable[number % len(usable)] if usable else None
 
     def connect_client(self, node: int, pipeline: int, tubes: int = 1) -> SimClient:
-        """Return a new client that connects only to this node. The plan does not use it."""
+        """Add and return a client that connects only to `node`."""
         client = SimClient(self, len(self.clients), pipeline, tubes, self.jobs, node)
         self.clients.append(client)
         return client
@@ -271,7 +271,7 @@ class Simulation(World):
         return digest.hexdigest()
 
     def was_removed(self, process: Process) -> None:
-        """Stop a removed process after a short time."""
+        """Terminate the process of a removed node after a short delay."""
         self.count_event("(node exited after its removal)")
         self.removed.add(process.node_id)
         self.scheduler.after(100 * US_PER_MS, self._end_removed, process)
@@ -284,7 +284,7 @@ class Simulation(World):
         self.scheduler.after(ms * US_PER_MS, self.start, node)
 
     def end(self, process: Process, power: bool) -> None:
-        """Kill a process. With `power`, its disk loses some or all of the unsynced data."""
+        """Kill a process. If `power` is true, its disk also loses some or all unsynced data."""
         node = process.node_id
         process.die()
         self.running.pop(node, None)

@@ -20,7 +20,7 @@ from raftd.sim.network import NetworkConditions
 FAULT_MS = 20_000
 OPERATIONS = 500
 
-#: Faults, and their maximum rates per simulated second in a run that includes them.
+#: Faults and their base rates per simulated second. `draw` scales each rate by a random factor.
 FAULTS: dict[str, float] = {
     "power loss": 0.5,  # a power failure discards some or all of a machine's unsynced data
     "power loss in a write": 0.4,  # a machine loses power between two storage operations
@@ -31,7 +31,7 @@ FAULTS: dict[str, float] = {
     "stop": 0.3,  # SIGSTOP for longer than two election timeouts
     "partition": 0.4,
     "deaf leader": 0.2,  # a leader receives replies late or not at all
-    "fork": 0.3,  # two logs with different tails compete in an election
+    "fork": 0.3,  # nodes with diverged logs compete in an election
     "cut in one direction": 0.2,  # a link is cut in one direction
     "break": 0.3,  # a connection breaks
     "slow link": 0.2,  # a link is slow for a while
@@ -161,8 +161,8 @@ SESSION_VERBS = {
     "break": 4,
 }
 
-#: Per-entry budgets. With small budgets, most work is deferred to later entries. The simulated
-#: duration of a step is relative to the budget.
+#: Per-entry budgets. With small budgets, most work is deferred to later entries. A process step
+#: takes simulated time in proportion to the fraction of the budget that it uses.
 BUDGETS: tuple[Costs, ...] = (
     COSTS,
     msgspec.structs.replace(COSTS, entry=800, commands=300, carryover=250, tube=5),

@@ -26,8 +26,8 @@ _MAX_READS = 5
 class SegmentReport(NamedTuple):
     """A segment of the log.
 
-    `problem` describes the damage with its offset, or is empty. The last segment may end with a
-    torn write, which is normal after a crash: `problem` is set, but `is_intact` is true.
+    `problem` describes any damage and its offset. The last segment may end with a torn write, which
+    is normal after a crash: `problem` is set, but `is_intact` is true.
     """
 
     name: str
@@ -187,11 +187,11 @@ def read_log(fs: FileSystem, directory: str) -> Log:
 def read_consistently(
     fs: FileSystem, directory: str, read: Callable[[], _T], is_consistent: Callable[[_T], bool]
 ) -> _T:
-    """Return the result of `read`, which may read several files.
+    """Call `read` and return its result, retrying if the files change concurrently.
 
     A running node may change the files between two reads. If `read` fails or `is_consistent`
-    rejects its result, retry if the vote file changed in the meantime. The first failure is always
-    retried. The number of retries is limited.
+    rejects its result, retry if the vote file changed in the meantime. The first call that raises
+    an error is always retried. The number of retries is limited.
     """
     failed = False  # a concurrent write can cause one failure
     for _ in range(_MAX_READS):

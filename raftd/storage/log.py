@@ -1,7 +1,7 @@
 """The log on disk: append-only segments of batches.
 
-Entries that replace others (a conflict, §5.3) are appended too. When the log is read, an entry with
-an index at or below the last one replaces that entry and all later ones. A segment's file name
+Entries that replace others (a conflict, §5.3) are appended too. When the log is read, an entry
+whose index has already been seen replaces all entries from that index onward. A segment's file name
 contains its number and random id.
 
 While the log is busy, zeros are preallocated at the end of the newest segment, because syncing a
@@ -34,8 +34,8 @@ from raftd.storage.records import (
 
 _SUFFIX = ".log"
 
-#: Bounds on the preallocation size, which is otherwise a quarter of the segment's size so that a
-#: small log stays small. Batches of at least that size grow the file without preallocation.
+#: Bounds on the preallocation size, which is a quarter of the segment's current size so that a
+#: small log stays small. Nothing is preallocated for a batch that reaches the preallocation size.
 _MIN_PREALLOCATED_BYTES = 4 << 10
 _MAX_PREALLOCATED_BYTES = 256 << 10
 
@@ -189,7 +189,7 @@ class SegmentedLog:
     def recover(self, first_number: int = 1, base: Base = NO_BASE) -> RecoveredLog:
         """Read the log, starting with segment `first_number`. Older segments are obsolete.
 
-        Raises CorruptionError with the file and the offset. Nothing is changed.
+        Raises CorruptionError if the log is corrupt. No file is modified.
         """
         self.number = first_number - 1
         found = RecoveredLog(base)
@@ -234,7 +234,10 @@ class SegmentedLog:
         return found
 
     def _tail(self, name: str, data: bytes, scan: Scan, is_last: bool) -> Tail:
-        """Return the unreadable end of a segment. Raises CorruptionError if it was durable."""
+        """Return the unreadable end of a segment.
+
+        Raises CorruptionError if a later write proves that the damaged data had been synced.
+        """
         if scan.damage is Damage.CORRUPT or not is_last:
             proof = "a later batch" if scan.damage is Damage.CORRUPT else "a later segment"
             raise CorruptionError(
@@ -267,7 +270,7 @@ class SegmentedLog:
         """Rewrite the last batch to make the recovered log durable.
 
         The log may have been read from the page cache. A killed process leaves written data there,
-        and a failed fsync marks it as clean, so that another fsync would not write it. Only the
+        and a failed fsync marks the pages as clean, so another fsync would not write them. Only the
         last batch can be affected.
         """
         if self._last_name:
@@ -302,9 +305,9 @@ class SegmentedLog:
         """Return a function that reads about `size_bytes` of entries, starting with `first`.
 
         Call the function soon, before the entries are purged; it may run in another thread. It
-        returns at least one entry, or an empty list if the entries have been purged. The first
-        entry is current. Later ones may include replaced entries, which come before their
-        replacements. Raises CorruptionError.
+        returns at least one entry, or an empty list if the entries have been purged. Any entry
+        except the first may have been replaced by a later write. The function raises
+        CorruptionError if the log is damaged.
         """
         position = bisect_right(self._sparse_index, first, key=lambda mark: mark.first) - 1
         if position < 0:
@@ -379,7 +382,7 @@ class SegmentedLog:
         return remove
 
     def end_segment(self) -> int:
-        """Start a new segment with the next batch. Return its number."""
+        """Make the next batch start a new segment, and return that segment's number."""
         self._end = self.segment_bytes  # treat the open segment as full
         return self.number + 1
 
@@ -389,7 +392,7 @@ class SegmentedLog:
         """Return a function that writes a batch. Call it once, before the next `prepare`.
 
         It may run in another thread, and returns when the batch is durable. After an OSError the
-        process must exit (R17). An empty batch is a seal, for a log that is expected to be idle.
+        process must exit (R17). Pass an empty batch to seal an idle log.
         """
         if self._file is not None and self._end < self.segment_bytes:
             header = b""

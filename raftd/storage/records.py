@@ -69,9 +69,10 @@ class Damage(Enum):
 class Scan(NamedTuple):
     """The contents of a segment.
 
-    `entries` are the valid entries, `chain` is the CRC after them, and `end` is the offset after
-    them. `last_batch` is the offset of the last valid batch. `marks` is the sparse index: (first
-    index, offset) of a batch every `mark_bytes`, and of each batch that replaces entries.
+    `entries` are the valid entries. `chain` and `end` are the running CRC and the offset at the end
+    of the valid data. `last_batch` is the offset of the last valid batch. `marks` is the sparse
+    index: (first index, offset) of a batch every `mark_bytes`, and of each batch that replaces
+    entries.
     """
 
     entries: list[Entry]
@@ -85,7 +86,7 @@ class Scan(NamedTuple):
 
 
 class _ScanError(Exception):
-    """Invalid data in the bytes [first, last) of a segment."""
+    """Invalid data in the byte range [first, last) of a segment."""
 
     def __init__(self, reason: str, first: int, last: int) -> None:
         super().__init__(reason)
@@ -154,7 +155,7 @@ def encode_batch(
 
 
 def _mask(data: bytes, segment_id: bytes) -> bytes:
-    """Return `data` XOR the repeated segment id. Applying it twice restores the data."""
+    """XOR `data` with the repeated segment id. Masking twice restores the original data."""
     key = (segment_id * (len(data) // ID_BYTES + 1))[: len(data)]
     return (int.from_bytes(data) ^ int.from_bytes(key)).to_bytes(len(data))
 

@@ -4,7 +4,7 @@ A directory is renamed atomically at each stage, so its name identifies the stag
 
     new-SLOT                  has a directory id, and has never been used by a node
     ID                        belongs to node ID
-    removed-SLOT-CLUSTER-ID   belonged to node ID, which was removed from the cluster with that id
+    removed-SLOT-CLUSTER-ID   belonged to node ID, which was removed from cluster CLUSTER
 """
 
 from __future__ import annotations
@@ -67,7 +67,10 @@ class SlotDirectories:
         if identity is None:
             raise CorruptionError(f"{directory}: neither vote.a nor vote.b is readable. {ADVICE}")
         if directory != f"{self._parent}/{identity.node}":
-            raise StorageError(f"{directory} contains the data of node {identity.node}")
+            raise StorageError(
+                f"{directory} contains the data of node {identity.node}, "
+                "which does not match the directory name"
+            )
         return identity
 
     def find_removed(self) -> list[str]:

@@ -1,4 +1,4 @@
-"""Snapshot files, which replace the log up to an entry, and their transfer.
+"""Storage and transfer of snapshot files, each of which replaces a prefix of the log.
 
     file  = header, meta, piece, piece, …, end
     piece = length, crc, payload            end = a piece of length 0
@@ -87,7 +87,7 @@ def _limit_size(max_bytes: int, parts: Iterable[bytes]) -> Iterator[bytes]:
 
 
 class SnapshotReader:
-    """Reads a snapshot file sequentially. Raises CorruptionError with the file and the offset."""
+    """Reads a snapshot file sequentially. Raises CorruptionError if the file is damaged."""
 
     def __init__(self, fs: FileSystem, path: str) -> None:
         self._fs = fs
@@ -158,9 +158,10 @@ class SnapshotWriter(Protocol):
     """Writes files in a forked child process while this process continues."""
 
     def write(self, path: str, parts: Callable[[], Iterator[bytes]], done: Done) -> None:
-        """Write the output of `parts()` for the current state durably to a new file at `path`.
+        """Durably write the output of `parts()` to a new file at `path`.
 
-        Then call `done` with the exception or None.
+        `parts` sees the state as of this call. `done` is called with None on success, or with the
+        exception.
         """
 
 
@@ -242,8 +243,8 @@ class Snapshots:
     ) -> None:
         """Write a snapshot of the current state, with a maximum size of `max_bytes`.
 
-        `done` is called when it is durable and verified, or with an error message. After an error,
-        the log still has all entries.
+        `done` is called with the snapshot once the file is durable and verified, or with None and
+        an error message. After an error, the log still has all entries.
         """
         path = f"{self.directory}/{_TAKEN}"
 
@@ -329,7 +330,7 @@ class Snapshots:
     def store_chunk(
         self, snapshot: Snapshot, offset: int, data: bytes, done: Callable[[int], None]
     ) -> None:
-        """Store a chunk of the leader's snapshot. Call `done` with the number of stored bytes."""
+        """Store a chunk of the leader's snapshot. Call `done` with the total bytes stored."""
         # Queue as many chunks as can be in flight. The leader resends any others.
         if self._is_writing_chunk:
             if len(self._queued_chunks) < SNAPSHOT_CHUNKS_IN_FLIGHT:
@@ -369,7 +370,7 @@ class Snapshots:
         return self._receiving is not None and 0 < self._received_bytes < self._receiving.size_bytes
 
     def discard_received(self, index: int) -> None:
-        """Remove the received snapshot if it is obsolete: its last entry is not after `index`."""
+        """Remove the received snapshot if it contains no entries after `index`."""
         if (
             self._receiving is not None
             and self._receiving.index <= index
@@ -389,7 +390,8 @@ class Snapshots:
     def verify_received(self, done: Callable[[Meta | None], None]) -> None:
         """Make the received snapshot durable and verify it, then call `done` with its metadata.
 
-        If it is corrupt, discard it so that the leader resends it, and call `done` with None.
+        If the snapshot is corrupt, discard it so that the leader resends it, and call `done` with
+        None.
         """
         received = self._receiving
         assert received is not None

@@ -34,8 +34,9 @@ from raftd.storage.snapshots import Meta, Snapshots, SnapshotWriter
 from raftd.storage.vote import Identity, VoteFile
 from raftd.storage.worker import Worker, run_operation
 
-#: Maximum size of a small write. Handing it to a thread costs more CPU time than the write itself.
-#: Larger writes run in the thread, so the reactor can keep reading commands.
+#: Maximum size of a write that may run in the reactor thread. Handing such a write to another
+#: thread costs more CPU time than performing it. Larger writes always run in the writer thread, so
+#: the reactor can keep reading commands.
 SMALL_WRITE_BYTES = 64 << 10
 #: Number of free space measurements per log segment written.
 _MEASUREMENTS_PER_SEGMENT = 16
@@ -57,9 +58,9 @@ class Clock(Protocol):
 class Opened(NamedTuple):
     """An opened data directory.
 
-    `base` is the last entry of the snapshot, and `entries` follow it. `retained_term_starts` lists
-    the runs of entries up to `base` that are still on disk, as (first index, term). `notes`
-    describe the recovery.
+    `base` is the last entry of the snapshot, and `entries` follow it. `retained_term_starts`
+    describes the entries up to `base` that are still on disk, with one (first index, term) pair per
+    term. `notes` are log messages about the recovery.
     """
 
     identity: Identity
@@ -136,8 +137,8 @@ class Store:
     def open(self) -> Opened:
         """Lock, recover and repair the data directory.
 
-        Raises OSError, or StorageError without changing anything. A sole voter discards an
-        uncertain log tail and starts anyway, because no other node has a copy.
+        Raises OSError or StorageError; in the latter case, no data has been changed. A sole voter
+        discards an uncertain log tail and starts anyway, because no other node has a copy.
         """
         self._fs.make_directory(self.directory)
         self._fs.lock(f"{self.directory}/lock")
@@ -232,7 +233,7 @@ class Store:
 
     @property
     def segment_bytes(self) -> int:
-        """The size at which a log segment is closed. Its last batch may exceed it."""
+        """The size at which a log segment is closed. The last batch may exceed this limit."""
         return self._log.segment_bytes
 
     # -- compaction ---------------------------------------------------------------------------
@@ -242,7 +243,7 @@ class Store:
         run_operation(self._reader, self._log.reader(first, self._append_bytes), done, self._fail)
 
     def end_segment(self) -> None:
-        """Start a new log segment with the next entries, so that `purge` can delete this one."""
+        """End the current log segment so that `purge` can delete it."""
         self._log.end_segment()
 
     def purge(self, index: int) -> int:
@@ -268,7 +269,7 @@ class Store:
     def install(self, snapshot: Snapshot, meta: Meta, done: Done) -> None:
         """Replace the log and older snapshots with the received snapshot, then call `done`.
 
-        The result is durable.
+        `done` is called only after the change is durable.
         """
 
         def prepare() -> Callable[[], None]:
@@ -412,7 +413,8 @@ class Store:
     def _seal_if_idle(self) -> None:
         """Append an empty batch to prove that the previous batch was durable.
 
-        Damage in the last batch is then corruption rather than an uncertain log tail.
+        Damage in the previous batch is then classified as corruption rather than an uncertain log
+        tail.
         """
         self._seal_call = None
         remaining_s = self._last_batch_s + SEAL_IDLE_MS / 1000 - self._clock.seconds()

@@ -1,4 +1,4 @@
-"""The vote file: the state that must never be lost, in two slots.
+"""The vote file, which keeps two copies (slots) of the state that must never be lost.
 
 Each record is written and synced to `vote.a` and then to `vote.b`, before any message that depends
 on it is sent. At least one slot is therefore always intact. A sequence number identifies the newer
@@ -41,7 +41,7 @@ class Identity(msgspec.Struct, frozen=True):
     - `term`, `voted_for` and `uncertain` (an uncertain log tail) are Raft's hard state.
     - `incarnation` counts the processes that have used the directory.
     - `segment` is the newest log segment, `first_segment` the oldest that is still needed.
-    - `snapshot_index` is the minimum index of the newest snapshot. An older one means lost data.
+    - `snapshot_index` is the minimum index of the newest snapshot. A lower index means data loss.
     - `directory_id` is generated randomly for each directory. `cluster_id` is empty until the
       cluster's first entry has been committed.
     - `peers` are the directory ids of other nodes. A node with a new directory id has lost its disk

@@ -17,7 +17,7 @@ class Worker(Protocol):
         done: Callable[[BaseException | None], None],
         is_small: bool = False,
     ) -> None:
-        """Run `job`, then call `done` in the reactor with its exception or None.
+        """Run `job`, then call `done` in the reactor thread with the exception raised, or None.
 
         `is_small` indicates that `job` is a single short write, which may run in the reactor thread
         if the disk is fast.

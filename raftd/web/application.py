@@ -67,7 +67,7 @@ class WebApplication(service.MultiService):
         self._is_sampling = False
 
     def attach(self, node: Node) -> None:
-        """Create the handlers. Until then, requests are rejected."""
+        """Create the handlers for `node`. Requests are rejected until this has been called."""
         self.site.node = node
         clock, counters, dashboard = self._clock, self._counters, self._config.dashboard
         node.statuses.get_local_status = partial(
@@ -94,7 +94,7 @@ class WebApplication(service.MultiService):
         )
 
     def _sample(self, history: History) -> None:
-        """Take a sample, one slice per reactor iteration, unless sampling is in progress."""
+        """Sample the queue statistics over several reactor iterations, unless already sampling."""
         if self._is_sampling:
             return
         self._is_sampling = True

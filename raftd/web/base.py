@@ -53,7 +53,7 @@ class QueueApi:
         self._pool = SessionPool(node, clock)
 
     def _exchange(self, request: RoutedRequest, within_s: float = HTTP_REPLY_TIMEOUT_S) -> Exchange:
-        """Return an exchange for work that has no effect after a timeout."""
+        """Return an `Exchange` whose timeout error tells the client that nothing was changed."""
         return Exchange(self._node, self._clock, request.call, within_s, no_effect_on_timeout=True)
 
     async def _require(self, level: int) -> None:

@@ -41,7 +41,7 @@ class RequestAuthenticator:
         self._authentication = authentication
 
     async def authenticate(self, call: HttpRequest) -> None:
-        """Set the call's login. Raises Rejected if authentication is required or fails."""
+        """Set `call.login`. Raises Rejected if required credentials are missing or invalid."""
         authorization = call.header("Authorization")
         if call.has_unknown_host and call.parts not in _HEALTH_PATHS:
             raise Rejected("unknown-name")
@@ -70,7 +70,7 @@ class RequestAuthenticator:
         )
 
     def _resume(self, call: HttpRequest, session: BrowserSession) -> None:
-        """Authenticate a call with a session cookie. Raises Rejected."""
+        """Authenticate a request with a session cookie. Raises Rejected."""
         if call.method not in ("GET", "HEAD") and not session.matches_csrf_token(
             call.header(CSRF_HEADER)
         ):
@@ -174,7 +174,7 @@ def _is_session_query(call: HttpRequest) -> bool:
 
 
 def _require_login(call: HttpRequest, detail: str = "") -> Rejected:
-    """Log that the call has no valid credentials. Return the exception to raise."""
+    """Log that the request has no valid credentials. Return the exception to raise."""
     call.log_refusal("not-authenticated")
     return Rejected("not-authenticated", detail, _make_challenge(call))
 

@@ -29,7 +29,8 @@ _REFUSALS = (r.NotAuthorized, r.OverQuota)
 class SessionPool:
     """Idle sessions for reuse by later requests with the same login.
 
-    Closing a session costs a command, and often a log entry that delays the client's next request.
+    Closing a session requires a command, and often an extra log entry that delays the client's next
+    request.
     """
 
     def __init__(self, node: Node, clock: Any) -> None:
@@ -48,7 +49,8 @@ class SessionPool:
         return self._node.open_session(on_lost)
 
     def keep(self, session: Session) -> None:
-        """Keep a session that has no pending requests, reservations or selected tubes."""
+        """Return a session to the pool. It must have no pending requests, reservations or selected
+        tubes."""
         if not self._idle:
             self._clock.callLater(IDLE_SESSION_S, self._close_idle)
         session.on_lost = do_nothing
@@ -65,11 +67,11 @@ class SessionPool:
 class Exchange:
     """A context manager that provides a session for one HTTP request.
 
-    If the coroutine has not finished after `within_s` seconds, or if its outcome can no longer be
-    determined, the client receives an error and the coroutine is cancelled. It is also cancelled if
-    the client disconnects. Set `no_effect_on_timeout` if commands that complete after the timeout
-    are undone or harmless; the error then states that nothing was changed. Pass a `pool` only if
-    the commands leave no state in the session.
+    If the request handler has not finished after `within_s` seconds, or if its outcome can no
+    longer be determined, the client receives an error and the handler is cancelled. It is also
+    cancelled if the client disconnects. Set `no_effect_on_timeout` if commands that complete after
+    the timeout are undone or harmless; the error then states that nothing was changed. Pass a
+    `pool` only if the commands leave no state in the session.
     """
 
     def __init__(
@@ -105,8 +107,8 @@ class Exchange:
         else:
             self.session.close()
             self._node.wake()
-        # Break the reference cycle of exchange, call and connection, because it may never be
-        # collected (`collector.py`).
+        # Break the reference cycle between the exchange, request and connection, because it may
+        # never be collected (`collector.py`).
         self._waiting = None
         self._call.on_disconnect = self._call.on_login_ended = do_nothing
 
@@ -170,14 +172,14 @@ class Exchange:
         return await done
 
     async def compute(self, make_reply: Callable[[], object], steps: int) -> Any:
-        """Call `make_reply` once the work budget allows for `steps`. Return the result."""
+        """Call `make_reply` once the work budget has `steps` steps available. Return the result."""
         done = self._start_wait()
         self.session.local(make_reply, lambda result, index: self._resume(done, result), steps)
         self._node.wake()
         return await done
 
     def wait(self, done: Deferred[_T]) -> Deferred[_T]:
-        """Wait for `done` until the deadline."""
+        """Arrange for `done` to be cancelled on timeout or disconnect, and return it."""
         self._waiting = done
         return done
 
@@ -216,14 +218,14 @@ class Exchange:
         self._call.problem("outcome-unknown" if is_unknown else "not-committed", headers=RETRY_SOON)
 
     def cancel(self) -> None:
-        """Cancel the coroutine when its reply is no longer needed. Commands that have not been sent
-        to the cluster are dropped."""
+        """Cancel the request handler when its reply is no longer needed. Commands that have not
+        been sent to the cluster are dropped."""
         if self._waiting is not None:
             self._waiting.cancel()
 
     def _deadline_passed(self) -> None:
         was_sent = self.session.state is State.REPLICATED and (
-            # A reused session was replicated by an earlier call.
+            # A pooled session may already be replicated, so check for commands in flight.
             self._pool is None or self.session.unanswered > len(self.session.queued)
         )
         self.reply_timeout(was_sent)

@@ -187,7 +187,7 @@ class JobApi(QueueApi):
             found: list[Reservation] = []
             size, timeout_ms, has_more = 0, s.ms(options.timeout_s), True
             while has_more and len(found) < options.count and size < MAX_REPLY_BYTES:
-                # Reserve one job with a timeout, or as many maximum-size jobs as fit in a reply.
+                # When waiting, reserve one job. Otherwise reserve as many as are certain to fit.
                 # The size of the reply is limited, because it may be buffered for a slow client.
                 fitting = max(1, (MAX_REPLY_BYTES - size) // self._node.max_job_size)
                 count = 1 if timeout_ms else min(options.count - len(found), fitting)
@@ -261,7 +261,7 @@ class JobApi(QueueApi):
     def _explain(self, request: RoutedRequest, otherwise: str, *rights: Right) -> Rejected:
         """Return the error for a request that did not change the job in the path.
 
-        The problem type is `otherwise` if the caller has one of the `rights` on the job. If not,
+        The problem type is `otherwise` if the caller has any of `rights` on the job's tube. If not,
         the error reveals the job's existence only to callers who can read it.
         """
         job, permissions = self._node.machine.jobs.get(request.parts["id"]), request.permissions
@@ -369,7 +369,7 @@ class JobApi(QueueApi):
             )
             return History(id, known_from, events, now)
 
-        # Skipping another job's event costs a quarter of a step.
+        # Skipping another job's event costs a quarter of a work budget step.
         return await self._read(
             request, query, lambda machine: MAX_HISTORY_EVENTS + (recent.end - recent.begin) // 4
         )

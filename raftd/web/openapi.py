@@ -77,7 +77,7 @@ class _Schemas:
         self._schemas: list[_Object] = []
 
     def add(self, kind: Any) -> _Object:
-        """Return the schema of a type. It is empty until `generate` is called."""
+        """Register a type and return a placeholder for its schema, which `generate` fills in."""
         self._kinds.append(kind)
         self._schemas.append({})
         return self._schemas[-1]

@@ -1,4 +1,4 @@
-"""Health checks, status and metrics for operators."""
+"""Health checks and metrics for operators."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ class Operations:
         return True
 
     def _serve_liveness(self, call: HttpRequest) -> None:
-        """Reply 200 while the process runs, even without a majority: a restart would not help."""
+        """Reply 200 while the process runs, even without a quorum: a restart would not help."""
         # The dashboards of other nodes use this check, too.
         call.reply_json(200, {"alive": True}, {"Cross-Origin-Resource-Policy": "cross-origin"})
 

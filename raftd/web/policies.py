@@ -59,8 +59,8 @@ class _Filters(s.Input):
 class Replay(_Filters):
     """One step of a replay of dead letters and buried jobs with ids greater than `after`.
 
-    `move`: move them to the tube `to`, or each to its source tube. `kick`: kick the buried jobs.
-    `delete`: delete them.
+    The action `move` moves each selected job to the tube `to`, or to its source tube by default.
+    `kick` kicks the selected jobs that are buried. `delete` deletes all selected jobs.
     """
 
     action: Literal["move", "kick", "delete"] = "move"
@@ -86,7 +86,8 @@ class DeadCount(Struct):
     """The number of selected jobs, and how many of them are `buried`.
 
     `before` and `up_to` exclude later jobs from the selection; pass them to a replay. `more`: the
-    count is not complete; repeat the call with `before`, `up_to` and `after`, and sum the counts.
+    count is not complete; repeat the request with `before`, `up_to` and `after`, and sum the
+    counts.
     """
 
     count: int
@@ -100,7 +101,7 @@ class DeadCount(Struct):
 class Replayed(Struct):
     """The result of one step. `skipped`: the number of selected jobs that could not be moved,
     because the target tube is full or the job has no source tube. `more`: the replay is not
-    complete; repeat the call with this `after`."""
+    complete; repeat the request with this `after`."""
 
     done: int
     skipped: int
@@ -190,7 +191,7 @@ class PolicyApi(QueueApi):
                     "bad-policy",
                     "dead_letter: the dead letter tubes form a cycle, or their chain is too long",
                 )
-        raise Rejected("bad-policy", f"limit of {MAX_POLICIES:,} policies reached")
+        raise Rejected("bad-policy", f"cannot create policy: limit of {MAX_POLICIES:,} reached")
 
     @route("GET", "/v1/tubes/{tube}/dead", RequiredPermission.READ, query=_DeadQuery)
     async def _count_dead(self, request: RoutedRequest) -> DeadCount:
@@ -259,7 +260,8 @@ def _selection(request: RoutedRequest, filters: _DeadQuery | Replay) -> operatio
 
 
 def _to_time_ms(given: str | datetime | None, name: str) -> int:
-    """Return a log time, clamped to the valid range, or 0 for None. Raises BadRequest."""
+    """Convert a timestamp to log time, clamped to the valid range. Return 0 for None. Raises
+    BadRequest."""
     if given is None:
         return 0
     try:

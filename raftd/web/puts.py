@@ -272,7 +272,7 @@ def _fingerprint(put: operations.Put, given: list[NewJob]) -> bytes:
     jobs = list(put.jobs)
     for index, job in enumerate(given):
         if job.run_at is not UNSET:
-            # The delay shrinks between retries.
+            # Hash the absolute time, because the delay shrinks between retries.
             jobs[index] = msgspec.structs.replace(jobs[index], delay_ms=job.run_at.timestamp())
     # Without these options, the digest must match the one that older nodes compute.
     options = (put.ttl_ms, put.copy_to) if put.ttl_ms or put.copy_to else ()

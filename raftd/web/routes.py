@@ -26,8 +26,8 @@ from raftd.web.shapes import PARTS
 from raftd.web.site import JSON, HttpRequest
 from raftd.wire.policy import TUBE_NAME
 
-#: The maximum size in bytes of a body in which integers may be written as 3.0, which requires a
-#: slower decoder.
+#: Bodies up to this size in bytes may contain integers written as floats, such as 3.0. Accepting
+#: them requires a slower decoder.
 WHOLE_NUMBER_BYTES = 16 << 10
 
 RAW = "application/octet-stream"
@@ -57,9 +57,9 @@ class Route(msgspec.Struct, frozen=True, kw_only=True):
     """An API endpoint.
 
     `path` contains parameters in the format `{name}`. `body` is the type of the JSON body, or None.
-    `raw` is the type of the headers if the body can also be binary. `reply_type` is the type of the
-    reply, or None. `problems` are the problem types of this endpoint, in addition to the common
-    ones (`openapi.py`).
+    `raw` is the type of the request headers; if it is set, the body may also be binary.
+    `reply_type` is the type of the reply, or None. `problems` are the problem types of this
+    endpoint, in addition to the common ones (`openapi.py`).
     """
 
     method: str
@@ -73,9 +73,9 @@ class Route(msgspec.Struct, frozen=True, kw_only=True):
     decoder: msgspec.json.Decoder[Any]  # for `body`
     body_is_optional: bool = False
     raw: type[msgspec.Struct] | None = None
-    key: Any = None  # the type of its Idempotency-Key
+    key: Any = None  # the type of the Idempotency-Key header, if supported
     problems: tuple[str, ...] = ()
-    changes_only_session: bool = False  # whether the call only changes the browser session
+    changes_only_session: bool = False  # whether the request only changes the browser session
     kind: str = JSON  # the media type of the reply
     failures: tuple[int, ...] = ()  # status codes with the body `{"success": false}`
     events: dict[str, Any] = {}  # payload types of server-sent events, by name
@@ -155,7 +155,7 @@ def collect_routes(owner: object) -> list[Route]:
 
 
 class RoutedRequest(msgspec.Struct):
-    """A call with its validated path parameters, query parameters and body."""
+    """A request with its validated path parameters, query parameters and body."""
 
     node: Node
     call: HttpRequest
@@ -179,7 +179,7 @@ class BadRequest(Rejected):
 
 
 class Router:
-    """Passes calls to the handlers of `routes`. All paths must share their first segment."""
+    """Dispatches requests to `routes`, whose paths must all have the same first segment."""
 
     def __init__(self, routes: list[Route], node: Node, dashboard: Dashboard) -> None:
         self.routes = routes
@@ -206,7 +206,7 @@ class Router:
         return True
 
     def _select_route(self, call: HttpRequest, routes: dict[str, Route]) -> Route:
-        """Return the route for the call's method if the caller can use it. Raises Rejected."""
+        """Return the route for the request method after checking permissions. Raises Rejected."""
         method = "GET" if call.method == "HEAD" else call.method
         route = routes.get(method)
         if not routes:
@@ -222,7 +222,7 @@ class Router:
         return route
 
     def _is_read_only(self, call: HttpRequest) -> bool:
-        """Return whether the call belongs to a read-only dashboard session."""
+        """Return whether the request belongs to a read-only dashboard session."""
         if call.session is not None and call.session.is_read_only:
             return True
         return self._dashboard is Dashboard.READ_ONLY and call.header(CSRF_HEADER) is not None
@@ -309,7 +309,7 @@ def read_query(text: str, kind: type[msgspec.Struct]) -> Any:
             max_num_fields=_MAX_PARAMETERS,
         )
     except ValueError as error:
-        raise BadRequest(f"parameters: {error}") from None
+        raise BadRequest(f"invalid query string: {error}") from None
     found: dict[str, Any] = {}
     for name, value in pairs:
         if name in _find_list_fields(kind):

@@ -27,7 +27,7 @@ MAX_BROWSER_SESSIONS = 1_000
 #: The maximum number of characters of a Cookie header that are searched.
 MAX_COOKIE_LENGTH = 8 << 10
 
-#: The header that carries the CSRF token. It is empty before the user has signed in.
+#: The header that carries the CSRF token. It is empty until the user signs in.
 CSRF_HEADER = "Raftd-Page"
 
 
@@ -73,7 +73,7 @@ class BrowserSessions:
 
     def __init__(self, clock: Any, cluster: str, node: int) -> None:
         self._clock = clock
-        # The name must be unique, because all servers on a host receive the same cookies.
+        # The cookie name must be unique, because all servers on a host receive the same cookies.
         self._name = f"raftd-{sha256(cluster.encode()).hexdigest()[:8]}-{node}"
         #: Sessions by id, least recently used first.
         self._sessions: OrderedDict[str, BrowserSession] = OrderedDict()
@@ -106,8 +106,8 @@ class BrowserSessions:
     def find(self, cookies: str | None, is_secure: bool) -> BrowserSession | None:
         """Return the session that the Cookie header identifies, or None.
 
-        This does not use Python's cookie parser, which takes a second on some cookies that other
-        servers on the host could set.
+        This does not use Python's cookie parser, which can take a second to parse certain cookies
+        that other servers on the host could set.
         """
         name = self._cookie_name(is_secure)
         for part in (cookies or "")[:MAX_COOKIE_LENGTH].split(";"):

@@ -87,7 +87,7 @@ class SessionApi:
         problems=("no-users",),
     )
     async def _sign_in(self, request: RoutedRequest) -> None:
-        """Start a browser session. The reply sets a cookie for later calls."""
+        """Start a browser session. The reply sets a cookie for later requests."""
         call = request.call
         if call.login is None or not self._node.has_users:
             raise Rejected("no-users")

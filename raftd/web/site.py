@@ -87,7 +87,7 @@ class HttpRequest:
         self.on_login_ended: Callable[[], None] = do_nothing
 
     def header(self, name: str) -> str | None:
-        """Return the first header with this name. It can contain any bytes."""
+        """Return the first value of a header, decoded as Latin-1 but not validated, or None."""
         return self._headers.get(name.lower())
 
     @property
@@ -115,7 +115,7 @@ class HttpRequest:
         if self.method != "HEAD" and status not in NO_BODY_CODES:
             data += body
         if self._is_delivery_checked:
-            # The reactor reads before it writes, so it detects an earlier disconnect first.
+            # Queue the write, so that the reactor can first detect a client that has disconnected.
             self.transport.write(data)
         else:
             write_immediately(self.transport, data)
@@ -128,7 +128,7 @@ class HttpRequest:
         self.reply(status, msgspec.json.encode(value) + b"\n", headers=headers)
 
     def log_refusal(self, reason: str, detail: str = "") -> None:
-        """Log and count a rejected call."""
+        """Log and count a rejected request."""
         site, host = self.channel.site, self.channel.host
         site.limiter.refusals["http", reason] += 1
         if site.limiter.can_log(host):
@@ -233,7 +233,7 @@ class Stream:
         self._channel.abort()
 
 
-#: A function that replies to a call, immediately or later.
+#: A function that replies to a request, immediately or later.
 Handler = Callable[[HttpRequest], Awaitable[object]]
 _log = Logger("raftd.http")
 
@@ -322,7 +322,7 @@ class Channel(http.HTTPChannel):
         self._is_receiving = False  # whether a request is incomplete
         self._is_lost = False
         self._was_all_sent = False  # whether all replies had been sent when the connection was lost
-        self._dropped = 0  # bytes that arrived before the reply to the current request
+        self._dropped = 0  # bytes of pipelined requests that were discarded
 
     def call_received(self, call: HttpRequest, version: bytes) -> None:
         """Handle a complete request. Under load, wait for a later reactor iteration, so that
@@ -403,7 +403,7 @@ class Channel(http.HTTPChannel):
         return self.site.node.has_users
 
     def check_login(self) -> bool:
-        """See `UnauthenticatedConnection.check_login`: each request has its own login."""
+        """Return False, because HTTP requests are authenticated individually."""
         return False
 
     def abort(self) -> None:
@@ -446,7 +446,7 @@ class Channel(http.HTTPChannel):
             self._request_timeout_call = self.callLater(REQUEST_TIMEOUT_S, self._too_slow)
 
     def lineReceived(self, line: bytes) -> None:
-        if self.is_refused:  # the rest of a packet can follow the rejected data
+        if self.is_refused:  # more lines may already have been buffered
             return
         try:
             super().lineReceived(line)
@@ -519,7 +519,7 @@ class Channel(http.HTTPChannel):
 
 
 class Site(ServerFactory):
-    """The HTTP listener. `handler` receives every call. `node` must be set before the reactor
+    """The HTTP listener. `handler` receives every request. `node` must be set before the reactor
     runs."""
 
     noisy = False

@@ -18,8 +18,8 @@ EVENT_STREAM = "text/event-stream"
 
 
 def check_stream_request(call: HttpRequest, is_full: bool) -> None:
-    """Raise Rejected if the call cannot start a stream. `is_full` means that the maximum number of
-    streams is open."""
+    """Raise Rejected if the request cannot start a stream. `is_full` means that the maximum number
+    of streams is open."""
     if call.method not in ("GET", "HEAD"):
         raise Rejected("no-such-method", headers={"Allow": "GET, HEAD"})
     # Another site cannot read the stream, but the stream would count toward the limit.

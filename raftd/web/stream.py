@@ -26,8 +26,8 @@ from raftd.wire.policy import TubeName
 MAX_EVENT_STREAMS = 256
 #: The maximum number of events sent per loop iteration, across all streams.
 EVENTS_PER_ITERATION = 4_000
-#: Seconds between heartbeats. A client that has read nothing since the last heartbeat is
-#: disconnected.
+#: Seconds between heartbeats. A client is disconnected if its output buffer is full and it has read
+#: nothing since the last heartbeat.
 EVENT_HEARTBEAT_S = 10.0
 
 #: Events sent only to users who can read all tubes.
@@ -178,7 +178,7 @@ class Events:
         del self._listeners[listener]
 
     def resume(self, listener: EventListener) -> None:
-        """Schedule pending events for a stream that can receive data."""
+        """Schedule the delivery of pending events to `listener`."""
         if not self._pending:
             self._clock.callLater(0, self._pump)
         self._pending[listener] = None
@@ -240,7 +240,7 @@ class EventListener(Subscriber):
         self._kinds = frozenset(filters.kind)
         self._position = position
         self._after = after
-        self._unsent = 0  # at the last check
+        self._unsent = 0  # buffered bytes at the last heartbeat
 
     def send(self, event: str, fields: object) -> None:
         """Send a node event. It is dropped if the client is reading too slowly."""
@@ -299,7 +299,7 @@ class EventListener(Subscriber):
 
     def send_heartbeat(self) -> None:
         """Send the current position, so that both sides detect a lost connection. Close the stream
-        if the client has read nothing since the last heartbeat."""
+        if its buffer is full and the client has read nothing since the last heartbeat."""
         unsent = self.stream.unsent
         if self._end_if_logged_out():
             return

@@ -32,7 +32,7 @@ from raftd.web.workers import WorkerView, list_workers
 from raftd.wire.peer import PeerStatusReply
 from raftd.wire.policy import TubeName
 
-#: The minimum time in seconds between summaries sent to a page.
+#: The time in seconds between summaries while the data is changing.
 SUMMARY_INTERVAL_S = 1.0
 #: The time in seconds between summaries if nothing has changed.
 IDLE_INTERVAL_S = 2.0
@@ -41,7 +41,7 @@ _CHECK_S = 0.125
 #: The maximum number of streams per node and per user.
 MAX_SUMMARY_STREAMS = 100
 MAX_STREAMS_PER_USER = 20
-#: The maximum share of CPU time for one page.
+#: The maximum fraction of CPU time spent on the summaries for one dashboard page.
 MAX_PAGE_CPU_SHARE = 0.02
 #: The number of stored role changes.
 MAX_ROLE_CHANGES = 20

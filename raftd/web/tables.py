@@ -111,7 +111,7 @@ class TubeTable:
     def _sort_next(
         self, sort: str, runs: Iterator[_SortedRun], order: _Order, spent_s: float
     ) -> None:
-        """Sort the next run of tubes, one run per reactor iteration."""
+        """Sort the next batch of tubes. After the last batch, cache the order and run callbacks."""
         began_s = time.monotonic()
         run = next(runs, None)
         spent_s += time.monotonic() - began_s
@@ -210,7 +210,7 @@ class TubeTable:
 
 def find_oldest_ready(machine: StateMachine, tube: Tube) -> Job | None:
     """Return the oldest ready job of the tube. Jobs with the same priority are sorted by age, so
-    only the first job of each priority is examined."""
+    only the first job of each priority is examined, for up to MAX_PRIORITIES_SCANNED priorities."""
     oldest: Job | None = None
     first = tube.ready.min()
     for _ in range(MAX_PRIORITIES_SCANNED):

@@ -207,7 +207,7 @@ class Topics:
                 raise _Failed(404)
             case r.JobTooBig():
                 raise _Failed(400, _TOO_LARGE)
-        raise _Failed(503)  # the settings have just changed, or disk space is low
+        raise _Failed(503)  # for example, the tube is full or disk space is low
 
     @route("GET", "/message/{topic}", failures=(400, 403, 404, 503))
     async def _take_message(self, call: HttpRequest, name: str) -> Message:
@@ -259,7 +259,8 @@ def _as_message(body: bytes) -> Message:
 
 
 class _TopicExchange(Exchange):
-    """An exchange that is not cancelled during a deletion, so that it can undo a late deletion."""
+    """An exchange that ignores cancellation once a delete has been submitted, so that the message
+    can be restored if the client has timed out or disconnected."""
 
     #: Whether the delete command has been submitted.
     is_deleting = False

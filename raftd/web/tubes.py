@@ -111,7 +111,7 @@ class QueueStats(Struct):
 
 
 def _find_tube(machine: StateMachine, name: str) -> Tube:
-    """Return the tube. Raises Rejected."""
+    """Return the named tube. Raises Rejected if it does not exist."""
     tube = machine.tubes.get(name)
     if tube is None:
         raise Rejected("no-such-tube")

@@ -44,7 +44,7 @@ class UserList(Struct):
 
 class RecordView(Struct):
     """An audit record: the action, its target, the user ("" without authentication), the node that
-    received the request, and the log entry. Numbers are consecutive."""
+    received the request, and the log entry. Records are numbered consecutively."""
 
     number: int
     entry: int

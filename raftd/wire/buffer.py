@@ -56,7 +56,7 @@ class Buffer:
         return pattern.match(self._chunk, self._position)
 
     def take_body(self, head: re.Match[bytes], count: int, terminator: bytes) -> bytes | None:
-        """Remove `head`, `count` bytes and `terminator`, and return the `count` bytes.
+        """Consume `head`, a body of `count` bytes, and `terminator`. Return the body.
 
         `head` is a result of `match`. Return None, and remove nothing, if the first chunk does not
         contain all of these bytes or `terminator` does not follow.

@@ -139,7 +139,7 @@ def _check_part(name: str, part: _Part) -> str:
 
 
 def _check_new_job(name: str, job: operations.NewJob) -> str:
-    # This shortcut matters because a put can contain a thousand jobs.
+    # Use a fast path, because a put can contain a thousand jobs.
     if 0 <= job.pri <= _U32 and 0 <= job.delay_ms <= _MAX_MS and 0 <= job.ttr_ms <= _MAX_MS:
         return ""
     return find_problem(job)

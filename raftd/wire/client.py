@@ -36,7 +36,7 @@ class _Message(msgspec.Struct, frozen=True, array_like=True):
 class ClientHello(_Message, frozen=True):
     """Hello from a client without a session or credentials.
 
-    An empty `cluster` accepts any cluster.
+    If `cluster` is empty, the client accepts any cluster name.
     """
 
     cluster: str = ""
@@ -110,7 +110,7 @@ class TransferRequest(_Request, frozen=True, tag=8):
 
 
 class MembersRequest(_Request, frozen=True, tag=9):
-    """Request the membership according to the node's log. The node replies immediately."""
+    """Request the membership as recorded in the node's log. The node replies immediately."""
 
 
 class AddMemberRequest(_Request, frozen=True, tag=10):
@@ -367,8 +367,7 @@ class SnapshotFailures(_Message, frozen=True, tag=59):
     """Number of snapshots that this process failed to write, and problems with other nodes.
 
     `failing_ms` is the time since the first failure after the last success, or 0. A node with no
-    known leader reports in `peer_problems` why it has no working connection to other nodes, for
-    example because they refuse it.
+    known leader lists its peer connection errors, such as refused connections, in `peer_problems`.
     """
 
     count: int
@@ -744,7 +743,7 @@ def encode_response(answer: Answer) -> bytes:
 
 
 def decode_response(body: bytes) -> Answer:
-    """Decode a reply and ignore unknown fields of all structs. Raises FrameError."""
+    """Decode a reply, ignoring unknown fields at any depth. Raises FrameError."""
     try:
         return _answer_decoder.decode(body)
     except UNDECODABLE:

@@ -1,7 +1,7 @@
 """Messages for assigning node ids in a cluster with `auto_membership`.
 
-A joining node sends a request to a peer listener in place of a hello, and receives one reply. A
-member sends its hello first, which the joining node ignores.
+A joining node sends a request to a peer listener in place of a hello, and receives one reply. If
+the receiver is already a member, it first sends a hello, which the joining node ignores.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ class JoinRequest(msgspec.Struct, frozen=True, tag=1):
 
 
 class Admitted(msgspec.Struct, frozen=True, tag=2):
-    """The requester has been assigned an id. The fields match `Identity`."""
+    """The requester has been assigned an id. For the fields, see `storage.vote.Identity`."""
 
     node: int
     voters: tuple[int, ...]

@@ -63,7 +63,7 @@ class LegacyFailed(msgspec.Struct, frozen=True, array_like=True, tag=41):
 
 
 def to_command(request: LegacyRequest, session: int) -> tuple[c.Command, operations.Operation]:
-    """Return the command, and an operation with the same arguments for `checks.find_problem`."""
+    """Return the request's command, and an operation used only to validate its arguments."""
     match request:
         case PutRequest(_, body, tube, pri, delay_ms, ttr_ms):
             put = c.Put(session, pri, delay_ms, ttr_ms, body, tube)

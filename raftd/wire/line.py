@@ -107,7 +107,7 @@ def _number(maximum: int) -> _Parser:
 
 
 def _parse_count(rest: bytes) -> tuple[int] | None:
-    """Parse the number like beanstalkd, which calls strtoul and keeps the low 32 bits.
+    """Parse a kick count as beanstalkd does: with strtoul, keeping the low 32 bits.
 
     strtoul accepts a sign and any leading white space, and ignores the rest of the line.
     """

@@ -151,4 +151,4 @@ def decode(body: bytes) -> PeerMessage:
     try:
         return _decoder.decode(body)
     except UNDECODABLE as error:
-        raise FrameError(f"invalid message: {error}") from None
+        raise FrameError(f"invalid peer message: {error}") from None

@@ -130,8 +130,8 @@ class PolicyDocument(Struct, kw_only=True, forbid_unknown_fields=True, omit_defa
     ) = None
 
 
-#: Optional limits by their name in documents: the field of `Policy`, the factor that converts to
-#: its unit, and its maximum. `Policy` stores an omitted limit as 0.
+#: Maps each optional limit in `PolicyDocument` to its `Policy` field, unit conversion factor and
+#: maximum value. `Policy` stores an omitted limit as 0.
 _LIMITS = {
     "max_attempts": ("max_attempts", 1, _U32),
     "ttl_s": ("ttl_ms", 1000, _MAX_MS),
@@ -158,7 +158,7 @@ _Document = TypeVar("_Document", bound=Struct)
 
 
 def parse_document(value: Any) -> PolicyDocument:
-    """Convert decoded JSON or YAML. Raises ValueError naming the field."""
+    """Parse a policy from decoded JSON or YAML. Raises ValueError if a field is invalid."""
     return convert(value, PolicyDocument)
 
 
@@ -220,7 +220,7 @@ def to_policy(document: PolicyDocument) -> Policy:
 
 
 class TubePolicy(msgspec.Struct, frozen=True):
-    """A tube's policy. `version` increases whenever any policy changes."""
+    """A tube's policy. `version` increases each time the policy is set."""
 
     tube: str
     version: int
@@ -276,9 +276,9 @@ def find_policy_problem(policy: Policy) -> str:
     if policy.overflow != "reject" and not (policy.max_jobs or policy.max_bytes):
         return "overflow: requires max_jobs or max_bytes"
     if policy.on_expire == "dead_letter" and not policy.dead_letter:
-        return "on_expire: requires dead_letter"
+        return "on_expire: requires dead_letter to be set"
     if policy.overflow == "dead_letter_oldest" and not policy.dead_letter:
-        return "overflow: requires dead_letter"
+        return "overflow: requires dead_letter to be set"
     return _find_backoff_problem(policy)
 
 

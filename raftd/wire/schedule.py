@@ -118,7 +118,7 @@ class ScheduleState(Struct, Generic[_Time], frozen=True):
 
 
 def parse_document(value: Any) -> ScheduleDocument:
-    """Convert decoded JSON or YAML. Raises ValueError naming the field."""
+    """Parse a schedule from decoded JSON or YAML. Raises ValueError if a field is invalid."""
     return convert(value, ScheduleDocument)
 
 

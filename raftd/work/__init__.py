@@ -1,6 +1,7 @@
 """Exceptions that a worker function (`raftd work module:function`) raises to control its job.
 
-If the function returns, its job is completed. Any other exception counts as a failed attempt.
+If the function returns, its job is completed. An exception that is not defined in this module
+counts as a failed attempt.
 
     >>> from raftd.work import Dead, Retry, Snooze
     >>> def deliver(job):

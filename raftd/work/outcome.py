@@ -94,7 +94,7 @@ class Attempt:
 
 
 def check_result(result: object) -> TypeError | None:
-    """Return an error if `result` is a coroutine or generator, which would never run."""
+    """Return an error if `result` is an awaitable or generator, which would never run."""
     if isinstance(result, Coroutine | Generator):
         result.close()
     elif not isinstance(result, Awaitable | AsyncGenerator):

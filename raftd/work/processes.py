@@ -18,7 +18,8 @@ from raftd.work.signals import STOP_SIGNALS, ignore_stop_signals, request_stop, 
 
 #: Time in seconds before a worker process is restarted.
 _RESTART_DELAY_S = 1.0
-#: Maximum wait in seconds. If a signal arrives just before a wait, Python handles it afterwards.
+#: Maximum time in seconds that the supervisor blocks. If a signal arrives just before a blocking
+#: call, Python does not run the handler until the call returns.
 _MAX_WAIT_S = 1.0
 #: Exit status for a usage error. Restarting would not help, so all workers are stopped.
 USAGE_STATUS = 2

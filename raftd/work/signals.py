@@ -33,9 +33,9 @@ def handle_stop_signals(on_signal: Callable[[int], object]) -> None:
 def ignore_stop_signals() -> None:
     """Ignore stop signals, so that only `request_stop` stops this worker.
 
-    Call this before `handle_stop_signals`. systemd sends SIGTERM to every process, which would
-    otherwise count as a second signal. The signals get a no-op handler instead of SIG_IGN, which
-    child processes would inherit.
+    Call this before `handle_stop_signals`. systemd sends SIGTERM to both the parent and its
+    workers, so a worker would otherwise count the parent's stop request as a second signal. The
+    signals get a no-op handler instead of SIG_IGN, which child processes would inherit.
     """
     global _on_stop_request
     _handle(lambda number: None)

@@ -430,7 +430,7 @@ def test_restore_is_rejected_while_the_node_runs(stopped_node, tmp_path):
     cluster = ProcessCluster(tmp_path, 1)
     with socket.create_server(cluster.address(1, "peer")):
         refused = run("restore", str(stopped_node / "backup"), "--config", str(cluster.config))
-    assert (refused.returncode, "is using its peer listener 127.0.0.1:" in refused.stderr) == (
+    assert (refused.returncode, "the node's peer address 127.0.0.1:" in refused.stderr) == (
         1,
         True,
     )

@@ -246,7 +246,7 @@ def test_clients_are_checked_and_renewed(directory):
     result = run_tls("check -c c.yaml")
     revoked, expiring = result.output.splitlines()[2:]
     assert revoked == f"{directory}/tls/thief.pem is revoked"
-    assert expiring.startswith(f"{directory}/tls/worker.pem is valid until ")
+    assert expiring.startswith(f"{directory}/tls/worker.pem expires at ")
     assert result.exit_code == 1
     assert "worker" not in run_tls("renew -c c.yaml --node 1").output
     key, thief = read_key_file(directory / "tls/worker"), (directory / "tls/thief.pem").read_bytes()

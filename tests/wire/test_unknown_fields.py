@@ -86,7 +86,7 @@ def test_a_request_with_an_unknown_condition_is_refused():
 
 def test_entries_of_the_log_stay_strict():
     entry = [1, 7, 0, 2, b"", "new"]
-    with pytest.raises(FrameError, match="invalid message"):
+    with pytest.raises(FrameError, match="invalid peer message"):
         peer.decode(encode([5, 1, 6, 1, [entry], 6, 0, 0, 0, 0]))
 
 

@@ -42,7 +42,7 @@ class Connection(ABC):
 
     @abstractmethod
     def receive(self) -> None:
-        """Read once and process the received data."""
+        """Read from the socket once and process the received data."""
 
     def _read(self) -> bytes:
         data = self.socket.recv(_RECV_BYTES)

@@ -53,7 +53,7 @@ _RESERVE = _execute(b"reserve")
 
 
 class PostgresqlConnection(Connection):
-    """A connection that uses the table `tube`. Without a tube, it supports only `query`."""
+    """A connection that uses the table `tube`. If `tube` is empty, only `query` is supported."""
 
     def __init__(self, address: tuple[str, int], tube: str = "", body: bytes = b"") -> None:
         super().__init__(address, tube, body)

@@ -64,7 +64,7 @@ class Server(ABC):
         """Start the processes, register their cleanup with `stack` and set the attributes."""
 
     def prepare(self, tube: str) -> None:  # noqa: B027
-        """Prepare to measure `tube`. Create it, unless the server does so on first use."""
+        """Prepare `tube` for a measurement, creating it if the server requires that."""
 
     @abstractmethod
     def count_jobs(self, tube: str) -> int:

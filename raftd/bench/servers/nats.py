@@ -34,7 +34,7 @@ _CONSUMER = {
 
 
 class NatsServer(ExternalServer):
-    """Three nodes. A tube is a replicated work-queue stream with a pull consumer.
+    """A three-node cluster. Each tube is a replicated work-queue stream with a pull consumer.
 
     With `fsync`, the nodes sync every write. By default, they only sync periodically.
     """
@@ -98,7 +98,7 @@ class NatsServer(ExternalServer):
         return sorted(range(_NODES), key=lambda node: f"n{node}" != leader)
 
     def _request(self, subject: str, **fields: object) -> dict[str, Any]:
-        """Send a JetStream API request until it succeeds, and return the reply."""
+        """Retry a JetStream API request until it succeeds, and return the reply."""
 
         def attempt() -> dict[str, Any] | None:
             with _connect(self.addresses[0]) as connection:

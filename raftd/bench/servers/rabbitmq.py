@@ -21,7 +21,7 @@ _NODES = [f"bench{number}@localhost" for number in (1, 2, 3)]
 
 
 class RabbitmqServer(ExternalServer):
-    """Three nodes. A tube is a quorum queue with the first node as leader."""
+    """A three-node cluster. Each tube is a quorum queue whose leader is the first node."""
 
     protocol = "amqp"
     durability = "synced to disk on 2 of 3 nodes"

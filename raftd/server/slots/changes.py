@@ -17,7 +17,7 @@ _LOGIN = Login("node", "automatic membership")
 def change_membership(node: Node, request: AdminRequest, on_result: OnResult) -> None:
     """Execute a request, and record it in the audit log unless the cluster refuses it.
 
-    Refused requests are retried indefinitely, so their records would displace all others.
+    Refused requests are retried indefinitely, so recording them would flood the audit log.
     """
 
     def finished(result: AdminResult) -> None:

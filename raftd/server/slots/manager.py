@@ -62,7 +62,11 @@ class SlotManager(PollingService):
         elif request.node:
             is_removed = raft.membership.is_removed(request.node, raft.log.commit_index)
             is_same_cluster = request.cluster_id in (b"", identity.cluster_id)
-            reply(Removed() if is_removed and is_same_cluster else Declined("no record of removal"))
+            reply(
+                Removed()
+                if is_removed and is_same_cluster
+                else Declined(f"no record that node {request.node} was removed")
+            )
         elif identity.peers.get(request.slot) == request.directory_id:
             # The cluster was bootstrapped with this directory as an initial voter.
             peers = {**identity.peers, identity.node: identity.directory_id}
@@ -98,7 +102,8 @@ class SlotManager(PollingService):
             change_membership(self._node, RemoveMember(old), finished)
 
     def _add(self, request: JoinRequest, reply: Callable[[JoinReply], None]) -> None:
-        """Add a learner. Its id is sent in one reply only, so two nodes never share an id."""
+        """Add the joining node as a learner. Its id is never sent twice, so two nodes cannot
+        receive the same id."""
         membership = self._node.raft.membership
         node, members = (
             find_next_id(membership.latest, request.slot),

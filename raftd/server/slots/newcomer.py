@@ -70,7 +70,8 @@ def _describe(reply: JoinReply | None) -> str:
 
 
 class JoiningNode(MultiService):
-    """The service that runs in place of a node until `on_admitted` is called with its identity."""
+    """A service that sends join requests until the node is admitted, then passes the node's new
+    identity to `on_admitted`."""
 
     _log = Logger("raftd")
 
@@ -104,7 +105,7 @@ class JoiningNode(MultiService):
         super().startService()
 
     def _reply(self, transport: Any, request: object) -> None:
-        # A connection can outlive this service, and the node is then no longer empty.
+        # A connection can outlive this service, by which time an `Empty` reply would be wrong.
         if self.running and isinstance(request, JoinRequest):
             reply = check_request(self._config, self._slot, transport, request) or self._own_reply
             transport.write(encode_join(reply))

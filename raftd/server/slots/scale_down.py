@@ -24,7 +24,7 @@ _LOOKUPS_BEFORE_REMOVAL = 12
 
 
 class ScaleDown(PollingService):
-    """Removes the members in the highest slots, while this node is the leader."""
+    """On the leader, removes members whose host names no longer exist, highest slot first."""
 
     def __init__(self, config: Config, peers: PeerTransport, reactor: Any) -> None:
         assert config.auto_membership is not None
@@ -37,7 +37,8 @@ class ScaleDown(PollingService):
         self._missing_since_s: dict[int, float] = {}
 
     def _find_candidates(self) -> dict[int, str]:
-        """Return the hosts of the surplus members above the highest connected slot."""
+        """Return the hosts of removable members by node id: those above the highest connected slot,
+        as long as the initial number of voters remains."""
         raft = self._peers.node.raft
         configuration = raft.membership.latest
         candidates: dict[int, str] = {}
@@ -62,7 +63,7 @@ class ScaleDown(PollingService):
             missing = []  # assume a DNS failure, because this node's name is also missing
         now_s = self._reactor.seconds()
         self._missing_since_s = {node: self._missing_since_s.get(node, now_s) for node in missing}
-        node = next(iter(self._find_candidates()), 0)  # it may have changed during the lookups
+        node = next(iter(self._find_candidates()), 0)  # may have changed during the lookups
         if self.running and now_s - self._missing_since_s.get(node, now_s) >= self._delay_s:
             change_membership(
                 self._peers.node, RemoveMember(node), partial(self._removal_finished, node)

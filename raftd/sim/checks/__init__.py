@@ -38,7 +38,7 @@ class Checks(RunRecord):
             self.nodes[process.node_id].configuration_index = record.configurations[-1].entry_index
 
     def check_reply(self, index: int, is_read: bool, acknowledged_index: int) -> None:
-        """Check the index of a reply to a client.
+        """Check the log index in a reply: a read must not be stale, and a write must be committed.
 
         `acknowledged_index` is the highest acknowledged index at the time of the request.
         """

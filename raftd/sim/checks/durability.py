@@ -55,7 +55,7 @@ def check_recovery(run: RunRecord, process: Process, record: ProcessRecord) -> N
     require(
         incarnation > node.incarnation,
         "I9",
-        f"node {process.node_id} reuses incarnation {incarnation}",
+        f"node {process.node_id} reused incarnation {incarnation}",
     )
     node.incarnation = incarnation
     if node.acknowledged_index:
@@ -113,14 +113,14 @@ def check_message(run: RunRecord, process: Process, to: int, message: PeerMessag
                 require(
                     len(node.durable) >= message.index,
                     "I8",
-                    f"node {process.node_id} acknowledges entry {message.index} too early",
+                    f"node {process.node_id} acknowledged non-durable entry {message.index}",
                 )
             elif len(record.prefix_hashes) >= message.index:
                 entry_id = record.entry_id(message.index)
                 require(
                     node.durable[message.index - 1 : message.index] == [entry_id],
                     "I8",
-                    f"node {process.node_id} acknowledges non-durable entry {message.index}",
+                    f"node {process.node_id} acknowledged non-durable entry {message.index}",
                 )
                 run.acknowledgements += 1
                 if run.acknowledgements % _DISK_CHECK_INTERVAL == 0:
@@ -128,7 +128,7 @@ def check_message(run: RunRecord, process: Process, to: int, message: PeerMessag
         require(
             node.durable_term >= message.term or not message.success,
             "I8",
-            f"node {process.node_id} acknowledges an entry in a term that is not durable",
+            f"node {process.node_id} acknowledged an entry in a term that is not durable",
         )
     elif type(message) is RequestVote:
         _check_vote(
@@ -154,7 +154,7 @@ def _check_incarnation(run: RunRecord, node: int, incarnation: int) -> None:
     require(
         known >= incarnation,
         "I8",
-        f"node {node} uses incarnation {incarnation}, but {known} is on disk",
+        f"node {node} used incarnation {incarnation}, but its vote file has incarnation {known}",
     )
     node_record.incarnation = incarnation
 
@@ -206,7 +206,7 @@ def _check_log_file(run: RunRecord, process: Process, index: int) -> None:
         on_disk = recover_log(disk, directory, identity, base, log)
     except CorruptionError as error:
         raise Violation(
-            f"I8: node {node} acknowledges entry {index}, "
+            f"I8: node {node} acknowledged entry {index}, "
             f"but could not start after a power failure: {error}"
         ) from None
     position = index - on_disk.base.index - 1
@@ -217,7 +217,7 @@ def _check_log_file(run: RunRecord, process: Process, index: int) -> None:
     require(
         is_durable,
         "I8",
-        f"node {node} acknowledges entry {index}, "
+        f"node {node} acknowledged entry {index}, "
         f"but only {on_disk.last_index} entries are on disk",
     )
 
@@ -230,7 +230,7 @@ def write_completed(run: RunRecord, node_id: int, persist: Persist) -> None:
         require(
             state.term >= node.durable_term,
             "I9",
-            f"node {node_id} reverts to term {state.term}",
+            f"node {node_id} reverted to earlier term {state.term}",
         )
         node.durable_term = state.term
         node.durable_vote = (state.term, state.voted_for)

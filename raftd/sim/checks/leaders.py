@@ -49,7 +49,7 @@ def check_leader(run: RunRecord, process: Process, record: ProcessRecord) -> Non
             not known
             or record.prefix_hashes[known - 1 : known] == run.committed_hashes[known - 1 : known],
             "I5",
-            f"node {process.node_id} is leader without committed entry {known}",
+            f"node {process.node_id} is leader, but its log lacks committed entry {known}",
         )
     node, configurations = process.node_id, record.configurations
     if len(configurations) > 1 and configurations[-2].entry_index > len(run.committed):
@@ -114,7 +114,7 @@ def _check_votes(run: RunRecord, leader: int, term: int, voter_sets: list[tuple[
     """Check that a leader's votes guarantee that it has all committed entries (I5).
 
     This requires either votes from a majority of nodes, all with intact logs, or votes from enough
-    nodes that at least two of them belong to every possible majority.
+    nodes that every possible majority includes at least two of them.
     """
     if voter_sets == [(leader,)]:
         return
@@ -153,14 +153,14 @@ def _check_clock(run: RunRecord, process: Process) -> None:
         require(
             ahead_ms <= _CLOCK_SLACK_MS,
             "I22",
-            f"node {node} starts with log time {ahead_ms} ms ahead of all earlier leaders",
+            f"log time of new leader {node} is {ahead_ms} ms ahead of all earlier leaders",
         )
     if known and len(known) == len(estimates):
         behind_ms = min(known) - clock_ms
         require(
             behind_ms <= _CLOCK_SLACK_MS,
             "I22",
-            f"node {node} starts with log time {behind_ms} ms behind all its voters",
+            f"log time of new leader {node} is {behind_ms} ms behind all its voters",
         )
     if clock_ms > max_log_time_ms:
         run.highest_log_time = (clock_ms, now_us)
@@ -186,7 +186,7 @@ def watch_messages(run: RunRecord, process: Process) -> None:
             require(
                 active,
                 "R12",
-                f"node {process.node_id} does not detect the restart of node {sender}",
+                f"leader {process.node_id} did not record the new incarnation of node {sender}",
             )
             return
         if type(message) not in (PreVote, RequestVote) or (
@@ -208,8 +208,8 @@ def watch_messages(run: RunRecord, process: Process) -> None:
             not has_active_leader
             or (raft.term == term and not (type(message) is PreVote and granted)),
             "R5",
-            f"node {process.node_id} follows active leader {raft.leader}, "
-            f"but reacts to candidate {sender}",
+            f"node {process.node_id} changed its term or granted a pre-vote for candidate "
+            f"{sender} while leader {raft.leader} was active",
         )
 
     raft.step = checked  # type: ignore[method-assign]

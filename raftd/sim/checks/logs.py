@@ -63,7 +63,7 @@ def log_changed(run: RunRecord, process: Process, record: ProcessRecord) -> None
         require(
             kept >= record.commit_index,
             "I14",
-            f"node {process.node_id} removed committed entries after {kept}",
+            f"node {process.node_id} removed committed entries after index {kept}",
         )
         del record.entries[kept:], record.prefix_hashes[kept:]
         while record.configurations[-1].entry_index > kept:
@@ -80,7 +80,7 @@ def entry_appended(run: RunRecord, record: ProcessRecord, entry: Entry) -> None:
     require(
         last is None or entry.time_ms >= last.time_ms,
         "I9",
-        f"log time decreases at entry {entry.index}",
+        f"log time decreased at entry {entry.index}",
     )
     prefix_hash = extend_hash(record.prefix_hashes[-1] if record.prefix_hashes else 0, entry)
     known = run.hashes_by_position.setdefault((entry.index, entry.term), prefix_hash)
@@ -130,7 +130,7 @@ def commit_advanced(run: RunRecord, process: Process, record: ProcessRecord) -> 
     require(
         has_quorum,
         "I7",
-        f"entry {commit} is committed, but durable only on {replicas}",
+        f"entry {commit} is committed, but durable only on nodes {replicas}",
     )
     for index in range(known + 1, commit + 1):
         entry = record.entries[index - 1]
@@ -148,5 +148,5 @@ def commit_advanced(run: RunRecord, process: Process, record: ProcessRecord) -> 
         require(
             not run.model.overtaking_commands,
             "I21",
-            f"a command overtakes a waiting reserve: {run.model.overtaking_commands}",
+            f"a command overtook a waiting reserve: {run.model.overtaking_commands}",
         )

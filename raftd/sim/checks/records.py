@@ -65,7 +65,7 @@ class NodeRecord:
         self.acknowledged_index = 0
         #: Index and prefix hash of an acknowledged entry that the node may have lost.
         self.uncertain_entry: tuple[int, int] | None = None
-        #: The highest incarnation seen in the node's messages.
+        #: The node's highest incarnation that is known to be durable.
         self.incarnation = 0
         #: Index of the latest configuration in the log when the node last exited.
         self.configuration_index = 0
@@ -125,7 +125,7 @@ class RunRecord:
         self.leaders: dict[int, int] = {}
         #: Prefix hash of each committed entry.
         self.committed_hashes: list[int] = []
-        #: Log time in each vote, by term, candidate and voter.
+        #: Log time estimate sent with each vote, keyed by term, candidate and voter.
         self.log_time_estimates: dict[tuple[int, int, int], int | None] = {}
         #: The most advanced starting log time of any leader, and the simulated time in µs at which
         #: it was observed.

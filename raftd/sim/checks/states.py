@@ -52,13 +52,13 @@ def watch_apply(run: RunRecord, process: Process) -> None:
         require(
             index == record.applied_index + 1,
             "I6",
-            f"node {process.node_id} applies entry {index} after {record.applied_index}",
+            f"node {process.node_id} applied entry {index} after entry {record.applied_index}",
         )
         require(
             index <= len(run.committed)
             and record.prefix_hashes[index - 1] == run.committed_hashes[index - 1],
             "I6",
-            f"node {process.node_id} applies an uncommitted version of entry {index}",
+            f"node {process.node_id} applied an uncommitted version of entry {index}",
         )
         record.applied_index = index
         steps = machine.steps
@@ -76,13 +76,13 @@ def watch_apply(run: RunRecord, process: Process) -> None:
         require(
             machine.level < 2 or steps <= max_steps,
             "cost",
-            f"entry {index} takes {steps} steps on node {process.node_id}",
+            f"entry {index} exceeded the step limit on node {process.node_id}: {steps} steps",
         )
         expected_steps = run.expected_steps[index - 1]
         require(
             steps == expected_steps,
             "cost",
-            f"entry {index} counts {steps} steps on node {process.node_id}, not {expected_steps}",
+            f"entry {index} took {steps} steps on node {process.node_id}, not {expected_steps}",
         )
         replies = [msgspec.msgpack.encode(reply) for reply in effects.answers]
         if replies != run.expected_replies[index - 1]:
@@ -123,7 +123,7 @@ def _steps_beyond_budget(run: RunRecord, payload: Payload | None) -> int:
 
 
 def watch_snapshots(run: RunRecord, process: Process) -> None:
-    """Check that all snapshots restore the state from which they were taken (I11)."""
+    """Check each snapshot that the process takes or installs (I11, I12, R29)."""
     compaction, raft = process.node.compaction, process.node.raft
     node, record = process.node_id, run.processes[process]
     take, replace, installed = compaction.take, compaction.replace_state, raft.installed
@@ -133,7 +133,7 @@ def watch_snapshots(run: RunRecord, process: Process) -> None:
         require(
             run.digests.setdefault(machine.applied_index, digest) == digest,
             "I12",
-            f"node {node} takes a snapshot that does not match the expected state",
+            f"node {node} took a snapshot that does not match the expected state",
         )
         process.world.count_event("(snapshot written)")
         take(machine, is_due)
@@ -142,7 +142,8 @@ def watch_snapshots(run: RunRecord, process: Process) -> None:
         require(
             base.index > record.commit_index,
             "R29",
-            f"node {node} installs snapshot {base.index}, but has committed {record.commit_index}",
+            f"node {node} installed a snapshot at index {base.index}, "
+            f"but its commit index is already {record.commit_index}",
         )
         kept = (
             record.prefix_hashes[base.index - 1 : base.index]
@@ -151,7 +152,7 @@ def watch_snapshots(run: RunRecord, process: Process) -> None:
         require(
             not kept,
             "R29",
-            f"node {node} discards a log that matches snapshot {base.index}",
+            f"node {node} discarded a log that matches the snapshot at index {base.index}",
         )
         installed(snapshot, base, configuration)
         init_from_snapshot(run, record, node, base)
@@ -179,7 +180,7 @@ def check_restored_state(run: RunRecord, process: Process) -> None:
     require(
         machine.digest() == digest,
         "I11",
-        f"node {process.node_id} restores an incorrect state at entry {machine.applied_index}",
+        f"node {process.node_id} restored an incorrect state at entry {machine.applied_index}",
     )
 
 
@@ -255,6 +256,6 @@ def _compare_with_model(machine: StateMachine, model: list[Description], node: i
         if machine_part != model_part:
             difference_at, actual, expected = difference(machine_part, model_part)
             raise Violation(
-                f"I17 to I24: node {node} at entry {machine.applied_index} has "
-                f"{difference_at} {actual}, not {expected}"
+                f"I17 to I24: node {node} differs from the model at entry {machine.applied_index}: "
+                f"{difference_at} is {actual}, expected {expected}"
             )

@@ -32,7 +32,7 @@ def check_step(run: RunRecord, process: Process) -> None:
             or used
             <= _ITERATION_ENTRIES * run.costs.entry + _ITERATION_SLACK + record.allowed_extra_steps,
             "cost",
-            f"a loop iteration on node {process.node_id} takes {used} steps",
+            f"a loop iteration on node {process.node_id} exceeded the step limit: {used} steps",
         )
         record.allowed_extra_steps = 0
     log = raft.log

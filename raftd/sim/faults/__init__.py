@@ -9,7 +9,7 @@ from raftd.sim.faults.fault import Fault
 from raftd.sim.simulation import Simulation
 from raftd.sim.swarm import Event
 
-#: The injector for each kind of fault in `swarm.py`. It returns whether the fault had an effect.
+#: The injector for each kind of fault in `swarm.py`. Each returns whether it had an effect.
 _INJECTORS: dict[str, Callable[[Simulation, Fault], bool]] = {
     "power loss": processes.power_off,
     "kill": processes.kill,

@@ -16,7 +16,7 @@ def step_clock(sim: Simulation, fault: Fault) -> bool:
 
 
 def restart_with_wrong_clocks(sim: Simulation, fault: Fault) -> bool:
-    """Restart all nodes or their machines, with temporarily wrong clocks on some of them."""
+    """Restart or reboot all nodes, and temporarily skew the wall clock on one or all of them."""
     processes = list(sim.running.values())
     for process in processes:
         sim.end(process, power=bool(fault.random_values[2] & 1))

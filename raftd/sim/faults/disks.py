@@ -80,7 +80,7 @@ def corrupt(sim: Simulation, fault: Fault) -> bool:
 
 
 def damage_log_tail(sim: Simulation, node: int, ms: int) -> None:
-    """Power off `node`, and damage the last batch in its log, which it has just acknowledged.
+    """Power off `node`, and damage its last log batch, which it may have acknowledged.
 
     The cluster may then need this node's vote while its log tail is uncertain. The node
     sometimes loses power again during or shortly after startup.

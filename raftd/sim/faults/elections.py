@@ -55,7 +55,7 @@ def power_off_after_reply(sim: Simulation, fault: Fault) -> bool:
 
 
 def diverge_logs(sim: Simulation, fault: Fault) -> bool:
-    """Create two logs with different tails, which compete in an election.
+    """Force an election between nodes whose logs have diverged.
 
     Disconnect a leader whose clients continue to write. When another leader has been elected,
     restore the links and power off the new leader. The longer log may contain fewer committed

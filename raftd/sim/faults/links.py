@@ -70,9 +70,9 @@ def partition(sim: Simulation, fault: Fault) -> bool:
 
 
 def block_replies_to_leader(sim: Simulation, fault: Fault) -> bool:
-    """Delay the leader's incoming messages, then drop its outgoing messages.
+    """Delay the leader's incoming messages, then cut its outgoing links.
 
-    Alternatively, drop its incoming messages but keep delivering its outgoing messages.
+    In one third of cases, cut only its incoming links instead.
     """
     leader = sim.leader()
     others = [other for other in sim.nodes if other != leader]

@@ -25,7 +25,7 @@ _MAX_ATTEMPTS = 10
 
 
 def transfer_leadership(sim: Simulation, fault: Fault) -> bool:
-    """Request a leadership transfer between random nodes, including failed ones."""
+    """Request a leadership transfer to a random node, which may be down."""
     contacted = sim.choose_process(fault.random_values[2])
     if contacted is None:
         return False
@@ -83,9 +83,9 @@ def remove_node(sim: Simulation, fault: Fault) -> bool:
 
 
 def interrupt_removal(sim: Simulation, fault: Fault) -> bool:
-    """Stop the leader when only the removed node has the final configuration.
+    """Remove a node, and crash the leader when only that node has stored the final configuration.
 
-    The leader loses power and restarts after a delay, after the fault phase, or never.
+    The leader may restart after a delay or when fault injection ends, or it may never restart.
     """
     leader = sim.leader()
     voters = sim.checks.configuration.voters

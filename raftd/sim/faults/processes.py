@@ -43,7 +43,7 @@ def power_off_all(sim: Simulation, fault: Fault) -> bool:
 
 
 def power_off_all_except(sim: Simulation, survivor: int, ms: int, spread_ms: int) -> bool:
-    """Power off all other nodes, and restart each after `ms` plus up to `spread_ms`."""
+    """Power off all nodes except `survivor`. Restart each after `ms` plus up to `spread_ms`."""
     lost = [(node, process) for node, process in sorted(sim.running.items()) if node != survivor]
     for node, process in lost:
         sim.end(process, power=True)

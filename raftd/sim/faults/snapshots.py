@@ -21,7 +21,7 @@ _SNAPSHOT_TRIES = 10_000
 
 
 def _take_follower_offline(sim: Simulation, fault: Fault) -> bool:
-    """Stop a follower for so long that it needs a snapshot. Return whether it was stopped."""
+    """Stop a follower long enough that it needs a snapshot. Return whether it was stopped."""
     if fault.process is None or fault.process.node.raft.is_leader or len(sim.nodes) < 3:
         return False
     sim.end(fault.process, power=bool(fault.random_values[2] & 1))

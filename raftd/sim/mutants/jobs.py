@@ -110,7 +110,7 @@ def replace_transition(table: Any, transition: Any, *commands: type) -> Any:
 
 
 def _operation_ignored(kind: type, original: Any) -> Any:
-    """Report all jobs as not found. This is detected only if the operation sometimes succeeds."""
+    """Report all jobs as not found. This bug is detectable only if a job should be found."""
 
     def ignore(original: Any, queue: Queue, session: Any, operation: Any) -> Any:
         return r.UnchangedJobs([job if isinstance(job, int) else job[0] for job in operation.jobs])

@@ -49,7 +49,7 @@ def mutant(
 
 @contextmanager
 def applied(name: str) -> Iterator[None]:
-    """Apply a mutant to the production code."""
+    """Apply a mutant to the production code for the duration of the `with` block."""
     before: list[tuple[Any, str, Any]] = []
     try:
         for owner, attribute, make in MUTANTS[name]:
