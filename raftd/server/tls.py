@@ -327,19 +327,20 @@ class SecureEndpoint:
         self._mode = mode
         self._successes = successes
         self._succeeded = 0
-        self._is_secure = False
+        self._use_tls_next = True
 
     def connect(self, protocol_factory: Any) -> Deferred[Any]:
-        was_secure, has_worked = self._is_secure, self._successes() > self._succeeded
+        has_worked = self._successes() > self._succeeded
         self._succeeded = self._successes()
-        self._is_secure = self._mode is TlsMode.REQUIRED or has_worked or not self._is_secure
+        use_tls = self._mode is TlsMode.REQUIRED or has_worked or self._use_tls_next
+        self._use_tls_next = not use_tls
         connected: Deferred[Any]
 
         def unreachable(failure: Failure) -> Failure:
-            self._is_secure = was_secure  # the failure is unrelated to TLS, so retry the same mode
+            self._use_tls_next = use_tls  # the failure is unrelated to TLS, so retry the same mode
             return failure
 
-        if not self._is_secure:
+        if not use_tls:
             connected = self._endpoint.connect(protocol_factory)
         else:
             connected = self._endpoint.connect(_TlsFactory(self._context, True, protocol_factory))
