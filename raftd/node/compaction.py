@@ -230,11 +230,12 @@ class Compaction:
             self.failures += 1
             if self._failing_since_s is None:
                 self._failing_since_s = self._clock.seconds()
+            text = "failed to write a snapshot for a backup"
             if is_due:
                 self._retry_tick = self._raft.tick_count + SNAPSHOT_RETRY_TICKS
-            retry_s = SNAPSHOT_RETRY_TICKS * TICK_MS // 1000
-            text = f"failed to write a snapshot; retrying in {retry_s} s: {problem}"
-            self._on_note(Note(text, is_warning=True))
+                retry_s = SNAPSHOT_RETRY_TICKS * TICK_MS // 1000
+                text = f"failed to write a snapshot; retrying in {retry_s} s"
+            self._on_note(Note(f"{text}: {problem}", is_warning=True))
             return
         self._failing_since_s = None
         if self._snapshots.newest is not snapshot:

@@ -84,11 +84,14 @@ def test_backup_requested_during_snapshot_is_newer():
 def test_failed_snapshot_is_reported():
     cluster = filled()
     cluster.disks[2].is_full = True
+    notes = []
+    cluster[2].compaction._on_note = notes.append
     asked = Asked(cluster, 2)
     cluster.run(1_000, lambda: bool(asked.answers))
-    [(snapshot, why_not)] = asked.answers
+    [(snapshot, problem)] = asked.answers
     assert snapshot is None
-    assert "simulated" in why_not
+    assert "simulated" in problem
+    assert f"failed to write a snapshot for a backup: {problem}" in [note.text for note in notes]
 
 
 def test_backup_is_kept_while_it_is_read():
