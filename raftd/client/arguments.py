@@ -94,12 +94,15 @@ def error(value: BaseException | str) -> str:
 
 
 def milliseconds(name: str, seconds: float) -> int:
-    """Convert a time in seconds to milliseconds."""
+    """Convert a time in seconds to milliseconds.
+
+    A positive time is at least 1 ms, because 0 often means that there is no limit.
+    """
     if not isinstance(seconds, int | float) or not 0 <= seconds < 1e12:
         raise Refused(
             f"invalid {name} {_shorten(seconds)}: expected a non-negative number of seconds"
         )
-    return round(seconds * 1000)
+    return max(1, round(seconds * 1000)) if seconds else 0
 
 
 def check_choice(name: str, value: str, *choices: str) -> None:

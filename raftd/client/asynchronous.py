@@ -336,8 +336,8 @@ class AsyncClient(AsyncDriver):
         jobs: list[r.Job] = []
         step: Call[list[r.Job]] | None = job_calls.reserve(wanted, max_jobs, timeout)
         try:
-            while step is not None:
-                jobs += await self._call(step)
+            while step is not None and (batch := await self._call(step)):
+                jobs += batch
                 step = job_calls.reserve_more(wanted, max_jobs, jobs)
         except BaseException as error:
             if not jobs or not isinstance(error, RaftdError):

@@ -55,7 +55,7 @@ def put(
     jobs = [operations.NewJob(pri, delay_ms, ttr_ms, body) for body in bodies]
     if ttl == 0:
         raise Refused("ttl must be greater than 0")
-    ttl_ms = 0 if ttl is None else max(1, milliseconds("ttl", ttl))
+    ttl_ms = 0 if ttl is None else milliseconds("ttl", ttl)
     copies = tuple(arguments.tubes([copy_to])) if copy_to else ()
     # Without `copy_to` and `ttl`, the fingerprint must match the one that older clients compute.
     destination = [tube, copies, ttl_ms] if copies or ttl_ms else tube
@@ -157,7 +157,7 @@ def reserve_more(
     `jobs` holds the jobs reserved so far. If a step returned fewer jobs than requested, it was
     the last step: no other job is ready, or the bodies have reached the size limit.
     """
-    is_last = len(jobs) == count or len(jobs) % MAX_JOBS_PER_RESERVE > 0 or not jobs
+    is_last = len(jobs) == count or len(jobs) % MAX_JOBS_PER_RESERVE > 0
     if is_last or sum(len(job.body) for job in jobs) >= MAX_DELIVERED_BYTES:
         return None
     return reserve(tubes, count - len(jobs), 0)

@@ -156,7 +156,7 @@ def count_dead(
     check(operations.Replay(selection, "move"))
     older_ms, newer_ms = milliseconds("older", older), milliseconds("newer", newer or 0)
     if newer is not None and not newer_ms:
-        raise Refused(f"argument 'newer' must be at least 0.001 seconds, not {newer!r}")
+        raise Refused("argument 'newer' must be greater than 0")
     return Call(
         lambda id: w.CountRequest(id, selection, older_ms, newer_ms, after),
         w.Counted,

@@ -126,6 +126,17 @@ def test_reserve_a_thousand_jobs(queue, tube):
     assert (queue.stats(tube).ready, queue.stats(tube).reserved) == (0, 999)
 
 
+def test_reserve_many_returns_if_a_full_batch_empties_the_tube(queue, tube):
+    queue.put_many(tube, ["x"] * 100)
+    queue.put(tube, "late", delay=5)
+    assert len(queue.reserve_many(tube, count=200, timeout=0)) == 100
+
+
+def test_unique_key_for_less_than_a_millisecond_expires(queue, tube):
+    first, _ = queue.put_unique(tube, "a", "key", unique_for=0.0001)
+    wait_for(lambda: queue.put_unique(tube, "b", "key")[0] != first, 10, "the key to expire")
+
+
 def test_size_limit_of_reserve_many(queue, tube):
     for _ in range(3):
         queue.put_many(tube, [bytes(9_000)] * 100)
