@@ -175,4 +175,4 @@ class ProcessService(service.MultiService):
                 keys=", ".join(keys),
             )
         else:
-            self._log.info("SIGHUP: the configuration file has no changes that need a restart")
+            self._log.info("SIGHUP: no configuration changes require a restart")

@@ -234,7 +234,7 @@ def peek(id: int | None, tube: str | None, state: str, as_json: bool, cluster: C
     job = cluster.client.peek(id) if id is not None else cluster.client.peek_next(str(tube), state)
     if job is None:
         raise CommandRefused(
-            f"job {id} does not exist" if id is not None else f"no {state} job in {tube}"
+            f"job {id} does not exist" if id is not None else f"tube {tube} has no {state} jobs"
         )
     fields = asdict(job)
     if as_json:

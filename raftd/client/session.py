@@ -120,7 +120,7 @@ class Session(ABC):
         self._applied_id = 0  # id of the last applied operation, from the node's hello
         self._max_job_bytes = MAX_JOB_BYTES_CEILING  # from the node's hello
         self._level = FEATURE_LEVEL  # from the node's hello
-        self._last_tick_s = self._members_s = 0.0
+        self._last_tick_s = self._next_members_refresh_s = 0.0
         self._last_id = 0
         self._unsent: deque[_PendingOperation] = deque()
         #: Operations in flight by id, except blocking reserves, which are in `_waiting`.
@@ -240,9 +240,9 @@ class Session(ABC):
         self._max_job_bytes = hello.max_job_size
         self._level = hello.level
         self._resend(now_s)
-        if now_s >= self._members_s:
-            self._members_s = now_s + _MEMBERS_INTERVAL_S
-            self.read(w.MembersRequest, now_s, self._members_s, self._link.add_members)
+        if now_s >= self._next_members_refresh_s:
+            self._next_members_refresh_s = now_s + _MEMBERS_INTERVAL_S
+            self.read(w.MembersRequest, now_s, self._next_members_refresh_s, self._link.add_members)
         for call in calls:  # after all other changes, because callbacks can start new requests
             call()
 
@@ -251,7 +251,7 @@ class Session(ABC):
         for pending in sorted(self._sent, key=lambda pending: pending.id):
             if self._is_supported(pending.operation):
                 self._link.write(self._request(pending), now_s)
-            else:  # it was not applied, because this member is too old; `_send` will reject it
+            else:  # unsupported by this node's version, so not applied; `_send` will reject it
                 self._unsent.append(self._in_flight.pop(pending.id))
         for read in self._reads.values():
             self._link.write(read.request, now_s)

@@ -144,7 +144,7 @@ LINE_STEPS = 100
 LONG_REPLY_STEPS = 600
 
 #: Evaluating a cron expression takes up to 10 ms if it never matches, so allow one per iteration.
-CALENDAR_STEPS = 25_000
+CRON_STEPS = 25_000
 
 #: Cost of closing a client connection after the cluster has closed this node's gateway.
 ABANDON_SESSION_STEPS = 300

@@ -50,7 +50,10 @@ def tick(queue: Queue, tick: Tick) -> None:
 
 
 def _is_unfinished(queue: Queue, id: int) -> bool:
-    """Return whether the job exists and, since `SCHEDULES_LEVEL`, is neither dead nor buried."""
+    """Return whether the job exists and is unfinished.
+
+    At `SCHEDULES_LEVEL` and above, dead and buried jobs count as finished.
+    """
     job = queue.jobs.get(id)
     if job is None or queue.level < SCHEDULES_LEVEL:
         return job is not None

@@ -176,7 +176,7 @@ class CommandQueue(ABC):
         self._advance(State.REPLICATED)
 
     def abandon(self) -> None:
-        """Call `on_lost`, because no reply can arrive.
+        """Drop the session and call `on_lost` when replies can no longer arrive.
 
         Either the gateway was closed, or this node installed a snapshot that already includes the
         pending commands.

@@ -133,7 +133,7 @@ class Leadership:
 
     @property
     def min_needed_index(self) -> int:
-        """The index after which active followers still need the log.
+        """The index after which log entries must be retained for active followers.
 
         This is the lowest index of the snapshots that are being sent to them, or the last index of
         the log if no snapshot is being sent.

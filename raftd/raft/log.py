@@ -183,7 +183,7 @@ class Log:
             write[1] = min(write[1], index - 1)
 
     def take_unsubmitted(self, number: int) -> list[Entry]:
-        """Assign the entries not yet passed to storage to write `number`, and return them.
+        """Return the unsubmitted entries, and record them under the given write number.
 
         If the first index was already submitted, the entries overwrite the log from that index
         onward.

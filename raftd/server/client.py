@@ -15,7 +15,7 @@ from raftd.errors import FrameError
 from raftd.jobs import commands as c
 from raftd.jobs import operations
 from raftd.jobs import replies as r
-from raftd.jobs.budget import CALENDAR_STEPS, LONG_REPLY_STEPS
+from raftd.jobs.budget import CRON_STEPS, LONG_REPLY_STEPS
 from raftd.jobs.levels import downgrade, required_level
 from raftd.limits import (
     MAX_WAITING_RESERVES,
@@ -331,7 +331,7 @@ class ClientProtocol(HelloProtocol):
                 self.request_withdrawn(_REQUEST_BYTES)
                 self._submit(request)
 
-        self.session.local(lambda: find_time_problem(plan), checked, CALENDAR_STEPS)
+        self.session.local(lambda: find_time_problem(plan), checked, CRON_STEPS)
         self.node.wake()
 
     def _submit(self, request: w.OperationRequest) -> None:

@@ -307,10 +307,12 @@ class ConnectionLimiter:
 
     # -- disconnected clients -----------------------------------------------------------------
 
-    def reading(self, connection: LimitedConnection, is_read: bool) -> None:
-        """Record whether the connection is being read. If not, only `check_hangups` detects that
-        the client has disconnected."""
-        if is_read:
+    def set_reading(self, connection: LimitedConnection, is_reading: bool) -> None:
+        """Record that reading from the connection has been paused or resumed.
+
+        While reading is paused, only `check_hangups` can detect that the client has disconnected.
+        """
+        if is_reading:
             self._paused.pop(connection, None)
         else:
             self._paused[connection] = None

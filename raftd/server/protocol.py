@@ -305,7 +305,7 @@ class ClientConnection(Protocol, ABC):
         """Handle a client that has closed its side. Received requests are still executed and
         answered."""
         self._advance(Event.CLIENT_CLOSED)
-        self._limiter.reading(self, True)  # no more data can arrive
+        self._limiter.set_reading(self, True)  # no more data can arrive
         self._watch_replies()
         self.session.stop_waiting()
         self.node.wake()
@@ -435,7 +435,7 @@ class ClientConnection(Protocol, ABC):
     def _set_reading(self, reading: bool) -> None:
         if reading is not self._is_reading and self._state in (State.OPEN, State.QUIT):
             self._is_reading = reading
-            self._limiter.reading(self, reading)
+            self._limiter.set_reading(self, reading)
             if reading:
                 self.transport.resumeProducing()
             else:

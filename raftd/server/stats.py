@@ -63,10 +63,11 @@ class Counters:
         self.certificates: Certificates | None = None
         #: Whether other machines can reach this node without TLS.
         self.is_insecure = False
-        #: Whether access is unrestricted until users exist, because client certificates are
-        #: optional.
+        #: Whether TLS is enabled but client certificates are optional. If so, access is
+        #: unrestricted until a user is created.
         self.needs_users = False
-        #: Reactor pauses, excluding forks, or None with a different reactor (`twistd --reactor`).
+        #: Statistics on reactor pauses, excluding those caused by forks. None if another reactor
+        #: was selected with `twistd --reactor`.
         self.pauses: Pauses | None = None
         #: Returns the connection error for each unreachable peer while no leader is known.
         self.find_peer_problems: Callable[[], dict[int, str]] = dict

@@ -152,7 +152,7 @@ class Model:
         self.reply_commands: list[list[Any]] = []
         #: Commands that overtook a waiting reserve in the same session. This list must stay empty:
         #: while a reserve is waiting, a gateway sends only commands that cancel the reserve.
-        self.overtaking_commands: list[tuple[Key, list[Any]]] = []
+        self.commands_during_reserve: list[tuple[Key, list[Any]]] = []
 
     # -- queries ------------------------------------------------------------------------------
 
@@ -648,7 +648,7 @@ class Model:
         if session["wait"]:
             self._end_wait(session, reply=[TIMED_OUT])
             if [tag, *args[:1]] != [TOUCH, 0]:
-                self.overtaking_commands.append((key, command))
+                self.commands_during_reserve.append((key, command))
         reply = _LINE_COMMANDS[tag](self, key, session, *args)
         if reply is not None:
             self.add_reply(key, [tag, *args], reply)

@@ -90,9 +90,10 @@ class Store:
         fail: Callable[[BaseException], None],
         limits: Limits = LIMITS,
     ) -> None:
-        """`worker` writes the log.
+        """Create a store for the data directory `directory`.
 
-        `reader` runs all other disk operations, so that they do not delay replies.
+        `worker` writes the log. `reader` runs background disk operations, such as reading
+        snapshots, so that they do not delay replies.
         """
         self.directory = directory
         self.snapshots = Snapshots(

@@ -10,7 +10,7 @@ from msgspec.structs import astuple
 from raftd.jobs import commands as c
 from raftd.jobs import operations
 from raftd.jobs import replies as r
-from raftd.jobs.budget import CALENDAR_STEPS
+from raftd.jobs.budget import CRON_STEPS
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.schedules import Schedule, without_body
 from raftd.limits import MAX_SCHEDULES
@@ -101,7 +101,7 @@ class ScheduleApi(QueueApi):
         if len(plan.job.body) > self._node.max_job_size:
             raise Rejected("job-too-large")
         with Exchange(self._node, self._clock, request.call) as exchange:
-            if problem := await exchange.compute(lambda: find_time_problem(plan), CALENDAR_STEPS):
+            if problem := await exchange.compute(lambda: find_time_problem(plan), CRON_STEPS):
                 raise Rejected("bad-schedule", problem)
         operation = operations.SetSchedule(request.parts["name"], plan, request.query.expected)
         return await self._change(request, operation)

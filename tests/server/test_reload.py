@@ -80,7 +80,7 @@ def test_sighup_logs_changes_that_need_restart(tmp_path):
             cluster.running[1].process.send_signal(signal.SIGHUP)
             wait_for(lambda: message in cluster.log(1), description=f"{message!r} in the log")
 
-        hang_up("SIGHUP: the configuration file has no changes that need a restart")
+        hang_up("SIGHUP: no configuration changes require a restart")
         file = cluster.config.read_text()
         cluster.config.write_text(f"{file}\nheartbeat_ms: 40\ndashboard: 'off'\n")
         hang_up("restart this node to apply heartbeat_ms, dashboard")

@@ -88,12 +88,12 @@ def check_recovery(run: RunRecord, process: Process, record: ProcessRecord) -> N
 def check_recovered_tail(
     run: RunRecord, process: Process, node: NodeRecord, index: int, prefix_hash: int
 ) -> None:
-    """Check that a node has recovered a possibly lost entry, if that entry was committed."""
+    """If the entry that the node may have lost was committed, check that it is durable again."""
     node.uncertain_entry = None
     if run.committed_hashes[index - 1 : index] == [prefix_hash]:
-        is_durable = [durable for _, durable in node.durable[index - 1 : index]]
+        durable_hashes = [durable for _, durable in node.durable[index - 1 : index]]
         require(
-            is_durable == [prefix_hash],
+            durable_hashes == [prefix_hash],
             "I7",
             f"node {process.node_id} has not recovered committed entry {index}",
         )

@@ -146,7 +146,7 @@ def commit_advanced(run: RunRecord, process: Process, record: ProcessRecord) -> 
         run.expected_steps.append(run.model.steps - before)
         run.expected_replies.append([msgspec.msgpack.encode(reply) for reply in replies])
         require(
-            not run.model.overtaking_commands,
+            not run.model.commands_during_reserve,
             "I21",
-            f"a command overtook a waiting reserve: {run.model.overtaking_commands}",
+            f"a command overtook a waiting reserve: {run.model.commands_during_reserve}",
         )
