@@ -129,7 +129,7 @@ def to_plan(document: ScheduleDocument) -> Plan:
     if document.zone is not None and document.cron is None:
         raise ValueError("zone: requires cron to be set")
     if isinstance(document.body, str) and isinstance(document.base64, bytes):
-        raise ValueError("body and base64 cannot be combined")
+        raise ValueError("body, base64: these fields cannot be combined")
     body = document.base64 or (document.body or "").encode()
     return Plan(
         document.tube,
