@@ -15,8 +15,10 @@ from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
 
+import pytest
 from celery import Celery
 from kombu import Exchange, Queue
+from kombu.exceptions import OperationalError
 
 import raftd.kombu  # noqa: F401
 from raftd.bench.local import free_ports, wait_for
@@ -115,8 +117,11 @@ def measure(url, pids, restart):
                 print(f"  late by {min(late):.0f} to {max(late):.0f} ms, median {median(late):.0f}")
     send()
     for pid in pids:
-        os.kill(pid, signal.SIGKILL)
+        # Kill the whole process group, because RabbitMQ runs under a wrapper script.
+        os.kill(-pid if os.getpgid(pid) == pid else pid, signal.SIGKILL)
     time.sleep(3)
+    with pytest.raises(OperationalError), app.connection() as connection:
+        connection.ensure_connection(max_retries=0)
     restart()
     with app.connection().ensure_connection(timeout=WAIT_S) as connection:
         time.sleep(20 if url.startswith("amqp") else 0)  # queues recover after the port is open
