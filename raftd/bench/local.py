@@ -68,7 +68,7 @@ def wait_for(
         result = condition()
         if result:
             return result
-        time.sleep(_POLL_S)
+        time.sleep(_POLL_S)  # other processes do not signal changes
     raise LocalError(f"timed out after {timeout_s:g} s waiting for {description}")
 
 

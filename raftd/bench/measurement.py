@@ -113,14 +113,14 @@ def check_job_count(server: Server, spec: Spec, results: list[Result]) -> None:
     while not minimum <= (count := sum(map(server.count_jobs, spec.tubes))) <= maximum:
         if time.monotonic() > deadline_s:
             raise LocalError(f"found {count:,} jobs, but expected {minimum:,} to {maximum:,}")
-        time.sleep(_POLL_S)
+        time.sleep(_POLL_S)  # the server's statistics may lag
 
 
 def _wait_until_idle(pids: list[int]) -> None:
     """Let background work, such as a snapshot, finish before the next server is measured."""
     for _ in range(_MAX_IDLE_POLLS):
         before_s = sum(map(cpu_time_s, pids))
-        time.sleep(_POLL_S)
+        time.sleep(_POLL_S)  # the interval over which CPU usage is measured
         if sum(map(cpu_time_s, pids)) - before_s < _IDLE_USAGE * _POLL_S:
             return
 

@@ -46,7 +46,7 @@ class Link:
         clock.callLater(seconds, self._flush)
 
     def slow_down(self, seconds: float, delay_s: tuple[float, float]) -> None:
-        """For the next `seconds` seconds, delay each frame by a random time within `delay_s`."""
+        """Delay each frame by a random time within `delay_s`, for a period of `seconds`."""
         self._slow_until_s, self._delay_s = self._proxy.reactor.seconds() + seconds, delay_s
 
     def heal(self) -> None:

@@ -90,7 +90,7 @@ class Workload:
         self.finish_putting()
         deadline = time.monotonic() + timeout_s
         while time.monotonic() < deadline and self.missing() and not self.errors:
-            time.sleep(_POLL_S)
+            time.sleep(_POLL_S)  # the worker threads are still deleting jobs
         self._stop_working.set()
         self._join(self._workers)
         if self.errors:

@@ -111,6 +111,7 @@ def _watch(cluster: Cluster, addresses: list[HostPort]) -> NoReturn:
     from rich.live import Live
 
     console = create_console()
+    # Poll, because nodes do not push status changes over the client protocol.
     while not console.is_terminal:
         console.print(render(_collect(cluster, addresses), console.width))
         time.sleep(_REFRESH_INTERVAL_S)

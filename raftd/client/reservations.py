@@ -45,7 +45,7 @@ def notify(callback: Callable[..., object], *arguments: object) -> None:
     """Invoke an application callback. An exception is logged and does not stop the client."""
     try:
         callback(*arguments)
-    except Exception:
+    except Exception:  # application code can raise any exception
         log.exception("callback %r failed", callback)
 
 

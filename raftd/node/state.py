@@ -8,7 +8,7 @@ from random import Random
 from raftd.errors import CorruptionError
 from raftd.histogram import Histogram
 from raftd.jobs.budget import LoopBudgets
-from raftd.jobs.commands import ACCESS_LEVEL, CLIENTS_LEVEL, POLICIES_LEVEL
+from raftd.jobs.commands import ACCESS_LEVEL, CLIENTS_LEVEL
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.snapshot import check_level, load
 from raftd.node.client_session import ClientSession, OnReply
@@ -104,11 +104,6 @@ class NodeState:
     def supports_client_sessions(self) -> bool:
         """Whether all nodes in the cluster support client sessions."""
         return self.machine.level >= CLIENTS_LEVEL
-
-    @property
-    def supports_policies(self) -> bool:
-        """Whether all nodes in the cluster support tube policies."""
-        return self.machine.level >= POLICIES_LEVEL
 
     @property
     def supports_users(self) -> bool:

@@ -57,7 +57,7 @@ class _Filters(s.Input):
 
 
 class Replay(_Filters):
-    """One step of a replay of dead letters and buried jobs with ids greater than `after`.
+    """A request to replay a batch of dead letters and buried jobs with ids greater than `after`.
 
     The action `move` moves each selected job to the tube `to`, or to its source tube by default.
     `kick` kicks the selected jobs that are buried. `delete` deletes all selected jobs.
@@ -69,7 +69,7 @@ class Replay(_Filters):
 
 
 class Clear(s.Input):
-    """One step in clearing a tube: deletes jobs in `state` with ids greater than `after`."""
+    """A request to delete a batch of jobs in `state` with ids greater than `after`."""
 
     state: Literal["ready", "delayed", "buried"]
     after: s.NonNegative = 0

@@ -151,7 +151,7 @@ def test_http_jobs_are_processed_exactly_once_while_nodes_are_killed(tmp_path, c
             kills += 1
             stop_putting.wait(choose.uniform(0.2, 1.5))
             cluster.start(victim)
-            wait_for(lambda: cluster.stats(victim), description="the restarted node")  # noqa: B023
+            wait_for(lambda node=victim: cluster.stats(node), description="the restarted node")
             stop_putting.wait(choose.uniform(0.5, 2))
         stop_putting.set()
         for producer in producers:

@@ -24,7 +24,10 @@ _LOOKUPS_BEFORE_REMOVAL = 12
 
 
 class ScaleDown(PollingService):
-    """On the leader, removes members whose host names no longer exist, highest slot first."""
+    """A leader service that removes members whose host names no longer exist.
+
+    It starts with the highest slot.
+    """
 
     def __init__(self, config: Config, peers: PeerTransport, reactor: Any) -> None:
         assert config.auto_membership is not None

@@ -212,4 +212,5 @@ def watch_messages(run: RunRecord, process: Process) -> None:
             f"{sender} while leader {raft.leader} was active",
         )
 
+    # Patch the instance, so that production code needs no hooks for the simulator.
     raft.step = checked  # type: ignore[method-assign]

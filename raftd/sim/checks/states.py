@@ -94,6 +94,7 @@ def watch_apply(run: RunRecord, process: Process) -> None:
             )
         return effects
 
+    # Patch the instance, so that production code needs no hooks for the simulator.
     machine.apply = checked  # type: ignore[method-assign]
 
 
@@ -168,6 +169,7 @@ def watch_snapshots(run: RunRecord, process: Process) -> None:
         watch_apply(run, process)
         check_restored_state(run, process)
 
+    # Patch the instance, so that production code needs no hooks for the simulator.
     compaction.take = checked_take  # type: ignore[method-assign]
     compaction.replace_state = checked_replace
     raft.installed = checked_installed  # type: ignore[method-assign]
