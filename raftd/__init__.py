@@ -1,3 +1,3 @@
 """raftd: a replicated job queue that is compatible with beanstalkd."""
 
-__version__ = "0.2.0"
+__version__ = "0.3.0"

@@ -403,7 +403,7 @@ class Tick(_Payload, frozen=True, tag=8):
 #: The newest feature level that this version supports. A feature that an older version would reject
 #: or apply differently is assigned a level, and is used only when the cluster has reached it
 #: (docs/operations.md: Upgrade).
-FEATURE_LEVEL = 7
+FEATURE_LEVEL = 8
 
 #: Minimum feature level for client sessions.
 CLIENTS_LEVEL = 3
@@ -438,6 +438,9 @@ UNIQUE_LEVEL = 7
 
 #: Minimum feature level for the default backoff.
 BACKOFF_LEVEL = 7
+
+#: Minimum feature level for the log entries, fields and effects that are new in version 0.3.
+VERSION_0_3_LEVEL = 8
 
 #: The data of an entry. An entry without data only advances log time.
 Payload = Batch | OpenGateway | CloseGateway | Settings | DiskSpace | Features | Directory | Tick

@@ -217,7 +217,7 @@ def make(level: int) -> None:
                 replies |= {
                     f"worker {request}": send(worker, request) for request in WORKER_REQUESTS
                 }
-            for command in NODE_COMMANDS[level]:
+            for command in NODE_COMMANDS[min(level, 6)]:
                 replies[f"raftd {command}"] = run_node_command(version, command)
         finally:
             process.terminate()

@@ -38,7 +38,7 @@ EXCLUDED = {
     *("snapshot_index", "snapshot_bytes", "free_bytes", "uptime_s", "feature_level", "before"),
     *("longest_pause_ms", "longest_work_ms", "rusage-utime", "rusage-stime", "clock_ahead_ms"),
     *("total-connections", "current-connections", "using", "watching"),
-    *("current-using", "current-watching", "title", "detail"),
+    *("current-using", "current-watching", "title", "detail", "incarnation"),
 }
 #: Also excluded for one command: a text; names that the lists of keys have, and secrets.
 EXCLUDED_OF = {
@@ -48,7 +48,7 @@ EXCLUDED_OF = {
 #: Ages and remaining times, in seconds or milliseconds.
 GROWING = {
     *("age", "age_s", "age_ms", "ago_ms", "oldest_s", "finished_ms"),
-    *("dead_ms", "dead_for", "buried_ms", "buried_for"),
+    *("dead_ms", "dead_for", "dead_for_s", "buried_ms", "buried_for", "buried_for_s"),
 }
 SHRINKING = {
     *("left", "left_s", "left_ms", "time-left"),
@@ -200,7 +200,7 @@ def test_a_snapshot_is_loaded_with_all_data(version):
     first, count = machine.keys.used["order-17"][2:4]
     assert (first, count) == (3, 1)
     held = [job for job in machine.jobs.values() if machine.holder(job) is not None]
-    clients = {1: 0, 6: 1}[version.level]
+    clients = int(version.level > 1)
     assert [job.body for job in held] == [b"held", b"for the client", b"pushed"][: 1 + 2 * clients]
     assert len(machine.tubes["nothing"].waiters) == 1 + clients
 
