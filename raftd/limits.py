@@ -56,6 +56,9 @@ CLOCK_REPLY_TIMEOUT_MS = 500
 #: Time in milliseconds after which the kernel closes a peer connection with unacknowledged data.
 #: After a partition, reconnecting is faster than waiting for TCP retransmission.
 PEER_TCP_TIMEOUT_MS = 5_000
+#: Range in seconds of the silence limit that a client can choose. Clients ping every 1.5 s.
+MIN_SILENCE_S = 5
+MAX_SILENCE_S = 2**32 - 1
 
 #: Maximum number of unfinished TLS handshakes per listener. If there are more, the oldest
 #: connection is closed. Client connections also count toward the client limit. The peer listener

@@ -254,7 +254,11 @@ class TwistedClient(TwistedDriver):
     """A client for the cluster at `url`, or at `$RAFTD_URL`.
 
     A call times out after `timeout` seconds; a reserve adds its own timeout to this limit.
-    Calls raise Unreachable, TimedOut, OutcomeUnknown or Refused, all subclasses of RaftdError."""
+    Calls raise Unreachable, TimedOut, OutcomeUnknown or Refused, all subclasses of RaftdError.
+
+    If the process is stalled for `silence_limit` seconds (default: 15, minimum: 5), the client is
+    disconnected and loses its reservations. The limit does not delay the detection of a process
+    that has exited or a machine that has failed."""
 
     def connect(self, timeout: float = 10) -> Deferred[None]:
         """Wait until the client is connected. Raises Unreachable after `timeout` seconds.

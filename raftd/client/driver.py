@@ -28,6 +28,7 @@ from raftd.client.tls import TlsFiles, parse_tls_files
 from raftd.errors import RaftdError
 from raftd.jobs import operations
 from raftd.jobs import replies as r
+from raftd.limits import MAX_SILENCE_S, MIN_SILENCE_S
 from raftd.wire.client import Members, MembersRequest
 
 Arguments = TypeVarTuple("Arguments")
@@ -51,6 +52,15 @@ def _disconnect_forked() -> None:
 os.register_at_fork(after_in_child=_disconnect_forked)
 
 
+def _to_silence_ms(limit_s: float | None) -> int:
+    """Convert a silence limit for the hello. Raises ValueError."""
+    if limit_s is None:
+        return 0
+    if not (isinstance(limit_s, int | float) and limit_s >= MIN_SILENCE_S):
+        raise ValueError(f"silence_limit must be at least {MIN_SILENCE_S} seconds, not {limit_s!r}")
+    return round(min(limit_s, MAX_SILENCE_S) * 1_000)
+
+
 class Driver(ABC):
     """Base class for drivers. It holds the connection options and wraps the core."""
 
@@ -68,6 +78,7 @@ class Driver(ABC):
         timeout: float = 30.0,
         retry: Retry | None = None,
         cluster: str = "",
+        silence_limit: float | None = None,
     ) -> None:
         if not isinstance(timeout, int | float):
             raise ValueError(f"timeout must be a number of seconds, not {timeout!r}")
@@ -75,6 +86,7 @@ class Driver(ABC):
         self.core = self.core_type(
             parse_addresses(url), name, SystemRandom(), retry or Retry(), cluster
         )
+        self.core.silence_ms = _to_silence_ms(silence_limit)
         self.core.on_outage = log.warning
         self._tls = parse_tls_files(url_or_default(url))
         if self._tls is not None:

@@ -22,6 +22,8 @@ _PASSWORD_HELLO_TIMEOUT_S = 5.0
 #: disconnecting, in seconds.
 _PING_AFTER_S = 1.5
 _PING_TIMEOUT_S = 2.5
+#: A tick that is later than this many seconds means that the client's own process was stalled.
+_STALL_S = 0.5
 
 
 class Link:
@@ -39,6 +41,8 @@ class Link:
         self._hello_timeout_s = self._hello_until_s = 0.0
         self._has_replied = False  # since the hello
         self._received_s = self._sent_s = 0.0
+        self._last_tick_s = 0.0
+        self._stalled_s = 0.0  # time since `_received_s` during which the process was stalled
         self._out: list[bytes] = []
         #: Whether the node has accepted the hello.
         self.is_attached = False
@@ -102,7 +106,7 @@ class Link:
         """Buffer `data` and yield all complete messages. Raises FrameError or UnknownUser."""
         decoder = self._decoder
         assert decoder is not None
-        self._received_s = now_s
+        self._received_s, self._stalled_s = now_s, 0.0
         decoder.feed(data)
         while (body := decoder.next_frame()) is not None:
             if self.is_attached:
@@ -133,8 +137,11 @@ class Link:
                 "the node has no quorum, or the port is not a client listener"
             )
             return now_s < self._hello_until_s
+        # A stalled process neither sends pings nor reads replies, so the node is not at fault.
+        self._stalled_s += max(0.0, now_s - max(self._last_tick_s, self.next_tick()) - _STALL_S)
+        self._last_tick_s = now_s
         silent_s = now_s - self._received_s
-        if silent_s > _PING_AFTER_S + _PING_TIMEOUT_S:
+        if silent_s - self._stalled_s > _PING_AFTER_S + _PING_TIMEOUT_S:
             self.problem = f"received no data for {silent_s:.1f} s"
             return False
         if (

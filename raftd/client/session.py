@@ -130,6 +130,8 @@ class Session(ABC):
         self.is_closed = False
         #: Number of session resumptions.
         self.resumed = 0
+        #: The silence limit to request in each hello, or 0 for the node's default.
+        self.silence_ms = 0
 
     @abstractmethod
     def _jobs_reserved(self, jobs: list[r.Job], now_s: float) -> None:
@@ -166,7 +168,9 @@ class Session(ABC):
 
     def connected(self, now_s: float, credentials: Credentials = NO_CREDENTIALS) -> None:
         """Start the handshake on a new connection, authenticating with `credentials`."""
-        hello = w.SessionHello(self._cluster, self.token, self._name, *credentials, FEATURE_LEVEL)
+        hello = w.SessionHello(
+            self._cluster, self.token, self._name, *credentials, FEATURE_LEVEL, self.silence_ms
+        )
         self._link.connected(now_s, hello)
 
     def lost(self, now_s: float, reason: str) -> None:

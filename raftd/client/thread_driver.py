@@ -27,8 +27,8 @@ _RECV_BYTES = 256 << 10
 
 ThreadSubscription = Subscription
 
-#: Clients that `ThreadDriver.shared` has returned, by process id, URL and number.
-_shared: dict[tuple[int, str | None, int], Any] = {}
+#: Clients that `ThreadDriver.shared` has returned, by process id and arguments.
+_shared: dict[tuple[int, str | None, int, float | None], Any] = {}
 
 
 class ThreadDriver(Driver):
@@ -45,8 +45,16 @@ class ThreadDriver(Driver):
         timeout: float = 30.0,
         retry: Retry | None = None,
         cluster: str = "",
+        silence_limit: float | None = None,
     ) -> None:
-        super().__init__(url, name=name, timeout=timeout, retry=retry, cluster=cluster)
+        super().__init__(
+            url,
+            name=name,
+            timeout=timeout,
+            retry=retry,
+            cluster=cluster,
+            silence_limit=silence_limit,
+        )
         self._lock = threading.RLock()
         self._changed = threading.Condition(self._lock)
         self._wake_in, self._wake_out = socket.socketpair()
@@ -61,16 +69,18 @@ class ThreadDriver(Driver):
         self._thread.start()
 
     @classmethod
-    def shared(cls, url: str | None = None, number: int = 0) -> Self:
-        """Return the process-wide shared client for a URL.
+    def shared(
+        cls, url: str | None = None, number: int = 0, *, silence_limit: float | None = None
+    ) -> Self:
+        """Return the process-wide shared client for a URL and a silence limit.
 
         It is closed when the process exits. A forked child process gets a new client. Each `number`
         selects a different client, for programs that exceed the per-session subscription limit.
         """
-        key = os.getpid(), url, number
+        key = os.getpid(), url, number, silence_limit
         client: Self | None = _shared.get(key)
         if client is None or client.core.is_closed:
-            client = _shared[key] = cls(url)
+            client = _shared[key] = cls(url, silence_limit=silence_limit)
             atexit.register(client.close)
         return client
 

@@ -77,9 +77,17 @@ class TwistedDriver(LoopDriver, Service):
         timeout: float = 30.0,
         retry: Retry | None = None,
         cluster: str = "",
+        silence_limit: float | None = None,
         reactor: Any = None,
     ) -> None:
-        super().__init__(url, name=name, timeout=timeout, retry=retry, cluster=cluster)
+        super().__init__(
+            url,
+            name=name,
+            timeout=timeout,
+            retry=retry,
+            cluster=cluster,
+            silence_limit=silence_limit,
+        )
         if reactor is None:
             from twisted.internet import reactor  # imported late, as this installs the reactor
         self._reactor: Any = reactor

@@ -18,7 +18,9 @@ from raftd.jobs import replies as r
 from raftd.jobs.budget import CRON_STEPS, LONG_REPLY_STEPS
 from raftd.jobs.levels import downgrade, required_level
 from raftd.limits import (
+    MAX_SILENCE_S,
     MAX_WAITING_RESERVES,
+    MIN_SILENCE_S,
     UNTRUSTED_TEXT_CHARACTERS,
 )
 from raftd.node.client_session import ClientSession
@@ -37,6 +39,7 @@ from raftd.server.client_operations import DRAINING, describe, find_rejection, m
 from raftd.server.client_reads import READS, make_query
 from raftd.server.limiter import ConnectionLimiter
 from raftd.server.protocol import MAX_PENDING_REQUESTS, ConnectionFactory
+from raftd.server.sockets import is_host_unresponsive, shorten_keepalive
 from raftd.server.stats import Counters, overview
 from raftd.server.waiting import wait_for
 from raftd.wire import client as w
@@ -44,8 +47,8 @@ from raftd.wire.checks import find_access_problem, find_problem
 from raftd.wire.legacy import LegacyFailed, LegacyRequest, to_command
 
 _REQUEST_BYTES = 64
-#: Idle timeout in seconds for connections with a session. Without it, pending reserves would keep
-#: receiving jobs after the client's host has failed.
+#: Seconds after which a session's connection is closed if its host does not respond, and the
+#: default silence limit. Pending reserves would otherwise keep receiving jobs.
 IDLE_TIMEOUT_S = 15.0
 
 
@@ -90,6 +93,8 @@ class ClientProtocol(HelloProtocol):
         self._descriptions: dict[int, str] = {}
         self._idle_timer: Any = None
         self._has_received_data = False
+        self._silence_limit_s = IDLE_TIMEOUT_S
+        self._silent_s = 0.0
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         super().connectionLost(reason)
@@ -263,7 +268,11 @@ class ClientProtocol(HelloProtocol):
         self._stop_waiting_for_hello()
         self._name = hello.client[:UNTRUSTED_TEXT_CHARACTERS]
         self.set_paused(True)
-        self._idle_timer = self._clock.callLater(IDLE_TIMEOUT_S, self._check_idle)
+        if hello.silence_ms:
+            limit_s = min(max(hello.silence_ms / 1_000, MIN_SILENCE_S), MAX_SILENCE_S)
+            self._silence_limit_s = self._max_stall_s = limit_s
+        shorten_keepalive(self.transport)
+        self._watch_silence()
         login = self.session.login if self.node.supports_users else None
         if login is not None and login.how == "node":  # the state machine does not know the members
             is_valid = wait_for(self.session.read, is_login_valid(self.permissions))
@@ -287,7 +296,7 @@ class ClientProtocol(HelloProtocol):
                 attached.epoch,
                 attached.last_id,
                 self.node.machine.settings.session_timeout_ms,
-                int(IDLE_TIMEOUT_S * 1000),
+                round(self._silence_limit_s * 1_000),
                 config.level,
             )
         )
@@ -390,15 +399,27 @@ class ClientProtocol(HelloProtocol):
             self._waiting_reserves.discard(id)
             self.send(data)
 
-    def _check_idle(self) -> None:
-        if self._has_received_data or self._is_queued or not self._is_reading:
-            self._has_received_data = False
-            self._idle_timer = self._clock.callLater(IDLE_TIMEOUT_S, self._check_idle)
-        elif not self.is_closed:
+    def _watch_silence(self) -> None:
+        interval_s = min(self._silence_limit_s, IDLE_TIMEOUT_S)
+        self._idle_timer = self._clock.callLater(interval_s, self._check_silence, interval_s)
+
+    def _check_silence(self, interval_s: float) -> None:
+        """Close the connection if the client exceeds its silence limit or its host has failed."""
+        is_active = self._has_received_data or self._is_queued or not self._is_reading
+        self._has_received_data = False
+        self._silent_s = 0.0 if is_active else self._silent_s + interval_s
+        if self._silent_s >= self._silence_limit_s:
+            reason = f"no data received for {self._silent_s:g} s"
+        elif is_host_unresponsive(self.transport, IDLE_TIMEOUT_S):
+            reason = f"its host has not responded for {IDLE_TIMEOUT_S:g} s"
+        else:
+            self._watch_silence()
+            return
+        if not self.is_closed:
             self._log.info(
-                "closed the connection from client {name!r}: no data received for {seconds:g} s",
+                "closed the connection from client {name!r}: {reason}",
                 name=self._name,
-                seconds=IDLE_TIMEOUT_S,
+                reason=reason,
             )
             self.abort()
 

@@ -116,6 +116,8 @@ class ClientConnection(Protocol, ABC):
         self._written = 0  # total bytes passed to the transport
         self._sent_at_last_check = 0  # total bytes sent as of the last progress check
         self._progress_timer: Any = None
+        self._stalled_s = 0.0  # time for which the client has not read any data
+        self._max_stall_s = 0.0  # the client's own limit, which can extend `_no_progress_s`
         self._reply_count = 0
         self._reply_timer: Any = None
         self._state = State.OPEN
@@ -374,10 +376,12 @@ class ClientConnection(Protocol, ABC):
     def _check_progress(self) -> None:
         self._progress_timer = None
         unsent_bytes = unsent(self.transport)
-        if unsent_bytes and self._written - unsent_bytes == self._sent_at_last_check:
+        is_stalled = unsent_bytes and self._written - unsent_bytes == self._sent_at_last_check
+        self._stalled_s = self._stalled_s + self._no_progress_s if is_stalled else 0.0
+        if is_stalled and (self.is_closed or self._stalled_s >= self._max_stall_s):
             self._log.info(
                 "closed a connection: the client has not read any data for {seconds:g} s",
-                seconds=self._no_progress_s,
+                seconds=self._stalled_s,
             )
             self.abort()
         elif unsent_bytes:

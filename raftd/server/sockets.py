@@ -6,12 +6,18 @@ import ipaddress
 import os
 import socket
 import stat
+import struct
 from typing import Any
 
 from twisted.internet import tcp
 
 from raftd.addresses import parse_ip
 from raftd.limits import PEER_TCP_TIMEOUT_MS
+
+#: Keepalive settings with which the kernel closes an idle connection to a failed host after 15 s.
+_KEEPALIVE = {socket.TCP_KEEPIDLE: 5, socket.TCP_KEEPINTVL: 2, socket.TCP_KEEPCNT: 5}
+#: `tcpi_retransmits`, `tcpi_probes` and `tcpi_last_ack_recv` in Linux's `struct tcp_info`.
+_TCP_INFO = struct.Struct("=2xBB52xI")
 
 
 def is_secure(transport: Any) -> bool:
@@ -115,7 +121,33 @@ def tune(transport: Any) -> None:
 def tune_peer(transport: Any) -> None:
     """Configure a peer socket. Dead peers are detected even while data is in flight."""
     tune(transport)
-    if hasattr(transport, "setTcpKeepAlive") and hasattr(socket, "TCP_USER_TIMEOUT"):
-        (transport.transport if is_secure(transport) else transport).getHandle().setsockopt(
-            socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, PEER_TCP_TIMEOUT_MS
-        )
+    if handle := _find_tcp_socket(transport):
+        handle.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, PEER_TCP_TIMEOUT_MS)
+
+
+def shorten_keepalive(transport: Any) -> None:
+    """Make the kernel detect a failed host quickly while no data is in flight."""
+    if handle := _find_tcp_socket(transport):
+        for option, value in _KEEPALIVE.items():
+            handle.setsockopt(socket.IPPROTO_TCP, option, value)
+
+
+def is_host_unresponsive(transport: Any, timeout_s: float) -> bool:
+    """Return whether the remote host has ignored data or probes for `timeout_s` seconds.
+
+    Keepalive is inactive while data is in flight. TCP_USER_TIMEOUT covers that case, but also
+    closes the connection of a live process that does not read.
+    """
+    if not (handle := _find_tcp_socket(transport)):
+        return False
+    info = handle.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+    retransmits, probes, last_ack_ms = _TCP_INFO.unpack(info)
+    # The reply to a single probe may still be in transit.
+    return bool((retransmits or probes > 1) and last_ack_ms >= timeout_s * 1_000)
+
+
+def _find_tcp_socket(transport: Any) -> socket.socket | None:
+    """Return the socket of an open TCP connection, with or without TLS."""
+    inner = transport.transport if is_secure(transport) else transport
+    handle: socket.socket | None = getattr(inner, "socket", None)
+    return handle if handle and handle.family != socket.AF_UNIX else None

@@ -7,11 +7,12 @@ request, and the log index at which the node applied the request.
 from __future__ import annotations
 
 from functools import cache
-from typing import TypeVar
+from typing import Annotated, TypeVar
 
 import msgspec
 
 from raftd.errors import UNDECODABLE, FrameError, HelloRefused, UnknownUser
+from raftd.jobs.levels import Since
 from raftd.jobs.operations import Operation, Plan, Selection
 from raftd.jobs.policy import Policy
 from raftd.jobs.replies import AccessChanged, AccessRefused, OperationReply, TakenOver
@@ -51,6 +52,9 @@ class SessionHello(_Message, frozen=True):
 
     The credentials are an API `token`, or `user` and `password` (only with TLS). If they are empty,
     the client certificate identifies the user.
+
+    `silence_ms` is how long the client may neither send nor read before the node disconnects it.
+    0 selects the node's default.
     """
 
     cluster: str
@@ -60,6 +64,7 @@ class SessionHello(_Message, frozen=True):
     user: str = ""
     password: str = ""
     level: int = _UNSTATED_LEVEL
+    silence_ms: Annotated[int, Since(8)] = 0
 
 
 class AttachedHello(_Message, frozen=True):

@@ -308,9 +308,17 @@ def test_client_can_detach_after_a_cancelled_reserve():
 def test_silent_node_is_disconnected():
     peer = Peer()
     peer.attach()
-    assert peer.later(1.6)
-    assert peer.later(1.0)
-    assert not peer.later(2.0)
+    assert [peer.later(0.5) for _ in range(9)] == [True] * 8 + [False]
+
+
+@pytest.mark.parametrize("before_s", [0.1, 1.6])
+def test_stall_of_the_client_is_not_blamed_on_the_node(before_s):
+    peer = Peer()
+    peer.attach()
+    assert peer.later(before_s)
+    assert peer.later(40)
+    assert peer.later(0.5)
+    assert not all(peer.later(0.5) for _ in range(5))  # the node has not answered the ping
 
 
 def delete_without_waiting(peer, count):
