@@ -142,6 +142,7 @@ def _run(options: Options, name: str | None, command: str | None) -> int:
 
     from raftd.work.options import exit_now
     from raftd.work.tasks import Tasks
+    from raftd.work.tracebacks import sanitize_traceback
 
     function = _load_command(command) if command is not None else _load_function(str(name))
     # Configure logging after the import, so that the module's own configuration takes precedence.
@@ -150,6 +151,8 @@ def _run(options: Options, name: str | None, command: str | None) -> int:
         stream=sys.stderr,
         format="%(asctime)s %(name)s[%(process)d]: %(message)s",
     )
+    for logger in ("raftd.work", "raftd.client"):  # the client logs the errors of job callbacks
+        logging.getLogger(logger).addFilter(sanitize_traceback)
     # The function can also be an object with an asynchronous `__call__` method.
     if iscoroutinefunction(function) or iscoroutinefunction(function.__call__):
         with asyncio.Runner() as runner:

@@ -45,6 +45,11 @@ def decide(job):
     verb, _, argument = job.text.partition(" ")
     if verb == "raise":
         raise ValueError(argument)
+    if verb == "nested":
+        group = ExceptionGroup(argument, [ValueError(argument)])
+        group.__context__ = OSError(argument)
+        group.add_note(argument)
+        raise RuntimeError(argument) from group
     if verb == "exit":
         sys.exit(3)
     if verb == "snooze" and job.attempts == 0 and "snoozed" not in notes():
@@ -269,6 +274,17 @@ def test_traceback_option(queue, workers):
     process = workers.start("tasks:work", "--traceback")
     wait_for(lambda: queue.peek(job).attempts > 0, 20, "the job fails")
     assert "raise ValueError(argument)\nValueError: it broke\n" in workers.stop(process)[1]
+
+
+def test_traceback_has_no_control_characters_or_lines_from_the_job(queue, workers):
+    job = queue.put(workers.tube, "nested a\x1b[2J\x9b\r\nforged")
+    process = workers.start("tasks:work", "--traceback")
+    wait_for(lambda: queue.peek(job).attempts > 0, 20, "the job fails")
+    log = workers.stop(process)[1]
+    assert log.replace("\n", "").isprintable()
+    for kind in ("OSError", "ExceptionGroup", "ValueError", "RuntimeError"):
+        assert f"{kind}: a?[2J???forged" in log
+    assert log.count("forged") == log.count("?forged")
 
 
 def test_threads_limit_running_jobs(function, queue, workers):
