@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+import re
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -19,6 +21,8 @@ if TYPE_CHECKING:
 
 #: Output width for pipes and files, large enough to prevent line wrapping.
 _PIPE_WIDTH = 10_000
+#: Characters that msgspec does not escape, and that may not be printable.
+_BEYOND_PRINTABLE_ASCII = re.compile(r"[^\x00-\x7e]")
 #: Called with the amount of completed work and the total, which is None if it is unknown.
 Progress = Callable[[int, int | None], None]
 
@@ -51,8 +55,15 @@ def json_rows(default: JsonFormat) -> Decorator:
 
 
 def print_json(value: object, is_indented: bool = False) -> None:
-    text = msgspec.json.encode(value)
-    click.echo(msgspec.json.format(text) if is_indented else text)
+    """Print a value as JSON in UTF-8, with escape sequences for unprintable characters."""
+    text = msgspec.json.encode(value).decode()
+    if not text.isprintable():
+        text = _BEYOND_PRINTABLE_ASCII.sub(_escape_in_json, text)
+    click.echo((msgspec.json.format(text) if is_indented else text).encode())
+
+
+def _escape_in_json(match: re.Match[str]) -> str:
+    return match[0] if match[0].isprintable() else json.dumps(match[0]).strip('"')
 
 
 def print_rows(rows: Iterable[object], form: JsonFormat, is_indented: bool = False) -> None:

@@ -37,6 +37,16 @@ def test_commands_print_json_arrays_and_json_lines(default, option, output):
     assert help_text.index("--json ") < help_text.index("--json-")
 
 
+@pytest.mark.parametrize("is_indented", [False, True])
+def test_json_escapes_all_characters_that_are_not_printable(is_indented, capsys):
+    job = {"body": "größer\x1b\x7f\x9b\u202e\u2028\U000e0001\\\x85\n"}
+    print_rows([job], "array", is_indented)
+    output = capsys.readouterr().out
+    assert json.loads(output) == [job]
+    assert output.replace("\n", "").isprintable()
+    assert "größer" in output
+
+
 def get_field_names(struct):
     return set(struct.__struct_fields__)
 
