@@ -29,6 +29,9 @@ _SPECIAL_NUMBER = re.compile(r"[-+]?\.(inf|Inf|INF)|\.(nan|NaN|NAN)")
 #: NUL and surrogates, which escape sequences can produce but paths and UTF-8 cannot contain.
 _INVALID_CHARACTER = re.compile(r"[\0\ud800-\udfff]")
 _ESCAPE_ADVICE = "use single quotes for text with backslashes"
+#: Maximum nesting depth. PyYAML takes time in proportion to the depth for each token, and the
+#: files that raftd reads need only a few levels.
+_MAX_DEPTH = 20
 _TAG = "tag:yaml.org,2002:"
 _NO_TAG = "?"
 _PLAIN_TAGS = {f"{_TAG}{name}" for name in ("null", "bool", "int", "float")}
@@ -46,6 +49,12 @@ class _Loader(yaml.BaseLoader):  # type: ignore[misc]  # PyYAML has no types
     """YAML reader that distinguishes values without a tag from values with `!!str`."""
 
     DEFAULT_SCALAR_TAG = _NO_TAG
+
+    def fetch_more_tokens(self) -> None:
+        """Scan the next token. Raises RecursionError if it is nested too deeply."""
+        if len(self.indents) + self.flow_level > _MAX_DEPTH:
+            raise RecursionError
+        super().fetch_more_tokens()
 
 
 def read_yaml(path: str) -> object:
@@ -71,7 +80,9 @@ def parse_yaml(text: str) -> object:
         spaces = f"; found non-breaking spaces on line {', '.join(lines[:3])}" if lines else ""
         raise ValueError(f"{problem}{spaces}") from None
     except RecursionError:
-        raise ValueError("the document is nested too deeply") from None
+        raise ValueError(
+            f"the document is nested too deeply: the maximum is {_MAX_DEPTH} levels"
+        ) from None
 
 
 def _compose(text: str) -> Any:

@@ -120,3 +120,16 @@ def test_invalid_node_id_is_rejected(node, problem):
 def test_localhost_with_capital_letters_requires_no_tls():
     text = CONFIG.format(cluster="c").replace("127.0.0.1", "LocalHost")
     check_exposure(check(parse_yaml(text)), 1)
+
+
+@pytest.mark.parametrize("start", ["[", "{a: ", "- ", "? "])
+def test_deep_nesting_is_rejected_at_the_start_of_the_document(start, monkeypatch):
+    """Each token takes time in proportion to the depth, so the test counts the tokens."""
+    tokens = []
+    fetch = yaml.BaseLoader.fetch_more_tokens
+    monkeypatch.setattr(
+        yaml.BaseLoader, "fetch_more_tokens", lambda loader: tokens.append(fetch(loader))
+    )
+    with pytest.raises(ValueError, match="the document is nested too deeply"):
+        parse_yaml(start * (200_000 // len(start)))
+    assert len(tokens) < 100
