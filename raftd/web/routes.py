@@ -32,6 +32,9 @@ WHOLE_NUMBER_BYTES = 16 << 10
 
 RAW = "application/octet-stream"
 _MAX_PARAMETERS = 100
+#: Browsers and most HTTP clients remove the path segments `.` and `..`, even if they are
+#: percent-encoded. These forms are unambiguous, because no name can contain `~`.
+_ESCAPED_NAMES = {"~.": ".", "~..": ".."}
 
 
 _PATTERN = re.compile(r"`str` matching regex '.*'")
@@ -108,7 +111,7 @@ class RouteTree:
                 tree = tree._children[part]
             elif None in tree._children:
                 tree = tree._children[None]
-                parameters[tree._parameter] = part
+                parameters[tree._parameter] = _ESCAPED_NAMES.get(part, part)
             else:
                 return {}, {}
         return tree._by_method, parameters

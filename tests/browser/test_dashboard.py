@@ -352,6 +352,25 @@ def test_schedule_can_be_run_paused_and_removed(cluster, queue, open_page):
     page.get_by_text("No schedules.").wait_for()
 
 
+@pytest.mark.parametrize("name", [".", ".."])
+def test_tubes_and_schedules_can_be_named_like_relative_paths(cluster, queue, open_page, name):
+    queue.set_schedule(name, {"tube": name, "body": "x", "every_s": 3600})
+    page = open_page(get_origin(cluster, 1), "#/schedules")
+    row = page.locator("tr", has=page.get_by_role("link", name=name, exact=True))
+    row.get_by_role("button", name="Run now").click()
+    wait_for_message(page, " created.")
+    row.get_by_role("button", name="Remove …").click()
+    confirm(page, "Remove")
+    wait_for_message(page, f"Removed {name}.")
+    assert queue.schedule(name) is None
+    page.get_by_role("link", name="Tubes").click()
+    page.get_by_role("link", name=name, exact=True).click()
+    page.get_by_role("link", name=f"#{queue.peek_next(name, 'ready').id}").wait_for()
+    press(page, "Put a job …")
+    confirm(page, "Put job")
+    wait_for_tile(page, "Ready", "2")
+
+
 def test_leadership_can_be_transferred_and_a_backup_downloaded(cluster, queue, open_page):
     leader = cluster.leader()
     other = next(node for node in cluster.nodes if node != leader)

@@ -66,6 +66,14 @@ def create_listener() -> tuple[SimCluster, Listener]:
 # -- policies ----------------------------------------------------------------------------------
 
 
+@pytest.mark.parametrize("name", [".", ".."])
+def test_names_of_dots_can_have_a_tilde_in_a_path(name):
+    _, listener = create_listener()
+    listener.request("PUT", f"/v1/tubes/~{name}/policy", {"max_attempts": 2})
+    assert listener.request("GET", f"/v1/tubes/{name}/policy")[1]["tube"] == name
+    assert listener.problem("GET", "/v1/tubes/~mail/policy") == (400, "bad-request")
+
+
 def test_policy_is_set_listed_and_deleted():
     _, listener = create_listener()
     path = "/v1/tubes/mail/policy"

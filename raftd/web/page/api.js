@@ -62,7 +62,10 @@ export function withParameters(path, parameters) {
   return entries.length ? `${path}?${new URLSearchParams(entries)}` : path;
 }
 
-export const path = (...parts) => "/" + parts.map(encodeURIComponent).join("/");
+// Browsers remove the segments "." and "..", so the API accepts these names with a leading "~".
+const segment = (part) => (part === "." || part === ".." ? `~${part}` : encodeURIComponent(part));
+
+export const path = (...parts) => "/" + parts.map(segment).join("/");
 
 // The stream of summaries. The handlers are `summaryReceived` for each summary, `connectionLost`,
 // `requestRefused` with the Problem if the node rejects the request, and `sessionEnded`.
