@@ -1,20 +1,41 @@
-"""Read text files in the encodings and line endings used by common editors and spreadsheets."""
+"""Read files up to a size limit, and text in the encodings and line endings of common editors."""
 
 from __future__ import annotations
 
 import codecs
 from collections.abc import Iterator
+from io import BytesIO
+from pathlib import Path
 from typing import BinaryIO
 
 from raftd.errors import RaftdError
 from raftd.limits import MAX_JOB_BYTES_CEILING
 
 UTF16_MARKS = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
+#: Maximum size in bytes of a file that is read as a whole. The file can be the body of a job.
+MAX_FILE_BYTES = MAX_JOB_BYTES_CEILING
 _CHUNK_BYTES = 64 << 10
 
 
 class TextFileError(RaftdError, ValueError):
-    """A file is not a valid text file. The message contains the file, the line and the problem."""
+    """A file is too large or is not valid text. The message names the file and the problem."""
+
+
+def read_all(file: BinaryIO, name: str) -> bytes:
+    """Return the rest of a file, which can have up to `MAX_FILE_BYTES` bytes.
+
+    `name` is the file name for error messages. Raises TextFileError and OSError.
+    """
+    data = file.read(MAX_FILE_BYTES + 1)
+    if len(data) > MAX_FILE_BYTES:
+        raise TextFileError(f"{name} is too large: the maximum is {MAX_FILE_BYTES:,} bytes")
+    return data
+
+
+def read_bytes(path: str | Path) -> bytes:
+    """Return the contents of a file, with the limit and the exceptions of `read_all`."""
+    with open(path, "rb") as file:
+        return read_all(file, str(path))
 
 
 def read_raw_lines(file: BinaryIO, name: str) -> Iterator[bytes]:
@@ -85,8 +106,7 @@ def _split(file: BinaryIO) -> Iterator[bytes]:
 
 def read_text(path: str) -> str:
     """Read a text file, and convert line endings to LF. Raises TextFileError and OSError."""
-    with open(path, "rb") as file:
-        return "".join(f"{line}\n" for line in read_lines(file, path))
+    return "".join(f"{line}\n" for line in read_lines(BytesIO(read_bytes(path)), path))
 
 
 def read_first_line(path: str) -> str:

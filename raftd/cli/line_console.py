@@ -89,6 +89,18 @@ def body_bytes(words: list[bytes]) -> int | None:
 # -- standard input from a pipe or file ---------------------------------------------------------
 
 
+def _read_line(commands: BinaryIO) -> bytes:
+    """Return the next line, or b"" at the end. Raises CommandRefused if it is too long."""
+    limit = MAX_JOB_BYTES_CEILING + len(b"\r\n")
+    line = commands.readline(limit + 1)
+    if len(line) > limit:
+        raise CommandRefused(
+            f"a line is too long: the maximum is {MAX_JOB_BYTES_CEILING:,} bytes. This command and "
+            "the following lines were not sent"
+        )
+    return line
+
+
 def read_body(words: list[bytes], commands: BinaryIO) -> bytes:
     """Read the body that follows the put in `words`.
 
@@ -97,7 +109,7 @@ def read_body(words: list[bytes], commands: BinaryIO) -> bytes:
     """
     put = b" ".join(words).decode(errors="replace")
     if has_body_line(words):
-        line = commands.readline()
+        line = _read_line(commands)
         if not line:
             raise CommandRefused(f"{put}: missing job body. The job was not put")
         return line.removesuffix(b"\n").removesuffix(b"\r")
@@ -110,7 +122,7 @@ def read_body(words: list[bytes], commands: BinaryIO) -> bytes:
     body = commands.read(size)
     if len(body) < size:
         raise CommandRefused(f"{put}: input ended after {len(body)} bytes. The job was not put")
-    rest = commands.readline()
+    rest = _read_line(commands)
     if rest not in (b"", b"\n", b"\r\n"):
         ends_after = size + len(rest.removesuffix(b"\n").removesuffix(b"\r"))
         raise CommandRefused(
@@ -124,13 +136,13 @@ def read_body(words: list[bytes], commands: BinaryIO) -> bytes:
 def run_piped(addresses: list[HostPort], tls: TlsFiles | None, commands: BinaryIO) -> None:
     """Send the commands, and print their replies.
 
-    Raises NotConnected. If a put is invalid, raises CommandRefused after printing the replies to
-    all earlier commands.
+    Raises NotConnected. If a put is invalid or a line is too long, raises CommandRefused after
+    printing the replies to all earlier commands.
     """
     client = LineClient(addresses, _print_reply, lambda text: None, reconnects=False, tls=tls)
     client.connect()
     try:
-        while line := commands.readline():
+        while line := _read_line(commands):
             line = line.rstrip(b"\r\n")
             words = line.split()
             if not words:
@@ -140,11 +152,7 @@ def run_piped(addresses: list[HostPort], tls: TlsFiles | None, commands: BinaryI
             if words[0].lower() != b"put":
                 client.send(line)
                 continue
-            try:
-                body = read_body(words, commands)
-            except CommandRefused:
-                client.wait()
-                raise
+            body = read_body(words, commands)
             client.send(put_command(words, body), body)
         if not client.wait():
             raise NotConnected(
@@ -152,6 +160,9 @@ def run_piped(addresses: list[HostPort], tls: TlsFiles | None, commands: BinaryI
                 "arrived. Check that this is a line listener, and whether it requires TLS or a "
                 "different certificate"
             )
+    except CommandRefused:
+        client.wait()
+        raise
     finally:
         client.close()
 

@@ -15,15 +15,15 @@ from raftd.cli.cluster import Cluster, cluster_options
 from raftd.cli.errors import warn
 from raftd.cli.output import progress_bar
 from raftd.cli.times import parse_time
-from raftd.cli.values import PRIORITY, SECONDS
+from raftd.cli.values import INPUT, PRIORITY, SECONDS, describe_input, read_input
 from raftd.client.errors import OutcomeUnknown
-from raftd.errors import RaftdError
+from raftd.errors import CommandRefused, RaftdError
+from raftd.limits import MAX_PUT_BYTES
 from raftd.textfile import find_encoding_problem, read_raw_lines
 
 if TYPE_CHECKING:
     from raftd.client.blocking import Client
 
-_INPUT = click.Path(exists=True, dir_okay=False, allow_dash=True)
 #: Maximum number of lines and bytes per put. Several such puts fit in one batch.
 _LINES_PER_PUT = 500
 _LINE_BYTES_PER_PUT = 256 << 10
@@ -36,11 +36,11 @@ _LINE_BYTES_PER_PUT = 256 << 10
     "--file",
     "-f",
     "files",
-    type=_INPUT,
+    type=INPUT,
     multiple=True,
     help="File that contains one job body; - is standard input. Can be repeated.",
 )
-@click.option("--lines", "-l", type=_INPUT, help="Text file with one job body per line.")
+@click.option("--lines", "-l", type=INPUT, help="Text file with one job body per line.")
 @click.option(
     "--skip-blank", is_flag=True, help="Skip lines of --lines that are empty or only whitespace."
 )
@@ -138,7 +138,7 @@ def put(
     if lines is not None:
         _put_lines(cluster.client, tube, lines, skip_blank, options)
         return
-    jobs = [*map(os.fsencode, bodies), *map(_read_body, files)] or [_read_body("-")]
+    jobs = _read_jobs(bodies, files) if has_bodies else [read_input("-")]
     options |= {"key": key, "run_at": run_at}
     if unique is not None:
         job = cluster.client.put_unique(
@@ -150,16 +150,23 @@ def put(
             click.echo(id)
 
 
-def _read_body(path: str) -> bytes:
-    with click.open_file(path, "rb") as file:
-        return bytes(file.read())
+def _read_jobs(bodies: tuple[str, ...], files: tuple[str, ...]) -> list[bytes]:
+    """Return the bodies of one put. Raises RaftdError as soon as they are too large."""
+    jobs = [*map(os.fsencode, bodies)]
+    for path in files:
+        jobs.append(read_input(path))
+        if len(jobs) > 1 and sum(map(len, jobs)) > MAX_PUT_BYTES:
+            raise CommandRefused(
+                f"the total size of several jobs must be at most {MAX_PUT_BYTES:,} bytes: "
+                "put them separately"
+            )
+    return jobs
 
 
 def _put_lines(
     client: Client, tube: str, path: str, skip_blank: bool, options: dict[str, Any]
 ) -> None:
-
-    name = "standard input" if path == "-" else path
+    name = describe_input(path)
     last_put = last_sent = 0  # line numbers
     ends_with_blank = False
     with click.open_file(path, "rb") as file, progress_bar("put", in_bytes=True) as progress:

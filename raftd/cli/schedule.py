@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, BinaryIO
+from typing import TYPE_CHECKING, Any
 
 import click
 import msgspec
@@ -19,7 +19,7 @@ from raftd.cli.output import (
     print_table,
 )
 from raftd.cli.times import format_time, parse_time
-from raftd.cli.values import PRIORITY, Number, version_option
+from raftd.cli.values import INPUT, PRIORITY, Number, read_input, version_option
 from raftd.errors import CommandRefused
 from raftd.wire.schedule import ScheduleDocument
 
@@ -54,9 +54,7 @@ def schedule() -> None:
     help="Time at which to put a single job, instead of --cron. A time without an offset is local "
     "time.",
 )
-@click.option(
-    "--file", type=click.File("rb"), help="File containing the body; - is standard input."
-)
+@click.option("--file", type=INPUT, help="File containing the body; - is standard input.")
 @click.option(
     "--ttr",
     "ttr_s",
@@ -80,7 +78,7 @@ def schedule() -> None:
 def add(
     name: str,
     body: str,
-    file: BinaryIO | None,
+    file: str | None,
     version: int | None,
     cluster: Cluster,
     **fields: Any,
@@ -91,7 +89,7 @@ def add(
     """
     if file is not None and body:
         raise click.UsageError("BODY and --file cannot be combined")
-    fields |= {"body": body} if file is None else {"base64": file.read()}
+    fields |= {"body": body} if file is None else {"base64": read_input(file)}
     cluster.client.set_schedule(
         name, {field: value for field, value in fields.items() if value is not None}, version
     )

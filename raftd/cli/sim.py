@@ -24,6 +24,7 @@ from raftd.sim import mutants
 from raftd.sim.minimise import minimise
 from raftd.sim.seed import Outcome, SeedRun
 from raftd.sim.swarm import Event, Options, Plan, describe, draw, plan
+from raftd.textfile import read_bytes
 
 #: Maximum number of nodes in runs with a mutant. Larger clusters are slower, but do not detect more
 #: mutants.
@@ -149,9 +150,9 @@ def _combine_hashes(outcomes: list[Outcome]) -> str:
 
 
 def load_plan(path: Path) -> Plan:
-    """Read a saved plan. Raises OSError, or CommandRefused if the file is invalid."""
+    """Read a saved plan. Raises OSError, or RaftdError if the file is invalid."""
     try:
-        return msgspec.json.decode(path.read_bytes(), type=Plan)
+        return msgspec.json.decode(read_bytes(path), type=Plan)
     except UNDECODABLE as error:
         raise CommandRefused(f"{path} is not a valid plan: {error}") from None
 

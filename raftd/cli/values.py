@@ -1,4 +1,4 @@
-"""Argument types shared by several commands: numbers, addresses and secret files."""
+"""Argument types shared by several commands: numbers, addresses, job bodies and secret files."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import math
 import os
 from collections.abc import Callable
 from io import BytesIO
-from typing import Any
+from typing import Any, BinaryIO, cast
 
 import click
 from click.core import ParameterSource
@@ -15,7 +15,7 @@ from raftd.addresses import parse_address
 from raftd.client.address import HostPort
 from raftd.client.url import without_secrets
 from raftd.errors import CommandRefused
-from raftd.textfile import UTF16_MARKS, read_lines
+from raftd.textfile import UTF16_MARKS, read_all, read_lines
 
 #: The function that implements a command.
 Callback = Callable[..., None]
@@ -37,6 +37,8 @@ class Number(click.FloatRange):
 ID = click.IntRange(1, (1 << 63) - 1)
 PRIORITY = click.IntRange(0, (1 << 32) - 1)
 SECONDS = Number(0, 10**9)
+#: The path of an existing file, or - for standard input.
+INPUT = click.Path(exists=True, dir_okay=False, allow_dash=True)
 _SECRET_FILE_BYTES = 1 << 20
 
 version_option = click.option(
@@ -50,6 +52,17 @@ version_option = click.option(
 def is_specified(name: str) -> bool:
     """Return whether the option was given on the command line."""
     return click.get_current_context().get_parameter_source(name) is ParameterSource.COMMANDLINE
+
+
+def describe_input(path: str) -> str:
+    """Return the name of an `INPUT` for messages."""
+    return "standard input" if path == "-" else path
+
+
+def read_input(path: str) -> bytes:
+    """Return the contents of an `INPUT`. Raises OSError, or TextFileError if it is too large."""
+    with click.open_file(path, "rb") as file:
+        return read_all(cast(BinaryIO, file), describe_input(path))
 
 
 def read_secret(option: str, path: str) -> bytes:

@@ -13,6 +13,7 @@ from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from raftd.errors import ConfigError
+from raftd.textfile import TextFileError, read_bytes
 
 _T = TypeVar("_T")
 _CRL_HEADER = b"-----BEGIN X509 CRL-----"
@@ -40,9 +41,11 @@ def read_private_key(path: str | Path) -> PrivateKeyTypes:
 
 def _read(path: str | Path, expected: str, parse: Callable[[bytes], _T]) -> _T:
     try:
-        data = Path(path).read_bytes()
+        data = read_bytes(path)
     except OSError as error:
         raise ConfigError(f"{path}: {error.strerror}") from None
+    except TextFileError as error:
+        raise ConfigError(str(error)) from None
     with suppress(ValueError, TypeError, UnsupportedAlgorithm, x509.InvalidVersion):
         if contents := parse(data):
             return contents
