@@ -16,7 +16,7 @@ from raftd.cli.errors import warn
 from raftd.cli.output import progress_bar
 from raftd.cli.times import parse_time
 from raftd.cli.values import INPUT, PRIORITY, SECONDS, describe_input, read_input
-from raftd.client.errors import OutcomeUnknown
+from raftd.client.errors import OutcomeUnknown, TooLarge
 from raftd.errors import CommandRefused, RaftdError
 from raftd.limits import MAX_PUT_BYTES
 from raftd.textfile import find_encoding_problem, read_raw_lines
@@ -183,11 +183,15 @@ def _put_lines(
                 done_bytes += sum(map(len, bodies)) + len(bodies)
                 progress(done_bytes, total_bytes)
         except RaftdError as error:
+            problem = str(error)
+            if isinstance(error, TooLarge):
+                longest = max(batch, key=lambda number: len(batch[number]))
+                problem = f"{name}: line {longest} has {len(batch[longest]):,} bytes: {error}"
             outcome = [f"lines 1 to {last_put} were put"] if last_put else []
             if isinstance(error, OutcomeUnknown):
                 outcome.append(f"lines {last_put + 1} to {last_sent} may have been put")
             outcome.append("the remaining lines were not put" if outcome else "no line was put")
-            raise RaftdError("; ".join([str(error), *outcome])) from None
+            raise RaftdError("; ".join([problem, *outcome])) from None
     # Scripts rely on one id for each line, so blank lines are not skipped by default.
     if ends_with_blank:
         warn(

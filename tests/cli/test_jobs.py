@@ -102,6 +102,14 @@ def test_put_lines_creates_a_job_for_each_line(raftd, queue, tube, tmp_path):
     assert b"lines 1 to 500 were put; the remaining lines were not put" in result.stderr
 
 
+def test_put_lines_names_the_line_that_is_too_large(raftd, tube):
+    lines = "a\n\n" + "x" * 70_000 + "\nb\n"
+    assert get_error("put", tube, "--lines", "-", "--skip-blank", input=lines) == (
+        "raftd: standard input: line 3 has 70,000 bytes: a job exceeds the cluster's limit of "
+        "65,535 bytes; no line was put\n"
+    )
+
+
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
 def test_put_lines_reads_windows_text_files(raftd, queue, tube, tmp_path, encoding):
     (tmp_path / "lines").write_bytes("größer\r\n2\r\n".encode(encoding))
