@@ -93,7 +93,8 @@ def _split(file: BinaryIO) -> Iterator[bytes]:
     decoder = codecs.getincrementaldecoder("utf-16")()
     text, chunk = decoder.decode(first), first
     while chunk:
-        chunk = file.read(_CHUNK_BYTES)
+        # Larger reads for a long line keep the time to split it proportional to its length.
+        chunk = file.read(max(_CHUNK_BYTES, len(text)))
         text += decoder.decode(chunk, final=not chunk)
         *lines, text = text.split("\n")
         for line in lines:

@@ -49,6 +49,20 @@ def test_error_names_the_file_the_line_and_the_cause(saved):
         list(read_lines(BytesIO(data), "name"))
 
 
+def test_long_utf_16_line_is_rejected_after_few_reads():
+    class File(BytesIO):
+        reads = 0
+
+        def read(self, size):
+            self.reads += 1
+            return super().read(size)
+
+    file = File("a\n".encode("utf-16") + bytes(4 * MAX_JOB_BYTES_CEILING))
+    with pytest.raises(TextFileError, match="line 2 is too long"):
+        list(read_lines(file, "f"))
+    assert file.reads < 20
+
+
 def test_long_lines_and_carriage_returns_in_a_line_are_preserved():
     long = "ü" * 200_000
     for encoding in ("utf-8", "utf-16"):
