@@ -210,23 +210,40 @@ class Access:
             or self.declared_counts[self.identity(login, now_ms)] < user.quota.tubes
         )
 
-    def charge_quota(self, login: Login | None, jobs: int, size_bytes: int, now_ms: int) -> bool:
-        """Charge jobs and bytes to the user's quota. Return False if it is exhausted."""
-        user = self.users.get(self.find_user(login, now_ms) or "")
-        if user is None or not (user.quota.jobs_per_s or user.quota.bytes_per_s):
+    def has_quota(self, login: Login | None, jobs: int, size_bytes: int, now_ms: int) -> bool:
+        """Return whether the user's quota allows putting `jobs` jobs of `size_bytes` in total."""
+        user = self._find_limited_user(login, now_ms)
+        if user is None:
             return True
-        now_us, quota = now_ms * 1_000, user.quota
+        now_us = now_ms * 1_000
         before = user.jobs_refilled_us, user.bytes_refilled_us
-        after = (
-            max(before[0], now_us) + _refill_time_us(jobs, quota.jobs_per_s),
-            max(before[1], now_us) + _refill_time_us(size_bytes, quota.bytes_per_s),
-        )
+        after = _find_refill_times_us(user, jobs, size_bytes, now_us)
         # A put larger than the burst size is accepted if the quota is fully replenished.
         latest_us = now_us + QUOTA_BURST_S * _US
-        if any(old > now_us and new > latest_us for old, new in zip(before, after, strict=True)):
-            return False
-        user.jobs_refilled_us, user.bytes_refilled_us = after
-        return True
+        return all(
+            old <= now_us or new <= latest_us for old, new in zip(before, after, strict=True)
+        )
+
+    def charge_quota(self, login: Login | None, jobs: int, size_bytes: int, now_ms: int) -> None:
+        """Charge jobs and bytes to the user's quota."""
+        user = self._find_limited_user(login, now_ms)
+        if user is not None:
+            user.jobs_refilled_us, user.bytes_refilled_us = _find_refill_times_us(
+                user, jobs, size_bytes, now_ms * 1_000
+            )
+
+    def _find_limited_user(self, login: Login | None, now_ms: int) -> User | None:
+        """Return the user if their put rate is limited, otherwise None."""
+        user = self.users.get(self.find_user(login, now_ms) or "")
+        return user if user and (user.quota.jobs_per_s or user.quota.bytes_per_s) else None
+
+
+def _find_refill_times_us(user: User, jobs: int, size_bytes: int, now_us: int) -> tuple[int, int]:
+    """Return the times at which the job and byte quotas would be replenished after a put."""
+    return (
+        max(user.jobs_refilled_us, now_us) + _refill_time_us(jobs, user.quota.jobs_per_s),
+        max(user.bytes_refilled_us, now_us) + _refill_time_us(size_bytes, user.quota.bytes_per_s),
+    )
 
 
 def _refill_time_us(amount: int, per_second: int) -> int:

@@ -26,11 +26,13 @@ def put_job(queue: Queue, session: Session, put: c.Put) -> r.Reply:
         return r.JobTooBig()
     if queue.is_disk_space_low:
         return r.OutOfMemory()
-    if queue.access.is_enabled and not permissions.charge_quota(queue, session, 1, size_bytes):
+    if queue.access.is_enabled and not permissions.admit_put(queue, session, 1, size_bytes):
         return r.OverQuota()
     tube = queue.tube(put.tube) if put.tube else session.used
     if tube.policy is not None and not policies.make_room(queue, tube, 1, size_bytes):
         return r.TubeFull()
+    if queue.access.is_enabled:
+        permissions.jobs_created(queue, session, 1, size_bytes)
     return r.Inserted(queues.insert(queue, tube, put, session.key))
 
 
@@ -53,7 +55,7 @@ def put_jobs(queue: Queue, session: AnySession, put: o.Put | c.PutMany) -> r.Ope
         return r.OutOfMemory()
     count, size_bytes = len(put.jobs) * len(names), sum(sizes)
     queue.charge_to_batch(count * queue.costs.job)
-    if not permissions.charge_quota(queue, session, count, size_bytes * len(names)):
+    if not permissions.admit_put(queue, session, count, size_bytes * len(names)):
         return r.OverQuota()
     first_id = queue.last_id + 1
     if put.unique is not None:
@@ -66,6 +68,7 @@ def put_jobs(queue: Queue, session: AnySession, put: o.Put | c.PutMany) -> r.Ope
         queue, names, len(put.jobs), size_bytes
     ):
         return r.TubeFull()
+    permissions.jobs_created(queue, session, count, size_bytes * len(names))
     for name in names:
         _insert_jobs(queue, session, queue.tube(name), put)
     if key:

@@ -82,12 +82,13 @@ def run(queue: Queue, session: AnySession, operation: o.RunSchedule) -> r.Schedu
     """Put a schedule's job now, without affecting its occurrences."""
     schedule = queue.schedules.by_name.get(operation.name)
     size_bytes = len(schedule.plan.job.body) if schedule is not None else 0
-    if not permissions.charge_quota(queue, session, 1, size_bytes):
+    if not permissions.admit_put(queue, session, 1, size_bytes):
         return r.OverQuota()
     if schedule is None:
         return r.NotFound()
     if not _put(queue, schedule):
         return r.TubeFull()
+    permissions.jobs_created(queue, session, 1, size_bytes)
     audit.record(queue, session, "run-schedule", operation.name)
     return r.InsertedMany(schedule.last_job, 1, False)
 

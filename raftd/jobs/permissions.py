@@ -31,12 +31,24 @@ def identity(queue: Queue, session: AnySession) -> str:
     return queue.access.identity(session.login, queue.now_ms)
 
 
-def charge_quota(queue: Queue, session: AnySession, jobs: int, size_bytes: int) -> bool:
-    """Charge jobs and bytes to the user's quota. Return False if it is exhausted."""
+def admit_put(queue: Queue, session: AnySession, jobs: int, size_bytes: int) -> bool:
+    """Return whether the user's quota allows a put. Call `jobs_created` if the put succeeds.
+
+    Before `VERSION_0_3_LEVEL`, the put is charged here, even if it then creates no job.
+    """
     access = queue.access
-    return not access.is_enabled or access.charge_quota(
-        session.login, jobs, size_bytes, queue.now_ms
-    )
+    if not access.is_enabled:
+        return True
+    is_admitted = access.has_quota(session.login, jobs, size_bytes, queue.now_ms)
+    if is_admitted and queue.level < c.VERSION_0_3_LEVEL:
+        access.charge_quota(session.login, jobs, size_bytes, queue.now_ms)
+    return is_admitted
+
+
+def jobs_created(queue: Queue, session: AnySession, jobs: int, size_bytes: int) -> None:
+    """Charge the jobs of an admitted put to the user's quota."""
+    if queue.access.is_enabled and queue.level >= c.VERSION_0_3_LEVEL:
+        queue.access.charge_quota(session.login, jobs, size_bytes, queue.now_ms)
 
 
 def permitted_tubes(queue: Queue, session: Session) -> list[Tube]:
