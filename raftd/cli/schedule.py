@@ -59,9 +59,13 @@ def schedule() -> None:
     "--ttr",
     "ttr_s",
     type=Number(1),
-    help="Time to run: seconds until a reservation expires.  [default: 60]",
+    help="Time to run: seconds until a reservation expires.  [default: the tube's default, or 60]",
 )
-@click.option("--priority", type=PRIORITY, help="Priority; 0 is the most urgent.  [default: 65536]")
+@click.option(
+    "--priority",
+    type=PRIORITY,
+    help="Priority; 0 is the most urgent.  [default: the tube's default, or 65536]",
+)
 @click.option(
     "--catch-up",
     type=click.Choice(["none", "one"]),

@@ -23,15 +23,19 @@ _T = TypeVar("_T")
 
 
 class Since(NamedTuple):
-    """The feature level that introduced a field. The field's default must disable the feature."""
+    """The feature level that introduced a field. The field's default must disable the feature.
+
+    With `is_optional`, lower levels drop the field instead of rejecting the request.
+    """
 
     level: int
+    is_optional: bool = False
 
 
 class _Field(NamedTuple):
     name: str
     default: object
-    since: int
+    since: Since
     #: Highest level of the field and of all structs that it can contain.
     max_level: int
 
@@ -45,7 +49,8 @@ def required_level(value: object) -> int:
     level: int = getattr(value, "since", 0)
     for field in _find_fields(type(value)):
         if field.max_level > level and (item := getattr(value, field.name)) != field.default:
-            level = max(level, field.since, required_level(item))
+            since = 0 if field.since.is_optional else field.since.level
+            level = max(level, since, required_level(item))
     return level
 
 
@@ -61,7 +66,7 @@ def downgrade(value: _T, level: int) -> _T:
     config = value.__struct_config__
     items = [] if config.tag is None else [config.tag]
     for field in _find_fields(type(value)):
-        if field.since > level and config.forbid_unknown_fields:
+        if field.since.level > level and config.forbid_unknown_fields:
             break
         item = getattr(value, field.name)
         items.append(downgrade(item, level) if field.max_level > level else item)
@@ -74,7 +79,7 @@ def _find_fields(kind: type[Struct]) -> list[_Field]:
         _Field(
             field.name,
             field.default,
-            next((note.level for note in get_args(field.type) if isinstance(note, Since)), 0),
+            next((note for note in get_args(field.type) if isinstance(note, Since)), Since(0)),
             _find_max_level(field.type),
         )
         for field in structs.fields(kind)

@@ -7,11 +7,14 @@ stored, so each job is put once, regardless of leader changes.
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from raftd.jobs import audit, permissions, policies, queues
 from raftd.jobs import operations as o
 from raftd.jobs import replies as r
 from raftd.jobs.commands import SCHEDULES_LEVEL, Tick
 from raftd.jobs.model import AnySession, State
+from raftd.jobs.policy import NO_POLICY, Policy
 from raftd.jobs.queue import Queue
 from raftd.jobs.schedules import Schedule
 
@@ -99,5 +102,15 @@ def _put(queue: Queue, schedule: Schedule) -> bool:
     if queue.is_disk_space_low or not policies.make_room(queue, tube, 1, len(plan.job.body)):
         queue.drop_if_unused(tube)
         return False
-    schedule.last_job = queues.insert(queue, tube, plan.job, None)
+    schedule.last_job = queues.insert(queue, tube, _build_job(plan, tube.policy or NO_POLICY), None)
     return True
+
+
+def _build_job(plan: o.Plan, policy: Policy) -> o.NewJob:
+    """Return the plan's job, with the policy's defaults for the values that the plan omits."""
+    job = plan.job
+    if plan.takes_default_pri and policy.default_pri is not None:
+        job = replace(job, pri=policy.default_pri)
+    if plan.takes_default_ttr and policy.default_ttr_ms:
+        job = replace(job, ttr_ms=policy.default_ttr_ms)
+    return job

@@ -275,7 +275,8 @@ class Plan(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknow
     The schedule fires according to a `cron` expression in time zone `zone`, every `every_ms`, or
     once at `at_ms` (milliseconds since 1970). With `puts_missed`, missed occurrences are coalesced
     into a single job. With `skips_overlap`, an occurrence is skipped while the previous job is
-    unfinished and neither dead nor buried.
+    unfinished and neither dead nor buried. `takes_default_pri` and `takes_default_ttr` select the
+    defaults that the tube's policy has at each occurrence, if any.
     """
 
     tube: str
@@ -286,6 +287,8 @@ class Plan(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknow
     at_ms: int = 0
     puts_missed: bool = False
     skips_overlap: bool = False
+    takes_default_pri: Annotated[bool, Since(8, is_optional=True)] = False
+    takes_default_ttr: Annotated[bool, Since(8, is_optional=True)] = False
 
 
 class SetSchedule(_Operation, frozen=True, tag=19):

@@ -13,6 +13,7 @@ from raftd.sim import policy_model as policies
 SET, PAUSE, RUN = 19, 20, 21
 NOT_FOUND, PAUSED, INSERTED_MANY, TUBE_FULL, SCHEDULE_SET, SCHEDULE_REFUSED = 10, 14, 18, 31, 35, 36
 _MAX_SCHEDULES = 1_000
+_PLAN_FIELDS = 10
 #: Feature level from which the next occurrence can move to an earlier time, and a dead job no
 #: longer counts as running.
 _CORRECTIONS_LEVEL = 7
@@ -35,7 +36,7 @@ def apply_operation(model: Model, operation: list[Any]) -> list[Any]:
         if plan is not None:
             new = {
                 "version": model.last_schedule,
-                "plan": plan,
+                "plan": plan + [False] * (_PLAN_FIELDS - len(plan)),
                 "paused": False,
                 "next": 0,
                 "last": 0,
@@ -97,7 +98,12 @@ def _is_running(model: Model, id: int) -> bool:
 
 
 def _put(model: Model, schedule: dict[str, Any]) -> bool:
-    tube, (pri, delay_ms, ttr_ms, body), *_ = schedule["plan"]
+    tube, (pri, delay_ms, ttr_ms, body), *_, takes_pri, takes_ttr = schedule["plan"]
+    policy = model.policies.get(tube, {})
+    if takes_pri and policy.get("default_pri") is not None:
+        pri = policy["default_pri"]
+    if takes_ttr and policy.get("default_ttr"):
+        ttr_ms = policy["default_ttr"]
     if model.is_disk_space_low or not policies.make_room(model, tube, 1, len(body)):
         return False
     schedule["job"] = model.insert(tube, pri, delay_ms, ttr_ms, body)

@@ -18,6 +18,8 @@ from raftd.wire.policy import TubeName, convert
 
 _Time = TypeVar("_Time")
 _U32 = 0xFFFF_FFFF
+# A document omits a field if the field holds one of these objects. An equal number that was passed
+# or decoded is another object. `omit_defaults` in msgspec also compares by identity.
 _DEFAULT_PRIORITY, _DEFAULT_TTR_S = 65_536, 60.0
 
 _NAME = re.compile(r"^[A-Za-z0-9_.][A-Za-z0-9_.\-]*$(?!\n)")
@@ -44,7 +46,8 @@ class ScheduleDocument(Struct, kw_only=True, forbid_unknown_fields=True, omit_de
     The schedule fires according to the `cron` expression in time zone `zone`, every `every_s`
     seconds, or once at the time `at`. `catch_up` specifies whether a job is put for occurrences
     that were missed by more than a minute. `overlap` specifies whether a job is put while the
-    previous job is ready, delayed or reserved.
+    previous job is ready, delayed or reserved. If `priority` or `ttr_s` is omitted, the default in
+    the tube's policy takes precedence over the default shown here.
     """
 
     tube: TubeName
@@ -140,6 +143,8 @@ def to_plan(document: ScheduleDocument) -> Plan:
         at_ms=max(1, round(document.at.timestamp() * 1000)) if document.at is not None else 0,
         puts_missed=document.catch_up == "one",
         skips_overlap=document.overlap == "skip",
+        takes_default_pri=document.priority is _DEFAULT_PRIORITY,
+        takes_default_ttr=document.ttr_s is _DEFAULT_TTR_S,
     )
 
 
@@ -153,8 +158,8 @@ def to_document(plan: Plan) -> ScheduleDocument:
         tube=plan.tube,
         body=text,
         base64=body if text is UNSET else UNSET,
-        priority=pri,
-        ttr_s=ttr_ms / 1000,
+        priority=_DEFAULT_PRIORITY if plan.takes_default_pri else pri,
+        ttr_s=_DEFAULT_TTR_S if plan.takes_default_ttr else ttr_ms / 1000,
         cron=plan.cron or None,
         zone=plan.zone if plan.cron else None,
         every_s=plan.every_ms / 1000 or None,
