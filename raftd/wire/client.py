@@ -7,12 +7,11 @@ request, and the log index at which the node applied the request.
 from __future__ import annotations
 
 from functools import cache
-from typing import Annotated, TypeVar
+from typing import TypeVar
 
 import msgspec
 
 from raftd.errors import UNDECODABLE, FrameError, HelloRefused, UnknownUser
-from raftd.jobs.levels import Since
 from raftd.jobs.operations import Operation, Plan, Selection
 from raftd.jobs.policy import Policy
 from raftd.jobs.replies import AccessChanged, AccessRefused, OperationReply, TakenOver
@@ -64,7 +63,7 @@ class SessionHello(_Message, frozen=True):
     user: str = ""
     password: str = ""
     level: int = _UNSTATED_LEVEL
-    silence_ms: Annotated[int, Since(8)] = 0
+    silence_ms: int = 0
 
 
 class AttachedHello(_Message, frozen=True):
