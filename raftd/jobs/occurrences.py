@@ -14,7 +14,6 @@ from raftd.jobs import operations as o
 from raftd.jobs import replies as r
 from raftd.jobs.commands import SCHEDULES_LEVEL, Tick
 from raftd.jobs.model import AnySession, State
-from raftd.jobs.policy import NO_POLICY, Policy
 from raftd.jobs.queue import Queue
 from raftd.jobs.schedules import Schedule
 
@@ -102,15 +101,18 @@ def _put(queue: Queue, schedule: Schedule) -> bool:
     if queue.is_disk_space_low or not policies.make_room(queue, tube, 1, len(plan.job.body)):
         queue.drop_if_unused(tube)
         return False
-    schedule.last_job = queues.insert(queue, tube, _build_job(plan, tube.policy or NO_POLICY), None)
+    schedule.last_job = queues.insert(queue, tube, with_defaults(queue, schedule).plan.job, None)
     return True
 
 
-def _build_job(plan: o.Plan, policy: Policy) -> o.NewJob:
-    """Return the plan's job, with the policy's defaults for the values that the plan omits."""
-    job = plan.job
-    if plan.takes_default_pri and policy.default_pri is not None:
-        job = replace(job, pri=policy.default_pri)
-    if plan.takes_default_ttr and policy.default_ttr_ms:
-        job = replace(job, ttr_ms=policy.default_ttr_ms)
-    return job
+def with_defaults(queue: Queue, schedule: Schedule) -> Schedule:
+    """Return the schedule with the tube's current defaults for the values that its job omits."""
+    plan, job = schedule.plan, schedule.plan.job
+    tube = queue.policies.tubes.get(plan.tube)
+    if tube is None or tube.policy is None:
+        return schedule
+    if plan.takes_default_pri and tube.policy.default_pri is not None:
+        job = replace(job, pri=tube.policy.default_pri)
+    if plan.takes_default_ttr and tube.policy.default_ttr_ms:
+        job = replace(job, ttr_ms=tube.policy.default_ttr_ms)
+    return replace(schedule, plan=replace(plan, job=job))

@@ -13,6 +13,7 @@ from raftd.jobs import replay
 from raftd.jobs.access import User
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import Job, State, Tube
+from raftd.jobs.occurrences import with_defaults
 from raftd.jobs.operations import Selection
 from raftd.jobs.queries import Query
 from raftd.jobs.replies import NotAuthorized
@@ -218,6 +219,7 @@ def _find_schedules(view: _View, read: w.SchedulesRequest) -> w.SchedulesFound:
     else:
         names, more = select_page(known, read.after, _limit(read.limit, MAX_SCHEDULES_LISTED))
         found = [without_body(known[name]) for name in names]
+    found = [with_defaults(view.machine, schedule) for schedule in found]
     return w.SchedulesFound(
         [w.ScheduleInfo(*msgspec.structs.astuple(schedule)) for schedule in found], more
     )

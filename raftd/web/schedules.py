@@ -12,6 +12,7 @@ from raftd.jobs import operations
 from raftd.jobs import replies as r
 from raftd.jobs.budget import CRON_STEPS
 from raftd.jobs.machine import StateMachine
+from raftd.jobs.occurrences import with_defaults
 from raftd.jobs.schedules import Schedule, without_body
 from raftd.limits import MAX_SCHEDULES
 from raftd.node.occurrences import find_time_problem
@@ -40,8 +41,11 @@ class ScheduleList(Struct):
     more: bool
 
 
-def _schedule_view(schedule: Schedule, body_omitted: bool = False) -> ScheduleView:
-    return ScheduleView.from_schedule(ScheduleInfo(*astuple(schedule)), s.format_time, body_omitted)
+def _schedule_view(
+    machine: StateMachine, schedule: Schedule, body_omitted: bool = False
+) -> ScheduleView:
+    info = ScheduleInfo(*astuple(with_defaults(machine, schedule)))
+    return ScheduleView.from_schedule(info, s.format_time, body_omitted)
 
 
 class ScheduleApi(QueueApi):
@@ -57,7 +61,7 @@ class ScheduleApi(QueueApi):
             names, more = page.select(
                 name for name, schedule in known.items() if schedule.plan.tube in readable
             )
-            views = [_schedule_view(without_body(known[name]), True) for name in names]
+            views = [_schedule_view(machine, without_body(known[name]), True) for name in names]
             return ScheduleList(views, more)
 
         return await self._read(
@@ -74,7 +78,7 @@ class ScheduleApi(QueueApi):
             schedule = machine.schedules.by_name.get(request.parts["name"])
             if schedule is None or not request.permissions.can_read(schedule.plan.tube):
                 raise Rejected("no-schedule")
-            return _schedule_view(schedule)
+            return _schedule_view(machine, schedule)
 
         return await self._read(request, query)
 
@@ -148,7 +152,7 @@ class ScheduleApi(QueueApi):
         schedule = self._node.machine.schedules.by_name.get(request.parts["name"])
         if schedule is None:  # removed concurrently
             raise Rejected("no-schedule")
-        return _schedule_view(schedule)
+        return _schedule_view(self._node.machine, schedule)
 
     async def _submit(self, request: RoutedRequest, operation: operations.ScheduleOperation) -> Any:
         """Run an operation and return the reply. Raises Rejected."""

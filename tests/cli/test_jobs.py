@@ -342,6 +342,15 @@ def test_tube_clear_deletes_jobs_in_one_state(raftd, queue, tube):
     assert (queue.stats(tube).ready, queue.stats(tube).delayed) == (0, 1)
 
 
+def test_schedule_uses_and_shows_the_defaults_of_its_tube(raftd, queue, tube):
+    queue.set_policy(tube, {"default_ttr_s": 90, "default_priority": 5})
+    raftd("schedule", "add", tube, tube, "--every", 3_600, "--priority", 65_536)
+    shown = queue.schedule(tube).schedule
+    job = queue.peek(queue.run_schedule(tube))
+    assert (shown.priority, shown.ttr_s) == (job.priority, job.ttr) == (65_536, 90)
+    queue.set_schedule(tube, None)
+
+
 def test_schedule_can_be_added_run_paused_and_removed(raftd, queue, tube, tmp_path):
     (tmp_path / "body").write_bytes(b"\0\xff")
     raftd(

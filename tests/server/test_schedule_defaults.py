@@ -11,7 +11,7 @@ from raftd.jobs.dump import dump
 from raftd.jobs.levels import downgrade, required_level
 from raftd.jobs.policy import Policy
 from raftd.jobs.snapshot import load
-from raftd.wire.schedule import ScheduleDocument, to_document, to_plan
+from raftd.wire.schedule import ScheduleDocument, to_plan
 from tests.jobs.test_schedules import Schedules
 from tests.server.test_api import create_listener
 
@@ -57,16 +57,15 @@ def test_schedule_of_the_http_api(fields, expected):
     cluster, listener = create_listener()
     listener.request("PUT", "/v1/tubes/mail/policy", {"default_ttr_s": 90, "default_priority": 0})
     _, shown = listener.request("PUT", "/v1/schedules/daily", SCHEDULE | fields)
-    assert shown["schedule"] == SCHEDULE | fields | {"body": ""}
+    assert (shown["schedule"]["priority"], shown["schedule"]["ttr_s"] * 1_000) == expected
     assert listener.request("POST", "/v1/schedules/daily/run") == (201, {"ids": [1]})
     job = cluster[1].machine.jobs[1]
     assert (job.pri, job.ttr_ms) == expected
 
 
 @cases
-def test_a_schedule_that_is_read_and_set_again_is_unchanged(fields, expected):
-    plan = to_plan(ScheduleDocument(**SCHEDULE, **fields))
-    assert plan == set_schedule(fields).what.plan == to_plan(to_document(plan))
+def test_a_document_and_a_mapping_give_the_same_plan(fields, expected):
+    assert to_plan(ScheduleDocument(**SCHEDULE, **fields)) == set_schedule(fields).what.plan
 
 
 def test_each_occurrence_uses_the_current_policy():
