@@ -42,6 +42,11 @@ from raftd.wire.client import BackupReply, BackupRequest, Chunk, ChunkRequest
 
 #: Name of the operator token that `raftd restore --drop-tokens` creates.
 _NEW_TOKEN = "restored"
+#: Upper bound on the average number of job ids that a cluster issues per millisecond. With this
+#: rate, ids stay below 2**53, and therefore exact in JavaScript, until the year 2255.
+_MAX_IDS_PER_MS = 1_000
+#: How far the clock can be behind the time of a backup without a warning.
+_CLOCK_TOLERANCE_MS = 60_000
 
 
 def back_up(
@@ -189,7 +194,8 @@ def restore(
 
     Sessions are not restored, so reserved jobs become ready. With `new_token_file`, no token is
     restored, and a new operator token is written to this file. `warn` receives warnings about the
-    restored credentials. Raises RaftdError or OSError, in which case nothing is changed.
+    clock and the restored credentials. Raises RaftdError or OSError, in which case nothing is
+    changed.
     """
     fs = RealFileSystem()
     if not os.path.isfile(path):
@@ -221,6 +227,8 @@ def restore(
         raise CommandRefused(
             f"{path} is not a valid backup: its contents are inconsistent. Nothing was changed"
         ) from None
+    now_ms = time.time_ns() // 1_000_000
+    _advance_counters(machine, now_ms)
     token = _replace_tokens(machine) if new_token_file is not None else None
     random = SystemRandom()
     configuration = Configuration(random.randbytes(ID_BYTES), (node,), addresses={node: address})
@@ -250,11 +258,33 @@ def restore(
         os.rename(temporary, directory)
         rollback.pop_all()
     fs.sync_directory(os.path.dirname(os.path.abspath(directory)))
+    if now_ms < machine.now_ms - _CLOCK_TOLERANCE_MS:
+        warn(
+            "the clock of this machine is behind the time of the backup, so job ids and tokens of "
+            "the old cluster may be issued again: if the clock is wrong, set it and restore again"
+        )
     if new_token_file is not None and token is None:
         warn(f"the backup has no users: {new_token_file} was not written")
     for line in _describe_credentials(machine):
         warn(line)
     return new
+
+
+def _advance_counters(machine: StateMachine, now_ms: int) -> None:
+    """Continue job ids, reservation tokens and versions above all values of earlier clusters.
+
+    The backup shows neither the values that were issued after it, nor whether it has been restored
+    before. The counters therefore restart at the current time, which no earlier cluster has
+    overtaken.
+    """
+    policies, schedules = machine.policies, machine.schedules
+    highest = max(
+        machine.last_id, machine.last_token, policies.last_version, schedules.last_version
+    )
+    start = now_ms * _MAX_IDS_PER_MS
+    if highest > start:  # the clock is wrong, or was wrong during an earlier restore
+        start = highest + max(0, now_ms - machine.now_ms) * _MAX_IDS_PER_MS
+    machine.last_id = machine.last_token = policies.last_version = schedules.last_version = start
 
 
 def _replace_tokens(machine: StateMachine) -> str | None:

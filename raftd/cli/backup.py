@@ -130,9 +130,10 @@ def restore(
 
     The node's data directory must be empty. The command prints instructions for starting the nodes.
 
-    Reserved jobs become ready, and new jobs get higher ids than all existing jobs. Users are also
-    restored, with all tokens that were valid at the time of the backup, even if they have been
-    revoked since. The command lists these tokens.
+    Reserved jobs become ready. New job ids and reservation tokens are higher than all that the old
+    cluster has issued, provided that the clock is correct. Users are also restored, with all tokens
+    that were valid at the time of the backup, even if they have been revoked since. The command
+    lists these tokens.
     """
     from raftd.cli import archive
     from raftd.config import choose_node, load

@@ -1,4 +1,4 @@
-"""The users, tokens and passwords that `raftd restore` restores from a backup."""
+"""The credentials and counters of a cluster that `raftd restore` creates from a backup."""
 
 from __future__ import annotations
 
@@ -145,3 +145,67 @@ def test_restore_command_prints_warnings_and_drops_tokens(directory, monkeypatch
     assert result.exit_code == 0, result.output
     assert "\nraftd: WARNING: token restored of user root is valid and" in result.output
     assert (directory / "token").exists()
+
+
+def read_counters(machine):
+    versions = machine.policies.last_version, machine.schedules.last_version
+    return machine.last_id, machine.last_token, *versions
+
+
+@pytest.fixture
+def restore_at(tmp_path, monkeypatch):
+    """Return a function that restores a state at a given time."""
+
+    def restore_at(now_ms, machine):
+        monkeypatch.setattr(time, "time_ns", lambda: now_ms * 1_000_000)
+        shutil.rmtree(tmp_path / "data", ignore_errors=True)
+        write_backup(tmp_path / "backup", machine)
+        return restore_backup(tmp_path)
+
+    return restore_at
+
+
+def work_for_a_day(machine, start_ms):
+    """Advance all counters by 500,000 per second."""
+    machine.now_ms = start_ms + DAY_MS
+    machine.last_id += 500 * DAY_MS
+    machine.last_token += 500 * DAY_MS
+    machine.policies.last_version += 500 * DAY_MS
+    machine.schedules.last_version += 500 * DAY_MS
+
+
+@pytest.mark.parametrize("backups", ["oldest", "newest", "oldest, then a later one"])
+def test_counters_exceed_those_of_all_earlier_clusters(restore_at, backups):
+    first, later, running = StateMachine(), StateMachine(), StateMachine()
+    first.now_ms = NOW_MS
+    work_for_a_day(running, NOW_MS)
+    later.now_ms = running.now_ms
+    for day in (1, 2, 3):
+        now_ms = NOW_MS + day * DAY_MS
+        backup = {"oldest": first, "newest": running}.get(backups, first if day == 1 else later)
+        restored, warnings = restore_at(now_ms, backup)
+        assert min(read_counters(restored)) > max(read_counters(running))
+        assert warnings == []
+        running = restored
+        work_for_a_day(running, now_ms)
+
+
+def test_counters_are_exact_in_javascript_for_two_centuries(restore_at):
+    restored, _ = restore_at(NOW_MS + 200 * 365 * DAY_MS, StateMachine())
+    assert max(read_counters(restored)) < 2**53
+
+
+def test_restore_warns_about_a_clock_that_is_behind_the_backup(restore_at):
+    running, _ = restore_at(NOW_MS, StateMachine())
+    work_for_a_day(running, NOW_MS)
+    restored, (warning,) = restore_at(0, running)
+    assert min(read_counters(restored)) >= max(read_counters(running))
+    assert warning.startswith("the clock of this machine is behind the time of the backup")
+
+
+def test_counters_advance_after_a_restore_with_a_clock_in_the_future(restore_at):
+    backup, _ = restore_at(NOW_MS + 1000 * DAY_MS, StateMachine())
+    backup.now_ms = NOW_MS
+    restored, _ = restore_at(NOW_MS + DAY_MS, backup)
+    work_for_a_day(backup, NOW_MS)
+    assert min(read_counters(restored)) > max(read_counters(backup))
