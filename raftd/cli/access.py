@@ -24,6 +24,7 @@ from raftd.cli.output import (
 from raftd.cli.values import Callback, check_does_not_exist, read_secret, write_secret
 from raftd.client.connection import NotAuthorized, Unreachable
 from raftd.errors import CommandRefused, ConfigError, RaftdError
+from raftd.jobs.access import Access, Token, User, removes_access
 from raftd.jobs.replies import AccessChanged, AccessRefused
 from raftd.jobs.rights import (
     ALL_TUBES,
@@ -40,6 +41,7 @@ from raftd.jobs.rights import (
     Right,
     SetPassword,
     SetQuota,
+    find_operator_methods,
 )
 from raftd.passwords import MAX_PASSWORD_BYTES, hash_password, hash_token, new_salt, new_token
 from raftd.wire.checks import find_access_problem
@@ -59,6 +61,10 @@ _ERRORS = {
     "no-operator": "at least one user must have the right to operate the cluster. To create the "
     "first user, run `raftd init`",
 }
+_LOCKOUT = (
+    "this would leave no operator with a non-expiring token, or with a password and TLS, so the "
+    "cluster might no longer be manageable. To continue anyway, use --force"
+)
 
 
 def _parse_duration_ms(ctx: click.Context, param: click.Parameter, value: str | None) -> int:
@@ -96,14 +102,37 @@ def _grant_arguments(command: Callback) -> Callback:
     return user(right(tubes(command)))
 
 
-def _change_access(cluster: Cluster, *changes: Change) -> None:
+def _change_access(cluster: Cluster, *changes: Change, force: bool = False) -> None:
     """Apply all changes atomically. Raises CommandRefused if they are rejected."""
     problem = find_access_problem(list(changes))
     if problem:
         raise CommandRefused(problem)
-    reply: object = cluster.request(ChangeAccessRequest(1, list(changes)), object)
+    if not force and any(map(removes_access, changes)):
+        _check_changed(_try_on_copy(cluster, list(changes)))
+    _check_changed(cluster.request(ChangeAccessRequest(1, list(changes), force), object))
+
+
+def _try_on_copy(cluster: Cluster, changes: list[Change]) -> AccessChanged | AccessRefused:
+    """Apply the changes to a copy of the users, and return the reply.
+
+    Below feature level 8, the cluster does not check that an operator can still log in.
+    """
+    access = Access()
+    for info in _request_users(cluster, ""):
+        tokens = {
+            token.name: Token(f"{info.name} {token.name}".encode(), 0, token.left_ms is not None)
+            for token in info.tokens
+        }
+        password = Password(b"", b"") if info.has_password else None
+        access.replace(info.name, User(info.name, 0, password, info.grants, tokens))
+    return access.change(changes, 0, 0, find_operator_methods(cluster.tls is not None))
+
+
+def _check_changed(reply: object) -> None:
+    """Raise CommandRefused if the changes were rejected."""
     if isinstance(reply, AccessRefused):
-        raise CommandRefused(_ERRORS[reply.reason].format(user=reply.user))
+        messages = _ERRORS | {"no-operator": _LOCKOUT} if reply.user else _ERRORS
+        raise CommandRefused(messages[reply.reason].format(user=reply.user))
     check_reply(reply, AccessChanged)
 
 
@@ -153,35 +182,10 @@ def _print_token(token: str, path: str | None) -> None:
     )
 
 
-def _check_operator_remains(cluster: Cluster, name: str, token: str | None) -> None:
-    """Raise CommandRefused if removing a credential would lock out all operators.
-
-    `token` names the token to remove from the user `name`. If it is None, the user is removed. At
-    least one operator must keep a password or a non-expiring token. Certificates are ignored,
-    because the cluster has no record of them.
-    """
-    for user in _request_users(cluster, ""):
-        if Grant(Right.OPERATE, ALL_TUBES) not in user.grants:
-            continue
-        if user.name == name and token is None:
-            continue
-        tokens = [
-            info
-            for info in user.tokens
-            if info.left_ms is None and (user.name, info.name) != (name, token)
-        ]
-        if user.has_password or tokens:
-            return
-    raise CommandRefused(
-        "this would leave no operator with a password or a non-expiring token: without TLS, the "
-        "cluster could no longer be managed. To continue anyway, use --force"
-    )
-
-
 _FORCE = click.option(
     "--force",
     is_flag=True,
-    help="Continue even if this leaves no operator with a password or a non-expiring token.",
+    help="Continue even if this leaves no operator who can log in.",
 )
 
 
@@ -231,9 +235,7 @@ def user_add(name: str, cluster: Cluster) -> None:
 @admin_options()
 def user_remove(name: str, force: bool, cluster: Cluster) -> None:
     """Remove the user NAME with their tokens and grants, and log out their connections."""
-    if not force:
-        _check_operator_remains(cluster, name, None)
-    _change_access(cluster, RemoveUser(name))
+    _change_access(cluster, RemoveUser(name), force=force)
 
 
 @user.command("list", short_help="List the users.")
@@ -325,8 +327,11 @@ def _describe_grants(grants: list[Grant], is_denied: bool) -> str:
     help="File whose first line is the password.  [default: prompt for the password]",
 )
 @click.option("--remove", is_flag=True, help="Remove the password.")
+@_FORCE
 @admin_options()
-def user_passwd(name: str, password_file: str | None, remove: bool, cluster: Cluster) -> None:
+def user_passwd(
+    name: str, password_file: str | None, remove: bool, force: bool, cluster: Cluster
+) -> None:
     """Set the password of the user NAME (8 to 1,024 bytes).
 
     The password stays on this machine: the cluster receives only a hash (scrypt). Clients can use
@@ -351,7 +356,7 @@ def user_passwd(name: str, password_file: str | None, remove: bool, cluster: Clu
             )
         salt = new_salt()
         password = Password(salt, hash_password(text, salt))
-    _change_access(cluster, SetPassword(name, password))
+    _change_access(cluster, SetPassword(name, password), force=force)
 
 
 @user.command("quota", short_help="Set or show a user's quota.")
@@ -432,9 +437,7 @@ def token_revoke(user: str, name: str, force: bool, cluster: Cluster) -> None:
 
     NAME defaults to "first".
     """
-    if not force:
-        _check_operator_remains(cluster, user, name)
-    _change_access(cluster, RemoveToken(user, name))
+    _change_access(cluster, RemoveToken(user, name), force=force)
 
 
 @click.command(short_help="Grant a right to a user.")
@@ -442,8 +445,9 @@ def token_revoke(user: str, name: str, force: bool, cluster: Cluster) -> None:
 @click.option(
     "--deny", is_flag=True, help="Deny the right. A denial takes precedence over all grants."
 )
+@_FORCE
 @admin_options()
-def grant(user: str, right: str, tubes: str, deny: bool, cluster: Cluster) -> None:
+def grant(user: str, right: str, tubes: str, deny: bool, force: bool, cluster: Cluster) -> None:
     """Grant USER a right on the tubes that match TUBES.
 
     TUBES is a name or a pattern with one *, which matches any characters.
@@ -456,7 +460,7 @@ def grant(user: str, right: str, tubes: str, deny: bool, cluster: Cluster) -> No
              set policies and schedules; replay dead letters
     operate  manage users, cluster members, leadership and backups
     """
-    _change_access(cluster, AddGrant(user, Grant(Right(right), tubes, deny)))
+    _change_access(cluster, AddGrant(user, Grant(Right(right), tubes, deny)), force=force)
     click.echo(f"{'denied' if deny else 'granted'} {right} on {tubes} to user {user}")
 
 
@@ -465,10 +469,11 @@ def grant(user: str, right: str, tubes: str, deny: bool, cluster: Cluster) -> No
 @click.option(
     "--deny", is_flag=True, help="Revoke a denial that was created with `raftd grant --deny`."
 )
+@_FORCE
 @admin_options()
-def revoke(user: str, right: str, tubes: str, deny: bool, cluster: Cluster) -> None:
+def revoke(user: str, right: str, tubes: str, deny: bool, force: bool, cluster: Cluster) -> None:
     """Revoke the grant that exactly matches USER, RIGHT and TUBES.
 
     The change takes effect immediately, even on open connections.
     """
-    _change_access(cluster, RemoveGrant(user, Grant(Right(right), tubes, deny)))
+    _change_access(cluster, RemoveGrant(user, Grant(Right(right), tubes, deny)), force=force)

@@ -1,12 +1,14 @@
 """The replicated state of users, their permissions and the audit log (docs/security.md).
 
 Authentication is disabled until the first user is added. It cannot be disabled again: the last
-administrator cannot be removed.
+administrator cannot be removed, and cannot lose their last usable credential by accident.
 """
 
 from __future__ import annotations
 
 from collections import Counter, deque
+from collections.abc import Collection
+from itertools import chain
 
 import msgspec
 
@@ -56,6 +58,17 @@ class User(msgspec.Struct, gc=False):
         grants = [grant for grant in self.grants if grant.right is right]
         return any(grant.tubes == ALL_TUBES for grant in grants) and not any(
             grant.is_denied for grant in grants
+        )
+
+    def can_operate(self, methods: Collection[g.AuthMethod], login: Login | None) -> bool:
+        """Return whether the user is an operator who can keep logging in with one of `methods`.
+
+        The cluster has no record of certificates, so only the certificate of `login` counts.
+        """
+        return self.is_allowed_everywhere(Right.OPERATE) and (
+            ("token" in methods and any(not token.expires_ms for token in self.tokens.values()))
+            or ("password" in methods and self.password is not None)
+            or ("certificate" in methods and login == Login("certificate", self.name))
         )
 
     def copy(self) -> User:
@@ -171,9 +184,18 @@ class Access:
         return login.how == "node" or self.users[name].is_allowed_everywhere(right)
 
     def change(
-        self, changes: list[g.Change], now_ms: int, index: int
+        self,
+        changes: list[g.Change],
+        now_ms: int,
+        index: int,
+        methods: Collection[g.AuthMethod] = (),
+        login: Login | None = None,
     ) -> r.AccessChanged | r.AccessRefused:
-        """Apply the changes atomically. `index` is the index of the log entry."""
+        """Apply the changes atomically. `index` is the index of the log entry.
+
+        Unless `methods` is empty, the changes must not lock out all operators that use these
+        methods. `login` belongs to the client that makes the changes.
+        """
         changed: dict[str, User | None] = {}
         digests: set[bytes] = set()
         for change in changes:
@@ -191,6 +213,8 @@ class Access:
         added = sum((user is not None) - (name in self.users) for name, user in changed.items())
         if len(self.users) + added > MAX_USERS:
             return r.AccessRefused("too-many", "")
+        if methods and (name := self._find_locked_out(changes, changed, methods, login)):
+            return r.AccessRefused("no-operator", name)
         has_new_operator = any(
             user is not None and user.is_allowed_everywhere(Right.OPERATE)
             for user in changed.values()
@@ -200,6 +224,36 @@ class Access:
         for name, user in changed.items():
             self.replace(name, user)
         return r.AccessChanged()
+
+    def _find_locked_out(
+        self,
+        changes: list[g.Change],
+        changed: dict[str, User | None],
+        methods: Collection[g.AuthMethod],
+        login: Login | None,
+    ) -> str:
+        """Return the name of an operator whom the changes lock out, or "" if an operator remains.
+
+        Changes that take nothing from an operator are harmless, unless they enable authentication.
+        """
+        if "node" in methods and login is not None and login.how == "node":
+            return ""
+        if self.is_enabled:
+            affected = [
+                change.user
+                for change in changes
+                if change.user in self._operators and removes_access(change)
+            ]
+        else:
+            affected = [
+                name
+                for name, user in changed.items()
+                if user is not None and user.is_allowed_everywhere(Right.OPERATE)
+            ]
+        unchanged = (self.users[name] for name in self._operators if name not in changed)
+        users = chain(filter(None, changed.values()), unchanged)
+        is_locked_out = affected and not any(user.can_operate(methods, login) for user in users)
+        return affected[0] if is_locked_out else ""
 
     def can_declare_tube(self, login: Login | None, now_ms: int) -> bool:
         """Return whether the user's quota allows declaring another tube."""
@@ -236,6 +290,16 @@ class Access:
         """Return the user if their put rate is limited, otherwise None."""
         user = self.users.get(self.find_user(login, now_ms) or "")
         return user if user and (user.quota.jobs_per_s or user.quota.bytes_per_s) else None
+
+
+def removes_access(change: g.Change) -> bool:
+    """Return whether the change takes a credential or the right to operate from its user."""
+    match change:
+        case g.RemoveUser() | g.RemoveToken() | g.SetPassword(password=None):
+            return True
+        case g.AddGrant(grant=grant) | g.RemoveGrant(grant=grant):
+            return grant.right is Right.OPERATE and grant.is_denied == (type(change) is g.AddGrant)
+    return False
 
 
 def _find_refill_times_us(user: User, jobs: int, size_bytes: int, now_us: int) -> tuple[int, int]:

@@ -15,7 +15,7 @@ from raftd.jobs import operations
 from raftd.jobs.levels import Since
 from raftd.jobs.operations import NewJob
 from raftd.jobs.policy import PolicyChange
-from raftd.jobs.rights import Change, Login
+from raftd.jobs.rights import AuthMethod, Change, Login
 
 
 class _Command(
@@ -265,11 +265,16 @@ class Operate(_Command, frozen=True, tag=29):
 
 
 class ChangeAccess(_Command, frozen=True, tag=30):
-    """Apply user and permission changes atomically."""
+    """Apply user and permission changes atomically.
+
+    `methods` are the authentication methods that the client can use on its connection. The changes
+    must not leave all operators unable to log in with one of them. An empty value skips this check.
+    """
 
     since = 5
 
     changes: list[Change]
+    methods: Annotated[tuple[AuthMethod, ...], Since(8, is_optional=True)] = ()
 
 
 class ReleaseSessions(_Command, frozen=True, tag=31):

@@ -89,6 +89,11 @@ class Tubes:
 AuthMethod = Literal["token", "password", "certificate", "local", "node"]
 
 
+def find_operator_methods(is_secure: bool) -> tuple[AuthMethod, ...]:
+    """Return the methods with which an operator can log in, with or without TLS."""
+    return ("token", "password", "certificate", "node") if is_secure else ("token",)
+
+
 class Login(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
     """A client's credentials.
 
@@ -170,7 +175,8 @@ Change = (
     AddUser | RemoveUser | SetPassword | AddGrant | RemoveGrant | AddToken | RemoveToken | SetQuota
 )
 
-#: Reason why changes were rejected. `no-operator`: the cluster would have no administrator.
+#: Reason why changes were rejected. `no-operator`: no user would have the right to operate the
+#: cluster or, if the reply names a user, no operator would be able to log in.
 AccessProblem = Literal[
     "no-user", "user-exists", "no-token", "token-exists", "no-grant", "too-many", "no-operator"
 ]

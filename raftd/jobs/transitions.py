@@ -46,7 +46,9 @@ def _change_access(
     queue: Queue, session: Session, command: c.ChangeAccess
 ) -> r.AccessChanged | r.AccessRefused:
     user = audit.find_user(queue, session)  # the change can remove the user
-    reply = queue.access.change(command.changes, queue.now_ms, queue.applied_index)
+    reply = queue.access.change(
+        command.changes, queue.now_ms, queue.applied_index, command.methods, session.login
+    )
     if type(reply) is r.AccessChanged:
         for action, target in audit.describe_changes(command.changes):
             audit.record(queue, session, action, target, user, queue.access.records)

@@ -17,6 +17,7 @@ from raftd.jobs import operations
 from raftd.jobs import replies as r
 from raftd.jobs.budget import CRON_STEPS, LONG_REPLY_STEPS
 from raftd.jobs.levels import downgrade, required_level
+from raftd.jobs.rights import find_operator_methods
 from raftd.limits import (
     MAX_SILENCE_S,
     MAX_WAITING_RESERVES,
@@ -39,7 +40,7 @@ from raftd.server.client_operations import DRAINING, describe, find_rejection, m
 from raftd.server.client_reads import READS, make_query
 from raftd.server.limiter import ConnectionLimiter
 from raftd.server.protocol import MAX_PENDING_REQUESTS, ConnectionFactory
-from raftd.server.sockets import is_host_unresponsive, shorten_keepalive
+from raftd.server.sockets import is_host_unresponsive, is_secure, shorten_keepalive
 from raftd.server.stats import Counters, overview
 from raftd.server.waiting import wait_for
 from raftd.wire import client as w
@@ -258,7 +259,8 @@ class ClientProtocol(HelloProtocol):
             return
         done = self._start_request(request.id)
         submit_login(self.session, self.permissions, self._reject_unauthenticated)
-        self.session.submit(c.ChangeAccess(self.session.number, request.changes), done)
+        methods = () if request.force else find_operator_methods(is_secure(self.transport))
+        self.session.submit(c.ChangeAccess(self.session.number, request.changes, methods), done)
         self.node.wake()
 
     # -- the session --------------------------------------------------------------------------

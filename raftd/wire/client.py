@@ -273,10 +273,12 @@ class AuditRequest(_Request, frozen=True, tag=32):
 class ChangeAccessRequest(_Request, frozen=True, tag=34):
     """Apply user and permission changes atomically.
 
-    The reply is an `AccessChanged` or an `AccessRefused`.
+    With `force`, they are applied even if no operator can log in afterwards. The reply is an
+    `AccessChanged` or an `AccessRefused`.
     """
 
     changes: list[Change]
+    force: bool = False
 
 
 class WhoAmIRequest(_Request, frozen=True, tag=33):

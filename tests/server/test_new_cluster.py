@@ -9,7 +9,7 @@ import msgspec
 
 from raftd.jobs import commands as c
 from raftd.jobs.replies import AccessChanged
-from raftd.jobs.rights import ALL_TUBES, AddGrant, AddUser, Grant, Right
+from raftd.jobs.rights import ALL_TUBES, AddGrant, AddToken, AddUser, Grant, Right
 from raftd.sim.cluster import SimCluster
 from raftd.wire import client as w
 from raftd.wire.frames import FrameDecoder
@@ -71,5 +71,6 @@ def test_change_of_users_waits_until_all_nodes_have_connected():
     listener = Listeners(3, has_leader=False).client(host="127.0.0.1")
     listener.send(w.encode_hello(w.ClientHello("sim")), 1)
     changes = [AddUser("ada"), *(AddGrant("ada", Grant(right, ALL_TUBES)) for right in Right)]
+    changes.append(AddToken("ada", "first", bytes(32)))
     data = listener.send(w.encode_request(w.ChangeAccessRequest(1, changes)), 3_000)
     assert [type(response.reply) for response in decode_responses(data)] == [AccessChanged]

@@ -40,9 +40,9 @@ def recorded(kind: type[Any]) -> list[Any]:
 
 @messages
 def test_a_node_ignores_new_fields_of_messages(kind, decode):
-    message = recorded(kind)
-    known = decode(encode(message))
+    known = decode(encode(recorded(kind)))
     assert type(known) is kind
+    message = msgspec.msgpack.decode(encode(known))  # with the fields added since the recording
     assert decode(encode([*message, "new", {}])) == known
 
 
