@@ -19,6 +19,7 @@ from raftd.limits import MAX_APPLY_BYTES
 from raftd.node.admin import Administration, OnResult
 from raftd.node.admission import Admission
 from raftd.node.backups import OnBackup
+from raftd.node.catch_up import CatchUp
 from raftd.node.compaction import FREE_SPACE_TICKS, Compaction
 from raftd.node.config import NodeConfig
 from raftd.node.environment import Environment, Observer, Transport
@@ -110,6 +111,7 @@ class Node(NodeState):
             observer.message_logged,
         )
         self.ticks = Ticks(environment, self.raft, self._clocks, observer.message_logged)
+        self.catch_up = CatchUp(self.raft)
         self._next_poll_tick = 0
         self._stopped = False
         self._is_scheduled = False
@@ -320,6 +322,7 @@ class Node(NodeState):
         if is_poll:
             self._next_poll_tick = self.raft.tick_count + POLL_TICKS
             self._clocks.follow(self.raft.clock_ms())
+            self.catch_up.poll()
             self._settings.poll()
             self._proposals.poll(self.machine)
             self._schedules.poll(self.machine)

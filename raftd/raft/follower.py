@@ -39,6 +39,7 @@ class Follower:
             return
         self._accept_leader(sender, message.term)
         self.is_leader_confirmed = True
+        raft.leader_index = max(raft.leader_index, message.leader_commit, message.prev_log_index)
         raft.clock.leader_clock_received(message.term, message.clock_ms, raft.now_ms)
         if raft.is_installing:
             self.acknowledge(sender, message.read_round)
@@ -112,6 +113,7 @@ class Follower:
             raft.send(sender, reply)  # R8
             return
         self._accept_leader(sender, message.term)
+        raft.leader_index = max(raft.leader_index, snapshot.index)
         if raft.is_installing:
             return
         raft.commit_snapshot(snapshot)

@@ -36,6 +36,7 @@ class Leader:
         self._heartbeat_elapsed_ticks = 0
         self._heartbeat_sent_ms = raft.now_ms
         raft.first_index_in_term = raft.tail_certain_index = raft.log.last_index + 1
+        raft.leader_index = raft.first_index_in_term
 
     # -- proposals ----------------------------------------------------------------------------
 

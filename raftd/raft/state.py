@@ -56,6 +56,8 @@ class RaftState:
         self.is_leader = False
         #: The leader of this term, or 0.
         self.leader = 0
+        #: An index that the log of this term's leader is known to have reached, or 0.
+        self.leader_index = 0
         self.clock = LogClock()
         self.now_ms = 0
         self.wall_ms = 0
@@ -139,7 +141,7 @@ class RaftState:
         """Start `term` with a vote for `voted_for`, or without a vote if it is 0."""
         self.term, self.voted_for = term, voted_for
         self.writes.is_hard_state_new = True
-        self.tail_certain_index = 0
+        self.tail_certain_index = self.leader_index = 0
 
     def commit_snapshot(self, snapshot: Snapshot) -> None:
         """Commit all entries up to the last one in the leader's snapshot (R29).

@@ -17,8 +17,6 @@ from twisted.python.failure import Failure
 from raftd.limits import HELLO_TIMEOUT_S, MAX_HELLO_FRAME_BYTES
 from raftd.node.loop import Node
 
-#: Maximum number of committed entries that a node can have left to apply and still be ready.
-READY_LAG_ENTRIES = 10_000
 #: Maximum number of open connections. Above this limit, the oldest is closed, so that idle clients
 #: cannot block probes.
 MAX_PROBES = 8
@@ -35,9 +33,8 @@ def find_unready_reason(node: Node, is_draining: bool, needs_leader: bool = True
         return "the node is draining"
     if needs_leader and not raft.leader:
         return "no leader is known"
-    lag = raft.log.commit_index - node.machine.applied_index
     is_joining = node.config.has_slots and raft.node not in raft.voters
-    if raft.is_installing or lag > READY_LAG_ENTRIES or is_joining:
+    if node.catch_up.is_behind() or is_joining:
         return "the node is catching up"
     return ""
 

@@ -51,13 +51,11 @@ class Operations:
 
     def _serve_readiness(self, call: HttpRequest) -> None:
         """Report whether clients should use this node."""
-        raft, machine = self._node.raft, self._node.machine
-        lag = raft.log.commit_index - machine.applied_index
         needs_leader = "exclude=leader" not in call.query.split("&")
         reason = find_unready_reason(self._node, self._counters.draining, needs_leader)
         fields: dict[str, object] = {"ready": not reason, "reason": reason}
         if not self._node.has_users:
-            fields |= {"leader": raft.leader, "lag": lag}
+            fields |= {"leader": self._node.raft.leader, "lag": self._node.catch_up.lag_entries}
         problems = self._counters.find_peer_problems()
         if problems and can_read_everything(self._node, call.login) and not call.has_unknown_host:
             fields["peer_problems"] = problems

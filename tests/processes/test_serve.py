@@ -131,7 +131,7 @@ def test_health_listener_serves_only_probes_without_tls(tmp_path):
         for _ in range(2 * MAX_PROBES):
             stack.enter_context(socket.create_connection((address["host"], address["health"])))
             assert probe(address, "/readyz") == 503
-        assert probe(address, "/readyz?exclude=leader", "HEAD") == 200
+        wait_for(lambda: probe(address, "/readyz?exclude=leader", "HEAD") == 200)
         assert probe(address, "/metrics") == 404
         assert probe(address, "/healthz", "POST") == 405
         assert probe(address, "/healthz?" + "x" * 10_000) is None
