@@ -74,6 +74,10 @@ class TooOld(StorageError):
     """The cluster uses features that this version of raftd does not support."""
 
 
+class Retired(StorageError):
+    """No node may use the data directory again, for example because it is an outdated copy."""
+
+
 class CorruptionError(StorageError):
     """Stored data is damaged. Nothing was changed. The message contains the file and the offset."""
 

@@ -292,6 +292,12 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True):
     #: Number of committed entries that are applied at a time.
     apply_entries: int = 512
 
+    # detection of rolled-back disks (`node/positions.py`)
+    #: Milliseconds between reports of a node's position to its peers.
+    position_report_ms: int = 1_000
+    #: Milliseconds between writes of the peers' positions. Each write delays the log by two fsyncs.
+    position_store_ms: int = 5_000
+
     # the gateway
     #: Maximum number of unapplied batches per gateway. A limit of 1 reduces throughput by a third;
     #: values above 4 do not improve it.

@@ -23,7 +23,7 @@ from twisted.python.failure import Failure
 
 from raftd.addresses import format_address
 from raftd.config import LISTENERS, Config
-from raftd.errors import TooOld
+from raftd.errors import Retired, TooOld
 from raftd.jobs.commands import Settings
 from raftd.limits import CLOCK_CHECK_S, LIMITS, TICK_MS, Limits
 from raftd.node.config import NodeConfig
@@ -50,6 +50,7 @@ from raftd.server.stats import Counters
 from raftd.server.timers import repeat
 from raftd.server.waiting import wait_for
 from raftd.storage.filesystem import RealFileSystem
+from raftd.storage.recovery import REPLACE_ADVICE
 from raftd.storage.slots import SlotDirectories, mark_removed
 from raftd.storage.store import Opened, Store
 from raftd.storage.vote import Identity
@@ -303,6 +304,14 @@ class RaftdService(service.MultiService):
         if isinstance(cause, TooOld):
             self._log.critical(
                 "FATAL: {error}. This node is exiting. No acknowledged data is lost", error=cause
+            )
+        elif isinstance(cause, Retired):
+            self._log.critical(
+                "FATAL: {error}. This node is exiting. {remedy}",
+                error=cause,
+                remedy=REPLACE_ADVICE
+                if self.config.auto_membership is None
+                else "When it is restarted, it joins the cluster with a new id",
             )
         elif isinstance(cause, OSError):
             self._log.critical(

@@ -43,6 +43,7 @@ PACKAGES: dict[str, tuple[set[str], bool]] = {
                 "raftd.jobs.replies",
                 "raftd.jobs.policy",
                 "raftd.jobs.rights",
+                "raftd.jobs.levels",
             ),
         },
         False,
@@ -148,6 +149,8 @@ PURE = (
     "raftd.node.job_events",
     "raftd.node.series",
     "raftd.node.statuses",
+    "raftd.node.catch_up",
+    "raftd.node.positions",
 )
 IMPURE_MODULES = {
     "os",
@@ -328,14 +331,14 @@ def test_code_does_not_compare_messages(module):
     assert module in MAY_COMPARE_TEXTS or not find_compared_texts(MODULES[module])
 
 
-@pytest.mark.parametrize("number", range(1, 36))
+@pytest.mark.parametrize("number", range(1, 37))
 def test_each_rule_has_a_test(number):
     pattern = re.compile(rf"def test_r{number:02d}_\w+|^# R{number}\b", re.MULTILINE)
     assert any(pattern.search(path.read_text()) for path in (ROOT / "tests").rglob("*.py"))
 
 
 @pytest.mark.parametrize(
-    "name", [*(f"R{number}" for number in range(1, 36)), *(f"I{number}" for number in range(1, 25))]
+    "name", [*(f"R{number}" for number in range(1, 37)), *(f"I{number}" for number in range(1, 25))]
 )
 def test_each_rule_and_invariant_is_documented(name):
     assert f"\n- **{name}**: " in (ROOT / "docs" / "rules.md").read_text()

@@ -41,6 +41,9 @@ class Transport(Protocol):
     def flush(self) -> None:
         """Send the messages that were queued in this iteration."""
 
+    def is_connected(self, node: int) -> bool:
+        """Return whether this node has accepted a connection with `node` that is still open."""
+
 
 class Observer(Protocol):
     """Receiver of events that are relevant to operators."""

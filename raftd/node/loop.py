@@ -14,6 +14,7 @@ from collections.abc import Callable
 from functools import partial, wraps
 from typing import TypeVar, cast
 
+from raftd.errors import Retired
 from raftd.jobs.commands import ATTEMPTS_LEVEL, Forward, ForwardRefused
 from raftd.limits import MAX_APPLY_BYTES
 from raftd.node.admin import Administration, OnResult
@@ -26,6 +27,7 @@ from raftd.node.environment import Environment, Observer, Transport
 from raftd.node.forwards import ForwardProposals
 from raftd.node.levels import FeatureLevels
 from raftd.node.members import MemberEvents
+from raftd.node.positions import Positions
 from raftd.node.proposals import LeaderProposals
 from raftd.node.reads import Reads
 from raftd.node.replica import Replica
@@ -43,6 +45,7 @@ from raftd.raft.messages import (
     AppendEntries,
     AppendEntriesReply,
     Message,
+    Position,
     TransferLeadership,
 )
 from raftd.raft.ready import Ready
@@ -55,6 +58,7 @@ from raftd.wire.peer import (
     PeerStatusReply,
     PeerStatusRequest,
     Refusal,
+    RefusalCode,
 )
 
 #: Ticks between polls for background work: leader proposals, snapshots and operator requests. An
@@ -124,6 +128,9 @@ class Node(NodeState):
         self._reads = Reads(self, self.wake)
         self._admission = Admission(config, self.raft, store)
         self.levels = FeatureLevels(self, environment.call_soon)
+        self.positions = Positions(
+            self, transport, self.levels, int(environment.wall_s() * 1e6), self.wake
+        )
         self._forwards = ForwardProposals(self.raft, self._refuse)
         self._proposals = LeaderProposals(
             config, self.raft, observer.gateway_timed_out, self._admission, self.levels
@@ -258,34 +265,48 @@ class Node(NodeState):
     def link_changed(self, peer: int) -> None:
         """Handle a new or lost connection to `peer`."""
         self.raft.link_changed(peer)
+        self.positions.store()  # a disk is rolled back while its node is disconnected
         if peer == self.raft.leader:
             self.gateway.resend()
         self.wake()
 
     def hello(self) -> Hello:
         """Return this node's Hello message for a new connection."""
-        return self._admission.hello()
+        return self.positions.complete(self._admission.hello())
 
     def handle_hello(self, hello: Hello, accept: Callable[[], None]) -> Refusal | None:
         """Process a newly connected peer's Hello message. Return a refusal, or None.
 
         `accept` is called once messages from the peer can be processed.
         """
-        refusal = self._admission.check(hello, self.machine)
+        refusal = self._admission.check(hello, self.machine) or self.positions.check(hello)
         if refusal is None:
+            self.positions.admitted(hello)
             self.levels.hello_received(hello.node, hello.level)
             self._admission.admit(hello, accept)
         return refusal
 
     def was_refused(self, refusal: Refusal) -> None:
         """Process a refusal from a peer."""
-        self._members.refused(refusal)
+        if refusal.code is RefusalCode.ROLLED_BACK:
+            self.retire(refusal.text)
+        else:
+            self._members.refused(refusal)
+
+    @guarded
+    def retire(self, reason: str) -> None:
+        """Stop at once, mark the data directory as unusable, and terminate the process."""
+        self._stopped = True
+        self.store.update_identity(
+            partial(self._environment.fail, Retired(reason)), is_retired=True
+        )
 
     def stop(self, stopped: Callable[[], None]) -> None:
         """Stop processing input, finish all pending writes, then call `stopped`."""
         if not self._stopped:
             self.ticks.set_time()
             self._clocks.save(self.raft.clock_ms())
+            self.positions.store()
         self._stopped = True
         self._timers.stop()
         self.store.close(stopped)
@@ -323,6 +344,7 @@ class Node(NodeState):
             self._next_poll_tick = self.raft.tick_count + POLL_TICKS
             self._clocks.follow(self.raft.clock_ms())
             self.catch_up.poll()
+            self.positions.poll(now_ms)
             self._settings.poll()
             self._proposals.poll(self.machine)
             self._schedules.poll(self.machine)
@@ -361,6 +383,9 @@ class Node(NodeState):
                 self.gateway.batch_refused(message, now_ms)
             case Admin() | AdminReply():
                 self._administration.receive(sender, message)
+            case Position():
+                self.positions.received(sender, message)
+                return
             case Refusal():
                 self.was_refused(message)
             case ClockRequest() | ClockReply():

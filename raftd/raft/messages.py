@@ -275,6 +275,20 @@ class AdminReply(msgspec.Struct, frozen=True, array_like=True, tag=25, gc=False)
     text: str
 
 
+class Position(msgspec.Struct, frozen=True, array_like=True, tag=35, gc=False):
+    """Report what the sender's data directory contains, so that a rollback can be detected (R36).
+
+    `started_us` is the wall clock time at which the sender's process started, and identifies that
+    process. All entries up to `index` are committed, and durable on the sender.
+    """
+
+    since = 8
+
+    started_us: int
+    incarnation: int
+    index: int
+
+
 Message = (
     PreVote
     | PreVoteReply

@@ -314,6 +314,9 @@ class PeerTransport:
             connection.outbox.clear()
             write_immediately(connection.transport, data)
 
+    def is_connected(self, node: int) -> bool:
+        return node in self._open
+
     # -- from the connections -----------------------------------------------------------------
 
     def opened(self, connection: PeerProtocol) -> None:

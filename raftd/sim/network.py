@@ -210,10 +210,14 @@ class Network:
         if end.process.alive:
             end.process.call_soon(end.process.node.link_changed, end.peer)
 
+    def has_accepted(self, node: int, other: int) -> bool:
+        """Return whether `node` has accepted the Hello of `other` on their current connection."""
+        connection = self._connections.get((min(node, other), max(node, other)))
+        return connection is not None and connection.ends[node].is_open
+
     def is_connected(self, node: int, other: int) -> bool:
         """Return whether both nodes have accepted each other's Hello."""
-        connection = self._connections.get((min(node, other), max(node, other)))
-        return connection is not None and all(end.is_open for end in connection.ends.values())
+        return self.has_accepted(node, other) and self.has_accepted(other, node)
 
     # -- frames -------------------------------------------------------------------------------
 

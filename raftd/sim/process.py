@@ -345,6 +345,9 @@ class Process:
     def flush(self) -> None:
         """Do nothing, because `send` does not buffer frames."""
 
+    def is_connected(self, node: int) -> bool:
+        return self.world.network.has_accepted(self.node_id, node)
+
     # -- Observer -----------------------------------------------------------------------------
 
     def log(self, line: str) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from raftd.errors import ADVICE, CorruptionError, StorageError
+from raftd.errors import ADVICE, CorruptionError, Retired, StorageError
 from raftd.note import Note
 from raftd.raft.membership import Membership, format_nodes
 from raftd.raft.messages import Configuration, Entry
@@ -15,9 +15,20 @@ from raftd.storage.records import Damage
 from raftd.storage.snapshots import Meta
 from raftd.storage.vote import Identity
 
+#: The remedy for an outdated data directory, without automatic membership.
+REPLACE_ADVICE = (
+    "Attach the current disk, or replace this node with `raftd member replace` "
+    "(docs/operations.md: Troubleshooting)"
+)
+
 
 def check_owner(directory: str, found: Identity, expected: Identity) -> None:
-    """Raise StorageError if the directory belongs to another node or cluster."""
+    """Raise StorageError if the directory is retired, or belongs to another node or cluster."""
+    if found.is_retired:
+        raise Retired(
+            f"{directory} is an outdated copy of the data of node {found.node}: the disk was "
+            f"rolled back or cloned. Nothing was changed. {REPLACE_ADVICE}"
+        )
     # Once the cluster is bootstrapped, its log defines the members, and the configuration file may
     # be outdated.
     if (found.node, found.cluster) == (expected.node, expected.cluster) and (

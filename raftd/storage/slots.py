@@ -66,6 +66,8 @@ class SlotDirectories:
         identity = VoteFile(self._fs, directory).read()
         if identity is None:
             raise CorruptionError(f"{directory}: neither vote.a nor vote.b is readable. {ADVICE}")
+        if identity.is_retired:
+            return None
         if directory != f"{self._parent}/{identity.node}":
             raise StorageError(
                 f"{directory} contains the data of node {identity.node}, "
@@ -83,7 +85,7 @@ class SlotDirectories:
         self._fs.make_directory(self._new)
         self._fs.lock(f"{self._new}/lock")
         old = self.find()
-        if old is not None and self._fs.exists(f"{old}/{_REMOVED_MARK}"):
+        if old is not None and self.read_identity() is None:
             owner = VoteFile(self._fs, old).read() or Identity()
             self._fs.rename(old, f"{self._removed_prefix}{owner.cluster_id.hex()}-{owner.node}")
         identity = self._vote.read()

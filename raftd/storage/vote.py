@@ -13,6 +13,7 @@ from zlib import crc32
 import msgspec
 
 from raftd.errors import UNDECODABLE, CorruptionError
+from raftd.raft.messages import Position
 from raftd.storage.filesystem import FileSystem, write_and_sync
 
 _MAGIC = b"raftdvot"
@@ -49,6 +50,9 @@ class Identity(msgspec.Struct, frozen=True):
     - `has_users` records whether the cluster has had users. A new process, which does not know the
       state yet, must not treat unauthenticated clients as operators.
     - `clocks` is None until the node knows log time.
+    - `positions` are the latest positions that other nodes have reported, and `reports_position`
+      is whether this node may have reported its own (R36).
+    - `is_retired` means that no node may use this directory again.
 
     Older versions of raftd ignore and drop unknown fields.
     """
@@ -68,6 +72,9 @@ class Identity(msgspec.Struct, frozen=True):
     peers: dict[int, bytes] = {}
     has_users: bool = False
     clocks: ClockReadings | None = None
+    positions: dict[int, Position] = {}
+    reports_position: bool = False
+    is_retired: bool = False
 
 
 _encoder = msgspec.msgpack.Encoder()

@@ -7,18 +7,21 @@ and clock and status requests.
 from __future__ import annotations
 
 from enum import IntEnum
+from typing import Annotated
 
 import msgspec
 
 from raftd.errors import UNDECODABLE, FrameError
 from raftd.jobs.commands import GatewayMessage
-from raftd.raft.messages import Admin, AdminReply, Message
+from raftd.jobs.levels import Since
+from raftd.raft.messages import Admin, AdminReply, Message, Position
 from raftd.wire.frames import decode_body, frame
 
 _MAGIC = b"raftd-peer"
 #: A node refuses connections from nodes with a different protocol version. Messages that were added
 #: within a version require a feature level (`jobs/commands.py`).
 VERSION = 2
+_SHORT_HELLO_FIELDS = 7
 
 
 class Hello(msgspec.Struct, frozen=True, array_like=True):
@@ -27,6 +30,9 @@ class Hello(msgspec.Struct, frozen=True, array_like=True):
     `cluster_id` is empty until the node knows that the cluster's first log entry is committed.
     `voters` lists the node's configured voters, in ascending order. `level` is the highest feature
     level that the node supports.
+
+    The last three fields are compared with the node's `Position`. They are omitted until the
+    cluster has reached their feature level, because nodes at level 6 reject them.
     """
 
     cluster: str
@@ -36,6 +42,9 @@ class Hello(msgspec.Struct, frozen=True, array_like=True):
     incarnation: int
     directory_id: bytes
     level: int
+    started_us: Annotated[int, Since(8)] = 0
+    last_index: Annotated[int, Since(8)] = 0
+    uncertain: Annotated[bool, Since(8)] = False
 
 
 class RefusalCode(IntEnum):
@@ -53,6 +62,8 @@ class RefusalCode(IntEnum):
     REMOVED_UNCOMMITTED = 7
     TOO_OLD = 8
     OTHER_DIRECTORY = 9
+    #: The receiver runs on an outdated copy of its data, so it must shut down. Since level 8.
+    ROLLED_BACK = 10
 
 
 class Refusal(msgspec.Struct, frozen=True, array_like=True, tag=30):
@@ -114,6 +125,7 @@ PeerMessage = (
     | GatewayMessage
     | Admin
     | AdminReply
+    | Position
     | Refusal
     | ClockRequest
     | ClockReply
@@ -126,7 +138,8 @@ _decoder: msgspec.msgpack.Decoder[PeerMessage] = msgspec.msgpack.Decoder(PeerMes
 
 
 def encode_hello(hello: Hello) -> bytes:
-    return frame(_MAGIC + bytes([VERSION]) + _encoder.encode(hello))
+    fields = msgspec.structs.astuple(hello)[: None if hello.started_us else _SHORT_HELLO_FIELDS]
+    return frame(_MAGIC + bytes([VERSION]) + _encoder.encode(fields))
 
 
 def decode_hello(body: bytes) -> Hello:
