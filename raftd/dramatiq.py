@@ -9,11 +9,12 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
+from functools import partial
 from typing import Any
 from uuid import uuid4
 
-from dramatiq import Broker, Consumer, Message, MessageProxy, Middleware
+from dramatiq import Actor, Broker, Consumer, Message, MessageProxy, Middleware
 from dramatiq.errors import (
     ConnectionClosed,
     DecodeError,
@@ -21,8 +22,17 @@ from dramatiq.errors import (
     QueueJoinTimeout,
     QueueNotFound,
 )
+from dramatiq.middleware import TimeLimit
 
-from raftd.client import Client, Job
+from raftd.client import Client, Job, TooLarge
+from raftd.client.attempts import (
+    Attempt,
+    current_attempt,
+    is_temporary,
+    publish,
+    record_errors,
+    report_unpublished,
+)
 from raftd.client.brokers import (
     MAX_PREFETCH,
     TASK_TTR_S,
@@ -44,6 +54,22 @@ def _convert_errors() -> Iterator[None]:
         raise ConnectionClosed(str(error)) from error
 
 
+class _Attempt(Attempt):
+    """One execution of a message's actor, including its middleware."""
+
+    def __init__(self, message: Message) -> None:
+        # The barrier of a group opens only once, so a second attempt would send no callback.
+        super().__init__(can_repeat="group_completion_uuid" not in message.options)
+        self.message_id = message.message_id
+        self.has_actor_ended = False
+
+
+def _find_attempt() -> _Attempt | None:
+    """Return the current attempt if its actor has ended, so that only middleware is running."""
+    attempt = current_attempt.get()
+    return attempt if isinstance(attempt, _Attempt) and attempt.has_actor_ended else None
+
+
 class RaftdBroker(Broker):
     """A broker for the cluster at `url`, or at `$RAFTD_URL`.
 
@@ -61,7 +87,29 @@ class RaftdBroker(Broker):
     def emit_before(self, signal: str, *arguments: Any, **options: Any) -> None:
         if signal == "worker_boot":
             self._worker_threads = min(arguments[0].worker_threads, MAX_PREFETCH)
+        elif signal == "process_message" and isinstance(arguments[0], _Message):
+            current_attempt.set(arguments[0].attempt)
         super().emit_before(signal, *arguments, **options)
+
+    def emit_after(self, signal: str, *arguments: Any, **options: Any) -> None:
+        if signal in ("process_message", "skip_message") and isinstance(arguments[0], _Message):
+            self._actor_ended(arguments[0], options.get("exception"))
+        super().emit_after(signal, *arguments, **options)
+        if signal in ("ack", "nack"):
+            current_attempt.set(None)
+
+    def _actor_ended(self, message: _Message, exception: BaseException | None) -> None:
+        message.attempt.has_actor_ended = True
+        if exception is None:
+            message.attempt.error = None  # the actor has handled the error
+        # If the time limit interrupted middleware that waits to publish, the thread would exit.
+        for middleware in self.middleware:
+            if isinstance(middleware, TimeLimit):
+                middleware.after_process_message(self, message)
+
+    def get_actor(self, actor_name: str) -> Actor:
+        with record_errors() if _find_attempt() else nullcontext():  # the actor of a callback
+            return super().get_actor(actor_name)
 
     @property
     def client(self) -> Client:
@@ -82,18 +130,37 @@ class RaftdBroker(Broker):
 
     def enqueue(self, message: Message, *, delay: int | None = None) -> Message:
         """Put a message, which becomes ready after `delay` milliseconds."""
-        self.emit_before("enqueue", message, delay)
-        with _convert_errors():
-            self.client.put(
-                message.queue_name,
-                message.encode(),
-                delay=(delay or 0) / 1000,
-                ttr=TASK_TTR_S,
-                priority=to_priority(message.options.get("broker_priority")),
-                key=str(uuid4()),
-            )
+        attempt = _find_attempt()
+        with _convert_errors(), record_errors():
+            self.emit_before("enqueue", message, delay)
+            if attempt is not None and attempt.message_id == message.message_id:
+                self._put_retry(message, delay)
+                attempt.error = None  # the retry publishes all messages again
+            else:
+                self._put(message, delay)
         self.emit_after("enqueue", message, delay)
         return message
+
+    def _put_retry(self, message: Message, delay: int | None) -> None:
+        try:
+            self._put(message, delay)
+        except TooLarge:
+            if not message.options.pop("traceback", None):
+                raise
+            self._put(message, delay)
+
+    def _put(self, message: Message, delay: int | None) -> None:
+        client = self.client
+        put = partial(
+            client.put,
+            message.queue_name,
+            message.encode(),
+            delay=(delay or 0) / 1000,
+            ttr=TASK_TTR_S,
+            priority=to_priority(message.options.get("broker_priority")),
+            key=str(uuid4()),
+        )
+        publish(client, put)
 
     def consume(self, queue_name: str, prefetch: int = 1, timeout: int = 30_000) -> Consumer:
         return _Consumer(self, queue_name, prefetch, timeout / 1000)
@@ -136,11 +203,27 @@ class _Message(MessageProxy):
     def __init__(self, job: Job) -> None:
         super().__init__(Message.decode(job.body))
         self.job = job
-        self.error: BaseException | str = ""
+        self.error = ""
+        self.attempt = _Attempt(self)
 
     def stuff_exception(self, exception: BaseException) -> None:
         super().stuff_exception(exception)
         self.error = f"{type(exception).__name__}: {exception}"
+
+    def finish(self, has_failed: bool) -> None:
+        """Delete the job, unless the message has failed or could not publish another message."""
+        self.attempt.can_repeat = False
+        if (error := self.attempt.error) is not None:
+            text = report_unpublished(self.job.id, error)
+            text += f"; the actor raised {self.error}" if self.error else ""
+            if is_temporary(error) and not has_failed:
+                self.job.fail(text, default_backoff=True, wait=False)
+            else:
+                self.job.bury(text, wait=False)
+        elif has_failed:
+            self.job.bury(self.error, wait=False)
+        else:
+            self.job.delete(wait=False)
 
 
 class _Consumer(Consumer):
@@ -168,12 +251,12 @@ class _Consumer(Consumer):
                 return None
 
     def ack(self, message: _Message) -> None:
-        message.job.delete(wait=False)
+        message.finish(has_failed=False)
 
     def nack(self, message: _Message) -> None:
         """Bury a message that has failed permanently. Ignore messages from other sources."""
         if isinstance(message, _Message):
-            message.job.bury(message.error, wait=False)
+            message.finish(has_failed=True)
 
     def requeue(self, messages: Iterable[_Message]) -> None:
         for message in messages:

@@ -9,7 +9,10 @@ import pytest
 
 dramatiq = pytest.importorskip("dramatiq", reason="requires pip install 'raftd[dramatiq]'")
 
+from dramatiq.middleware import TimeLimit  # noqa: E402
+
 from raftd.bench.local import wait_for  # noqa: E402
+from raftd.client import TooLarge  # noqa: E402
 from raftd.dramatiq import RaftdBroker  # noqa: E402
 
 WAIT_MS = 10_000
@@ -114,3 +117,73 @@ def test_messages_can_be_sent_to_actors_of_other_programs(broker):
 def test_only_declared_queues_can_be_joined(broker):
     with pytest.raises(dramatiq.QueueNotFound):
         broker.join("undeclared")
+
+
+def test_retry_omits_a_traceback_that_does_not_fit(broker, worker, raftd):
+    calls = []
+
+    def work(text):
+        calls.append(text)
+        raise ValueError("x" * 10_000)
+
+    options = {"queue_name": "traceback", "max_retries": 1, "min_backoff": 1}
+    dramatiq.actor(work, broker=broker, **options).send("x" * 60_000)
+    broker.join("traceback", timeout=WAIT_MS)
+    assert len(calls) == 2
+    assert raftd.peek_next("traceback", "buried").error.startswith("ValueError: xxx")
+
+
+def test_message_is_kept_if_its_retry_finds_no_room(broker, worker, raftd, monkeypatch):
+    """The message fills the tube itself."""
+    monkeypatch.setattr("raftd.client.attempts.ROOM_TIMEOUT_S", 0.05)
+
+    def work():
+        raise ValueError("again")
+
+    raftd.set_policy("own-room", {"max_jobs": 1, "max_attempts": 2})
+    dramatiq.actor(work, broker=broker, queue_name="own-room").send()
+    broker.join("own-room", timeout=WAIT_MS)
+    job = raftd.peek_next("own-room", "buried")
+    assert job.attempts == 2
+    assert "TubeFull" in job.error
+    assert job.error.endswith("the actor raised ValueError: again")
+
+
+@pytest.mark.parametrize(
+    ("callback", "error"), [("missing", "ActorNotFound"), ("work", "TypeError")]
+)
+def test_message_is_buried_if_its_callback_is_invalid(broker, worker, raftd, callback, error):
+    def work(*arguments):
+        return object()  # cannot be encoded
+
+    tube = f"callback-{callback}"
+    dramatiq.actor(work, broker=broker, queue_name=tube).send_with_options(on_success=callback)
+    broker.join(tube, timeout=WAIT_MS)
+    assert f"could not publish a message: {error}" in raftd.peek_next(tube, "buried").error
+
+
+def test_actor_can_handle_a_publish_error(broker, worker, raftd):
+    def work(text):
+        with pytest.raises(TooLarge):
+            actor.send("x" * 100_000)
+
+    actor = dramatiq.actor(work, broker=broker, queue_name="handled", max_retries=0)
+    actor.send("")
+    broker.join("handled", timeout=WAIT_MS, fail_fast=True)
+
+
+def test_time_limit_does_not_interrupt_a_waiting_retry(broker, worker, raftd):
+    calls = []
+
+    def work():
+        calls.append(threading.get_ident())
+        if len(calls) == 1:
+            raise ValueError("again")
+
+    (limits,) = (item.manager for item in broker.middleware if isinstance(item, TimeLimit))
+    raftd.set_policy("limited", {"max_jobs": 1})
+    dramatiq.actor(work, broker=broker, queue_name="limited", min_backoff=1).send()
+    wait_for(lambda: calls and limits.deadlines[calls[0]] is None, 5)
+    raftd.set_policy("limited", None)
+    broker.join("limited", timeout=WAIT_MS, fail_fast=True)
+    assert len(calls) == 2

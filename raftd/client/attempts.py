@@ -1,0 +1,128 @@
+"""Messages that a task publishes, such as its retry, its callbacks or the next step of its chain.
+
+The frameworks acknowledge a task even if such a message was not stored. The brokers therefore track
+each execution of a task as an `Attempt`. Its publishes wait for the cluster, and if a publish fails
+nevertheless, the broker keeps the task's job instead of deleting it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass
+from math import inf
+from random import SystemRandom
+
+from raftd.client.calls import T
+from raftd.client.driver import Driver
+from raftd.client.errors import (
+    CONNECTION_ERRORS,
+    OverQuota,
+    RaftdError,
+    Refused,
+    TubeFull,
+    describe_error,
+)
+from raftd.client.retry import Retry
+
+log = logging.getLogger("raftd.client")
+
+#: Seconds that a task waits for room in a tube. The wait is limited because the jobs of waiting
+#: tasks count toward the tube's limits, and their workers run no other tasks.
+ROOM_TIMEOUT_S = 10.0
+_NO_ROOM = (TubeFull, OverQuota)
+#: The start of the message with which a draining node rejects a put.
+_DRAINING = "this node is draining"
+_RETRY = Retry(longest_s=0.5)
+
+
+@dataclass
+class Attempt:
+    """One execution of a task."""
+
+    #: Whether running the task again would publish its messages again. If not, the task waits for
+    #: room without a time limit.
+    can_repeat: bool = True
+    #: The reason why a message was not stored.
+    error: BaseException | None = None
+
+
+#: The attempt that is running in this thread or asyncio task.
+current_attempt: ContextVar[Attempt | None] = ContextVar("raftd_attempt", default=None)
+
+
+def is_temporary(error: BaseException) -> bool:
+    """Return whether a task should run again after this publish error, rather than be buried."""
+    is_draining = isinstance(error, Refused) and str(error).startswith(_DRAINING)
+    return is_draining or isinstance(error, (*_NO_ROOM, *CONNECTION_ERRORS))
+
+
+def report_unpublished(id: int, error: BaseException) -> str:
+    """Log that the job `id` is kept because of a publish error. Return the text to store."""
+    text = f"could not publish a message: {describe_error(error)}"
+    log.error("job %d is not acknowledged: %r", id, text)
+    return text
+
+
+@contextmanager
+def record_errors() -> Iterator[None]:
+    """Record an exception as a publish error of the current attempt, and raise it again."""
+    try:
+        yield
+    except BaseException as error:  # includes the interruption of a task by its time limit
+        if (attempt := current_attempt.get()) is not None:
+            attempt.error = error
+        raise
+
+
+class _Backoff:
+    """The delays between the tries of one publish."""
+
+    def __init__(self, client: Driver) -> None:
+        self._client = client
+        self._failures = 0
+        self._room_until_s = inf
+
+    def wait_s(self, error: RaftdError) -> float:
+        """Return the delay before the next try. Raises `error` if there is no next try."""
+        attempt = current_attempt.get()
+        if attempt is None or not is_temporary(error) or self._client.core.is_closed:
+            raise error
+        if isinstance(error, _NO_ROOM) and attempt.can_repeat:
+            now_s = time.monotonic()
+            self._room_until_s = min(self._room_until_s, now_s + ROOM_TIMEOUT_S)
+            if now_s >= self._room_until_s:
+                raise error
+        if not self._failures:
+            log.warning("a task is waiting to publish a message: %s", error)
+        self._failures += 1
+        return _RETRY.wait_s(self._failures, SystemRandom())
+
+
+def publish(client: Driver, call: Callable[[], T]) -> T:
+    """Return the result of an idempotent `call` that uses `client`.
+
+    In a task, repeat the call after temporary errors, and record any other error.
+    """
+    backoff = _Backoff(client)
+    with record_errors():
+        while True:
+            try:
+                return call()
+            except RaftdError as error:
+                time.sleep(backoff.wait_s(error))
+
+
+async def publish_async(client: Driver, call: Callable[[], Awaitable[T]]) -> T:
+    """Return the result of an asynchronous `call`. See `publish`."""
+    backoff = _Backoff(client)
+    with record_errors():
+        while True:
+            try:
+                return await call()
+            except RaftdError as error:
+                await asyncio.sleep(backoff.wait_s(error))
