@@ -8,14 +8,123 @@ Tasks can have the labels `delay` (seconds) and `priority` (lower numbers run fi
 
 from __future__ import annotations
 
+import asyncio
+import logging
 from collections.abc import AsyncGenerator
+from contextlib import suppress
 from functools import partial
+from typing import Any
 from uuid import uuid4
 
-from taskiq import AckableMessage, AsyncBroker, BrokerMessage
+from taskiq import (
+    AckableMessage,
+    AsyncBroker,
+    BrokerMessage,
+    TaskiqMessage,
+    TaskiqMiddleware,
+    TaskiqResult,
+)
 
-from raftd.client import AsyncClient
+from raftd.client import AsyncClient, AsyncJob
+from raftd.client.attempts import (
+    Attempt,
+    current_attempt,
+    is_temporary,
+    publish_async,
+    report_unpublished,
+)
 from raftd.client.brokers import TASK_TTR_S
+
+log = logging.getLogger("raftd.taskiq")
+
+#: Running calls of `_Attempt._finish`. The event loop keeps only weak references to its tasks.
+_finishing: set[asyncio.Task[None]] = set()
+
+
+class _Attempt(Attempt):
+    """One execution of a task, including its middleware."""
+
+    def __init__(self, job: AsyncJob) -> None:
+        super().__init__()
+        self._job = job
+        self._runner: asyncio.Task[Any] | None = None
+        #: The id of the task, once its function has returned or raised an exception.
+        self.ended_id: str | None = None
+        #: The exception that the function has raised.
+        self.exception: BaseException | None = None
+
+    def start(self) -> None:
+        """Make this the attempt of the current asyncio task."""
+        if self._runner is None and (runner := asyncio.current_task()) is not None:
+            self._runner = runner
+            runner.add_done_callback(self._runner_ended)
+            current_attempt.set(self)
+
+    async def acknowledge(self) -> None:
+        """Delete the job, unless the task could not publish a message."""
+        if self._runner is not None:
+            self._runner.remove_done_callback(self._runner_ended)
+        await self._finish(None)
+
+    def _runner_ended(self, runner: asyncio.Task[Any]) -> None:
+        """Finish the job of a task that has ended without an acknowledgement."""
+        if runner.cancelled():
+            return  # the worker is stopping, which releases the job
+        if (exception := runner.exception()) is not None:
+            log.error("job %d failed outside of its task", self._job.id, exc_info=exception)
+        # Otherwise, the task has succeeded and may still be acknowledged manually.
+        if (exception := exception or self.exception) is not None:
+            task = asyncio.create_task(self._finish(exception))
+            _finishing.add(task)
+            task.add_done_callback(_finishing.discard)
+
+    async def _finish(self, exception: BaseException | None) -> None:
+        self.can_repeat = False
+        if self.error is not None and self.ended_id is not None:
+            text = report_unpublished(self._job.id, self.error)
+            if is_temporary(self.error):
+                await self._job.fail(text, default_backoff=True, wait=False)
+            else:
+                await self._job.bury(text, wait=False)
+        elif exception is not None:
+            await self._job.fail(exception, default_backoff=True, wait=False)
+        else:
+            await self._job.delete(wait=False)
+
+
+def _find_attempt() -> _Attempt | None:
+    attempt = current_attempt.get()
+    return attempt if isinstance(attempt, _Attempt) else None
+
+
+class _Message(AckableMessage):
+    """A message that starts its attempt when Taskiq reads `data`.
+
+    Taskiq does not tell a broker which asyncio task processes a message, or that it has failed.
+    """
+
+    attempt: Any
+
+    def __getattribute__(self, name: str) -> Any:
+        if name == "data":
+            with suppress(RuntimeError):  # no event loop is running
+                self.attempt.start()
+        return super().__getattribute__(name)
+
+
+class _Outcome(TaskiqMiddleware):
+    """Middleware that records how a task's function has ended, before other middleware runs."""
+
+    def on_error(
+        self, message: TaskiqMessage, result: TaskiqResult[Any], exception: BaseException
+    ) -> None:
+        if (attempt := _find_attempt()) is not None:
+            attempt.ended_id, attempt.exception = message.task_id, exception
+
+    def post_execute(self, message: TaskiqMessage, result: TaskiqResult[Any]) -> None:
+        if (attempt := _find_attempt()) is not None and attempt.ended_id is None:
+            attempt.ended_id = message.task_id
+            attempt.error = None  # the function has handled the error
 
 
 class RaftdBroker(AsyncBroker):
@@ -43,7 +152,8 @@ class RaftdBroker(AsyncBroker):
     async def kick(self, message: BrokerMessage) -> None:
         """Put a task into the queue."""
         labels = message.labels
-        await self._client.put(
+        put = partial(
+            self._client.put,
             self._tube,
             message.message,
             delay=float(labels.get("delay", 0)),
@@ -51,7 +161,13 @@ class RaftdBroker(AsyncBroker):
             ttr=TASK_TTR_S,
             key=str(uuid4()),
         )
+        await publish_async(self._client, put)
+        if (attempt := _find_attempt()) is not None and attempt.ended_id == message.task_id:
+            attempt.error = None  # the retry publishes all messages again
 
     async def listen(self) -> AsyncGenerator[AckableMessage, None]:
+        if not any(isinstance(middleware, _Outcome) for middleware in self.middlewares):
+            self.add_middlewares(_Outcome())  # after a task, Taskiq calls the last middleware first
         async for job in self._client.jobs(self._tube, prefetch=self._prefetch):
-            yield AckableMessage(data=job.body, ack=partial(job.delete, wait=False))
+            attempt = _Attempt(job)
+            yield _Message(data=job.body, ack=attempt.acknowledge, attempt=attempt)

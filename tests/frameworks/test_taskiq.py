@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import time
+from contextlib import nullcontext
 
 import pytest
 
 pytest.importorskip("taskiq", reason="requires Taskiq: pip install 'raftd[taskiq]'")
 
+from taskiq import SimpleRetryMiddleware, TaskiqMiddleware
 from taskiq.api import run_receiver_task
+from taskiq.exceptions import SendTaskError
 
-from raftd.bench.local import LocalCluster
+from raftd.bench.local import LocalCluster, wait_for
 from raftd.taskiq import RaftdBroker
 from tests.client.test_clients import url
 
@@ -78,3 +81,75 @@ def test_priorities(node_url, raftd):
     job = raftd.reserve("taskiq-priority", timeout=5)
     assert job.priority == 7
     job.delete()
+
+
+def run_worker(broker, tasks, condition):
+    """Send `tasks`, and run a worker until `condition` returns a true value. Return that value."""
+
+    async def run():
+        async with broker:
+            for task in tasks:
+                await task.kiq()
+            receiver = asyncio.create_task(run_receiver_task(broker))
+            try:
+                return await asyncio.to_thread(wait_for, condition, 10)
+            finally:
+                receiver.cancel()
+                await asyncio.gather(receiver, return_exceptions=True)
+
+    return asyncio.run(run())
+
+
+@pytest.mark.parametrize("failing", ["pre_execute", "on_error", "post_execute", "manual"])
+def test_unacknowledged_tasks_fail_and_do_not_stall_the_worker(node_url, raftd, failing):
+    def fail(*arguments):
+        raise ValueError("broken")
+
+    tube = f"taskiq-{failing}"
+    middleware = type("Broken", (TaskiqMiddleware,), {failing: fail})()
+    broker = RaftdBroker(node_url, tube=tube, prefetch=2).with_middlewares(middleware)
+
+    @broker.task(ack_type="manual" if failing == "manual" else "when_saved")
+    async def work():
+        fail()
+
+    raftd.set_policy(tube, {"max_attempts": 1})
+    run_worker(broker, [work] * 5, lambda: raftd.stats(tube).buried == 5)
+    assert raftd.peek_next(tube, "buried").error == "ValueError: broken"
+
+
+def test_task_is_buried_if_middleware_cannot_publish(node_url, raftd):
+    """Taskiq only logs an exception from `post_save`."""
+
+    class Pipeline(TaskiqMiddleware):
+        async def post_save(self, message, result):
+            await work.kiq("x" * 100_000)
+
+    broker = RaftdBroker(node_url, tube="taskiq-pipeline").with_middlewares(Pipeline())
+
+    @broker.task
+    async def work(text=""):
+        pass
+
+    job = run_worker(broker, [work], lambda: raftd.peek_next("taskiq-pipeline", "buried"))
+    assert job.error.startswith("could not publish a message: TooLarge")
+
+
+@pytest.mark.parametrize("handler", ["task", "retry"])
+def test_handled_publish_error_does_not_keep_the_task(node_url, raftd, handler):
+    tube, calls = f"taskiq-handled-{handler}", []
+    broker = RaftdBroker(node_url, tube=tube).with_middlewares(SimpleRetryMiddleware())
+
+    @broker.task(retry_on_error=True)
+    async def work(text=""):
+        calls.append(text)
+        with pytest.raises(SendTaskError) if handler == "task" else nullcontext():
+            if len(calls) == 1:
+                await work.kiq("x" * 100_000)
+
+    def is_empty():
+        stats = raftd.stats(tube)
+        return not stats.ready + stats.reserved + stats.delayed + stats.buried
+
+    run_worker(broker, [work], is_empty)
+    assert len(calls) == (1 if handler == "task" else 2)
