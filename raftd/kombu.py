@@ -11,9 +11,12 @@ from __future__ import annotations
 import logging
 import re
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from datetime import datetime
+from functools import partial
+from importlib import import_module
+from itertools import cycle
 from queue import Empty
 from time import monotonic
 from typing import Any, NamedTuple
@@ -34,6 +37,7 @@ from raftd.client import (
     Refused,
     Unreachable,
 )
+from raftd.client.attempts import publish
 from raftd.client.brokers import (
     MAX_PREFETCH,
     TASK_TTR_S,
@@ -164,9 +168,11 @@ class Channel(virtual.Channel):
         # Do not set a TTL on tasks: a worker must receive an expired task to report it as revoked.
         expiration = None if "task" in headers else properties.get("expiration")
         body = dumps(message).encode()
-        tubes = sorted({to_tube(queue or "") for queue in self._lookup(exchange, routing_key)})
+        queues = publish(self._client, partial(self._lookup, exchange, routing_key))
+        tubes = sorted({to_tube(queue or "") for queue in queues})
         step = min(_QUEUES_PER_PUT, 1 + count_allowed_copies(body))
-        for start in range(0, len(tubes), step):
+
+        def put(start: int) -> None:
             # An earlier attempt may have put the jobs, or the queues may have been deleted.
             with suppress(KeyReused, NotFound):
                 self._client.put(
@@ -180,6 +186,9 @@ class Channel(virtual.Channel):
                     priority=to_priority(min(max(0, properties.get("priority") or 0), 9)),
                     key=f"{key} {tubes[start]}",
                 )
+
+        for start in range(0, len(tubes), step):
+            publish(self._client, partial(put, start))
 
     # -- consume ------------------------------------------------------------------------------
 
@@ -282,7 +291,7 @@ class Channel(virtual.Channel):
     def queue_declare(self, queue: str = "", passive: bool = False, **options: Any) -> Any:
         if passive:  # the base class would create the queue
             return queue_declare_ok_t(queue, self._size(queue), 0)
-        return super().queue_declare(queue, **options)
+        return publish(self._client, partial(super().queue_declare, queue, **options))
 
     def _new_queue(self, queue: str, **options: Any) -> None:
         arguments, is_exclusive = options.get("arguments") or {}, options.get("exclusive")
@@ -331,7 +340,8 @@ class Channel(virtual.Channel):
         is_temporary, expires_s = self.connection.lifetimes.get(queue, _Lifetime())
         # Consumers do not renew a binding's lease, so the session must keep the binding alive.
         lifetime = _Lifetime(True) if is_temporary else _Lifetime(bool(expires_s), expires_s)
-        self._declare(_binding_tube(exchange, routing_key, queue), lifetime)
+        tube = _binding_tube(exchange, routing_key, queue)
+        publish(self._client, partial(self._declare, tube, lifetime))
 
     def get_table(self, exchange: str) -> list[tuple[str, object, str]]:
         """Return the bindings of an exchange."""
@@ -403,10 +413,11 @@ class Transport(virtual.Transport):
     recoverable_channel_errors = ()
 
     def establish_connection(self) -> Transport:
-        self.raftd = acquire_client(_find_url(self.client), self)
-        # Divide the timeout among the URLs, because kombu applies it to all attempts combined.
-        self.raftd.connect((self.client.connect_timeout or 10) / max(1, len(self.client.alt)))
-        self._session = self.raftd.session
+        url = _find_url(self.client)
+        self.raftd = acquire_client(url, self)
+        # A task keeps trying, so kombu has no opportunity to switch to an alternate URL.
+        urls = [url, *(other for other in self.client.alt if other.startswith("raftd"))]
+        publish(self.raftd, partial(self._connect, cycle(dict.fromkeys(urls))))
         #: The queues that this connection has declared.
         self.lifetimes: dict[str, _Lifetime] = {}
         self._loop: Any = None
@@ -414,6 +425,13 @@ class Transport(virtual.Transport):
         self._wakeup_writer.setblocking(False)
         super().establish_connection()
         return self
+
+    def _connect(self, urls: Iterator[str]) -> None:
+        release_client(self)
+        self.raftd = acquire_client(next(urls), self)
+        # Divide the timeout among the URLs, because kombu applies it to all attempts combined.
+        self.raftd.connect((self.client.connect_timeout or 10) / max(1, len(self.client.alt)))
+        self._session = self.raftd.session
 
     def close_connection(self, connection: Transport) -> None:
         super().close_connection(connection)
@@ -460,17 +478,7 @@ class Transport(virtual.Transport):
         return uri if include_password else without_secrets(uri)
 
 
-def _task_received(sender: Any, request: Any, **options: Any) -> None:
-    """Report a worker's pool size, so that prefetched tasks incur no failed attempt in a crash."""
-    channel = request.message.channel
-    if isinstance(channel, Channel):
-        has_rate_limits = any(sender.task_buckets.values())  # tasks then start out of order
-        channel.set_concurrency(MAX_PREFETCH if has_rate_limits else sender.pool.num_processes)
-
-
 with suppress(ImportError):  # kombu can be used without Celery
-    from celery.signals import task_received  # type: ignore[import-untyped]
-
-    task_received.connect(_task_received)
+    import_module("raftd.celery")
 
 TRANSPORT_ALIASES.update(raftd="raftd.kombu:Transport", raftds="raftd.kombu:Transport")

@@ -75,6 +75,7 @@ PACKAGES: dict[str, tuple[set[str], bool]] = {
     ),
     "raftd.work": ({"raftd.work", "raftd.client"}, False),
     "raftd.kombu": ({"raftd.client"}, False),
+    "raftd.celery": ({"raftd.client"}, False),
     "raftd.dramatiq": ({"raftd.client"}, False),
     "raftd.taskiq": ({"raftd.client"}, False),
     "raftd.server": (
@@ -200,7 +201,9 @@ def is_in(module: str, package: str) -> bool:
     return module == package or module.startswith(package + ".")
 
 
-@pytest.mark.parametrize("module", ["raftd.kombu", "raftd.dramatiq", "raftd.taskiq"])
+@pytest.mark.parametrize(
+    "module", ["raftd.celery", "raftd.kombu", "raftd.dramatiq", "raftd.taskiq"]
+)
 def test_brokers_import_only_the_client(module):
     for imported in find_imports(MODULES[module]):
         assert is_in(imported, "raftd.client") or not is_in(imported, "raftd")

@@ -56,7 +56,7 @@ USED = [
 #: Modules whose framework is not installed.
 MISSING = {
     f"raftd.{name}"
-    for name in ("dramatiq", "kombu", "taskiq")
+    for name in ("celery", "dramatiq", "kombu", "taskiq")
     if PathFinder.find_spec(name) is None
 }
 #: Names with an underscore that the manual of Python documents.

@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections import defaultdict
 from weakref import WeakSet
 
+from raftd.client import arguments, job_calls
 from raftd.client.blocking import Client
 from raftd.client.job_calls import PRIORITY
+from raftd.jobs import operations
 from raftd.limits import MAX_COPIED_BYTES, MAX_CREDIT
 
 #: Maximum prefetch count and concurrency of a consumer.
@@ -32,6 +34,12 @@ def to_priority(level: int | None) -> int:
 def count_allowed_copies(body: bytes) -> int:
     """Return the number of copies of `body` that fit in one put."""
     return MAX_COPIED_BYTES // len(body)
+
+
+def fail_job(client: Client, id: int, token: int, error: str) -> None:
+    """Report a failed attempt for a job that another client has reserved. Raises StaleToken."""
+    operation = operations.Fail([(id, token)], error=arguments.error(error), default_backoff=True)
+    client._call(job_calls.change(operation))
 
 
 def acquire_client(url: str | None, user: object) -> Client:

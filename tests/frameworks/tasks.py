@@ -5,8 +5,11 @@ from __future__ import annotations
 import os
 import signal
 import time
+from contextlib import suppress
 
 from celery import Celery
+
+from raftd.client import TooLarge
 
 app = Celery(
     broker=os.environ["RAFTD_URL"],
@@ -32,3 +35,21 @@ def record_later(text):
 @app.task
 def kill_worker():
     os.kill(os.getpid(), signal.SIGKILL)
+
+
+@app.task(bind=True)
+def publish_too_much(self, how, text=""):
+    large = "x" * 100_000
+    if how == "retry":
+        raise self.retry(args=[how, large])
+    if how in ("body", "handled"):
+        with suppress(TooLarge if how == "handled" else ()):
+            record.delay(large)
+    if how == "errback":
+        raise ValueError
+    return object() if how == "encoding" else large
+
+
+@app.task(time_limit=0.1)
+def exceed_time_limit():
+    time.sleep(60)

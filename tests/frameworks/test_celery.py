@@ -117,6 +117,32 @@ def test_task_that_kills_its_process_becomes_a_dead_letter(celery, queue):
     queue.set_policy("celery", None)
 
 
+@pytest.mark.parametrize("how", ["body", "retry", "callback", "encoding", "errback"])
+def test_task_that_cannot_publish_is_buried_with_the_error(celery, queue, how):
+    task = celery.tasks.publish_too_much.s(how)
+    if how == "errback":
+        task.link_error(celery.tasks.app.signature("elsewhere", queue="too-long" * 100))
+    else:
+        task.link(celery.tasks.record.s())
+    task.delay()
+    job = wait_for(lambda: queue.peek_next("celery", "buried"))
+    queue.delete(job.id)
+    assert job.error.startswith("could not publish a message: ")
+
+
+def test_task_can_handle_a_publish_error(celery, queue):
+    celery.tasks.publish_too_much.delay("handled")
+    wait_for(lambda: not (stats := queue.stats("celery")).ready + stats.reserved)
+    assert queue.peek_next("celery", "buried") is None
+
+
+def test_task_that_exceeds_its_hard_time_limit_is_buried(celery, queue):
+    celery.tasks.exceed_time_limit.delay()
+    job = wait_for(lambda: queue.peek_next("celery", "buried"))
+    queue.delete(job.id)
+    assert job.error.startswith("TimeLimitExceeded")
+
+
 def test_killed_worker_and_leader_lose_no_tasks(celery):
     """Only the task that the killed worker was running can be done twice."""
     second = celery.start_worker("second")

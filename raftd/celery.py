@@ -1,0 +1,125 @@
+"""Signal handlers for Celery workers that use raftd. `raftd.kombu` imports this module.
+
+A task runs in a pool process, but the main process acknowledges it. To keep a task that could not
+publish a message, the pool process fails or buries the job with its token, before it reports the
+result. The acknowledgement then has no effect.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from functools import partial
+from typing import Any, NamedTuple
+from weakref import WeakValueDictionary
+
+from celery import signals, states
+from celery.exceptions import SoftTimeLimitExceeded, TimeLimitExceeded
+from kombu.exceptions import EncodeError
+
+from raftd.client import Client, Job, RaftdError, StaleToken
+from raftd.client.attempts import (
+    Attempt,
+    current_attempt,
+    is_temporary,
+    publish,
+    report_unpublished,
+)
+from raftd.client.brokers import MAX_PREFETCH, fail_job
+
+#: The tasks that the main process has received from raftd, by task id.
+_requests: WeakValueDictionary[str, Any] = WeakValueDictionary()
+
+
+class _JobKey(NamedTuple):
+    """A task's job. A spawned pool process imports this module when it unpickles the key."""
+
+    id: int
+    token: int
+
+
+def _find_job(request: Any) -> _JobKey | None:
+    """Return the job of a task, or None if the task is eager or uses another broker."""
+    return (request.get("properties") or {}).get("raftd_job")
+
+
+def _has_successors(request: Any) -> bool:
+    return any(request.get(name) for name in ("chain", "callbacks", "errbacks", "chord"))
+
+
+def _completes_chord(task: Any) -> bool:
+    """Return whether a task may send the body of a chord. If that fails, Celery fails the chord."""
+    return bool(task.request.chord) or task.name == "celery.chord_unlock"
+
+
+# -- the main process ---------------------------------------------------------------------------
+
+
+def _task_received(sender: Any, request: Any, **options: Any) -> None:
+    channel = request.message.channel
+    if getattr(channel.connection, "driver_type", None) != "raftd":
+        return
+    # Report the pool size, so that prefetched tasks incur no failed attempt in a crash.
+    has_rate_limits = any(sender.task_buckets.values())  # tasks then start out of order
+    channel.set_concurrency(MAX_PREFETCH if has_rate_limits else sender.pool.num_processes)
+    job = _JobKey(*map(int, request.message.delivery_tag.split(".")))
+    request.request_dict["properties"] = {**request.message.properties, "raftd_job": job}
+    _requests[request.id] = request
+
+
+def _task_failed(sender: Any, task_id: str, exception: BaseException, **options: Any) -> None:
+    """Bury a task that exceeded its hard time limit: it may have been waiting to publish."""
+    request = _requests.get(task_id)
+    if request is not None and isinstance(exception, TimeLimitExceeded) and sender.acks_on_timeout:
+        request.message.channel.finish(request.message.delivery_tag, Job.bury, exception)
+
+
+# -- the pool -----------------------------------------------------------------------------------
+
+
+def _task_started(sender: Any, **options: Any) -> None:
+    if _find_job(sender.request):
+        current_attempt.set(Attempt(can_repeat=sender.acks_late and not _completes_chord(sender)))
+
+
+def _task_ended(sender: Any, state: str | None, retval: object, **options: Any) -> None:
+    job, attempt = _find_job(sender.request), current_attempt.get()
+    if job is None or attempt is None:
+        return
+    current_attempt.set(None)
+    if isinstance(retval, EncodeError) and _has_successors(sender.request):
+        _keep(sender, job, retval)
+    # In other states, the task has handled the error, or its retry has been stored.
+    elif attempt.error and (state in (states.FAILURE, states.REJECTED) or _completes_chord(sender)):
+        _keep(sender, job, attempt.error)
+
+
+def _internal_error_raised(sender: Any, request: Any, exception: Exception, **options: Any) -> None:
+    """Handle an exception outside of a task's body, such as from sending the next task."""
+    job = _find_job(request or {})
+    if job is not None and (isinstance(exception, RaftdError) or _has_successors(request)):
+        _keep(sender, job, exception)
+
+
+def _keep(task: Any, job: _JobKey, error: BaseException) -> None:
+    """Requeue or bury a task's job because of a publish error. Wait until that is committed."""
+    if not task.acks_late:
+        return
+    text = report_unpublished(job.id, error)
+    method = fail_job if is_temporary(error) else Client.bury
+    previous = current_attempt.set(Attempt())  # so that the calls outlast an outage
+    try:
+        while True:
+            with suppress(SoftTimeLimitExceeded), task.app.connection_for_read() as connection:
+                client = connection.connect().raftd
+                with suppress(StaleToken):  # the job is no longer reserved
+                    publish(client, partial(method, client, job.id, job.token, text))
+                return
+    finally:
+        current_attempt.reset(previous)
+
+
+signals.task_received.connect(_task_received)
+signals.task_failure.connect(_task_failed)
+signals.task_prerun.connect(_task_started)
+signals.task_postrun.connect(_task_ended)
+signals.task_internal_error.connect(_internal_error_raised)
