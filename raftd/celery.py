@@ -24,7 +24,7 @@ from raftd.client.attempts import (
     publish,
     report_unpublished,
 )
-from raftd.client.brokers import MAX_PREFETCH, fail_job
+from raftd.client.brokers import MAX_PREFETCH, event_exchanges, fail_job
 
 #: The tasks that the main process has received from raftd, by task id.
 _requests: WeakValueDictionary[str, Any] = WeakValueDictionary()
@@ -52,6 +52,10 @@ def _completes_chord(task: Any) -> bool:
 
 
 # -- the main process ---------------------------------------------------------------------------
+
+
+def _worker_started(sender: Any, **options: Any) -> None:
+    event_exchanges.add(sender.app.conf.event_exchange)
 
 
 def _task_received(sender: Any, request: Any, **options: Any) -> None:
@@ -118,6 +122,7 @@ def _keep(task: Any, job: _JobKey, error: BaseException) -> None:
         current_attempt.reset(previous)
 
 
+signals.worker_ready.connect(_worker_started)
 signals.task_received.connect(_task_received)
 signals.task_failure.connect(_task_failed)
 signals.task_prerun.connect(_task_started)

@@ -43,6 +43,7 @@ from raftd.client.brokers import (
     TASK_TTR_S,
     acquire_client,
     count_allowed_copies,
+    event_exchanges,
     release_client,
     to_priority,
 )
@@ -57,8 +58,6 @@ _PREFETCH = 100
 _AUTO_DELETE_S = 600
 #: Maximum number of queues in one atomic put.
 _QUEUES_PER_PUT = 100
-#: Delivery mode of transient messages.
-_TRANSIENT = 1
 
 
 def to_tube(name: str) -> str:
@@ -158,8 +157,7 @@ class Channel(virtual.Channel):
     def basic_publish(
         self, message: dict[str, Any], exchange: str, routing_key: str, **options: Any
     ) -> None:
-        is_transient = message["properties"].get("delivery_mode") == _TRANSIENT
-        if exchange and is_transient and self._client.last_error:
+        if exchange in event_exchanges and self._client.last_error:
             return  # monitoring events must not block the worker while no node is reachable
         self._inplace_augment_message(message, exchange, routing_key)
         properties, headers = message["properties"], message["headers"]

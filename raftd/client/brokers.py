@@ -22,6 +22,8 @@ _PRIORITY_STEP = 1_000
 #: each connection may need two.
 _USERS_PER_CLIENT = 8
 
+#: The exchanges for Celery's monitoring events.
+event_exchanges = {"celeryev"}
 #: The connections and consumers that share each client, by URL and client number.
 _users: defaultdict[tuple[str | None, int], WeakSet[object]] = defaultdict(WeakSet)
 

@@ -282,6 +282,15 @@ def test_end_of_the_session_is_a_connection_error(connection):
         receive(connection, kombu.Queue("session"))
 
 
+@pytest.mark.parametrize(("name", "stored"), [("transient", 1), ("celeryev", 0)])
+def test_only_monitoring_events_are_dropped_while_disconnected(connection, raftd, name, stored):
+    exchange = kombu.Exchange(name, "topic")
+    kombu.Queue(f"{name}-queue", exchange, "#")(connection.default_channel).declare()
+    with patch.object(Client, "last_error", "Connection refused"):
+        connection.Producer(exchange=exchange).publish("a", routing_key="a", delivery_mode=1)
+    assert raftd.stats(f"{name}-queue").ready == stored
+
+
 def test_consumers_of_closed_connections_can_be_cancelled(connection):
     consumer = connection.Consumer([kombu.Queue("closed")])
     consumer.consume()
