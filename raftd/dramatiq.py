@@ -38,6 +38,7 @@ from raftd.client.brokers import (
     TASK_TTR_S,
     acquire_client,
     release_client,
+    shared_client,
     to_priority,
 )
 from raftd.client.errors import CONNECTION_ERRORS
@@ -113,7 +114,7 @@ class RaftdBroker(Broker):
 
     @property
     def client(self) -> Client:
-        return Client.shared(self.url)
+        return shared_client(self.url)
 
     def declare_queue(self, queue_name: str) -> None:
         if queue_name not in self.queues:

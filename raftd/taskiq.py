@@ -33,7 +33,7 @@ from raftd.client.attempts import (
     publish_async,
     report_unpublished,
 )
-from raftd.client.brokers import TASK_TTR_S
+from raftd.client.brokers import SILENCE_LIMIT_S, TASK_TTR_S
 
 log = logging.getLogger("raftd.taskiq")
 
@@ -142,7 +142,7 @@ class RaftdBroker(AsyncBroker):
         self._prefetch = prefetch
 
     async def startup(self) -> None:
-        self._client = AsyncClient(self._url)
+        self._client = AsyncClient(self._url, silence_limit=SILENCE_LIMIT_S)
         await super().startup()
 
     async def shutdown(self) -> None:

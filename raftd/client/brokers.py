@@ -16,6 +16,9 @@ MAX_PREFETCH = MAX_CREDIT
 #: Time to run of a task. Session expiration already detects failed workers. A short value would
 #: only make tasks run twice after an outage, during which workers cannot touch their jobs.
 TASK_TTR_S = 86_400
+#: Seconds for which a worker may be stalled, for example by a task that holds the GIL. Nodes detect
+#: a dead worker by its closed socket or with TCP keepalive.
+SILENCE_LIMIT_S = TASK_TTR_S
 #: Amount subtracted from the job priority for each level of message priority.
 _PRIORITY_STEP = 1_000
 #: Maximum number of connections or consumers per client. A client can have 16 subscriptions, and
@@ -44,6 +47,10 @@ def fail_job(client: Client, id: int, token: int, error: str) -> None:
     client._call(job_calls.change(operation))
 
 
+def shared_client(url: str | None, number: int = 0) -> Client:
+    return Client.shared(url, number, silence_limit=SILENCE_LIMIT_S)
+
+
 def acquire_client(url: str | None, user: object) -> Client:
     """Return a shared client with spare capacity for `user`, a connection or consumer."""
     number = 0
@@ -52,7 +59,7 @@ def acquire_client(url: str | None, user: object) -> Client:
         users = _users[url, number]
         users.add(user)
         if len(users) <= _USERS_PER_CLIENT:
-            return Client.shared(url, number)
+            return shared_client(url, number)
         users.discard(user)
         number += 1
 

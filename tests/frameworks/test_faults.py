@@ -14,6 +14,7 @@ import pytest
 
 from raftd.bench.local import LocalCluster, wait_for
 from raftd.client import Client
+from raftd.client.brokers import shared_client
 from tests.client.test_clients import url
 from tests.frameworks.applications import CREATE, TUBE, WORKERS
 
@@ -37,7 +38,7 @@ class Scenario:
         self.cluster.leader()
         self.url = url(self.cluster)
         self.queue = self.stack.enter_context(Client(self.url))
-        self.stack.enter_context(Client.shared(self.url))  # the client of the producer
+        self.stack.enter_context(shared_client(self.url))  # the client of the producer
         if policy:
             self.queue.set_policy(TUBE, policy)
         self.start_worker(prefetch)

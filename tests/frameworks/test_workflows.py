@@ -211,3 +211,16 @@ def test_task_is_buried_if_its_successor_is_too_large(workers, started_with_larg
     job = workers.queue.peek_next(tube, "buried")
     assert job.error.startswith("could not publish a message: TooLarge")
     assert started_with_large_results[tube] == {"large": 1}
+
+
+@pytest.fixture(scope="module")
+def started_with_stalls(workers):
+    workers.start("stall", "stall")
+    workers.unblock("stall")
+    return workers.finish("stall", ["stall"], workflows.STALL_S + 10)
+
+
+@pytest.mark.parametrize("tube", WORKERS)
+def test_task_that_holds_the_gil_runs_once(workers, started_with_stalls, tube):
+    assert started_with_stalls[tube] == {"stall": 1}
+    assert not workers.queue.stats(tube).reserved
