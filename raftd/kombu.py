@@ -9,6 +9,7 @@ empty declared tube, `kombu;EXCHANGE;ROUTING-KEY;QUEUE`.
 from __future__ import annotations
 
 import logging
+import os
 import re
 import socket
 from collections.abc import Callable, Iterator
@@ -28,6 +29,7 @@ from kombu.transport.virtual.base import queue_declare_ok_t
 from kombu.utils.json import dumps, loads
 
 from raftd.client import (
+    Client,
     Conflict,
     Job,
     Jobs,
@@ -145,12 +147,20 @@ class Channel(virtual.Channel):
 
     def __init__(self, connection: Transport, **options: Any) -> None:
         super().__init__(connection, **options)
-        self._client = connection.raftd
-        self._jobs: Jobs | None = None
+        self._transport = connection  # `self.connection` is None once the channel is closed
         self._no_ack: set[str] = set()  # queues whose messages need no acknowledgement
+        self.reset()
+
+    def reset(self) -> None:
+        """Start without messages or temporary queues, as a new channel or in a forked process."""
+        self._jobs: Jobs | None = None
         self._consumed: set[str] = set()  # auto-delete queues that this channel has consumed
         self._exclusive: set[str] = set()  # queues that are deleted with the channel
         self._unfinished: dict[str, Job] = {}  # by delivery tag
+
+    @property
+    def _client(self) -> Client:
+        return self._transport.raftd
 
     # -- publish ------------------------------------------------------------------------------
 
@@ -274,6 +284,7 @@ class Channel(virtual.Channel):
 
     def finish(self, tag: str, method: Callable[..., None], *arguments: Any) -> None:
         """Call `method`, such as `Job.delete`, on a message's job without waiting for a reply."""
+        self._transport.check_process()
         if (job := self._unfinished.pop(tag, None)) is not None:
             method(job, *arguments, wait=False)
 
@@ -383,8 +394,10 @@ class Channel(virtual.Channel):
 
     def close(self) -> None:
         """Close the channel and delete its temporary queues, which would otherwise outlive it."""
+        self._transport.check_process()
+        is_used = self._jobs is not None or self._exclusive or self._consumed
         try:
-            if not self.closed and not self._client.last_error:
+            if is_used and not self.closed and not self._client.last_error:
                 self._end_subscription()
                 if self._consumed:
                     self._client.flush()  # so that this channel no longer counts as a consumer
@@ -409,29 +422,56 @@ class Transport(virtual.Transport):
     #: Errors after which kombu reconnects and retries.
     recoverable_connection_errors = connection_errors
     recoverable_channel_errors = ()
+    _raftd: Client | None = None
 
     def establish_connection(self) -> Transport:
-        url = _find_url(self.client)
-        self.raftd = acquire_client(url, self)
-        # A task keeps trying, so kombu has no opportunity to switch to an alternate URL.
-        urls = [url, *(other for other in self.client.alt if other.startswith("raftd"))]
-        publish(self.raftd, partial(self._connect, cycle(dict.fromkeys(urls))))
+        self._connect()
+        self._reset()
+        super().establish_connection()
+        return self
+
+    def _reset(self) -> None:
+        self._pid = os.getpid()
         #: The queues that this connection has declared.
         self.lifetimes: dict[str, _Lifetime] = {}
         self._loop: Any = None
         self._wakeup_reader, self._wakeup_writer = socket.socketpair()
         self._wakeup_writer.setblocking(False)
-        super().establish_connection()
-        return self
 
-    def _connect(self, urls: Iterator[str]) -> None:
+    def check_process(self) -> None:
+        """After a fork, leave the session, its messages and its queues to the parent process."""
+        if self._pid != os.getpid():
+            self._raftd = None
+            self._wakeup_reader.close()
+            self._wakeup_writer.close()
+            self._reset()
+            for channel in self.channels:
+                channel.reset()
+
+    @property
+    def raftd(self) -> Client:
+        """The client of this process."""
+        self.check_process()
+        return self._raftd or self._connect()
+
+    def _connect(self) -> Client:
+        url = _find_url(self.client)
+        # A task keeps trying, so kombu has no opportunity to switch to an alternate URL.
+        urls = [url, *(other for other in self.client.alt if other.startswith("raftd"))]
+        connect = partial(self._connect_to_next, cycle(dict.fromkeys(urls)))
+        self._raftd = client = publish(acquire_client(url, self), connect)
+        self._session = client.session
+        return client
+
+    def _connect_to_next(self, urls: Iterator[str]) -> Client:
         release_client(self)
-        self.raftd = acquire_client(next(urls), self)
+        client = acquire_client(next(urls), self)
         # Divide the timeout among the URLs, because kombu applies it to all attempts combined.
-        self.raftd.connect((self.client.connect_timeout or 10) / max(1, len(self.client.alt)))
-        self._session = self.raftd.session
+        client.connect((self.client.connect_timeout or 10) / max(1, len(self.client.alt)))
+        return client
 
     def close_connection(self, connection: Transport) -> None:
+        self.check_process()
         super().close_connection(connection)
         release_client(self)
         if self._loop is not None:

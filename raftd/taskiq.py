@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 from collections.abc import AsyncGenerator
 from contextlib import suppress
 from functools import partial
@@ -140,9 +141,20 @@ class RaftdBroker(AsyncBroker):
         self._url = url
         self._tube = tube
         self._prefetch = prefetch
+        self._clients: dict[int, AsyncClient] = {}  # by process id
+
+    @property
+    def _client(self) -> AsyncClient:
+        """The client of this process. A forked process cannot use the client of its parent."""
+        return self._clients.get(os.getpid()) or self._create_client()
+
+    def _create_client(self) -> AsyncClient:
+        client = AsyncClient(self._url, silence_limit=SILENCE_LIMIT_S)
+        self._clients[os.getpid()] = client
+        return client
 
     async def startup(self) -> None:
-        self._client = AsyncClient(self._url, silence_limit=SILENCE_LIMIT_S)
+        self._create_client()
         await super().startup()
 
     async def shutdown(self) -> None:
