@@ -27,7 +27,7 @@ def close_clients_of_other_nodes(node_url):
 
 def close_shared_clients(except_url=None):
     """Close the clients of `Client.shared`, which otherwise reconnect until the process exits."""
-    for (_, client_url, _), client in list(thread_driver._shared.items()):
+    for (_, client_url, *_), client in list(thread_driver._shared.items()):
         if client_url != except_url:
             client.close()
 
