@@ -21,7 +21,7 @@ from raftd.client.attempts import (
     Attempt,
     current_attempt,
     is_temporary,
-    publish,
+    persist,
     report_unpublished,
 )
 from raftd.client.brokers import MAX_PREFETCH, event_exchanges, fail_job
@@ -116,7 +116,7 @@ def _keep(task: Any, job: _JobKey, error: BaseException) -> None:
             with suppress(SoftTimeLimitExceeded), task.app.connection_for_read() as connection:
                 client = connection.connect().raftd
                 with suppress(StaleToken):  # the job is no longer reserved
-                    publish(client, partial(method, client, job.id, job.token, text))
+                    persist(client, partial(method, client, job.id, job.token, text))
                 return
     finally:
         current_attempt.reset(previous)

@@ -10,7 +10,6 @@ from __future__ import annotations
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, nullcontext
-from functools import partial
 from typing import Any
 from uuid import uuid4
 
@@ -151,9 +150,8 @@ class RaftdBroker(Broker):
             self._put(message, delay)
 
     def _put(self, message: Message, delay: int | None) -> None:
-        client = self.client
-        put = partial(
-            client.put,
+        publish(
+            self.client,
             message.queue_name,
             message.encode(),
             delay=(delay or 0) / 1000,
@@ -161,7 +159,6 @@ class RaftdBroker(Broker):
             priority=to_priority(message.options.get("broker_priority")),
             key=str(uuid4()),
         )
-        publish(client, put)
 
     def consume(self, queue_name: str, prefetch: int = 1, timeout: int = 30_000) -> Consumer:
         return _Consumer(self, queue_name, prefetch, timeout / 1000)

@@ -33,13 +33,11 @@ from raftd.client import (
     Conflict,
     Job,
     Jobs,
-    KeyReused,
     NotAuthorized,
-    NotFound,
     Refused,
     Unreachable,
 )
-from raftd.client.attempts import publish
+from raftd.client.attempts import persist, publish
 from raftd.client.brokers import (
     MAX_PREFETCH,
     TASK_TTR_S,
@@ -176,27 +174,22 @@ class Channel(virtual.Channel):
         # Do not set a TTL on tasks: a worker must receive an expired task to report it as revoked.
         expiration = None if "task" in headers else properties.get("expiration")
         body = dumps(message).encode()
-        queues = publish(self._client, partial(self._lookup, exchange, routing_key))
+        queues = persist(self._client, partial(self._lookup, exchange, routing_key))
         tubes = sorted({to_tube(queue or "") for queue in queues})
         step = min(_QUEUES_PER_PUT, 1 + count_allowed_copies(body))
-
-        def put(start: int) -> None:
-            # An earlier attempt may have put the jobs, or the queues may have been deleted.
-            with suppress(KeyReused, NotFound):
-                self._client.put(
-                    tubes[start],
-                    body,
-                    copy_to=tubes[start + 1 : start + step],
-                    only_existing=bool(exchange),
-                    run_at=_parse_eta(headers),
-                    ttr=TASK_TTR_S,
-                    ttl=max(1, int(expiration)) / 1000 if expiration else None,
-                    priority=to_priority(min(max(0, properties.get("priority") or 0), 9)),
-                    key=f"{key} {tubes[start]}",
-                )
-
         for start in range(0, len(tubes), step):
-            publish(self._client, partial(put, start))
+            publish(
+                self._client,
+                tubes[start],
+                body,
+                copy_to=tubes[start + 1 : start + step],
+                only_existing=bool(exchange),
+                run_at=_parse_eta(headers),
+                ttr=TASK_TTR_S,
+                ttl=max(1, int(expiration)) / 1000 if expiration else None,
+                priority=to_priority(min(max(0, properties.get("priority") or 0), 9)),
+                key=f"{key} {tubes[start]}",
+            )
 
     # -- consume ------------------------------------------------------------------------------
 
@@ -300,7 +293,7 @@ class Channel(virtual.Channel):
     def queue_declare(self, queue: str = "", passive: bool = False, **options: Any) -> Any:
         if passive:  # the base class would create the queue
             return queue_declare_ok_t(queue, self._size(queue), 0)
-        return publish(self._client, partial(super().queue_declare, queue, **options))
+        return persist(self._client, partial(super().queue_declare, queue, **options))
 
     def _new_queue(self, queue: str, **options: Any) -> None:
         arguments, is_exclusive = options.get("arguments") or {}, options.get("exclusive")
@@ -350,7 +343,7 @@ class Channel(virtual.Channel):
         # Consumers do not renew a binding's lease, so the session must keep the binding alive.
         lifetime = _Lifetime(True) if is_temporary else _Lifetime(bool(expires_s), expires_s)
         tube = _binding_tube(exchange, routing_key, queue)
-        publish(self._client, partial(self._declare, tube, lifetime))
+        persist(self._client, partial(self._declare, tube, lifetime))
 
     def get_table(self, exchange: str) -> list[tuple[str, object, str]]:
         """Return the bindings of an exchange."""
@@ -459,7 +452,7 @@ class Transport(virtual.Transport):
         # A task keeps trying, so kombu has no opportunity to switch to an alternate URL.
         urls = [url, *(other for other in self.client.alt if other.startswith("raftd"))]
         connect = partial(self._connect_to_next, cycle(dict.fromkeys(urls)))
-        self._raftd = client = publish(acquire_client(url, self), connect)
+        self._raftd = client = persist(acquire_client(url, self), connect)
         self._session = client.session
         return client
 

@@ -13,7 +13,6 @@ import logging
 import os
 from collections.abc import AsyncGenerator
 from contextlib import suppress
-from functools import partial
 from typing import Any
 from uuid import uuid4
 
@@ -164,8 +163,8 @@ class RaftdBroker(AsyncBroker):
     async def kick(self, message: BrokerMessage) -> None:
         """Put a task into the queue."""
         labels = message.labels
-        put = partial(
-            self._client.put,
+        await publish_async(
+            self._client,
             self._tube,
             message.message,
             delay=float(labels.get("delay", 0)),
@@ -173,7 +172,6 @@ class RaftdBroker(AsyncBroker):
             ttr=TASK_TTR_S,
             key=str(uuid4()),
         )
-        await publish_async(self._client, put)
         if (attempt := _find_attempt()) is not None and attempt.ended_id == message.task_id:
             attempt.error = None  # the retry publishes all messages again
 

@@ -10,17 +10,21 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from math import inf
 from random import SystemRandom
+from typing import TYPE_CHECKING, Any
 
+from raftd.client import job_calls
 from raftd.client.calls import T
 from raftd.client.driver import Driver
 from raftd.client.errors import (
     CONNECTION_ERRORS,
+    KeyReused,
+    NotFound,
     OverQuota,
     RaftdError,
     Refused,
@@ -29,14 +33,15 @@ from raftd.client.errors import (
 )
 from raftd.client.retry import Retry
 
+if TYPE_CHECKING:
+    from raftd.client import AsyncClient, Client
+
 log = logging.getLogger("raftd.client")
 
 #: Seconds that a task waits for room in a tube. The wait is limited because the jobs of waiting
 #: tasks count toward the tube's limits, and their workers run no other tasks.
 ROOM_TIMEOUT_S = 10.0
 _NO_ROOM = (TubeFull, OverQuota)
-#: The start of the message with which a draining node rejects a put.
-_DRAINING = "this node is draining"
 _RETRY = Retry(longest_s=0.5)
 
 
@@ -57,8 +62,7 @@ current_attempt: ContextVar[Attempt | None] = ContextVar("raftd_attempt", defaul
 
 def is_temporary(error: BaseException) -> bool:
     """Return whether a task should run again after this publish error, rather than be buried."""
-    is_draining = isinstance(error, Refused) and str(error).startswith(_DRAINING)
-    return is_draining or isinstance(error, (*_NO_ROOM, *CONNECTION_ERRORS))
+    return isinstance(error, (*_NO_ROOM, *CONNECTION_ERRORS))
 
 
 def report_unpublished(id: int, error: BaseException) -> str:
@@ -82,15 +86,18 @@ def record_errors() -> Iterator[None]:
 class _Backoff:
     """The delays between the tries of one publish."""
 
-    def __init__(self, client: Driver) -> None:
+    def __init__(self, client: Driver, is_valid_put: bool) -> None:
         self._client = client
+        self._is_valid_put = is_valid_put
         self._failures = 0
         self._room_until_s = inf
 
     def wait_s(self, error: RaftdError) -> float:
         """Return the delay before the next try. Raises `error` if there is no next try."""
         attempt = current_attempt.get()
-        if attempt is None or not is_temporary(error) or self._client.core.is_closed:
+        # A valid put is rejected without a specific error only if nodes are draining or upgrading.
+        can_clear = is_temporary(error) or (self._is_valid_put and type(error) is Refused)
+        if attempt is None or not can_clear or self._client.core.is_closed:
             raise error
         if isinstance(error, _NO_ROOM) and attempt.can_repeat:
             now_s = time.monotonic()
@@ -103,12 +110,21 @@ class _Backoff:
         return _RETRY.wait_s(self._failures, SystemRandom())
 
 
-def publish(client: Driver, call: Callable[[], T]) -> T:
+def _is_valid_put(tube: str, body: bytes, options: dict[str, Any]) -> bool:
+    defaults: dict[str, Any] = {"delay": 0, "run_at": None, "ttl": None}
+    try:
+        job_calls.put(tube, [body], **(defaults | options))
+    except Refused:
+        return False
+    return True
+
+
+def persist(client: Driver, call: Callable[[], T], is_valid_put: bool = False) -> T:
     """Return the result of an idempotent `call` that uses `client`.
 
     In a task, repeat the call after temporary errors, and record any other error.
     """
-    backoff = _Backoff(client)
+    backoff = _Backoff(client, is_valid_put)
     with record_errors():
         while True:
             try:
@@ -117,12 +133,25 @@ def publish(client: Driver, call: Callable[[], T]) -> T:
                 time.sleep(backoff.wait_s(error))
 
 
-async def publish_async(client: Driver, call: Callable[[], Awaitable[T]]) -> T:
-    """Return the result of an asynchronous `call`. See `publish`."""
-    backoff = _Backoff(client)
+def publish(client: Client, tube: str, body: bytes, **options: Any) -> None:
+    """Put a message with `persist`. `options` must include `key`, `ttr` and `priority`."""
+
+    def put() -> None:
+        # An earlier try may have put the job, or the tubes for `only_existing` may be gone.
+        with suppress(KeyReused, NotFound):
+            client.put(tube, body, **options)
+
+    persist(client, put, current_attempt.get() is not None and _is_valid_put(tube, body, options))
+
+
+async def publish_async(client: AsyncClient, tube: str, body: bytes, **options: Any) -> None:
+    """Put a message. See `publish`."""
+    is_valid_put = current_attempt.get() is not None and _is_valid_put(tube, body, options)
+    backoff = _Backoff(client, is_valid_put)
     with record_errors():
         while True:
             try:
-                return await call()
+                await client.put(tube, body, **options)
+                return
             except RaftdError as error:
                 await asyncio.sleep(backoff.wait_s(error))
