@@ -18,6 +18,7 @@ from random import SystemRandom
 import msgspec
 
 from raftd.addresses import format_address
+from raftd.cli.backup_space import BackupSpace
 from raftd.cli.cluster import Cluster
 from raftd.cli.directory import list_nodes
 from raftd.cli.encryption import EncryptedFiles, encrypt, is_encrypted
@@ -50,21 +51,23 @@ _CLOCK_TOLERANCE_MS = 60_000
 
 
 def back_up(
-    cluster: Cluster, path: str, progress: Progress, passphrase: bytes | None = None
+    cluster: Cluster,
+    path: str,
+    rotates: bool,
+    progress: Progress,
+    warn: Callable[[str], None],
+    passphrase: bytes | None = None,
 ) -> Meta:
     """Back up a running cluster to a new file, including all acknowledged changes.
 
-    The file is encrypted if `passphrase` is not None. Raises NoReply, RaftdError or OSError, in
-    which case no file is created.
+    The file is encrypted if `passphrase` is not None. `rotates` and `warn` are as in
+    `BackupSpace`. Raises NoReply, RaftdError or OSError, in which case no file is created.
     """
     check_does_not_exist(path)
+    space = BackupSpace(cluster, os.path.dirname(os.path.abspath(path)), rotates, warn)
+    space.release_reserve()
     reply = cluster.request(BackupRequest(1), BackupReply)
-    free = RealFileSystem().free(os.path.dirname(os.path.abspath(path)))
-    if reply.size_bytes > free:
-        raise CommandRefused(
-            f"{path}: not enough disk space: the backup needs {reply.size_bytes} bytes, but only "
-            f"{free} are free"
-        )
+    space.make_room(reply.size_bytes)
 
     def chunks() -> Iterator[bytes]:
         done = 0

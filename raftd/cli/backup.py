@@ -81,7 +81,9 @@ def backup(
 
     With --keep, PATH is a directory, and the file name consists of a UTC timestamp and a prefix of
     the cluster id. After the file is verified, all but the newest N such backups of this cluster
-    are removed.
+    are removed. If disk space is short, the oldest are removed first, but never the newest.
+
+    The command fails rather than use the free space that a node on the same file system needs.
 
     With --directory, back up a stopped node's data directory instead. Use this if the cluster has
     lost its majority.
@@ -99,7 +101,7 @@ def backup(
         if offline is not None:
             return archive.back_up_directory(offline.rstrip("/"), file, warn, passphrase)
         with progress_bar("copying", in_bytes=True) as progress:
-            return archive.back_up(cluster, file, progress, passphrase)
+            return archive.back_up(cluster, file, keep is not None, progress, warn, passphrase)
 
     path, meta = (path, write(path)) if keep is None else add_backup(path, keep, write)
     click.echo(

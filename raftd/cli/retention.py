@@ -26,7 +26,7 @@ def add_backup(directory: str, keep: int, write: Callable[[str], Meta]) -> tuple
     """Add a backup to `directory`, and remove all but the newest `keep` backups of its cluster.
 
     `write` writes and verifies a backup at the given path. Return the final path and the metadata.
-    Raises RaftdError or OSError. No backup is removed before the new one is durable.
+    Raises RaftdError or OSError. Backups beyond `keep` are removed once the new one is durable.
     """
     fs, parent = RealFileSystem(), Path(directory)
     fs.make_directory(str(parent))
@@ -34,16 +34,25 @@ def add_backup(directory: str, keep: int, write: Callable[[str], Meta]) -> tuple
         for leftover in parent.glob(f"{_INCOMPLETE}*"):
             leftover.unlink()
         meta = write(str(parent / _INCOMPLETE))
-        suffix = f"Z-{meta.configuration.cluster_id[:4].hex()}.raftd"
-        pattern = re.compile(r"\d{8}T\d{6}\.\d{6}" + re.escape(suffix))
+        cluster_id = meta.configuration.cluster_id
         # List the older backups first: if the clock was set back, the new one does not sort last.
-        older = [path for path in parent.iterdir() if pattern.fullmatch(path.name)]
-        new = parent / f"{datetime.now(UTC):%Y%m%dT%H%M%S.%f}{suffix}"
+        older = list_backups(directory, cluster_id)
+        new = parent / f"{datetime.now(UTC):%Y%m%dT%H%M%S.%f}{_format_suffix(cluster_id)}"
         (parent / _INCOMPLETE).rename(new)
         fs.sync_directory(directory)
-        for path in sorted(older, reverse=True)[keep - 1 :]:
+        for path in older[::-1][keep - 1 :]:
             path.unlink()
     return str(new), meta
+
+
+def list_backups(directory: str, cluster_id: bytes) -> list[Path]:
+    """Return the backups of a cluster that `add_backup` has created, oldest first."""
+    pattern = re.compile(r"\d{8}T\d{6}\.\d{6}" + re.escape(_format_suffix(cluster_id)))
+    return sorted(path for path in Path(directory).iterdir() if pattern.fullmatch(path.name))
+
+
+def _format_suffix(cluster_id: bytes) -> str:
+    return f"Z-{cluster_id[:4].hex()}.raftd"
 
 
 @contextmanager

@@ -1,0 +1,133 @@
+"""Disk space for a backup, without using the space that a node on the same file system needs."""
+
+from __future__ import annotations
+
+import math
+import os
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+
+from raftd.cli.cluster import Cluster
+from raftd.cli.retention import list_backups
+from raftd.config import load
+from raftd.errors import CommandRefused
+from raftd.limits import LIMITS
+from raftd.node.disk_space import FREE_DISK_FACTOR
+from raftd.storage.filesystem import RealFileSystem
+from raftd.wire.client import Status, StatusRequest
+
+#: Upper bound on the ratio of a backup's size on disk, with encryption, to its snapshot's size.
+_OVERHEAD_FACTOR = 1.01
+#: Relative difference in free space up to which two directories count as one file system. The
+#: node's measurement is up to half a second old.
+_FREE_SPACE_TOLERANCE = 0.1
+#: Maximum time in seconds for a node to notice that space has been freed, and the polling interval.
+_NOTICE_S, _POLL_S = 15.0, 0.1
+
+
+class BackupSpace:
+    """The space in `directory` for a backup of `cluster`.
+
+    If `rotates` is true, older backups of the cluster can be removed, except for the newest.
+    Without a configuration file, the node is assumed to have the default settings. All methods
+    raise RaftdError or OSError.
+    """
+
+    def __init__(
+        self, cluster: Cluster, directory: str, rotates: bool, warn: Callable[[str], None]
+    ) -> None:
+        self._fs = RealFileSystem()
+        self._cluster = cluster
+        self._directory = directory
+        self._rotates = rotates
+        self._warn = warn
+        self._config = load(cluster.config)
+        self._status = self._request_status()
+        self._has_node = self._has_data_directory() or self._has_free_space_of_node()
+
+    def _request_status(self) -> Status | None:
+        """Return the status of the connected node, or None if the user cannot read it."""
+        reply = self._cluster.connection.send_request(StatusRequest(1)).reply
+        return reply if isinstance(reply, Status) else None
+
+    def _has_data_directory(self) -> bool:
+        """Return whether the configured data directory is on the file system of the backup."""
+        data = Path(self._config.data)
+        devices = set()
+        with suppress(OSError):  # this machine has no node, or the directory is not readable
+            devices.add(data.stat().st_dev)
+            devices.update(path.stat().st_dev for path in data.iterdir())
+        return os.stat(self._directory).st_dev in devices
+
+    def _has_free_space_of_node(self) -> bool:
+        """Return whether the connected node reports the same free space as the backup's directory.
+
+        This detects a node whose directory is unknown, and subvolumes that share their space.
+        """
+        return self._status is not None and math.isclose(
+            self._status.free_bytes, self._fs.free(self._directory), rel_tol=_FREE_SPACE_TOLERANCE
+        )
+
+    def release_reserve(self) -> None:
+        """Remove old backups if the node is low on disk space, because it then serves no backup."""
+        status = self._status
+        if status is None or not status.is_low_on_disk or not self._has_node:
+            return
+        self._free(0, status.snapshot_bytes)
+        deadline_s = time.monotonic() + _NOTICE_S
+        while status is not None and status.is_low_on_disk and time.monotonic() < deadline_s:
+            time.sleep(_POLL_S)
+            status = self._request_status()
+
+    def make_room(self, snapshot_bytes: int) -> None:
+        """Make room for the backup of a snapshot. If that is impossible, nothing is removed."""
+        self._free(int(snapshot_bytes * _OVERHEAD_FACTOR), snapshot_bytes)
+
+    def _find_reserve(self, snapshot_bytes: int) -> tuple[int, int]:
+        """Return the bytes that must stay free for the node, and an additional margin.
+
+        The margin lets the queue and the log grow until the next backup. The log spans up to two
+        snapshot intervals, and the node expects its next snapshot to grow by one more.
+        """
+        if not self._has_node:
+            return 0, 0
+        config = self._config
+        segment_bytes = min(LIMITS.segment_bytes, config.snapshot_log_bytes)
+        interval_bytes = min(
+            max(LIMITS.snapshot_min_bytes, LIMITS.snapshot_factor * snapshot_bytes),
+            config.snapshot_log_bytes,
+        )
+        low_bytes = max(config.min_free_disk_bytes, 2 * segment_bytes) + snapshot_bytes
+        margin_bytes = snapshot_bytes + segment_bytes + 3 * interval_bytes
+        return int(low_bytes * FREE_DISK_FACTOR), margin_bytes
+
+    def _free(self, backup_bytes: int, snapshot_bytes: int) -> None:
+        """Remove the oldest backups until there is room for `backup_bytes` and the reserve."""
+        reserve_bytes, margin_bytes = self._find_reserve(snapshot_bytes)
+        needed_bytes = backup_bytes + reserve_bytes
+        free_bytes = self._fs.free(self._directory)
+        sizes = {path: path.stat().st_size for path in self._list_removable()}
+        if free_bytes + sum(sizes.values()) >= needed_bytes:
+            for path, size_bytes in sizes.items():
+                if free_bytes >= needed_bytes + margin_bytes:
+                    break
+                path.unlink()
+                self._fs.sync_directory(self._directory)
+                free_bytes += size_bytes
+                self._warn(f"removed the backup {path} early to free disk space")
+            # A file with another link, or in a snapshot of the file system, frees no space.
+            free_bytes = self._fs.free(self._directory)
+        if free_bytes < needed_bytes:
+            reserve = f" and {reserve_bytes} must stay free for the node on this file system"
+            raise CommandRefused(
+                f"{self._directory}: not enough disk space: the backup needs about "
+                f"{snapshot_bytes} bytes{reserve if reserve_bytes else ''}, but only {free_bytes} "
+                "are free. Free some space, or use another file system"
+            )
+
+    def _list_removable(self) -> list[Path]:
+        if not self._rotates or self._status is None:
+            return []
+        return list_backups(self._directory, self._status.cluster_id)[:-1]
