@@ -55,6 +55,12 @@ def parse_ip(host: str) -> IPv4Address | IPv6Address | None:
     return getattr(address, "ipv4_mapped", None) or address
 
 
+def is_loopback(host: str) -> bool:
+    """Return whether the address is reachable only from this machine."""
+    address = parse_ip(host)
+    return address.is_loopback if address else host.lower() == "localhost"
+
+
 def _is_ipv6(text: str) -> bool:
     try:
         IPv6Address(text)

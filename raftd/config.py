@@ -16,7 +16,7 @@ from urllib.parse import quote, unquote
 import msgspec
 
 from raftd import limits
-from raftd.addresses import SLOTS, format_address, parse_ip
+from raftd.addresses import SLOTS, format_address, is_loopback, parse_ip
 from raftd.errors import ConfigError, describe_value
 from raftd.yamlfile import convert_scalars, read_yaml
 
@@ -400,12 +400,6 @@ def _rename_aliases(raw: object) -> object:
         if alias in raw and current.setdefault(name, raw[alias]) != raw[alias]:
             raise ConfigError(f"{name} and its alias {alias} have different values: remove {alias}")
     return current
-
-
-def is_loopback(host: str) -> bool:
-    """Return whether the address is reachable only from this machine."""
-    address = parse_ip(host)
-    return address.is_loopback if address else host.lower() == "localhost"
 
 
 #: Maps msgspec type names to the wording used in error messages.

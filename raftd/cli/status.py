@@ -24,6 +24,7 @@ from raftd.cli.output import (
 from raftd.cli.values import parse_endpoint
 from raftd.client.address import DEFAULT_PORT, HostPort
 from raftd.client.connection import Connection, NoReply, printable
+from raftd.client.nodes import find_client_addresses
 from raftd.errors import RaftdError
 from raftd.limits import MAX_CLOCK_SKEW_MS
 from raftd.wire.client import (
@@ -150,8 +151,7 @@ def _find_members(cluster: Cluster, addresses: list[HostPort]) -> list[HostPort]
     for address in addresses:
         with suppress(RaftdError), cluster.connect_to(address) as connection:
             reply = check_reply(connection.send_request(MembersRequest(1)).reply, Members)
-            members = sorted(reply.configuration.addresses.items())
-            return [(member.host, member.client) for _, member in members if member.client]
+            return find_client_addresses(reply, address[0])
     return []
 
 

@@ -115,13 +115,17 @@ class AsyncDriver(LoopDriver):
         assert self._loop is not None
         return None if self._loop.is_closed() else self._loop.call_later(delay_s, self._tick)
 
-    def _connect(self, host: str, port: int) -> Cancellable:
+    def _connect(self, host: str, port: int, ip: str) -> Cancellable:
         async def connect() -> None:
             try:
                 async with asyncio.timeout(CONNECT_TIMEOUT_S):
                     context = self._tls.context() if self._tls is not None else None
                     await asyncio.get_running_loop().create_connection(
-                        lambda: _Connection(self), host, port, ssl=context
+                        lambda: _Connection(self),
+                        ip or host,
+                        port,
+                        ssl=context,
+                        server_hostname=host if context else None,
                     )
             except (OSError, ValueError) as error:
                 self._drop(f"{format_address(host, port)}: {_describe_failure(error)}")

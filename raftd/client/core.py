@@ -4,7 +4,7 @@ A driver (`thread_driver.py`, `asyncio_driver.py`, `twisted_driver.py`) does the
 
 | method | the driver |
 |---|---|
-| `wants_connection` | connects to `address` if this returns true |
+| `wants_connection` | connects to `nodes.current` if this returns true |
 | `connected`, `received`, `lost` | reports connection events |
 | `output` | sends the returned bytes, after each call |
 | `tick` | calls this no later than `next_tick()` |

@@ -22,6 +22,7 @@ from raftd.client.core import END_TIMEOUT_S, Core
 from raftd.client.credentials import parse_credentials
 from raftd.client.link import log
 from raftd.client.reservations import Reservation, Subscription, notify
+from raftd.client.resolver import start_lookup
 from raftd.client.retry import Retry
 from raftd.client.session import ignore
 from raftd.client.tls import TlsFiles, parse_tls_files
@@ -87,6 +88,7 @@ class Driver(ABC):
             parse_addresses(url), name, SystemRandom(), retry or Retry(), cluster
         )
         self.core.silence_ms = _to_silence_ms(silence_limit)
+        self.core.nodes.start_lookup = start_lookup
         self.core.on_outage = log.warning
         self._tls = parse_tls_files(url_or_default(url))
         if self._tls is not None:

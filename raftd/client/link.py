@@ -1,4 +1,4 @@
-"""The state of a client's connection, without I/O: addresses, frames, pings and reconnection."""
+"""The state of a client's connection, without I/O: handshake, frames, pings and reconnection."""
 
 from __future__ import annotations
 
@@ -8,7 +8,9 @@ from random import Random
 
 from raftd.addresses import format_address
 from raftd.client.address import HostPort
+from raftd.client.nodes import Nodes
 from raftd.client.retry import Retry
+from raftd.errors import FrameError
 from raftd.wire import client as w
 from raftd.wire.frames import FrameDecoder
 
@@ -24,35 +26,36 @@ _PING_AFTER_S = 1.5
 _PING_TIMEOUT_S = 2.5
 #: A tick that is later than this many seconds means that the client's own process was stalled.
 _STALL_S = 0.5
+#: The id of the link's requests for the member list. A session's ids are positive.
+_MEMBERS_ID = -1
 
 
 class Link:
     """A connection to one node at a time."""
 
     def __init__(self, addresses: list[HostPort], random: Random, retry: Retry) -> None:
-        self._addresses = list(addresses)
-        random.shuffle(self._addresses)
+        self.nodes = Nodes(addresses, random)
         self._random = random
         self._retry = retry
-        self._address_index = 0
         self._failures = 0
         self._connect_at_s = 0.0
         self._decoder: FrameDecoder | None = None  # None while disconnected
         self._hello_timeout_s = self._hello_until_s = 0.0
+        self._hello: w.AttachedHello | None = None  # the node's reply on this connection
         self._has_replied = False  # since the hello
         self._received_s = self._sent_s = 0.0
         self._last_tick_s = 0.0
         self._stalled_s = 0.0  # time since `_received_s` during which the process was stalled
         self._out: list[bytes] = []
-        #: Whether the node has accepted the hello.
+        #: Whether the node has accepted the hello and, at a learned address, named its cluster.
         self.is_attached = False
         #: Reason why the last connection failed.
         self.problem = "no connection has been attempted yet"
 
     @property
     def address(self) -> HostPort:
-        """The address of the current connection, or of the next attempt."""
-        return self._addresses[self._address_index % len(self._addresses)]
+        """The address of the current connection, or of the last attempt."""
+        return self.nodes.current.host, self.nodes.current.port
 
     @property
     def is_open(self) -> bool:
@@ -61,17 +64,10 @@ class Link:
     @property
     def has_tried_all(self) -> bool:
         """Whether the most recent connection attempt to each known node has failed."""
-        return not self.is_attached and self._failures >= len(self._addresses)
-
-    def add_members(self, result: object) -> None:
-        """Add any new client addresses from a `Members` reply to the list of known nodes."""
-        if isinstance(result, w.Members):
-            for member in result.configuration.addresses.values():
-                if member.client and (member.host, member.client) not in self._addresses:
-                    self._addresses.append((member.host, member.client))
+        return not self.is_attached and self._failures >= len(self.nodes.targets)
 
     def wants_connection(self, now_s: float) -> bool:
-        return not self.is_open and now_s >= self._connect_at_s
+        return not self.is_open and now_s >= self._connect_at_s and self.nodes.choose(now_s)
 
     def connected(self, now_s: float, hello: w.SessionHello) -> None:
         self._decoder = FrameDecoder()
@@ -81,15 +77,15 @@ class Link:
         self._out = [w.encode_hello(hello)]
 
     def lost(self, now_s: float, reason: str) -> None:
-        """Record a lost connection, and choose the address and time of the next attempt."""
+        """Record a lost connection, and choose the time of the next attempt."""
         self.problem = reason or self.problem
         if self.is_attached:
             log.info("lost the connection to %s: %s", format_address(*self.address), self.problem)
         self._failures = 0 if self._has_replied else self._failures + 1
         wait_s = self._retry.wait_s(self._failures, self._random) if self._failures else 0
         self._connect_at_s = now_s + wait_s
-        self._address_index += 1
-        self._decoder = None
+        self.nodes.connection_ended(now_s)
+        self._decoder = self._hello = None
         self.is_attached = self._has_replied = False
         self._out = []
 
@@ -109,17 +105,35 @@ class Link:
         self._received_s, self._stalled_s = now_s, 0.0
         decoder.feed(data)
         while (body := decoder.next_frame()) is not None:
-            if self.is_attached:
-                answer = w.decode_response(body)
-                self._has_replied = True
-                yield answer
-            else:
+            if self._hello is None:
                 decoder.raise_size_limit()
-                hello = w.decode_attached_hello(body)
-                self.is_attached = True
-                where = format_address(*self.address)
-                log.info("connected to %s, node %d of cluster %s", where, hello.node, hello.cluster)
-                yield hello
+                self._hello = w.decode_attached_hello(body)
+                self.write(w.MembersRequest(_MEMBERS_ID), now_s)
+                if not self.nodes.current.ip:
+                    yield self._attach(self._hello)
+                continue
+            answer = w.decode_response(body)
+            if not self.is_attached:
+                self._check_cluster(answer.reply)
+                yield self._attach(self._hello)
+            self._has_replied = True
+            if answer.id != _MEMBERS_ID:
+                yield answer
+            elif isinstance(answer.reply, w.Members):
+                self.nodes.learn(answer.reply, now_s)
+
+    def _check_cluster(self, reply: object) -> None:
+        """Raise FrameError unless the node is in the cluster that announced its address."""
+        if not isinstance(reply, w.Members):
+            raise FrameError(f"{format_address(*self.address)} did not identify its cluster")
+        if reply.configuration.cluster_id != self.nodes.cluster_id:
+            raise FrameError(f"{format_address(*self.address)} belongs to another cluster")
+
+    def _attach(self, hello: w.AttachedHello) -> w.AttachedHello:
+        self.is_attached = True
+        where = format_address(*self.address)
+        log.info("connected to %s, node %d of cluster %s", where, hello.node, hello.cluster)
+        return hello
 
     def next_tick(self) -> float:
         """Return the time at which an open connection needs the next `tick`."""

@@ -38,15 +38,18 @@ class LoopDriver(Driver):
         """Call `_tick` after a delay. Return None if the event loop is closed."""
 
     @abstractmethod
-    def _connect(self, host: str, port: int) -> Cancellable | None:
-        """Start a connection attempt, which ends with `_connection_made` or `_drop`."""
+    def _connect(self, host: str, port: int, ip: str) -> Cancellable | None:
+        """Start a connection attempt, which ends with `_connection_made` or `_drop`.
+
+        `ip` is the address of the host, or "" if the driver must resolve the name.
+        """
 
     def _tick(self) -> None:
         self._timer, self._timer_s = None, inf
         if not self.core.tick(self._now_s):
             self._drop("")
-        if self.core.wants_connection(self._now_s) and self._connecting is None:
-            self._connecting = self._connect(*self.core.address)
+        if self._connecting is None and self.core.wants_connection(self._now_s):
+            self._connecting = self._connect(*self.core.nodes.current)
         self._flush()
 
     def _flush(self) -> None:

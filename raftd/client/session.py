@@ -29,6 +29,7 @@ from raftd.client.errors import (
     Unreachable,
 )
 from raftd.client.link import Link
+from raftd.client.nodes import Nodes
 from raftd.client.retry import Retry
 from raftd.errors import FrameError, RaftdError, UnknownUser
 from raftd.jobs import operations
@@ -45,8 +46,6 @@ Done = Callable[[Any], None]
 _MAX_IN_FLIGHT = 96
 #: Seconds between checks for timeouts and for reservations that need renewal.
 _TICK_S = 0.05
-#: Seconds between refreshes of the member list.
-_MEMBERS_INTERVAL_S = 30.0
 #: Seconds during which the client continues to resend an operation that has timed out.
 _RESEND_AFTER_TIMEOUT_S = 30.0
 
@@ -120,7 +119,7 @@ class Session(ABC):
         self._applied_id = 0  # id of the last applied operation, from the node's hello
         self._max_job_bytes = MAX_JOB_BYTES_CEILING  # from the node's hello
         self._level = FEATURE_LEVEL  # from the node's hello
-        self._last_tick_s = self._next_members_refresh_s = 0.0
+        self._last_tick_s = 0.0
         self._last_id = 0
         self._unsent: deque[_PendingOperation] = deque()
         #: Operations in flight by id, except blocking reserves, which are in `_waiting`.
@@ -144,8 +143,13 @@ class Session(ABC):
     # -- the connection -----------------------------------------------------------------------
 
     @property
+    def nodes(self) -> Nodes:
+        """The known nodes. The driver connects to `nodes.current`."""
+        return self._link.nodes
+
+    @property
     def address(self) -> HostPort:
-        """The address of the current connection, or of the next attempt."""
+        """The address of the current connection, or of the last attempt."""
         return self._link.address
 
     @property
@@ -198,7 +202,8 @@ class Session(ABC):
                     return False
         except (UnknownUser, FrameError) as error:
             self._link.problem = str(error)
-            if isinstance(error, UnknownUser):
+            # A node at a learned address may belong to another cluster, with other users.
+            if isinstance(error, UnknownUser) and not self.nodes.current.ip:
                 self._fail_unsent_requests(NotAuthorized(str(error)))
             return False
         self._send(now_s)
@@ -244,9 +249,6 @@ class Session(ABC):
         self._max_job_bytes = hello.max_job_size
         self._level = hello.level
         self._resend(now_s)
-        if now_s >= self._next_members_refresh_s:
-            self._next_members_refresh_s = now_s + _MEMBERS_INTERVAL_S
-            self.read(w.MembersRequest, now_s, self._next_members_refresh_s, self._link.add_members)
         for call in calls:  # after all other changes, because callbacks can start new requests
             call()
 

@@ -212,7 +212,7 @@ class ThreadDriver(Driver):
         poll.register(self._wake_in, select.POLLIN)
         while True:
             if self.core.wants_connection(self._now_s):
-                self._connect(*self.core.address)
+                self._connect(*self.core.nodes.current)
             with self._lock:
                 if self.core.is_closed:
                     self._drop("the client is closed")
@@ -250,11 +250,11 @@ class ThreadDriver(Driver):
             else select.POLLOUT
         )
 
-    def _connect(self, host: str, port: int) -> None:
+    def _connect(self, host: str, port: int, ip: str) -> None:
         """Start connecting to a host's next address. The lock is not held during DNS lookup."""
         try:
             untried = self._untried.get((host, port)) or socket.getaddrinfo(
-                host, port, type=socket.SOCK_STREAM
+                ip or host, port, type=socket.SOCK_STREAM
             )
             family, kind, protocol, _, address = untried[0]
             self._untried[host, port] = untried[1:]
@@ -287,7 +287,7 @@ class ThreadDriver(Driver):
     def _socket_ready(self, events: int) -> None:
         assert self._socket is not None
         if self._is_connecting:
-            host, port = self.core.address
+            host, port, _ = self.core.nodes.current
             try:
                 self._is_connecting = not self._continue_connecting(self._socket, host)
             except (OSError, ValueError) as error:

@@ -167,8 +167,8 @@ class TwistedDriver(LoopDriver, Service):
     def _schedule_tick(self, delay_s: float) -> Any:
         return self._reactor.callLater(delay_s, self._tick)
 
-    def _connect(self, host: str, port: int) -> Cancellable | None:
-        attempt = _ConnectionAttempt(self, host, port)
+    def _connect(self, host: str, port: int, ip: str) -> Cancellable | None:
+        attempt = _ConnectionAttempt(self, ip or host, port)
         try:
             factory = attempt if self._tls is None else build_tls_wrapper(self._tls)(attempt, host)
         except ValueError as error:

@@ -9,7 +9,8 @@ from __future__ import annotations
 from collections import Counter
 from typing import Any, Protocol
 
-from raftd.config import find_node, find_user, is_loopback
+from raftd.addresses import is_loopback
+from raftd.config import find_node, find_user
 from raftd.jobs.rights import Login
 from raftd.limits import (
     MAX_TOKEN_LENGTH,

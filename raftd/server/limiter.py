@@ -14,7 +14,7 @@ from typing import Any, Protocol
 
 from twisted.logger import Logger
 
-from raftd.config import is_loopback
+from raftd.addresses import is_loopback
 from raftd.limits import (
     LOGIN_TIMEOUT_S,
     MAX_DESCRIPTORS,

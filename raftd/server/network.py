@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING, Any
 from twisted.application import internet, service
 from twisted.internet.endpoints import HostnameEndpoint
 
-from raftd.config import Config, TlsMode, is_loopback, is_node
+from raftd.addresses import is_loopback
+from raftd.config import Config, TlsMode, is_node
 from raftd.errors import ConfigError
 from raftd.limits import CERTIFICATE_CHECK_S, HANGUP_CHECK_S
 from raftd.raft.messages import MemberAddress

@@ -1,0 +1,118 @@
+"""The nodes that a client knows, and the order in which it tries them, without I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from math import inf
+from random import Random
+from typing import NamedTuple
+
+from raftd.addresses import is_loopback, parse_ip
+from raftd.client.address import HostPort
+from raftd.wire.client import Members
+
+#: Seconds for which a connection attempt waits for a name lookup. After that, it uses the result
+#: of the previous lookup.
+_LOOKUP_WAIT_S = 0.1
+#: Minimum time in seconds between the starts of two lookups of a name.
+_LOOKUP_INTERVAL_S = 1.0
+
+
+class Target(NamedTuple):
+    """A client listener. `ip` is the address of a learned host, or "" for a host in the URL."""
+
+    host: str
+    port: int
+    ip: str = ""
+
+
+class Lookup:
+    """The background lookups of a host name. The driver sets `ips`, then clears `is_running`."""
+
+    def __init__(self, host: str) -> None:
+        self.host = host
+        self.ips = [host] if parse_ip(host) else []
+        self.is_running = False
+        self.started_s = -inf
+
+
+def find_client_addresses(members: Members, source_host: str) -> list[HostPort]:
+    """Return the client listeners in a reply from `source_host`.
+
+    Omit the addresses that would lead to the client's own machine instead of the member's.
+    """
+
+    def is_usable(host: str) -> bool:
+        if (address := parse_ip(host)) and address.is_unspecified:
+            return False
+        return not is_loopback(host) or is_loopback(source_host)
+
+    return [
+        (member.host, member.client)
+        for _, member in sorted(members.configuration.addresses.items())
+        if member.client and is_usable(member.host)
+    ]
+
+
+class Nodes:
+    """The addresses in the URL, and the addresses learned from the last node.
+
+    A learned name may not resolve on the client's network, and a failing lookup can take many
+    seconds. These names are therefore resolved in the background, and skipped until they resolve.
+    """
+
+    def __init__(self, addresses: list[HostPort], random: Random) -> None:
+        self._given = [Target(*address) for address in addresses]
+        random.shuffle(self._given)
+        self._learned: list[HostPort] = []
+        self._lookups: dict[str, Lookup] = {}  # by learned host
+        self._needs_target = False
+        #: The id of the cluster that announced the learned addresses.
+        self.cluster_id = b""
+        #: The target of the current connection or of the last attempt.
+        self.current = self._given[0]
+        #: Starts a lookup without blocking. The driver sets this.
+        self.start_lookup: Callable[[Lookup], object] = lambda lookup: None
+
+    @property
+    def targets(self) -> list[Target]:
+        return self._given + [
+            Target(host, port, ip) for host, port in self._learned for ip in self._lookups[host].ips
+        ]
+
+    def learn(self, members: Members, now_s: float) -> None:
+        """Replace the learned addresses with those that the current node has announced."""
+        addresses = find_client_addresses(members, self.current.host)
+        self._learned = [address for address in addresses if Target(*address) not in self._given]
+        self._lookups = {host: self._lookups.get(host) or Lookup(host) for host, _ in self._learned}
+        self.cluster_id = members.configuration.cluster_id
+        self._refresh(now_s)
+
+    def connection_ended(self, now_s: float) -> None:
+        self._needs_target = True
+        self._refresh(now_s)
+
+    def choose(self, now_s: float) -> bool:
+        """Set `current` for the next attempt. Return False if it has to wait for a lookup."""
+        if self._needs_target and not self._is_resolving(now_s - _LOOKUP_WAIT_S):
+            self.current, self._needs_target = self._rotation[0], False
+        return not self._needs_target
+
+    @property
+    def _rotation(self) -> list[Target]:
+        """All targets, starting after the current target."""
+        targets = self.targets
+        start = targets.index(self.current) + 1 if self.current in targets else 0
+        return targets[start:] + targets[:start]
+
+    def _is_resolving(self, since_s: float) -> bool:
+        return any(
+            lookup.is_running and lookup.started_s > since_s for lookup in self._lookups.values()
+        )
+
+    def _refresh(self, now_s: float) -> None:
+        for lookup in self._lookups.values():
+            is_due = not lookup.is_running and now_s >= lookup.started_s + _LOOKUP_INTERVAL_S
+            if is_due and not parse_ip(lookup.host):
+                lookup.is_running, lookup.started_s = True, now_s
+                self.start_lookup(lookup)
