@@ -49,6 +49,8 @@ class Link:
         self._out: list[bytes] = []
         #: Whether the node has accepted the hello and, at a learned address, named its cluster.
         self.is_attached = False
+        #: Whether a request for the member list has no reply yet.
+        self.awaits_members = False
         #: Reason why the last connection failed.
         self.problem = "no connection has been attempted yet"
 
@@ -86,12 +88,17 @@ class Link:
         self._connect_at_s = now_s + wait_s
         self.nodes.connection_ended(now_s)
         self._decoder = self._hello = None
-        self.is_attached = self._has_replied = False
+        self.is_attached = self._has_replied = self.awaits_members = False
         self._out = []
 
     def write(self, request: w.Request, now_s: float) -> None:
         self._sent_s = now_s
         self._out.append(w.encode_request(request))
+
+    def request_members(self, now_s: float) -> None:
+        if not self.awaits_members:
+            self.awaits_members = True
+            self.write(w.MembersRequest(_MEMBERS_ID), now_s)
 
     def output(self) -> bytes:
         data = b"".join(self._out)
@@ -108,7 +115,7 @@ class Link:
             if self._hello is None:
                 decoder.raise_size_limit()
                 self._hello = w.decode_attached_hello(body)
-                self.write(w.MembersRequest(_MEMBERS_ID), now_s)
+                self.request_members(now_s)
                 if not self.nodes.current.ip:
                     yield self._attach(self._hello)
                 continue
@@ -119,7 +126,9 @@ class Link:
             self._has_replied = True
             if answer.id != _MEMBERS_ID:
                 yield answer
-            elif isinstance(answer.reply, w.Members):
+                continue
+            self.awaits_members = False
+            if isinstance(answer.reply, w.Members):
                 self.nodes.learn(answer.reply, now_s)
 
     def _check_cluster(self, reply: object) -> None:
@@ -131,6 +140,7 @@ class Link:
 
     def _attach(self, hello: w.AttachedHello) -> w.AttachedHello:
         self.is_attached = True
+        self.nodes.attached()
         where = format_address(*self.address)
         log.info("connected to %s, node %d of cluster %s", where, hello.node, hello.cluster)
         return hello

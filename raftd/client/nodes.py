@@ -14,6 +14,8 @@ from raftd.wire.client import Members
 #: Seconds for which a connection attempt waits for a name lookup. After that, it uses the result
 #: of the previous lookup.
 _LOOKUP_WAIT_S = 0.1
+#: Seconds for which a client waits for a lookup if it knows no other node that may accept puts.
+_LAST_RESORT_WAIT_S = 2.0
 #: Minimum time in seconds between the starts of two lookups of a name.
 _LOOKUP_INTERVAL_S = 1.0
 
@@ -66,7 +68,9 @@ class Nodes:
         random.shuffle(self._given)
         self._learned: list[HostPort] = []
         self._lookups: dict[str, Lookup] = {}  # by learned host
+        self._member_count = 0
         self._needs_target = False
+        self._planned: list[Target] = []  # targets to try before the others
         #: The id of the cluster that announced the learned addresses.
         self.cluster_id = b""
         #: The target of the current connection or of the last attempt.
@@ -85,8 +89,31 @@ class Nodes:
         addresses = find_client_addresses(members, self.current.host)
         self._learned = [address for address in addresses if Target(*address) not in self._given]
         self._lookups = {host: self._lookups.get(host) or Lookup(host) for host, _ in self._learned}
+        self._member_count = len(members.configuration.addresses)
         self.cluster_id = members.configuration.cluster_id
         self._refresh(now_s)
+
+    def plan_move(self, tried: set[Target]) -> bool:
+        """Plan an attempt at a target that is not in `tried`, and add it. Return False if there is
+        no such target.
+
+        If the attempt fails, the client returns to the current node before its session expires.
+        """
+        # The address in the URL may be a load balancer that leads to another node the next time.
+        last_resort = self.current if not tried and self._member_count > 1 else None
+        untried = (target for target in self._rotation if target not in {*tried, self.current})
+        if (target := next(untried, last_resort)) is None:
+            return False
+        tried |= {target, self.current}
+        self._planned = [target, self.current]
+        return True
+
+    def expects_targets(self, now_s: float) -> bool:
+        """Return whether a running lookup may soon add a target."""
+        return self._is_resolving(now_s - _LAST_RESORT_WAIT_S)
+
+    def attached(self) -> None:
+        self._planned.clear()
 
     def connection_ended(self, now_s: float) -> None:
         self._needs_target = True
@@ -95,7 +122,8 @@ class Nodes:
     def choose(self, now_s: float) -> bool:
         """Set `current` for the next attempt. Return False if it has to wait for a lookup."""
         if self._needs_target and not self._is_resolving(now_s - _LOOKUP_WAIT_S):
-            self.current, self._needs_target = self._rotation[0], False
+            self.current = self._planned.pop(0) if self._planned else self._rotation[0]
+            self._needs_target = False
         return not self._needs_target
 
     @property

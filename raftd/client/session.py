@@ -2,6 +2,10 @@
 
 Each request has a callback, which is called once with the reply or with an error. The exception
 type indicates whether the request took effect.
+
+A draining node rejects puts without applying them. The session then stops sending, waits for the
+replies to its other puts, and moves to another node. There, it sends the rejected puts in their
+original order, with new ids. They fail only after all known nodes have been tried.
 """
 
 from __future__ import annotations
@@ -10,6 +14,7 @@ from abc import ABC, abstractmethod
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterator
 from functools import partial
+from itertools import count
 from math import inf
 from random import Random
 from typing import Any
@@ -29,7 +34,7 @@ from raftd.client.errors import (
     Unreachable,
 )
 from raftd.client.link import Link
-from raftd.client.nodes import Nodes
+from raftd.client.nodes import Nodes, Target
 from raftd.client.retry import Retry
 from raftd.errors import FrameError, RaftdError, UnknownUser
 from raftd.jobs import operations
@@ -60,8 +65,13 @@ class _PendingOperation(msgspec.Struct, eq=False):
     operation: operations.Operation
     deadline_s: float
     done: Done
+    order: int  # increases with each call
     id: int = 0  # assigned when the operation is sent
     was_sent: bool = False
+    #: Whether the operation may have been applied in a session that has ended.
+    is_repeated: bool = False
+    #: The nodes that were tried for a put, or None if no draining node has rejected it.
+    tried: set[Target] | None = None
     #: Whether the caller has stopped waiting for the reply.
     is_abandoned: bool = False
 
@@ -69,6 +79,10 @@ class _PendingOperation(msgspec.Struct, eq=False):
     def can_wait(self) -> bool:
         """Whether the operation can wait for a job, which delays its reply."""
         return isinstance(self.operation, operations.Reserve) and self.operation.timeout_ms != 0
+
+    @property
+    def is_put(self) -> bool:
+        return isinstance(self.operation, operations.Put)
 
     @property
     def can_repeat(self) -> bool:
@@ -121,6 +135,8 @@ class Session(ABC):
         self._level = FEATURE_LEVEL  # from the node's hello
         self._last_tick_s = 0.0
         self._last_id = 0
+        self._order = count()
+        self._drain_rejection: w.Failed | None = None  # set until the client moves or gives up
         self._unsent: deque[_PendingOperation] = deque()
         #: Operations in flight by id, except blocking reserves, which are in `_waiting`.
         self._in_flight: OrderedDict[int, _PendingOperation] = OrderedDict()
@@ -185,6 +201,7 @@ class Session(ABC):
         if self.is_closed:
             self._link.is_attached = False  # the loss is expected, so it is not logged
         self._link.lost(now_s, reason)
+        self._drain_rejection = None
 
     def output(self) -> bytes:
         """Drain the output buffer and return its contents."""
@@ -206,6 +223,8 @@ class Session(ABC):
             if isinstance(error, UnknownUser) and not self.nodes.current.ip:
                 self._fail_unsent_requests(NotAuthorized(str(error)))
             return False
+        if self._decide_to_move(now_s):
+            return False
         self._send(now_s)
         return True
 
@@ -215,6 +234,12 @@ class Session(ABC):
             return True
         pending = self._in_flight.pop(id, None) or self._waiting.pop(id, None)
         if pending is not None and not pending.is_abandoned:
+            if isinstance(reply, w.Failed) and w.is_drain_rejection(reply):
+                self._drain_rejection = reply
+                pending.tried = pending.tried or set()
+                self._requeue(pending)
+                self._link.request_members(now_s)
+                return True
             if isinstance(reply, r.Jobs) and isinstance(pending.operation, operations.Reserve):
                 self._jobs_reserved(reply.jobs, now_s)
             pending.done(_convert_rejection(reply))
@@ -230,6 +255,31 @@ class Session(ABC):
         else:
             self._unclaimed_reply_received(id, _convert_rejection(reply), now_s)
         return True
+
+    def _requeue(self, pending: _PendingOperation) -> None:
+        """Queue a sent operation again, in call order. This session must not have applied it."""
+        pending.was_sent = pending.is_repeated
+        later = (index for index, other in enumerate(self._unsent) if other.order > pending.order)
+        self._unsent.insert(next(later, len(self._unsent)), pending)
+
+    def _decide_to_move(self, now_s: float) -> bool:
+        """Return True to leave a draining node. Fail the rejected puts if no other node is left."""
+        rejection = self._drain_rejection
+        if rejection is None or self._link.awaits_members:
+            return False
+        if any(pending.is_put for pending in self._in_flight.values()):
+            return False
+        tried = next((pending.tried for pending in self._unsent if pending.tried is not None), None)
+        if tried is not None:  # otherwise, the puts have timed out or were cancelled
+            if self.nodes.plan_move(tried):
+                self._link.problem = "the node is draining"
+                return True
+            if self.nodes.expects_targets(now_s):
+                return False
+        self._drain_rejection = None
+        for pending in self._remove_unsent(lambda pending: pending.tried is not None):
+            pending.done(Refused(rejection.text))
+        return False
 
     def _fail_unsent_requests(self, error: RaftdError) -> None:
         """Fail all reads, and all operations that cannot have taken effect."""
@@ -255,7 +305,12 @@ class Session(ABC):
     def _resend(self, now_s: float) -> None:
         """Send the pending requests over a new connection."""
         for pending in sorted(self._sent, key=lambda pending: pending.id):
-            if self._is_supported(pending.operation):
+            overtakes = self._unsent and self._unsent[0].order < pending.order
+            if overtakes and pending.is_put and pending.id > self._applied_id:
+                del self._in_flight[pending.id]
+                if not pending.is_abandoned:
+                    self._requeue(pending)
+            elif self._is_supported(pending.operation):
                 self._link.write(self._request(pending), now_s)
             else:  # unsupported by this node's version, so not applied; `_send` will reject it
                 self._unsent.append(self._in_flight.pop(pending.id))
@@ -265,7 +320,10 @@ class Session(ABC):
     def _session_ended(self) -> list[Callable[[], object]]:
         """Retry or fail pending operations when the session ends. Return callbacks to invoke."""
         sent = self._remove_sent()
-        self._unsent.extendleft(pending for pending in reversed(sent) if pending.can_repeat)
+        for pending in sent:
+            if pending.can_repeat:
+                pending.is_repeated = True
+                self._requeue(pending)
         text = "the session ended before a reply arrived; the operation may have taken effect"
         return [
             partial(pending.done, OutcomeUnknown(text))
@@ -291,6 +349,8 @@ class Session(ABC):
         # Collect all results first, because callbacks can start requests or close the client.
         for done, result in list(self._expire(now_s)):
             done(result)
+        if self._decide_to_move(now_s):
+            return False
         self._send(now_s)
         return self._link.tick(now_s)
 
@@ -414,10 +474,12 @@ class Session(ABC):
         self, operation: operations.Operation, done: Done = ignore, deadline_s: float = inf
     ) -> None:
         """Queue an operation for the next `_send`."""
-        self._unsent.append(_PendingOperation(operation, deadline_s, done))
+        self._unsent.append(_PendingOperation(operation, deadline_s, done, next(self._order)))
 
     def _send(self, now_s: float) -> None:
         """Send as many queued operations as the node's limits on pending requests allow."""
+        if self._drain_rejection is not None:
+            return
         postponed: list[_PendingOperation] = []
         rejected: list[tuple[Done, Refused]] = []
         while self._unsent and self._link.is_attached and len(self._in_flight) < _MAX_IN_FLIGHT:
@@ -436,7 +498,7 @@ class Session(ABC):
 
     def _send_now(self, operation: operations.Operation, now_s: float, done: Done) -> int:
         """Send an operation ahead of the queued operations, and return its id."""
-        self._write(_PendingOperation(operation, inf, done), now_s)
+        self._write(_PendingOperation(operation, inf, done, next(self._order)), now_s)
         return self._last_id
 
     def _write(self, pending: _PendingOperation, now_s: float) -> None:

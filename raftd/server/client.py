@@ -51,6 +51,8 @@ _REQUEST_BYTES = 64
 #: Seconds after which a session's connection is closed if its host does not respond, and the
 #: default silence limit. Pending reserves would otherwise keep receiving jobs.
 IDLE_TIMEOUT_S = 15.0
+#: The feature level from which clients repeat rejected puts on another node.
+_MOVING_CLIENT_LEVEL = 8
 
 
 #: The reply to unauthorized requests other than operations. All client versions support it.
@@ -88,6 +90,7 @@ class ClientProtocol(HelloProtocol):
         self._name = ""  # the name that the client has sent, for log messages
         #: Requests up to this id are already applied; a retry only fetches the reply.
         self._applied_id = 0
+        self._drained_id = -1  # the last put that was rejected in drain mode
         self._request_sizes: dict[int, int] = {}  # sizes of pending requests by id
         self._waiting_reserves: set[int] = set()  # ids of pending reserves with a timeout
         #: Descriptions of recent requests for log messages, in a cluster with users.
@@ -318,12 +321,24 @@ class ClientProtocol(HelloProtocol):
             self._reply_now(id, w.Failed(Outcome.INVALID, text))
         elif id <= self._applied_id:
             self._submit(request)
-        elif reply := find_rejection(operation, self.node.max_job_size, self._counters.draining):
+        elif isinstance(operation, operations.Put) and self._counters.draining:
+            self._drained_id = id
+            self._reply_now(id, DRAINING)
+        elif isinstance(operation, operations.Put) and self._would_overtake(request):
+            self._reply_now(id, DRAINING)
+        elif reply := find_rejection(operation, self.node.max_job_size):
             self._reply_now(id, reply)
         elif isinstance(operation, operations.SetSchedule) and operation.plan is not None:
             self._check_calendar(request, operation.plan)
         else:
             self._submit(request)
+
+    def _would_overtake(self, request: w.OperationRequest) -> bool:
+        """Return whether a put was sent before the client learned of a rejection in drain mode.
+
+        The client will send the rejected put again, and this put must follow it.
+        """
+        return self._level >= _MOVING_CLIENT_LEVEL and request.answered <= self._drained_id
 
     def _check_calendar(self, request: w.OperationRequest, plan: operations.Plan) -> None:
         """Validate a schedule's timing settings, then submit the operation.

@@ -25,12 +25,10 @@ DRAINING = w.Failed(
 
 
 def find_rejection(
-    operation: operations.Operation, max_job_size: int, is_draining: bool
+    operation: operations.Operation, max_job_size: int
 ) -> w.Failed | r.JobTooBig | None:
     """Return an error reply if this node cannot accept the operation's jobs, otherwise None."""
     if isinstance(operation, operations.Put):
-        if is_draining:
-            return DRAINING
         sizes = [len(job.body) for job in operation.jobs]
     elif isinstance(operation, operations.SetSchedule) and operation.plan is not None:
         sizes = [len(operation.plan.job.body)]

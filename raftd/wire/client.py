@@ -424,6 +424,11 @@ def is_authorization_failure(failed: Failed) -> bool:
     return failed.outcome is Outcome.NOT_AUTHORIZED
 
 
+def is_drain_rejection(failed: Failed) -> bool:
+    """Return whether a put was rejected because the node is draining."""
+    return failed.outcome is Outcome.DRAINING
+
+
 class Done(_Message, frozen=True, tag=42):
     """The request succeeded and has no other result."""
 
