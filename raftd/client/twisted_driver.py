@@ -170,7 +170,8 @@ class TwistedDriver(LoopDriver, Service):
     def _connect(self, host: str, port: int, ip: str) -> Cancellable | None:
         attempt = _ConnectionAttempt(self, ip or host, port)
         try:
-            factory = attempt if self._tls is None else build_tls_wrapper(self._tls)(attempt, host)
+            wrap = self._tls and build_tls_wrapper(self._tls, self._reactor)
+            factory = wrap(attempt, host) if wrap else attempt
         except ValueError as error:
             self._drop(str(error))
             return None
@@ -178,7 +179,7 @@ class TwistedDriver(LoopDriver, Service):
         return attempt
 
 
-def build_tls_wrapper(files: TlsFiles) -> Callable[[Any, str], Any]:
+def build_tls_wrapper(files: TlsFiles, reactor: Any = None) -> Callable[[Any, str], Any]:
     """Return a function that wraps a factory for a TLS connection to a host.
 
     Raises ValueError for unusable files.
@@ -220,7 +221,7 @@ def build_tls_wrapper(files: TlsFiles) -> Callable[[Any, str], Any]:
             raise ValueError(
                 f"cannot set up TLS for {files.certificate or host}: {error}"
             ) from None
-        return TLSMemoryBIOFactory(options, True, factory)
+        return TLSMemoryBIOFactory(options, True, factory, clock=reactor)
 
     return wrap_factory
 
