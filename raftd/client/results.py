@@ -146,6 +146,11 @@ class JobView(_Body):
         self.attempts = job.failures
         self.reserves = job.reserves
 
+    @property
+    def key(self) -> tuple[int, int]:
+        """The id and the token, which together identify this reservation."""
+        return self.id, self.token
+
     def __repr__(self) -> str:
         return f"<job {self.id} of {self.tube!r}, {len(self.body)} bytes>"
 
