@@ -290,7 +290,8 @@ class Session(ABC):
 
     def _attached(self, hello: w.AttachedHello, now_s: float) -> None:
         calls: list[Callable[[], object]] = []
-        if self._session == hello.session:
+        # Another cluster at the same address can give a new session the same number.
+        if self._session == hello.session and hello.epoch > 1:
             self.resumed += 1
         elif self._session:
             calls = self._session_ended()

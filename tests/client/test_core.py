@@ -142,6 +142,16 @@ def test_new_session_is_recognized_by_its_number():
     assert [type(one) for one in peer.results] == [OutcomeUnknown]
 
 
+def test_session_with_the_same_number_in_another_cluster_is_new():
+    peer = Peer()
+    peer.attach()
+    peer.core.subscribe(Subscription(["t"], 5, lambda: None), peer.now_s)
+    peer.submit(PUT)
+    peer.core.lost(peer.now_s, "gone")
+    assert [type(request.what) for request in peer.attach(epoch=1)] == [operations.Subscribe]
+    assert [type(one) for one in peer.results] == [OutcomeUnknown]
+
+
 def test_operation_of_an_ended_session_has_an_unknown_outcome():
     """A put with a key that waited for the next session was reported as never sent."""
     peer = Peer()
@@ -411,7 +421,7 @@ def test_new_fields_are_not_sent_to_an_old_node():
     peer.core.lost(0, "gone")
     peer.submit(put)
     peer.submit(PUT)
-    assert [request.what for request in peer.attach(level=6)] == [PUT]
+    assert [request.what for request in peer.attach(2, level=6)] == [PUT]
     assert list(map(type, peer.results)) == [Refused, Refused]
 
 
