@@ -42,16 +42,13 @@ from raftd.server.network import Network, find_address, is_authenticated_peer
 from raftd.server.peer import PeerFactory, PeerTransport
 from raftd.server.reactor import IterationReactor, Pauses, find_call_soon
 from raftd.server.reporter import EventReporter
-from raftd.server.slots.cleanup import Cleanup
-from raftd.server.slots.manager import SlotManager
-from raftd.server.slots.requests import Requester
-from raftd.server.slots.scale_down import ScaleDown
+from raftd.server.slots.member import MemberService
 from raftd.server.stats import Counters
 from raftd.server.timers import repeat
 from raftd.server.waiting import wait_for
 from raftd.storage.filesystem import RealFileSystem
 from raftd.storage.recovery import REPLACE_ADVICE
-from raftd.storage.slots import SlotDirectories, mark_removed
+from raftd.storage.slots import mark_removed
 from raftd.storage.store import Opened, Store
 from raftd.storage.vote import Identity
 from raftd.web.application import WebApplication
@@ -185,12 +182,8 @@ class RaftdService(service.MultiService):
                 "has caught up"
             )
         if self.config.auto_membership is not None:
-            slot = self.config.find_slot(self.node_id)
-            requester = Requester(self.config, slot, self.network, self._reactor)
-            SlotManager(self.config, self._peers, requester, self._reactor).setServiceParent(self)
-            ScaleDown(self.config, self._peers, self._reactor).setServiceParent(self)
-            directories = SlotDirectories(self.config.data, slot)
-            Cleanup(directories, node.raft, self._reactor).setServiceParent(self)
+            member = MemberService(self.config, self._peers, self.network, self._reactor)
+            member.setServiceParent(self)
         super().startService()
         repeat(self._reactor, CLOCK_CHECK_S, node.compare_clocks).setServiceParent(self)
         CycleCollector(self._reactor, lambda: node.machine.items).setServiceParent(self)
@@ -209,7 +202,7 @@ class RaftdService(service.MultiService):
             "its data is no longer needed"
         )
         if self.config.auto_membership is not None:
-            mark_removed(self._store.directory)
+            mark_removed(RealFileSystem(), self._store.directory)
             self._log.info("if this node is restarted, it will join the cluster with a new id")
         self._reactor.callLater(REMOVAL_GRACE_S, self._reactor.stop)
 

@@ -152,6 +152,8 @@ PURE = (
     "raftd.node.statuses",
     "raftd.node.catch_up",
     "raftd.node.positions",
+    "raftd.node.dialling",
+    "raftd.node.slots",
 )
 IMPURE_MODULES = {
     "os",

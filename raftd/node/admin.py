@@ -36,6 +36,18 @@ MAX_ADMIN_REQUESTS = 64
 #: Called once with the result of a request.
 OnResult = Callable[[AdminResult], None]
 
+_ADMIN_ACTIONS: dict[type, str] = {
+    TransferLeadership: "transfer-lead",
+    AddMember: "add-member",
+    PromoteMember: "promote-member",
+    RemoveMember: "remove-member",
+}
+
+
+def describe_admin_request(request: AdminRequest) -> tuple[str, str]:
+    """Return the action and its target for the audit log."""
+    return _ADMIN_ACTIONS[type(request)], f"node {request.node}"
+
 
 @dataclass
 class _ForwardedRequest:

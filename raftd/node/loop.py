@@ -270,6 +270,10 @@ class Node(NodeState):
             self.gateway.resend()
         self.wake()
 
+    def is_connected(self, node: int) -> bool:
+        """Return whether `node` is this node, or has an open connection with it."""
+        return node == self.config.node or self._transport.is_connected(node)
+
     def hello(self) -> Hello:
         """Return this node's Hello message for a new connection."""
         return self.positions.complete(self._admission.hello())
@@ -286,6 +290,7 @@ class Node(NodeState):
             self._admission.admit(hello, accept)
         return refusal
 
+    @guarded
     def was_refused(self, refusal: Refusal) -> None:
         """Process a refusal from a peer."""
         if refusal.code is RefusalCode.ROLLED_BACK:

@@ -20,13 +20,6 @@ from raftd.jobs.replies import NotAuthorized
 from raftd.jobs.rights import ALL_TUBES, Grant, Login, Right, Tubes
 from raftd.node.loop import Node
 from raftd.node.session import Session
-from raftd.raft.messages import (
-    AddMember,
-    AdminRequest,
-    PromoteMember,
-    RemoveMember,
-    TransferLeadership,
-)
 
 #: The cost of scanning an item with a permission check, in work budget steps. It takes about 0.3
 #: µs, compared with 0.1 µs without the check.
@@ -126,13 +119,6 @@ def _parse_node_id(login: Login) -> int:
     return int(login.user.removeprefix("node "))
 
 
-_ADMIN_ACTIONS: dict[type, str] = {
-    TransferLeadership: "transfer-lead",
-    AddMember: "add-member",
-    PromoteMember: "promote-member",
-    RemoveMember: "remove-member",
-}
-
 #: Returns a client's permissions at the time of the call.
 PermissionsGetter = Callable[[], Permissions]
 
@@ -190,11 +176,6 @@ def check_operator(get_permissions: PermissionsGetter, joining: int = 0) -> Quer
         return not machine.access.is_enabled or permissions.is_operator or is_joining
 
     return query
-
-
-def describe_admin_request(request: AdminRequest) -> tuple[str, str]:
-    """Return the action and its target for the audit log."""
-    return _ADMIN_ACTIONS[type(request)], f"node {request.node}"
 
 
 def is_login_valid(get_permissions: PermissionsGetter) -> Query:

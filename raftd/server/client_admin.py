@@ -13,6 +13,7 @@ from raftd.jobs import replies as r
 from raftd.limits import (
     HELLO_TIMEOUT_S,
 )
+from raftd.node.admin import describe_admin_request
 from raftd.node.loop import Node
 from raftd.raft.messages import (
     AddMember,
@@ -25,7 +26,6 @@ from raftd.raft.messages import (
 from raftd.raft.outcomes import AdminResult, Outcome
 from raftd.server.access import (
     check_operator,
-    describe_admin_request,
 )
 from raftd.server.protocol import ClientConnection
 from raftd.server.waiting import back_up, wait_for

@@ -12,6 +12,7 @@ from twisted.logger import Logger
 
 from raftd.addresses import format_address
 from raftd.node.config import NodeConfig
+from raftd.node.dialling import find_peers_to_dial
 from raftd.raft.messages import Configuration, MemberAddress
 from raftd.server.network import Network
 from raftd.server.peer import PeerService, PeerTransport, dial
@@ -38,8 +39,7 @@ class Links(service.MultiService):
     ) -> None:
         super().__init__()
         self._node_id = config.node
-        self._initial_voters = frozenset(config.voters)
-        self._addresses = config.addresses
+        self._config = config
         self._peers = peers
         self._network = network
         self._reactor = reactor
@@ -53,22 +53,13 @@ class Links(service.MultiService):
         self._check_own_address(configuration)
 
     def dial_members(self, configuration: Configuration) -> None:
-        """Connect to the members with lower ids; the others connect to this node. Addresses come
-        from the log, or from the configuration file during bootstrap."""
-        addresses = {**self._addresses, **configuration.addresses}
-        members = set(configuration.states)
-        if self._node_id not in members:
-            # A new node receives old configurations first, which may not include the leader.
-            members |= self._initial_voters.difference(configuration.removed)
-        # If several nodes share an address, the node with the highest id has replaced the others.
-        known = sorted(addresses.keys() & {*members, self._node_id})
-        current = {(addresses[peer].host, addresses[peer].peer): peer for peer in known}
-        wanted = {peer: addresses[peer] for peer in current.values() if peer < self._node_id}
+        """Update the outgoing connections for a new configuration."""
+        wanted = find_peers_to_dial(self._config, configuration)
         for peer, (address, dialler) in list(self._diallers.items()):
             if wanted.get(peer) != address:
                 del self._diallers[peer]
                 # A removed node must first learn that its removal is committed.
-                delay_s = 0 if peer in members else REMOVAL_GRACE_S
+                delay_s = 0 if peer in configuration.states else REMOVAL_GRACE_S
                 self._reactor.callLater(delay_s, self._stop_dialling, dialler)
         for peer, address in wanted.items():
             if peer not in self._diallers:
@@ -83,7 +74,10 @@ class Links(service.MultiService):
             defer.maybeDeferred(dialler.disownServiceParent)
 
     def _check_own_address(self, configuration: Configuration) -> None:
-        known, own = configuration.addresses.get(self._node_id), self._addresses[self._node_id]
+        known, own = (
+            configuration.addresses.get(self._node_id),
+            self._config.addresses[self._node_id],
+        )
         if known is not None and (known.host, known.peer) != (own.host, own.peer):
             self._log.warn(
                 "this node may be unreachable: its registered address is {known}, but it "

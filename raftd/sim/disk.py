@@ -10,6 +10,7 @@ from __future__ import annotations
 import errno
 from collections.abc import Callable
 from random import Random
+from typing import Self
 
 from raftd.errors import DirectoryLocked
 from raftd.limits import SECTOR_BYTES
@@ -139,9 +140,9 @@ class MemoryFileSystem:
             image.cached[:] = image.durable
             image.dirty.clear()
 
-    def copy(self) -> MemoryFileSystem:
+    def copy(self) -> Self:
         """Return a copy of this disk with no locks or faults."""
-        copy = MemoryFileSystem(self.sector)
+        copy = type(self)(self.sector)
         copy.directories = set(self.directories)
         copy.files = {path: image.copy() for path, image in self.files.items()}
         copy._removed = {path: image.copy() for path, image in self._removed.items()}
@@ -170,7 +171,8 @@ class MemoryFileSystem:
 
     def names(self, path: str) -> list[str]:
         prefix = f"{path}/"
-        return sorted(name.removeprefix(prefix) for name in self.files if name.startswith(prefix))
+        paths = [name for name in (*self.files, *self.directories) if name.startswith(prefix)]
+        return sorted({name.removeprefix(prefix).partition("/")[0] for name in paths})
 
     def exists(self, path: str) -> bool:
         return path in self.files or path in self.directories
@@ -200,8 +202,27 @@ class MemoryFileSystem:
         self._removed[path] = self.files.pop(path)
         self._renamed.pop(path, None)
 
+    def remove_directory(self, path: str) -> None:
+        for name in [name for name in self.files if name.startswith(f"{path}/")]:
+            self.remove(name)
+        self.directories -= {name for name in self.directories if f"{name}/".startswith(f"{path}/")}
+
+    def _rename_directory(self, path: str, to: str) -> None:
+        """Rename a directory. Like its creation, this is durable at once."""
+
+        def move(name: str) -> str:
+            return to + name.removeprefix(path) if f"{name}/".startswith(f"{path}/") else name
+
+        self.directories = set(map(move, self.directories))
+        self.files = {move(name): image for name, image in self.files.items()}
+        self._removed = {move(name): image for name, image in self._removed.items()}
+        self._renamed = {move(name): move(old) for name, old in self._renamed.items()}
+
     def rename(self, path: str, to: str) -> None:
         self.maybe_inject_fault("write")
+        if path in self.directories:
+            self._rename_directory(path, to)
+            return
         self._removed[path] = self.files.pop(path)
         image = self.files[to] = self._removed[path].copy()
         image.is_directory_entry_durable = False

@@ -8,6 +8,7 @@ from __future__ import annotations
 import errno
 import fcntl
 import os
+import shutil
 from contextlib import closing
 from typing import Protocol
 
@@ -74,8 +75,11 @@ class FileSystem(Protocol):
     def remove(self, path: str) -> None:
         """Remove a file. The removal is durable after `sync_directory`."""
 
+    def remove_directory(self, path: str) -> None:
+        """Remove a directory and its contents. The removal is neither atomic nor durable."""
+
     def rename(self, path: str, to: str) -> None:
-        """Rename a file to an unused name in its directory.
+        """Rename a file or directory to an unused name in its directory.
 
         The rename is durable after `sync_directory`.
         """
@@ -194,6 +198,9 @@ class RealFileSystem:
 
     def remove(self, path: str) -> None:
         os.unlink(path)
+
+    def remove_directory(self, path: str) -> None:
+        shutil.rmtree(path)
 
     def rename(self, path: str, to: str) -> None:
         os.rename(path, to)

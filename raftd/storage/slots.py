@@ -9,33 +9,32 @@ A directory is renamed atomically at each stage, so its name identifies the stag
 
 from __future__ import annotations
 
-import shutil
 from contextlib import suppress
-from random import SystemRandom
+from random import Random
 
 from raftd.addresses import SLOTS
 from raftd.errors import ADVICE, CorruptionError, StorageError
-from raftd.storage.filesystem import RealFileSystem
+from raftd.storage.filesystem import FileSystem, RealFileSystem
 from raftd.storage.records import new_id
 from raftd.storage.vote import VOTE_FILES, Identity, VoteFile
 
 _REMOVED_MARK = "removed"
 
 
-def mark_removed(directory: str) -> None:
+def mark_removed(fs: FileSystem, directory: str) -> None:
     """Record that the node was removed.
 
     The marker is not synced: if it is lost, peers report the removal again.
     """
     with suppress(OSError):
-        RealFileSystem().open(f"{directory}/{_REMOVED_MARK}").close()
+        fs.open(f"{directory}/{_REMOVED_MARK}").close()
 
 
 class SlotDirectories:
     """The directories of `slot` in `parent`. Methods can raise OSError or StorageError."""
 
-    def __init__(self, parent: str, slot: int) -> None:
-        self._fs = RealFileSystem()
+    def __init__(self, parent: str, slot: int, fs: FileSystem | None = None) -> None:
+        self._fs = fs or RealFileSystem()
         self._parent = parent
         self._slot = slot
         self._new = f"{parent}/new-{slot}"
@@ -80,7 +79,7 @@ class SlotDirectories:
         paths = (f"{self._parent}/{name}" for name in self._fs.names(self._parent))
         return [path for path in paths if path.startswith(self._removed_prefix)]
 
-    def prepare(self) -> Identity:
+    def prepare(self, random: Random) -> Identity:
         """Create and lock the new directory. Return its identity, which has no node id."""
         self._fs.make_directory(self._new)
         self._fs.lock(f"{self._new}/lock")
@@ -90,7 +89,7 @@ class SlotDirectories:
             self._fs.rename(old, f"{self._removed_prefix}{owner.cluster_id.hex()}-{owner.node}")
         identity = self._vote.read()
         if identity is None:
-            identity = Identity(directory_id=new_id(SystemRandom()))
+            identity = Identity(directory_id=new_id(random))
             self._vote.write(identity)
             self._fs.sync_directory(self._new)
         else:
@@ -108,4 +107,4 @@ class SlotDirectories:
         """Delete the data of the slot's previous nodes in the given cluster."""
         for path in self.find_removed():
             if path.startswith(f"{self._removed_prefix}{cluster_id.hex()}-"):
-                shutil.rmtree(path)
+                self._fs.remove_directory(path)

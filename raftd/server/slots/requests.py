@@ -1,4 +1,4 @@
-"""Sends join requests to the other slots, and checks received requests."""
+"""Connections for join requests, and DNS lookups."""
 
 from __future__ import annotations
 
@@ -6,18 +6,21 @@ import socket
 from collections.abc import Callable
 from typing import Any
 
-from twisted.internet.defer import Deferred, TimeoutError, gatherResults
-from twisted.internet.error import ConnectError, ConnectingCancelledError, DNSLookupError
+from twisted.internet.defer import Deferred, TimeoutError
+from twisted.internet.error import ConnectingCancelledError, DNSLookupError
 from twisted.internet.protocol import Factory, Protocol, connectionDone
 from twisted.internet.threads import deferToThreadPool
+from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from raftd.config import Config
 from raftd.errors import FrameError
 from raftd.limits import HELLO_TIMEOUT_S
+from raftd.node.slots.requests import Lookup, SlotConfig
+from raftd.note import Note
 from raftd.server.network import Network, find_address, is_authenticated_peer
 from raftd.server.sockets import is_secure
-from raftd.storage.vote import Identity
+from raftd.server.waiting import wait_for
 from raftd.wire.frames import FrameDecoder
 from raftd.wire.join import (
     Declined,
@@ -27,29 +30,38 @@ from raftd.wire.join import (
     encode_join,
 )
 
-#: Replies by slot. None means that the slot's host name does not exist.
-Replies = dict[int, JoinReply | None]
+_log = Logger("raftd")
 
 
-async def is_name_missing(reactor: Any, host: str) -> bool:
-    """Return True if the host name does not exist. Other lookup errors return False."""
-    try:
-        await deferToThreadPool(reactor, reactor.getThreadPool(), socket.getaddrinfo, host, None)
-    except (OSError, UnicodeError) as error:
-        return isinstance(error, socket.gaierror) and error.errno == socket.EAI_NONAME
-    return False
+def log_note(note: Note) -> None:
+    (_log.warn if note.is_warning else _log.info)("{text}", text=note.text)
 
 
-def check_request(
-    config: Config, node: int, transport: Any, request: JoinRequest
-) -> Declined | None:
-    """Return `Declined` if the request is unauthenticated or not meant for `node`, else None."""
+def make_slot_config(config: Config, slot: int) -> SlotConfig:
+    assert config.auto_membership is not None
+    return SlotConfig(
+        config.cluster,
+        slot,
+        {other: find_address(config, other) for other in config.nodes},
+        config.initial_voters,
+        config.auto_membership.remove_after_ms,
+    )
+
+
+def check_certificate(config: Config, transport: Any, request: JoinRequest) -> Declined | None:
+    """Return `Declined` if the sender of the request is not authenticated, otherwise None."""
     if not is_authenticated_peer(config, transport, request.slot):
         return Declined(f"the certificate does not belong to slot {request.slot} of this cluster")
-    slot = config.find_slot(node)
-    if (request.cluster, request.to) != (config.cluster, slot):
-        return Declined(f"the address is used by slot {slot} of cluster {config.cluster!r}")
     return None
+
+
+def _look_up(host: str) -> Lookup:
+    try:
+        socket.getaddrinfo(host, None)
+    except (OSError, UnicodeError) as error:
+        is_missing = isinstance(error, socket.gaierror) and error.errno == socket.EAI_NONAME
+        return Lookup.MISSING if is_missing else Lookup.FAILED
+    return Lookup.FOUND
 
 
 class JoinProtocol(Protocol):
@@ -101,22 +113,25 @@ class JoinFactory(Factory):
 
 
 class Requester:
-    """Sends the join requests of the node in `slot`."""
+    """The `SlotNetwork` of a real node."""
 
-    def __init__(self, config: Config, slot: int, network: Network, reactor: Any) -> None:
+    def __init__(self, config: Config, network: Network, reactor: Any) -> None:
         self._config = config
-        self._slot = slot
         self._network = network
         self._reactor = reactor
 
-    async def request_all(self, identity: Identity) -> Replies:
-        """Send a request to every other slot concurrently. A failure counts as `Declined`."""
-        slots = sorted(self._config.nodes.keys() - {self._slot})
-        requests = [Deferred.fromCoroutine(self._request(slot, identity)) for slot in slots]
-        return dict(zip(slots, await gatherResults(requests), strict=True))
+    def look_up(self, host: str, on_result: Callable[[Lookup], None]) -> None:
+        reactor = self._reactor
+        deferToThreadPool(reactor, reactor.getThreadPool(), _look_up, host).addCallback(on_result)
 
-    async def _request(self, slot: int, identity: Identity) -> JoinReply | None:
-        config, address = self._config, find_address(self._config, slot)
+    def send(self, request: JoinRequest, on_reply: Callable[[JoinReply | None], None]) -> None:
+        replied = Deferred.fromCoroutine(self._request(request))
+        replied.addErrback(lambda failure: Declined(failure.getErrorMessage()))
+        replied.addCallback(on_reply)
+
+    async def _request(self, request: JoinRequest) -> JoinReply | None:
+        config, slot = self._config, request.to
+        address = find_address(config, slot)
         reply: JoinReply | None = None
 
         def message_received(transport: Any, message: object) -> None:
@@ -132,22 +147,10 @@ class Requester:
             connecting = endpoint.connect(JoinFactory(lambda: protocol))
             await connecting.addTimeout(HELLO_TIMEOUT_S, self._reactor)
         except DNSLookupError:
-            is_missing = await is_name_missing(self._reactor, address.host)
+            is_missing = await wait_for(self.look_up, address.host) is Lookup.MISSING
             return None if is_missing else Declined(f"cannot resolve {address.host}")
         except (ConnectingCancelledError, TimeoutError):
             return Declined("the connection timed out")
-        except (ConnectError, ValueError) as error:
-            return Declined(str(error))
-        own = find_address(config, self._slot)
-        request = JoinRequest(
-            config.cluster,
-            self._slot,
-            slot,
-            own,
-            identity.directory_id,
-            identity.node,
-            identity.cluster_id,
-        )
         protocol.transport.write(encode_join(request))
         reason = await protocol.closed
         return reply or Declined(f"no reply: {reason}")

@@ -1,0 +1,24 @@
+"""Choose the peers to which a node opens connections."""
+
+from __future__ import annotations
+
+from raftd.node.config import NodeConfig
+from raftd.raft.messages import Configuration, MemberAddress
+
+
+def find_peers_to_dial(
+    config: NodeConfig, configuration: Configuration
+) -> dict[int, MemberAddress]:
+    """Return the addresses of the members with lower ids; the others connect to this node.
+
+    Addresses come from the log, or from the configuration file during bootstrap.
+    """
+    addresses = {**config.addresses, **configuration.addresses}
+    members = set(configuration.states)
+    if config.node not in members:
+        # A new node receives old configurations first, which may not include the leader.
+        members |= {*config.voters}.difference(configuration.removed)
+    # If several nodes share an address, the node with the highest id has replaced the others.
+    known = sorted(addresses.keys() & {*members, config.node})
+    current = {(addresses[peer].host, addresses[peer].peer): peer for peer in known}
+    return {peer: addresses[peer] for peer in current.values() if peer < config.node}

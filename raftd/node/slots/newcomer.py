@@ -1,0 +1,114 @@
+"""A node without data, which waits until it can join a cluster or bootstrap a new one."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from random import Random
+
+from msgspec import structs
+
+from raftd.limits import UNTRUSTED_TEXT_CHARACTERS
+from raftd.node.slots.requests import Replies, SlotConfig, SlotNetwork, check_request, request_all
+from raftd.note import Note
+from raftd.storage.slots import SlotDirectories
+from raftd.storage.vote import Identity
+from raftd.wire.join import Admitted, Declined, Empty, JoinReply, JoinRequest
+
+#: Seconds between rounds of join requests.
+RETRY_S = 0.5
+
+
+def find_initial_directories(
+    slot: int, own_reply: JoinReply, replies: Replies
+) -> dict[int, bytes] | None:
+    """Return the directory ids of the other initial voters if `slot` may bootstrap, or None.
+
+    `own_reply` is the reply that this node sends to join requests. Only the lowest slot bootstraps
+    a cluster, and only if every other slot is known to be empty or absent.
+    """
+    if not isinstance(own_reply, Empty) or slot != own_reply.voters[0]:
+        return None
+    directories = {}
+    for other, reply in replies.items():
+        if reply is None and other not in own_reply.voters:
+            continue
+        if not isinstance(reply, Empty) or reply.voters != own_reply.voters:
+            return None
+        if other in own_reply.voters:
+            directories[other] = reply.directory_id
+    return directories
+
+
+def _describe(reply: JoinReply | None) -> str:
+    match reply:
+        case Declined(reason):
+            return reason[:UNTRUSTED_TEXT_CHARACTERS].rstrip(".")
+        case Empty(voters=voters):
+            return f"the node has no data (initial nodes: {list(voters)})"
+    return "host name not found"
+
+
+class Newcomer:
+    """A node without an id. Creating it prepares its directory, and can raise as that does."""
+
+    def __init__(
+        self,
+        config: SlotConfig,
+        directories: SlotDirectories,
+        network: SlotNetwork,
+        random: Random,
+        on_note: Callable[[Note], None],
+    ) -> None:
+        self._config = config
+        self._network = network
+        self._on_note = on_note
+        self._identity = directories.prepare(random)
+        self._own_reply: JoinReply = (
+            Declined("the data directory belongs to a removed node")
+            if directories.find_removed()
+            else Empty(self._identity.directory_id, config.initial_voters)
+        )
+        self._last_logged = ""
+
+    def handle_join(self, request: JoinRequest) -> JoinReply:
+        """Return the reply to an authenticated request."""
+        return check_request(self._config, request) or self._own_reply
+
+    def poll(self, done: Callable[[Identity | None], None]) -> None:
+        """Ask the other slots for an id. Call `done` with the node's identity, or None to wait.
+
+        Call this every `RETRY_S`, but not before the previous call is done.
+        """
+
+        def replies_received(replies: Replies) -> None:
+            admitted = self._find_admission(replies)
+            if admitted is None:
+                self._log(replies)
+                done(None)
+            else:
+                fields = structs.asdict(admitted)
+                done(structs.replace(self._identity, cluster=self._config.cluster, **fields))
+
+        config = self._config
+        request_all(config, self._network, self._identity, config.other_slots, replies_received)
+
+    def _find_admission(self, replies: Replies) -> Admitted | None:
+        admissions = [reply for reply in replies.values() if isinstance(reply, Admitted)]
+        if admissions:
+            return max(admissions, key=lambda admission: admission.node)
+        config = self._config
+        # Only the nodes with these directories can claim the other initial ids.
+        directories = find_initial_directories(config.slot, self._own_reply, replies)
+        if directories is None:
+            return None
+        return Admitted(config.slot, config.initial_voters, directories)
+
+    def _log(self, replies: Replies) -> None:
+        details = ". ".join(f"Slot {slot}: {_describe(reply)}" for slot, reply in replies.items())
+        text = (
+            "waiting for an id from the leader. To create a new cluster, start all initial nodes "
+            f"with empty data directories. {details}"
+        )
+        if text != self._last_logged:
+            self._last_logged = text
+            self._on_note(Note(text))

@@ -1,0 +1,202 @@
+"""The safety rules of automatic membership."""
+
+from __future__ import annotations
+
+from random import Random
+from types import SimpleNamespace
+
+import pytest
+from msgspec.structs import replace
+
+from raftd.node.dialling import find_peers_to_dial
+from raftd.node.slots.manager import SlotManager, supersedes_predecessors
+from raftd.node.slots.newcomer import Newcomer
+from raftd.node.slots.requests import Lookup, SlotConfig
+from raftd.node.slots.scale_down import ScaleDown
+from raftd.raft.membership import Membership
+from raftd.raft.messages import Configuration, MemberAddress
+from raftd.sim.cluster import SimCluster
+from raftd.sim.disk import Disk
+from raftd.storage.slots import SlotDirectories
+from raftd.wire.join import Declined, Empty, JoinRequest, Removed
+
+ADDRESSES = {slot: MemberAddress(f"pod{slot}", 1) for slot in range(1, 6)}
+CONFIG = SlotConfig("sim", 1, ADDRESSES, (1, 2, 3), 1_000)
+EMPTY = Empty(b"directory", (1, 2, 3))
+REPLIES = {1: EMPTY, 2: EMPTY, 3: EMPTY, 4: EMPTY, 5: None}
+
+
+class FixedNetwork:
+    """A `SlotNetwork` with fixed replies by slot, and fixed lookup results by host."""
+
+    def __init__(self, replies=REPLIES, **names):
+        self.replies, self.names = replies, names
+
+    def send(self, request, on_reply):
+        on_reply(self.replies[request.to])
+
+    def look_up(self, host, on_result):
+        on_result(self.names.get(host, Lookup.FOUND))
+
+
+class Machine:
+    """A machine that starts without an id."""
+
+    def __init__(self, network, slot=1, disk=None, seed=1):
+        self.notes = []
+        self.directories = SlotDirectories("data", slot, disk or Disk())
+        self.newcomer = Newcomer(
+            CONFIG._replace(slot=slot), self.directories, network, Random(seed), self.notes.append
+        )
+
+    def poll(self, rounds=20):
+        """Return the identity that the machine obtains within `rounds`, or None."""
+        results = []
+        for _ in range(rounds):
+            self.newcomer.poll(results.append)
+        return next(filter(None, results), None)
+
+
+def test_only_lowest_slot_bootstraps():
+    identity = Machine(FixedNetwork()).poll()
+    assert (identity.node, identity.voters) == (1, (1, 2, 3))
+    assert identity.peers == {2: b"directory", 3: b"directory"}
+    assert Machine(FixedNetwork(), 2).poll() is None
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [{3: None}, {3: Declined("timeout")}, {5: Declined("timeout")}, {2: Empty(b"", (2,))}],
+)
+def test_no_bootstrap_if_another_cluster_can_exist(changes):
+    assert Machine(FixedNetwork(REPLIES | changes)).poll() is None
+
+
+def start(count, *down):
+    """Return a cluster in which some nodes have never run, and its leader."""
+    cluster = SimCluster(count)
+    addresses = {node: ADDRESSES[node] for node in cluster.config.voters}
+    cluster.config = replace(cluster.config, addresses=addresses)
+    cluster.start(*sorted(addresses.keys() - down))
+    assert cluster.run(5_000, lambda: cluster.leader)
+    cluster.run(200)
+    return cluster, cluster[cluster.leader]
+
+
+def join(cluster, member, slot, /, **changes):
+    """Return the reply of `member` to a request from `slot`."""
+    config = CONFIG._replace(slot=member.config.node)
+    request = JoinRequest("sim", slot, config.slot, ADDRESSES[slot], b"new")
+    replies = []
+    manager = SlotManager(config, member, None, lambda note: None)
+    manager.handle_join(replace(request, **changes), replies.append)
+    assert cluster.run(5_000, lambda: replies)
+    return replies[0]
+
+
+def test_id_is_issued_once_even_if_reply_is_lost():
+    cluster, leader = start(3, 2)
+    replies = [join(cluster, leader, slot) for slot in (2, 2, 2, 2, 4)]
+    assert [getattr(reply, "node", None) for reply in replies] == [None, 102, None, 202, 204]
+    assert leader.raft.membership.members == {1, 3, 202, 204}
+    assert join(cluster, leader, 2, node=102) == Removed()
+    assert join(cluster, leader, 2, node=102, cluster_id=b"other") != Removed()
+    assert join(cluster, leader, 2, node=202) != Removed()
+
+
+def read_audit_log(node):
+    return [(record.user, record.what, record.to) for record in node.machine.access.records]
+
+
+def start_and_crash(count, *down):
+    """Like `start`, but all nodes have run, so the cluster has the current feature level."""
+    cluster, _ = start(count)
+    for node in down:
+        cluster.crash(node)
+    assert cluster.run(5_000, lambda: cluster.leader)
+    cluster.run(200)
+    return cluster, cluster[cluster.leader]
+
+
+def test_replacement_is_recorded_in_audit_log():
+    cluster, leader = start_and_crash(3, 2)
+    for slot in (1, 2, 2):
+        join(cluster, leader, slot)
+    assert isinstance(join(cluster, leader, 4, address=ADDRESSES[1]), Declined)
+    cluster.run(200)
+    for node in (1, 3):
+        assert read_audit_log(cluster[node]) == [
+            ("automatic membership", "remove-member", "node 2"),
+            ("automatic membership", "add-member", "node 102"),
+        ]
+    assert not leader.gateway.sessions
+
+
+def test_declined_requests_change_nothing():
+    cluster, leader = start(3, 2)
+    for slot, changes, text in [
+        (1, {}, "still running"),
+        (3, {}, "still running"),
+        (2, {"to": 5}, "address is used"),
+        (2, {"cluster": "other"}, "address is used"),
+    ]:
+        assert text in join(cluster, leader, slot, **changes).reason
+    assert leader.raft.membership.members == {1, 2, 3}
+
+
+def test_leader_without_majority_issues_no_id():
+    cluster, leader = start(3)
+    cluster.partition({1}, {2}, {3})
+    assert isinstance(join(cluster, leader, 4), Declined)
+
+
+@pytest.mark.parametrize(
+    ("count", "down", "unresolved", "result", "removed"),
+    [
+        pytest.param(5, (4, 5), "45", Lookup.MISSING, (4, 5), id="scale-down"),
+        pytest.param(5, (4, 5), "", Lookup.FOUND, (), id="partition"),
+        pytest.param(5, (4, 5), "45", Lookup.FAILED, (), id="DNS failure"),
+        pytest.param(5, (4, 5), "12345", Lookup.MISSING, (), id="no records"),
+        pytest.param(5, (), "5", Lookup.MISSING, (), id="connected"),
+        pytest.param(5, (4,), "4", Lookup.MISSING, (), id="not the highest"),
+        pytest.param(3, (3,), "3", Lookup.MISSING, (), id="initial size"),
+    ],
+)
+def test_only_scale_down_removes_members(count, down, unresolved, result, removed):
+    cluster, leader = start_and_crash(count, *down)
+    network = FixedNetwork(**{f"pod{slot}": result for slot in unresolved})
+    config = CONFIG._replace(slot=leader.config.node)
+    scale_down = ScaleDown(config, leader, network, lambda note: None)
+    for expected in ((), removed):
+        for _ in range(9):
+            scale_down.poll(lambda: None)
+            cluster.run(100)
+        assert leader.raft.membership.latest.removed == expected
+    assert read_audit_log(leader) == [
+        ("automatic membership", "remove-member", f"node {node}") for node in reversed(removed)
+    ]
+
+
+def test_new_node_dials_current_members_while_it_receives_old_configurations():
+    addresses = {node: ADDRESSES[node % 100] for node in (1, 2, 3, 102, 103)}
+    config = replace(SimCluster(1).config, node=103, voters=(1, 102), addresses=addresses)
+    assert find_peers_to_dial(config, Configuration(b"id", (1, 2, 3))).keys() == {1, 102}
+
+
+@pytest.mark.parametrize(
+    ("voters", "commit_index", "durable_index", "expected"),
+    [
+        pytest.param((1,), 9, 9, False, id="learner"),
+        pytest.param((1, 202), 8, 9, False, id="not committed"),
+        pytest.param((1, 202), 9, 8, False, id="not durable"),
+        pytest.param((1, 202), 9, 9, True, id="voter"),
+    ],
+)
+def test_removed_data_is_deleted_only_by_voter(voters, commit_index, durable_index, expected):
+    raft = SimpleNamespace(
+        node=202,
+        voters=voters,
+        membership=Membership(Configuration(b"a", voters), 9, ()),
+        log=SimpleNamespace(commit_index=commit_index, durable_index=durable_index),
+    )
+    assert supersedes_predecessors(raft) == expected
