@@ -79,7 +79,7 @@ class FileSystem(Protocol):
         """Remove a directory and its contents. The removal is neither atomic nor durable."""
 
     def rename(self, path: str, to: str) -> None:
-        """Rename a file or directory to an unused name in its directory.
+        """Rename a file to an unused name in its directory, or move a directory.
 
         The rename is durable after `sync_directory`.
         """

@@ -2,7 +2,7 @@
 
 A directory is renamed atomically at each stage, so its name identifies the stage after a crash:
 
-    new-SLOT                  has a directory id, and has never been used by a node
+    new-SLOT                  has never been used by a node
     ID                        belongs to node ID
     removed-SLOT-CLUSTER-ID   belonged to node ID, which was removed from cluster CLUSTER
 """
@@ -39,7 +39,6 @@ class SlotDirectories:
         self._slot = slot
         self._new = f"{parent}/new-{slot}"
         self._removed_prefix = f"{parent}/removed-{slot}-"
-        self._vote = VoteFile(self._fs, self._new)
 
     def find(self) -> str | None:
         """Return the directory of the slot's node, or None if it is missing or was emptied."""
@@ -80,25 +79,31 @@ class SlotDirectories:
         return [path for path in paths if path.startswith(self._removed_prefix)]
 
     def prepare(self, random: Random) -> Identity:
-        """Create and lock the new directory. Return its identity, which has no node id."""
+        """Create and lock the new directory. Return its identity, which has no node id.
+
+        The directory id is not stored until `assign`. It entitles its owner to an initial node id,
+        so a copy of the disk must not inherit it.
+        """
         self._fs.make_directory(self._new)
         self._fs.lock(f"{self._new}/lock")
         old = self.find()
         if old is not None and self.read_identity() is None:
-            owner = VoteFile(self._fs, old).read() or Identity()
-            self._fs.rename(old, f"{self._removed_prefix}{owner.cluster_id.hex()}-{owner.node}")
-        identity = self._vote.read()
-        if identity is None:
-            identity = Identity(directory_id=new_id(random))
-            self._vote.write(identity)
-            self._fs.sync_directory(self._new)
-        else:
-            self._vote.repair(identity)
-        return Identity(directory_id=identity.directory_id)
+            owner = VoteFile(self._fs, old).read()
+            if owner is not None and owner.is_unused:
+                # Deleting in place could leave a log without a vote file after a crash.
+                self._fs.rename(old, f"{self._new}/unused")
+            else:
+                owner = owner or Identity()
+                self._fs.rename(old, f"{self._removed_prefix}{owner.cluster_id.hex()}-{owner.node}")
+        if self._fs.exists(f"{self._new}/unused"):
+            self._fs.remove_directory(f"{self._new}/unused")
+        return Identity(directory_id=new_id(random))
 
     def assign(self, identity: Identity) -> None:
         """Make the new directory the data directory of a node."""
-        self._vote.write(identity)
+        # This replaces both copies of the record of an earlier, interrupted assignment.
+        VoteFile(self._fs, self._new).write(identity)
+        self._fs.sync_directory(self._new)
         self._fs.rename(self._new, f"{self._parent}/{identity.node}")
         self._fs.sync_directory(self._parent)
         self._fs.unlock(f"{self._new}/lock")

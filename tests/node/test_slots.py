@@ -72,6 +72,13 @@ def test_no_bootstrap_if_another_cluster_can_exist(changes):
     assert Machine(FixedNetwork(REPLIES | changes)).poll() is None
 
 
+def test_copy_of_a_waiting_disk_does_not_inherit_its_directory_id():
+    disk, request = Disk(), JoinRequest("sim", 2, 1, ADDRESSES[2], b"")
+    original = Machine(FixedNetwork(), disk=disk)
+    copy = Machine(FixedNetwork(), disk=disk.copy(), seed=2)
+    assert copy.newcomer.handle_join(request) != original.newcomer.handle_join(request)
+
+
 def start(count, *down):
     """Return a cluster in which some nodes have never run, and its leader."""
     cluster = SimCluster(count)
@@ -116,6 +123,27 @@ def start_and_crash(count, *down):
     assert cluster.run(5_000, lambda: cluster.leader)
     cluster.run(200)
     return cluster, cluster[cluster.leader]
+
+
+def test_initial_id_is_not_issued_again_after_its_node_has_run():
+    cluster, _ = start(3)
+    cluster.run(1_500)
+    directory_id = cluster[2].store.identity.directory_id
+    assert isinstance(join(cluster, cluster[3], 2, directory_id=directory_id), Declined)
+
+
+@pytest.mark.parametrize(
+    ("second", "term", "gives_up"),
+    [(EMPTY, 0, True), (EMPTY, 1, False), (Empty(b"2", (1, 2, 3)), 0, False), (None, 0, False)],
+)
+def test_unused_id_is_given_up_if_a_majority_has_lost_its_ids(second, term, gives_up):
+    cluster = SimCluster(3)
+    cluster.start(1)
+    cluster[1].store.update_identity(lambda: None, peers={2: b"2", 3: b"3"}, term=term)
+    SlotManager(CONFIG, cluster[1], FixedNetwork(REPLIES | {2: second}), None).poll(lambda: None)
+    assert cluster.run(100, lambda: bool(cluster.failures)) == gives_up
+    if gives_up:
+        assert Machine(FixedNetwork(), disk=cluster.disks[1]).poll().node == 1
 
 
 def test_replacement_is_recorded_in_audit_log():

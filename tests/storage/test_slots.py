@@ -32,7 +32,6 @@ def assign(directories, node, cluster_id=b"a"):
 
 @pytest.mark.parametrize("torn_file", [None, "vote.a", "vote.b"])
 def test_crash_before_rename_discards_node_id(restart, tmp_path, monkeypatch, torn_file):
-    prepared = restart().prepare(RANDOM)
     with monkeypatch.context() as patch:
         patch.setattr(RealFileSystem, "rename", Mock(side_effect=OSError("crash")))
         with pytest.raises(OSError, match="crash"):
@@ -41,7 +40,6 @@ def test_crash_before_rename_discards_node_id(restart, tmp_path, monkeypatch, to
     if torn_file:
         (tmp_path / "new-2" / torn_file).write_bytes(b"raftd")
     assert restart().read_identity() is None
-    assert restart().prepare(RANDOM) == prepared
     assert assign(restart(), 102) == restart().read_identity()
     assert [path.name for path in tmp_path.iterdir()] == ["102"]
 

@@ -12,7 +12,9 @@ from raftd.note import Note
 from raftd.raft.core import Raft
 from raftd.raft.messages import AddMember, Configuration, RemoveMember
 from raftd.raft.outcomes import AdminResult
-from raftd.wire.join import Admitted, Declined, JoinReply, JoinRequest, Removed
+from raftd.raft.quorum import has_majority
+from raftd.storage.vote import Identity
+from raftd.wire.join import Admitted, Declined, Empty, JoinReply, JoinRequest, Removed
 from raftd.wire.peer import Refusal, RefusalCode
 
 #: Seconds between calls to `SlotManager.poll`.
@@ -40,6 +42,19 @@ def supersedes_predecessors(raft: Raft) -> bool:
     """
     is_stored = 0 < raft.membership.index <= min(raft.log.commit_index, raft.log.durable_index)
     return is_stored and raft.node in raft.voters
+
+
+def _has_bootstrap_failed(identity: Identity, replies: Replies) -> bool:
+    """Return whether the initial voters can never elect a leader, and this node has no data.
+
+    A node that restarts before it has stored its initial id loses the right to that id.
+    """
+    lost = [
+        slot
+        for slot, reply in replies.items()
+        if isinstance(reply, Empty) and reply.directory_id != identity.peers.get(slot)
+    ]
+    return identity.is_unused and not has_majority([identity.voters], {*identity.voters} - {*lost})
 
 
 class SlotManager:
@@ -80,8 +95,11 @@ class SlotManager:
             self._add(request, on_reply)
 
     def _is_initial_voter(self, request: JoinRequest) -> bool:
-        """Return whether the cluster was bootstrapped with the requester's directory."""
-        return self._node.store.identity.peers.get(request.slot) == request.directory_id
+        """Return whether the requester's directory is entitled to an initial id that is unused."""
+        node = self._node
+        is_entitled = node.store.identity.peers.get(request.slot) == request.directory_id
+        # The requester may have been resumed from an image of its memory.
+        return is_entitled and request.slot not in node.positions.known
 
     def _admit(self, node: int, voters: tuple[int, ...], peers: dict[int, bytes]) -> Admitted:
         cluster_id = self._node.store.identity.cluster_id
@@ -116,7 +134,7 @@ class SlotManager:
         change_membership(self._node, AddMember(node, request.address), finished)
 
     def poll(self, done: Callable[[], None]) -> None:
-        """Check whether this node has been removed, unless it is connected to a leader.
+        """Check whether this node must give up its id, unless it is connected to a leader.
 
         Every slot is queried, because all members known to this node may have been replaced. Call
         this every `POLL_S`, but not before the previous call is done.
@@ -126,6 +144,8 @@ class SlotManager:
         def replies_received(replies: Replies) -> None:
             if Removed() in replies.values():
                 node.was_refused(Refusal(RefusalCode.REMOVED, ""))
+            elif _has_bootstrap_failed(node.store.identity, replies):
+                node.retire("too many initial nodes restarted before they had received their ids")
             done()
 
         slots = [] if node.is_connected(node.raft.leader) else config.other_slots
