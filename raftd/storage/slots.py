@@ -78,6 +78,22 @@ class SlotDirectories:
         paths = (f"{self._parent}/{name}" for name in self._fs.names(self._parent))
         return [path for path in paths if path.startswith(self._removed_prefix)]
 
+    def find_data(self, cluster: str) -> list[str]:
+        """Return the directories of any slot that may hold data of a cluster with this name."""
+        paths = [f"{self._parent}/{name}" for name in self._fs.names(self._parent)]
+        return [path for path in (self._parent, *paths) if self._holds_data(path, cluster)]
+
+    def _holds_data(self, directory: str, cluster: str) -> bool:
+        if not self._fs.exists(f"{directory}/log"):
+            return False  # no node has run here
+        if not any(self._fs.exists(f"{directory}/{name}") for name in VOTE_FILES):
+            return False  # not a data directory
+        try:
+            owner = VoteFile(self._fs, directory).read()
+        except (OSError, StorageError):
+            return True
+        return owner is None or (owner.cluster == cluster and not owner.is_unused)
+
     def prepare(self, random: Random) -> Identity:
         """Create and lock the new directory. Return its identity, which has no node id.
 

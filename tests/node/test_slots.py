@@ -18,6 +18,7 @@ from raftd.raft.messages import Configuration, MemberAddress
 from raftd.sim.cluster import SimCluster
 from raftd.sim.disk import Disk
 from raftd.storage.slots import SlotDirectories
+from raftd.storage.vote import Identity, VoteFile
 from raftd.wire.join import Declined, Empty, JoinRequest, Removed
 
 ADDRESSES = {slot: MemberAddress(f"pod{slot}", 1) for slot in range(1, 6)}
@@ -77,6 +78,18 @@ def test_copy_of_a_waiting_disk_does_not_inherit_its_directory_id():
     original = Machine(FixedNetwork(), disk=disk)
     copy = Machine(FixedNetwork(), disk=disk.copy(), seed=2)
     assert copy.newcomer.handle_join(request) != original.newcomer.handle_join(request)
+
+
+@pytest.mark.parametrize("path", ["data/2", "data/2.before-01", "data/removed-3-61-3", "data"])
+@pytest.mark.parametrize(("cluster", "is_blocked"), [("sim", True), ("other", False)])
+def test_no_bootstrap_while_the_volume_holds_data_of_the_cluster(path, cluster, is_blocked):
+    disk = Disk()
+    disk.make_directory(f"{path}/log")
+    VoteFile(disk, path).write(Identity(2, cluster, term=1))
+    machine = Machine(FixedNetwork(), disk=disk)
+    reply = machine.newcomer.handle_join(JoinRequest("sim", 2, 1, ADDRESSES[2], b""))
+    assert (machine.poll() is None, isinstance(reply, Declined)) == (is_blocked, is_blocked)
+    assert any(f"in {path}." in note.text for note in machine.notes) == is_blocked
 
 
 def start(count, *down):

@@ -63,11 +63,16 @@ class Newcomer:
         self._network = network
         self._on_note = on_note
         self._identity = directories.prepare(random)
-        self._own_reply: JoinReply = (
-            Declined("the data directory belongs to a removed node")
-            if directories.find_removed()
-            else Empty(self._identity.directory_id, config.initial_voters)
-        )
+        self._own_reply: JoinReply = Empty(self._identity.directory_id, config.initial_voters)
+        if found := ", ".join(directories.find_data(config.cluster)):
+            self._own_reply = Declined(f"the volume holds earlier data of this cluster: {found}")
+            text = (
+                f"slot {config.slot} has no usable data directory, but found data of cluster "
+                f"{config.cluster!r} in {found}. This node can join a running cluster, but no new "
+                "cluster is created. If the cluster does not start, check that each volume is "
+                "attached to its own slot"
+            )
+            on_note(Note(text, is_warning=True))
         self._last_logged = ""
 
     def handle_join(self, request: JoinRequest) -> JoinReply:
