@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from random import Random
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
@@ -92,6 +93,22 @@ def test_no_bootstrap_while_the_volume_holds_data_of_the_cluster(path, cluster, 
     assert any(f"in {path}." in note.text for note in machine.notes) == is_blocked
 
 
+@pytest.mark.parametrize("own_name", [Lookup.MISSING, Lookup.FAILED])
+def test_missing_names_do_not_count_while_the_own_name_does_not_resolve(own_name):
+    machine = Machine(FixedNetwork(pod1=own_name))
+    assert machine.poll() is None
+    assert machine.notes[-1].text.endswith("own host name, pod1, does not resolve")
+
+
+def test_slot_is_absent_only_after_three_seconds_without_a_request_from_a_member():
+    machine = Machine(FixedNetwork())
+    for _ in range(3):
+        assert machine.poll(6) is None
+        machine.newcomer.handle_join(JoinRequest("sim", 5, 1, ADDRESSES[5], b"", 105))
+    assert machine.poll(7).node == 1
+    assert Machine(FixedNetwork(REPLIES | {5: EMPTY})).poll(1).node == 1
+
+
 def start(count, *down):
     """Return a cluster in which some nodes have never run, and its leader."""
     cluster = SimCluster(count)
@@ -157,6 +174,14 @@ def test_unused_id_is_given_up_if_a_majority_has_lost_its_ids(second, term, give
     assert cluster.run(100, lambda: bool(cluster.failures)) == gives_up
     if gives_up:
         assert Machine(FixedNetwork(), disk=cluster.disks[1]).poll().node == 1
+
+
+@pytest.mark.parametrize(("down", "contacted"), [(1, [1]), (3, [])])
+def test_members_contact_the_lowest_slot_while_it_is_disconnected(down, contacted):
+    cluster, _ = start_and_crash(3, down)
+    network = Mock()
+    SlotManager(CONFIG._replace(slot=2), cluster[2], network, None).poll(lambda: None)
+    assert [call.args[0].to for call in network.send.call_args_list] == contacted
 
 
 def test_replacement_is_recorded_in_audit_log():

@@ -148,5 +148,10 @@ class SlotManager:
                 node.retire("too many initial nodes restarted before they had received their ids")
             done()
 
-        slots = [] if node.is_connected(node.raft.leader) else config.other_slots
+        slots = config.other_slots
+        if node.is_connected(node.raft.leader):
+            # Tell an empty node in the lowest slot that a cluster exists, in case its DNS fails.
+            members = node.raft.membership.members
+            connected = {member % SLOTS for member in members if node.is_connected(member)}
+            slots = sorted({config.initial_voters[0]} - connected - {config.slot})
         request_all(config, self._network, node.store.identity, slots, replies_received)

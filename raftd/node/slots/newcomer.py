@@ -3,12 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from random import Random
 
 from msgspec import structs
 
 from raftd.limits import UNTRUSTED_TEXT_CHARACTERS
-from raftd.node.slots.requests import Replies, SlotConfig, SlotNetwork, check_request, request_all
+from raftd.node.slots.requests import (
+    Lookup,
+    Replies,
+    SlotConfig,
+    SlotNetwork,
+    check_request,
+    request_all,
+)
 from raftd.note import Note
 from raftd.storage.slots import SlotDirectories
 from raftd.storage.vote import Identity
@@ -16,6 +24,9 @@ from raftd.wire.join import Admitted, Declined, Empty, JoinReply, JoinRequest
 
 #: Seconds between rounds of join requests.
 RETRY_S = 0.5
+#: Number of rounds for which a host name must be missing before its slot counts as absent. DNS
+#: records can appear late, and in this time a member of an existing cluster sends a request.
+_QUIET_ROUNDS = 6
 
 
 def find_initial_directories(
@@ -74,46 +85,64 @@ class Newcomer:
             )
             on_note(Note(text, is_warning=True))
         self._last_logged = ""
+        #: Number of consecutive rounds without any sign of an existing cluster.
+        self._quiet_rounds = 0
 
     def handle_join(self, request: JoinRequest) -> JoinReply:
         """Return the reply to an authenticated request."""
-        return check_request(self._config, request) or self._own_reply
+        if declined := check_request(self._config, request):
+            return declined
+        if request.node:
+            self._quiet_rounds = 0  # the sender is a member, whatever DNS says about its slot
+        return self._own_reply
 
     def poll(self, done: Callable[[Identity | None], None]) -> None:
         """Ask the other slots for an id. Call `done` with the node's identity, or None to wait.
 
         Call this every `RETRY_S`, but not before the previous call is done.
         """
+        config, network = self._config, self._network
 
         def replies_received(replies: Replies) -> None:
-            admitted = self._find_admission(replies)
-            if admitted is None:
-                self._log(replies)
-                done(None)
+            if None in replies.values():
+                network.look_up(config.address.host, partial(conclude, replies))
             else:
+                conclude(replies, Lookup.FOUND)
+
+        def conclude(replies: Replies, own_name: Lookup) -> None:
+            admissions = [reply for reply in replies.values() if isinstance(reply, Admitted)]
+            admitted = max(admissions, key=lambda admission: admission.node, default=None)
+            if admitted := admitted or self._try_bootstrap(replies, own_name):
                 fields = structs.asdict(admitted)
-                done(structs.replace(self._identity, cluster=self._config.cluster, **fields))
+                done(structs.replace(self._identity, cluster=config.cluster, **fields))
+            else:
+                self._log(replies, own_name)
+                done(None)
 
-        config = self._config
-        request_all(config, self._network, self._identity, config.other_slots, replies_received)
+        request_all(config, network, self._identity, config.other_slots, replies_received)
 
-    def _find_admission(self, replies: Replies) -> Admitted | None:
-        admissions = [reply for reply in replies.values() if isinstance(reply, Admitted)]
-        if admissions:
-            return max(admissions, key=lambda admission: admission.node)
+    def _try_bootstrap(self, replies: Replies, own_name: Lookup) -> Admitted | None:
+        """Return this node's own admission if it may bootstrap a cluster now, otherwise None."""
         config = self._config
-        # Only the nodes with these directories can claim the other initial ids.
         directories = find_initial_directories(config.slot, self._own_reply, replies)
-        if directories is None:
+        # Missing names mean nothing if DNS does not know this node's name either.
+        if directories is None or own_name is not Lookup.FOUND:
+            self._quiet_rounds = 0
             return None
+        self._quiet_rounds += 1
+        if None in replies.values() and self._quiet_rounds <= _QUIET_ROUNDS:
+            return None
+        # Only the nodes with these directories can claim the other initial ids.
         return Admitted(config.slot, config.initial_voters, directories)
 
-    def _log(self, replies: Replies) -> None:
+    def _log(self, replies: Replies, own_name: Lookup) -> None:
         details = ". ".join(f"Slot {slot}: {_describe(reply)}" for slot, reply in replies.items())
         text = (
             "waiting for an id from the leader. To create a new cluster, start all initial nodes "
             f"with empty data directories. {details}"
         )
+        if own_name is not Lookup.FOUND:
+            text += f". This node's own host name, {self._config.address.host}, does not resolve"
         if text != self._last_logged:
             self._last_logged = text
             self._on_note(Note(text))

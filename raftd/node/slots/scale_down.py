@@ -67,8 +67,8 @@ class ScaleDown:
             look_up_next()
 
         def own_name_looked_up(result: Lookup) -> None:
-            # Assume a DNS failure if this node's name is also missing.
-            self._names_looked_up([] if result is Lookup.MISSING else missing)
+            # Assume a DNS failure unless this node's own name resolves.
+            self._names_looked_up(missing if result is Lookup.FOUND else [])
             done()
 
         def look_up_next() -> None:
