@@ -11,7 +11,7 @@ from typing import cast
 from raftd.jobs import operations as o
 from raftd.jobs import replies as r
 from raftd.jobs import subscriptions, transitions
-from raftd.jobs.commands import SessionRequest
+from raftd.jobs.commands import VERSION_0_3_LEVEL, SessionRequest
 from raftd.jobs.model import ClientSession, Gateway
 from raftd.jobs.queue import Queue
 from raftd.jobs.waits import find_reserved_jobs, join_queues, send_reply
@@ -29,7 +29,10 @@ def apply_request(queue: Queue, gateway: Gateway, command: SessionRequest) -> No
     session.recent_timeouts.clear()
     refusal = transitions.check_permission(queue, session, operation)
     if id <= session.last_id:
-        if refusal is None:
+        # A refusal means that a request had no effect, so it must not replace a stored reply. Only
+        # a reserve is checked again, because its reply contains jobs.
+        keeps_reply = type(operation) is not o.Reserve and queue.level >= VERSION_0_3_LEVEL
+        if refusal is None or (keeps_reply and id in session.answers):
             _repeat_reply(queue, session, id)
         else:
             send_reply(queue, session, id, refusal)

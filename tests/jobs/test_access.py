@@ -578,6 +578,21 @@ def reserving(queue: Secured, login: Login) -> r.RequestReply:
     return reply
 
 
+@pytest.mark.parametrize(
+    ("level", "expected"), [(7, r.NotAuthorized()), (8, r.InsertedMany(1, 1, False))]
+)
+def test_a_retried_put_is_confirmed_after_its_right_is_revoked(level, expected):
+    queue = Secured()
+    queue.machine.level = level
+    queue.do(c.AttachAs(3, SESSION, queue.user("ann", (Right.PUT, "*"))))
+    job = operations.NewJob(1, 0, 1_000, b"")
+    request = c.SessionRequest(3, 1, 1, [], operations.Put("mail", [job]))
+    queue.do(request)
+    queue.change(g.RemoveGrant("ann", Grant(Right.PUT, "*")))
+    assert only(queue.do(request)) == r.RequestReply(1, expected)
+    assert list(queue.machine.jobs) == [1]
+
+
 def test_repeated_replies_omit_jobs_without_permission():
     queue = Secured()
     given = reserving(queue, queue.user("ann", (Right.WORK, "*")))
