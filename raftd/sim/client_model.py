@@ -5,6 +5,7 @@ A session is a dict:
 | key | value |
 |---|---|
 | `number`, `token`, `name` | identity |
+| `login`, `owner` | the latest credentials, and the user to whom the session belongs |
 | `epoch` | number of times a connection has attached |
 | `connection` | node and session number of the attached connection, or None |
 | `until` | expiry time while disconnected |
@@ -19,7 +20,9 @@ from __future__ import annotations
 
 from typing import Any
 
+from raftd.sim import access_model as access
 from raftd.sim import policy_model as policies
+from raftd.sim import rights_model as rights
 from raftd.sim import schedule_model as schedules
 
 # Tags of operations and their replies (docs/protocol.md).
@@ -38,6 +41,8 @@ _MAX_TUBES = 256
 _MAX_BYTES = 1 << 20
 _MAX_ERROR = 1_024
 _ATTEMPTS_LEVEL = _BACKOFF_LEVEL = 7
+#: Feature level from which a stored reply is repeated even if the user has lost the right.
+_REPEAT_LEVEL = 8
 _DEFAULT_BACKOFF = {"backoff": [100], "factor": 2_000, "longest": 10_000}
 
 Model = Any  # avoids a circular import
@@ -46,14 +51,20 @@ Wait = dict[str, Any]
 Job = dict[str, Any]
 
 
-def attach(model: Model, node: int, number: int, token: bytes, name: str = "") -> None:
-    """Attach a connection to a session."""
-    previous = attached(model, node, number)
-    if previous is not None:
-        detach(model, previous)
+def attach(
+    model: Model, node: int, number: int, token: bytes, login: access.Login, name: str = ""
+) -> None:
+    """Attach a connection to a session, unless the session belongs to another user."""
     session = next(
         (session for session in model.clients.values() if session["token"] == token), None
     )
+    owner = access.identity(model, login)
+    if model.users and (not owner or (session is not None and session["owner"] not in ("", owner))):
+        model.add_reply((node, number), ["attach"], [access.NOT_AUTHORIZED])
+        return
+    previous = attached(model, node, number)
+    if previous is not None:
+        detach(model, previous)
     if session is None:
         model.last_client += 1
         session = {
@@ -74,7 +85,7 @@ def attach(model: Model, node: int, number: int, token: bytes, name: str = "") -
     elif session["number"] in model.detaching:
         model.detaching.remove(session["number"])
         _suspend(model, session)
-    session["name"] = name
+    session |= {"name": name, "login": login, "owner": owner}
     session |= {"connection": (node, number), "until": None, "epoch": session["epoch"] + 1}
     _send(
         model, session, [ATTACHED, session["number"], session["epoch"], session["last"]], ["attach"]
@@ -157,8 +168,13 @@ def apply_request(
     }
     for wait in session["waits"]:
         wait["recent_timeouts"] = 0
+    refusal = rights.check_operation(model, session["key"], operation)
     if id <= session["last"]:
-        _repeat_reply(model, session, id)
+        is_stored = id in session["answers"] and operation[0] != RESERVE
+        if refusal is None or (is_stored and model.level >= _REPEAT_LEVEL):
+            _repeat_reply(model, session, id)
+        else:
+            _send_reply(model, session, id, refusal)
         return
     session["last"] = id
     model.applied_requests.append((session["token"], id, operation))
@@ -174,7 +190,7 @@ def apply_request(
                 job["holder"] = None
         end(model, session, releases=True)
         return
-    reply = _OPERATIONS[tag](model, session, id, *args)
+    reply = refusal or _OPERATIONS[tag](model, session, id, *args)
     if reply is None:
         return
     session["answers"][id] = (
@@ -191,7 +207,8 @@ def perform(model: Model, session: Session, operation: list[Any]) -> Any:
     """Apply an operation submitted outside a client session."""
     model.steps += _steps(model, operation)
     tag, *args = operation
-    return _OPERATIONS[tag](model, session, 0, *args)
+    refusal = rights.check_operation(model, session["key"], operation)
+    return refusal or _OPERATIONS[tag](model, session, 0, *args)
 
 
 def _steps(model: Model, operation: list[Any]) -> int:
@@ -230,7 +247,7 @@ def _repeat_reply(model: Model, session: Session, id: int) -> None:
     if reply is None:
         reply = [TOO_MANY]
     elif reply[0] == JOBS:
-        reply = [JOBS, _find_still_reserved(model, reply[1])]
+        reply = [JOBS, _find_still_reserved(model, session, reply[1])]
     _send_reply(model, session, id, reply)
 
 
@@ -256,12 +273,17 @@ def _describe_job(job: dict[str, Any]) -> list[Any]:
     ]
 
 
-def _find_still_reserved(model: Model, held: list[tuple[int, int]]) -> list[list[Any]]:
+def _find_still_reserved(
+    model: Model, session: Session, held: list[tuple[int, int]]
+) -> list[list[Any]]:
     jobs = [(model.jobs.get(id), token) for id, token in held]
     return [
         _describe_job(job)
         for job, token in jobs
-        if job is not None and job["state"] == "reserved" and job["token"] == token
+        if job is not None
+        and job["state"] == "reserved"
+        and job["token"] == token
+        and access.allows(model, session["key"], "work", job["tube"])
     ]
 
 
@@ -409,10 +431,10 @@ def _serve_now(model: Model, session: Session, wait: Wait) -> None:
         wait["suspended"] = False
         first = wait["pushed"] - len(wait["unconfirmed"]) + 1
         for number, (id, token, _) in enumerate(wait["unconfirmed"], first):
-            for job in _find_still_reserved(model, [(id, token)]):
+            for job in _find_still_reserved(model, session, [(id, token)]):
                 _send_reply(model, session, wait["request_id"], [PUSHED, number, job])
         for place, (id, token, _) in enumerate(wait["unconfirmed"]):
-            if token and not _find_still_reserved(model, [(id, token)]):
+            if token and not _find_still_reserved(model, session, [(id, token)]):
                 wait["unconfirmed"][place] = (id, 0, 0)
                 wait["credit"] += 1
     if can_receive_jobs(wait):
@@ -427,6 +449,10 @@ def serve(model: Model, tube: str, wait: Wait, job: dict[str, Any]) -> None:
     session = model.clients[wait["client"]]
     if session["connection"] is None:
         _suspend(model, session)
+        return
+    if not access.allows(model, session["key"], "work", tube):
+        model.spend(model.cost["reservation"] + len(wait["tubes"]) * model.cost["tube"])
+        _refuse_wait(model, session, wait)
         return
     model.reserve(session["key"], job)
     if not wait["subscription"]:
@@ -447,6 +473,16 @@ def serve(model: Model, tube: str, wait: Wait, job: dict[str, Any]) -> None:
         model.spend(len(wait["tubes"]) * model.cost["tube"])
         wait["orders"] = {}
     _send_reply(model, session, wait["request_id"], [PUSHED, wait["pushed"], _describe_job(job)])
+
+
+def _refuse_wait(model: Model, session: Session, wait: Wait) -> None:
+    """End a wait whose user has lost the right to work."""
+    _keep_prefetched(model, wait)
+    session["waits"].remove(wait)
+    model.drop_unused_tubes()
+    if not wait["subscription"]:
+        session["unconfirmed_reserves"][wait["request_id"]] = []
+    _send_reply(model, session, wait["request_id"], [access.NOT_AUTHORIZED])
 
 
 def timed_out(model: Model, number: int, id: int) -> None:
@@ -476,7 +512,7 @@ def _cancel(model: Model, session: Session, id: int, which: int) -> list[Any]:
             return [
                 JOBS,
                 _find_still_reserved(
-                    model, [(job, token) for job, token, _ in wait["unconfirmed"]]
+                    model, session, [(job, token) for job, token, _ in wait["unconfirmed"]]
                 ),
             ]
     return [NOT_FOUND]
@@ -499,15 +535,23 @@ def _put(
     )
 
 
-def _for_each_job(change: Any) -> Any:
-    """Return a handler that calls `change` for each job and reports the jobs not found."""
+def _for_each_job(tag: int, change: Any) -> Any:
+    """Return a handler that calls `change` for each job and reports the unchanged jobs."""
 
     def apply(model: Model, session: Session, id: int, jobs: list[Any], *args: Any) -> list[Any]:
         key, jobs = session["key"], [[job] if isinstance(job, int) else job for job in jobs]
-        return [
-            UNCHANGED_JOBS,
-            [job[0] for job in jobs if change(model, key, *job, *args) == [NOT_FOUND]],
+        replies = [
+            rights.check_job(model, key, tag, *job) or change(model, key, *job, *args)
+            for job in jobs
         ]
+        unchanged = [
+            job[0]
+            for job, reply in zip(jobs, replies, strict=True)
+            if reply in ([NOT_FOUND], [access.NOT_AUTHORIZED])
+        ]
+        if [access.NOT_AUTHORIZED] in replies and len(unchanged) == len(jobs) and tag != TOUCH:
+            return [access.NOT_AUTHORIZED]
+        return [UNCHANGED_JOBS, unchanged]
 
     return apply
 
@@ -560,6 +604,8 @@ def _declare(model: Model, session: Session, id: int, tube: str, temporary: bool
         declared = session.get("declared", set())
         if len(declared | {tube}) > _MAX_TUBES:
             return [TOO_MANY]
+        if not access.can_declare(model, session["key"], tube):
+            return [access.OVER_QUOTA]
         declared.add(tube)
         model.temporary.add(tube)
     return model.run_line_command(15, session["key"], tube)
@@ -572,7 +618,7 @@ def _undeclare(model: Model, session: Session, id: int, tube: str) -> Any:
 
 def _make_schedule_operation(tag: int) -> Any:
     return lambda model, session, id, *operation: schedules.apply_operation(
-        model, [tag, *operation]
+        model, session["key"], [tag, *operation]
     )
 
 
@@ -594,7 +640,7 @@ _OPERATIONS: dict[int, Any] = {
     SUBSCRIBE: _subscribe,
     FLOW: _flow,
     CANCEL: _cancel,
-    **{tag: _for_each_job(change) for tag, change in _JOB_OPERATIONS.items()},
+    **{tag: _for_each_job(tag, change) for tag, change in _JOB_OPERATIONS.items()},
     KICK: lambda model, session, id, tube, count: model.kick(tube, count),
     PAUSE: lambda model, session, id, tube, pause_ms: model.run_line_command(
         13, session["key"], tube, pause_ms

@@ -22,6 +22,7 @@ from raftd.node.session import Session
 from raftd.sim.checks import Checks, Violation
 from raftd.sim.history import Call
 from raftd.sim.process import Process
+from raftd.sim.users import Users
 
 _DELAYS_MS = (1, 200, 1_000, 3_000)
 _TTRS_MS = (1, 1_500, 4_000, 60_000)
@@ -63,6 +64,7 @@ class ClientWorld(Protocol):
     """The part of a simulation that clients use."""
 
     checks: Checks
+    users: Users | None
 
     def choose_process(self, number: int) -> Process | None:
         """Return a process that accepts connections, selected by `number`, or None."""
@@ -135,6 +137,11 @@ class SimClient:
         connection = self._connect(numbers[0])
         if connection is None or len(self.pending) >= self._pipeline:
             return
+        users = self._world.users
+        if users is not None and not connection.is_logged_in and connection.has_level:
+            connection.is_logged_in = True
+            login = users.choose_login(self._number)
+            self._submit(connection, c.LogIn(connection.session.number, login))
         if verb == "peek":
             self._read(connection, ["peek", self._choose_job(numbers[1])])
         elif verb == "read":
@@ -146,6 +153,15 @@ class SimClient:
                 self._submit(connection, command)
         else:
             self._submit(connection, self._build_command(verb, connection.session.number, numbers))
+
+    def change_users(self, numbers: tuple[int, ...]) -> None:
+        """Log in as an operator, and change users, rights, quotas or credentials."""
+        users, connection = self._world.users, self._connect(numbers[0])
+        assert users is not None
+        if connection is not None and connection.has_level and len(self.pending) < self._pipeline:
+            session, changes = connection.session.number, users.choose_changes(numbers[1])
+            self._submit(connection, c.LogIn(session, users.choose_operator_login()))
+            self._submit(connection, c.ChangeAccess(session, changes, users.methods))
 
     def put(self, variant: int = 0) -> None:
         """Put a job with a long time to run. `variant` selects its priority and size."""
@@ -453,6 +469,8 @@ class SimClient:
                 self._known_jobs.extend(range(reply.first, reply.first + reply.count))
             elif isinstance(reply, r.Reserved):
                 self._reservations.append((reply.id, reply.token))
+            elif isinstance(reply, r.NotAuthorized) and self._request_count % 2:
+                connection.is_logged_in = False  # try other credentials
             self.on_reply()
 
         return done
@@ -467,6 +485,12 @@ class _Connection:
         self.process = process
         self.number = number  # unique within a run
         self.is_closed = False  # as seen by the process
+        self.is_logged_in = False
+
+    @property
+    def has_level(self) -> bool:
+        """Whether the feature level supports all commands for users."""
+        return self.process.node.machine.level >= c.VERSION_0_3_LEVEL
 
     def send_request(self, request: Callable[[Session], object]) -> None:
         """Deliver a request to the process."""

@@ -57,6 +57,7 @@ def describe_machine(machine: StateMachine) -> list[Description]:
                 )
             ),
             "attempts": machine.attempts(job),
+            "user": machine.access.holders.get(job.id, ""),
         }
         for job in machine.jobs.values()
     }
@@ -84,6 +85,7 @@ def describe_machine(machine: StateMachine) -> list[Description]:
     }
     sessions = {
         session.key: {
+            "login": session.login and list(msgspec.structs.astuple(session.login)),
             "used": session.used.name,
             "watched": list(session.watched),
             "waits until": (session.wait_until_ms or None) if session.waiting else "not waiting",
@@ -104,6 +106,8 @@ def describe_machine(machine: StateMachine) -> list[Description]:
                 session.until_ms or None,
                 session.last_id,
             ],
+            "login": session.login and list(msgspec.structs.astuple(session.login)),
+            "owner": session.owner,
             "declared": set(session.declared),
             "answers": sorted(session.answers),
             "unconfirmed_reserves": {id: list(jobs) for id, jobs in session.late_replies.items()},
@@ -133,7 +137,7 @@ def describe_machine(machine: StateMachine) -> list[Description]:
     global_values = {
         "disk space is low, level": [machine.is_disk_space_low, machine.level],
         "temporary": {tube.name for tube in machine.tubes.values() if tube.is_temporary},
-        "topics": list(machine.topics),
+        "topics": list(machine.topics.items()),
         "directories": machine.directories,
         "keys": [
             (key, used.first, used.jobs)
@@ -211,11 +215,13 @@ def describe_model(model: Model) -> list[Description]:
             "counts": [job[name] for name in _JOB_COUNTERS],
             "policy record": policies.policy_record(job),
             "attempts": policies.attempts(job),
+            "user": job["user"] if job["state"] == "reserved" else "",
         }
         for id, job in model.jobs.items()
     }
     sessions = {
         key: {
+            "login": session["login"],
             "used": session["used"],
             "watched": session["watched"],
             "waits until": session["wait"][1] if session["wait"] else "not waiting",
@@ -230,7 +236,7 @@ def describe_model(model: Model) -> list[Description]:
     global_values = {
         "disk space is low, level": [model.is_disk_space_low, model.level],
         "temporary": model.temporary,
-        "topics": model.topics,
+        "topics": [(name, model.owners[name]) for name in model.topics],
         "directories": model.directories,
         "keys": [(key, ids[0], len(ids)) for key, _, ids in model.known_keys()],
         "last id": model.last_id,
@@ -282,7 +288,7 @@ def describe_model(model: Model) -> list[Description]:
                 client["until"],
                 client["last"],
             ],
-            "declared": client["declared"],
+            **{field: client[field] for field in ("login", "owner", "declared")},
             "answers": sorted(client["answers"]),
             "unconfirmed_reserves": client["unconfirmed_reserves"],
             "reserved jobs": [job["id"] for job in model.reserved_by((0, number))],

@@ -113,6 +113,8 @@ class ConvergenceCheck:
         for session in sim.sessions:
             if session.process is not None and session.process.node_id in self._send_only_nodes:
                 session.break_connection()
+        if sim.users is not None:
+            sim.sessions[0].break_connection()  # to log in with the right to remove all schedules
         for process in list(sim.running.values()):
             if process.stopped:
                 process.resume()

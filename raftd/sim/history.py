@@ -15,6 +15,7 @@ import msgspec
 
 from raftd.sim.model import (
     ATTACH,
+    ATTACH_AS,
     BATCH,
     CLOSE_SESSION,
     DETACH,
@@ -34,7 +35,15 @@ from raftd.sim.model import (
 #: protocol request.
 _REJECTIONS = (OUT_OF_MEMORY, JOB_TOO_BIG, 41)
 #: Commands that are not line protocol requests.
-_CONNECTION_COMMANDS = (CLOSE_SESSION, LEAVE, ATTACH, DETACH, SESSION_REQUEST, RELEASE_SESSIONS)
+_CONNECTION_COMMANDS = (
+    CLOSE_SESSION,
+    LEAVE,
+    ATTACH,
+    ATTACH_AS,
+    DETACH,
+    SESSION_REQUEST,
+    RELEASE_SESSIONS,
+)
 
 #: Maximum fraction of unanswered calls in a conclusive history.
 MAX_UNKNOWN = 0.2

@@ -15,9 +15,11 @@ from typing import Any
 
 import msgspec
 
+from raftd.sim import access_model as access
 from raftd.sim import client_model as clients
 from raftd.sim import lease_model as leases
 from raftd.sim import policy_model as policies
+from raftd.sim import rights_model as rights
 from raftd.sim import schedule_model as schedules
 
 # Tags of payloads, commands and replies (`raftd/jobs/commands.py` and `replies.py`).
@@ -27,7 +29,7 @@ KICK, KICK_JOB, PAUSE_TUBE, CLOSE_SESSION, DECLARE, RESTORED, PUT_MANY, LEAVE = 
 UNDECLARE, ATTACH, DETACH, SESSION_REQUEST, SET_POLICIES, PUT_UNIQUE, REPLAY, SCHEDULE_OPERATION = (
     range(19, 27)
 )
-RELEASE_SESSIONS, PERFORM = 31, 32
+ATTACH_AS, LOG_IN, CHANGE_ACCESS, RELEASE_SESSIONS, PERFORM = 27, 28, 30, 31, 32
 INSERTED, BURIED, USING, WATCHING, NOT_IGNORED, RESERVED, TIMED_OUT = range(1, 8)
 DEADLINE_SOON, DELETED, NOT_FOUND, RELEASED, TOUCHED, KICKED, PAUSED = range(8, 15)
 JOB_TOO_BIG, OUT_OF_MEMORY, DECLARED, INSERTED_MANY, KEY_REUSED, NOT_EMPTY = range(15, 21)
@@ -101,7 +103,7 @@ class Model:
         self.undispatched: list[str] = []
         #: Timers of closed sessions: time, kind and session.
         self._closed_session_timers: list[tuple[int, int, tuple[int, int, int]]] = []
-        self.now_ms = 0
+        self.index = self.now_ms = 0
         self.jobs: dict[int, dict[str, Any]] = {}
         self.sessions: dict[Key, dict[str, Any]] = {}
         #: [incarnation, is open, last sequence number] for each node's gateway.
@@ -117,6 +119,9 @@ class Model:
         self.is_disk_space_low = False
         self.level = 0
         self.topics: list[str] = []
+        #: The user who declared each topic (`access_model.identity`).
+        self.owners: dict[str, str] = {}
+        self.users: dict[str, access.User] = {}
         self.temporary: set[str] = set()
         #: Duration, last use and timer of each tube that expires when it is unused.
         self.leases: dict[str, dict[str, int]] = {}
@@ -188,7 +193,7 @@ class Model:
         waiting = [
             waiter
             for waiter in [*self.sessions.values(), *self.closing]
-            if waiter["wait"] and tube in waiter["watched"]
+            if waiter["wait"] and tube in waiter["permitted"]
         ]
         waiting += [wait for wait in self.client_waits() if tube in wait["orders"]]
         return sorted(
@@ -298,6 +303,7 @@ class Model:
         """
         if time_ms < self.now_ms:
             raise ValueError(f"log time decreased from {self.now_ms} to {time_ms}")
+        self.index += 1
         self.now_ms = time_ms
         leases.update(self)
         self._replies, self.reply_commands = [], []
@@ -493,6 +499,10 @@ class Model:
             if waiters[0] in self.closing:
                 self._detach(waiters[0])
                 continue
+            if not access.allows(self, waiters[0]["key"], "work", tube):
+                self.spend(self.cost["reservation"])
+                self._end_wait(waiters[0], reply=[access.NOT_AUTHORIZED])
+                continue
             self._end_wait(waiters[0], min(ready, key=_dispatch_order))
 
     def _dispatch_remaining(self) -> None:
@@ -532,6 +542,7 @@ class Model:
             "deadline": self.now_ms + job["ttr"],
         }
         job["reserves"] += 1
+        access.job_reserved(self, key, job)
         policies.consume_rate_token(self, job["tube"])
         policies.job_reserved(job)
         return [RESERVED, job["id"], job["body"], self.last_token]
@@ -617,6 +628,9 @@ class Model:
             self._close_sessions()
             return
         if tag == ATTACH:
+            clients.attach(self, node, number, args[0], None, *args[1:])
+            return
+        if tag == ATTACH_AS:
             clients.attach(self, node, number, *args)
             return
         if tag == DETACH:
@@ -642,6 +656,7 @@ class Model:
                 "wait": None,
                 "warn": None,
                 "held": [],
+                "login": None,
             },
         )
         leases.update(self)  # a new session watches the default tube
@@ -649,7 +664,9 @@ class Model:
             self._end_wait(session, reply=[TIMED_OUT])
             if [tag, *args[:1]] != [TOUCH, 0]:
                 self.commands_during_reserve.append((key, command))
-        reply = _LINE_COMMANDS[tag](self, key, session, *args)
+        reply = rights.check_command(self, session, [tag, *args]) or _LINE_COMMANDS[tag](
+            self, key, session, *args
+        )
         if reply is not None:
             self.add_reply(key, [tag, *args], reply)
         self.drop_unused_tubes()
@@ -669,8 +686,11 @@ class Model:
         if self.is_disk_space_low:
             return [OUT_OF_MEMORY]
         tube = tube or session["used"]
+        if not access.admit_put(self, key, 1, len(body)):
+            return [access.OVER_QUOTA]
         if not policies.make_room(self, tube, 1, len(body)):
             return [policies.TUBE_FULL]
+        access.jobs_created(self, key, 1, len(body))
         return [INSERTED, self.insert(tube, pri, delay_ms, ttr_ms, body)]
 
     def _put_unique(
@@ -720,6 +740,7 @@ class Model:
         copy_to: Sequence[str] = (),
         only_existing: bool = False,
     ) -> list[Any]:
+        name = access.scope_key(self, key, name)
         earlier = [used for used in self.known_keys() if name and used[0] == name]
         if earlier:
             _, known_fingerprint, ids = earlier[0]
@@ -738,15 +759,17 @@ class Model:
         if self.is_disk_space_low:
             return [OUT_OF_MEMORY]
         self.steps += len(jobs) * len(tubes) * self.cost["job"]
+        size = sum(len(body) for *_, body in jobs)
+        if not access.admit_put(self, key, len(jobs) * len(tubes), size * len(tubes)):
+            return [access.OVER_QUOTA]
         other = policies.find_unique_job(self, tube, unique[0]) if unique is not None else None
         if other is not None:
             if name:
                 self.keys.append((name, self.now_ms, fingerprint, [other["id"]]))
             return [INSERTED_MANY, other["id"], 1, True]
-        if not policies.make_room_in_all(
-            self, tubes, len(jobs), sum(len(body) for *_, body in jobs)
-        ):
+        if not policies.make_room_in_all(self, tubes, len(jobs), size):
             return [policies.TUBE_FULL]
+        access.jobs_created(self, key, len(jobs) * len(tubes), size * len(tubes))
         ids = [
             self.insert(target, pri, delay_ms, ttr_ms, body, unique, ttl_ms)
             for target in tubes
@@ -788,6 +811,8 @@ class Model:
             "state": "new",
             "deadline": 0,
             "holder": (0, 0),
+            "last holder": (0, 0),
+            "user": "",
             "token": 0,
             "buried": 0,
             "buried since": 0,
@@ -798,9 +823,12 @@ class Model:
         return job
 
     def _declare(self, key: Key, session: dict[str, Any], tube: str) -> list[Any]:
+        if not access.can_declare(self, key, tube):
+            return [access.OVER_QUOTA]
         leases.reset(self, tube)
         if tube in self.topics:
             return [DECLARED, False]
+        self.owners[tube] = access.identity(self, access.find_login(self, key))
         self.topics.append(tube)
         return [DECLARED, True]
 
@@ -856,7 +884,10 @@ class Model:
         self, key: Key, session: dict[str, Any], timeout_ms: int | None
     ) -> list[Any] | None:
         self.steps += len(session["watched"]) * self.cost["tube"]
-        watched = [tube for tube in session["watched"] if not self.is_limited(tube)]
+        permitted = [tube for tube in session["watched"] if access.allows(self, key, "work", tube)]
+        if not permitted:
+            return [access.NOT_AUTHORIZED]
+        watched = [tube for tube in permitted if not self.is_limited(tube)]
         ready = [job for job in self.in_state("ready") if job["tube"] in watched]
         if ready:
             return self.reserve(key, min(ready, key=_dispatch_order))
@@ -872,7 +903,7 @@ class Model:
             None if timeout_ms is None else self.now_ms + timeout_ms,
             [RESERVE, timeout_ms],
         )
-        session["warn"] = warn_ms
+        session |= {"warn": warn_ms, "permitted": permitted}
         return None
 
     def _reserve_job(self, key: Key, session: dict[str, Any], id: int) -> list[Any]:
@@ -1027,8 +1058,10 @@ _LINE_COMMANDS: dict[int, Any] = {
     SET_POLICIES: Model._set_policies,
     PUT_UNIQUE: Model._put_unique,
     REPLAY: Model._replay,
+    LOG_IN: access.log_in,
+    CHANGE_ACCESS: access.change,
     PERFORM: lambda model, key, session, operation: clients.perform(model, session, operation),
     SCHEDULE_OPERATION: lambda model, key, session, operation: schedules.apply_operation(
-        model, operation
+        model, key, operation
     ),
 }

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from raftd.sim import access_model as access
 from raftd.sim import policy_model as policies
 
 SET, PAUSE, RUN = 19, 20, 21
@@ -21,7 +22,7 @@ _CORRECTIONS_LEVEL = 7
 Model = Any  # avoids a circular import
 
 
-def apply_operation(model: Model, operation: list[Any]) -> list[Any]:
+def apply_operation(model: Model, key: tuple[int, int], operation: list[Any]) -> list[Any]:
     tag, name, *rest = operation
     schedule = model.schedules.get(name)
     if tag == SET:
@@ -54,7 +55,13 @@ def apply_operation(model: Model, operation: list[Any]) -> list[Any]:
             schedule |= {"paused": is_paused, "next": 0}
             _move_to_end(model, name)
         return [PAUSED]
-    return [INSERTED_MANY, schedule["job"], 1, False] if _put(model, schedule) else [TUBE_FULL]
+    size = len(schedule["plan"][1][3])
+    if not access.admit_put(model, key, 1, size):
+        return [access.OVER_QUOTA]
+    if not _put(model, schedule):
+        return [TUBE_FULL]
+    access.jobs_created(model, key, 1, size)
+    return [INSERTED_MANY, schedule["job"], 1, False]
 
 
 def _move_to_end(model: Model, name: str) -> None:

@@ -93,6 +93,7 @@ class SeedRun:
             for client in clients:  # all clients at the same time
                 client.do("read", (event.numbers[0], event.numbers[1], 0, event.numbers[3]))
         elif event.kind.startswith("client "):
+            clients = [client for client in clients if client is not self._simulation.administrator]
             clients[event.numbers[0] % len(clients)].do(
                 event.kind.removeprefix("client "), event.numbers
             )
@@ -101,5 +102,7 @@ class SeedRun:
             sessions[event.numbers[0] % len(sessions)].do(
                 event.kind.removeprefix("session "), event.numbers
             )
+        elif event.kind == "change users":
+            self._simulation.administrator.change_users(event.numbers)
         elif not self._simulation.healed:
             inject(self._simulation, event)

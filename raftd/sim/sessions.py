@@ -18,15 +18,19 @@ from raftd.client.core import Core, Reservation, Subscription
 from raftd.client.retry import Retry
 from raftd.jobs import operations
 from raftd.jobs import replies as r
+from raftd.jobs.commands import VERSION_0_3_LEVEL
 from raftd.jobs.levels import required_level
 from raftd.jobs.policy import Policy, PolicyChange
+from raftd.jobs.rights import Login
 from raftd.node.client_session import ClientSession
+from raftd.raft.outcomes import Outcome
 from raftd.sim.checks import Checks
 from raftd.sim.client_model import REQUEST_REPLY, SESSION_REQUEST
 from raftd.sim.history import Call
 from raftd.sim.policy_model import EXAMPLES
 from raftd.sim.process import Process
 from raftd.sim.scheduler import Scheduler
+from raftd.sim.users import NODE_LOGIN, Users
 from raftd.wire import client as w
 from raftd.wire.frames import FrameDecoder
 
@@ -63,6 +67,8 @@ class SessionWorld(Protocol):
 
     checks: Checks
     scheduler: Scheduler
+    users: Users | None
+    healed: bool
 
     def choose_process(self, number: int) -> Process | None: ...
 
@@ -95,10 +101,13 @@ class SimSession:
     def process(self) -> Process | None:
         return self._connection.process if self._connection is not None else None
 
+    @property
+    def _level(self) -> int:
+        return self.process.node.machine.level if self.process is not None else 0
+
     def _is_supported(self, operation: operations.Operation) -> bool:
         """Return whether a listener would accept the operation at the current feature level."""
-        level = self.process.node.machine.level if self.process is not None else 0
-        return required_level(operation) <= level
+        return required_level(operation) <= self._level
 
     @property
     def pending(self) -> list[Call]:
@@ -190,9 +199,24 @@ class SimSession:
                 self._request(operations.Replay(selection, actions[z % 4], tube if x % 2 else ""))
             case "schedule":
                 self._request(_choose_schedule_operation(x, y, z, tube))
+            case "defaults" if self._level >= VERSION_0_3_LEVEL:
+                self._schedule_with_defaults(tube, y, z)
             case "break":
                 self.break_connection()
         self._flush()
+
+    def _schedule_with_defaults(self, tube: str, y: int, z: int) -> None:
+        """Give a tube defaults, and set a schedule that takes one or both of them."""
+        policy = Policy(max_jobs=20, default_ttr_ms=1_500, default_pri=y % 3)
+        self._request(operations.SetPolicies([PolicyChange(tube, policy)]))
+        plan = operations.Plan(
+            tube,
+            operations.NewJob(1_000, 0, 4_000, b"scheduled"),
+            every_ms=700,
+            takes_default_pri=z % 3 != 0,
+            takes_default_ttr=z % 3 != 1,
+        )
+        self._request(operations.SetSchedule(_SCHEDULES[y % len(_SCHEDULES)], plan))
 
     def _finish(self, reserved: Reservation, y: int, z: int) -> None:
         if self._subscription is not None and reserved in self._subscription.ready:
@@ -290,11 +314,18 @@ class SimSession:
             process = self._world.choose_process(self._random.randrange(1 << 30))
             if process is not None and process.node.supports_client_sessions:
                 self._connection = _Connection(
-                    self, process, partial(self._world.scheduler.after, 0)
+                    self, process, partial(self._world.scheduler.after, 0), self._choose_login()
                 )
                 self.core.connected(self._now_s)
         self._flush()
         self._world.scheduler.after(_TICK_US, self._tick)
+
+    def _choose_login(self) -> Login | None:
+        """Return the credentials for a new connection. After the faults, they have all rights."""
+        users = self._world.users
+        if users is None:
+            return None
+        return NODE_LOGIN if self._world.healed else users.choose_login(self._number)
 
     def _flush(self) -> None:
         data = self.core.output()
@@ -415,8 +446,11 @@ class _RequestDecoder:
 class _Connection:
     """A client connection to a process. It stands in for the client listener."""
 
-    def __init__(self, owner: SimSession, process: Process, later: Callable[..., object]) -> None:
+    def __init__(
+        self, owner: SimSession, process: Process, later: Callable[..., object], login: Login | None
+    ) -> None:
         self.process = process
+        self._login = login
         self._later = later
         self.sent = _RequestDecoder()
         self.token = b""
@@ -431,6 +465,7 @@ class _Connection:
         for request in requests:
             if isinstance(request, w.SessionHello):
                 self._session = node.open_client_session(self._lost, self._on_reply)
+                self._session.login = self._login
                 self._session.attach(request.session, request.client)
             elif isinstance(request, w.OperationRequest) and self._session is not None:
                 self._session.submit(request.id, request.answered, request.waiting, request.what)
@@ -453,6 +488,8 @@ class _Connection:
                     self.process.node.config.level,
                 )
             )
+        elif isinstance(reply, r.NotAuthorized) and not id:
+            self._send_reply(w.Answer(0, 0, w.Failed(Outcome.NOT_AUTHORIZED, "login refused")))
         else:
             self._send_reply(w.Answer(id, index, reply))
 

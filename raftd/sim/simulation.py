@@ -29,12 +29,14 @@ from raftd.sim.process import Process, World
 from raftd.sim.scheduler import US_PER_MS, Scheduler
 from raftd.sim.sessions import SimSession
 from raftd.sim.swarm import BUDGETS, Options
+from raftd.sim.users import Users
 from raftd.wire.peer import PeerMessage
 
 _WALL_S = 1_700_000_000.0
 #: Number of scheduler steps between full state comparisons.
 _COMPARE_STEPS = 2_000
 _SLOW_DISK_FACTOR = 50
+_ADMINISTRATOR_PIPELINE = 8
 
 
 class Simulation(World):
@@ -69,6 +71,15 @@ class Simulation(World):
             SimClient(self, number, options.pipeline, options.tubes, self.jobs)
             for number in range(options.clients)
         ]
+        #: The client that changes users. It is in `clients` only if the run has users.
+        self.administrator = SimClient(
+            self, options.clients, _ADMINISTRATOR_PIPELINE, options.tubes, self.jobs
+        )
+        self.users: Users | None = None
+        if options.users != "none":
+            self.checks.has_tls = options.users == "tls"
+            self.users = Users(self.checks.model, options.seed, self.checks.has_tls)
+            self.clients.append(self.administrator)
         #: Clients with sessions.
         self.sessions = [
             SimSession(self, number, options.tubes, self.jobs) for number in range(options.sessions)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from random import Random
-from typing import Any
+from typing import Any, Literal
 
 import msgspec
 
@@ -19,6 +19,8 @@ from raftd.sim.network import NetworkConditions
 #: Duration of the fault phase in milliseconds, and number of client requests during that time.
 FAULT_MS = 20_000
 OPERATIONS = 500
+#: Number of requests of the administrator, in a run with users.
+_USER_CHANGES = 60
 
 #: Faults and their base rates per simulated second. `draw` scales each rate by a random factor.
 FAULTS: dict[str, float] = {
@@ -101,6 +103,8 @@ class Options(msgspec.Struct, frozen=True):
     broken_at_the_end: int  # number of nodes that are not repaired
     budget: int  # index into BUDGETS
     sessions: int = 0  # number of clients with a session
+    #: Whether the cluster has users and, if so, how clients connect.
+    users: Literal["none", "plaintext", "tls"] = "none"
 
 
 class Plan(msgspec.Struct, frozen=True):
@@ -226,7 +230,7 @@ def draw(seed: int) -> Options:
         limits.setdefault("segment_bytes", 1_000)  # only whole segments are removed
         if "interrupted transfer" in fault_rates:
             limits.setdefault("snapshot_chunk_bytes", 1_000)
-    return Options(
+    options = Options(
         seed=seed,
         nodes=nodes,
         spares=spares,
@@ -264,6 +268,9 @@ def draw(seed: int) -> Options:
         budget=random.choice((0, 0, 1, 2)),
         sessions=random.choice((0, 0, 2, 5)),
     )
+    if options.sessions and seed % 4 == 1:
+        return msgspec.structs.replace(options, users="plaintext" if seed % 8 == 1 else "tls")
+    return options
 
 
 def plan(options: Options) -> list[Event]:
@@ -307,6 +314,11 @@ def plan(options: Options) -> list[Event]:
     for kind in options.faults:
         if kind in SEPARATELY_SEEDED_FAULTS:
             events += occurrences(kind, Random(f"{kind} {options.seed}"))
+    if options.users != "none":
+        for kind, count in (("change users", _USER_CHANGES), ("session defaults", 4)):
+            events += [
+                Event(random.randrange(1_000, FAULT_MS), kind, numbers()) for _ in range(count)
+            ]
     return sorted(events, key=lambda event: event.at_ms)
 
 

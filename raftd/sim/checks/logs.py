@@ -144,6 +144,7 @@ def commit_advanced(run: RunRecord, process: Process, record: ProcessRecord) -> 
             entry.time_ms, entry.data if entry.kind is EntryKind.BATCH else b""
         )
         run.expected_steps.append(run.model.steps - before)
+        run.expected_users.append({name: dict(user) for name, user in run.model.users.items()})
         run.expected_replies.append([msgspec.msgpack.encode(reply) for reply in replies])
         require(
             not run.model.commands_during_reserve,

@@ -17,6 +17,7 @@ from raftd.raft.messages import (
     Configuration,
     Entry,
 )
+from raftd.sim.access_model import User
 from raftd.sim.disk import Disk
 from raftd.sim.model import Model
 from raftd.sim.process import Process
@@ -138,6 +139,10 @@ class RunRecord:
         self.expected_replies: list[list[bytes]] = []
         #: The model's step count for each entry.
         self.expected_steps: list[int] = []
+        #: The model's users after each entry.
+        self.expected_users: list[dict[str, User]] = []
+        #: Whether operators can log in with passwords and certificates.
+        self.has_tls = False
         #: Number of reads completed since the last process step.
         self.new_reads = 0
         #: Digest of the state in each snapshot, by index.

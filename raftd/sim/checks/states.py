@@ -23,6 +23,7 @@ from raftd.raft.messages import (
     Snapshot,
 )
 from raftd.raft.ready import Base
+from raftd.sim.checks.access import check_access
 from raftd.sim.checks.logs import init_from_snapshot
 from raftd.sim.checks.records import (
     RunRecord,
@@ -63,6 +64,7 @@ def watch_apply(run: RunRecord, process: Process) -> None:
         record.applied_index = index
         steps = machine.steps
         effects = apply(index, time_ms, data)
+        check_access(run, machine, effects, process.node_id)
         steps = machine.steps - steps
         max_steps = (
             run.costs.entry

@@ -4,13 +4,14 @@ A mutant replaces attributes of classes or modules while a simulation runs. If t
 not detect a mutant, its checks are incomplete.
 """
 
-from raftd.sim.mutants import clients, jobs, node, policies, raft, snapshots, storage
+from raftd.sim.mutants import access, clients, jobs, node, policies, raft, snapshots, storage
 from raftd.sim.mutants.registry import BY_TESTS, LIKELY_SEEDS, MUTANTS, applied
 
 __all__ = [
     "BY_TESTS",
     "LIKELY_SEEDS",
     "MUTANTS",
+    "access",
     "applied",
     "clients",
     "jobs",

@@ -1,0 +1,112 @@
+"""Mutants for users, permissions and quotas."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from raftd.jobs import access, occurrences, permissions, reservations, rights
+from raftd.jobs.access import Access, User
+from raftd.jobs.queue import Queue
+from raftd.sim.mutants.registry import mutant
+
+# -- rights (I34) -------------------------------------------------------------------------------
+
+
+@mutant("denial ignored", rights.Tubes, "__init__")
+def _denial_ignored(original: Any) -> Any:
+    return lambda self, grants, right: original(
+        self, [grant for grant in grants if not grant.is_denied], right
+    )
+
+
+@mutant("revoked right stays cached", Access, "replace")
+def _revoked_right_stays_cached(original: Any) -> Any:
+    def replace(self: Any, name: str, user: User | None) -> None:
+        cached = dict(self._tubes)
+        original(self, name, user)
+        self._tubes.update(cached)
+
+    return replace
+
+
+@mutant("expired token accepted", Access, "find_user")
+def _expired_token_accepted(original: Any) -> Any:
+    return lambda self, login, now_ms: original(self, login, 0)
+
+
+@mutant("waiting worker keeps a revoked right", reservations, "deliver_job")
+def _waiting_worker_keeps_a_revoked_right(original: Any) -> Any:
+    def deliver_job(queue: Queue, *args: Any) -> None:
+        has_right, permissions.has_right = permissions.has_right, lambda *args, **names: True
+        try:
+            original(queue, *args)
+        finally:
+            permissions.has_right = has_right
+
+    return deliver_job
+
+
+# -- quotas (I35) -------------------------------------------------------------------------------
+
+
+@mutant("put rate not limited", Access, "has_quota", seed=29)
+def _put_rate_not_limited(original: Any) -> Any:
+    return lambda *args: True
+
+
+@mutant("declared tubes not limited", Access, "can_declare_tube", seed=29)
+def _declared_tubes_not_limited(original: Any) -> Any:
+    return lambda *args: True
+
+
+@mutant("put without a job charged", permissions, "admit_put")
+def _put_charged_when_admitted(original: Any) -> Any:
+    def admit_put(queue: Queue, session: Any, jobs: int, size_bytes: int) -> bool:
+        is_admitted: bool = original(queue, session, jobs, size_bytes)
+        if is_admitted:
+            queue.access.charge_quota(session.login, jobs, size_bytes, queue.now_ms)
+        return is_admitted
+
+    return admit_put
+
+
+@mutant("put without a job charged", permissions, "jobs_created")
+def _created_jobs_not_charged_again(original: Any) -> Any:
+    return lambda *args: None
+
+
+# -- operators (I36) ----------------------------------------------------------------------------
+
+
+@mutant("last credential of an operator removed", access, "removes_access", seed=77)
+def _last_credential_of_an_operator_removed(original: Any) -> Any:
+    return lambda change: (
+        not isinstance(change, rights.RemoveToken | rights.SetPassword) and original(change)
+    )
+
+
+@mutant("password counts without TLS", User, "can_operate")
+def _password_counts_without_tls(original: Any) -> Any:
+    return lambda self, methods, login: original(self, (*methods, "password"), login)
+
+
+# -- changes (I37) ------------------------------------------------------------------------------
+
+
+@mutant("rejected change of users takes effect", User, "copy")
+def _rejected_change_of_users_takes_effect(original: Any) -> Any:
+    def copy(self: User) -> Any:
+        user = original(self)
+        if not self.is_allowed_everywhere(rights.Right.OPERATE):
+            user.grants = self.grants
+        return user
+
+    return copy
+
+
+# -- schedules ----------------------------------------------------------------------------------
+
+
+@mutant("tube defaults ignored by schedules", occurrences, "with_defaults")
+def _tube_defaults_ignored_by_schedules(original: Any) -> Any:
+    return lambda queue, schedule: schedule

@@ -1,0 +1,101 @@
+"""Reference model of the rights that each command and operation requires (docs/security.md).
+
+The functions return the reply that rejects a command, or None.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from raftd.sim import access_model as access
+from raftd.sim.access_model import NOT_AUTHORIZED, NOT_FOUND, Key, Model, Refusal
+
+# Tags of operations (docs/protocol.md).
+_PUT, _RESERVE, _SUBSCRIBE, _DELETE, _KICK, _KICK_JOBS = 1, 2, 3, 6, 11, 12
+_PAUSE, _DECLARE, _UNDECLARE, _SET_POLICIES, _REPLAY = 13, 14, 15, 17, 18
+_SET_SCHEDULE, _PAUSE_SCHEDULE, _RUN_SCHEDULE, _CLEAR = 19, 20, 21, 22
+
+
+def check_operation(model: Model, key: Key, operation: list[Any]) -> Refusal:
+    """Check an operation. The rights on individual jobs are checked by `check_job`."""
+    if not model.users:
+        return None
+    tag, *args = operation
+    required: list[tuple[str, str]] = []
+    if tag == _PUT:
+        required = [("put", tube) for tube in [args[0], *(args[8] if len(args) > 8 else [])]]
+    elif tag in (_RESERVE, _SUBSCRIBE):
+        required = [("work", tube) for tube in args[0]]
+    elif tag in (_KICK, _PAUSE, _DECLARE, _UNDECLARE, _CLEAR):
+        required = [("manage", args[0])]
+    elif tag == _SET_POLICIES:
+        required = [("manage", tube) for tube, _, _ in args[0]]
+        required += [("put", policy[4]) for _, policy, _ in args[0] if policy and policy[4]]
+    elif tag == _REPLAY:
+        selection, action, target, _ = args
+        required = [("manage", selection[0])]
+        required += [("put", target)] if action == "move" and target else []
+    elif tag in (_SET_SCHEDULE, _PAUSE_SCHEDULE, _RUN_SCHEDULE):
+        return access.require(model, key) or _check_schedule(model, key, tag, *args)
+    return access.require(model, key, *required)
+
+
+def _check_schedule(model: Model, key: Key, tag: int, name: str, *args: Any) -> Refusal:
+    tubes = [model.schedules[name]["plan"][0]] if name in model.schedules else []
+    required = [("manage", tube) for tube in tubes]
+    if tag == _SET_SCHEDULE and args[0] is not None:
+        return access.require(model, key, *required, ("manage", args[0][0]), ("put", args[0][0]))
+    required += [("put", tube) for tube in tubes if tag == _RUN_SCHEDULE]
+    return [NOT_FOUND] if not tubes or access.require(model, key, *required) else None
+
+
+def check_job(model: Model, key: Key, tag: int, id: int, token: int = 0) -> Refusal:
+    """Check an operation on one job."""
+    if not model.users:
+        return None
+    if tag == _KICK_JOBS:
+        return access.require_job(model, key, "manage", id)
+    if tag == _DELETE:
+        return access.require_delete(model, key, id, token)
+    return access.require_reservation(model, key, id, token)
+
+
+def check_command(model: Model, session: dict[str, Any], command: list[Any]) -> Refusal:
+    """Check a connection command. `command` is [tag, …], with the tags of `model.py`."""
+    if not model.users:
+        return None
+    key, used = session["key"], session["used"]
+    match command:
+        case [16 | 28 | 32, *_]:  # put back, log in, and perform, which checks its operation
+            return None
+        case _ if access.require(model, key):
+            return [NOT_AUTHORIZED]
+        case [1, *_, tube]:  # put
+            return access.require(model, key, ("put", tube or used))
+        case [2, tube]:  # use
+            rights = ("put", "read", "manage")
+            is_allowed = any(access.allows(model, key, right, tube) for right in rights)
+            return None if is_allowed else [NOT_AUTHORIZED]
+        case [3, tube]:  # watch
+            return access.require(model, key, ("work", tube))
+        case [6, id]:  # reserve a job by its id
+            return access.require_job(model, key, "work", id)
+        case [7, id, token]:  # delete
+            return access.require_delete(model, key, id, token)
+        case [8 | 9 | 10, id, *_, token]:  # release, bury, touch
+            return access.require_reservation(model, key, id, token)
+        case [11, _]:  # kick
+            return access.require(model, key, ("manage", used))
+        case [12, id]:  # kick a job
+            return access.require_job(model, key, "manage", id)
+        case [13 | 15 | 19, tube, *_]:  # pause, declare, undeclare
+            return access.require(model, key, ("manage", tube))
+        case [17 | 24, tube, *_]:  # put several jobs, put a unique job
+            return access.require(model, key, ("put", tube))
+        case [23, changes]:  # set policies
+            return check_operation(model, key, [_SET_POLICIES, changes])
+        case [25 | 26, operation]:  # replay, change a schedule
+            return check_operation(model, key, operation)
+        case [30, *_]:  # change users
+            return access.require(model, key, ("operate", "*"))
+    return None

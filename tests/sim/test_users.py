@@ -1,0 +1,23 @@
+"""Seeds with users detect bugs in permissions, quotas and schedules, and name the invariant."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftd.cli.sim import find_detecting_seed
+
+
+@pytest.mark.parametrize(
+    ("name", "invariant"),
+    [
+        ("denial ignored", "I34"),
+        ("put without a job charged", "I35"),
+        ("last credential of an operator removed", "I36"),
+        ("rejected change of users takes effect", "I37"),
+        ("tube defaults ignored by schedules", "I20"),
+    ],
+)
+def test_mutant_violates_its_invariant(name, invariant):
+    _, outcome = find_detecting_seed(name, 30)
+    assert outcome is not None
+    assert outcome.violation.startswith(invariant)
