@@ -108,3 +108,8 @@ def describe_value(data: object, path: str) -> str:
         return ""
     text = repr(str(data) if isinstance(data, str) else data)
     return f" {text}" if len(text) <= _SHOWN_CHARACTERS else f" {text[:_SHOWN_CHARACTERS]}…"
+
+
+def describe_linux_requirement(subject: str) -> str:
+    """Return the error message for a feature that is not available on this operating system."""
+    return f"{subject} needs Linux: on this system, use the container image"

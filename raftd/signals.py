@@ -11,7 +11,10 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+#: Windows has no SIGHUP.
+_SIGNALS = tuple(
+    getattr(signal, name) for name in ("SIGINT", "SIGTERM", "SIGHUP") if hasattr(signal, name)
+)
 _RETRY_DELAY_S = 0.01
 #: Number of active `delay_signals` contexts, and the last signal that arrived while one was active.
 _delay_depth = 0
@@ -41,7 +44,7 @@ def _raise_again(unraisable: sys.UnraisableHookArgs) -> None:
 
     Python ignores exceptions in destructors and garbage collector callbacks.
     """
-    if not isinstance(unraisable.exc_value, SystemExit):
+    if not isinstance(unraisable.exc_value, SystemExit) or not hasattr(signal, "setitimer"):
         sys.__unraisablehook__(unraisable)
         return
     status = unraisable.exc_value.code

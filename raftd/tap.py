@@ -28,7 +28,7 @@ from raftd.config import (
     load,
     resolve_paths,
 )
-from raftd.errors import ConfigError
+from raftd.errors import ConfigError, describe_linux_requirement
 from raftd.options import DESCRIPTION, OPTIONS
 
 
@@ -70,6 +70,8 @@ class Options(usage.Options):
         self.find_changes: Callable[[], list[str]] | None = None
 
     def postOptions(self) -> None:
+        if sys.platform != "linux" and not self["check"]:
+            _fail(describe_linux_requirement("a node"))
         try:
             self._configure_log()
             self._load_configuration()

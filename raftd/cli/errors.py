@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import signal
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -12,6 +11,9 @@ import click
 from raftd.client.connection import NotAuthorized, Unreachable, printable
 from raftd.errors import LocalError, NoReply, RaftdError
 from raftd.passwords import redact_tokens
+
+#: 128 plus the number of SIGPIPE, which Windows does not define.
+_BROKEN_PIPE_STATUS = 141
 
 
 @contextmanager
@@ -24,7 +26,7 @@ def handle_errors() -> Iterator[None]:
         yield
     except BrokenPipeError:  # the reader of standard output, such as `head`, has exited
         os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
-        raise SystemExit(128 + signal.SIGPIPE) from None
+        raise SystemExit(_BROKEN_PIPE_STATUS) from None
     except (OSError, RaftdError) as error:
         # A LocalError includes the output of a child process.
         lines = str(error).split("\n") if isinstance(error, LocalError) else [_describe(error)]

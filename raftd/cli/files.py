@@ -2,12 +2,22 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 import click
 
 from raftd.cli.directory import data_directory
 from raftd.cli.output import JsonFormat, json_rows, print_rows
 from raftd.errors import CommandRefused
-from raftd.storage.filesystem import RealFileSystem
+
+if TYPE_CHECKING:
+    from raftd.storage.filesystem import FileSystem
+
+
+def _open_file_system() -> FileSystem:
+    from raftd.storage.filesystem import RealFileSystem  # cannot be imported on Windows
+
+    return RealFileSystem()
 
 
 @click.group(short_help="Inspect a node's data directory.")
@@ -27,7 +37,7 @@ def log_list(directory: str) -> None:
     """
     from raftd.cli.verify import show
 
-    raise SystemExit(0 if show(RealFileSystem(), directory) else 1)
+    raise SystemExit(0 if show(_open_file_system(), directory) else 1)
 
 
 @log.command("verify", short_help="Verify all checksums.")
@@ -39,7 +49,7 @@ def log_verify(directory: str) -> None:
     """
     from raftd.cli.verify import verify
 
-    raise SystemExit(0 if verify(RealFileSystem(), directory) else 1)
+    raise SystemExit(0 if verify(_open_file_system(), directory) else 1)
 
 
 @log.command("dump", short_help="Print the log entries.")
@@ -80,7 +90,7 @@ def log_dump(
             param_hint="--kind",
         )
     selection = log_reader.Filter(first, last, kind, job, tube)
-    entries = log_reader.dump(RealFileSystem(), directory, selection)
+    entries = log_reader.dump(_open_file_system(), directory, selection)
     if form is not None:
         print_rows(map(log_reader.as_fields, entries), form)
         return
@@ -102,7 +112,7 @@ def job(id: int, directory: str, form: JsonFormat | None) -> None:
     """
     from raftd.cli.history import as_fields, history
 
-    events, coverage = history(RealFileSystem(), directory, id)
+    events, coverage = history(_open_file_system(), directory, id)
     if not events:
         raise CommandRefused(f"the log has no events for job {id}: {coverage}")
     if form is not None:

@@ -22,6 +22,7 @@ from raftd.cli.files import job, log
 from raftd.cli.jobs import COMMANDS as JOB_COMMANDS
 from raftd.cli.line_console import line_console
 from raftd.cli.member import leader, member
+from raftd.cli.platforms import disable_unavailable_commands
 from raftd.cli.put import put
 from raftd.cli.schedule import schedule
 from raftd.cli.serve import serve
@@ -89,5 +90,6 @@ def _add_alias(name: str, command: click.Command) -> None:
     main.add_command(alias)
 
 
+disable_unavailable_commands(main)
 _add_alias("transfer", leader.commands["transfer"])
 _add_alias("scale", bench.commands["capacity"])

@@ -7,6 +7,7 @@ calls the core when its next timer is due.
 from __future__ import annotations
 
 import os
+import socket
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext
@@ -50,7 +51,8 @@ def _disconnect_forked() -> None:
                 os.dup2(null.fileno(), number, inheritable=False)
 
 
-os.register_at_fork(after_in_child=_disconnect_forked)
+if hasattr(os, "register_at_fork"):  # Windows cannot fork
+    os.register_at_fork(after_in_child=_disconnect_forked)
 
 
 def _to_silence_ms(limit_s: float | None) -> int:
@@ -83,7 +85,7 @@ class Driver(ABC):
     ) -> None:
         if not isinstance(timeout, int | float):
             raise ValueError(f"timeout must be a number of seconds, not {timeout!r}")
-        name = name or f"{os.uname().nodename}:{os.getpid()}"
+        name = name or f"{socket.gethostname()}:{os.getpid()}"
         self.core = self.core_type(
             parse_addresses(url), name, SystemRandom(), retry or Retry(), cluster
         )

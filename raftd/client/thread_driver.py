@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import atexit
 import os
-import select
 import socket
 import threading
 import time
@@ -18,11 +17,14 @@ from raftd.client.address import HostPort
 from raftd.client.calls import Call, T
 from raftd.client.core import END_TIMEOUT_S
 from raftd.client.driver import Driver
+from raftd.client.polling import READ, WRITE, wait_until_ready
 from raftd.client.reservations import Reservation, Subscription
 from raftd.client.retry import Retry
 from raftd.client.tls import SecureSocket, describe_connection_error
 
 _RECV_BYTES = 256 << 10
+#: Minimum time in seconds that the thread waits for I/O, even if a tick is due.
+_MIN_WAIT_S = 0.001
 
 
 ThreadSubscription = Subscription
@@ -208,8 +210,6 @@ class ThreadDriver(Driver):
             self._stop()
 
     def _serve(self) -> None:
-        poll = select.poll()
-        poll.register(self._wake_in, select.POLLIN)
         while True:
             if self.core.wants_connection(self._now_s):
                 self._connect(*self.core.nodes.current)
@@ -219,17 +219,16 @@ class ThreadDriver(Driver):
                     break
                 self._wake_at_s = self.core.next_tick()
                 wait_s = max(0.0, self._wake_at_s - self._now_s)
-                if (current := self._socket) is not None:
-                    poll.register(current, self._events(current))
-            ready = dict(poll.poll(wait_s * 1000 + 1))
+                events = {self._wake_in.fileno(): READ}
+                if self._socket is not None:
+                    events[self._socket.fileno()] = self._events(self._socket)
+            ready = wait_until_ready(events, wait_s + _MIN_WAIT_S)
             with self._lock:
                 with suppress(BlockingIOError):
                     while self._wake_in.fileno() in ready and self._wake_in.recv(4096):
                         pass
-                if current is not None:
-                    poll.unregister(current)
-                    if current is self._socket and current.fileno() in ready:
-                        self._socket_ready(ready[current.fileno()])
+                if self._fileno() in ready:
+                    self._socket_ready(ready[self._fileno()])
                 now_s = self._now_s
                 if now_s >= self.core.next_tick() and not self.core.tick(now_s):
                     self._drop("")
@@ -241,14 +240,10 @@ class ThreadDriver(Driver):
         self._wake_out.close()
 
     def _events(self, current: socket.socket | SecureSocket) -> int:
-        """Return the poll events to wait for."""
+        """Return the events to wait for."""
         if not self._is_connecting:
-            return select.POLLIN | (select.POLLOUT if self._unsent else 0)
-        return (
-            select.POLLIN
-            if isinstance(current, SecureSocket) and not current.wants_to_write
-            else select.POLLOUT
-        )
+            return READ | (WRITE if self._unsent else 0)
+        return READ if isinstance(current, SecureSocket) and not current.wants_to_write else WRITE
 
     def _connect(self, host: str, port: int, ip: str) -> None:
         """Start connecting to a host's next address. The lock is not held during DNS lookup."""
@@ -295,7 +290,7 @@ class ThreadDriver(Driver):
                 return
             if self._is_connecting:
                 return
-        if events & (select.POLLIN | select.POLLHUP | select.POLLERR):
+        if events & READ:
             try:
                 data = self._socket.recv(_RECV_BYTES)
             except BlockingIOError:

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import os
-import select
 import socket
 import threading
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from raftd.client.polling import READ, WRITE, wait_until_ready
 from raftd.client.url import SECURE_SCHEME, describe_file, parse_parameters, without_secrets
 
 if TYPE_CHECKING:
@@ -109,21 +109,19 @@ def tunnel(address: tuple[str, int], timeout_s: float, files: TlsFiles | None) -
 
 def _forward(local: socket.socket, remote: socket.socket) -> None:
     """Forward data in both directions until one side closes the connection."""
-    poll = select.poll()
-    poll.register(local, select.POLLIN)
-    poll.register(remote, select.POLLIN)
     out = b""
     with local, remote, suppress(OSError):
         while True:
-            ready = dict(poll.poll())
-            if local.fileno() in ready and not out:
+            events = {
+                remote.fileno(): READ | (WRITE if out else 0),
+                local.fileno(): 0 if out else READ,
+            }
+            if local.fileno() in wait_until_ready(events):
                 out = local.recv(_FORWARD_BYTES)
                 if not out:
                     return
             with suppress(BlockingIOError):
                 out = out[_call_nonblocking(remote.send, out) :] if out else out
-            poll.modify(remote, select.POLLIN | (select.POLLOUT if out else 0))
-            poll.modify(local, 0 if out else select.POLLIN)
             with suppress(BlockingIOError):
                 while True:
                     # A connection that ends without a TLS close alert raises an OSError.

@@ -15,7 +15,7 @@ from raftd.addresses import parse_ip
 from raftd.limits import PEER_TCP_TIMEOUT_MS
 
 #: Keepalive settings with which the kernel closes an idle connection to a failed host after 15 s.
-_KEEPALIVE = {socket.TCP_KEEPIDLE: 5, socket.TCP_KEEPINTVL: 2, socket.TCP_KEEPCNT: 5}
+_KEEPALIVE = {"TCP_KEEPIDLE": 5, "TCP_KEEPINTVL": 2, "TCP_KEEPCNT": 5}
 #: `tcpi_retransmits`, `tcpi_probes` and `tcpi_last_ack_recv` in Linux's `struct tcp_info`.
 _TCP_INFO = struct.Struct("=2xBB52xI")
 
@@ -129,7 +129,7 @@ def shorten_keepalive(transport: Any) -> None:
     """Make the kernel detect a failed host quickly while no data is in flight."""
     if handle := _find_tcp_socket(transport):
         for option, value in _KEEPALIVE.items():
-            handle.setsockopt(socket.IPPROTO_TCP, option, value)
+            handle.setsockopt(socket.IPPROTO_TCP, getattr(socket, option), value)
 
 
 def is_host_unresponsive(transport: Any, timeout_s: float) -> bool:
