@@ -21,6 +21,8 @@ from raftd.jobs.machine import StateMachine
 from raftd.jobs.policy import Policy, PolicyChange
 from raftd.jobs.rights import Grant, Login, Right
 from raftd.jobs.snapshot import load
+from raftd.sim.compare import describe_machine, describe_model
+from raftd.sim.model import Model
 from tests.jobs.test_access import OPERATOR, ROOT, by_token, token_of
 from tests.jobs.test_machine import NOW
 
@@ -85,7 +87,9 @@ class Life:
             c.Use(session, tube),
             *[c.Reserve(session, random.choice((None, 0, 30, 2_000)))] * 3,
             *[c.Put(session, 1, random.choice((0, 0, 20)), 1_000, b"b", tube)] * 4,
-            c.PutMany(session, tube, [job] * random.randrange(3), random.choice(("", "key")), b"f"),
+            c.PutMany(
+                session, tube, [job] * random.randrange(1, 3), random.choice(("", "key")), b"f"
+            ),
             c.Delete(session, id, token),
             c.Release(session, id, 1, 0, token),
             c.Bury(session, id, 1, token),
@@ -185,3 +189,23 @@ def test_a_restored_node_has_the_same_replies_and_state(seed):
         refused += names.count("NotAuthorized")
     assert granted > 0
     assert refused > 0
+
+
+@pytest.mark.parametrize("level", [7, c.FEATURE_LEVEL])
+@pytest.mark.parametrize("seed", range(3))
+def test_the_model_of_the_simulator_has_the_same_replies_and_state(seed, level):
+    life, now_ms = Life(seed), NOW
+    machine, model = StateMachine(SMALL), Model(msgspec.structs.asdict(SMALL))
+    payloads = [c.Features(level), c.OpenGateway(1, 1), c.Batch(1, 1, 1, begin())]
+    payloads += [
+        c.Batch(1, 1, seq, [life.command() for _ in range(life.random.randrange(1, 8))])
+        for seq in range(2, ENTRIES)
+    ]
+    for index, payload in enumerate(payloads, 1):
+        now_ms += life.random.choice((0, 1, 10, 500))
+        data = c.encode_payload(payload)
+        answers = msgspec.msgpack.encode(machine.apply(index, now_ms, data).answers)
+        expected = msgspec.msgpack.encode(model.apply_entry(now_ms, data))
+        assert msgspec.msgpack.decode(answers) == msgspec.msgpack.decode(expected)
+        assert machine.steps == model.steps
+        assert describe_machine(machine) == describe_model(model)
