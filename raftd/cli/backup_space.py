@@ -64,10 +64,14 @@ class BackupSpace:
     def _has_free_space_of_node(self) -> bool:
         """Return whether the connected node reports the same free space as the backup's directory.
 
-        This detects a node whose directory is unknown, and subvolumes that share their space.
+        This detects a node whose directory is unknown, and subvolumes that share their space. The
+        node may have written or removed a snapshot and its log since it measured the space.
         """
         return self._status is not None and math.isclose(
-            self._status.free_bytes, self._fs.free(self._directory), rel_tol=_FREE_SPACE_TOLERANCE
+            self._status.free_bytes,
+            self._fs.free(self._directory),
+            rel_tol=_FREE_SPACE_TOLERANCE,
+            abs_tol=2 * self._status.snapshot_bytes,
         )
 
     def release_reserve(self) -> None:
