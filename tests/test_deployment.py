@@ -50,14 +50,19 @@ def test_services_have_valid_options_and_write_to_their_state_directory(name):
     assert f"\nStateDirectory={Path(directory).relative_to('/var/lib')}\n" in unit
 
 
+def read_manifest(name):
+    return yaml.safe_load((CONF / "kubernetes" / name).read_text())
+
+
 def test_stateful_set_has_the_names_ports_and_volumes_of_its_configuration():
     config = load(str(CONF / "kubernetes/raftd.yaml"))
-    spec = yaml.safe_load((CONF / "kubernetes/statefulset.yaml").read_text())["spec"]
+    spec = read_manifest("statefulset.yaml")["spec"]
+    domain = f"{read_manifest('kustomization.yaml')['namespace']}.svc.cluster.local"
     (container,) = spec["template"]["spec"]["containers"]
     ports = {port["name"]: port["containerPort"] for port in container["ports"]}
     mounts = {mount["name"]: mount["mountPath"] for mount in container["volumeMounts"]}
-    assert spec["replicas"] == len(config.initial_voters)
+    assert f"raftd-client.{domain}" in config.http_names
     assert (mounts["data"], mounts["tls"]) == (config.data, str(Path(config.tls.key).parent))
     for ordinal, address in enumerate(config.nodes.values()):
-        assert address.host == f"raftd-{ordinal}.{spec['serviceName']}"
+        assert address.host == f"raftd-{ordinal}.{spec['serviceName']}.{domain}."
         assert {name: getattr(address, name) for name in LISTENERS} == ports

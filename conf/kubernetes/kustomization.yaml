@@ -1,6 +1,7 @@
 # Three nodes with TLS. Create the secret raftd-tls first (docs/deployment.md: Kubernetes).
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
+namespace: default  # also part of the names in raftd.yaml
 resources:
   - statefulset.yaml
   - services.yaml

@@ -7,21 +7,27 @@ tls:
   certificate: /tls/node-{node}.pem
   key: /tls/node-{node}.key
   crl: /tls/crl.pem
-# For clients in other namespaces, add raftd-client.NAMESPACE before you create the certificates.
-http_names: [raftd-client]
-# One entry for each pod that the StatefulSet can have.
+# The names of the service for clients, which the certificates also contain.
+http_names:
+  - raftd-client
+  - raftd-client.default
+  - raftd-client.default.svc
+  - raftd-client.default.svc.cluster.local
+# One entry for each pod that the StatefulSet can have. Clients learn these names, so they include
+# the namespace. The final dot prevents lookups outside the cluster, which can fail, and in the
+# pod's /etc/hosts, which would hide an outage of DNS.
 nodes:
-  1: {host: raftd-0.raftd, listen: 0.0.0.0,
+  1: {host: raftd-0.raftd.default.svc.cluster.local., listen: 0.0.0.0,
       line: 11300, client: 11301, peer: 11302, http: 11303, health: 11304}
-  2: {host: raftd-1.raftd, listen: 0.0.0.0,
+  2: {host: raftd-1.raftd.default.svc.cluster.local., listen: 0.0.0.0,
       line: 11300, client: 11301, peer: 11302, http: 11303, health: 11304}
-  3: {host: raftd-2.raftd, listen: 0.0.0.0,
+  3: {host: raftd-2.raftd.default.svc.cluster.local., listen: 0.0.0.0,
       line: 11300, client: 11301, peer: 11302, http: 11303, health: 11304}
-  4: {host: raftd-3.raftd, listen: 0.0.0.0,
+  4: {host: raftd-3.raftd.default.svc.cluster.local., listen: 0.0.0.0,
       line: 11300, client: 11301, peer: 11302, http: 11303, health: 11304}
-  5: {host: raftd-4.raftd, listen: 0.0.0.0,
+  5: {host: raftd-4.raftd.default.svc.cluster.local., listen: 0.0.0.0,
       line: 11300, client: 11301, peer: 11302, http: 11303, health: 11304}
-  6: {host: raftd-5.raftd, listen: 0.0.0.0,
+  6: {host: raftd-5.raftd.default.svc.cluster.local., listen: 0.0.0.0,
       line: 11300, client: 11301, peer: 11302, http: 11303, health: 11304}
-  7: {host: raftd-6.raftd, listen: 0.0.0.0,
+  7: {host: raftd-6.raftd.default.svc.cluster.local., listen: 0.0.0.0,
       line: 11300, client: 11301, peer: 11302, http: 11303, health: 11304}

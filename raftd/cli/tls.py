@@ -153,10 +153,14 @@ def renew(config: str, directory: Path | None, days: int, node: tuple[int, ...])
 
 
 def _find_hosts(config: Config, node: int) -> list[str]:
-    """Return the host names and addresses that clients use to reach a node."""
+    """Return the host names and addresses that clients use to reach a node.
+
+    Some clients remove the final dot of an absolute name before they check a certificate.
+    """
     from raftd.web.origin import host_name
 
-    return [config.address(node).host, *filter(None, map(host_name, config.http_names))]
+    host = config.address(node).host
+    return [host.removesuffix("."), host, *filter(None, map(host_name, config.http_names))]
 
 
 def _print_expiry(directory: Path, name: str, signed: CertifiedKey, note: str = "") -> None:

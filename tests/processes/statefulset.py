@@ -14,13 +14,15 @@ from pathlib import Path
 import yaml
 
 from raftd.bench.local import wait_for
+from tests.processes.cluster_dns import DOMAIN, ClusterDns, format_search_list
 from tests.processes.test_serve import probe
 
 ROOT = Path(__file__).parents[2]
 #: Prefix for a command whose processes, mounts and interfaces all end with it.
 ISOLATED = ["unshare", "--net", "--pid", "--mount-proc", "--kill-child"]
 REMOVE_AFTER_S = 3
-_HOSTS_BYTES = 1024
+NAMESPACE = "default"
+_GATEWAY = "192.0.2.1"
 
 
 def run(command, *arguments):
@@ -32,7 +34,10 @@ def read_manifest(name):
 
 
 class StatefulSet:
-    """Pods by ordinal. Only the paths and `remove_after_ms` differ from the manifests."""
+    """Pods by ordinal. Only the paths and `remove_after_ms` differ from the manifests.
+
+    This process resolves names like a pod in another Kubernetes namespace.
+    """
 
     def __init__(self, directory):
         assert os.getpid() == 1, "not in separate namespaces"
@@ -56,13 +61,20 @@ class StatefulSet:
         self.raftd("tls", "init")
         for key in directory.glob("tls/*.key"):
             key.chmod(0o440)
-        for name, text in {"hosts": "", "nsswitch.conf": "hosts: files\n"}.items():
-            (directory / name).write_text(text)
-            run("mount --bind", directory / name, f"/etc/{name}")
         run("mount -t tmpfs none /run")
+        resolver = f"nameserver {_GATEWAY}\nsearch {format_search_list('other')}\noptions ndots:5\n"
+        for name, text in {"resolv.conf": resolver, "nsswitch.conf": "hosts: dns\n"}.items():
+            (directory / name).write_text(text)
+            target = Path("/etc", name).resolve()
+            if target.is_relative_to("/run"):
+                target.parent.mkdir(parents=True, exist_ok=True)
+                target.touch()
+            run("mount --bind", directory / name, target)
+        run("ip link set lo up")
         run("ip link add pods up type bridge")
         run("ip link set pods address 02:00:00:00:00:01")  # by default it changes with the ports
-        run("ip address add 192.0.2.1/24 dev pods")
+        run(f"ip address add {_GATEWAY}/24 dev pods")
+        self._dns = ClusterDns(_GATEWAY)
 
     def raftd(self, *arguments, pod=None):
         """Run a command, optionally in a pod."""
@@ -77,10 +89,10 @@ class StatefulSet:
         return self.directory / f"raftd-{pod}"
 
     def publish(self):
-        """Update the DNS records. A single write of constant size never exposes an empty file."""
-        text = "".join(f"{address} {self.host(pod)}\n" for pod, address in self.addresses.items())
-        with (self.directory / "hosts").open("r+") as hosts:
-            hosts.write(text.ljust(_HOSTS_BYTES, "\n"))
+        """Update the DNS records. The service for clients always selects the lowest pod."""
+        names = {f"raftd-{pod}.raftd": address for pod, address in self.addresses.items()}
+        names["raftd-client"] = self.addresses[min(self.addresses)]
+        self._dns.records = {f"{name}.{NAMESPACE}.svc.{DOMAIN}": ip for name, ip in names.items()}
 
     def create(self, *pods):
         """Start pods with addresses that have never been used."""
@@ -101,6 +113,7 @@ class StatefulSet:
         """Return the command that runs a Python module in a pod."""
         return [
             *("ip", "netns", "exec", self._namespaces[pod], "unshare", "--uts"),
+            *("env", f"LOCALDOMAIN={format_search_list(NAMESPACE)}"),
             *("sh", "-c", f'hostname raftd-{pod} && exec "$@"', "sh", sys.executable, "-m"),
         ]
 

@@ -19,7 +19,7 @@ from raftd.cli.cluster import Cluster
 from raftd.client.blocking import Client
 from raftd.limits import PEER_TCP_TIMEOUT_MS
 from raftd.wire.client import MembersRequest
-from tests.processes.statefulset import ISOLATED, REMOVE_AFTER_S, ROOT, StatefulSet
+from tests.processes.statefulset import ISOLATED, NAMESPACE, REMOVE_AFTER_S, ROOT, StatefulSet
 
 
 @pytest.mark.load
@@ -101,6 +101,18 @@ def change_pods(pods, url):
     assert pods.restarts == [3]
 
 
+def fail_over(pods, query):
+    """Check that a client reaches a member whose name it has learned from the cluster."""
+    url = f"raftds://raftd-client.{NAMESPACE}?{query}"
+    with Client(url, timeout=20) as client:
+        client.put("other", "before")
+        pods.processes[0].terminate()
+        pods.processes[0].wait()
+        client.put("other", "after")
+    pods.wait_for_probes("readinessProbe")
+    pods.restarts.clear()
+
+
 def main(directory):
     pods = StatefulSet(directory)
     tls = directory / "tls"
@@ -115,6 +127,9 @@ def main(directory):
     pods.publish()
     pods.wait_for_probes("readinessProbe")
     pods.raftd("init", "operator", "--out", "token", pod=1)
+
+    print("a client in another namespace loses its node")
+    fail_over(pods, query)
 
     stopped = Event()
     with ThreadPoolExecutor() as pool:
