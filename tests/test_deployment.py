@@ -66,3 +66,17 @@ def test_stateful_set_has_the_names_ports_and_volumes_of_its_configuration():
     for ordinal, address in enumerate(config.nodes.values()):
         assert address.host == f"raftd-{ordinal}.{spec['serviceName']}.{domain}."
         assert {name: getattr(address, name) for name in LISTENERS} == ports
+
+
+def test_applying_the_base_keeps_the_number_of_pods():
+    assert "replicas" not in read_manifest("statefulset.yaml")["spec"]
+    assert "replicas" not in read_manifest("kustomization.yaml")
+
+
+def test_pods_start_together_and_are_replaced_only_within_the_disruption_budget():
+    spec, budget = (
+        read_manifest(f"{name}.yaml")["spec"] for name in ("statefulset", "disruption-budget")
+    )
+    assert spec["podManagementPolicy"] == "Parallel"
+    assert spec["updateStrategy"] == {"type": "OnDelete"}
+    assert budget == {"maxUnavailable": 1, "selector": spec["selector"]}

@@ -5,10 +5,11 @@ metadata:
   labels: {app.kubernetes.io/name: raftd}
 spec:
   serviceName: raftd
-  replicas: 3
-  # The first pod cannot become ready without the others. Updates still restart one pod at a time.
+  # Set the number of pods with `kubectl scale`. Applying a value for `replicas` would reset it.
+  # No pod becomes ready without a majority, so all pods must start at once.
   podManagementPolicy: Parallel
-  minReadySeconds: 10
+  # With this policy, RollingUpdate deletes a pod even if another is not ready. Use rollout.sh.
+  updateStrategy: {type: OnDelete}
   selector:
     matchLabels: {app.kubernetes.io/name: raftd}
   template:
