@@ -7,10 +7,11 @@ result. The acknowledgement then has no effect.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple
-from weakref import WeakValueDictionary
+from weakref import ref
 
 from celery import signals, states
 from celery.exceptions import SoftTimeLimitExceeded, TimeLimitExceeded
@@ -25,9 +26,6 @@ from raftd.client.attempts import (
     report_unpublished,
 )
 from raftd.client.brokers import MAX_PREFETCH, event_exchanges, fail_job
-
-#: The tasks that the main process has received from raftd, by task id.
-_requests: WeakValueDictionary[str, Any] = WeakValueDictionary()
 
 
 class _JobKey(NamedTuple):
@@ -60,21 +58,26 @@ def _worker_started(sender: Any, **options: Any) -> None:
 
 def _task_received(sender: Any, request: Any, **options: Any) -> None:
     channel = request.message.channel
-    if getattr(channel.connection, "driver_type", None) != "raftd":
+    if getattr(getattr(channel, "connection", None), "driver_type", None) != "raftd":
         return
     # Report the pool size, so that prefetched tasks incur no failed attempt in a crash.
     has_rate_limits = any(sender.task_buckets.values())  # tasks then start out of order
     channel.set_concurrency(MAX_PREFETCH if has_rate_limits else sender.pool.num_processes)
     job = _JobKey(*map(int, request.message.delivery_tag.split(".")))
     request.request_dict["properties"] = {**request.message.properties, "raftd_job": job}
-    _requests[request.id] = request
+    request.on_timeout = partial(_time_limit_exceeded, ref(request))
 
 
-def _task_failed(sender: Any, task_id: str, exception: BaseException, **options: Any) -> None:
-    """Bury a task that exceeded its hard time limit: it may have been waiting to publish."""
-    request = _requests.get(task_id)
-    if request is not None and isinstance(exception, TimeLimitExceeded) and sender.acks_on_timeout:
-        request.message.channel.finish(request.message.delivery_tag, Job.bury, exception)
+def _time_limit_exceeded(find_request: Callable[[], Any], soft: bool, timeout: float) -> None:
+    """Bury a task that exceeded its hard time limit: it may have been waiting to publish.
+
+    Celery's signals are too late for this: it sends none if it cannot store the failure.
+    """
+    request = find_request()
+    if not soft and request.task.acks_on_timeout:
+        message = request.message
+        message.channel.finish(message.delivery_tag, Job.bury, TimeLimitExceeded(timeout))
+    type(request).on_timeout(request, soft, timeout)
 
 
 # -- the pool -----------------------------------------------------------------------------------
@@ -124,7 +127,6 @@ def _keep(task: Any, job: _JobKey, error: BaseException) -> None:
 
 signals.worker_ready.connect(_worker_started)
 signals.task_received.connect(_task_received)
-signals.task_failure.connect(_task_failed)
 signals.task_prerun.connect(_task_started)
 signals.task_postrun.connect(_task_ended)
 signals.task_internal_error.connect(_internal_error_raised)

@@ -137,7 +137,9 @@ def test_task_can_handle_a_publish_error(celery, queue):
 
 
 def test_task_that_exceeds_its_hard_time_limit_is_buried(celery, queue):
-    celery.tasks.exceed_time_limit.delay()
+    """Celery cannot send the errback, and then omits the signal `task_failure`."""
+    errback = celery.tasks.app.signature("elsewhere", queue="too-long" * 100)
+    celery.tasks.exceed_time_limit.apply_async(link_error=errback)
     job = wait_for(lambda: queue.peek_next("celery", "buried"))
     queue.delete(job.id)
     assert job.error.startswith("TimeLimitExceeded")
