@@ -100,7 +100,7 @@ def _find_attempt() -> _Attempt | None:
 class _Message(AckableMessage):
     """A message that starts its attempt when Taskiq reads `data`.
 
-    Taskiq does not tell a broker which asyncio task processes a message, or that it has failed.
+    Taskiq has no hook that identifies the asyncio task of a message or reports its failure.
     """
 
     attempt: Any
