@@ -13,10 +13,12 @@ import pytest
 from raftd.bench.local import LocalNode
 from raftd.jobs.commands import FEATURE_LEVEL
 from tests.processes.harness import ProcessCluster
-from tests.released.record_program import LEVEL, VARIANTS, find_recorded, run_program
+from tests.released.record_program import VARIANTS, find_recorded, run_program
 from tests.released.versions import RELEASED, extract_source
 
 ROOT = Path(__file__).parents[2]
+#: The released levels that have Python clients. Only the oldest is tested by default, to save time.
+CLIENT_LEVELS = [6, pytest.param(7, marks=pytest.mark.load)]
 
 
 def make_environment(source, url=""):
@@ -55,20 +57,21 @@ def test_current_commands_work_with_a_released_node(tmp_path, tmp_path_factory, 
     source = extract_source(level, tmp_path_factory.mktemp("released"))
     with SourceCluster(tmp_path, source) as cluster:
         cluster.leader()
-        assert f"0.1.0 ({level})" in cluster.run(ROOT, "status")
+        assert f"{'0.1.0' if level < 7 else '0.2.0'} ({level})" in cluster.run(ROOT, "status")
         for options in ("", " --config cluster.yaml"):
             (row,) = json.loads(cluster.run(ROOT, f"status --json{options}"))
             status = row["status"]
             assert (status["role"], status["feature_level"]) == ("leader", level)
-            assert status["snapshot_failures"] is None
+            assert status["snapshot_failures"] == (None if level < 7 else 0)
             assert "leader" in cluster.run(ROOT, f"member list{options}")
         members = json.loads(cluster.run(ROOT, "member list --json"))
         assert [member["state"] for member in members["members"]] == ["voter"]
         assert "refused" not in cluster.log(1)
 
 
-def test_released_commands_work_with_a_current_node(tmp_path, tmp_path_factory, monkeypatch):
-    source = extract_source(6, tmp_path_factory.mktemp("released"))
+@pytest.mark.parametrize("level", CLIENT_LEVELS)
+def test_released_commands_work_with_a_current_node(tmp_path, tmp_path_factory, monkeypatch, level):
+    source = extract_source(level, tmp_path_factory.mktemp("released"))
     with SourceCluster(tmp_path) as cluster:
         cluster.leader()
 
@@ -129,14 +132,17 @@ def is_compatible(current, released):
         ("asyncio", "current", "released"),
     ],
 )
-def test_released_program_gets_the_same_results(tmp_path, tmp_path_factory, variant, client, node):
+@pytest.mark.parametrize("level", CLIENT_LEVELS)
+def test_released_program_gets_the_same_results(
+    tmp_path, tmp_path_factory, level, variant, client, node
+):
     sources = {"current": ROOT}
     if "released" in (client, node):
-        sources["released"] = extract_source(LEVEL, tmp_path_factory.mktemp("released"))
+        sources["released"] = extract_source(level, tmp_path_factory.mktemp("released"))
     with SourceCluster(tmp_path, sources[node]) as cluster:
         url = "raftd://{}:{}".format(*cluster.address(1, "client"))
-        output = run_program(sys.executable, variant, url, str(sources[client]))
-    recorded = find_recorded(variant).read_text()
+        output = run_program(sys.executable, level, variant, url, str(sources[client]))
+    recorded = find_recorded(level, variant).read_text()
     current, released = (
         [json.loads(line) for line in text.splitlines()] for text in (output, recorded)
     )

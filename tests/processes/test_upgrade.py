@@ -16,21 +16,15 @@ from raftd.client.connection import Connection, NoReply
 from raftd.jobs.commands import FEATURE_LEVEL
 from raftd.wire.client import Status, StatusRequest
 from tests.processes.harness import ProcessCluster
-from tests.released.versions import extract_source
+from tests.released.versions import RELEASED, extract_source
 
 ROOT = Path(__file__).parents[2]
-#: Feature level of the oldest version from which a rolling upgrade is supported.
-RELEASED_LEVEL = 6
+#: Feature levels of the versions from which a rolling upgrade is supported.
+ROLLING_LEVELS = [level for level in RELEASED if level >= 6]
 #: Bytes of log after which a node writes a snapshot, and the size of a put that exceeds it.
 SNAPSHOT_LOG_BYTES = 1 << 20
 BODY = b"x" * 60_000
 MAX_PAUSE_S = 10.0
-
-
-@pytest.fixture(scope="module")
-def released(tmp_path_factory):
-    """The source of the released version, from the git history."""
-    return extract_source(RELEASED_LEVEL, tmp_path_factory.mktemp("released"))
 
 
 class MixedCluster(ProcessCluster):
@@ -105,7 +99,9 @@ class Producer(threading.Thread):
 
 
 @pytest.mark.load
-def test_rolling_upgrade_and_downgrade_lose_no_jobs(tmp_path, released):
+@pytest.mark.parametrize("level", ROLLING_LEVELS)
+def test_rolling_upgrade_and_downgrade_lose_no_jobs(tmp_path, tmp_path_factory, level):
+    released = extract_source(level, tmp_path_factory.mktemp("released"))
     jobs = ClientWorkload(pause_s=0.02)
     with MixedCluster(tmp_path, released) as cluster:
         cluster.leader()
@@ -128,7 +124,7 @@ def test_rolling_upgrade_and_downgrade_lose_no_jobs(tmp_path, released):
             (2, False),
         ]:
             cluster.replace(node, is_released)
-            assert levels() == {RELEASED_LEVEL}
+            assert levels() == {level}
         cluster.replace(1, False)
         wait_for(lambda: levels() == {FEATURE_LEVEL}, description="the new feature level")
         producer.stop()
@@ -144,11 +140,11 @@ def test_rolling_upgrade_and_downgrade_lose_no_jobs(tmp_path, released):
     assert producer.longest_s < MAX_PAUSE_S
 
 
-def test_new_fields_are_rejected_until_all_nodes_are_upgraded(tmp_path, released):
+def test_new_fields_are_rejected_until_all_nodes_are_upgraded(tmp_path, tmp_path_factory):
     def connect(node):
         return Client("raftd://{}:{}".format(*cluster.address(node, "client")))
 
-    cluster = MixedCluster(tmp_path, released)
+    cluster = MixedCluster(tmp_path, extract_source(6, tmp_path_factory.mktemp("released")))
     cluster.is_released |= {1: False, 2: False}
     with cluster:
         cluster.leader()

@@ -115,6 +115,17 @@ def fill_policies(queue: Any) -> None:
     queue.run_schedule("beat")
 
 
+def fill_lifetimes(queue: Any) -> None:
+    """Create copies, jobs and tubes that expire, and a rejected job (feature level 7)."""
+    queue.put("mail", "copied", ttl=CENTURY_S, copy_to=["archive"])
+    queue.set_policy("unused", {"expires_s": CENTURY_S, "dead_letter": "dead"})
+    queue.declare("unused")
+    queue.put_unique("unused", "rejected", "its key", unique_for=CENTURY_S)
+    queue.reserve("unused").dead_letter("invalid address")
+    queue.put_many("cleared", ["1", "2"])
+    queue.clear("cleared", "ready")
+
+
 def hold_connections(
     address: tuple[str, int], login: bytes, take_snapshot: Callable[[], object]
 ) -> None:
@@ -137,19 +148,23 @@ def hold_sessions(url: str, take_snapshot: Callable[[], object]) -> None:
     with Client(url) as worker, Client(url) as waiting:
         worker.put_many("held", [b"for the client", b"pushed"], ttr=CENTURY_S)
         worker.reserve("held")
+        if has_temporary_tubes := hasattr(worker, "declare"):  # since feature level 7
+            worker.declare("replies", temporary=True)
         next(iter(worker.jobs("held", prefetch=4)))
         reserve = threading.Thread(target=waiting.reserve, args=("nothing",), kwargs={"timeout": 5})
         reserve.start()
         take_snapshot()
         reserve.join()
+        if has_temporary_tubes:
+            worker.undeclare("replies")
 
 
 if __name__ == "__main__":
     from raftd.client import Client
 
     step, url, *backup = sys.argv[1:]
-    if step == "policies":
-        with Client(url) as client:
-            fill_policies(client)
-    else:
+    if step == "sessions":
         hold_sessions(url, lambda: subprocess.run(backup, check=True))
+    else:
+        with Client(url) as client:
+            {"policies": fill_policies, "lifetimes": fill_lifetimes}[step](client)

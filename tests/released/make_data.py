@@ -51,6 +51,7 @@ NODE_COMMANDS = {
         *("schedule list --json", "schedule show report --json"),
     ),
 }
+NODE_COMMANDS[7] = NODE_COMMANDS[6]
 
 
 class Released:
@@ -134,6 +135,8 @@ def fill(version: Released, level: int) -> None:
     fill_queue(version.call, version.send_lines)
     if level > 1:
         version.run("python", script, "policies", version.url)
+        if level > 6:
+            version.run("python", script, "lifetimes", version.url)
         make_users(version)
         version.call("PUT", "/topic", {"topic": "owned"})
         login = f"auth root {version.node.token}\r\n".encode()
@@ -217,7 +220,7 @@ def make(level: int) -> None:
                 replies |= {
                     f"worker {request}": send(worker, request) for request in WORKER_REQUESTS
                 }
-            for command in NODE_COMMANDS[min(level, 6)]:
+            for command in NODE_COMMANDS[level]:
                 replies[f"raftd {command}"] = run_node_command(version, command)
         finally:
             process.terminate()

@@ -1,6 +1,6 @@
-"""A program for the Python clients of feature level 6, as `07d7dfe:docs/client.md` describes them.
+"""A program for the Python clients of a released feature level, as `docs/client.md` described them.
 
-    python tests/released/program.py blocking|asyncio|twisted
+    python tests/released/program.py blocking|asyncio|twisted LEVEL
 
 calls each method of a client at `$RAFTD_URL`, and prints what the program can see: a name and a
 value as JSON on each line. It uses only `raftd.client`, so that it runs with each version of it.
@@ -215,12 +215,44 @@ async def use_schedules(queue: Any) -> None:
     await show_error("run_schedule of no schedule", lambda: queue.run_schedule("report"))
 
 
+async def use_level_7(queue: Any) -> None:
+    await get(queue.connect())
+    await show_error("put into no tube", lambda: queue.put("new", "", only_existing=True))
+    show("declare", [await get(queue.declare("new")), await get(queue.declare("new"))])
+    show("declare temporary", await get(queue.declare("replies", temporary=True)))
+    show("declared", [stats.tube for stats in await get_all(queue.tubes(only_declared=True))])
+    await get(queue.set_policy("new", {"dead_letter": "rejected", "expires_s": 600}))
+    show("put with copies", await get(queue.put("new", json={"a": 1}, ttl=600, copy_to=["copy"])))
+    show("copy", await get(queue.peek_next("copy")))
+    job = await get(queue.reserve("new"))
+    show("json", job.json)
+    await get(job.dead_letter("invalid"))
+    show("peek at a rejected job", await get(queue.peek(job.id)))
+    await show_error("dead_letter again", lambda: queue.dead_letter(job.id, job.token))
+
+    show("put_many with json", await get(queue.put_many("new", json=[1, 2])))
+    jobs = queue.jobs("new", prefetch=2, concurrency=2)
+    first, second = await take(jobs), await take(jobs)
+    jobs.stop()
+    await get(first.delete(wait=False))
+    await get(second.fail("busy", default_backoff=True, wait=False))
+    await get(queue.flush())
+    show("peek after flush", await get(queue.peek(first.id)))
+    show("default backoff", (await get(queue.peek(second.id))).state)
+    show("clear", await get(queue.clear("copy", "ready")))
+    await show_error("undeclare of a tube with jobs", lambda: queue.undeclare("new"))
+    await get(queue.undeclare("replies"))
+    show("last_error", queue.last_error)
+
+
 async def use_all(queue: Any) -> None:
     await use_jobs(queue)
     await use_policies(queue)
     await use_schedules(queue)
     show("tubes", await get_all(queue.tubes()))
     show("trouble", queue.trouble)
+    if int(sys.argv[2]) >= 7:
+        await use_level_7(queue)
     await get(queue.put("held", "until the client is closed"))
     show("reserve without a timeout", (await get(queue.reserve("held"))).id)
 

@@ -1,12 +1,13 @@
-"""Record what `program.py` prints with the clients and a node of feature level 6.
+"""Record what `program.py` prints with the clients and a node of a released feature level.
 
-python -m tests.released.record_program
+python -m tests.released.record_program 7
 """
 
 from __future__ import annotations
 
 import os
 import subprocess
+import sys
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -14,22 +15,21 @@ from tests.released.make_data import Released
 from tests.released.versions import RECORDED, installed
 
 PROGRAM = Path(__file__).with_name("program.py")
-LEVEL = 6
 #: The client that the program uses.
 VARIANTS = ("blocking", "asyncio", "twisted")
 
 _TIMEOUT_S = 60
 
 
-def find_recorded(variant: str) -> Path:
-    return RECORDED / f"level-{LEVEL}/program-{variant}.txt"
+def find_recorded(level: int, variant: str) -> Path:
+    return RECORDED / f"level-{level}/program-{variant}.txt"
 
 
-def run_program(python: str, variant: str, url: str, source: str = "") -> str:
+def run_program(python: str, level: int, variant: str, url: str, source: str = "") -> str:
     """Return the output of the program. `source`: the directory with the package `raftd`, if it is
     not installed."""
     done = subprocess.run(
-        [python, "-P", str(PROGRAM), variant],
+        [python, "-P", str(PROGRAM), variant, str(level)],
         env={**os.environ, "PYTHONPATH": source, "RAFTD_URL": url},
         capture_output=True,
         text=True,
@@ -41,19 +41,19 @@ def run_program(python: str, variant: str, url: str, source: str = "") -> str:
     return done.stdout
 
 
-def main() -> None:
-    with installed(LEVEL) as programs:
+def record(level: int) -> None:
+    with installed(level) as programs:
         for variant in VARIANTS:
             with TemporaryDirectory() as directory:
                 version = Released(programs, Path(directory))
                 node = version.start()
                 try:
-                    output = run_program(version.program("python"), variant, version.url)
+                    output = run_program(version.program("python"), level, variant, version.url)
                 finally:
                     node.terminate()
                     node.wait()
-            find_recorded(variant).write_text(output)
+            find_recorded(level, variant).write_text(output)
 
 
 if __name__ == "__main__":
-    main()
+    record(int(sys.argv[1]))

@@ -39,6 +39,7 @@ EXCLUDED = {
     *("longest_pause_ms", "longest_work_ms", "rusage-utime", "rusage-stime", "clock_ahead_ms"),
     *("total-connections", "current-connections", "using", "watching"),
     *("current-using", "current-watching", "title", "detail", "incarnation"),
+    *("in_per_s", "out_per_s"),
 }
 #: Also excluded for one command: a text; names that the lists of keys have, and secrets.
 EXCLUDED_OF = {
@@ -206,7 +207,9 @@ def test_a_snapshot_is_loaded_with_all_data(version):
 
 
 @pytest.mark.parametrize(
-    ("version", "name"), [(1, "backup"), (6, "backup"), (6, "encrypted")], indirect=["version"]
+    ("version", "name"),
+    [(1, "backup"), (6, "backup"), (6, "encrypted"), (7, "encrypted")],
+    indirect=["version"],
 )
 @pytest_twisted.ensureDeferred
 async def test_a_backup_is_restored_with_all_data(version, name):
