@@ -4,7 +4,7 @@ A directory is renamed atomically at each stage, so its name identifies the stag
 
     new-SLOT                  has never been used by a node
     ID                        belongs to node ID
-    removed-SLOT-CLUSTER-ID   belonged to node ID, which was removed from cluster CLUSTER
+    removed-SLOT-CLUSTER-ID   belonged to node ID, which has left cluster CLUSTER
 """
 
 from __future__ import annotations
@@ -80,19 +80,18 @@ class SlotDirectories:
 
     def find_data(self, cluster: str) -> list[str]:
         """Return the directories of any slot that may hold data of a cluster with this name."""
-        paths = [f"{self._parent}/{name}" for name in self._fs.names(self._parent)]
-        return [path for path in (self._parent, *paths) if self._holds_data(path, cluster)]
+        names = [name for name in self._fs.names(self._parent) if not name.startswith("new-")]
+        paths = [self._parent, *(f"{self._parent}/{name}" for name in names)]
+        return [path for path in paths if self._holds_data(path, cluster)]
 
     def _holds_data(self, directory: str, cluster: str) -> bool:
-        if not self._fs.exists(f"{directory}/log"):
-            return False  # no node has run here
         if not any(self._fs.exists(f"{directory}/{name}") for name in VOTE_FILES):
-            return False  # not a data directory
+            return False
         try:
             owner = VoteFile(self._fs, directory).read()
         except (OSError, StorageError):
             return True
-        return owner is None or (owner.cluster == cluster and not owner.is_unused)
+        return owner is None or owner.cluster == cluster
 
     def prepare(self, random: Random) -> Identity:
         """Create and lock the new directory. Return its identity, which has no node id.
@@ -104,12 +103,12 @@ class SlotDirectories:
         self._fs.lock(f"{self._new}/lock")
         old = self.find()
         if old is not None and self.read_identity() is None:
-            owner = VoteFile(self._fs, old).read()
-            if owner is not None and owner.is_unused:
+            owner = VoteFile(self._fs, old).read() or Identity()
+            has_entries = self._fs.names(f"{old}/log") or self._fs.names(f"{old}/snap")
+            if owner.is_retired and not has_entries:
                 # Deleting in place could leave a log without a vote file after a crash.
                 self._fs.rename(old, f"{self._new}/unused")
             else:
-                owner = owner or Identity()
                 self._fs.rename(old, f"{self._removed_prefix}{owner.cluster_id.hex()}-{owner.node}")
         if self._fs.exists(f"{self._new}/unused"):
             self._fs.remove_directory(f"{self._new}/unused")

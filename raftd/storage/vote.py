@@ -76,11 +76,6 @@ class Identity(msgspec.Struct, frozen=True):
     reports_position: bool = False
     is_retired: bool = False
 
-    @property
-    def is_unused(self) -> bool:
-        """Whether the node has neither voted nor learned that its cluster exists."""
-        return not (self.term or self.cluster_id)
-
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(Identity)

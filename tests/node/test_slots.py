@@ -85,12 +85,12 @@ def test_copy_of_a_waiting_disk_does_not_inherit_its_directory_id():
 @pytest.mark.parametrize(("cluster", "is_blocked"), [("sim", True), ("other", False)])
 def test_no_bootstrap_while_the_volume_holds_data_of_the_cluster(path, cluster, is_blocked):
     disk = Disk()
-    disk.make_directory(f"{path}/log")
-    VoteFile(disk, path).write(Identity(2, cluster, term=1))
+    disk.make_directory(path)
+    VoteFile(disk, path).write(Identity(2, cluster))
     machine = Machine(FixedNetwork(), disk=disk)
     reply = machine.newcomer.handle_join(JoinRequest("sim", 2, 1, ADDRESSES[2], b""))
     assert (machine.poll() is None, isinstance(reply, Declined)) == (is_blocked, is_blocked)
-    assert any(f"in {path}." in note.text for note in machine.notes) == is_blocked
+    assert any(f": {path}." in note.text for note in machine.notes) == is_blocked
 
 
 @pytest.mark.parametrize("own_name", [Lookup.MISSING, Lookup.FAILED])
@@ -163,14 +163,17 @@ def test_initial_id_is_not_issued_again_after_its_node_has_run():
 
 
 @pytest.mark.parametrize(
-    ("second", "term", "gives_up"),
-    [(EMPTY, 0, True), (EMPTY, 1, False), (Empty(b"2", (1, 2, 3)), 0, False), (None, 0, False)],
+    ("slots", "has_entries", "gives_up"),
+    [((2, 3), False, True), ((2, 4), False, False), ((2, 3), True, False)],
 )
-def test_unused_id_is_given_up_if_a_majority_has_lost_its_ids(second, term, gives_up):
-    cluster = SimCluster(3)
+def test_unused_id_is_given_up_if_a_majority_has_lost_its_ids(slots, has_entries, gives_up):
+    cluster = start_and_crash(3)[0] if has_entries else SimCluster(3)
+    for node in list(cluster.processes):
+        cluster.crash(node)
     cluster.start(1)
-    cluster[1].store.update_identity(lambda: None, peers={2: b"2", 3: b"3"}, term=term)
-    SlotManager(CONFIG, cluster[1], FixedNetwork(REPLIES | {2: second}), None).poll(lambda: None)
+    manager = SlotManager(CONFIG, cluster[1], None, None)
+    for slot in slots:
+        manager.handle_join(JoinRequest("sim", slot, 1, ADDRESSES[slot], b"new"), Mock())
     assert cluster.run(100, lambda: bool(cluster.failures)) == gives_up
     if gives_up:
         assert Machine(FixedNetwork(), disk=cluster.disks[1]).poll().node == 1

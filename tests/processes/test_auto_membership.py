@@ -45,7 +45,7 @@ def test_empty_nodes_wait_for_cluster_and_replace_lost_members(tmp_path):
         shutil.rmtree(data / "1")
         (data / "2").rename(tmp_path / "unmounted")
         start(1, 2)
-        wait_for(lambda: "Slot 2: the node has no data" in (tmp_path / "1.log").read_text())
+        wait_for(lambda: "Slot 2: the volume holds data" in (tmp_path / "1.log").read_text())
         assert [probe(nodes[1], path) for path in ("/healthz", "/readyz")] == [200, 503]
         kill(2)
         shutil.rmtree(data / "new-2")
@@ -103,3 +103,72 @@ def test_node_exits_if_it_cannot_start_with_its_new_id(tmp_path):
     with socket.create_server(("127.0.0.1", port)), serve(tmp_path, "auto") as process:
         assert process.wait(20) == 1
     assert f"raftd: cannot listen on 127.0.0.1:{port}" in (tmp_path / "auto.log").read_text()
+
+
+def test_copied_and_misplaced_volumes_lose_no_job(tmp_path):
+    nodes = configure(tmp_path, 3, auto_membership={})
+    processes = {}
+
+    def start(*slots):
+        for slot in slots:
+            (tmp_path / f"{slot}.log").write_text("")
+            processes[slot] = stack.enter_context(serve(tmp_path, slot, "--data", f"v{slot}"))
+
+    def stop(*slots):
+        for slot in slots:
+            processes[slot].terminate()
+        for slot in slots:
+            processes[slot].wait()
+
+    def attach(image, slot):
+        shutil.rmtree(tmp_path / f"v{slot}")
+        shutil.copytree(tmp_path / image, tmp_path / f"v{slot}")
+
+    def swap_volumes():
+        for old, new in [("v1", "v0"), ("v2", "v1"), ("v3", "v2"), ("v0", "v3")]:
+            (tmp_path / old).rename(tmp_path / new)
+
+    def wait_for_ids(*ids):
+        wait_for(lambda: all(probe(node, "/readyz") == 200 for node in nodes.values()))
+        assert all((tmp_path / f"v{id % 100}/{id}").exists() for id in ids)
+
+    def raftd(*arguments):
+        return forks.run("raftd", *arguments, "-c", "raftd.yaml", cwd=tmp_path).stdout.strip()
+
+    with ExitStack() as stack:
+        start(1)
+        wait_for(lambda: "waiting for an id" in (tmp_path / "1.log").read_text())
+        shutil.copytree(tmp_path / "v1", tmp_path / "waiting")
+        start(2, 3)
+        wait_for_ids(1, 2, 3)
+        raftd("init", "operator")
+        raftd("put", "mail", "hello")
+
+        # An image of a waiting node receives a new id.
+        stop(1)
+        attach("waiting", 1)
+        start(1)
+        wait_for_ids(101)
+
+        # Volumes in other slots do not form a new cluster.
+        stop(1, 2, 3)
+        shutil.copytree(tmp_path / "v2", tmp_path / "old")
+        swap_volumes()
+        start(1, 2, 3)
+        wait_for(lambda: "v3/101" in (tmp_path / "1.log").read_text())
+        assert probe(nodes[1], "/readyz") == 503
+        stop(1, 2, 3)
+        swap_volumes()
+        swap_volumes()
+        start(1, 2, 3)
+        wait_for_ids(101, 2, 3)
+
+        # A node that was rolled back exits, and rejoins with a new id.
+        stop(2)
+        attach("old", 2)
+        start(2)
+        assert processes[2].wait(20) == 70
+        assert "rolled back" in (tmp_path / "2.log").read_text()
+        start(2)
+        wait_for_ids(102)
+        assert raftd("reserve", "mail") == "hello"

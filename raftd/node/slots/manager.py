@@ -13,8 +13,7 @@ from raftd.raft.core import Raft
 from raftd.raft.messages import AddMember, Configuration, RemoveMember
 from raftd.raft.outcomes import AdminResult
 from raftd.raft.quorum import has_majority
-from raftd.storage.vote import Identity
-from raftd.wire.join import Admitted, Declined, Empty, JoinReply, JoinRequest, Removed
+from raftd.wire.join import Admitted, Declined, JoinReply, JoinRequest, Removed
 from raftd.wire.peer import Refusal, RefusalCode
 
 #: Seconds between calls to `SlotManager.poll`.
@@ -44,19 +43,6 @@ def supersedes_predecessors(raft: Raft) -> bool:
     return is_stored and raft.node in raft.voters
 
 
-def _has_bootstrap_failed(identity: Identity, replies: Replies) -> bool:
-    """Return whether the initial voters can never elect a leader, and this node has no data.
-
-    A node that restarts before it has stored its initial id loses the right to that id.
-    """
-    lost = [
-        slot
-        for slot, reply in replies.items()
-        if isinstance(reply, Empty) and reply.directory_id != identity.peers.get(slot)
-    ]
-    return identity.is_unused and not has_majority([identity.voters], {*identity.voters} - {*lost})
-
-
 class SlotManager:
     """A member's part in automatic membership."""
 
@@ -67,6 +53,8 @@ class SlotManager:
         self._node = node
         self._network = network
         self._on_note = on_note
+        #: Slots whose newcomers have asked for an id without being entitled to an initial one.
+        self._lost_slots: set[int] = set()
 
     def handle_join(self, request: JoinRequest, on_reply: OnReply) -> None:
         """Process an authenticated request."""
@@ -86,6 +74,7 @@ class SlotManager:
             del peers[request.slot]
             on_reply(self._admit(request.slot, identity.voters, peers))
         elif not raft.is_leader:
+            self._check_bootstrap(request.slot)
             on_reply(
                 Declined("not the leader" if raft.leader else "the node has data but no leader")
             )
@@ -100,6 +89,17 @@ class SlotManager:
         is_entitled = node.store.identity.peers.get(request.slot) == request.directory_id
         # The requester may have been resumed from an image of its memory.
         return is_entitled and request.slot not in node.positions.known
+
+    def _check_bootstrap(self, lost_slot: int) -> None:
+        """Give up this node's unused id if the initial voters can no longer elect a leader.
+
+        A node that restarts before it has stored its initial id loses the right to that id.
+        """
+        node, identity = self._node, self._node.store.identity
+        self._lost_slots.add(lost_slot)
+        is_unused = not (node.raft.log.last_index or identity.cluster_id)
+        if is_unused and not has_majority([identity.voters], {*identity.voters} - self._lost_slots):
+            node.retire("too many initial nodes restarted before they had received their ids")
 
     def _admit(self, node: int, voters: tuple[int, ...], peers: dict[int, bytes]) -> Admitted:
         cluster_id = self._node.store.identity.cluster_id
@@ -134,7 +134,7 @@ class SlotManager:
         change_membership(self._node, AddMember(node, request.address), finished)
 
     def poll(self, done: Callable[[], None]) -> None:
-        """Check whether this node must give up its id, unless it is connected to a leader.
+        """Check whether this node has been removed, unless it is connected to a leader.
 
         Every slot is queried, because all members known to this node may have been replaced. Call
         this every `POLL_S`, but not before the previous call is done.
@@ -144,8 +144,6 @@ class SlotManager:
         def replies_received(replies: Replies) -> None:
             if Removed() in replies.values():
                 node.was_refused(Refusal(RefusalCode.REMOVED, ""))
-            elif _has_bootstrap_failed(node.store.identity, replies):
-                node.retire("too many initial nodes restarted before they had received their ids")
             done()
 
         slots = config.other_slots

@@ -74,19 +74,17 @@ class Newcomer:
         self._network = network
         self._on_note = on_note
         self._identity = directories.prepare(random)
-        self._own_reply: JoinReply = Empty(self._identity.directory_id, config.initial_voters)
-        if found := ", ".join(directories.find_data(config.cluster)):
-            self._own_reply = Declined(f"the volume holds earlier data of this cluster: {found}")
-            text = (
-                f"slot {config.slot} has no usable data directory, but found data of cluster "
-                f"{config.cluster!r} in {found}. This node can join a running cluster, but no new "
-                "cluster is created. If the cluster does not start, check that each volume is "
-                "attached to its own slot"
-            )
-            on_note(Note(text, is_warning=True))
+        self._directories = directories
+        self._own_reply = self._inspect_volume()
         self._last_logged = ""
         #: Number of consecutive rounds without any sign of an existing cluster.
         self._quiet_rounds = 0
+
+    def _inspect_volume(self) -> JoinReply:
+        """Return this node's reply to join requests."""
+        if found := ", ".join(self._directories.find_data(self._config.cluster)):
+            return Declined(f"the volume holds data of another node of this cluster: {found}")
+        return Empty(self._identity.directory_id, self._config.initial_voters)
 
     def handle_join(self, request: JoinRequest) -> JoinReply:
         """Return the reply to an authenticated request."""
@@ -102,6 +100,7 @@ class Newcomer:
         Call this every `RETRY_S`, but not before the previous call is done.
         """
         config, network = self._config, self._network
+        self._own_reply = self._inspect_volume()
 
         def replies_received(replies: Replies) -> None:
             if None in replies.values():
@@ -116,7 +115,7 @@ class Newcomer:
                 fields = structs.asdict(admitted)
                 done(structs.replace(self._identity, cluster=config.cluster, **fields))
             else:
-                self._log(replies, own_name)
+                self._log({config.slot: self._own_reply, **replies}, own_name)
                 done(None)
 
         request_all(config, network, self._identity, config.other_slots, replies_received)
@@ -136,7 +135,9 @@ class Newcomer:
         return Admitted(config.slot, config.initial_voters, directories)
 
     def _log(self, replies: Replies, own_name: Lookup) -> None:
-        details = ". ".join(f"Slot {slot}: {_describe(reply)}" for slot, reply in replies.items())
+        details = ". ".join(
+            f"Slot {slot}: {_describe(reply)}" for slot, reply in sorted(replies.items())
+        )
         text = (
             "waiting for an id from the leader. To create a new cluster, start all initial nodes "
             f"with empty data directories. {details}"
