@@ -41,6 +41,11 @@ def demo() -> None:
     type=click.IntRange(0),
     help="Single seed to run. Its options and trace hash are printed.",
 )
+@click.option(
+    "--auto-membership",
+    is_flag=True,
+    help="Simulate automatic membership, with faults of volumes and DNS.",
+)
 @click.option("--trace", is_flag=True, help="Print each event of the seed or plan.")
 @click.option(
     "--plan",
@@ -68,6 +73,7 @@ def sim(
     start: int,
     jobs: int,
     seed: int | None,
+    auto_membership: bool,
     trace: bool,
     plan: Path | None,
     minimise: bool,
@@ -82,7 +88,7 @@ def sim(
     Exit with status 1 if an invariant was violated or a mutant (an injected bug) was not detected.
     """
     from raftd.cli import sim as simulations
-    from raftd.sim.mutants import MUTANTS
+    from raftd.sim.mutants import MUTANTS, WITH_SLOTS
 
     if seed is None and plan is None and (trace or minimise):
         raise click.UsageError(
@@ -101,24 +107,26 @@ def sim(
         )
     if mutant is not None and (mutants or plan is not None):
         raise click.UsageError("--mutant cannot be combined with --mutants or --plan")
+    if auto_membership and plan is not None:
+        raise click.UsageError("--auto-membership cannot be combined with --plan")
     if mutant is not None and mutant not in MUTANTS:
         raise click.UsageError(
             f"mutant {mutant!r} does not exist; see raftd/sim/mutants/ for the names"
         )
     console = create_console()
     if seed is not None:
+        created = simulations.create_plan(seed, auto_membership or mutant in WITH_SLOTS)
         with simulations.apply_mutant(mutant):
-            is_ok = simulations.replay(
-                simulations.create_plan(seed), trace, minimise, save, console
-            )
+            is_ok = simulations.replay(created, trace, minimise, save, console)
     elif plan is not None:
         is_ok = simulations.replay(simulations.load_plan(plan), trace, minimise, save, console)
     elif mutants:
-        is_ok = simulations.run_mutants(simulations.SEED_MUTANTS, seeds, jobs, console)
+        names = [n for n in simulations.SEED_MUTANTS if n in WITH_SLOTS or not auto_membership]
+        is_ok = simulations.run_mutants(names, seeds, jobs, console)
     elif mutant is not None:
         is_ok = simulations.run_mutants([mutant], seeds, jobs, console)
     else:
-        is_ok = simulations.run_seeds(start, seeds, jobs, console)
+        is_ok = simulations.run_seeds(start, seeds, jobs, auto_membership, console)
     raise SystemExit(0 if is_ok else 1)
 
 

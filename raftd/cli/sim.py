@@ -20,10 +20,11 @@ from rich.progress import track
 from rich.table import Table
 
 from raftd.errors import UNDECODABLE, CommandRefused
-from raftd.sim import mutants
+from raftd.sim import mutants, swarm
 from raftd.sim.minimise import minimise
 from raftd.sim.seed import Outcome, SeedRun
-from raftd.sim.swarm import Event, Options, Plan, describe, draw, plan
+from raftd.sim.slots import plan as slots
+from raftd.sim.swarm import Event, Options, Plan, describe
 from raftd.textfile import read_bytes
 
 #: Maximum number of nodes in runs with a mutant. Larger clusters are slower, but do not detect more
@@ -38,13 +39,13 @@ def apply_mutant(mutant: str | None) -> AbstractContextManager[None]:
     return mutants.applied(mutant) if mutant is not None else nullcontext()
 
 
-def run_seed(seed: int, mutant: str | None = None) -> Outcome:
+def run_seed(seed: int, mutant: str | None = None, has_slots: bool = False) -> Outcome:
     """Run the simulation for `seed`, optionally with a mutant applied."""
-    options = draw(seed)
+    plan = create_plan(seed, has_slots)
     gc.disable()  # garbage collection would take about 14% of the run time
     try:
         with apply_mutant(mutant):
-            return SeedRun(options, plan(options)).run()
+            return SeedRun(plan.options, plan.events).run()
     finally:
         gc.enable()
         gc.collect()
@@ -55,13 +56,13 @@ def find_detecting_seed(mutant: str, max_seeds: int) -> tuple[int, Outcome | Non
 
     Return the number of runs, and the outcome of the failed run or None.
     """
-    tried = 0
+    tried, has_slots = 0, mutant in mutants.WITH_SLOTS
     likely = mutants.LIKELY_SEEDS.get(mutant)
     for seed in chain([likely] if likely is not None else [], range(1, 100 * max_seeds)):
-        if draw(seed).nodes > _MAX_MUTANT_NODES:
+        if not has_slots and swarm.draw(seed).nodes > _MAX_MUTANT_NODES:
             continue
         tried += 1
-        outcome = run_seed(seed, mutant)
+        outcome = run_seed(seed, mutant, has_slots)
         if outcome.violation:
             return tried, outcome
         if tried == max_seeds:
@@ -69,7 +70,7 @@ def find_detecting_seed(mutant: str, max_seeds: int) -> tuple[int, Outcome | Non
     return tried, None
 
 
-def run_seeds(start: int, count: int, jobs: int, console: Console) -> bool:
+def run_seeds(start: int, count: int, jobs: int, has_slots: bool, console: Console) -> bool:
     """Run seeds in `jobs` processes. Return whether all invariants held."""
     start_s = time.monotonic()
     outcomes = []
@@ -77,7 +78,8 @@ def run_seeds(start: int, count: int, jobs: int, console: Console) -> bool:
         seeds = range(start, start + count)
         batches = (seeds[at : at + _BATCH_SEEDS] for at in range(0, count, _BATCH_SEEDS))
         futures = chain.from_iterable(
-            as_completed([pool.submit(run_seed, seed) for seed in batch]) for batch in batches
+            as_completed([pool.submit(run_seed, seed, None, has_slots) for seed in batch])
+            for batch in batches
         )
         for future in track(futures, "seeds", count, console=console, transient=True):
             outcome = future.result()
@@ -91,7 +93,7 @@ def run_seeds(start: int, count: int, jobs: int, console: Console) -> bool:
     if failed:
         console.print(
             f"[red]{len(failed)} seeds failed.[/] To replay one: raftd sim --seed {failed[0]} "
-            "--trace"
+            f"--trace{' --auto-membership' if has_slots else ''}"
         )
     return not failed
 
@@ -157,8 +159,9 @@ def load_plan(path: Path) -> Plan:
         raise CommandRefused(f"{path} is not a valid plan: {error}") from None
 
 
-def create_plan(seed: int) -> Plan:
-    """Generate the simulation plan for a seed."""
+def create_plan(seed: int, has_slots: bool = False) -> Plan:
+    """Generate the simulation plan for a seed, with or without automatic membership."""
+    draw, plan = (slots.draw, slots.plan) if has_slots else (swarm.draw, swarm.plan)
     options = draw(seed)
     return Plan(options, plan(options))
 

@@ -107,6 +107,8 @@ class Network:
         #: Given a sender, receiver and message, returns how many copies to deliver. If None,
         #: `conditions` applies.
         self.count_copies: Callable[[int, int, PeerMessage], int] | None = None
+        #: Given the lower and the higher id, returns whether two running nodes find each other.
+        self.can_connect: Callable[[int, int], bool] = lambda node, other: True
         self.running: dict[int, Process] = {}
         self._scheduler = scheduler
         self._random = random
@@ -137,7 +139,7 @@ class Network:
         pair = (node, other)
         if node not in self.running or other not in self.running or pair in self._connections:
             return
-        if (node, other) in self.cut or (other, node) in self.cut:
+        if (node, other) in self.cut or (other, node) in self.cut or not self.can_connect(*pair):
             self._redial(node, other, attempt)
             return
         connection = self._connections[pair] = SimConnection(

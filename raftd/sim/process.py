@@ -246,6 +246,8 @@ class Process:
             self.store,
             self.opened,
         )
+        #: The configuration that determines which peers this process dials.
+        self.configuration = self.node.raft.membership.latest
         self._next_tick = world.scheduler.after(random.randrange(self._tick_us), self._tick)
 
     # -- input --------------------------------------------------------------------------------
@@ -362,6 +364,7 @@ class Process:
         self.log(note.text)
 
     def members_changed(self, configuration: Configuration) -> None:
+        self.configuration = configuration
         self.log(
             f"members: {configuration.voters} {configuration.outgoing} {configuration.learners}"
         )

@@ -15,6 +15,8 @@ from raftd.sim.convergence import ConvergenceCheck
 from raftd.sim.faults import inject
 from raftd.sim.scheduler import US_PER_MS
 from raftd.sim.simulation import Simulation
+from raftd.sim.slots.run import run_with_slots
+from raftd.sim.slots.world import SlotWorld
 from raftd.sim.swarm import FAULT_MS, Event, Options
 
 
@@ -41,7 +43,9 @@ class SeedRun:
     """A simulation and its plan. If `keep_trace` is set, `trace` has one line per event."""
 
     def __init__(self, options: Options, events: list[Event], keep_trace: bool = False) -> None:
-        self._simulation = Simulation(options, keep_trace)
+        self._simulation: Simulation | SlotWorld = (
+            SlotWorld(options, keep_trace) if options.has_slots else Simulation(options, keep_trace)
+        )
         self._options = options
         self._events = events
 
@@ -53,7 +57,10 @@ class SeedRun:
         """Run the simulation. Return its outcome, even after an error."""
         simulation, violation = self._simulation, ""
         try:
-            self._run()
+            if isinstance(simulation, SlotWorld):
+                run_with_slots(simulation, self._events)
+            else:
+                _run(simulation, self._events)
         except Violation as error:
             violation = str(error)
         except Exception as error:  # a bug in the simulator or an unexpected exception
@@ -61,48 +68,49 @@ class SeedRun:
             simulation.trace += format_exception(error)
         if violation:
             simulation.note(f"VIOLATION {violation}")
-        calls = simulation.calls
+        totals = simulation.totals
         return Outcome(
             self._options.seed,
             violation,
             simulation.trace_hash(),
             simulation.scheduler.now_us // US_PER_MS,
             simulation.scheduler.steps,
-            len(calls),
-            sum(call.replied_at is None for call in calls),
+            totals.operations,
+            totals.unknown,
             simulation.elections,
-            len(simulation.checks.committed),
+            totals.entries,
             dict(sorted(simulation.counts.items())),
         )
 
-    def _run(self) -> None:
-        simulation = self._simulation
-        for node in simulation.nodes:
-            simulation.start(node)
-        for event in self._events:
-            simulation.scheduler.after(event.at_ms * US_PER_MS, self._run_event, event)
-        simulation.run_for(FAULT_MS)
-        check = ConvergenceCheck(simulation)
-        check.heal()
-        check.converge()
-        check.check_final_state()
 
-    def _run_event(self, event: Event) -> None:
-        clients = self._simulation.clients
-        if event.kind == "client read at once":
-            for client in clients:  # all clients at the same time
-                client.do("read", (event.numbers[0], event.numbers[1], 0, event.numbers[3]))
-        elif event.kind.startswith("client "):
-            clients = [client for client in clients if client is not self._simulation.administrator]
-            clients[event.numbers[0] % len(clients)].do(
-                event.kind.removeprefix("client "), event.numbers
-            )
-        elif event.kind.startswith("session "):
-            sessions = self._simulation.sessions
-            sessions[event.numbers[0] % len(sessions)].do(
-                event.kind.removeprefix("session "), event.numbers
-            )
-        elif event.kind == "change users":
-            self._simulation.administrator.change_users(event.numbers)
-        elif not self._simulation.healed:
-            inject(self._simulation, event)
+def _run(simulation: Simulation, events: list[Event]) -> None:
+    for node in simulation.nodes:
+        simulation.start(node)
+    for event in events:
+        simulation.scheduler.after(event.at_ms * US_PER_MS, _run_event, simulation, event)
+    simulation.run_for(FAULT_MS)
+    check = ConvergenceCheck(simulation)
+    check.heal()
+    check.converge()
+    check.check_final_state()
+
+
+def _run_event(simulation: Simulation, event: Event) -> None:
+    clients = simulation.clients
+    if event.kind == "client read at once":
+        for client in clients:  # all clients at the same time
+            client.do("read", (event.numbers[0], event.numbers[1], 0, event.numbers[3]))
+    elif event.kind.startswith("client "):
+        clients = [client for client in clients if client is not simulation.administrator]
+        clients[event.numbers[0] % len(clients)].do(
+            event.kind.removeprefix("client "), event.numbers
+        )
+    elif event.kind.startswith("session "):
+        sessions = simulation.sessions
+        sessions[event.numbers[0] % len(sessions)].do(
+            event.kind.removeprefix("session "), event.numbers
+        )
+    elif event.kind == "change users":
+        simulation.administrator.change_users(event.numbers)
+    elif not simulation.healed:
+        inject(simulation, event)

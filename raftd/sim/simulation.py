@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
-from hashlib import blake2b
 from random import Random
 
 import msgspec
@@ -25,10 +23,11 @@ from raftd.sim.damage import Damage
 from raftd.sim.disk import Disk, Interrupted
 from raftd.sim.log_time import LogTimeCheck
 from raftd.sim.network import Network
-from raftd.sim.process import Process, World
-from raftd.sim.scheduler import US_PER_MS, Scheduler
+from raftd.sim.process import Process
+from raftd.sim.scheduler import US_PER_MS
 from raftd.sim.sessions import SimSession
 from raftd.sim.swarm import BUDGETS, Options
+from raftd.sim.traced import Totals, TracedWorld
 from raftd.sim.users import Users
 from raftd.wire.peer import PeerMessage
 
@@ -39,13 +38,11 @@ _SLOW_DISK_FACTOR = 50
 _ADMINISTRATOR_PIPELINE = 8
 
 
-class Simulation(World):
+class Simulation(TracedWorld):
     """The simulated world for one seed."""
 
     def __init__(self, options: Options, keep_trace: bool = False) -> None:
-        self.options = options
-        self.scheduler = Scheduler()
-        self.random = Random(f"world {options.seed}")
+        super().__init__(options, keep_trace)
         #: Initial and added nodes, including removed ones.
         self.nodes = list(range(1, options.nodes + 1))
         #: Nodes that can be added.
@@ -101,14 +98,7 @@ class Simulation(World):
         #: Number of power failures per node.
         self._boots = Counter[int]()
         self._log_time = LogTimeCheck()
-        self.elections = 0
-        #: One line per event, if `keep_trace` is set.
-        self.trace: list[str] = []
         self.damage = Damage()
-        self._keep_trace = keep_trace
-        #: Event counters for the summary.
-        self.counts: Counter[str] = Counter()
-        self._hash = blake2b(digest_size=16)
 
     # -- time ---------------------------------------------------------------------------------
 
@@ -117,14 +107,6 @@ class Simulation(World):
         while self.scheduler.step(end_us):
             if self.scheduler.steps % _COMPARE_STEPS == 0:
                 compare_states(self.checks)
-
-    def wait(self, ms: int, until: Callable[[], bool], describe: Callable[[], str]) -> None:
-        """Run until `until` returns True. Raises Violation after `ms` milliseconds."""
-        end_us = self.scheduler.now_us + ms * US_PER_MS
-        while not until():
-            if self.scheduler.now_us >= end_us:
-                raise Violation(f"liveness: {describe()}")
-            self.run_for(TICK_MS)
 
     def now_us(self) -> int:
         return self.scheduler.now_us
@@ -135,6 +117,12 @@ class Simulation(World):
     def calls(self) -> list[history.Call]:
         calls = [call for client in self.clients for call in client.calls]
         return calls + [call for session in self.sessions for call in session.calls]
+
+    @property
+    def totals(self) -> Totals:
+        calls = self.calls
+        unknown = sum(call.replied_at is None for call in calls)
+        return Totals(len(calls), unknown, len(self.checks.committed))
 
     def leader(self) -> int | None:
         """Return a node that considers itself the leader, or None."""
@@ -197,28 +185,11 @@ class Simulation(World):
         rate = self.options.clock_rates[node - 1]
         return BootClock(f"boot {self._boots[node]}", lambda: self.scheduler.seconds() * rate)
 
-    def record_event(self, event: str, *numbers: int, detail: str = "") -> None:
-        """Add an event to the trace and its hash. `detail` is not part of the hash."""
-        line = f"{event} {' '.join(map(str, numbers))}"
-        self._hash.update(f"{self.scheduler.now_us} {line}\n".encode())
-        self.note(f"{line} {detail}")
-
-    def count_event(self, name: str) -> None:
-        self.counts[name] += 1
-
     def elected(self, process: Process) -> None:
         self.elections += 1
         problem = self._log_time.find_problem(process, self.running)
         if problem:
             raise Violation(f"I22: {problem}")
-
-    def log(self, line: str) -> None:
-        self.note(line)
-
-    def note(self, text: str) -> None:
-        """Add a line to the trace, but not to its hash."""
-        if self._keep_trace:
-            self.trace.append(f"{self.scheduler.now_us / 1e6:10.6f}  {text}")
 
     # -- processes ----------------------------------------------------------------------------
 

@@ -105,6 +105,8 @@ class Options(msgspec.Struct, frozen=True):
     sessions: int = 0  # number of clients with a session
     #: Whether the cluster has users and, if so, how clients connect.
     users: Literal["none", "plaintext", "tls"] = "none"
+    #: Whether the run simulates automatic membership (`slots/`).
+    has_slots: bool = False
 
 
 class Plan(msgspec.Struct, frozen=True):

@@ -4,13 +4,14 @@ A mutant replaces attributes of classes or modules while a simulation runs. If t
 not detect a mutant, its checks are incomplete.
 """
 
-from raftd.sim.mutants import access, clients, jobs, node, policies, raft, snapshots, storage
-from raftd.sim.mutants.registry import BY_TESTS, LIKELY_SEEDS, MUTANTS, applied
+from raftd.sim.mutants import access, clients, jobs, node, policies, raft, slots, snapshots, storage
+from raftd.sim.mutants.registry import BY_TESTS, LIKELY_SEEDS, MUTANTS, WITH_SLOTS, applied
 
 __all__ = [
     "BY_TESTS",
     "LIKELY_SEEDS",
     "MUTANTS",
+    "WITH_SLOTS",
     "access",
     "applied",
     "clients",
@@ -18,6 +19,7 @@ __all__ = [
     "node",
     "policies",
     "raft",
+    "slots",
     "snapshots",
     "storage",
 ]

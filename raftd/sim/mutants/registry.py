@@ -25,15 +25,23 @@ MUTANTS: dict[str, list[Patch]] = {}
 BY_TESTS: set[str] = set()
 #: Seeds to try first for hard-to-detect mutants.
 LIKELY_SEEDS: dict[str, int] = {}
+#: Mutants that are detected by runs with automatic membership.
+WITH_SLOTS: set[str] = set()
 
 
 def mutant(
-    name: str, owner: Any, attribute: str, *, seed: int = 0, detected_by_simulator: bool = True
+    name: str,
+    owner: Any,
+    attribute: str,
+    *,
+    seed: int = 0,
+    detected_by_simulator: bool = True,
+    has_slots: bool = False,
 ) -> Callable[[Make], Make]:
     """Register a mutant, or add a patch to an existing one.
 
     `seed` is known to detect the mutant. Pass `detected_by_simulator=False` if a test detects it
-    instead.
+    instead, and `has_slots=True` if it requires automatic membership.
     """
 
     def register(make: Make) -> Make:
@@ -42,6 +50,8 @@ def mutant(
             LIKELY_SEEDS[name] = seed
         if not detected_by_simulator:
             BY_TESTS.add(name)
+        if has_slots:
+            WITH_SLOTS.add(name)
         return make
 
     return register

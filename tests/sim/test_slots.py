@@ -1,0 +1,33 @@
+"""Seeds with automatic membership pass, and their mutants violate the expected invariants."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import pytest
+
+from raftd.cli.sim import find_detecting_seed, run_seed
+
+
+def test_seeds_have_no_violations():
+    outcomes = [run_seed(seed, has_slots=True) for seed in (3, 6, 16)]
+    assert [outcome.violation for outcome in outcomes] == ["", "", ""]
+    counts = sum((Counter(outcome.faults) for outcome in outcomes), Counter())
+    assert counts.keys() >= {"(id issued)", "(outdated copy refused)", "cloned volume: refused"}
+    assert run_seed(3, has_slots=True) == outcomes[0]
+
+
+@pytest.mark.parametrize(
+    ("name", "invariant"),
+    [
+        ("data of other slots ignored", "I38"),
+        ("own host name not checked", "I38"),
+        ("directory id stored while waiting", "I39"),
+        ("clone of a connected node accepted", "I40"),
+        ("rolled-back disk accepted", "I41"),
+    ],
+)
+def test_mutant_violates_its_invariant(name, invariant):
+    _, outcome = find_detecting_seed(name, 30)
+    assert outcome is not None
+    assert outcome.violation.startswith(invariant)
