@@ -7,19 +7,17 @@ from __future__ import annotations
 
 import os
 import shutil
-import socket
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from datetime import UTC, datetime
 from pathlib import Path
 from random import SystemRandom
 
 import msgspec
 
-from raftd.addresses import format_address
 from raftd.cli.backup_space import BackupSpace
-from raftd.cli.cluster import Cluster
+from raftd.cli.cluster import Cluster, check_node_is_stopped
 from raftd.cli.directory import list_nodes
 from raftd.cli.encryption import EncryptedFiles, encrypt, is_encrypted
 from raftd.cli.output import Progress
@@ -349,16 +347,3 @@ def _read_backup(fs: RealFileSystem, path: str, progress: Progress) -> tuple[Met
             "Nothing was changed"
         )
     return reader.meta, machine
-
-
-def check_node_is_stopped(address: MemberAddress) -> None:
-    """Raise CommandRefused if a process is listening on the node's peer port.
-
-    A running node would write to the restored directory, even if its old directory was renamed.
-    """
-    listener = (address.host, address.peer)
-    with suppress(OSError), socket.create_connection(listener, timeout=1.0):
-        raise CommandRefused(
-            f"the node's peer address {format_address(*listener)} is in use: "
-            "if the node is running, stop it first. Nothing was changed"
-        )

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import os
-from contextlib import ExitStack
+import socket
+from contextlib import ExitStack, suppress
 from functools import cached_property, wraps
 from typing import TYPE_CHECKING, Any, Literal, TypeVar
 from urllib.parse import urlencode
@@ -18,6 +19,7 @@ from raftd.client.credentials import CredentialFiles, parse_credentials
 from raftd.client.tls import parse_tls_files
 from raftd.client.url import SCHEME, SECURE_SCHEME, parse_parameters
 from raftd.errors import CommandRefused, ConfigError, RaftdError
+from raftd.raft.messages import MemberAddress
 from raftd.raft.outcomes import Outcome
 from raftd.wire.client import Failed, Request
 
@@ -207,3 +209,16 @@ def _read_url(path: str) -> str:
         }
     query = f"?{urlencode(parameters, safe='/')}" if parameters else ""
     return f"{SECURE_SCHEME if is_secure else SCHEME}{','.join(hosts)}{query}"
+
+
+def check_node_is_stopped(address: MemberAddress) -> None:
+    """Raise CommandRefused if a process is listening on the node's peer port.
+
+    A running node would write to the restored directory, even if its old directory was renamed.
+    """
+    listener = (address.host, address.peer)
+    with suppress(OSError), socket.create_connection(listener, timeout=1.0):
+        raise CommandRefused(
+            f"the node's peer address {format_address(*listener)} is in use: "
+            "if the node is running, stop it first. Nothing was changed"
+        )

@@ -11,7 +11,7 @@ from typing import Any
 import click
 
 from raftd.addresses import SLOTS, format_address
-from raftd.cli.cluster import Cluster, admin_options, check_reply
+from raftd.cli.cluster import Cluster, admin_options, check_node_is_stopped, check_reply
 from raftd.cli.output import build_table, create_console, json_object, print_json
 from raftd.cli.values import ID, Callback, Decorator, Number
 from raftd.client.connection import NoReply
@@ -258,8 +258,6 @@ def member_replace(
 
     If the command is interrupted, run it again.
     """
-    from raftd.cli.archive import check_node_is_stopped
-
     configuration = _request_members(cluster).configuration
     members = {*configuration.voters, *configuration.learners}
     is_replaced = old in configuration.removed

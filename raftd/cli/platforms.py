@@ -11,7 +11,7 @@ from raftd.errors import CommandRefused, describe_linux_requirement
 #: Commands that start nodes or write to data directories. `serve` has its own check.
 _LINUX_COMMANDS = ("restore", "recover", "bench", "chaos", "demo")
 #: Commands that need the file locks or signals of Unix.
-_UNIX_COMMANDS = ("serve", "backup", "log", "job", "sim", "work", "member replace")
+_UNIX_COMMANDS = ("serve", "backup", "log", "job", "sim")
 
 
 def disable_unavailable_commands(main: click.Group) -> None:
@@ -25,7 +25,7 @@ def _disable(command: click.Command, path: str, names: tuple[str, ...]) -> None:
         if click.get_current_context().invoked_subcommand is None:
             raise CommandRefused(describe_linux_requirement(f"`raftd {path}`"))
 
-    if path in names or path.partition(" ")[0] in names:
+    if path.partition(" ")[0] in names:
         command.callback = refuse
     for name, subcommand in getattr(command, "commands", {}).items():
         _disable(subcommand, f"{path} {name}".lstrip(), names)

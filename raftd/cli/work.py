@@ -11,6 +11,7 @@ from raftd.cli.cluster import Cluster, cluster_options
 from raftd.cli.errors import handle_errors
 from raftd.cli.values import SECONDS, Number, is_specified
 from raftd.client.errors import Refused
+from raftd.errors import CommandRefused, describe_linux_requirement
 
 if TYPE_CHECKING:
     from raftd.work.options import Options
@@ -130,6 +131,8 @@ def work(
 
     if processes == 1:
         raise SystemExit(_run(options, function, command))
+    if sys.platform == "win32":
+        raise CommandRefused(describe_linux_requirement("--processes"))
     from raftd.work.processes import Processes
 
     raise SystemExit(Processes(processes, run_child).run())

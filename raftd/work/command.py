@@ -51,6 +51,10 @@ def build_runner(argv: list[str]) -> Callable[[AsyncJob], Awaitable[None]]:
 
 async def _terminate(process: Process) -> None:
     """Terminate the command's process group. If cancelled, kill the group immediately."""
+    if not hasattr(os, "killpg"):  # on Windows, only the process itself can be terminated
+        with suppress(ProcessLookupError):
+            process.kill()
+        return
     try:
         with suppress(ProcessLookupError, TimeoutError):
             os.killpg(process.pid, signal.SIGTERM)

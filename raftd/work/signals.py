@@ -8,8 +8,10 @@ import threading
 from collections.abc import Callable
 from types import FrameType
 
-#: Signals that stop a standalone worker.
-STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
+#: Signals that stop a standalone worker. Windows has no SIGHUP.
+STOP_SIGNALS = tuple(
+    getattr(signal, name) for name in ("SIGTERM", "SIGINT", "SIGHUP") if hasattr(signal, name)
+)
 
 _registered: list[int] = []
 _fork_state = threading.local()
@@ -61,7 +63,7 @@ def _handle(on_signal: Callable[[int], object]) -> None:
 
     for signum in STOP_SIGNALS:
         signal.signal(signum, handler)
-    if not _registered:
+    if not _registered and hasattr(os, "register_at_fork"):
         os.register_at_fork(
             before=_block_signals, after_in_parent=_restore_mask, after_in_child=_reset_handlers
         )

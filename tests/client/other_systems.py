@@ -49,15 +49,14 @@ UNIX_MODULES = ("fcntl", "resource", "pwd", "grp", "termios", "readline", "syslo
 NEED_LINUX = """serve; restore backup; recover; bench; bench entries; bench capacity; scale
     bench evaluation; bench layers; bench failover; bench client; bench worker; chaos; demo"""
 NEED_UNIX = """serve --check -c node-1.yaml; backup backups --keep 1; log list -d data
-    log verify -d data; log dump -d data; job 1 -d data; sim --seed 1
-    work tests.client.other_systems:stop --tube w; member replace 8 9"""
+    log verify -d data; log dump -d data; job 1 -d data; sim --seed 1"""
 #: All other commands, in an order in which they succeed. The clients have put jobs 1 to 3.
 PORTABLE = """put t a b; reserve t; release 4 --token 4; reserve t; bury 4 --token 5; kick t
     reserve t; dead-letter 4 --token 6; tube replay t --kick; peek 4; delete 4; tubes; stats
     console -c node-1.yaml; tube set t max_jobs=9; tube show; tube unset t; tube apply tubes.yaml
     tube clear t ready; schedule add s w a --cron '0 0 1 1 *' --zone Europe/Paris
     schedule list; schedule show s; schedule pause s; schedule resume s; schedule run s
-    schedule remove s; put w a
+    schedule remove s; work tests.client.other_systems:stop --tube w; member replace 8 9
     status; member list; member add 1 --host 127.0.0.1 --peer 1; member promote 9; member remove 9
     leader transfer 9; transfer 9; tls init -c new/raftd.yaml; tls renew -c new/raftd.yaml
     tls client u -c new/raftd.yaml; tls revoke new/tls/node-1.pem -c new/raftd.yaml
@@ -108,7 +107,8 @@ def check_offline():
     for name in list_commands(main):
         assert any(f"{command} ".startswith(f"{name} ") for command in tested), name
         assert run(f"{name} --help").exit_code == 0, name
-    for command in split(NEED_LINUX) + (split(NEED_UNIX) if sys.platform == "win32" else []):
+    need_unix = [*split(NEED_UNIX), "work --exec true --tube w --processes 2"]
+    for command in split(NEED_LINUX) + (need_unix if sys.platform == "win32" else []):
         result = run(command)
         lines = result.stderr.splitlines()
         assert result.exit_code == 1, (command, result.output)
