@@ -18,7 +18,6 @@ import subprocess
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from importlib import import_module
-from importlib.util import find_spec
 from itertools import product
 from pathlib import Path
 from typing import Any, get_args, get_type_hints
@@ -36,14 +35,17 @@ _RETURNED = (
 )
 
 #: Attributes that the modules of `raftd.client` share, without a meaning for programs.
-_INTERNAL = {"core", "core_type", "key"}
+_INTERNAL = {"core", "core_type"}
 
 Known = Iterable[str]
 
 
 def _module(name: str, released: str) -> Any:
     """Import a module that has another name in the released versions."""
-    return import_module(name if find_spec(name) else released)
+    try:
+        return import_module(name)
+    except ModuleNotFoundError:
+        return import_module(released)
 
 
 def collect(known: Mapping[str, Known]) -> dict[str, list[str]]:
