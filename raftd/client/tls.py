@@ -50,7 +50,8 @@ class TlsFiles(NamedTuple):
         """Describe an error that occurred while loading the files."""
         for path in filter(os.path.isfile, filter(None, self)):
             with suppress(OSError), open(path, "rb") as file:
-                if "-----BEGIN".encode("utf-16-le") in file.read():  # matches both byte orders
+                # This matches both byte orders.
+                if "-----BEGIN".encode("utf-16-le") in file.read(1 << 20):
                     return f"{path}: the file is encoded in UTF-16: save it as UTF-8"
         key = describe_file("key", self.key) if self.key is not None else None
         names = ", ".join(filter(None, (self.ca, self.certificate, key)))

@@ -18,6 +18,7 @@ from raftd.client.loop_driver import CONNECT_TIMEOUT_S, Cancellable, LoopDriver
 from raftd.client.reservations import Reservation, Subscription
 from raftd.client.retry import Retry
 from raftd.client.tls import TlsFiles
+from raftd.textfile import read_bytes
 
 
 def start(coroutine: Coroutine[Any, Any, T]) -> Deferred[T]:
@@ -189,25 +190,22 @@ def build_tls_wrapper(files: TlsFiles, reactor: Any = None) -> Callable[[Any, st
     from twisted.internet import ssl as typed
     from twisted.protocols.tls import TLSMemoryBIOFactory
 
-    def read(name: str) -> bytes:
-        with open(name, "rb") as file:
-            return file.read()
-
     ssl: Any = typed
     try:
         trusted, identity = None, {}
         if files.ca is not None:
             marker = b"-----BEGIN CERTIFICATE-----"
             authorities = [
-                ssl.Certificate.loadPEM(marker + part) for part in read(files.ca).split(marker)[1:]
+                ssl.Certificate.loadPEM(marker + part)
+                for part in read_bytes(files.ca).split(marker)[1:]
             ]
             if not authorities:
                 raise ValueError("no certificate found in the file")
             trusted = ssl.trustRootFromCertificates(authorities)
         if files.certificate is not None:
             # Avoid ssl.PrivateCertificate, which uses a deprecated pyOpenSSL API.
-            certificate = load_pem_x509_certificate(read(files.certificate))
-            key = load_pem_private_key(read(files.key or files.certificate), None)
+            certificate = load_pem_x509_certificate(read_bytes(files.certificate))
+            key = load_pem_private_key(read_bytes(files.key or files.certificate), None)
             if key.public_key() != certificate.public_key():
                 raise ValueError("the key does not match the certificate")
             identity = {"certificate": certificate, "privateKey": key}
