@@ -16,9 +16,9 @@ from urllib.parse import quote, unquote
 import msgspec
 
 from raftd import limits
-from raftd.addresses import SLOTS, format_address, is_loopback, parse_ip
+from raftd.common.addresses import SLOTS, format_address, is_loopback, parse_ip
+from raftd.common.yamlfile import convert_scalars, read_yaml
 from raftd.errors import ConfigError, describe_value
-from raftd.yamlfile import convert_scalars, read_yaml
 
 _T = TypeVar("_T")
 

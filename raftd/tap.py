@@ -14,8 +14,8 @@ from typing import Any, NoReturn
 from twisted.logger import Logger, globalLogBeginner
 from twisted.python import usage
 
-from raftd.addresses import format_address, parse_address
 from raftd.client.url import without_secrets
+from raftd.common.addresses import format_address, parse_address
 from raftd.config import (
     DEFAULT,
     DEFAULT_NODE,
@@ -28,8 +28,8 @@ from raftd.config import (
     load,
     resolve_paths,
 )
+from raftd.daemon.options import DESCRIPTION, OPTIONS
 from raftd.errors import ConfigError, describe_linux_requirement
-from raftd.options import DESCRIPTION, OPTIONS
 
 
 def _fail(reason: str) -> NoReturn:
@@ -215,7 +215,7 @@ def makeService(options: Options) -> Any:
     install()  # before another module imports the default reactor
     from twisted.internet.error import CannotListenError
 
-    from raftd.process import ProcessService
+    from raftd.daemon.process import ProcessService
 
     parent = getattr(options, "parent", None) or {}
 

@@ -18,8 +18,8 @@ from pathlib import Path
 import pytest
 from hypothesis import settings
 
-from raftd import passwords
 from raftd.bench.local import LocalNode
+from raftd.common import passwords
 from tests import forks
 
 _SLOW = (

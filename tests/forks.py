@@ -201,15 +201,16 @@ if __name__ == "__main__":
 
     import raftd.cli.status
     import raftd.client.blocking
-    import raftd.process
-    import raftd.server.certificates
+    import raftd.common.console_width
+    import raftd.daemon.process
+    import raftd.pki.certificates
     import raftd.server.jsonlog
     import raftd.server.tls
-    import raftd.tables
     import raftd.tap  # noqa: F401
-    from raftd import passwords, service
     from raftd.cli import encryption
     from raftd.cli.main import main
+    from raftd.common import passwords
+    from raftd.daemon import service
     from raftd.limits import TICK_MS
     from raftd.node import compaction
     from raftd.server import network

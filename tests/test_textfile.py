@@ -11,10 +11,10 @@ from raftd.cli.backup import _read_passphrase
 from raftd.cli.encryption import encrypt
 from raftd.cli.values import read_secret
 from raftd.client.credentials import CredentialFiles, parse_credentials
+from raftd.common.textfile import TextFileError, read_lines, read_text
 from raftd.config import load
 from raftd.errors import ConfigError
 from raftd.limits import MAX_JOB_BYTES_CEILING
-from raftd.textfile import TextFileError, read_lines, read_text
 
 TEXT = "first ü\n\nthird 漢字\n"
 SAVED = {

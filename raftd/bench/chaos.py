@@ -29,19 +29,19 @@ from rich.table import Table
 from twisted.internet import reactor as _reactor
 from twisted.logger import LogEvent, globalLogPublisher
 
-from raftd import signals
 from raftd.bench.client_workload import ClientWorkload
 from raftd.bench.local import LocalCluster
 from raftd.bench.policy_workload import PolicyWorkload
 from raftd.bench.proxy import Pair, Proxy
 from raftd.bench.recorded import RecordedClient, SinglePutClient, StatusMonitor
+from raftd.common import exit_signals
+from raftd.common.console_width import ensure_width
 from raftd.errors import LocalError, StorageError
 from raftd.raft.messages import Entry, EntryKind
 from raftd.sim import history
 from raftd.storage.filesystem import RealFileSystem
 from raftd.storage.log import SegmentedLog
 from raftd.storage.vote import VoteFile
-from raftd.tables import ensure_width
 from raftd.wire.client import Status
 from raftd.wire.peer import decode_hello
 
@@ -187,7 +187,7 @@ class Chaos:
         Signals are deferred until the end of the iteration, because the reactor would suppress the
         SystemExit that their handlers raise.
         """
-        with signals.delay_signals():
+        with exit_signals.delay_signals():
             reactor.iterate(_ITERATION_S)
         for leader in {
             (status.term, status.node) for status in self._statuses() if status.role == "leader"

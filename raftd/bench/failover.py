@@ -35,8 +35,8 @@ from raftd.bench.servers import COMPARISON_SERVERS
 from raftd.bench.servers.base import NotInstalled, Server
 from raftd.bench.servers.raftd import RaftdServer
 from raftd.client.connection import Connection as AdminConnection
+from raftd.common.console_width import ensure_width
 from raftd.errors import LoadError, LocalError
-from raftd.tables import ensure_width
 from raftd.wire.client import Failed, TransferRequest
 
 reactor = cast(Any, _reactor)

@@ -19,9 +19,9 @@ from typing import Any, Self, TypeVar
 
 import yaml
 
-from raftd import signals
 from raftd.bench.node_stats import fetch_stats
 from raftd.client.tls import TlsFiles
+from raftd.common import exit_signals
 from raftd.errors import LocalError, NoReply
 
 #: Command that runs twistd with this Python interpreter.
@@ -176,7 +176,7 @@ class LocalCluster:
 
     def close(self) -> None:
         """Kill all nodes and wait for them to exit."""
-        with signals.delay_signals():
+        with exit_signals.delay_signals():
             for node in self.running.values():
                 node.process.kill()
             for node in self.running.values():
@@ -205,7 +205,7 @@ class LocalCluster:
         return self.config
 
     def start(self, node: int) -> None:
-        with signals.delay_signals():
+        with exit_signals.delay_signals():
             self.running[node] = LocalNode(
                 self.find_config(node), node, self.directory / f"{node}.log", *self.options
             )
@@ -217,7 +217,7 @@ class LocalCluster:
 
     def kill(self, node: int) -> None:
         """Kill the node with SIGKILL."""
-        with signals.delay_signals():
+        with exit_signals.delay_signals():
             self.running.pop(node).kill()
 
     def stats(self, node: int) -> dict[str, str] | None:

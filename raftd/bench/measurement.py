@@ -12,11 +12,11 @@ from typing import Literal
 
 import msgspec
 
-from raftd import signals
 from raftd.bench.load import Result, Spec
 from raftd.bench.processes import cpu_time_s
 from raftd.bench.rounds import Round, Row
 from raftd.bench.servers.base import Server
+from raftd.common import exit_signals
 from raftd.errors import LoadError, LocalError
 
 _POLL_S = 0.1
@@ -131,7 +131,7 @@ class _Generator:
     def __init__(self, spec: Spec, stack: ExitStack) -> None:
         command = [sys.executable, "-m", "raftd.bench.load", msgspec.json.encode(spec).decode()]
         pipe = subprocess.PIPE
-        with signals.delay_signals():
+        with exit_signals.delay_signals():
             self._process = subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=pipe)
             stack.enter_context(self._process)
             stack.callback(self._process.kill)

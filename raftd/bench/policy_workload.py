@@ -14,7 +14,6 @@ from functools import partial
 from random import Random
 from typing import Any
 
-from raftd.addresses import format_address
 from raftd.bench.client_workload import RecordedCore
 from raftd.client import (
     Client,
@@ -27,6 +26,7 @@ from raftd.client import (
     Unreachable,
 )
 from raftd.client.address import HostPort
+from raftd.common.addresses import format_address
 from raftd.sim.history import Call
 
 _TUBE = "policies"

@@ -11,8 +11,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Self
 
-from raftd import signals
 from raftd.bench.local import check_running
+from raftd.common import exit_signals
 
 
 class ProcessGroup:
@@ -33,7 +33,7 @@ class ProcessGroup:
         return self
 
     def __exit__(self, *exception: object) -> None:
-        with signals.delay_signals():
+        with exit_signals.delay_signals():
             for process in self.running:
                 with suppress(ProcessLookupError):
                     os.killpg(process.pid, self._stop_signal)
@@ -56,13 +56,13 @@ class ProcessGroup:
                     **popen,
                 )
 
-        with signals.delay_signals():
+        with exit_signals.delay_signals():
             self.running.append(launch())
             self._launchers.append(launch)
 
     def restart(self) -> None:
         """Restart the processes that have exited."""
-        with signals.delay_signals():
+        with exit_signals.delay_signals():
             for number, process in enumerate(self.running):
                 if process.poll() is not None:
                     self.running[number] = self._launchers[number]()

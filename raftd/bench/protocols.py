@@ -21,7 +21,7 @@ from raftd.bench.measurement import LoadOptions, measure
 from raftd.bench.rounds import Row, ServerResults
 from raftd.bench.servers.raftd import RaftdServer
 from raftd.client.blocking import Client
-from raftd.tables import ensure_width
+from raftd.common.console_width import ensure_width
 
 _SIZE = 200
 #: Measurements to compare: operation, connections, and operations in flight on each connection.

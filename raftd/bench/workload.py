@@ -13,10 +13,10 @@ import time
 from collections import Counter
 from collections.abc import Callable
 
-from raftd.addresses import format_address
 from raftd.client.address import HostPort
 from raftd.client.blocking import Client
 from raftd.client.errors import LostReservation, OutcomeUnknown, TimedOut, Unreachable
+from raftd.common.addresses import format_address
 
 _TUBE = "default"
 _TIMEOUT_S = 20.0

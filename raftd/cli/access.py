@@ -23,6 +23,13 @@ from raftd.cli.output import (
 )
 from raftd.cli.values import Callback, check_does_not_exist, read_secret, write_secret
 from raftd.client.connection import NotAuthorized, Unreachable
+from raftd.common.passwords import (
+    MAX_PASSWORD_BYTES,
+    hash_password,
+    hash_token,
+    new_salt,
+    new_token,
+)
 from raftd.errors import CommandRefused, ConfigError, RaftdError
 from raftd.jobs.access import Access, Token, User, removes_access
 from raftd.jobs.replies import AccessChanged, AccessRefused
@@ -43,7 +50,6 @@ from raftd.jobs.rights import (
     SetQuota,
     find_operator_methods,
 )
-from raftd.passwords import MAX_PASSWORD_BYTES, hash_password, hash_token, new_salt, new_token
 from raftd.wire.checks import find_access_problem
 from raftd.wire.client import ChangeAccessRequest, UserInfo, UsersFound, UsersRequest, WhoAmIRequest
 

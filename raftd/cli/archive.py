@@ -22,6 +22,7 @@ from raftd.cli.directory import list_nodes
 from raftd.cli.encryption import EncryptedFiles, encrypt, is_encrypted
 from raftd.cli.output import Progress
 from raftd.cli.values import check_does_not_exist, write_secret
+from raftd.common.passwords import hash_token, new_token
 from raftd.errors import CommandRefused, CorruptionError, TooOld
 from raftd.jobs.access import Token
 from raftd.jobs.commands import FEATURE_LEVEL
@@ -29,7 +30,6 @@ from raftd.jobs.dump import dump
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.rights import Right
 from raftd.jobs.snapshot import Loader, load
-from raftd.passwords import hash_token, new_token
 from raftd.raft.membership import decode
 from raftd.raft.messages import Configuration, EntryKind, MemberAddress
 from raftd.storage.filesystem import RealFileSystem

@@ -8,15 +8,15 @@ from typing import TYPE_CHECKING
 
 import click
 
-from raftd.addresses import format_address
 from raftd.cli.cluster import Cluster, admin_options
 from raftd.cli.directory import directory_options, find_directory
 from raftd.cli.errors import warn
 from raftd.cli.output import progress_bar
 from raftd.cli.values import find_secret, is_specified, read_secret_file
+from raftd.common.addresses import format_address
+from raftd.common.textfile import TextFileError
 from raftd.errors import CommandRefused
 from raftd.raft.messages import MemberAddress
-from raftd.textfile import TextFileError
 
 if TYPE_CHECKING:
     from raftd.config import Config

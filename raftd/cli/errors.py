@@ -9,8 +9,8 @@ from contextlib import contextmanager
 import click
 
 from raftd.client.connection import NotAuthorized, Unreachable, printable
+from raftd.common.passwords import redact_tokens
 from raftd.errors import LocalError, NoReply, RaftdError
-from raftd.passwords import redact_tokens
 
 #: 128 plus the number of SIGPIPE, which Windows does not define.
 _BROKEN_PIPE_STATUS = 141

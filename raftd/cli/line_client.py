@@ -8,9 +8,9 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 
-from raftd.addresses import format_address
 from raftd.client.address import HostPort
 from raftd.client.tls import TlsFiles, describe_connection_error, tunnel
+from raftd.common.addresses import format_address
 from raftd.errors import RaftdError
 
 _CONNECT_TIMEOUT_S = 3.0

@@ -9,7 +9,6 @@ from typing import BinaryIO
 
 import click
 
-from raftd.addresses import format_address
 from raftd.cli.cluster import Cluster, cluster_options, find_listeners
 from raftd.cli.line_client import LineClient, NotConnected
 from raftd.cli.output import printable_text
@@ -17,6 +16,7 @@ from raftd.cli.values import parse_endpoint
 from raftd.client.address import HostPort
 from raftd.client.connection import printable
 from raftd.client.tls import TlsFiles
+from raftd.common.addresses import format_address
 from raftd.errors import CommandRefused
 from raftd.limits import MAX_JOB_BYTES_CEILING
 from raftd.wire.line import VERBS, LineParser

@@ -11,7 +11,6 @@ from copy import copy
 import click
 
 import raftd
-from raftd import signals
 from raftd.cli.access import grant, init, revoke, token, user
 from raftd.cli.audit import audit
 from raftd.cli.backup import backup, recover, restore
@@ -30,6 +29,7 @@ from raftd.cli.status import status
 from raftd.cli.tls import tls
 from raftd.cli.tube import tube
 from raftd.cli.work import work
+from raftd.common import exit_signals
 
 
 class _Main(click.Group):
@@ -80,7 +80,7 @@ def main(context: click.Context) -> None:
     To start a node, run `raftd serve`.
     """
     if context.invoked_subcommand != "serve":  # a node installs its own signal handlers
-        signals.exit_on_signals()
+        exit_signals.exit_on_signals()
 
 
 def _add_alias(name: str, command: click.Command) -> None:

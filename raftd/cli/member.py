@@ -10,11 +10,11 @@ from typing import Any
 
 import click
 
-from raftd.addresses import SLOTS, format_address
 from raftd.cli.cluster import Cluster, admin_options, check_node_is_stopped, check_reply
 from raftd.cli.output import build_table, create_console, json_object, print_json
 from raftd.cli.values import ID, Callback, Decorator, Number
 from raftd.client.connection import NoReply
+from raftd.common.addresses import SLOTS, format_address
 from raftd.errors import CommandRefused, RaftdError
 from raftd.raft.messages import Configuration
 from raftd.raft.outcomes import Outcome

@@ -143,7 +143,7 @@ def build_table(
 
 
 def print_table(table: Table) -> None:
-    from raftd.tables import ensure_width
+    from raftd.common.console_width import ensure_width
 
     ensure_width(create_console()).print(table)
 

@@ -17,9 +17,9 @@ from raftd.cli.output import progress_bar
 from raftd.cli.times import parse_time
 from raftd.cli.values import INPUT, PRIORITY, SECONDS, describe_input, read_input
 from raftd.client.errors import OutcomeUnknown, TooLarge
+from raftd.common.textfile import find_encoding_problem, read_raw_lines
 from raftd.errors import CommandRefused, RaftdError
 from raftd.limits import MAX_PUT_BYTES
-from raftd.textfile import find_encoding_problem, read_raw_lines
 
 if TYPE_CHECKING:
     from raftd.client.blocking import Client

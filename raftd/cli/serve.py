@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from raftd.options import DESCRIPTION, OPTIONS
+from raftd.daemon.options import DESCRIPTION, OPTIONS
 
 
 @click.command(

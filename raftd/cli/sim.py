@@ -19,13 +19,13 @@ from rich.markup import escape
 from rich.progress import track
 from rich.table import Table
 
+from raftd.common.textfile import read_bytes
 from raftd.errors import UNDECODABLE, CommandRefused
 from raftd.sim import mutants, swarm
 from raftd.sim.minimise import minimise
 from raftd.sim.seed import Outcome, SeedRun
 from raftd.sim.slots import plan as slots
 from raftd.sim.swarm import Event, Options, Plan, describe
-from raftd.textfile import read_bytes
 
 #: Maximum number of nodes in runs with a mutant. Larger clusters are slower, but do not detect more
 #: mutants.

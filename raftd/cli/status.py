@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, NoReturn
 import click
 import msgspec
 
-from raftd.addresses import format_address
 from raftd.cli.cluster import Cluster, check_reply, cluster_options
 from raftd.cli.output import (
     JsonFormat,
@@ -25,6 +24,7 @@ from raftd.cli.values import parse_endpoint
 from raftd.client.address import DEFAULT_PORT, HostPort
 from raftd.client.connection import Connection, NoReply, printable
 from raftd.client.nodes import find_client_addresses
+from raftd.common.addresses import format_address
 from raftd.errors import RaftdError
 from raftd.limits import MAX_CLOCK_SKEW_MS
 from raftd.wire.client import (

@@ -15,8 +15,8 @@ from raftd.errors import CommandRefused, ConfigError, RaftdError
 from raftd.limits import CERTIFICATE_WARNING_DAYS
 
 if TYPE_CHECKING:
-    from raftd.authority import CertifiedKey
     from raftd.config import Config
+    from raftd.pki.authority import CertifiedKey
 
 _DAYS = click.option(
     "--days", type=click.IntRange(1, 7300), default=365, help="Certificate lifetime in days."
@@ -50,7 +50,8 @@ def init(config: str, directory: Path | None, days: int) -> None:
     Copy ca.pem, crl.pem, node-ID.pem and node-ID.key to each node. Do not keep ca.key on a node,
     because it can be used to impersonate any node.
     """
-    from raftd.authority import (
+    from raftd.config import load
+    from raftd.pki.authority import (
         create_revocation_list,
         new_authority,
         new_client,
@@ -58,7 +59,6 @@ def init(config: str, directory: Path | None, days: int) -> None:
         save,
         write,
     )
-    from raftd.config import load
 
     target = _find_directory(directory, config)
     loaded = load(config)
@@ -124,9 +124,9 @@ def renew(config: str, directory: Path | None, days: int, node: tuple[int, ...])
 
     A client certificate is renewed if it is in the directory with its key and is not revoked.
     """
-    from raftd.authority import find_certificates, new_client, new_node, reusable_key, save
     from raftd.config import find_user, load
-    from raftd.server.certificates import find_uris
+    from raftd.pki.authority import find_certificates, new_client, new_node, reusable_key, save
+    from raftd.pki.certificates import find_uris
 
     directory = _find_directory(directory, config)
     loaded = load(config)
@@ -183,8 +183,8 @@ def client(user: str, config: str, directory: Path | None, days: int, renew: boo
 
     If the cluster has users, the certificate authenticates this user (`raftd user add USER`).
     """
-    from raftd.authority import new_client, reusable_key, save
     from raftd.config import load
+    from raftd.pki.authority import new_client, reusable_key, save
 
     directory = _find_directory(directory, config)
     if not _NAME.fullmatch(user):
@@ -231,8 +231,8 @@ def revoke(certificates: tuple[Path, ...], config: str, directory: Path | None) 
     """
     from cryptography.hazmat.primitives.serialization import Encoding
 
-    from raftd.authority import create_revocation_list, has_signed, read_revocation_lists, write
-    from raftd.server.pem import read_certificates
+    from raftd.pki.authority import create_revocation_list, has_signed, read_revocation_lists, write
+    from raftd.pki.pem import read_certificates
 
     directory = _find_directory(directory, config)
     authority = _read_authority(directory)
@@ -276,11 +276,11 @@ def check(config: str, warn: int) -> None:
     Exit with status 1 if a certificate is invalid or expires soon, or if a node certificate is
     revoked.
     """
-    from raftd.authority import find_certificates
     from raftd.config import find_user, load
-    from raftd.server.certificates import Certificates, find_uris
-    from raftd.server.pem import read_crls
-    from raftd.server.revocations import Revocations, identify
+    from raftd.pki.authority import find_certificates
+    from raftd.pki.certificates import Certificates, find_uris
+    from raftd.pki.pem import read_crls
+    from raftd.pki.revocations import Revocations, identify
 
     is_ok = True
     loaded = load(config)
@@ -345,8 +345,8 @@ def _find_directory(directory: Path | None, config: str) -> Path:
 
 def _read_authority(directory: Path) -> CertifiedKey:
     """Read the CA certificate and key. Raises RaftdError."""
-    from raftd.authority import CertifiedKey, read_key
-    from raftd.server.pem import read_certificates
+    from raftd.pki.authority import CertifiedKey, read_key
+    from raftd.pki.pem import read_certificates
 
     if not (directory / "ca.key").exists():
         raise RaftdError(

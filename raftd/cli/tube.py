@@ -44,7 +44,7 @@ def set_policy(
 
     Example: raftd tube set mail max_attempts=5 'backoff=[10, 60, 600]' dead_letter=mail.dead
     """
-    from raftd.yamlfile import to_yaml
+    from raftd.common.yamlfile import to_yaml
 
     policy = _parse_fields(fields, update)
     current = cluster.client.policy(tube)
@@ -69,7 +69,7 @@ def set_policy(
 
 def _parse_fields(fields: Iterable[str], update: bool) -> dict[str, Any]:
     """Parse arguments of the form FIELD=VALUE. With `update`, a value can be empty."""
-    from raftd.yamlfile import convert_scalars, parse_yaml
+    from raftd.common.yamlfile import convert_scalars, parse_yaml
 
     policy: dict[str, Any] = {}
     removal = "write {}= without a value" if update else "omit the field"
@@ -253,7 +253,7 @@ def _find_policy(cluster: Cluster, tube: str) -> TubePolicy:
 
 def _read_policies(file: str) -> dict[str, Any]:
     """Return the policies in `file`, keyed by tube name. Raises ConfigError or CommandRefused."""
-    from raftd.yamlfile import convert_scalars, read_yaml
+    from raftd.common.yamlfile import convert_scalars, read_yaml
 
     tubes = read_yaml(file)
     if not isinstance(tubes, dict) or not tubes:
@@ -291,7 +291,7 @@ def _check_cycles(documents: dict[str, Any], current: dict[str, Any]) -> None:
 
 def _format_policy(document: Any) -> list[str]:
     """Return a policy in YAML, with a line for each field."""
-    from raftd.yamlfile import to_yaml
+    from raftd.common.yamlfile import to_yaml
 
     if document is None:
         return []
@@ -299,7 +299,7 @@ def _format_policy(document: Any) -> list[str]:
 
 
 def _print_policies(policies: Iterable[TubePolicy]) -> None:
-    from raftd.yamlfile import to_yaml
+    from raftd.common.yamlfile import to_yaml
 
     for policy in policies:
         lines = _format_policy(policy.policy)

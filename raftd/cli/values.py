@@ -11,11 +11,11 @@ from typing import Any, BinaryIO, cast
 import click
 from click.core import ParameterSource
 
-from raftd.addresses import parse_address
 from raftd.client.address import HostPort
 from raftd.client.url import without_secrets
+from raftd.common.addresses import parse_address
+from raftd.common.textfile import UTF16_MARKS, read_all, read_lines
 from raftd.errors import CommandRefused
-from raftd.textfile import UTF16_MARKS, read_all, read_lines
 
 #: The function that implements a command.
 Callback = Callable[..., None]

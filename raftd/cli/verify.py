@@ -8,6 +8,7 @@ from rich.text import Text
 
 from raftd.cli.errors import print_error
 from raftd.cli.output import build_table, create_console, format_size
+from raftd.common.console_width import ensure_width
 from raftd.errors import CorruptionError
 from raftd.storage.filesystem import FileSystem
 from raftd.storage.inspect import (
@@ -19,7 +20,6 @@ from raftd.storage.inspect import (
     read_consistently,
     read_log,
 )
-from raftd.tables import ensure_width
 
 
 def show(fs: FileSystem, directory: str) -> bool:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import os
 
-from raftd.addresses import parse_address
 from raftd.client.url import SCHEME, SECURE_SCHEME, without_secrets
+from raftd.common.addresses import parse_address
 
 HostPort = tuple[str, int]
 

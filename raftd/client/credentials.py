@@ -75,7 +75,7 @@ def parse_credentials(url: str) -> CredentialFiles:
 
 def _read_secret(parameter: str, path: str) -> str:
     """Return the secret in the first line of a file. Raises ValueError."""
-    from raftd.textfile import read_first_line  # rarely needed
+    from raftd.common.textfile import read_first_line  # rarely needed
 
     try:
         secret = read_first_line(path).strip()

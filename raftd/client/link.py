@@ -6,10 +6,10 @@ import logging
 from collections.abc import Iterator
 from random import Random
 
-from raftd.addresses import format_address
 from raftd.client.address import HostPort
 from raftd.client.nodes import Nodes
 from raftd.client.retry import Retry
+from raftd.common.addresses import format_address
 from raftd.errors import FrameError
 from raftd.wire import client as w
 from raftd.wire.frames import FrameDecoder

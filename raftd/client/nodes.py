@@ -7,8 +7,8 @@ from math import inf
 from random import Random
 from typing import NamedTuple
 
-from raftd.addresses import is_loopback, parse_ip
 from raftd.client.address import HostPort
+from raftd.common.addresses import is_loopback, parse_ip
 from raftd.wire.client import Members
 
 #: Seconds for which a connection attempt waits for a name lookup. After that, it uses the result

@@ -21,7 +21,6 @@ from typing import Any
 
 import msgspec
 
-from raftd.addresses import format_address
 from raftd.client.address import HostPort
 from raftd.client.credentials import NO_CREDENTIALS, Credentials
 from raftd.client.errors import (
@@ -36,6 +35,7 @@ from raftd.client.errors import (
 from raftd.client.link import Link
 from raftd.client.nodes import Nodes, Target
 from raftd.client.retry import Retry
+from raftd.common.addresses import format_address
 from raftd.errors import FrameError, RaftdError, UnknownUser
 from raftd.jobs import operations
 from raftd.jobs import replies as r

@@ -12,7 +12,6 @@ from math import inf
 from queue import Empty, SimpleQueue
 from typing import Any, Self
 
-from raftd.addresses import format_address
 from raftd.client.address import HostPort
 from raftd.client.calls import Call, T
 from raftd.client.core import END_TIMEOUT_S
@@ -21,6 +20,7 @@ from raftd.client.polling import READ, WRITE, wait_until_ready
 from raftd.client.reservations import Reservation, Subscription
 from raftd.client.retry import Retry
 from raftd.client.tls import SecureSocket, describe_connection_error
+from raftd.common.addresses import format_address
 
 _RECV_BYTES = 256 << 10
 #: Minimum time in seconds that the thread waits for I/O, even if a tick is due.

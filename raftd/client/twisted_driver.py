@@ -18,7 +18,7 @@ from raftd.client.loop_driver import CONNECT_TIMEOUT_S, Cancellable, LoopDriver
 from raftd.client.reservations import Reservation, Subscription
 from raftd.client.retry import Retry
 from raftd.client.tls import TlsFiles
-from raftd.textfile import read_bytes
+from raftd.common.textfile import read_bytes
 
 
 def start(coroutine: Coroutine[Any, Any, T]) -> Deferred[T]:

@@ -107,7 +107,7 @@ class Login(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkno
 
 
 class Password(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
-    """A password's scrypt digest and salt (`raftd/passwords.py`)."""
+    """A password's scrypt digest and salt (`raftd/common/passwords.py`)."""
 
     salt: bytes
     digest: bytes

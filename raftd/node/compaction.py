@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from math import inf
 
+from raftd.common.note import Note
 from raftd.jobs.dump import dump
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.snapshot import Loader
@@ -25,7 +26,6 @@ from raftd.node.backups import Backups, OnBackup
 from raftd.node.disk_space import DiskSpace
 from raftd.node.idle import IdleCheck
 from raftd.node.state import NodeState
-from raftd.note import Note
 from raftd.raft.messages import Entry, InstallSnapshot, Snapshot
 from raftd.raft.ready import ChunkFetch, EntriesFetch
 from raftd.storage.snapshots import Meta

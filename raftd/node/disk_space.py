@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from raftd.note import Note
+from raftd.common.note import Note
 
 #: Disk space is sufficient again when this multiple of the required space is free. The margin
 #: prevents flapping.

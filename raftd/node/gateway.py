@@ -17,7 +17,7 @@ from itertools import islice
 from math import inf
 from typing import NamedTuple
 
-from raftd.histogram import COUNTS, LATENCIES, Histogram
+from raftd.common.histogram import COUNTS, LATENCIES, Histogram
 from raftd.jobs import operations
 from raftd.jobs.budget import ABANDON_SESSION_STEPS, BASE_COST_COMMANDS, Costs, StepBudget
 from raftd.jobs.commands import (

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 
+from raftd.common.note import Note
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.snapshot import check_level
 from raftd.node.environment import Observer
 from raftd.node.state import NodeState
-from raftd.note import Note
 from raftd.raft.membership import decode
 from raftd.raft.messages import Entry, EntryKind
 

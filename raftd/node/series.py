@@ -12,7 +12,7 @@ from heapq import nsmallest
 from math import isnan
 from typing import NamedTuple
 
-from raftd.histogram import Histogram, quantile
+from raftd.common.histogram import Histogram, quantile
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import Tube
 from raftd.node.job_events import JobEventBuffer

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from random import Random
 
+from raftd.common.histogram import Histogram
 from raftd.errors import CorruptionError
-from raftd.histogram import Histogram
 from raftd.jobs.budget import LoopBudgets
 from raftd.jobs.commands import ACCESS_LEVEL, CLIENTS_LEVEL
 from raftd.jobs.machine import StateMachine

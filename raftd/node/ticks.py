@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from raftd.histogram import LATENCIES, Histogram
+from raftd.common.histogram import LATENCIES, Histogram
+from raftd.common.note import Note
 from raftd.limits import TICK_MS
 from raftd.node.environment import Environment
 from raftd.node.wall_clock import SystemClocks
-from raftd.note import Note
 from raftd.raft.core import Raft
 
 #: Pauses longer than this many seconds are logged.

@@ -14,7 +14,7 @@ from collections.abc import Iterable
 import msgspec
 from msgspec.structs import replace
 
-from raftd.addresses import format_address
+from raftd.common.addresses import format_address
 from raftd.errors import UNDECODABLE
 from raftd.raft.messages import Configuration, Entry, EntryKind, MemberAddress
 from raftd.raft.outcomes import Outcome, Refused

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from raftd.addresses import SLOTS
+from raftd.common.addresses import SLOTS
 from raftd.jobs.commands import LogIn
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.operations import Replay

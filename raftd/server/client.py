@@ -10,7 +10,7 @@ from twisted.internet.defer import Deferred
 from twisted.internet.protocol import connectionDone
 from twisted.python.failure import Failure
 
-from raftd.addresses import is_loopback
+from raftd.common.addresses import is_loopback
 from raftd.errors import FrameError
 from raftd.jobs import commands as c
 from raftd.jobs import operations

@@ -11,7 +11,7 @@ from twisted.internet.protocol import connectionDone
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from raftd.addresses import format_address
+from raftd.common.addresses import format_address
 from raftd.errors import FrameError
 from raftd.jobs import replies as r
 from raftd.jobs.rights import Login

@@ -14,11 +14,11 @@ from typing import NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
-from raftd.addresses import format_address, is_loopback, parse_ip
 from raftd.client.address import HostPort
 from raftd.client.connection import Connection, NoReply
 from raftd.client.credentials import CredentialFiles
 from raftd.client.tls import TlsFiles
+from raftd.common.addresses import format_address, is_loopback, parse_ip
 from raftd.config import Config, NodeAddress, TlsMode
 from raftd.errors import ConfigError, RaftdError
 from raftd.raft.messages import Configuration

@@ -28,7 +28,7 @@ from twisted.logger import (
 from twisted.python.logfile import LogFile
 from zope.interface import directlyProvides
 
-from raftd.passwords import redact_tokens
+from raftd.common.passwords import redact_tokens
 from raftd.server.systemd import is_journal
 
 _RESERVED_FIELDS = ("time", "level", "system", "message")

@@ -14,7 +14,7 @@ from typing import Any, Protocol
 
 from twisted.logger import Logger
 
-from raftd.addresses import is_loopback
+from raftd.common.addresses import is_loopback
 from raftd.limits import (
     LOGIN_TIMEOUT_S,
     MAX_DESCRIPTORS,

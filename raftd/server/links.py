@@ -10,7 +10,7 @@ from twisted.application import service
 from twisted.internet import defer
 from twisted.logger import Logger
 
-from raftd.addresses import format_address
+from raftd.common.addresses import format_address
 from raftd.node.config import NodeConfig
 from raftd.node.dialling import find_peers_to_dial
 from raftd.raft.messages import Configuration, MemberAddress

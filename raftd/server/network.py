@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 from twisted.application import internet, service
 from twisted.internet.endpoints import HostnameEndpoint
 
-from raftd.addresses import is_loopback
+from raftd.common.addresses import is_loopback
 from raftd.config import Config, TlsMode, is_node
 from raftd.errors import ConfigError
 from raftd.limits import CERTIFICATE_CHECK_S, HANGUP_CHECK_S
@@ -18,7 +18,7 @@ from raftd.server.sockets import is_secure, remove_stale_socket
 from raftd.server.timers import repeat
 
 if TYPE_CHECKING:
-    from raftd.server.certificates import Certificates
+    from raftd.pki.certificates import Certificates
 
 
 def listen_tcp(reactor: Any, interface: str, port: int, factory: Any) -> service.Service:
@@ -36,7 +36,7 @@ def load_certificates(config: Config, node: int) -> Certificates | None:
     """Return the node's certificates, or None without TLS. Raises ConfigError."""
     if config.tls is None:
         return None
-    from raftd.server.certificates import Certificates  # nodes without TLS need no OpenSSL
+    from raftd.pki.certificates import Certificates  # nodes without TLS need no OpenSSL
 
     slot = config.find_slot(node)
     try:

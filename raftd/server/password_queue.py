@@ -13,6 +13,7 @@ from twisted.internet.threads import deferToThreadPool
 from twisted.logger import Logger
 from twisted.python.threadpool import ThreadPool
 
+from raftd.common.passwords import MAX_PASSWORD_BYTES, hash_password
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.rights import Login
 from raftd.limits import (
@@ -22,7 +23,6 @@ from raftd.limits import (
     PASSWORD_TIMEOUT_S,
     SALT_BYTES,
 )
-from raftd.passwords import MAX_PASSWORD_BYTES, hash_password
 from raftd.server.login_failures import Failures, failure_keys
 from raftd.server.sockets import source_key
 from raftd.wire.checks import is_user_name

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from twisted.logger import Logger
 
-from raftd.note import Note
+from raftd.common.note import Note
 from raftd.raft.messages import Configuration
 from raftd.raft.ready import Role, RoleChange
 from raftd.server.stats import Counters

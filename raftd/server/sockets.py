@@ -11,7 +11,7 @@ from typing import Any
 
 from twisted.internet import tcp
 
-from raftd.addresses import parse_ip
+from raftd.common.addresses import parse_ip
 from raftd.limits import PEER_TCP_TIMEOUT_MS
 
 #: Keepalive settings with which the kernel closes an idle connection to a failed host after 15 s.

@@ -18,7 +18,7 @@ from raftd.wire.client import Status
 from raftd.wire.peer import PeerStatusReply
 
 if TYPE_CHECKING:
-    from raftd.server.certificates import Certificates
+    from raftd.pki.certificates import Certificates
     from raftd.server.limiter import ConnectionLimiter
     from raftd.server.peer import PeerTransport
 

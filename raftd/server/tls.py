@@ -20,7 +20,7 @@ from zope.interface import implementer
 
 from raftd.config import TlsMode
 from raftd.limits import HELLO_TIMEOUT_S, MAX_HANDSHAKES, MAX_PEER_HANDSHAKES
-from raftd.server.certificates import find_common_name, find_uris
+from raftd.pki.certificates import find_common_name, find_uris
 from raftd.server.limiter import ConnectionLimiter
 from raftd.server.sockets import is_tls_handshake
 

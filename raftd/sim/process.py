@@ -17,6 +17,7 @@ from functools import partial
 from random import Random
 from typing import Any
 
+from raftd.common.note import Note
 from raftd.errors import CorruptionError
 from raftd.jobs.budget import Costs
 from raftd.limits import TICK_MS
@@ -24,7 +25,6 @@ from raftd.node.config import NodeConfig
 from raftd.node.environment import Environment
 from raftd.node.loop import Node
 from raftd.node.wall_clock import BootClock
-from raftd.note import Note
 from raftd.raft.messages import Configuration
 from raftd.raft.ready import Persist, Role, RoleChange
 from raftd.sim.disk import Disk, Interrupted

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from raftd.common.note import Note
 from raftd.errors import ADVICE, CorruptionError, Retired, StorageError
-from raftd.note import Note
 from raftd.raft.membership import Membership, format_nodes
 from raftd.raft.messages import Configuration, Entry
 from raftd.raft.ready import Base

@@ -12,7 +12,7 @@ from __future__ import annotations
 from contextlib import suppress
 from random import Random
 
-from raftd.addresses import SLOTS
+from raftd.common.addresses import SLOTS
 from raftd.errors import ADVICE, CorruptionError, StorageError
 from raftd.storage.filesystem import FileSystem, RealFileSystem
 from raftd.storage.records import new_id

@@ -14,10 +14,10 @@ from typing import Any, NamedTuple, Protocol
 
 from msgspec.structs import replace
 
+from raftd.common.histogram import LATENCIES, Histogram
+from raftd.common.note import Note
 from raftd.errors import ADVICE, CorruptionError
-from raftd.histogram import LATENCIES, Histogram
 from raftd.limits import LIMITS, Limits
-from raftd.note import Note
 from raftd.raft.messages import Entry, Snapshot, total_bytes
 from raftd.raft.ready import NO_BASE, Base, Persist
 from raftd.storage.filesystem import FileSystem

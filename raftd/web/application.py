@@ -8,7 +8,7 @@ from typing import Any
 
 from twisted.application import service
 
-from raftd.addresses import format_address
+from raftd.common.addresses import format_address
 from raftd.config import Config
 from raftd.errors import ConfigError
 from raftd.node.loop import Node

@@ -10,7 +10,7 @@ from hashlib import sha256
 from importlib.resources import files
 from typing import NamedTuple
 
-from raftd.addresses import format_address
+from raftd.common.addresses import format_address
 from raftd.config import Config, Dashboard, TlsMode
 from raftd.web.origin import host_name
 from raftd.web.site import HttpRequest

@@ -21,7 +21,7 @@ from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
 import raftd
-from raftd.histogram import Histogram
+from raftd.common.histogram import Histogram
 from raftd.jobs.model import Job
 from raftd.node.loop import Node
 from raftd.node.outcomes import MAX_METRIC_TUBES

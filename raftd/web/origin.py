@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 
 import idna
 
-from raftd.addresses import parse_address
+from raftd.common.addresses import parse_address
 
 #: A request that has none of these headers passes all checks in this module.
 BROWSER_HEADERS = frozenset({"sec-fetch-site", "origin", "referer", "accept-language"})

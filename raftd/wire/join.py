@@ -10,7 +10,7 @@ from typing import Annotated
 
 import msgspec
 
-from raftd.addresses import SLOTS
+from raftd.common.addresses import SLOTS
 from raftd.errors import UNDECODABLE, FrameError
 from raftd.raft.messages import MemberAddress
 from raftd.wire.frames import frame

@@ -6,13 +6,13 @@ from typing import Any
 
 import pytest
 
-from raftd.authority import new_client, save
 from raftd.bench.local import wait_for
 from raftd.client.connection import Connection
+from raftd.common.passwords import hash_password
 from raftd.jobs import replies as r
 from raftd.jobs import rights as g
 from raftd.jobs.rights import ALL_TUBES, Grant, Right
-from raftd.passwords import hash_password
+from raftd.pki.authority import new_client, save
 from raftd.wire import client as w
 from tests.browser.test_dashboard import confirm, press, wait_for_message, wait_for_tile
 from tests.processes.secure import SecureCluster

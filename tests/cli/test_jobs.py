@@ -12,10 +12,10 @@ import pytest
 import yaml
 from click.testing import CliRunner
 
-from raftd import signals
 from raftd.bench.local import LocalCluster, free_ports
 from raftd.cli.main import main
 from raftd.client import Client
+from raftd.common import exit_signals
 from tests import forks
 from tests.cli.test_commands import run
 from tests.client.test_clients import url
@@ -212,7 +212,7 @@ def test_kick_all_does_not_kick_delayed_jobs_after_another_client_kicked_the_bur
 
     monkeypatch.setattr(Client, "kick", kick_with_another_client)
     # do not change the signal handlers of the test process
-    monkeypatch.setattr(signals, "exit_on_signals", lambda: None)
+    monkeypatch.setattr(exit_signals, "exit_on_signals", lambda: None)
     result = CliRunner().invoke(main, ["kick", tube, "--all", "--url", url(cluster)])
     assert result.exit_code == 0
     assert 0 < int(result.stdout) < 1_100  # one log entry kicks a limited number of jobs
@@ -551,7 +551,7 @@ def test_put_does_not_read_a_body_from_a_terminal(raftd, tmp_path: Path):
 
 
 def test_timeout_limits_a_reserve_in_a_terminal(raftd, tube, monkeypatch, capsys):
-    monkeypatch.setattr(signals, "exit_on_signals", lambda: None)
+    monkeypatch.setattr(exit_signals, "exit_on_signals", lambda: None)
     monkeypatch.setattr("sys.stdout.isatty", lambda: True)
     raftd("put", tube, "late", "--delay", 20)
     with pytest.raises(SystemExit, match="1"):

@@ -8,14 +8,14 @@ from types import SimpleNamespace
 import pytest
 from click.testing import CliRunner
 
-from raftd import signals
 from raftd.cli.cluster import Cluster
 from raftd.cli.main import main
 from raftd.cli.values import read_secret
+from raftd.common import exit_signals
+from raftd.common.passwords import hash_token, new_token
 from raftd.errors import CommandRefused, NoReply
 from raftd.jobs.replies import AccessRefused
 from raftd.jobs.rights import AddToken
-from raftd.passwords import hash_token, new_token
 from raftd.raft.outcomes import Outcome
 from raftd.wire.client import Failed, UsersFound, WhoAmIRequest
 
@@ -52,7 +52,7 @@ def test_error_contains_the_name_of_an_existing_file(tmp_path):
     ],
 )
 def test_password_that_clients_could_not_use_is_rejected(password, problem, tmp_path, monkeypatch):
-    monkeypatch.setattr(signals, "exit_on_signals", lambda: None)
+    monkeypatch.setattr(exit_signals, "exit_on_signals", lambda: None)
     monkeypatch.setattr(Cluster, "connect", lambda *_: pytest.fail("the password was accepted"))
     path = tmp_path / "password"
     path.write_bytes(password if isinstance(password, bytes) else password.encode())
@@ -63,7 +63,7 @@ def test_password_that_clients_could_not_use_is_rejected(password, problem, tmp_
 
 def test_error_does_not_contain_a_token_given_as_user_name(monkeypatch):
     token = new_token()
-    monkeypatch.setattr(signals, "exit_on_signals", lambda: None)
+    monkeypatch.setattr(exit_signals, "exit_on_signals", lambda: None)
     monkeypatch.setattr(Cluster, "request", lambda *_: AccessRefused(reason="no-user", user=token))
     done = CliRunner().invoke(main, ["token", "revoke", "--force", token])
     assert done.output == "raftd: user raftd-[redacted] does not exist\n"
@@ -72,7 +72,7 @@ def test_error_does_not_contain_a_token_given_as_user_name(monkeypatch):
 @pytest.fixture(params=["init root", "token create root"])
 def issue_token(request, monkeypatch):
     """Return a function that runs a failing command, and returns its output and the sent hashes."""
-    monkeypatch.setattr(signals, "exit_on_signals", lambda: None)
+    monkeypatch.setattr(exit_signals, "exit_on_signals", lambda: None)
 
     def run(reply, *options):
         digests = []

@@ -9,12 +9,12 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from raftd import signals
 from raftd.cli.cluster import Cluster
 from raftd.cli.log import format_time as format_log_time
 from raftd.cli.main import main
 from raftd.cli.schedule import add
 from raftd.cli.times import format_time, parse_time
+from raftd.common import exit_signals
 
 
 @pytest.fixture(autouse=True)
@@ -79,7 +79,7 @@ def test_invalid_time_is_rejected_with_its_value(text):
 def test_time_after_the_year_9999_is_handled(monkeypatch):
     monkeypatch.setenv("TZ", "America/New_York")
     time.tzset()
-    monkeypatch.setattr(signals, "exit_on_signals", lambda: None)
+    monkeypatch.setattr(exit_signals, "exit_on_signals", lambda: None)
     monkeypatch.setattr(Cluster, "connect", lambda *_: pytest.fail("the time was accepted"))
     done = CliRunner().invoke(main, ["put", "t", "x", "--run-at", "9999-12-31 23:59"])
     assert (done.exit_code, type(done.exception)) == (2, SystemExit)

@@ -15,11 +15,11 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from raftd.authority import CertifiedKey, new_authority, new_node, read_key, save
 from raftd.cli.main import main
 from raftd.client.tls import parse_tls_files
-from raftd.server.certificates import find_uris
-from raftd.server.pem import read_certificates, read_crls
+from raftd.pki.authority import CertifiedKey, new_authority, new_node, read_key, save
+from raftd.pki.certificates import find_uris
+from raftd.pki.pem import read_certificates, read_crls
 
 # Removed functions of pyOpenSSL or cryptography would break TLS with a later version.
 pytestmark = pytest.mark.filterwarnings("error::DeprecationWarning")
@@ -87,8 +87,12 @@ def test_uris_are_valid_for_go(directory, monkeypatch, cluster):
     (directory / "c.yaml").write_text(config)
     older = f"raftd://{quote(cluster, safe='')}"
     with monkeypatch.context() as patched:
-        patched.setattr("raftd.authority.node_uri", lambda cluster, node: f"{older}/node/{node}")
-        patched.setattr("raftd.authority.user_uri", lambda cluster, user: f"{older}/user/{user}")
+        patched.setattr(
+            "raftd.pki.authority.node_uri", lambda cluster, node: f"{older}/node/{node}"
+        )
+        patched.setattr(
+            "raftd.pki.authority.user_uri", lambda cluster, user: f"{older}/user/{user}"
+        )
         assert run_tls("init -c c.yaml").exit_code == 0
     assert run_tls("check -c c.yaml").exit_code == 0, "certificates with the older URI stay valid"
     assert "operator.pem" in run_tls("renew -c c.yaml").output

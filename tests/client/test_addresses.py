@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from raftd.addresses import format_address, parse_address
 from raftd.cli.values import parse_endpoint
 from raftd.client.address import parse_addresses
+from raftd.common.addresses import format_address, parse_address
 from raftd.config import check
 from raftd.web.dashboard import find_dashboard_origins
 

@@ -6,12 +6,12 @@ from typing import Any
 
 import pytest
 
+from raftd.common.passwords import hash_token
 from raftd.jobs import commands as c
 from raftd.jobs import operations
 from raftd.jobs import replies as r
 from raftd.jobs import rights as g
 from raftd.jobs.rights import ALL_TUBES, Grant, Login, Right
-from raftd.passwords import hash_token
 from raftd.server.stats import Counters
 from raftd.wire import client as w
 from tests.server.calls import FakeCall, begin, router_of

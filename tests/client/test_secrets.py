@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 from click.testing import CliRunner
 
-from raftd import signals
 from raftd.cli.main import main
 from raftd.client.address import parse_addresses
 from raftd.client.credentials import parse_credentials
 from raftd.client.tls import parse_tls_files
+from raftd.common import exit_signals
 
 SECRET = "dGhlIHRva2Vu"
 
@@ -48,7 +48,7 @@ def test_error_contains_the_name_of_an_existing_file(tmp_path):
 
 
 def test_password_instead_of_a_file(monkeypatch):
-    monkeypatch.setattr(signals, "exit_on_signals", lambda: None)
+    monkeypatch.setattr(exit_signals, "exit_on_signals", lambda: None)
     arguments = ["user", "passwd", "eve", "--password-file", SECRET]
     done = CliRunner().invoke(main, arguments)
     assert done.exit_code == 1

@@ -13,11 +13,11 @@ import pytest
 from twisted.internet.protocol import Factory, Protocol
 from twisted.internet.testing import StringTransport
 
-from raftd.authority import new_authority, new_client, new_node, save
 from raftd.bench.local import wait_for
 from raftd.client.address import parse_addresses
 from raftd.client.tls import SecureSocket, TlsFiles, parse_tls_files, tunnel
 from raftd.client.twisted_driver import build_tls_wrapper
+from raftd.pki.authority import new_authority, new_client, new_node, save
 
 
 @pytest.fixture(scope="module")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from raftd.note import Note
+from raftd.common.note import Note
 from raftd.raft.messages import Configuration
 from raftd.raft.ready import Role, RoleChange
 from raftd.server.reporter import EventReporter

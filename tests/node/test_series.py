@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftd.histogram import LATENCIES, Histogram, quantile
+from raftd.common.histogram import LATENCIES, Histogram, quantile
 from raftd.jobs import commands as c
 from raftd.jobs import operations
 from raftd.jobs.machine import StateMachine

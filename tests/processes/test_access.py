@@ -21,7 +21,6 @@ import greenstalk
 import pytest
 from click.testing import CliRunner, Result
 
-from raftd.authority import new_client, save
 from raftd.bench.local import free_ports, wait_for
 from raftd.cli.main import main
 from raftd.client import AsyncClient, Client
@@ -30,12 +29,13 @@ from raftd.client.connection import NotAuthorized as ConnectionNotAuthorized
 from raftd.client.credentials import CredentialFiles
 from raftd.client.errors import NotAuthorized, OverQuota
 from raftd.client.tls import TlsFiles
+from raftd.common.passwords import hash_password, hash_token, new_token
 from raftd.config import Config, NodeAddress
 from raftd.errors import ConfigError
 from raftd.jobs import replies as r
 from raftd.jobs import rights as g
 from raftd.jobs.rights import Grant, Right
-from raftd.passwords import hash_password, hash_token, new_token
+from raftd.pki.authority import new_client, save
 from raftd.server.join import join
 from raftd.wire import client as w
 from tests.processes.harness import LineClient, ProcessCluster

@@ -22,6 +22,7 @@ from raftd.bench.local import wait_for
 from raftd.client import Client
 from raftd.client.connection import Connection, NotAuthorized
 from raftd.client.credentials import CredentialFiles
+from raftd.common.passwords import hash_token
 from raftd.config import Dashboard
 from raftd.errors import UnknownUser
 from raftd.jobs import operations
@@ -30,7 +31,6 @@ from raftd.jobs import rights as g
 from raftd.jobs.policy import Policy, PolicyChange
 from raftd.jobs.rights import Grant, Right
 from raftd.limits import SESSION_TOKEN_BYTES
-from raftd.passwords import hash_token
 from raftd.server import client as client_listener
 from raftd.server import line
 from raftd.web.routes import Route

@@ -16,13 +16,14 @@ from click.testing import CliRunner
 from twisted.internet import reactor
 from twisted.internet.threads import deferToThread
 
-from raftd import config, signals
+from raftd import config
 from raftd.bench.local import free_ports, wait_for
 from raftd.cli import archive
 from raftd.cli.main import main
+from raftd.common import exit_signals
+from raftd.daemon.service import RaftdService
 from raftd.jobs.snapshot import load
 from raftd.raft.messages import MemberAddress
-from raftd.service import RaftdService
 from raftd.storage.filesystem import RealFileSystem
 from raftd.storage.snapshots import SnapshotReader
 from raftd.wire import client as w
@@ -174,7 +175,7 @@ class Version:
 
 @pytest.fixture(params=RELEASED)
 def version(request, tmp_path, monkeypatch):
-    monkeypatch.setattr(signals, "exit_on_signals", lambda: None)  # only the main thread can
+    monkeypatch.setattr(exit_signals, "exit_on_signals", lambda: None)  # only the main thread can
     return Version(request.param, tmp_path)
 
 

@@ -9,11 +9,11 @@ from twisted.internet.address import IPv4Address
 from twisted.internet.task import Clock
 from twisted.internet.testing import StringTransport
 
+from raftd.common.passwords import hash_token
 from raftd.jobs import commands as c
 from raftd.jobs import replies as r
 from raftd.jobs import rights as g
 from raftd.jobs.rights import ALL_TUBES, Grant, Login, Right
-from raftd.passwords import hash_token
 from raftd.server.authentication import Authentication
 from raftd.server.client import ClientServerFactory
 from raftd.server.limiter import ConnectionLimiter

@@ -8,6 +8,7 @@ import pytest
 from twisted.internet.task import Clock
 
 from raftd.client.link import _HELLO_TIMEOUT_S as HELLO_S
+from raftd.common.passwords import TOKEN_PREFIX, hash_password, hash_token, new_token
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.rights import Login
 from raftd.limits import (
@@ -18,7 +19,6 @@ from raftd.limits import (
     MAX_QUEUED_ADDRESSES,
     PASSWORD_TIMEOUT_S,
 )
-from raftd.passwords import TOKEN_PREFIX, hash_password, hash_token, new_token
 from raftd.server.authentication import Authentication
 from raftd.server.login_failures import Failures
 from raftd.server.password_queue import PasswordQueue

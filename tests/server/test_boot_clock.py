@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 
-from raftd.service import boot_clock
+from raftd.daemon.service import boot_clock
 
 
 def test_boot_clock_has_same_id_until_reboot():

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from raftd import authority
 from raftd.config import Tls
 from raftd.errors import RaftdError
-from raftd.server import pem
-from raftd.server.certificates import Certificates
+from raftd.pki import authority, pem
+from raftd.pki.certificates import Certificates
 
 
 def create_files(directory, cluster):

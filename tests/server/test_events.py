@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from raftd.common.note import Note
 from raftd.jobs import commands as c
 from raftd.jobs import operations
-from raftd.note import Note
 from raftd.raft.messages import AppendEntries
 from raftd.server.reporter import EventReporter
 from raftd.server.stats import Counters

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from raftd.common.passwords import hash_token
 from raftd.jobs import operations
 from raftd.jobs import rights as g
 from raftd.jobs.rights import ALL_TUBES, Grant, Right
 from raftd.node.loop import Node
-from raftd.passwords import hash_token
 from raftd.server.authentication import LOGIN_CHECK_S
 from raftd.wire import client as w
 from raftd.wire.client import OperationRequest

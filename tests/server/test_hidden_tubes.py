@@ -6,13 +6,13 @@ from typing import Any
 
 import pytest
 
+from raftd.common.passwords import hash_token
 from raftd.jobs import operations
 from raftd.jobs import replies as r
 from raftd.jobs import rights as g
 from raftd.jobs.operations import Selection
 from raftd.jobs.policy import Policy, PolicyChange
 from raftd.jobs.rights import Grant, Right
-from raftd.passwords import hash_token
 from raftd.wire import client as w
 from tests.server.harness import (
     Listener,

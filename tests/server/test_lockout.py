@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 from click.testing import CliRunner
 
-from raftd import signals
 from raftd.cli.cluster import Cluster, check_reply
 from raftd.cli.main import main
+from raftd.common import exit_signals
+from raftd.common.passwords import hash_token
 from raftd.jobs import replies as r
 from raftd.jobs import rights as g
-from raftd.passwords import hash_token
 from raftd.server.authentication import Authentication
 from raftd.wire import client as w
 from tests.server.harness import Listeners, decode_responses, make_users
@@ -52,7 +52,7 @@ class Operator:
         self.client.send(w.encode_hello(w.SessionHello("sim", b"", token=token)), 200)
         assert self.change(*DEPUTY) == r.AccessChanged()
         self._url = "raftds://node" if is_secure else "raftd://node"
-        monkeypatch.setattr(signals, "exit_on_signals", lambda: None)
+        monkeypatch.setattr(exit_signals, "exit_on_signals", lambda: None)
         monkeypatch.setattr(
             Cluster,
             "request",

@@ -12,7 +12,7 @@ from twisted.python.reflect import namedAny
 from twisted.python.syslog import SyslogObserver
 
 from raftd.bench.local import LocalCluster, wait_for
-from raftd.passwords import new_token
+from raftd.common.passwords import new_token
 from raftd.server.jsonlog import as_json, as_text
 from raftd.tap import Options
 

@@ -10,6 +10,7 @@ from twisted.internet.address import IPv4Address
 from twisted.internet.task import Clock
 from twisted.logger import LogLevel, capturedLogs, formatEvent
 
+from raftd.common.passwords import hash_token
 from raftd.jobs import operations, transitions
 from raftd.jobs import replies as r
 from raftd.jobs import rights as g
@@ -21,7 +22,6 @@ from raftd.limits import (
     MAX_REFUSAL_SOURCES,
     REFUSAL_LOG_PERIOD_S,
 )
-from raftd.passwords import hash_token
 from raftd.server.limiter import RefusalLog
 from raftd.server.peer import PeerTransport
 from raftd.wire import client as w

@@ -14,13 +14,20 @@ from twisted.internet.protocol import Factory, Protocol
 from twisted.internet.task import deferLater
 
 from raftd import config
-from raftd.authority import create_revocation_list, new_authority, new_client, new_node, save, write
 from raftd.bench.local import free_ports
 from raftd.client.deferred import TwistedClient
 from raftd.client.errors import Unreachable
 from raftd.client.tls import TlsFiles
 from raftd.client.twisted_driver import build_tls_wrapper
-from raftd.service import RaftdService
+from raftd.daemon.service import RaftdService
+from raftd.pki.authority import (
+    create_revocation_list,
+    new_authority,
+    new_client,
+    new_node,
+    save,
+    write,
+)
 
 pytestmark = pytest.mark.slow
 LISTENERS = ("peer", "line", "client", "http")

@@ -21,7 +21,9 @@ from twisted.internet.task import Clock
 from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase
 
-from raftd.authority import (
+from raftd.config import Tls, TlsMode
+from raftd.limits import HELLO_TIMEOUT_S, MAX_HANDSHAKES, MAX_PEER_HANDSHAKES
+from raftd.pki.authority import (
     create_revocation_list,
     new_authority,
     new_client,
@@ -30,9 +32,7 @@ from raftd.authority import (
     save,
     write,
 )
-from raftd.config import Tls, TlsMode
-from raftd.limits import HELLO_TIMEOUT_S, MAX_HANDSHAKES, MAX_PEER_HANDSHAKES
-from raftd.server.certificates import Certificates
+from raftd.pki.certificates import Certificates
 from raftd.server.limiter import ConnectionLimiter
 from raftd.server.tls import SecureListener, find_remote_uris
 from tests.server.harness import MemoryTransport

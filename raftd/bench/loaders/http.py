@@ -7,8 +7,8 @@ from collections import deque
 
 import msgspec
 
-from raftd.addresses import format_address
 from raftd.bench.loaders.connection import Connection, unexpected_reply
+from raftd.common.addresses import format_address
 
 _CONTENT_LENGTH = re.compile(rb"\r\ncontent-length: *(\d+)", re.IGNORECASE)
 _RESERVE_TIMEOUT_S = 30

@@ -9,12 +9,12 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 from urllib.request import HTTPSHandler, ProxyHandler, build_opener
 
-from raftd.addresses import format_address
 from raftd.bench.load import Protocol
 from raftd.bench.loaders.beanstalkd import BeanstalkdConnection
 from raftd.bench.local import LocalCluster
 from raftd.bench.rounds import Counts
 from raftd.bench.servers.base import Server
+from raftd.common.addresses import format_address
 
 _TIMEOUT_S = 5.0
 _METRIC = re.compile(rb"^raftd_(turns_total|fsync_seconds_count) (\S+)$", re.MULTILINE)

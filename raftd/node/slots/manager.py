@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from raftd.addresses import SLOTS
+from raftd.common.addresses import SLOTS
+from raftd.common.note import Note
 from raftd.node.loop import Node
 from raftd.node.slots.changes import change_membership
 from raftd.node.slots.requests import Replies, SlotConfig, SlotNetwork, check_request, request_all
-from raftd.note import Note
 from raftd.raft.core import Raft
 from raftd.raft.messages import AddMember, Configuration, RemoveMember
 from raftd.raft.outcomes import AdminResult

@@ -8,6 +8,7 @@ from random import Random
 
 from msgspec import structs
 
+from raftd.common.note import Note
 from raftd.limits import UNTRUSTED_TEXT_CHARACTERS
 from raftd.node.slots.requests import (
     Lookup,
@@ -17,7 +18,6 @@ from raftd.node.slots.requests import (
     check_request,
     request_all,
 )
-from raftd.note import Note
 from raftd.storage.slots import SlotDirectories
 from raftd.storage.vote import Identity
 from raftd.wire.join import Admitted, Declined, Empty, JoinReply, JoinRequest

@@ -8,11 +8,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from raftd.addresses import SLOTS
+from raftd.common.addresses import SLOTS
+from raftd.common.note import Note
 from raftd.node.loop import Node
 from raftd.node.slots.changes import change_membership
 from raftd.node.slots.requests import Lookup, SlotConfig, SlotNetwork
-from raftd.note import Note
 from raftd.raft.messages import RemoveMember
 from raftd.raft.outcomes import AdminResult
 

@@ -1,4 +1,4 @@
-"""A machine in a slot. Like `raftd/process.py`, it runs a newcomer and then a node."""
+"""A machine in a slot. Like `raftd/daemon/process.py`, it runs a newcomer and then a node."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from functools import partial
 from random import Random
 from typing import Protocol
 
+from raftd.common.note import Note
 from raftd.node.slots.manager import POLL_S, OnReply, SlotManager, supersedes_predecessors
 from raftd.node.slots.newcomer import RETRY_S, Newcomer
 from raftd.node.slots.requests import Lookup, SlotConfig
 from raftd.node.slots.scale_down import ScaleDown
-from raftd.note import Note
 from raftd.sim.disk import Disk, Interrupted
 from raftd.sim.process import Process
 from raftd.sim.scheduler import US_PER_MS, Scheduler

@@ -7,7 +7,7 @@ from random import Random
 
 import msgspec
 
-from raftd.addresses import SLOTS
+from raftd.common.addresses import SLOTS
 from raftd.errors import Retired
 from raftd.jobs.budget import COSTS
 from raftd.jobs.commands import Put, Settings

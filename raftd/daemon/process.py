@@ -15,13 +15,13 @@ from twisted.internet.error import CannotListenError
 from twisted.logger import Logger
 
 from raftd.config import Config
+from raftd.daemon.service import RaftdService
 from raftd.errors import ConfigError, StorageError
 from raftd.server import systemd
 from raftd.server.health import HealthFactory
 from raftd.server.network import listen_tcp
 from raftd.server.slots.newcomer import JoiningNode
 from raftd.server.timers import repeat
-from raftd.service import RaftdService
 from raftd.storage.slots import SlotDirectories
 from raftd.storage.vote import Identity
 

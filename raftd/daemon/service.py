@@ -21,7 +21,7 @@ from twisted.internet import defer, task
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from raftd.addresses import format_address
+from raftd.common.addresses import format_address
 from raftd.config import LISTENERS, Config
 from raftd.errors import Retired, TooOld
 from raftd.jobs.commands import Settings

@@ -12,8 +12,8 @@ from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
+from raftd.common.textfile import TextFileError, read_bytes
 from raftd.errors import ConfigError
-from raftd.textfile import TextFileError, read_bytes
 
 _T = TypeVar("_T")
 _CRL_HEADER = b"-----BEGIN X509 CRL-----"

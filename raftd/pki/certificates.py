@@ -21,8 +21,8 @@ from twisted.logger import Logger
 from raftd.config import Tls, is_node, node_uri
 from raftd.errors import ConfigError
 from raftd.limits import CERTIFICATE_WARNING_DAYS
-from raftd.server.pem import read_certificates, read_crls, read_private_key
-from raftd.server.revocations import CertificateId, Revocations, identify
+from raftd.pki.pem import read_certificates, read_crls, read_private_key
+from raftd.pki.revocations import CertificateId, Revocations, identify
 
 _HTTP = b"http/1.1"
 #: Ciphers for TLS 1.2 with forward secrecy and authenticated encryption, as in TLS 1.3. Twisted's

@@ -26,8 +26,8 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from raftd.config import node_uri, user_uri
 from raftd.errors import RaftdError
-from raftd.server.pem import read_certificates, read_crls, read_private_key
-from raftd.server.revocations import (
+from raftd.pki.pem import read_certificates, read_crls, read_private_key
+from raftd.pki.revocations import (
     Revocations,
     identify,
     key_hash,

@@ -13,8 +13,8 @@ from typing import Any
 import yaml
 from msgspec import inspect
 
+from raftd.common.textfile import TextFileError, read_text
 from raftd.errors import ConfigError
-from raftd.textfile import TextFileError, read_text
 
 _NULL = {"", "~", "null", "Null", "NULL"}
 _BOOLEANS = {

@@ -1,0 +1,1 @@
+"""The process of a node: its options, its assembly and its signals."""

@@ -1,0 +1,1 @@
+"""Certificates: issuing, reading and revoking them."""
