@@ -31,10 +31,10 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from raftd.jobs import commands as c
 from raftd.jobs import queries
-from raftd.jobs import replies as r
 from raftd.jobs.model import Job
+from raftd.schema import commands as c
+from raftd.schema import replies as r
 from raftd.sim.cluster import SimCluster
 from raftd.wire.line import encode_reply
 

@@ -23,8 +23,8 @@ from raftd.client.credentials import NO_CREDENTIALS, Credentials
 from raftd.client.errors import LostReservation, OutcomeUnknown, TimedOut, Unreachable
 from raftd.common.addresses import format_address
 from raftd.errors import RaftdError
-from raftd.jobs import replies as r
-from raftd.jobs.operations import JobAndToken
+from raftd.schema import replies as r
+from raftd.schema.operations import JobAndToken
 from raftd.sim.client_model import REQUEST_REPLY, SESSION_REQUEST
 from raftd.sim.history import Call
 from raftd.wire import client as w

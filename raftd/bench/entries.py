@@ -18,15 +18,15 @@ from rich import box
 from rich.console import Console
 from rich.table import Table
 
-from raftd.jobs import commands as c
-from raftd.jobs import operations
-from raftd.jobs import replies as r
 from raftd.jobs.budget import COSTS
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import State
-from raftd.jobs.policy import Policy, PolicyChange
 from raftd.jobs.queue import AddressedReply
 from raftd.limits import MAX_JOBS_PER_PUT, MAX_WATCHED_TUBES
+from raftd.schema import commands as c
+from raftd.schema import operations
+from raftd.schema import replies as r
+from raftd.schema.policy import Policy, PolicyChange
 
 _BODY = b"x" * 200
 _LONG_TTR_MS = 1 << 40

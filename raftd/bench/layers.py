@@ -18,10 +18,8 @@ from rich import box
 from rich.console import Console
 from rich.table import Table
 
-from raftd.jobs import commands as c
 from raftd.jobs.budget import COSTS, StepBudget
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.replies import Inserted, Reserved
 from raftd.limits import LIMITS, MAX_JOB_BYTES
 from raftd.node.gateway import Gateway
 from raftd.raft.core import Raft
@@ -29,6 +27,8 @@ from raftd.raft.log import Log
 from raftd.raft.messages import AppendEntries, Configuration, Entry, EntryKind, Message
 from raftd.raft.ready import HardState
 from raftd.raft.state import RaftConfig
+from raftd.schema import commands as c
+from raftd.schema.replies import Inserted, Reserved
 from raftd.storage.records import encode_batch
 from raftd.wire import peer
 from raftd.wire.frames import FrameDecoder

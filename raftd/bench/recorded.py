@@ -18,9 +18,9 @@ from twisted.python.failure import Failure
 
 from raftd.client.address import HostPort
 from raftd.errors import FrameError
-from raftd.jobs import operations
-from raftd.jobs import replies as r
 from raftd.limits import SESSION_TOKEN_BYTES
+from raftd.schema import operations
+from raftd.schema import replies as r
 from raftd.sim.client_model import REQUEST_REPLY, SESSION_REQUEST
 from raftd.sim.history import Call
 from raftd.wire import client as w

@@ -32,8 +32,8 @@ from raftd.common.passwords import (
 )
 from raftd.errors import CommandRefused, ConfigError, RaftdError
 from raftd.jobs.access import Access, Token, User, removes_access
-from raftd.jobs.replies import AccessChanged, AccessRefused
-from raftd.jobs.rights import (
+from raftd.schema.replies import AccessChanged, AccessRefused
+from raftd.schema.users import (
     ALL_TUBES,
     AddGrant,
     AddToken,

@@ -25,13 +25,13 @@ from raftd.cli.values import check_does_not_exist, write_secret
 from raftd.common.passwords import hash_token, new_token
 from raftd.errors import CommandRefused, CorruptionError, TooOld
 from raftd.jobs.access import Token
-from raftd.jobs.commands import FEATURE_LEVEL
 from raftd.jobs.dump import dump
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.rights import Right
 from raftd.jobs.snapshot import Loader, load
 from raftd.raft.membership import decode
 from raftd.raft.messages import Configuration, EntryKind, MemberAddress
+from raftd.schema.commands import FEATURE_LEVEL
+from raftd.schema.users import Right
 from raftd.storage.filesystem import RealFileSystem
 from raftd.storage.inspect import Log, read_log
 from raftd.storage.records import ID_BYTES, Damage, new_id

@@ -13,10 +13,10 @@ from msgspec.structs import asdict
 from raftd.cli.output import with_aliases
 from raftd.client.connection import printable
 from raftd.errors import CorruptionError
-from raftd.jobs import commands as c
-from raftd.jobs import operations, rights
 from raftd.raft.membership import decode
 from raftd.raft.messages import Configuration, Entry, EntryKind
+from raftd.schema import commands as c
+from raftd.schema import operations, users
 from raftd.storage.filesystem import FileSystem
 from raftd.storage.inspect import find_identity, find_segments
 
@@ -174,7 +174,7 @@ def as_builtins(value: Any) -> Any:
     if isinstance(value, msgspec.Struct):
         kind = type(value)
         names = {"type": _FORMER_TYPE_NAMES.get(kind, kind.__name__)}
-        if isinstance(value, c.Command | operations.Operation | rights.Change):
+        if isinstance(value, c.Command | operations.Operation | users.Change):
             names["command"] = command_name(kind)
         return names | with_aliases(as_builtins(asdict(value)), _ALIASES)
     if isinstance(value, bytes):

@@ -12,7 +12,7 @@ from raftd.cli.cluster import Cluster, cluster_options
 from raftd.cli.output import progress_bar
 from raftd.cli.values import Number, version_option
 from raftd.errors import CommandRefused, RaftdError
-from raftd.jobs.policy import forms_cycle
+from raftd.schema.policy import forms_cycle
 from raftd.wire.line import is_tube_name
 from raftd.wire.policy import TUBE_NAME, PolicyDocument, parse_document, to_document, to_policy
 

@@ -42,7 +42,7 @@ if TYPE_CHECKING:
         UniquePutResult,
     )
     from raftd.client.retry import Retry
-    from raftd.jobs.operations import Action, Selection
+    from raftd.schema.operations import Action, Selection
     from raftd.wire.policy import Backoff, PolicyDocument, TubePolicy
     from raftd.wire.schedule import ScheduleDocument
 

@@ -14,8 +14,8 @@ from typing import Any, NoReturn, TypeVar, cast
 import msgspec
 
 from raftd.client.errors import Refused, describe_error
-from raftd.jobs import operations
 from raftd.limits import MAX_CREDIT, MAX_ERROR_LENGTH
+from raftd.schema import operations
 from raftd.wire.checks import INVALID_TUBE
 from raftd.wire.line import is_tube_name
 

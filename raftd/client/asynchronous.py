@@ -41,9 +41,9 @@ from raftd.client.results import (
 )
 from raftd.client.tube_calls import Policies
 from raftd.errors import RaftdError
-from raftd.jobs import operations as o
-from raftd.jobs import replies as r
-from raftd.jobs.operations import Action, QueuedState, Selection
+from raftd.schema import operations as o
+from raftd.schema import replies as r
+from raftd.schema.operations import Action, QueuedState, Selection
 from raftd.wire.policy import PolicyDocument, TubePolicy
 from raftd.wire.schedule import ScheduleDocument
 

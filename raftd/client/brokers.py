@@ -8,8 +8,8 @@ from weakref import WeakSet
 from raftd.client import arguments, job_calls
 from raftd.client.blocking import Client
 from raftd.client.job_calls import PRIORITY
-from raftd.jobs import operations
 from raftd.limits import MAX_COPIED_BYTES, MAX_CREDIT
+from raftd.schema import operations
 
 #: Maximum prefetch count and concurrency of a consumer.
 MAX_PREFETCH = MAX_CREDIT

@@ -14,8 +14,8 @@ from raftd.client.errors import Refused, TooLarge
 from raftd.client.reservations import Reservation
 from raftd.client.session import ignore
 from raftd.errors import RaftdError
-from raftd.jobs import operations
-from raftd.jobs import replies as r
+from raftd.schema import operations
+from raftd.schema import replies as r
 from raftd.wire import client as w
 from raftd.wire.checks import find_problem
 

@@ -26,9 +26,9 @@ from raftd.client.reservations import find_expired_reservations, lost_reservatio
 from raftd.client.retry import Retry
 from raftd.client.session import Done, Session, ignore
 from raftd.errors import RaftdError
-from raftd.jobs import operations
-from raftd.jobs import replies as r
 from raftd.limits import MAX_JOBS_PER_OPERATION
+from raftd.schema import operations
+from raftd.schema import replies as r
 
 #: Seconds to wait for a node to confirm the end of the session.
 END_TIMEOUT_S = 2.0

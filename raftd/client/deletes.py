@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from raftd.client.reservations import find_expired_reservations
 from raftd.client.session import Done
-from raftd.jobs import operations
-from raftd.jobs import replies as r
 from raftd.limits import MAX_CREDIT, MAX_JOBS_PER_OPERATION
+from raftd.schema import operations
+from raftd.schema import replies as r
 
 #: Number of deletes before batching begins. This equals the maximum prefetch count.
 _SEPARATE_DELETES = MAX_CREDIT

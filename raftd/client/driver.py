@@ -28,9 +28,9 @@ from raftd.client.retry import Retry
 from raftd.client.session import ignore
 from raftd.client.tls import TlsFiles, parse_tls_files
 from raftd.errors import RaftdError
-from raftd.jobs import operations
-from raftd.jobs import replies as r
 from raftd.limits import MAX_SILENCE_S, MIN_SILENCE_S
+from raftd.schema import operations
+from raftd.schema import replies as r
 from raftd.wire.client import Members, MembersRequest
 
 Arguments = TypeVarTuple("Arguments")

@@ -17,9 +17,9 @@ from raftd.client.errors import KeyReused, NotFound, Refused, StaleToken, TubeFu
 from raftd.client.reservations import Reservation
 from raftd.client.results import JobInfo, JobResult, UniquePutResult
 from raftd.client.session import ignore
-from raftd.jobs import operations
-from raftd.jobs import replies as r
 from raftd.limits import MAX_DELIVERED_BYTES, MAX_JOBS_PER_RESERVE
+from raftd.schema import operations
+from raftd.schema import replies as r
 from raftd.wire import client as w
 
 PRIORITY = 65_536

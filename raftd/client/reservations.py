@@ -11,8 +11,8 @@ from raftd.client.errors import LostReservation, Unreachable
 from raftd.client.link import log
 from raftd.client.session import ignore
 from raftd.errors import RaftdError
-from raftd.jobs import operations
-from raftd.jobs import replies as r
+from raftd.schema import operations
+from raftd.schema import replies as r
 
 #: Fraction of the time to run after which a reserved job is touched.
 _TOUCH_FRACTION = 1 / 3

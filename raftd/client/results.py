@@ -7,8 +7,8 @@ from typing import Any, Generic, NamedTuple, TypeVar, cast
 
 import msgspec
 
-from raftd.jobs import operations
-from raftd.jobs import replies as r
+from raftd.schema import operations
+from raftd.schema import replies as r
 from raftd.wire.schedule import ScheduleState
 
 T = TypeVar("T")

@@ -11,9 +11,9 @@ from raftd.client.calls import Call, Page, check
 from raftd.client.errors import NotFound, Refused, TubeFull, version_conflict
 from raftd.client.results import ScheduleInfo
 from raftd.client.session import ignore
-from raftd.jobs import operations
-from raftd.jobs import replies as r
 from raftd.limits import MAX_SCHEDULES
+from raftd.schema import operations
+from raftd.schema import replies as r
 from raftd.wire import client as w
 from raftd.wire.schedule import ScheduleDocument, to_plan
 from raftd.wire.schedule import parse_document as parse_schedule

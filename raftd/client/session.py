@@ -37,11 +37,11 @@ from raftd.client.nodes import Nodes, Target
 from raftd.client.retry import Retry
 from raftd.common.addresses import format_address
 from raftd.errors import FrameError, RaftdError, UnknownUser
-from raftd.jobs import operations
-from raftd.jobs import replies as r
-from raftd.jobs.commands import FEATURE_LEVEL
-from raftd.jobs.levels import downgrade, required_level
 from raftd.limits import MAX_JOB_BYTES_CEILING, MAX_WAITING_RESERVES, SESSION_TOKEN_BYTES
+from raftd.schema import operations
+from raftd.schema import replies as r
+from raftd.schema.commands import FEATURE_LEVEL
+from raftd.schema.levels import downgrade, required_level
 from raftd.wire import client as w
 
 #: A function that receives the reply, or an error.

@@ -11,10 +11,10 @@ from raftd.client.calls import Call, Page, check
 from raftd.client.errors import NotFound, Refused, version_conflict
 from raftd.client.results import CountStep, Stats, Step
 from raftd.client.session import ignore
-from raftd.jobs import operations
-from raftd.jobs import replies as r
-from raftd.jobs.policy import MAX_DEAD_LETTER_CHAIN, PolicyChange
 from raftd.limits import MAX_POLICIES
+from raftd.schema import operations
+from raftd.schema import replies as r
+from raftd.schema.policy import MAX_DEAD_LETTER_CHAIN, PolicyChange
 from raftd.wire import client as w
 from raftd.wire.policy import PolicyDocument, TubePolicy, parse_document, to_document, to_policy
 

@@ -24,12 +24,12 @@ from twisted.python.failure import Failure
 from raftd.common.addresses import format_address
 from raftd.config import LISTENERS, Config
 from raftd.errors import Retired, TooOld
-from raftd.jobs.commands import Settings
 from raftd.limits import CLOCK_CHECK_S, LIMITS, TICK_MS, Limits
 from raftd.node.config import NodeConfig
 from raftd.node.environment import Environment
 from raftd.node.loop import Node
 from raftd.node.wall_clock import NO_BOOT_CLOCK, BootClock
+from raftd.schema.commands import Settings
 from raftd.server.authentication import Authentication
 from raftd.server.client import ClientServerFactory
 from raftd.server.collector import CycleCollector

@@ -12,9 +12,6 @@ from itertools import chain
 
 import msgspec
 
-from raftd.jobs import replies as r
-from raftd.jobs import rights as g
-from raftd.jobs.rights import ALL_TUBES, Grant, Login, Quota, Record, Right, Tubes
 from raftd.limits import (
     MAX_AUDIT_RECORDS,
     MAX_GRANTS_PER_USER,
@@ -22,6 +19,9 @@ from raftd.limits import (
     MAX_USERS,
     QUOTA_BURST_S,
 )
+from raftd.schema import replies as r
+from raftd.schema import users as g
+from raftd.schema.users import ALL_TUBES, Grant, Login, Quota, Record, Right, Tubes
 
 _US = 1_000_000
 _ALL = Tubes([Grant(Right.READ, ALL_TUBES)], Right.READ)

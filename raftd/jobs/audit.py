@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterator
 
-from raftd.jobs import rights as g
-from raftd.jobs.commands import ACCESS_LEVEL
 from raftd.jobs.model import NO_NODE, AnySession, ClientSession
 from raftd.jobs.queue import Queue
+from raftd.schema import users as g
+from raftd.schema.commands import ACCESS_LEVEL
 
 
 def find_user(queue: Queue, session: AnySession) -> str:

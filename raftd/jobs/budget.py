@@ -23,9 +23,9 @@ from dataclasses import dataclass
 
 import msgspec
 
-from raftd.jobs import commands as c
-from raftd.jobs import operations as o
 from raftd.limits import MAX_REPLAY_JOBS, MAX_REPLAY_SCAN, MAX_SESSION_TUBES, Limits
+from raftd.schema import commands as c
+from raftd.schema import operations as o
 
 
 class Costs(msgspec.Struct, frozen=True):

@@ -14,11 +14,11 @@ receives no jobs but keeps its reservations. It expires after the session timeou
 from __future__ import annotations
 
 from raftd.jobs import leases, waits
-from raftd.jobs import replies as r
-from raftd.jobs.commands import Attach, AttachAs
 from raftd.jobs.model import ClientSession, Gateway
 from raftd.jobs.queue import Queue
 from raftd.jobs.timers import Kind
+from raftd.schema import replies as r
+from raftd.schema.commands import Attach, AttachAs
 
 
 def attach(

@@ -8,14 +8,14 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from raftd.jobs import clients, leases, permissions, policies, reservations
-from raftd.jobs import commands as c
-from raftd.jobs import replies as r
 from raftd.jobs.budget import COSTS_BEFORE_LEVEL_2
 from raftd.jobs.model import Gateway, Job, JobEventKind, Session, State, Tube
 from raftd.jobs.queue import Queue
-from raftd.jobs.rights import Right
 from raftd.jobs.timers import Kind, Timer
 from raftd.limits import MAX_WATCHED_TUBES
+from raftd.schema import commands as c
+from raftd.schema import replies as r
+from raftd.schema.users import Right
 
 #: Remaining time to run at which a waiting worker receives DEADLINE_SOON, as in beanstalkd.
 _DEADLINE_SOON_MS = 1_000

@@ -13,11 +13,11 @@ from typing import Any, TypeVar
 import msgspec
 
 from raftd.jobs import pieces as p
-from raftd.jobs.levels import downgrade
 from raftd.jobs.model import AnySession, Job, Session, State, Tube, Wait
 from raftd.jobs.queue import Clients, Policies, Queue
 from raftd.jobs.timers import Kind
 from raftd.limits import LIMITS, MAX_ERROR_LENGTH, MAX_KEY_LENGTH
+from raftd.schema.levels import downgrade
 
 _T = TypeVar("_T")
 _ITEM_BYTES = 64  # per-item overhead

@@ -4,18 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from raftd.jobs import commands as c
-from raftd.jobs import operations as o
 from raftd.jobs import permissions, policies, policy_records, queues, reservations
-from raftd.jobs import replies as r
 from raftd.jobs.keys import KeyUse
 from raftd.jobs.model import AnySession, Job, JobEventKind, Session, State, Tube
 from raftd.jobs.permissions import Refusal
-from raftd.jobs.policy import DEFAULT_BACKOFF
 from raftd.jobs.queue import Queue
-from raftd.jobs.rights import Right
 from raftd.jobs.timers import Kind
 from raftd.limits import MAX_ERROR_LENGTH, MAX_KICKED_JOBS
+from raftd.schema import commands as c
+from raftd.schema import operations as o
+from raftd.schema import replies as r
+from raftd.schema.policy import DEFAULT_BACKOFF
+from raftd.schema.users import Right
 
 # -- puts ---------------------------------------------------------------------------------------
 

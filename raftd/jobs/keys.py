@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import NamedTuple
 
-from raftd.jobs.replies import InsertedMany, KeyReused
 from raftd.limits import MAX_IDEMPOTENCY_KEYS
+from raftd.schema.replies import InsertedMany, KeyReused
 
 #: Lifetime of an idempotency key in milliseconds of log time (one hour). Producers retry within
 #: seconds or minutes.

@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from raftd.jobs.model import Lease, Tube
-from raftd.jobs.policy import NO_POLICY
 from raftd.jobs.queue import Queue
 from raftd.jobs.timers import Kind
+from raftd.schema.policy import NO_POLICY
 
 #: Lease duration of a temporary tube whose policy specifies none.
 TEMPORARY_MS = 1_000

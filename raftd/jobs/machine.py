@@ -27,13 +27,13 @@ from raftd.jobs import (
     tube_operations,
     waits,
 )
-from raftd.jobs import commands as c
-from raftd.jobs import replies as r
 from raftd.jobs.disposal import clear_in_steps
 from raftd.jobs.dump import dump
 from raftd.jobs.model import Gateway, JobEventKind
 from raftd.jobs.queue import AddressedReply, Queue
 from raftd.jobs.timers import Kind, Timer
+from raftd.schema import commands as c
+from raftd.schema import replies as r
 
 #: Step limit for work outside of entries.
 _NO_LIMIT = 1 << 62

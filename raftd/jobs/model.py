@@ -28,10 +28,10 @@ from typing import Literal
 from msgspec import Struct
 
 from raftd.jobs.pages import SortedPages
-from raftd.jobs.policy import DeadReason, Policy
-from raftd.jobs.replies import OperationReply
-from raftd.jobs.rights import Login
 from raftd.limits import MAX_DELIVERED_BYTES
+from raftd.schema.policy import DeadReason, Policy
+from raftd.schema.replies import OperationReply
+from raftd.schema.users import Login
 
 URGENT_PRI = 1024
 #: A session with more reservations than this keeps their deadlines sorted. With fewer, a scan is

@@ -10,12 +10,12 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from raftd.jobs import audit, permissions, policies, queues
-from raftd.jobs import operations as o
-from raftd.jobs import replies as r
-from raftd.jobs.commands import SCHEDULES_LEVEL, Tick
 from raftd.jobs.model import AnySession, State
 from raftd.jobs.queue import Queue
 from raftd.jobs.schedules import Schedule
+from raftd.schema import operations as o
+from raftd.schema import replies as r
+from raftd.schema.commands import SCHEDULES_LEVEL, Tick
 
 
 def tick(queue: Queue, tick: Tick) -> None:

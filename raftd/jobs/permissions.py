@@ -9,12 +9,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from raftd.jobs import commands as c
-from raftd.jobs import operations as o
-from raftd.jobs import replies as r
 from raftd.jobs.model import AnySession, Job, Session, Tube
 from raftd.jobs.queue import Queue
-from raftd.jobs.rights import ALL_TUBES, Right
+from raftd.schema import commands as c
+from raftd.schema import operations as o
+from raftd.schema import replies as r
+from raftd.schema.users import ALL_TUBES, Right
 
 Refusal = r.NotAuthorized | r.NotFound
 #: Returns an error reply if a command or operation is not permitted, otherwise None.

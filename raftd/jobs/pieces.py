@@ -11,15 +11,15 @@ from typing import Annotated, Literal
 import msgspec
 
 from raftd.jobs.access import Token
-from raftd.jobs.commands import Settings
 from raftd.jobs.finished import FinishedJob
 from raftd.jobs.keys import KeyUse
-from raftd.jobs.levels import Since
 from raftd.jobs.model import Lease, State
-from raftd.jobs.operations import Plan
-from raftd.jobs.policy import DeadReason, Policy
-from raftd.jobs.replies import OperationReply
-from raftd.jobs.rights import Grant, Login, Password, Quota, Record
+from raftd.schema.commands import Settings
+from raftd.schema.levels import Since
+from raftd.schema.operations import Plan
+from raftd.schema.policy import DeadReason, Policy
+from raftd.schema.replies import OperationReply
+from raftd.schema.users import Grant, Login, Password, Quota, Record
 
 
 class Piece(

@@ -14,12 +14,12 @@ from itertools import takewhile
 from operator import gt
 
 from raftd.jobs import leases, policy_records, queues, reservations
-from raftd.jobs import replies as r
 from raftd.jobs.model import Job, JobEventKind, SessionKey, State, Tube
-from raftd.jobs.policy import NO_POLICY, DeadReason, Policy, PolicyChange, forms_cycle
 from raftd.jobs.queue import Queue
 from raftd.jobs.timers import Kind
 from raftd.limits import MAX_POLICIES
+from raftd.schema import replies as r
+from raftd.schema.policy import NO_POLICY, DeadReason, Policy, PolicyChange, forms_cycle
 
 # -- changes ------------------------------------------------------------------------------------
 

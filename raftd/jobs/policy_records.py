@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from raftd.jobs.commands import UNIQUE_LEVEL
 from raftd.jobs.finished import FinishedJob
 from raftd.jobs.model import Job, PolicyRecord, Tube
-from raftd.jobs.operations import Unique
-from raftd.jobs.policy import NO_POLICY, DeadReason
 from raftd.jobs.queue import Queue
 from raftd.jobs.timers import Kind
+from raftd.schema.commands import UNIQUE_LEVEL
+from raftd.schema.operations import Unique
+from raftd.schema.policy import NO_POLICY, DeadReason
 
 
 def _get_or_create(queue: Queue, job: Job) -> PolicyRecord:

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 from collections import OrderedDict, deque
 
-from raftd.jobs import replies as r
 from raftd.jobs.access import Access
 from raftd.jobs.budget import COSTS, COSTS_BEFORE_LEVEL_2, Costs
-from raftd.jobs.commands import Settings
 from raftd.jobs.finished import FinishedJobs
 from raftd.jobs.keys import IdempotencyKeys
 from raftd.jobs.model import (
@@ -29,6 +27,8 @@ from raftd.jobs.schedules import Schedules
 from raftd.jobs.table import JobTable
 from raftd.jobs.timers import Kind, Timers
 from raftd.limits import MAX_JOB_BYTES, SESSION_TIMEOUT_MS
+from raftd.schema import replies as r
+from raftd.schema.commands import Settings
 
 DEFAULT_TUBE = "default"
 

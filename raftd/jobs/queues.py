@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from raftd.jobs import commands as c
 from raftd.jobs import policy_records, reservations
 from raftd.jobs.model import (
     BURIALS_PER_MS,
@@ -13,9 +12,10 @@ from raftd.jobs.model import (
     State,
     Tube,
 )
-from raftd.jobs.operations import NewJob, Unique
 from raftd.jobs.queue import Queue
 from raftd.jobs.timers import Kind
+from raftd.schema import commands as c
+from raftd.schema.operations import NewJob, Unique
 
 #: Minimum time to run, as in beanstalkd.
 _MIN_TTR_MS = 1_000

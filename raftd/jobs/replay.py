@@ -9,12 +9,12 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from raftd.jobs import audit, job_operations, policies, policy_records, queues, reservations
-from raftd.jobs import replies as r
-from raftd.jobs.commands import REPLAYS_LEVEL, UNIQUE_LEVEL
 from raftd.jobs.model import AnySession, Job, JobEventKind, State
-from raftd.jobs.operations import Clear, Replay, Selection
 from raftd.jobs.queue import Queue
 from raftd.limits import MAX_REPLAY_JOBS, MAX_REPLAY_SCAN
+from raftd.schema import replies as r
+from raftd.schema.commands import REPLAYS_LEVEL, UNIQUE_LEVEL
+from raftd.schema.operations import Clear, Replay, Selection
 
 
 def is_selected(queue: Queue, selection: Selection, job: Job) -> bool:

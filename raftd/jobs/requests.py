@@ -8,14 +8,14 @@ from __future__ import annotations
 
 from typing import cast
 
-from raftd.jobs import operations as o
-from raftd.jobs import replies as r
 from raftd.jobs import subscriptions, transitions
-from raftd.jobs.commands import VERSION_0_3_LEVEL, SessionRequest
 from raftd.jobs.model import ClientSession, Gateway
 from raftd.jobs.queue import Queue
 from raftd.jobs.waits import find_reserved_jobs, join_queues, send_reply
 from raftd.limits import MAX_UNCONFIRMED_REPLIES
+from raftd.schema import operations as o
+from raftd.schema import replies as r
+from raftd.schema.commands import VERSION_0_3_LEVEL, SessionRequest
 
 
 def apply_request(queue: Queue, gateway: Gateway, command: SessionRequest) -> None:

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from raftd.jobs import leases, permissions, policy_records, waits
-from raftd.jobs import replies as r
 from raftd.jobs.model import URGENT_PRI, AnySession, Job, JobEventKind, Session, State, Tube, Wait
 from raftd.jobs.queue import Queue
-from raftd.jobs.rights import Right
 from raftd.jobs.timers import Kind
 from raftd.limits import MAX_CREDIT
+from raftd.schema import replies as r
+from raftd.schema.users import Right
 
 _US_PER_MS = 1_000
 #: `Policy.rate` is in thousandths of a job per second.

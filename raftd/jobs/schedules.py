@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import msgspec
 
-from raftd.jobs import replies as r
-from raftd.jobs.operations import Plan
 from raftd.jobs.pages import SortedPages
 from raftd.limits import MAX_SCHEDULES
+from raftd.schema import replies as r
+from raftd.schema.operations import Plan
 
 
 class Schedule(msgspec.Struct, gc=False):

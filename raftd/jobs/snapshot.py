@@ -12,7 +12,6 @@ from raftd.errors import UNDECODABLE, CorruptionError, TooOld
 from raftd.jobs import pieces as p
 from raftd.jobs import policy_records, waits
 from raftd.jobs.access import User
-from raftd.jobs.commands import FEATURE_LEVEL
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import (
     NO_NODE,
@@ -29,6 +28,7 @@ from raftd.jobs.model import (
 )
 from raftd.jobs.schedules import Schedule
 from raftd.jobs.timers import Kind
+from raftd.schema.commands import FEATURE_LEVEL
 
 
 def check_level(level: int, known_level: int) -> None:

@@ -8,13 +8,13 @@ from __future__ import annotations
 from collections import deque
 
 from raftd.jobs import leases, reservations, waits
-from raftd.jobs import operations as o
-from raftd.jobs import replies as r
-from raftd.jobs.commands import ATTEMPTS_LEVEL
 from raftd.jobs.model import ClientSession, Wait
 from raftd.jobs.queue import Queue
 from raftd.jobs.timers import Kind
 from raftd.limits import MAX_CREDIT, MAX_DELIVERED_BYTES, MAX_SUBSCRIPTIONS, MAX_WAITING_RESERVES
+from raftd.schema import operations as o
+from raftd.schema import replies as r
+from raftd.schema.commands import ATTEMPTS_LEVEL
 
 
 def reserve(queue: Queue, session: ClientSession, reserve: o.Reserve) -> r.Jobs | r.TooMany | None:

@@ -12,10 +12,7 @@ from typing import Any
 import msgspec
 
 from raftd.jobs import audit, clients, connections, occurrences, replay, subscriptions
-from raftd.jobs import commands as c
 from raftd.jobs import job_operations as jobs
-from raftd.jobs import operations as o
-from raftd.jobs import replies as r
 from raftd.jobs import tube_operations as tubes
 from raftd.jobs.model import AnySession, ClientSession, Session
 from raftd.jobs.permissions import (
@@ -31,7 +28,10 @@ from raftd.jobs.permissions import (
     require_user,
 )
 from raftd.jobs.queue import Queue
-from raftd.jobs.rights import Right
+from raftd.schema import commands as c
+from raftd.schema import operations as o
+from raftd.schema import replies as r
+from raftd.schema.users import Right
 
 #: Applies a command or operation. The reply is None if the session waits for a job.
 Transition = Callable[[Queue, Any, Any], r.Reply | None]

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from raftd.jobs import audit, leases, permissions, policies, reservations
-from raftd.jobs import operations as o
-from raftd.jobs import replies as r
 from raftd.jobs.model import AnySession, ClientSession, JobEventKind, Tube
-from raftd.jobs.policy import PolicyChange
 from raftd.jobs.queue import Queue
 from raftd.jobs.timers import Kind
 from raftd.limits import MAX_SESSION_TUBES
+from raftd.schema import operations as o
+from raftd.schema import replies as r
+from raftd.schema.policy import PolicyChange
 
 
 def pause(queue: Queue, session: AnySession, pause: o.Pause) -> r.Paused | r.NotFound:

@@ -6,12 +6,12 @@ from collections.abc import Iterable
 from itertools import islice
 
 from raftd.jobs import leases, permissions
-from raftd.jobs import replies as r
 from raftd.jobs.model import NO_NODE, ClientSession, Job, State, Wait
 from raftd.jobs.queue import Queue
-from raftd.jobs.rights import Right
 from raftd.jobs.timers import Kind
 from raftd.limits import MAX_SESSION_TUBES
+from raftd.schema import replies as r
+from raftd.schema.users import Right
 
 
 def send_reply(queue: Queue, session: ClientSession, id: int, reply: r.OperationReply) -> None:

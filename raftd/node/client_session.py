@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from raftd.jobs import operations
-from raftd.jobs import replies as r
-from raftd.jobs.commands import Attach, AttachAs, Detach, SessionRequest
 from raftd.node.session import CommandQueue, SessionOwner, State, size_of
+from raftd.schema import operations
+from raftd.schema import replies as r
+from raftd.schema.commands import Attach, AttachAs, Detach, SessionRequest
 
 #: Called with a request id, the reply, and the index at which the request was applied (0 if it was
 #: not). The id is 0 for any reply to `attach` and for the notice that another connection has

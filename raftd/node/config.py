@@ -5,10 +5,10 @@ from __future__ import annotations
 import msgspec
 
 from raftd.jobs.budget import COSTS, Costs
-from raftd.jobs.commands import FEATURE_LEVEL, Settings
 from raftd.limits import LIMITS, MIN_FREE_DISK_BYTES, TICK_MS, Limits
 from raftd.raft.messages import Configuration, MemberAddress
 from raftd.raft.state import RaftConfig
+from raftd.schema.commands import FEATURE_LEVEL, Settings
 
 
 class NodeConfig(msgspec.Struct, frozen=True):

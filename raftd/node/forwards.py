@@ -11,9 +11,9 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from raftd.errors import NotLeader, Overloaded
-from raftd.jobs.commands import Forward, ForwardRefused
 from raftd.raft.core import Raft
 from raftd.raft.messages import EntryKind
+from raftd.schema.commands import Forward, ForwardRefused
 
 
 class ForwardProposals:

@@ -18,9 +18,13 @@ from math import inf
 from typing import NamedTuple
 
 from raftd.common.histogram import COUNTS, LATENCIES, Histogram
-from raftd.jobs import operations
 from raftd.jobs.budget import ABANDON_SESSION_STEPS, BASE_COST_COMMANDS, Costs, StepBudget
-from raftd.jobs.commands import (
+from raftd.jobs.machine import StateMachine
+from raftd.limits import Limits
+from raftd.node.client_session import ClientSession, OnReply
+from raftd.node.session import CloseCommand, CommandQueue, Read, Session, State, size_of
+from raftd.schema import operations
+from raftd.schema.commands import (
     FEATURE_LEVEL,
     Batch,
     Command,
@@ -34,11 +38,7 @@ from raftd.jobs.commands import (
     decode_payload,
     encode_payload,
 )
-from raftd.jobs.levels import downgrade
-from raftd.jobs.machine import StateMachine
-from raftd.limits import Limits
-from raftd.node.client_session import ClientSession, OnReply
-from raftd.node.session import CloseCommand, CommandQueue, Read, Session, State, size_of
+from raftd.schema.levels import downgrade
 
 #: Delay before refused batches are resent. It doubles with each refusal until a batch is applied,
 #: because each retry takes space in the log.

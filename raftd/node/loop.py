@@ -15,7 +15,6 @@ from functools import partial, wraps
 from typing import TypeVar, cast
 
 from raftd.errors import Retired
-from raftd.jobs.commands import ATTEMPTS_LEVEL, Forward, ForwardRefused
 from raftd.limits import MAX_APPLY_BYTES
 from raftd.node.admin import Administration, OnResult
 from raftd.node.admission import Admission
@@ -49,6 +48,7 @@ from raftd.raft.messages import (
     TransferLeadership,
 )
 from raftd.raft.ready import Ready
+from raftd.schema.commands import ATTEMPTS_LEVEL, Forward, ForwardRefused
 from raftd.storage.store import Opened, Store
 from raftd.wire.peer import (
     ClockReply,

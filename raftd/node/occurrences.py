@@ -13,7 +13,7 @@ from zoneinfo import ZoneInfo
 
 from cronsim import CronSim, CronSimError
 
-from raftd.jobs.operations import Plan
+from raftd.schema.operations import Plan
 
 #: The end of 9999, the last year that `datetime` supports.
 _END_MS = 253_402_300_799_000

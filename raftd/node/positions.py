@@ -13,11 +13,11 @@ from collections.abc import Callable
 
 from msgspec.structs import replace
 
-from raftd.jobs.commands import VERSION_0_3_LEVEL
 from raftd.node.environment import Transport
 from raftd.node.levels import FeatureLevels
 from raftd.node.state import NodeState
 from raftd.raft.messages import Position
+from raftd.schema.commands import VERSION_0_3_LEVEL
 from raftd.wire.peer import Hello, Refusal, RefusalCode
 
 

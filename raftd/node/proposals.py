@@ -9,14 +9,6 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from raftd.errors import Overloaded
-from raftd.jobs.commands import (
-    CloseGateway,
-    Directory,
-    DiskSpace,
-    Features,
-    Settings,
-    encode_payload,
-)
 from raftd.jobs.machine import StateMachine
 from raftd.limits import TICK_MS
 from raftd.node.admission import Admission
@@ -24,6 +16,14 @@ from raftd.node.config import NodeConfig
 from raftd.node.levels import FeatureLevels
 from raftd.raft.core import Raft
 from raftd.raft.messages import Configuration, EntryKind
+from raftd.schema.commands import (
+    CloseGateway,
+    Directory,
+    DiskSpace,
+    Features,
+    Settings,
+    encode_payload,
+)
 
 
 def can_propose(raft: Raft, machine: StateMachine) -> bool:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from raftd.jobs.commands import SCHEDULES_LEVEL, Tick, encode_payload
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.schedules import Schedule
 from raftd.limits import MAX_SCHEDULES
@@ -16,6 +15,7 @@ from raftd.node import occurrences
 from raftd.node.proposals import can_propose, try_propose
 from raftd.node.wall_clock import SystemClocks
 from raftd.raft.core import Raft
+from raftd.schema.commands import SCHEDULES_LEVEL, Tick, encode_payload
 
 #: Delay in milliseconds after which an occurrence counts as missed. Schedules also ignore a clock
 #: that is set back by less than this, so that a small correction does not repeat an occurrence.

@@ -8,7 +8,6 @@ from collections.abc import Callable, Iterable, Mapping
 from enum import Enum, auto
 from typing import Any, NamedTuple, Protocol
 
-from raftd.jobs import operations
 from raftd.jobs.budget import (
     BASE_COST_COMMANDS,
     LINE_STEPS,
@@ -16,7 +15,11 @@ from raftd.jobs.budget import (
     READ_STEPS,
     SCANNED_STEPS,
 )
-from raftd.jobs.commands import (
+from raftd.jobs.machine import StateMachine
+from raftd.jobs.queries import Query
+from raftd.limits import MAX_WATCHED_TUBES
+from raftd.schema import operations
+from raftd.schema.commands import (
     CloseSession,
     Command,
     Detach,
@@ -29,11 +32,8 @@ from raftd.jobs.commands import (
     Watch,
     encode_payload,
 )
-from raftd.jobs.machine import StateMachine
-from raftd.jobs.queries import Query
-from raftd.jobs.replies import OutOfMemory, Reply, Watching
-from raftd.jobs.rights import Login
-from raftd.limits import MAX_WATCHED_TUBES
+from raftd.schema.replies import OutOfMemory, Reply, Watching
+from raftd.schema.users import Login
 
 #: Called with a reply or the result of a read, and the log index it belongs to.
 Done = Callable[[object, int], None]

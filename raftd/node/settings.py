@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from raftd.common.note import Note
-from raftd.jobs.commands import Settings
 from raftd.node.state import NodeState
+from raftd.schema.commands import Settings
 
 
 class SettingsCheck:

@@ -8,7 +8,6 @@ from random import Random
 from raftd.common.histogram import Histogram
 from raftd.errors import CorruptionError
 from raftd.jobs.budget import LoopBudgets
-from raftd.jobs.commands import ACCESS_LEVEL, CLIENTS_LEVEL
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.snapshot import check_level, load
 from raftd.node.client_session import ClientSession, OnReply
@@ -19,6 +18,7 @@ from raftd.node.session import Session
 from raftd.raft.core import Raft
 from raftd.raft.log import Log
 from raftd.raft.ready import HardState
+from raftd.schema.commands import ACCESS_LEVEL, CLIENTS_LEVEL
 from raftd.storage.store import Opened, Store
 
 

@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
-from raftd.jobs.commands import STATUS_LEVEL
 from raftd.raft.core import Raft
+from raftd.schema.commands import STATUS_LEVEL
 from raftd.wire.peer import PeerStatusReply, PeerStatusRequest
 
 

@@ -11,15 +11,15 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from raftd.common.addresses import SLOTS
-from raftd.jobs.commands import LogIn
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.operations import Replay
-from raftd.jobs.policy import Policy, PolicyChange
 from raftd.jobs.queries import Query
-from raftd.jobs.replies import NotAuthorized
-from raftd.jobs.rights import ALL_TUBES, Grant, Login, Right, Tubes
 from raftd.node.loop import Node
 from raftd.node.session import Session
+from raftd.schema.commands import LogIn
+from raftd.schema.operations import Replay
+from raftd.schema.policy import Policy, PolicyChange
+from raftd.schema.replies import NotAuthorized
+from raftd.schema.users import ALL_TUBES, Grant, Login, Right, Tubes
 
 #: The cost of scanning an item with a permission check, in work budget steps. It takes about 0.3
 #: µs, compared with 0.1 µs without the check.

@@ -12,11 +12,11 @@ from typing import Any, Protocol
 from raftd.common.addresses import is_loopback
 from raftd.common.passwords import hash_token
 from raftd.config import find_node, find_user
-from raftd.jobs.rights import Login
 from raftd.limits import (
     MAX_TOKEN_LENGTH,
 )
 from raftd.node.loop import Node
+from raftd.schema.users import Login
 from raftd.server.access import Permissions
 from raftd.server.login_failures import Failures, failure_keys
 from raftd.server.password_queue import PasswordQueue

@@ -12,12 +12,7 @@ from twisted.python.failure import Failure
 
 from raftd.common.addresses import is_loopback
 from raftd.errors import FrameError
-from raftd.jobs import commands as c
-from raftd.jobs import operations
-from raftd.jobs import replies as r
 from raftd.jobs.budget import CRON_STEPS, LONG_REPLY_STEPS
-from raftd.jobs.levels import downgrade, required_level
-from raftd.jobs.rights import find_operator_methods
 from raftd.limits import (
     MAX_SILENCE_S,
     MAX_WAITING_RESERVES,
@@ -29,6 +24,11 @@ from raftd.node.loop import Node
 from raftd.node.occurrences import find_time_problem
 from raftd.node.session import Done, scan_nothing, size_of
 from raftd.raft.outcomes import Outcome, Refused
+from raftd.schema import commands as c
+from raftd.schema import operations
+from raftd.schema import replies as r
+from raftd.schema.levels import downgrade, required_level
+from raftd.schema.users import find_operator_methods
 from raftd.server.access import (
     Permissions,
     is_login_valid,

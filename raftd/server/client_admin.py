@@ -8,8 +8,6 @@ from typing import Any
 
 from twisted.internet.defer import Deferred, TimeoutError
 
-from raftd.jobs import commands as c
-from raftd.jobs import replies as r
 from raftd.limits import (
     HELLO_TIMEOUT_S,
 )
@@ -24,6 +22,8 @@ from raftd.raft.messages import (
     TransferLeadership,
 )
 from raftd.raft.outcomes import AdminResult, Outcome
+from raftd.schema import commands as c
+from raftd.schema import replies as r
 from raftd.server.access import (
     check_operator,
 )

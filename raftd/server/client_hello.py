@@ -13,8 +13,6 @@ from twisted.python.failure import Failure
 
 from raftd.common.addresses import format_address
 from raftd.errors import FrameError
-from raftd.jobs import replies as r
-from raftd.jobs.rights import Login
 from raftd.limits import (
     HELLO_TIMEOUT_S,
     MAX_HELLO_FRAME_BYTES,
@@ -25,6 +23,8 @@ from raftd.limits import (
 )
 from raftd.node.loop import Node
 from raftd.raft.outcomes import Outcome, Refused
+from raftd.schema import replies as r
+from raftd.schema.users import Login
 from raftd.server.limiter import ConnectionLimiter
 from raftd.server.protocol import ClientConnection
 from raftd.server.sockets import is_secure

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from raftd.jobs import operations
-from raftd.jobs import replies as r
 from raftd.jobs.machine import StateMachine
 from raftd.limits import (
     MAX_DELIVERED_BYTES,
     MAX_PUT_BYTES,
 )
 from raftd.raft.outcomes import Outcome
+from raftd.schema import operations
+from raftd.schema import replies as r
 from raftd.server.access import (
     PermissionsGetter,
     hide_unreadable_origin,

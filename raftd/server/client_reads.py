@@ -14,14 +14,14 @@ from raftd.jobs.access import User
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import Job, State, Tube
 from raftd.jobs.occurrences import with_defaults
-from raftd.jobs.operations import Selection
 from raftd.jobs.queries import Query
-from raftd.jobs.replies import NotAuthorized
-from raftd.jobs.rights import ALL_TUBES, Grant, Quota, Right
 from raftd.jobs.schedules import without_body
 from raftd.limits import MAX_COUNTED_JOBS
 from raftd.node.job_events import JobEventBuffer
 from raftd.node.session import scan_nothing
+from raftd.schema.operations import Selection
+from raftd.schema.replies import NotAuthorized
+from raftd.schema.users import ALL_TUBES, Grant, Quota, Right
 from raftd.server.access import (
     Permissions,
     PermissionsGetter,

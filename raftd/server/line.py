@@ -10,16 +10,16 @@ from typing import Any
 from twisted.internet.protocol import connectionDone
 from twisted.python.failure import Failure
 
-from raftd.jobs import commands as c
 from raftd.jobs import queries as q
-from raftd.jobs import replies as r
 from raftd.jobs.budget import LONG_REPLY_STEPS
-from raftd.jobs.levels import required_level
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import Job
-from raftd.jobs.rights import Login
 from raftd.node.loop import Node
 from raftd.node.session import Done, scan_nothing
+from raftd.schema import commands as c
+from raftd.schema import replies as r
+from raftd.schema.levels import required_level
+from raftd.schema.users import Login
 from raftd.server.access import (
     PermissionsGetter,
     estimate_scan_steps,

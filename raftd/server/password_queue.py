@@ -15,7 +15,6 @@ from twisted.python.threadpool import ThreadPool
 
 from raftd.common.passwords import MAX_PASSWORD_BYTES, hash_password
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.rights import Login
 from raftd.limits import (
     MAX_LOGIN_RECORDS,
     MAX_PASSWORDS_PER_ADDRESS,
@@ -23,6 +22,7 @@ from raftd.limits import (
     PASSWORD_TIMEOUT_S,
     SALT_BYTES,
 )
+from raftd.schema.users import Login
 from raftd.server.login_failures import Failures, failure_keys
 from raftd.server.sockets import source_key
 from raftd.wire.checks import is_user_name

@@ -18,10 +18,10 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
-from raftd.jobs.rights import Login
 from raftd.limits import MAX_REPLY_BYTES
 from raftd.node.loop import Node
 from raftd.node.session import Session
+from raftd.schema.users import Login
 from raftd.server.access import Permissions, is_login_valid
 from raftd.server.authentication import Authentication
 from raftd.server.limiter import ConnectionLimiter

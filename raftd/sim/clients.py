@@ -12,13 +12,14 @@ from zlib import crc32
 
 import msgspec
 
-from raftd.jobs import commands as c
-from raftd.jobs import operations, queries
-from raftd.jobs import replies as r
+from raftd.jobs import queries
 from raftd.jobs.budget import LONG_REPLY_STEPS
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import Job
 from raftd.node.session import Session
+from raftd.schema import commands as c
+from raftd.schema import operations
+from raftd.schema import replies as r
 from raftd.sim.checks import Checks, Violation
 from raftd.sim.history import Call
 from raftd.sim.process import Process

@@ -11,7 +11,6 @@ from random import Random
 import msgspec
 
 from raftd.jobs.budget import COSTS
-from raftd.jobs.commands import Settings
 from raftd.limits import (
     ELECTION_TIMEOUT_MS,
     HEARTBEAT_MS,
@@ -23,6 +22,7 @@ from raftd.limits import (
 )
 from raftd.node.config import NodeConfig
 from raftd.node.loop import Node
+from raftd.schema.commands import Settings
 from raftd.sim.disk import Disk, Keep, keep_nothing
 from raftd.sim.network import Network, NetworkConditions
 from raftd.sim.process import Process, World

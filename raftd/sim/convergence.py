@@ -16,11 +16,11 @@ from typing import Any
 
 import msgspec
 
-from raftd.jobs.commands import CLIENTS_LEVEL
 from raftd.node.schedules import MISSED_AFTER_MS
 from raftd.raft.messages import EntryKind, TransferLeadership
 from raftd.raft.progress import State
 from raftd.raft.quorum import has_majority
+from raftd.schema.commands import CLIENTS_LEVEL
 from raftd.sim import history
 from raftd.sim.checks import Violation
 from raftd.sim.checks.states import compare_states

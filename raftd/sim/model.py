@@ -22,7 +22,7 @@ from raftd.sim import policy_model as policies
 from raftd.sim import rights_model as rights
 from raftd.sim import schedule_model as schedules
 
-# Tags of payloads, commands and replies (`raftd/jobs/commands.py` and `replies.py`).
+# Tags of payloads, commands and replies (`raftd/schema/commands.py` and `replies.py`).
 BATCH, OPEN_GATEWAY, CLOSE_GATEWAY, SETTINGS, DISK_SPACE, FEATURES, DIRECTORY, TICK = range(1, 9)
 PUT, USE, WATCH, IGNORE, RESERVE, RESERVE_JOB, DELETE, RELEASE, BURY, TOUCH = range(1, 11)
 KICK, KICK_JOB, PAUSE_TUBE, CLOSE_SESSION, DECLARE, RESTORED, PUT_MANY, LEAVE = range(11, 19)

@@ -12,7 +12,7 @@ from zlib import crc32
 
 from raftd.sim import lease_model as leases
 
-# Reply tags (`raftd/jobs/replies.py`).
+# Reply tags (`raftd/schema/replies.py`).
 TUBE_FULL, POLICIES_SET, POLICY_REFUSED, REPLAYED = 31, 32, 33, 34
 _NOT_FOUND = 10
 # Command tags.

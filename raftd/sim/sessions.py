@@ -16,14 +16,14 @@ import msgspec
 
 from raftd.client.core import Core, Reservation, Subscription
 from raftd.client.retry import Retry
-from raftd.jobs import operations
-from raftd.jobs import replies as r
-from raftd.jobs.commands import VERSION_0_3_LEVEL
-from raftd.jobs.levels import required_level
-from raftd.jobs.policy import Policy, PolicyChange
-from raftd.jobs.rights import Login
 from raftd.node.client_session import ClientSession
 from raftd.raft.outcomes import Outcome
+from raftd.schema import operations
+from raftd.schema import replies as r
+from raftd.schema.commands import VERSION_0_3_LEVEL
+from raftd.schema.levels import required_level
+from raftd.schema.policy import Policy, PolicyChange
+from raftd.schema.users import Login
 from raftd.sim.checks import Checks
 from raftd.sim.client_model import REQUEST_REPLY, SESSION_REQUEST
 from raftd.sim.history import Call

@@ -8,11 +8,11 @@ from random import Random
 import msgspec
 
 from raftd.errors import StorageError, TooOld
-from raftd.jobs.commands import FEATURE_LEVEL, Settings
 from raftd.limits import MAX_JOB_BYTES, TICK_MS, Limits
 from raftd.node.config import NodeConfig
 from raftd.node.wall_clock import BootClock
 from raftd.raft.ready import Persist
+from raftd.schema.commands import FEATURE_LEVEL, Settings
 from raftd.sim import history
 from raftd.sim.checks import Checks, Violation
 from raftd.sim.checks.durability import check_message, write_completed

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from random import Random
 
-from raftd.jobs import rights as g
-from raftd.jobs.rights import Grant, Login, Quota, Right
+from raftd.schema import users as g
+from raftd.schema.users import Grant, Login, Quota, Right
 from raftd.sim.access_model import is_operator
 from raftd.sim.model import Model
 

@@ -7,13 +7,13 @@ from typing import Any
 
 import msgspec
 
-from raftd.jobs import commands as c
-from raftd.jobs import replies as r
-from raftd.jobs.levels import required_level
 from raftd.jobs.machine import StateMachine
 from raftd.limits import HTTP_REPLY_TIMEOUT_S
 from raftd.node.loop import Node
 from raftd.node.session import scan_nothing
+from raftd.schema import commands as c
+from raftd.schema import replies as r
+from raftd.schema.levels import required_level
 from raftd.server.client_reads import select_page
 from raftd.server.stats import Counters
 from raftd.server.waiting import wait_for

@@ -8,8 +8,8 @@ from typing import Any
 from twisted.internet.defer import CancelledError
 
 from raftd.common.passwords import TOKEN_PREFIX
-from raftd.jobs.rights import Login
 from raftd.node.loop import Node
+from raftd.schema.users import Login
 from raftd.server.access import Permissions, is_login_valid
 from raftd.server.authentication import Authentication
 from raftd.server.sockets import is_secure

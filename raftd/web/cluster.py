@@ -6,7 +6,6 @@ from typing import Annotated, Any, Literal
 
 from msgspec import Meta, Struct
 
-from raftd.jobs import commands as c
 from raftd.limits import HTTP_REPLY_TIMEOUT_S
 from raftd.node.loop import Node
 from raftd.node.series import FIELDS, History
@@ -19,6 +18,7 @@ from raftd.raft.messages import (
     TransferLeadership,
 )
 from raftd.raft.outcomes import Outcome
+from raftd.schema import commands as c
 from raftd.server.access import check_operator
 from raftd.server.client_admin import describe_members, execute_audited
 from raftd.server.stats import Counters

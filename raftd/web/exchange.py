@@ -7,14 +7,14 @@ from typing import Any, Self, TypeVar
 
 from twisted.internet.defer import CancelledError, Deferred
 
-from raftd.jobs import commands as c
 from raftd.jobs import queries
-from raftd.jobs import replies as r
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.rights import Login
 from raftd.limits import HTTP_REPLY_TIMEOUT_S
 from raftd.node.loop import Node
 from raftd.node.session import Session, State, scan_nothing
+from raftd.schema import commands as c
+from raftd.schema import replies as r
+from raftd.schema.users import Login
 from raftd.server.access import Permissions, submit_login
 from raftd.web.problems import RETRY_SOON, Rejected
 from raftd.web.site import HttpRequest, do_nothing

@@ -13,18 +13,18 @@ from typing import Annotated, Any
 
 from msgspec import UNSET, Meta, Struct, UnsetType, field
 
-from raftd.jobs import commands as c
-from raftd.jobs import operations
-from raftd.jobs import replies as r
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import Job, State
 from raftd.jobs.queue import DEFAULT_TUBE
-from raftd.jobs.rights import Right
 from raftd.limits import (
     HTTP_REPLY_TIMEOUT_S,
     MAX_ERROR_LENGTH,
     MAX_REPLY_BYTES,
 )
+from raftd.schema import commands as c
+from raftd.schema import operations
+from raftd.schema import replies as r
+from raftd.schema.users import Right
 from raftd.server.waiting import wait_for
 from raftd.web import shapes as s
 from raftd.web.base import QueueApi

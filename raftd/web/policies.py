@@ -9,13 +9,14 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta, Struct, field
 
-from raftd.jobs import commands as c
-from raftd.jobs import operations, replay
-from raftd.jobs import replies as r
+from raftd.jobs import replay
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import Tube
-from raftd.jobs.policy import Policy, PolicyChange
 from raftd.limits import MAX_COUNTED_JOBS, MAX_POLICIES, MAX_SEARCH_LENGTH
+from raftd.schema import commands as c
+from raftd.schema import operations
+from raftd.schema import replies as r
+from raftd.schema.policy import Policy, PolicyChange
 from raftd.server.access import (
     estimate_scan_steps,
     hide_unreadable_dead_letter,

@@ -10,18 +10,18 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType, field
 
-from raftd.jobs import commands as c
-from raftd.jobs import operations
-from raftd.jobs import replies as r
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.policy import NO_POLICY, Policy
-from raftd.jobs.rights import Right
 from raftd.limits import (
     MAX_HTTP_BODY_BYTES,
     MAX_JOBS_PER_PUT,
     MAX_KEY_LENGTH,
     MAX_UNIQUE_KEY_LENGTH,
 )
+from raftd.schema import commands as c
+from raftd.schema import operations
+from raftd.schema import replies as r
+from raftd.schema.policy import NO_POLICY, Policy
+from raftd.schema.users import Right
 from raftd.web import shapes as s
 from raftd.web.base import QueueApi
 from raftd.web.problems import RETRY_SOON, Rejected

@@ -7,15 +7,15 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import astuple
 
-from raftd.jobs import commands as c
-from raftd.jobs import operations
-from raftd.jobs import replies as r
 from raftd.jobs.budget import CRON_STEPS
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.occurrences import with_defaults
 from raftd.jobs.schedules import Schedule, without_body
 from raftd.limits import MAX_SCHEDULES
 from raftd.node.occurrences import find_time_problem
+from raftd.schema import commands as c
+from raftd.schema import operations
+from raftd.schema import replies as r
 from raftd.server.access import estimate_scan_steps
 from raftd.web import shapes as s
 from raftd.web.base import Page, QueueApi, Version

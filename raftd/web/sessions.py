@@ -15,8 +15,8 @@ from collections import OrderedDict
 from hashlib import sha256
 from typing import Any
 
-from raftd.jobs.rights import Login
 from raftd.node.loop import Node
+from raftd.schema.users import Login
 from raftd.server.access import Permissions
 
 #: The maximum duration of a session in seconds.

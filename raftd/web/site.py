@@ -21,9 +21,9 @@ from twisted.web import http
 from twisted.web.http import NO_BODY_CODES
 from twisted.web.http_headers import Headers
 
-from raftd.jobs.rights import Login
 from raftd.limits import MAX_HTTP_BODY_BYTES
 from raftd.node.loop import Node
+from raftd.schema.users import Login
 from raftd.server.access import Permissions
 from raftd.server.authentication import Authentication
 from raftd.server.limiter import ConnectionLimiter

@@ -16,12 +16,13 @@ from typing import Annotated, Any, Literal, TypeVar
 import msgspec
 
 from raftd.errors import UNDECODABLE
-from raftd.jobs import commands as c
-from raftd.jobs import operations, queries
-from raftd.jobs import replies as r
+from raftd.jobs import queries
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.rights import Right
 from raftd.node.loop import Node
+from raftd.schema import commands as c
+from raftd.schema import operations
+from raftd.schema import replies as r
+from raftd.schema.users import Right
 from raftd.server.access import (
     can_read_everything,
     estimate_scan_steps,

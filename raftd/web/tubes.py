@@ -7,18 +7,18 @@ from typing import Annotated, Any, Literal
 
 from msgspec import Meta, Struct
 
-from raftd.jobs import commands as c
-from raftd.jobs import operations
-from raftd.jobs import replies as r
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import State, Tube
-from raftd.jobs.rights import Right
 from raftd.limits import (
     MAX_COUNTED_JOBS,
     MAX_JOBS_PER_OPERATION,
     MAX_KICKED_JOBS,
 )
 from raftd.node.loop import Node
+from raftd.schema import commands as c
+from raftd.schema import operations
+from raftd.schema import replies as r
+from raftd.schema.users import Right
 from raftd.server.access import estimate_scan_steps
 from raftd.server.stats import Counters
 from raftd.server.waiting import wait_for

@@ -11,7 +11,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.rights import Grant
+from raftd.schema.users import Grant
 from raftd.server.client_reads import (
     MAX_RECORDS_LISTED,
     MAX_USERS_LISTED,

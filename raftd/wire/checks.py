@@ -13,8 +13,6 @@ from typing import Any, Literal, get_origin, get_type_hints
 
 import msgspec
 
-from raftd.jobs import operations, rights
-from raftd.jobs.policy import PolicyChange
 from raftd.limits import (
     DIGEST_BYTES,
     MAX_CHANGES_PER_OPERATION,
@@ -35,6 +33,8 @@ from raftd.limits import (
     MAX_USER_NAME_LENGTH,
     SALT_BYTES,
 )
+from raftd.schema import operations, users
+from raftd.schema.policy import PolicyChange
 from raftd.wire.line import is_tube_name
 from raftd.wire.policy import TUBE_NAME, find_policy_problem
 from raftd.wire.schedule import SCHEDULE_NAME, is_schedule_name
@@ -208,34 +208,34 @@ _SPECIAL_CHECKS: dict[tuple[type, str], _Check] = {
 }
 
 
-def find_access_problem(changes: list[rights.Change]) -> str:
+def find_access_problem(changes: list[users.Change]) -> str:
     """Return the validation error for the changes, or "" if they are valid."""
     return _check_count("changes", len(changes), MAX_CHANGES_PER_OPERATION) or next(
         filter(None, map(_check_change, changes)), ""
     )
 
 
-def _check_change(change: rights.Change) -> str:
+def _check_change(change: users.Change) -> str:
     if not is_user_name(change.user):
         return INVALID_USER
     match change:
-        case rights.AddGrant(grant=grant) | rights.RemoveGrant(grant=grant):
-            if grant.right is rights.Right.OPERATE and grant.tubes != rights.ALL_TUBES:
+        case users.AddGrant(grant=grant) | users.RemoveGrant(grant=grant):
+            if grant.right is users.Right.OPERATE and grant.tubes != users.ALL_TUBES:
                 return "operate: applies to the whole cluster and requires the pattern *"
             if not is_pattern(grant.tubes):
                 return INVALID_PATTERN
-        case rights.AddToken() | rights.RemoveToken() if not is_user_name(change.token):
+        case users.AddToken() | users.RemoveToken() if not is_user_name(change.token):
             return f"token: must be {_USER_NAME}"
-        case rights.AddToken():
+        case users.AddToken():
             if len(change.digest) != DIGEST_BYTES:
                 return f"digest: must be {DIGEST_BYTES} bytes long"
             return _check_range("lifetime_ms", change.lifetime_ms, _MAX_ID >> 1)
-        case rights.SetPassword(password=rights.Password(salt, digest)):
+        case users.SetPassword(password=users.Password(salt, digest)):
             if len(salt) != SALT_BYTES or len(digest) != DIGEST_BYTES:
                 return (
                     f"password: requires a {SALT_BYTES}-byte salt and a {DIGEST_BYTES}-byte digest"
                 )
-        case rights.SetQuota(quota=quota):
+        case users.SetQuota(quota=quota):
             for name, limit in msgspec.structs.asdict(quota).items():
                 if problem := _check_range(name, limit, _MAX_MS if name == "bytes_per_s" else _U32):
                     return problem

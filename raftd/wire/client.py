@@ -12,12 +12,12 @@ from typing import TypeVar
 import msgspec
 
 from raftd.errors import UNDECODABLE, FrameError, HelloRefused, UnknownUser
-from raftd.jobs.operations import Operation, Plan, Selection
-from raftd.jobs.policy import Policy
-from raftd.jobs.replies import AccessChanged, AccessRefused, OperationReply, TakenOver
-from raftd.jobs.rights import Change, Grant, Quota
 from raftd.raft.messages import Configuration
 from raftd.raft.outcomes import Outcome
+from raftd.schema.operations import Operation, Plan, Selection
+from raftd.schema.policy import Policy
+from raftd.schema.replies import AccessChanged, AccessRefused, OperationReply, TakenOver
+from raftd.schema.users import Change, Grant, Quota
 from raftd.wire.frames import decode_body, frame
 from raftd.wire.legacy import LegacyRequest
 from raftd.wire.tolerant import drop_unknown_fields
@@ -439,7 +439,7 @@ class JobInfo(_Message, frozen=True):
     `left_ms` is the remaining delay or time to run. `failures` is the number of failed attempts,
     and `error` is the most recent error, or "".
 
-    For a dead job, `death` is the reason (`raftd.jobs.policy.DeadReason`; "" for other jobs),
+    For a dead job, `death` is the reason (`raftd.schema.policy.DeadReason`; "" for other jobs),
     `origin` the tube in which it died, `attempts` the number of failed attempts at that time, and
     `dead_ms` the time since then. `buried_ms` is the time since it was buried, or None if it is not
     buried or was buried before feature level 6.

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import msgspec
 
-from raftd.jobs import commands as c
-from raftd.jobs import operations
+from raftd.schema import commands as c
+from raftd.schema import operations
 
 
 class _Request(msgspec.Struct, frozen=True, array_like=True, tag=True):

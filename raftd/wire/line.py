@@ -13,8 +13,8 @@ from typing import NamedTuple
 
 import msgspec
 
-from raftd.jobs import commands as c
-from raftd.jobs import replies as r
+from raftd.schema import commands as c
+from raftd.schema import replies as r
 from raftd.wire.buffer import Buffer
 
 #: Maximum length of a line including its CRLF, in bytes (beanstalkd's LINE_BUF_SIZE).

@@ -12,14 +12,14 @@ from typing import Annotated
 import msgspec
 
 from raftd.errors import UNDECODABLE, FrameError
-from raftd.jobs.commands import GatewayMessage
-from raftd.jobs.levels import Since
 from raftd.raft.messages import Admin, AdminReply, Message, Position
+from raftd.schema.commands import GatewayMessage
+from raftd.schema.levels import Since
 from raftd.wire.frames import decode_body, frame
 
 _MAGIC = b"raftd-peer"
 #: A node refuses connections from nodes with a different protocol version. Messages that were added
-#: within a version require a feature level (`jobs/commands.py`).
+#: within a version require a feature level (`schema/commands.py`).
 VERSION = 2
 _SHORT_HELLO_FIELDS = 7
 

@@ -9,7 +9,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 from raftd.errors import describe_value
-from raftd.jobs.policy import THOUSANDTHS, OnExpire, Overflow, Policy
+from raftd.schema.policy import THOUSANDTHS, OnExpire, Overflow, Policy
 from raftd.wire.line import is_tube_name
 
 _U32 = 0xFFFF_FFFF

@@ -11,8 +11,8 @@ from typing import Annotated, Any, Generic, Literal, Self, TypeVar
 import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType
 
-from raftd.jobs.operations import NewJob, Plan
 from raftd.limits import MAX_SCHEDULE_NAME_LENGTH
+from raftd.schema.operations import NewJob, Plan
 from raftd.wire.client import ScheduleInfo
 from raftd.wire.policy import TubeName, convert
 

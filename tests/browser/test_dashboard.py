@@ -16,10 +16,10 @@ from raftd.bench.local import wait_for
 from raftd.client import Client
 from raftd.client.connection import Connection
 from raftd.common.passwords import hash_token
-from raftd.jobs import replies as r
-from raftd.jobs import rights as g
-from raftd.jobs.rights import ALL_TUBES, Grant, Right
 from raftd.node.series import FIELDS
+from raftd.schema import replies as r
+from raftd.schema import users as g
+from raftd.schema.users import ALL_TUBES, Grant, Right
 from raftd.wire import client as w
 from tests.browser.conftest import get_origin
 from tests.processes.harness import ProcessCluster

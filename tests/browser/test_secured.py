@@ -9,10 +9,10 @@ import pytest
 from raftd.bench.local import wait_for
 from raftd.client.connection import Connection
 from raftd.common.passwords import hash_password
-from raftd.jobs import replies as r
-from raftd.jobs import rights as g
-from raftd.jobs.rights import ALL_TUBES, Grant, Right
 from raftd.pki.authority import new_client, save
+from raftd.schema import replies as r
+from raftd.schema import users as g
+from raftd.schema.users import ALL_TUBES, Grant, Right
 from raftd.wire import client as w
 from tests.browser.test_dashboard import confirm, press, wait_for_message, wait_for_tile
 from tests.processes.secure import SecureCluster

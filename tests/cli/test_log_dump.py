@@ -7,12 +7,12 @@ from typing import get_args
 import pytest
 
 from raftd.cli import log
-from raftd.jobs import commands as c
-from raftd.jobs import operations as o
-from raftd.jobs.operations import Operation
-from raftd.jobs.policy import PolicyChange
-from raftd.jobs.rights import AddToken, Change, Login, Password, SetPassword
 from raftd.raft.messages import Entry, EntryKind
+from raftd.schema import commands as c
+from raftd.schema import operations as o
+from raftd.schema.operations import Operation
+from raftd.schema.policy import PolicyChange
+from raftd.schema.users import AddToken, Change, Login, Password, SetPassword
 
 SECRET = b"0123456789abcdef"
 JOB = o.NewJob(1, 0, 1_000, b"")

@@ -11,8 +11,8 @@ from click.testing import CliRunner
 from raftd.cli import access, jobs, member
 from raftd.cli.output import json_rows, print_rows
 from raftd.client import Stats
-from raftd.jobs.rights import Grant, Quota, Right
 from raftd.raft.messages import Configuration, MemberAddress
+from raftd.schema.users import Grant, Quota, Right
 from raftd.web import shapes
 from raftd.wire.client import Members, TokenInfo, UserInfo
 

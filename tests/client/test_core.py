@@ -12,9 +12,9 @@ from raftd.client import deletes
 from raftd.client.core import Core, Reservation, Subscription
 from raftd.client.errors import LostReservation, NotAuthorized, OutcomeUnknown, Refused, Unreachable
 from raftd.client.retry import Retry
-from raftd.jobs import operations
-from raftd.jobs import replies as r
 from raftd.limits import MAX_WAITING_RESERVES
+from raftd.schema import operations
+from raftd.schema import replies as r
 from raftd.wire import client as w
 from raftd.wire.frames import FrameDecoder
 

@@ -14,8 +14,8 @@ from raftd.bench.local import wait_for
 from raftd.client import PolicyDocument, Refused
 from raftd.client.core import Core
 from raftd.client.retry import Retry
-from raftd.jobs import operations
-from raftd.jobs import replies as r
+from raftd.schema import operations
+from raftd.schema import replies as r
 from raftd.server.client_operations import DRAINING
 from tests.client.test_core import Peer
 from tests.client.variants import VARIANTS

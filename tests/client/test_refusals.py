@@ -7,11 +7,11 @@ from typing import Any
 import pytest
 
 from raftd.common.passwords import hash_token
-from raftd.jobs import commands as c
-from raftd.jobs import operations
-from raftd.jobs import replies as r
-from raftd.jobs import rights as g
-from raftd.jobs.rights import ALL_TUBES, Grant, Login, Right
+from raftd.schema import commands as c
+from raftd.schema import operations
+from raftd.schema import replies as r
+from raftd.schema import users as g
+from raftd.schema.users import ALL_TUBES, Grant, Login, Right
 from raftd.server.stats import Counters
 from raftd.wire import client as w
 from tests.server.calls import FakeCall, begin, router_of

@@ -6,9 +6,9 @@ from collections.abc import Callable
 from random import Random
 
 from raftd.errors import CorruptionError, FrameError, TooOld
-from raftd.jobs import commands
 from raftd.jobs.snapshot import Loader
 from raftd.limits import MAX_FRAME_BYTES, MAX_JOB_BYTES
+from raftd.schema import commands
 from raftd.sim.disk import MemoryFileSystem
 from raftd.storage.log import SegmentedLog
 from raftd.storage.records import ID_BYTES

@@ -10,18 +10,18 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftd.jobs import commands as c
-from raftd.jobs import operations
-from raftd.jobs import replies as r
-from raftd.jobs import rights as g
 from raftd.jobs.budget import COSTS
 from raftd.jobs.dump import dump
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.policy import Policy, PolicyChange
-from raftd.jobs.rights import Grant, Login, Right, Tubes
 from raftd.jobs.snapshot import load
 from raftd.jobs.transitions import TRANSITIONS, TRANSLATIONS
 from raftd.limits import MAX_AUDIT_RECORDS, MAX_GRANTS_PER_USER
+from raftd.schema import commands as c
+from raftd.schema import operations
+from raftd.schema import replies as r
+from raftd.schema import users as g
+from raftd.schema.policy import Policy, PolicyChange
+from raftd.schema.users import Grant, Login, Right, Tubes
 from tests.jobs.test_machine import Queue, put
 
 SESSION = b"s" * 16

@@ -12,15 +12,15 @@ from random import Random
 import msgspec
 import pytest
 
-from raftd.jobs import commands as c
-from raftd.jobs import operations
-from raftd.jobs import rights as g
 from raftd.jobs.budget import COSTS
 from raftd.jobs.dump import dump
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.policy import Policy, PolicyChange
-from raftd.jobs.rights import Grant, Login, Right
 from raftd.jobs.snapshot import load
+from raftd.schema import commands as c
+from raftd.schema import operations
+from raftd.schema import users as g
+from raftd.schema.policy import Policy, PolicyChange
+from raftd.schema.users import Grant, Login, Right
 from raftd.sim.compare import describe_machine, describe_model
 from raftd.sim.model import Model
 from tests.jobs.test_access import OPERATOR, ROOT, by_token, token_of

@@ -5,11 +5,11 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from raftd.jobs import commands as c
-from raftd.jobs import operations
-from raftd.jobs import replies as r
 from raftd.jobs.budget import COSTS
-from raftd.jobs.policy import Policy
+from raftd.schema import commands as c
+from raftd.schema import operations
+from raftd.schema import replies as r
+from raftd.schema.policy import Policy
 from tests.jobs.test_policies import Policies
 
 SESSION_TIMEOUT_MS = 5_000

@@ -12,14 +12,14 @@ import weakref
 import msgspec
 import pytest
 
-from raftd.jobs import commands as c
-from raftd.jobs import operations
-from raftd.jobs import replies as r
 from raftd.jobs.budget import COSTS
 from raftd.jobs.dump import dump
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.snapshot import Loader
 from raftd.limits import MAX_JOBS_PER_PUT, MAX_KICKED_JOBS, MAX_WATCHED_TUBES
+from raftd.schema import commands as c
+from raftd.schema import operations
+from raftd.schema import replies as r
 from tests.jobs.test_machine import Queue, put
 
 #: The longest operation that can start just below the limit: closing a waiting session with the

@@ -2,12 +2,12 @@
 
 import pytest
 
-from raftd.jobs import commands as c
-from raftd.jobs import operations as o
-from raftd.jobs import replies as r
 from raftd.jobs.leases import TEMPORARY_MS
-from raftd.jobs.policy import Policy
 from raftd.limits import MAX_SESSION_TUBES
+from raftd.schema import commands as c
+from raftd.schema import operations as o
+from raftd.schema import replies as r
+from raftd.schema.policy import Policy
 from tests.jobs.test_policies import Policies
 
 TEMPORARY = o.Declare("mail", temporary=True)

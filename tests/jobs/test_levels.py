@@ -3,11 +3,11 @@
 import pytest
 from msgspec import msgpack
 
-from raftd.jobs import commands as c
-from raftd.jobs import operations as o
 from raftd.jobs.dump import dump
-from raftd.jobs.levels import downgrade, required_level
-from raftd.jobs.policy import Policy, PolicyChange
+from raftd.schema import commands as c
+from raftd.schema import operations as o
+from raftd.schema.levels import downgrade, required_level
+from raftd.schema.policy import Policy, PolicyChange
 from tests.jobs.test_policies import Policies
 
 

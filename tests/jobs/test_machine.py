@@ -9,13 +9,14 @@ from typing import Any
 
 import pytest
 
-from raftd.jobs import commands as c
-from raftd.jobs import operations, queries
-from raftd.jobs import replies as r
+from raftd.jobs import queries
 from raftd.jobs.budget import COSTS, COSTS_BEFORE_LEVEL_2
 from raftd.jobs.keys import KEY_WINDOW_MS, MAX_EVICTIONS, IdempotencyKeys
 from raftd.jobs.machine import StateMachine
 from raftd.limits import MAX_WATCHED_TUBES
+from raftd.schema import commands as c
+from raftd.schema import operations
+from raftd.schema import replies as r
 
 NOW = 1_700_000_000_000
 

@@ -7,17 +7,18 @@ from itertools import pairwise
 import msgspec
 import pytest
 
-from raftd.jobs import commands as c
-from raftd.jobs import operations, policies, replay
-from raftd.jobs import replies as r
+from raftd.jobs import policies, replay
 from raftd.jobs.budget import COSTS
 from raftd.jobs.dump import dump
 from raftd.jobs.finished import MAX_EVICTIONS, FinishedJob, FinishedJobs
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import JobEventKind, State
-from raftd.jobs.policy import MAX_DEAD_LETTER_CHAIN, Policy, PolicyChange
 from raftd.jobs.snapshot import load
 from raftd.limits import MAX_JOBS_PER_PUT, MAX_POLICIES, MAX_REPLAY_JOBS
+from raftd.schema import commands as c
+from raftd.schema import operations
+from raftd.schema import replies as r
+from raftd.schema.policy import MAX_DEAD_LETTER_CHAIN, Policy, PolicyChange
 from raftd.sim.model import Model
 from tests.jobs.test_budget import Measured
 from tests.jobs.test_machine import put

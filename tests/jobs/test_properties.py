@@ -13,14 +13,15 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
-from raftd.jobs import commands as c
-from raftd.jobs import operations, queries
+from raftd.jobs import queries
 from raftd.jobs.budget import COSTS, Costs
 from raftd.jobs.dump import dump
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import State
-from raftd.jobs.policy import Policy, PolicyChange
 from raftd.jobs.snapshot import Loader
+from raftd.schema import commands as c
+from raftd.schema import operations
+from raftd.schema.policy import Policy, PolicyChange
 from raftd.sim.compare import describe_machine, describe_model
 from raftd.sim.model import Model
 

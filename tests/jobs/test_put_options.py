@@ -2,12 +2,12 @@
 
 import pytest
 
-from raftd.jobs import commands as c
-from raftd.jobs import operations as o
-from raftd.jobs import replies as r
-from raftd.jobs.policy import Policy
-from raftd.jobs.rights import Quota, Right, SetQuota
 from raftd.limits import QUOTA_BURST_S
+from raftd.schema import commands as c
+from raftd.schema import operations as o
+from raftd.schema import replies as r
+from raftd.schema.policy import Policy
+from raftd.schema.users import Quota, Right, SetQuota
 from tests.jobs.test_access import Secured, only
 from tests.jobs.test_policies import Policies
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from raftd.jobs import commands as c
-from raftd.jobs import operations as o
-from raftd.jobs import replies as r
-from raftd.jobs.policy import Policy, PolicyChange
-from raftd.jobs.rights import Quota, Right, SetQuota
 from raftd.limits import QUOTA_BURST_S
+from raftd.schema import commands as c
+from raftd.schema import operations as o
+from raftd.schema import replies as r
+from raftd.schema.policy import Policy, PolicyChange
+from raftd.schema.users import Quota, Right, SetQuota
 from tests.jobs.test_access import ROOT, Secured, only
 
 JOB = o.NewJob(1, 0, 1_000, b"x")

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from raftd.jobs import commands as c
-from raftd.jobs import operations
-from raftd.jobs import replies as r
-from raftd.jobs.policy import Policy
 from raftd.limits import MAX_SCHEDULES
+from raftd.schema import commands as c
+from raftd.schema import operations
+from raftd.schema import replies as r
+from raftd.schema.policy import Policy
 from tests.jobs.test_policies import Policies
 
 JOB = operations.NewJob(7, 0, 60_000, b"hello")

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from raftd.jobs.commands import Put
 from raftd.limits import LIMITS
 from raftd.raft.messages import InstallSnapshot
+from raftd.schema.commands import Put
 from raftd.server.health import find_unready_reason
 from raftd.sim.cluster import SimCluster
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from raftd.jobs import commands as c
-from raftd.jobs import operations as o
-from raftd.jobs import replies as r
-from raftd.jobs.policy import Policy, PolicyChange
 from raftd.limits import MAX_FRAME_BYTES, Limits
 from raftd.node.session import size_of
+from raftd.schema import commands as c
+from raftd.schema import operations as o
+from raftd.schema import replies as r
+from raftd.schema.policy import Policy, PolicyChange
 from tests.node.test_loop import Client, follower, started
 
 JOB = o.NewJob(0, 0, 60_000, bytes(65_000))

@@ -5,12 +5,12 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from raftd.jobs import commands as c
-from raftd.jobs import replies as r
 from raftd.limits import Limits
 from raftd.node import idle
 from raftd.raft.messages import EntryKind, Snapshot, TransferLeadership
 from raftd.raft.outcomes import DONE, AdminResult
+from raftd.schema import commands as c
+from raftd.schema import replies as r
 from raftd.sim.cluster import SimCluster
 from tests.node.test_loop import Client, follower, started
 

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from raftd.jobs import replies as r
-from raftd.jobs.commands import Forward
 from raftd.limits import TICK_MS
 from raftd.raft.messages import AppendEntriesReply
+from raftd.schema import replies as r
+from raftd.schema.commands import Forward
 from tests.node.test_loop import Client, bodies, follower, started
 
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from raftd.jobs import commands as c
 from raftd.jobs.model import JobEventKind
 from raftd.node.job_events import JobEventBuffer
+from raftd.schema import commands as c
 from tests.jobs.test_machine import Queue, put
 
 

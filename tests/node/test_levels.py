@@ -6,13 +6,13 @@ import msgspec
 import pytest
 
 from raftd.errors import TooOld
-from raftd.jobs.commands import FEATURE_LEVEL, Features, encode_payload
 from raftd.jobs.dump import dump
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.snapshot import Loader
 from raftd.limits import LIMITS, Limits
 from raftd.raft.messages import AddMember, EntryKind, MemberAddress
 from raftd.raft.outcomes import DONE, AdminResult
+from raftd.schema.commands import FEATURE_LEVEL, Features, encode_payload
 from raftd.sim.cluster import SimCluster
 from raftd.wire.peer import RefusalCode
 from tests.node.test_loop import follower, started

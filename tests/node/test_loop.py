@@ -11,9 +11,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from raftd.jobs import commands as c
-from raftd.jobs import operations, queries
-from raftd.jobs import replies as r
+from raftd.jobs import queries
 from raftd.jobs.budget import ABANDON_SESSION_STEPS, COSTS, LONG_REPLY_STEPS, StepBudget
 from raftd.jobs.dump import dump
 from raftd.jobs.machine import StateMachine
@@ -31,6 +29,9 @@ from raftd.raft.messages import (
     TransferLeadership,
 )
 from raftd.raft.outcomes import DONE, AdminResult, Outcome
+from raftd.schema import commands as c
+from raftd.schema import operations
+from raftd.schema import replies as r
 from raftd.sim.cluster import SimCluster
 from raftd.sim.disk import Disk
 

@@ -7,8 +7,8 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from raftd.jobs.operations import NewJob, Plan
 from raftd.node.occurrences import after_jump, find_time_problem, first, next_occurrence
+from raftd.schema.operations import NewJob, Plan
 
 JOB = NewJob(1, 0, 1_000, b"")
 BERLIN = ZoneInfo("Europe/Berlin")

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from raftd.jobs.commands import ATTEMPTS_LEVEL
 from raftd.jobs.model import State
 from raftd.limits import SESSION_TIMEOUT_MS
+from raftd.schema.commands import ATTEMPTS_LEVEL
 from raftd.sim.cluster import SimCluster
 from tests.node.test_levels import restart
 from tests.node.test_loop import Client, follower, started

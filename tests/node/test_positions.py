@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from raftd.errors import Retired
-from raftd.jobs.commands import Put
+from raftd.schema.commands import Put
 from raftd.sim.cluster import SimCluster
 from raftd.wire.peer import RefusalCode, encode_hello
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from raftd.jobs import commands as c
-from raftd.jobs import operations
 from raftd.jobs.schedules import Schedule
 from raftd.node.schedules import MISSED_AFTER_MS
+from raftd.schema import commands as c
+from raftd.schema import operations
 from raftd.sim.cluster import SimCluster
 from tests.node.test_loop import Client, follower, started
 

@@ -5,8 +5,6 @@ from __future__ import annotations
 import pytest
 
 from raftd.common.histogram import LATENCIES, Histogram, quantile
-from raftd.jobs import commands as c
-from raftd.jobs import operations
 from raftd.jobs.machine import StateMachine
 from raftd.node.job_events import JobEventBuffer
 from raftd.node.series import (
@@ -17,6 +15,8 @@ from raftd.node.series import (
     History,
     TubeSeries,
 )
+from raftd.schema import commands as c
+from raftd.schema import operations
 
 
 class Queue:

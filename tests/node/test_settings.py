@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import msgspec
 
-from raftd.jobs.commands import Settings
 from raftd.limits import MAX_JOB_BYTES, SESSION_TIMEOUT_MS
 from raftd.raft.messages import TransferLeadership
+from raftd.schema.commands import Settings
 from tests.node.test_loop import follower, started
 
 

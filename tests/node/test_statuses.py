@@ -5,8 +5,8 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any
 
-from raftd.jobs.commands import STATUS_LEVEL
 from raftd.node.statuses import Statuses
+from raftd.schema.commands import STATUS_LEVEL
 from raftd.wire.peer import PeerStatusReply, PeerStatusRequest
 
 STATUS = PeerStatusReply(

@@ -32,10 +32,10 @@ from raftd.client.tls import TlsFiles
 from raftd.common.passwords import hash_password, hash_token, new_token
 from raftd.config import Config, NodeAddress
 from raftd.errors import ConfigError
-from raftd.jobs import replies as r
-from raftd.jobs import rights as g
-from raftd.jobs.rights import Grant, Right
 from raftd.pki.authority import new_client, save
+from raftd.schema import replies as r
+from raftd.schema import users as g
+from raftd.schema.users import Grant, Right
 from raftd.server.join import join
 from raftd.wire import client as w
 from tests.processes.harness import LineClient, ProcessCluster

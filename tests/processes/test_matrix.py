@@ -25,12 +25,12 @@ from raftd.client.credentials import CredentialFiles
 from raftd.common.passwords import hash_token
 from raftd.config import Dashboard
 from raftd.errors import UnknownUser
-from raftd.jobs import operations
-from raftd.jobs import replies as r
-from raftd.jobs import rights as g
-from raftd.jobs.policy import Policy, PolicyChange
-from raftd.jobs.rights import Grant, Right
 from raftd.limits import SESSION_TOKEN_BYTES
+from raftd.schema import operations
+from raftd.schema import replies as r
+from raftd.schema import users as g
+from raftd.schema.policy import Policy, PolicyChange
+from raftd.schema.users import Grant, Right
 from raftd.server import client as client_listener
 from raftd.server import line
 from raftd.web.routes import Route

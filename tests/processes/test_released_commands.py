@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from raftd.bench.local import LocalNode
-from raftd.jobs.commands import FEATURE_LEVEL
+from raftd.schema.commands import FEATURE_LEVEL
 from tests.processes.harness import ProcessCluster
 from tests.released.record_program import VARIANTS, find_recorded, run_program
 from tests.released.versions import RELEASED, extract_source

@@ -14,9 +14,9 @@ from raftd.bench.local import wait_for
 from raftd.client.connection import Connection
 from raftd.client.credentials import CredentialFiles
 from raftd.common.passwords import hash_token
-from raftd.jobs import replies as r
-from raftd.jobs import rights as g
-from raftd.jobs.rights import ALL_TUBES, Grant, Right
+from raftd.schema import replies as r
+from raftd.schema import users as g
+from raftd.schema.users import ALL_TUBES, Grant, Right
 from raftd.wire import client as w
 from tests.processes.harness import ProcessCluster
 

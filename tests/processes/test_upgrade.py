@@ -13,7 +13,7 @@ from raftd.bench.client_workload import ClientWorkload
 from raftd.bench.local import LocalNode, wait_for
 from raftd.client import Client, Refused
 from raftd.client.connection import Connection, NoReply
-from raftd.jobs.commands import FEATURE_LEVEL
+from raftd.schema.commands import FEATURE_LEVEL
 from raftd.wire.client import Status, StatusRequest
 from tests.processes.harness import ProcessCluster
 from tests.released.versions import RELEASED, extract_source

@@ -8,9 +8,9 @@ import msgspec
 import pytest
 
 from raftd.jobs.dump import dump
-from raftd.jobs.levels import Since
 from raftd.jobs.model import State
 from raftd.jobs.snapshot import load
+from raftd.schema.levels import Since
 from tests.released.structs import (
     Example,
     extends,

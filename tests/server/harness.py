@@ -10,10 +10,10 @@ from twisted.internet.task import Clock
 from twisted.internet.testing import StringTransport
 
 from raftd.common.passwords import hash_token
-from raftd.jobs import commands as c
-from raftd.jobs import replies as r
-from raftd.jobs import rights as g
-from raftd.jobs.rights import ALL_TUBES, Grant, Login, Right
+from raftd.schema import commands as c
+from raftd.schema import replies as r
+from raftd.schema import users as g
+from raftd.schema.users import ALL_TUBES, Grant, Login, Right
 from raftd.server.authentication import Authentication
 from raftd.server.client import ClientServerFactory
 from raftd.server.limiter import ConnectionLimiter

@@ -10,7 +10,6 @@ from twisted.internet.task import Clock
 from raftd.client.link import _HELLO_TIMEOUT_S as HELLO_S
 from raftd.common.passwords import TOKEN_PREFIX, hash_password, hash_token, new_token
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.rights import Login
 from raftd.limits import (
     LOGIN_FAILURE_RESET_S,
     LOGIN_MAX_DELAY_S,
@@ -19,6 +18,7 @@ from raftd.limits import (
     MAX_QUEUED_ADDRESSES,
     PASSWORD_TIMEOUT_S,
 )
+from raftd.schema.users import Login
 from raftd.server.authentication import Authentication
 from raftd.server.login_failures import Failures
 from raftd.server.password_queue import PasswordQueue

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from raftd.jobs.rights import Login
+from raftd.schema.users import Login
 from raftd.server.authentication import Authentication
 from tests.server.harness import Listener, Listeners, make_users
 

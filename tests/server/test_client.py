@@ -7,9 +7,10 @@ from typing import Any
 import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
-from raftd.jobs import operations
-from raftd.jobs.policy import Policy, PolicyChange
-from raftd.jobs.replies import (
+from raftd.limits import HELLO_TIMEOUT_S, MAX_HELLO_FRAME_BYTES, MAX_WAITING_RESERVES
+from raftd.schema import operations
+from raftd.schema.policy import Policy, PolicyChange
+from raftd.schema.replies import (
     Ended,
     Flowing,
     InsertedMany,
@@ -25,7 +26,6 @@ from raftd.jobs.replies import (
     TooMany,
     UnchangedJobs,
 )
-from raftd.limits import HELLO_TIMEOUT_S, MAX_HELLO_FRAME_BYTES, MAX_WAITING_RESERVES
 from raftd.server.client import IDLE_TIMEOUT_S
 from raftd.wire import client as w
 from raftd.wire.frames import FrameDecoder, frame

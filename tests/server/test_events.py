@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from raftd.common.note import Note
-from raftd.jobs import commands as c
-from raftd.jobs import operations
 from raftd.raft.messages import AppendEntries
+from raftd.schema import commands as c
+from raftd.schema import operations
 from raftd.server.reporter import EventReporter
 from raftd.server.stats import Counters
 from raftd.sim.cluster import SimCluster

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from raftd.common.passwords import hash_token
-from raftd.jobs import operations
-from raftd.jobs import rights as g
-from raftd.jobs.rights import ALL_TUBES, Grant, Right
 from raftd.node.loop import Node
+from raftd.schema import operations
+from raftd.schema import users as g
+from raftd.schema.users import ALL_TUBES, Grant, Right
 from raftd.server.authentication import LOGIN_CHECK_S
 from raftd.wire import client as w
 from raftd.wire.client import OperationRequest

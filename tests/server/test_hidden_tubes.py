@@ -7,12 +7,12 @@ from typing import Any
 import pytest
 
 from raftd.common.passwords import hash_token
-from raftd.jobs import operations
-from raftd.jobs import replies as r
-from raftd.jobs import rights as g
-from raftd.jobs.operations import Selection
-from raftd.jobs.policy import Policy, PolicyChange
-from raftd.jobs.rights import Grant, Right
+from raftd.schema import operations
+from raftd.schema import replies as r
+from raftd.schema import users as g
+from raftd.schema.operations import Selection
+from raftd.schema.policy import Policy, PolicyChange
+from raftd.schema.users import Grant, Right
 from raftd.wire import client as w
 from tests.server.harness import (
     Listener,

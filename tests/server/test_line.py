@@ -7,12 +7,12 @@ import itertools
 from twisted.trial.unittest import SynchronousTestCase
 
 from raftd.jobs.budget import COSTS, LINE_STEPS, READ_ITEM_STEPS, READ_STEPS
-from raftd.jobs.commands import FEATURE_LEVEL, Perform, SetPolicies, Settings
-from raftd.jobs.operations import KickJobs
-from raftd.jobs.policy import Policy, PolicyChange
-from raftd.jobs.replies import PoliciesSet
 from raftd.limits import LIMITS, MAX_JOB_BYTES_CEILING, MAX_REPLY_BYTES
 from raftd.node.gateway import Gateway
+from raftd.schema.commands import FEATURE_LEVEL, Perform, SetPolicies, Settings
+from raftd.schema.operations import KickJobs
+from raftd.schema.policy import Policy, PolicyChange
+from raftd.schema.replies import PoliciesSet
 from raftd.server import line as line_listener
 from raftd.server import protocol
 from raftd.server.protocol import MAX_PENDING_REQUESTS

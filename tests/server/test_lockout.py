@@ -9,8 +9,8 @@ from raftd.cli.cluster import Cluster, check_reply
 from raftd.cli.main import main
 from raftd.common import exit_signals
 from raftd.common.passwords import hash_token
-from raftd.jobs import replies as r
-from raftd.jobs import rights as g
+from raftd.schema import replies as r
+from raftd.schema import users as g
 from raftd.server.authentication import Authentication
 from raftd.wire import client as w
 from tests.server.harness import Listeners, decode_responses, make_users

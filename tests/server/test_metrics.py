@@ -6,9 +6,9 @@ import time
 
 import pytest
 
-from raftd.jobs import commands as c
-from raftd.jobs import operations as o
 from raftd.node.outcomes import IDLE_TUBE_MS, MAX_METRIC_TUBES, Outcomes
+from raftd.schema import commands as c
+from raftd.schema import operations as o
 from raftd.server.stats import Counters
 from raftd.web.metrics import NodeCollector
 from tests.node.test_backups import Asked, filled, read

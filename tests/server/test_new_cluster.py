@@ -7,9 +7,9 @@ from __future__ import annotations
 
 import msgspec
 
-from raftd.jobs import commands as c
-from raftd.jobs.replies import AccessChanged
-from raftd.jobs.rights import ALL_TUBES, AddGrant, AddToken, AddUser, Grant, Right
+from raftd.schema import commands as c
+from raftd.schema.replies import AccessChanged
+from raftd.schema.users import ALL_TUBES, AddGrant, AddToken, AddUser, Grant, Right
 from raftd.sim.cluster import SimCluster
 from raftd.wire import client as w
 from raftd.wire.frames import FrameDecoder

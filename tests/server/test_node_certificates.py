@@ -6,11 +6,11 @@ from typing import Any
 
 import pytest
 
-from raftd.jobs import operations
-from raftd.jobs import rights as g
-from raftd.jobs.rights import Login
 from raftd.raft.messages import RemoveMember
 from raftd.raft.outcomes import Outcome
+from raftd.schema import operations
+from raftd.schema import users as g
+from raftd.schema.users import Login
 from raftd.server.authentication import LOGIN_CHECK_S, Authentication
 from raftd.wire import client as w
 from tests.server.harness import Listener, Listeners, decode_responses, make_users

@@ -11,10 +11,7 @@ from twisted.internet.task import Clock
 from twisted.logger import LogLevel, capturedLogs, formatEvent
 
 from raftd.common.passwords import hash_token
-from raftd.jobs import operations, transitions
-from raftd.jobs import replies as r
-from raftd.jobs import rights as g
-from raftd.jobs.rights import Grant, Right
+from raftd.jobs import transitions
 from raftd.limits import (
     HELLO_TIMEOUT_S,
     LOGIN_TIMEOUT_S,
@@ -22,6 +19,10 @@ from raftd.limits import (
     MAX_REFUSAL_SOURCES,
     REFUSAL_LOG_PERIOD_S,
 )
+from raftd.schema import operations
+from raftd.schema import replies as r
+from raftd.schema import users as g
+from raftd.schema.users import Grant, Right
 from raftd.server.limiter import RefusalLog
 from raftd.server.peer import PeerTransport
 from raftd.wire import client as w

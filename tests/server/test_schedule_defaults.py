@@ -6,11 +6,11 @@ import msgspec
 import pytest
 
 from raftd.client import schedule_calls
-from raftd.jobs import commands as c
 from raftd.jobs.dump import dump
-from raftd.jobs.levels import downgrade, required_level
-from raftd.jobs.policy import Policy
 from raftd.jobs.snapshot import load
+from raftd.schema import commands as c
+from raftd.schema.levels import downgrade, required_level
+from raftd.schema.policy import Policy
 from raftd.wire.schedule import ScheduleDocument, to_plan
 from tests.jobs.test_schedules import Schedules
 from tests.server.test_api import create_listener

@@ -10,11 +10,11 @@ import pytest
 from twisted.internet.task import Clock
 
 from raftd.common.passwords import hash_token
-from raftd.jobs import commands as c
-from raftd.jobs import operations
-from raftd.jobs import rights as g
-from raftd.jobs.rights import Login, Right
 from raftd.node.series import History
+from raftd.schema import commands as c
+from raftd.schema import operations
+from raftd.schema import users as g
+from raftd.schema.users import Login, Right
 from raftd.server.reporter import EventReporter
 from raftd.server.stats import Counters, own_status
 from raftd.sim.cluster import SimCluster

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from raftd.jobs import commands as c
-from raftd.jobs import operations
 from raftd.raft.messages import AppendEntries
+from raftd.schema import commands as c
+from raftd.schema import operations
 from raftd.server.stats import Counters
 from raftd.sim.cluster import SimCluster
 from raftd.web.topics import Topics

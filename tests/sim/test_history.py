@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from raftd.jobs import commands as c
-from raftd.jobs.levels import downgrade
+from raftd.schema import commands as c
+from raftd.schema.levels import downgrade
 from raftd.sim.history import Call, LogEntry, check
 
 PUT = [1, 0, 0, 60_000, b"a", ""]

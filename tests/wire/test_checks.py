@@ -6,7 +6,7 @@ from typing import get_args
 
 import pytest
 
-from raftd.jobs import operations as o
+from raftd.schema import operations as o
 from raftd.wire import checks
 
 JOB = o.NewJob(0, 0, 1_000, b"")

@@ -11,9 +11,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftd.errors import FrameError
-from raftd.jobs import operations
-from raftd.jobs.commands import Forward, ForwardRefused
-from raftd.jobs.replies import InsertedMany, Job, Jobs, Pushed
 from raftd.limits import MAX_FRAME_BYTES, MAX_HELLO_FRAME_BYTES
 from raftd.raft.messages import (
     AppendEntries,
@@ -28,6 +25,9 @@ from raftd.raft.messages import (
     RequestVoteReply,
 )
 from raftd.raft.outcomes import Outcome
+from raftd.schema import operations
+from raftd.schema.commands import Forward, ForwardRefused
+from raftd.schema.replies import InsertedMany, Job, Jobs, Pushed
 from raftd.wire import client, peer
 from raftd.wire.buffer import Buffer
 from raftd.wire.frames import FrameDecoder, frame

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftd.jobs import replies as r
+from raftd.schema import replies as r
 from raftd.wire.line import LineParser, Request, encode_reply, encode_stats, is_tube_name
 
 BAD = Request("error", (b"BAD_FORMAT\r\n",))

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftd.jobs.policy import Policy
+from raftd.schema.policy import Policy
 from raftd.wire.policy import (
     Backoff,
     PolicyDocument,

@@ -10,9 +10,9 @@ import msgspec
 import pytest
 
 from raftd.errors import FrameError
-from raftd.jobs.operations import Delete, Selection
-from raftd.jobs.replies import OperationReply
 from raftd.raft.messages import Configuration, MemberAddress
+from raftd.schema.operations import Delete, Selection
+from raftd.schema.replies import OperationReply
 from raftd.wire import client, peer
 from tests.released.structs import find_structs, read_examples
 
@@ -102,4 +102,4 @@ def test_messages_that_level_6_reads_strictly_have_no_new_fields():
             for field in msgspec.structs.fields(structs[f"{module}.{name}"])[length:]
         )
     ]
-    assert not longer, "annotate new fields with `Since` (raftd/jobs/levels.py)"
+    assert not longer, "annotate new fields with `Since` (raftd/schema/levels.py)"

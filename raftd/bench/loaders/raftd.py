@@ -6,9 +6,9 @@ import os
 
 from raftd.bench.loaders.connection import Connection, unexpected_reply
 from raftd.errors import LoadError
-from raftd.jobs import operations
-from raftd.jobs import replies as r
 from raftd.limits import SESSION_TOKEN_BYTES
+from raftd.schema import operations
+from raftd.schema import replies as r
 from raftd.wire import client as w
 from raftd.wire.frames import FrameDecoder
 

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from raftd.jobs.commands import LogIn, Operate
-from raftd.jobs.rights import Login
 from raftd.node.admin import OnResult, describe_admin_request
 from raftd.node.loop import Node
 from raftd.raft.messages import AdminRequest
 from raftd.raft.outcomes import AdminResult, Outcome
+from raftd.schema.commands import LogIn, Operate
+from raftd.schema.users import Login
 
 #: The login shown in the audit log. No user can have this name, because it contains a space.
 _LOGIN = Login("node", "automatic membership")

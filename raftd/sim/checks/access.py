@@ -8,7 +8,7 @@ import msgspec
 
 from raftd.jobs.access import User
 from raftd.jobs.machine import Effects, StateMachine
-from raftd.jobs.rights import Grant, Right
+from raftd.schema.users import Grant, Right
 from raftd.sim.access_model import NOT_AUTHORIZED, OVER_QUOTA
 from raftd.sim.checks.records import RunRecord, require
 from raftd.sim.client_model import REQUEST_REPLY

@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 from raftd.errors import CorruptionError
-from raftd.jobs.commands import (
-    Forward,
-)
 from raftd.raft.messages import (
     AppendEntriesReply,
     RequestVote,
     RequestVoteReply,
 )
 from raftd.raft.ready import NO_BASE, Persist
+from raftd.schema.commands import (
+    Forward,
+)
 from raftd.sim.checks.logs import entry_appended
 from raftd.sim.checks.records import (
     NodeRecord,

@@ -6,8 +6,15 @@ from collections.abc import Callable
 
 import msgspec
 
-from raftd.jobs import operations
-from raftd.jobs.commands import (
+from raftd.jobs.machine import Effects, StateMachine
+from raftd.jobs.snapshot import load
+from raftd.raft.messages import (
+    Configuration,
+    Snapshot,
+)
+from raftd.raft.ready import Base
+from raftd.schema import operations
+from raftd.schema.commands import (
     Batch,
     Payload,
     Put,
@@ -16,13 +23,6 @@ from raftd.jobs.commands import (
     SessionRequest,
     decode_payload,
 )
-from raftd.jobs.machine import Effects, StateMachine
-from raftd.jobs.snapshot import load
-from raftd.raft.messages import (
-    Configuration,
-    Snapshot,
-)
-from raftd.raft.ready import Base
 from raftd.sim.checks.access import check_access
 from raftd.sim.checks.logs import init_from_snapshot
 from raftd.sim.checks.records import (

@@ -4,15 +4,16 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftd.jobs import access, occurrences, permissions, reservations, rights
+from raftd.jobs import access, occurrences, permissions, reservations
 from raftd.jobs.access import Access, User
 from raftd.jobs.queue import Queue
+from raftd.schema import users
 from raftd.sim.mutants.registry import mutant
 
 # -- rights (I34) -------------------------------------------------------------------------------
 
 
-@mutant("denial ignored", rights.Tubes, "__init__")
+@mutant("denial ignored", users.Tubes, "__init__")
 def _denial_ignored(original: Any) -> Any:
     return lambda self, grants, right: original(
         self, [grant for grant in grants if not grant.is_denied], right
@@ -81,7 +82,7 @@ def _created_jobs_not_charged_again(original: Any) -> Any:
 @mutant("last credential of an operator removed", access, "removes_access", seed=77)
 def _last_credential_of_an_operator_removed(original: Any) -> Any:
     return lambda change: (
-        not isinstance(change, rights.RemoveToken | rights.SetPassword) and original(change)
+        not isinstance(change, users.RemoveToken | users.SetPassword) and original(change)
     )
 
 
@@ -97,7 +98,7 @@ def _password_counts_without_tls(original: Any) -> Any:
 def _rejected_change_of_users_takes_effect(original: Any) -> Any:
     def copy(self: User) -> Any:
         user = original(self)
-        if not self.is_allowed_everywhere(rights.Right.OPERATE):
+        if not self.is_allowed_everywhere(users.Right.OPERATE):
             user.grants = self.grants
         return user
 

@@ -8,9 +8,9 @@ import msgspec
 
 from raftd.client.session import Session
 from raftd.jobs import clients, requests, reservations
-from raftd.jobs import commands as c
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import ClientSession, Wait
+from raftd.schema import commands as c
 from raftd.sim.mutants.registry import mutant
 from raftd.wire.client import AttachedHello
 

@@ -7,16 +7,16 @@ from typing import Any
 
 import msgspec
 
-from raftd.jobs import commands as c
 from raftd.jobs import connections, job_operations, machine, queues, reservations, transitions
-from raftd.jobs import operations as o
-from raftd.jobs import replies as r
 from raftd.jobs.keys import IdempotencyKeys
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import Session as JobSession
 from raftd.jobs.model import State
 from raftd.jobs.pages import SortedPages
 from raftd.jobs.queue import Queue
+from raftd.schema import commands as c
+from raftd.schema import operations as o
+from raftd.schema import replies as r
 from raftd.sim.mutants.registry import mutant
 from raftd.sim.sessions import GENERATED_OPERATIONS
 

@@ -6,7 +6,6 @@ from typing import Any
 
 import msgspec
 
-from raftd.jobs import commands as c
 from raftd.jobs.machine import StateMachine
 from raftd.node.admission import Admission
 from raftd.node.gateway import Gateway
@@ -20,6 +19,7 @@ from raftd.node.session import Read, Session
 from raftd.node.wall_clock import SystemClocks
 from raftd.raft.messages import Entry
 from raftd.raft.ready import Ready
+from raftd.schema import commands as c
 from raftd.sim.mutants.registry import mutant
 from raftd.wire.peer import Refusal
 

@@ -6,7 +6,6 @@ from typing import Any
 
 import msgspec
 
-from raftd.jobs import commands as c
 from raftd.jobs import (
     job_operations,
     leases,
@@ -18,8 +17,9 @@ from raftd.jobs import (
 )
 from raftd.jobs.finished import FinishedJobs
 from raftd.jobs.model import JobEventKind, Tube
-from raftd.jobs.operations import Replay
-from raftd.jobs.policy import Policy
+from raftd.schema import commands as c
+from raftd.schema.operations import Replay
+from raftd.schema.policy import Policy
 from raftd.sim.mutants.jobs import replace_transition
 from raftd.sim.mutants.registry import mutant
 

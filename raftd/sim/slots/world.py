@@ -10,14 +10,14 @@ import msgspec
 from raftd.common.addresses import SLOTS
 from raftd.errors import Retired
 from raftd.jobs.budget import COSTS
-from raftd.jobs.commands import Put, Settings
-from raftd.jobs.replies import Inserted
 from raftd.limits import MAX_JOB_BYTES, Limits
 from raftd.node.config import NodeConfig
 from raftd.node.dialling import find_peers_to_dial
 from raftd.node.slots.requests import Lookup, SlotConfig
 from raftd.raft.messages import Configuration, MemberAddress
 from raftd.raft.quorum import has_majority
+from raftd.schema.commands import Put, Settings
+from raftd.schema.replies import Inserted
 from raftd.sim.checks import Violation
 from raftd.sim.disk import Disk
 from raftd.sim.network import Network

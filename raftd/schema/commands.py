@@ -11,11 +11,11 @@ from typing import Annotated
 import msgspec
 
 from raftd.errors import UNDECODABLE
-from raftd.jobs import operations
-from raftd.jobs.levels import Since
-from raftd.jobs.operations import NewJob
-from raftd.jobs.policy import PolicyChange
-from raftd.jobs.rights import AuthMethod, Change, Login
+from raftd.schema import operations
+from raftd.schema.levels import Since
+from raftd.schema.operations import NewJob
+from raftd.schema.policy import PolicyChange
+from raftd.schema.users import AuthMethod, Change, Login
 
 
 class _Command(

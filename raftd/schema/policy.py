@@ -8,7 +8,7 @@ from zlib import crc32
 
 import msgspec
 
-from raftd.jobs.levels import Since
+from raftd.schema.levels import Since
 
 #: Maximum length of a chain of dead letter tubes. A cycle would move jobs forever.
 MAX_DEAD_LETTER_CHAIN = 8

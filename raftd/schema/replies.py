@@ -9,7 +9,7 @@ from typing import Literal
 
 import msgspec
 
-from raftd.jobs.rights import AccessProblem
+from raftd.schema.users import AccessProblem
 
 PolicyProblem = Literal["conflict", "circle", "too-many"]
 ScheduleProblem = Literal["conflict", "too-many"]

@@ -11,8 +11,8 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from raftd.jobs.levels import Since
-from raftd.jobs.policy import PolicyChange
+from raftd.schema.levels import Since
+from raftd.schema.policy import PolicyChange
 
 Action = Literal["move", "kick", "delete"]
 

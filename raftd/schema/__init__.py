@@ -1,0 +1,1 @@
+"""The structs that are stored in the log or sent to clients."""
