@@ -21,7 +21,7 @@ from rich.table import Table
 from raftd.jobs.budget import COSTS
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import State
-from raftd.jobs.queue import AddressedReply
+from raftd.jobs.state import AddressedReply
 from raftd.limits import MAX_JOBS_PER_PUT, MAX_WATCHED_TUBES
 from raftd.schema import commands as c
 from raftd.schema import operations

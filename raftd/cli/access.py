@@ -31,7 +31,7 @@ from raftd.common.passwords import (
     new_token,
 )
 from raftd.errors import CommandRefused, ConfigError, RaftdError
-from raftd.jobs.access import Access, Token, User, removes_access
+from raftd.jobs.auth.users import Access, Token, User, removes_access
 from raftd.schema.replies import AccessChanged, AccessRefused
 from raftd.schema.users import (
     ALL_TUBES,

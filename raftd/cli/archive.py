@@ -24,10 +24,10 @@ from raftd.cli.output import Progress
 from raftd.cli.values import check_does_not_exist, write_secret
 from raftd.common.passwords import hash_token, new_token
 from raftd.errors import CommandRefused, CorruptionError, TooOld
-from raftd.jobs.access import Token
-from raftd.jobs.dump import dump
+from raftd.jobs.auth.users import Token
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.snapshot import Loader, load
+from raftd.jobs.snapshot.read import Loader, load
+from raftd.jobs.snapshot.write import dump
 from raftd.raft.membership import decode
 from raftd.raft.messages import Configuration, EntryKind, MemberAddress
 from raftd.schema.commands import FEATURE_LEVEL

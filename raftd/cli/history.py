@@ -12,7 +12,7 @@ from typing import NamedTuple
 from raftd.cli.log import decode_commands, describe, find_jobs, format_time
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import NO_NODE, Job, JobEventKind, SessionKey, State
-from raftd.jobs.snapshot import Loader
+from raftd.jobs.snapshot.read import Loader
 from raftd.raft.messages import EntryKind
 from raftd.storage.filesystem import FileSystem
 from raftd.storage.inspect import read_consistently, read_log

@@ -14,24 +14,15 @@ from typing import cast
 
 import msgspec
 
-from raftd.jobs import (
-    clients,
-    connections,
-    occurrences,
-    policies,
-    queues,
-    requests,
-    reservations,
-    subscriptions,
-    transitions,
-    tube_operations,
-    waits,
-)
-from raftd.jobs.disposal import clear_in_steps
-from raftd.jobs.dump import dump
+from raftd.jobs import placement, reservations
+from raftd.jobs.containers.timers import Kind, Timer
+from raftd.jobs.handlers import requests, schedules, transitions, tube_operations
 from raftd.jobs.model import Gateway, JobEventKind
-from raftd.jobs.queue import AddressedReply, Queue
-from raftd.jobs.timers import Kind, Timer
+from raftd.jobs.policies import enforcement
+from raftd.jobs.sessions import clients, connections, subscriptions, waits
+from raftd.jobs.snapshot.disposal import clear_in_steps
+from raftd.jobs.snapshot.write import dump
+from raftd.jobs.state import AddressedReply, Queue
 from raftd.schema import commands as c
 from raftd.schema import replies as r
 
@@ -102,7 +93,7 @@ class StateMachine(Queue):
                 self.level = max(self.level, level)
             case c.Tick() as tick:
                 self.charge_to_batch(self.costs.command + self.costs.job)
-                occurrences.tick(self, tick)
+                schedules.tick(self, tick)
             case c.Directory(node, directory_id):
                 self.directories.setdefault(node, directory_id)
 
@@ -241,7 +232,7 @@ def fire(queue: Queue, timer: Timer) -> None:
     if kind is Kind.DELAY:
         job = queue.jobs[cast(int, id)]
         reservations.dequeue(queue, job)
-        queues.make_ready(queue, job, JobEventKind.DELAY_EXPIRED, None)
+        placement.make_ready(queue, job, JobEventKind.DELAY_EXPIRED, None)
     elif kind is Kind.TTR:
         job = queue.jobs[cast(int, id)]
         job.timeouts += 1
@@ -249,10 +240,10 @@ def fire(queue: Queue, timer: Timer) -> None:
         is_failure = waits.job_timed_out(queue, job)
         reservations.end_reservation(queue, job)
         if is_failure:
-            policies.job_failed(queue, job, 0, JobEventKind.TIMED_OUT, None)
+            enforcement.job_failed(queue, job, 0, JobEventKind.TIMED_OUT, None)
         else:
             job.releases += 1
-            policies.requeue(queue, job, 0, JobEventKind.TIMED_OUT, None)
+            enforcement.requeue(queue, job, 0, JobEventKind.TIMED_OUT, None)
     elif kind is Kind.PAUSE:
         tube = queue.tubes[cast(str, id)]
         queue.timers.remove(timer)
@@ -264,10 +255,10 @@ def fire(queue: Queue, timer: Timer) -> None:
     elif kind is Kind.DETACHED:
         clients.end_session(queue, queue.clients.sessions[cast(int, id)])
     elif kind is Kind.RATE:
-        policies.resume_tube(queue, queue.tubes[cast(str, id)])
+        enforcement.resume_tube(queue, queue.tubes[cast(str, id)])
     elif kind is Kind.UNUSED:
         tube_operations.lease_timed_out(queue, queue.tubes[cast(str, id)])
     elif kind is Kind.EXPIRE:
-        policies.ttl_expired(queue, queue.jobs[cast(int, id)])
+        enforcement.ttl_expired(queue, queue.jobs[cast(int, id)])
     else:
         connections.wait_timed_out(queue, timer, cast(tuple[int, int, int], id))

@@ -1,6 +1,6 @@
 """Data structures of the queue: jobs, tubes, sessions and gateways.
 
-The operations that change a job's state are listed in `transitions.py`.
+The operations that change a job's state are listed in `handlers/transitions.py`.
 
                      put with delay            put
                           │                     │
@@ -27,7 +27,7 @@ from typing import Literal
 
 from msgspec import Struct
 
-from raftd.jobs.pages import SortedPages
+from raftd.jobs.containers.sorted_pages import SortedPages
 from raftd.limits import MAX_DELIVERED_BYTES
 from raftd.schema.policy import DeadReason, Policy
 from raftd.schema.replies import OperationReply

@@ -10,7 +10,7 @@ from dataclasses import asdict
 
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import Counts, Job, JobIndex, Tube
-from raftd.jobs.queue import DEFAULT_TUBE
+from raftd.jobs.state import DEFAULT_TUBE
 
 #: A query, called with the state, the log time, the node id and the session number.
 Query = Callable[[StateMachine, int, int, int], object]

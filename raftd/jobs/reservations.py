@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from raftd.jobs import leases, permissions, policy_records, waits
+from raftd.jobs.auth import permissions
+from raftd.jobs.containers.timers import Kind
 from raftd.jobs.model import URGENT_PRI, AnySession, Job, JobEventKind, Session, State, Tube, Wait
-from raftd.jobs.queue import Queue
-from raftd.jobs.timers import Kind
+from raftd.jobs.policies import records, tube_expiry
+from raftd.jobs.sessions import waits
+from raftd.jobs.state import Queue
 from raftd.limits import MAX_CREDIT
 from raftd.schema import replies as r
 from raftd.schema.users import Right
@@ -128,7 +130,7 @@ def detach(queue: Queue, session: Session) -> None:
     for tube in session.watched.values():
         tube.watching -= 1
         queue.drop_if_unused(tube)
-    leases.renew(queue, session.watched.values())
+    tube_expiry.renew(queue, session.watched.values())
     session.watched = {}
     session.used = queue.default
     queue.closed.pop(session.id, None)
@@ -174,7 +176,7 @@ def reserve(queue: Queue, session: AnySession, job: Job) -> None:
     if tube.policy is not None:
         consume_rate_token(queue, tube)
     if queue.policies.policy_records:
-        policy_records.job_reserved(queue, job)
+        records.job_reserved(queue, job)
     queue.on_job_event(JobEventKind.RESERVED, job, session.key)
 
 
@@ -182,7 +184,7 @@ def end_reservation(queue: Queue, job: Job) -> None:
     """End the reservation of `job`. The caller sets the next state."""
     job.tube.reserved -= 1
     if job.tube.lease is not None:
-        leases.renew(queue, [job.tube])
+        tube_expiry.renew(queue, [job.tube])
     queue.counts.reserved -= 1
     queue.timers.remove((job.deadline_ms, Kind.TTR, job.id))
     queue.clients.prefetched.discard(job.token)

@@ -1,7 +1,7 @@
 """A connection that is attached to a replicated client session.
 
 Several requests can be in progress, and their replies can arrive in any order. The session is part
-of the replicated state (`jobs/clients.py`) and outlives the connection.
+of the replicated state (`jobs/sessions/clients.py`) and outlives the connection.
 """
 
 from __future__ import annotations

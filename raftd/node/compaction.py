@@ -18,9 +18,9 @@ from functools import partial
 from math import inf
 
 from raftd.common.note import Note
-from raftd.jobs.dump import dump
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.snapshot import Loader
+from raftd.jobs.snapshot.read import Loader
+from raftd.jobs.snapshot.write import dump
 from raftd.limits import TICK_MS
 from raftd.node.backups import Backups, OnBackup
 from raftd.node.disk_space import DiskSpace

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import Job, JobEventKind, SessionKey, State
-from raftd.jobs.queue import ignore_job_event
+from raftd.jobs.state import ignore_job_event
 from raftd.node.outcomes import Outcomes
 
 #: Number of job events that each node keeps (about 20 MB).

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 
 from raftd.common.note import Note
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.snapshot import check_level
+from raftd.jobs.snapshot.read import check_level
 from raftd.node.environment import Observer
 from raftd.node.state import NodeState
 from raftd.raft.membership import decode

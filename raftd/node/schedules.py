@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.schedules import Schedule
+from raftd.jobs.schedule_table import Schedule
 from raftd.limits import MAX_SCHEDULES
 from raftd.node import occurrences
 from raftd.node.proposals import can_propose, try_propose

@@ -9,7 +9,7 @@ from raftd.common.histogram import Histogram
 from raftd.errors import CorruptionError
 from raftd.jobs.budget import LoopBudgets
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.snapshot import check_level, load
+from raftd.jobs.snapshot.read import check_level, load
 from raftd.node.client_session import ClientSession, OnReply
 from raftd.node.config import NodeConfig
 from raftd.node.gateway import Gateway

@@ -1,6 +1,6 @@
 """Permission checks for reads and for operating the cluster.
 
-The permissions for commands are checked when the commands are applied (`jobs/access.py`).
+The permissions for commands are checked when the commands are applied (`jobs/auth/users.py`).
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Authentication of clients by certificate, source address, token or password.
 
 This module converts credentials to `Login` objects, which the state machine verifies
-(`jobs/access.py`).
+(`jobs/auth/users.py`).
 """
 
 from __future__ import annotations

@@ -9,13 +9,13 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from raftd.jobs import replay
-from raftd.jobs.access import User
+from raftd.jobs.auth.users import User
+from raftd.jobs.handlers import replay
+from raftd.jobs.handlers.schedules import with_defaults
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import Job, State, Tube
-from raftd.jobs.occurrences import with_defaults
 from raftd.jobs.queries import Query
-from raftd.jobs.schedules import without_body
+from raftd.jobs.schedule_table import without_body
 from raftd.limits import MAX_COUNTED_JOBS
 from raftd.node.job_events import JobEventBuffer
 from raftd.node.session import scan_nothing

@@ -15,7 +15,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType, field
 
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import Job, State
-from raftd.jobs.queue import DEFAULT_TUBE
+from raftd.jobs.state import DEFAULT_TUBE
 from raftd.limits import (
     HTTP_REPLY_TIMEOUT_S,
     MAX_ERROR_LENGTH,

@@ -9,7 +9,7 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta, Struct, field
 
-from raftd.jobs import replay
+from raftd.jobs.handlers import replay
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import Tube
 from raftd.limits import MAX_COUNTED_JOBS, MAX_POLICIES, MAX_SEARCH_LENGTH

@@ -14,9 +14,9 @@ from raftd.cli.main import main
 from raftd.cli.recover import create_new_cluster
 from raftd.common.passwords import hash_token
 from raftd.errors import CommandRefused, RaftdError
-from raftd.jobs.dump import dump
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.snapshot import load
+from raftd.jobs.snapshot.read import load
+from raftd.jobs.snapshot.write import dump
 from raftd.raft.messages import Configuration, MemberAddress
 from raftd.schema import users as g
 from raftd.schema.users import ALL_TUBES, Grant, Login, Right

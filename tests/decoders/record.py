@@ -24,8 +24,8 @@ from raftd.bench.local import wait_for
 from raftd.bench.proxy import Link
 from raftd.client.blocking import Client
 from raftd.client.core import Core
-from raftd.jobs.dump import dump
 from raftd.jobs.machine import StateMachine
+from raftd.jobs.snapshot.write import dump
 from raftd.raft.messages import Configuration, EntryKind
 from raftd.sim.disk import MemoryFileSystem
 from raftd.storage.filesystem import RealFileSystem

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from random import Random
 
 from raftd.errors import CorruptionError, FrameError, TooOld
-from raftd.jobs.snapshot import Loader
+from raftd.jobs.snapshot.read import Loader
 from raftd.limits import MAX_FRAME_BYTES, MAX_JOB_BYTES
 from raftd.schema import commands
 from raftd.sim.disk import MemoryFileSystem

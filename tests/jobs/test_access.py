@@ -1,4 +1,4 @@
-"""Users, permissions, tokens and the audit log (`jobs/access.py`)."""
+"""Users, permissions, tokens and the audit log (`jobs/auth/users.py`)."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftd.jobs.budget import COSTS
-from raftd.jobs.dump import dump
+from raftd.jobs.handlers.transitions import TRANSITIONS, TRANSLATIONS
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.snapshot import load
-from raftd.jobs.transitions import TRANSITIONS, TRANSLATIONS
+from raftd.jobs.snapshot.read import load
+from raftd.jobs.snapshot.write import dump
 from raftd.limits import MAX_AUDIT_RECORDS, MAX_GRANTS_PER_USER
 from raftd.schema import commands as c
 from raftd.schema import operations

@@ -13,9 +13,9 @@ import msgspec
 import pytest
 
 from raftd.jobs.budget import COSTS
-from raftd.jobs.dump import dump
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.snapshot import load
+from raftd.jobs.snapshot.read import load
+from raftd.jobs.snapshot.write import dump
 from raftd.schema import commands as c
 from raftd.schema import operations
 from raftd.schema import users as g

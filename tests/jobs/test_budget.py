@@ -13,9 +13,9 @@ import msgspec
 import pytest
 
 from raftd.jobs.budget import COSTS
-from raftd.jobs.dump import dump
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.snapshot import Loader
+from raftd.jobs.snapshot.read import Loader
+from raftd.jobs.snapshot.write import dump
 from raftd.limits import MAX_JOBS_PER_PUT, MAX_KICKED_JOBS, MAX_WATCHED_TUBES
 from raftd.schema import commands as c
 from raftd.schema import operations

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftd.jobs.leases import TEMPORARY_MS
+from raftd.jobs.policies.tube_expiry import TEMPORARY_MS
 from raftd.limits import MAX_SESSION_TUBES
 from raftd.schema import commands as c
 from raftd.schema import operations as o

@@ -3,7 +3,7 @@
 import pytest
 from msgspec import msgpack
 
-from raftd.jobs.dump import dump
+from raftd.jobs.snapshot.write import dump
 from raftd.schema import commands as c
 from raftd.schema import operations as o
 from raftd.schema.levels import downgrade, required_level

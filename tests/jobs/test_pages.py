@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from raftd.jobs.pages import PAGE_ITEMS, SortedPages
+from raftd.jobs.containers.sorted_pages import PAGE_ITEMS, SortedPages
 
 
 def pages_of(items) -> SortedPages[tuple[int, int]]:

@@ -7,13 +7,14 @@ from itertools import pairwise
 import msgspec
 import pytest
 
-from raftd.jobs import policies, replay
 from raftd.jobs.budget import COSTS
-from raftd.jobs.dump import dump
-from raftd.jobs.finished import MAX_EVICTIONS, FinishedJob, FinishedJobs
+from raftd.jobs.handlers import replay
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import JobEventKind, State
-from raftd.jobs.snapshot import load
+from raftd.jobs.policies import enforcement as policies
+from raftd.jobs.policies.results import MAX_EVICTIONS, FinishedJob, FinishedJobs
+from raftd.jobs.snapshot.read import load
+from raftd.jobs.snapshot.write import dump
 from raftd.limits import MAX_JOBS_PER_PUT, MAX_POLICIES, MAX_REPLAY_JOBS
 from raftd.schema import commands as c
 from raftd.schema import operations

@@ -15,10 +15,10 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from raftd.jobs import queries
 from raftd.jobs.budget import COSTS, Costs
-from raftd.jobs.dump import dump
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import State
-from raftd.jobs.snapshot import Loader
+from raftd.jobs.snapshot.read import Loader
+from raftd.jobs.snapshot.write import dump
 from raftd.schema import commands as c
 from raftd.schema import operations
 from raftd.schema.policy import Policy, PolicyChange

@@ -6,8 +6,8 @@ from random import Random
 
 import pytest
 
+from raftd.jobs.containers.job_table import JobTable
 from raftd.jobs.model import Job, Tube
-from raftd.jobs.table import JobTable
 
 
 def test_same_items_as_a_dict():

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftd.jobs.snapshot import load
+from raftd.jobs.snapshot.read import load
 from raftd.limits import LIMITS, Limits
 from raftd.raft.messages import Snapshot
 from raftd.sim.cluster import SimCluster

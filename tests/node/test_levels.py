@@ -6,9 +6,9 @@ import msgspec
 import pytest
 
 from raftd.errors import TooOld
-from raftd.jobs.dump import dump
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.snapshot import Loader
+from raftd.jobs.snapshot.read import Loader
+from raftd.jobs.snapshot.write import dump
 from raftd.limits import LIMITS, Limits
 from raftd.raft.messages import AddMember, EntryKind, MemberAddress
 from raftd.raft.outcomes import DONE, AdminResult

@@ -13,9 +13,9 @@ import pytest
 
 from raftd.jobs import queries
 from raftd.jobs.budget import ABANDON_SESSION_STEPS, COSTS, LONG_REPLY_STEPS, StepBudget
-from raftd.jobs.dump import dump
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.snapshot import load
+from raftd.jobs.snapshot.read import load
+from raftd.jobs.snapshot.write import dump
 from raftd.limits import HEARTBEAT_MS, LIMITS, SESSION_TIMEOUT_MS, Limits
 from raftd.node.compaction import MAX_DEFERRED_PURGES
 from raftd.node.gateway import Gateway

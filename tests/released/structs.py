@@ -20,17 +20,17 @@ from typing import Any, NamedTuple
 import msgspec
 from msgspec import inspect
 
-from raftd.jobs.finished import FinishedJob
-from raftd.jobs.keys import KeyUse
+from raftd.jobs.idempotency_keys import KeyUse
 from raftd.jobs.model import Job, PolicyRecord
-from raftd.jobs.schedules import Schedule
+from raftd.jobs.policies.results import FinishedJob
+from raftd.jobs.schedule_table import Schedule
 from raftd.storage.snapshots import Meta
 from raftd.storage.vote import Identity
 
 EXAMPLES = Path(__file__).parent / "recorded/structs.json"
 _PACKAGES = ("raftd.jobs", "raftd.raft", "raftd.wire", "raftd.storage")
 
-#: Written to snapshots as tuples of their fields (`raftd/jobs/snapshot.py`).
+#: Written to snapshots as tuples of their fields (`raftd/jobs/snapshot/read.py`).
 TUPLES: tuple[type[Any], ...] = (Job, PolicyRecord, Schedule, FinishedJob, KeyUse)
 #: Stored with the names of their fields, which therefore must not change.
 NAMED: tuple[type[Any], ...] = (Identity, Meta)

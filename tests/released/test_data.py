@@ -22,7 +22,7 @@ from raftd.cli import archive
 from raftd.cli.main import main
 from raftd.common import exit_signals
 from raftd.daemon.service import RaftdService
-from raftd.jobs.snapshot import load
+from raftd.jobs.snapshot.read import load
 from raftd.raft.messages import MemberAddress
 from raftd.storage.filesystem import RealFileSystem
 from raftd.storage.snapshots import SnapshotReader

@@ -7,9 +7,9 @@ from typing import get_args, get_type_hints
 import msgspec
 import pytest
 
-from raftd.jobs.dump import dump
 from raftd.jobs.model import State
-from raftd.jobs.snapshot import load
+from raftd.jobs.snapshot.read import load
+from raftd.jobs.snapshot.write import dump
 from raftd.schema.levels import Since
 from tests.released.structs import (
     Example,
@@ -122,7 +122,9 @@ def check_fields(piece, loaded, **expected):
     """Check the fields of an object that was loaded from a piece of a snapshot."""
     for name, value in expected.items():
         found = getattr(loaded, name)
-        assert found == value, f"raftd.jobs.snapshot.{piece}: {name} is {found} now, it was {value}"
+        assert found == value, (
+            f"raftd.jobs.snapshot.read.{piece}: {name} is {found} now, it was {value}"
+        )
 
 
 def test_rows_of_a_snapshot():
@@ -161,4 +163,6 @@ def test_rows_of_a_snapshot():
     assert machine.topics == {"mail": "root"}
     for (name, piece), written in zip(PIECES.items(), dump(machine), strict=True):
         row = msgspec.msgpack.decode(written)
-        assert extends(row, piece), f"raftd.jobs.snapshot.{name}: {piece} is written as {row} now"
+        assert extends(row, piece), (
+            f"raftd.jobs.snapshot.read.{name}: {piece} is written as {row} now"
+        )

@@ -11,7 +11,7 @@ from twisted.internet.task import Clock
 from twisted.logger import LogLevel, capturedLogs, formatEvent
 
 from raftd.common.passwords import hash_token
-from raftd.jobs import transitions
+from raftd.jobs.handlers import transitions
 from raftd.limits import (
     HELLO_TIMEOUT_S,
     LOGIN_TIMEOUT_S,

@@ -6,8 +6,8 @@ import msgspec
 import pytest
 
 from raftd.client import schedule_calls
-from raftd.jobs.dump import dump
-from raftd.jobs.snapshot import load
+from raftd.jobs.snapshot.read import load
+from raftd.jobs.snapshot.write import dump
 from raftd.schema import commands as c
 from raftd.schema.levels import downgrade, required_level
 from raftd.schema.policy import Policy

@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 
-from raftd.jobs.access import User
+from raftd.jobs.auth.users import User
 from raftd.jobs.machine import Effects, StateMachine
 from raftd.schema.users import Grant, Right
 from raftd.sim.access_model import NOT_AUTHORIZED, OVER_QUOTA

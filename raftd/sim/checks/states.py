@@ -7,7 +7,7 @@ from collections.abc import Callable
 import msgspec
 
 from raftd.jobs.machine import Effects, StateMachine
-from raftd.jobs.snapshot import load
+from raftd.jobs.snapshot.read import load
 from raftd.raft.messages import (
     Configuration,
     Snapshot,

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftd.jobs import access, occurrences, permissions, reservations
-from raftd.jobs.access import Access, User
-from raftd.jobs.queue import Queue
+from raftd.jobs import reservations
+from raftd.jobs.auth import permissions
+from raftd.jobs.auth import users as access
+from raftd.jobs.auth.users import Access, User
+from raftd.jobs.handlers import schedules
+from raftd.jobs.state import Queue
 from raftd.schema import users
 from raftd.sim.mutants.registry import mutant
 
@@ -108,6 +111,6 @@ def _rejected_change_of_users_takes_effect(original: Any) -> Any:
 # -- schedules ----------------------------------------------------------------------------------
 
 
-@mutant("tube defaults ignored by schedules", occurrences, "with_defaults")
+@mutant("tube defaults ignored by schedules", schedules, "with_defaults")
 def _tube_defaults_ignored_by_schedules(original: Any) -> Any:
     return lambda queue, schedule: schedule

@@ -7,9 +7,11 @@ from typing import Any
 import msgspec
 
 from raftd.client.session import Session
-from raftd.jobs import clients, requests, reservations
+from raftd.jobs import reservations
+from raftd.jobs.handlers import requests
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import ClientSession, Wait
+from raftd.jobs.sessions import clients
 from raftd.schema import commands as c
 from raftd.sim.mutants.registry import mutant
 from raftd.wire.client import AttachedHello

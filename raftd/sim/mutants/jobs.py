@@ -7,13 +7,15 @@ from typing import Any
 
 import msgspec
 
-from raftd.jobs import connections, job_operations, machine, queues, reservations, transitions
-from raftd.jobs.keys import IdempotencyKeys
+from raftd.jobs import machine, placement, reservations
+from raftd.jobs.containers.sorted_pages import SortedPages
+from raftd.jobs.handlers import job_operations, transitions
+from raftd.jobs.idempotency_keys import IdempotencyKeys
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import Session as JobSession
 from raftd.jobs.model import State
-from raftd.jobs.pages import SortedPages
-from raftd.jobs.queue import Queue
+from raftd.jobs.sessions import connections
+from raftd.jobs.state import Queue
 from raftd.schema import commands as c
 from raftd.schema import operations as o
 from raftd.schema import replies as r
@@ -41,7 +43,7 @@ def _gateway_seq_not_checked(original: Any) -> Any:
     return apply_batch
 
 
-@mutant("waiting sessions not notified of a ready job", queues, "make_ready")
+@mutant("waiting sessions not notified of a ready job", placement, "make_ready")
 def _waiting_sessions_not_notified_of_a_ready_job(original: Any) -> Any:
     def make_ready(queue: Queue, job: Any, *what: Any) -> None:
         waiters, job.tube.waiters = job.tube.waiters, type(job.tube.waiters)()

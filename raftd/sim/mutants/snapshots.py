@@ -6,11 +6,11 @@ from typing import Any
 
 import msgspec
 
+from raftd.jobs.containers.timers import Kind
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import ClientSession
 from raftd.jobs.model import Session as JobSession
-from raftd.jobs.snapshot import Loader
-from raftd.jobs.timers import Kind
+from raftd.jobs.snapshot.read import Loader
 from raftd.sim.mutants.registry import mutant
 
 

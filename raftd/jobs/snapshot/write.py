@@ -12,10 +12,10 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from raftd.jobs import pieces as p
+from raftd.jobs.containers.timers import Kind
 from raftd.jobs.model import AnySession, Job, Session, State, Tube, Wait
-from raftd.jobs.queue import Clients, Policies, Queue
-from raftd.jobs.timers import Kind
+from raftd.jobs.snapshot import format as p
+from raftd.jobs.state import Clients, Policies, Queue
 from raftd.limits import LIMITS, MAX_ERROR_LENGTH, MAX_KEY_LENGTH
 from raftd.schema.levels import downgrade
 

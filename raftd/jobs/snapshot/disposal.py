@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, MutableMapping
 from typing import Any
 
-from raftd.jobs.queue import Queue
+from raftd.jobs.state import Queue
 
 #: Maximum number of objects that one step frees.
 _FREED_PER_STEP = 64

@@ -7,11 +7,14 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from raftd.jobs import clients, leases, permissions, policies, reservations
+from raftd.jobs import reservations
+from raftd.jobs.auth import permissions
 from raftd.jobs.budget import COSTS_BEFORE_LEVEL_2
+from raftd.jobs.containers.timers import Kind, Timer
 from raftd.jobs.model import Gateway, Job, JobEventKind, Session, State, Tube
-from raftd.jobs.queue import Queue
-from raftd.jobs.timers import Kind, Timer
+from raftd.jobs.policies import enforcement, tube_expiry
+from raftd.jobs.sessions import clients
+from raftd.jobs.state import Queue
 from raftd.limits import MAX_WATCHED_TUBES
 from raftd.schema import commands as c
 from raftd.schema import replies as r
@@ -72,7 +75,7 @@ def ignore(queue: Queue, session: Session, ignore: c.Ignore) -> r.Watching | r.N
         session.permitted_tubes = None
         tube.watching -= 1
         queue.watches -= 1
-        leases.renew(queue, [tube])
+        tube_expiry.renew(queue, [tube])
         queue.drop_if_unused(tube)
     return r.Watching(len(session.watched))
 
@@ -213,6 +216,6 @@ def close_sessions(queue: Queue) -> None:
             reservations.end_reservation(queue, job)
             if is_released:
                 job.releases += 1
-                policies.requeue(queue, job, 0, JobEventKind.RELEASED, None)
+                enforcement.requeue(queue, job, 0, JobEventKind.RELEASED, None)
             else:
-                policies.job_failed(queue, job, 0, JobEventKind.REQUEUED, None)
+                enforcement.job_failed(queue, job, 0, JobEventKind.REQUEUED, None)

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from raftd.jobs.finished import FinishedJob
+from raftd.jobs.containers.timers import Kind
 from raftd.jobs.model import Job, PolicyRecord, Tube
-from raftd.jobs.queue import Queue
-from raftd.jobs.timers import Kind
+from raftd.jobs.policies.results import FinishedJob
+from raftd.jobs.state import Queue
 from raftd.schema.commands import UNIQUE_LEVEL
 from raftd.schema.operations import Unique
 from raftd.schema.policy import NO_POLICY, DeadReason

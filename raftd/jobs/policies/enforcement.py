@@ -13,10 +13,11 @@ from functools import partial
 from itertools import takewhile
 from operator import gt
 
-from raftd.jobs import leases, policy_records, queues, reservations
+from raftd.jobs import placement, reservations
+from raftd.jobs.containers.timers import Kind
 from raftd.jobs.model import Job, JobEventKind, SessionKey, State, Tube
-from raftd.jobs.queue import Queue
-from raftd.jobs.timers import Kind
+from raftd.jobs.policies import records, tube_expiry
+from raftd.jobs.state import Queue
 from raftd.limits import MAX_POLICIES
 from raftd.schema import replies as r
 from raftd.schema.policy import NO_POLICY, DeadReason, Policy, PolicyChange, forms_cycle
@@ -55,7 +56,7 @@ def apply_changes(queue: Queue, changes: list[PolicyChange]) -> r.PoliciesSet | 
         else:
             continue
         old, tube.policy = tube.policy, policy
-        leases.reset(queue, tube, tube.is_temporary)
+        tube_expiry.reset(queue, tube, tube.is_temporary)
         # Refill the token bucket only if the rate or burst has changed, so that unrelated policy
         # changes cannot bypass the rate limit.
         if old is None or policy is None or (old.rate, old.burst) != (policy.rate, policy.burst):
@@ -188,7 +189,7 @@ def job_failed(
     """
     policy = job.tube.policy
     if policy is not None:
-        attempts = policy_records.failed_attempts(queue, job)
+        attempts = records.failed_attempts(queue, job)
         if policy.max_attempts and attempts >= policy.max_attempts:
             last_attempt_failed(queue, job, "attempts", event, session)
             return
@@ -213,16 +214,16 @@ def requeue(
     session: SessionKey | None,
 ) -> None:
     """Return `job` to its tube, or expire it if its time to live elapsed while it was reserved."""
-    if queue.policy_record(job).has_expired and policy_records.find_ttl_ms(queue, job):
+    if queue.policy_record(job).has_expired and records.find_ttl_ms(queue, job):
         _report_event(queue, job, event, session)
         _expire(queue, job)
     else:
-        queues.enqueue(queue, job, delay_ms, event, session)
+        placement.enqueue(queue, job, delay_ms, event, session)
 
 
 def discard(queue: Queue, job: Job, event: JobEventKind) -> None:
     """Remove a dequeued job that has expired or was evicted."""
-    queues.remove(queue, job)
+    placement.remove(queue, job)
     _report_event(queue, job, event, None)
 
 
@@ -242,7 +243,7 @@ def ttl_expired(queue: Queue, job: Job) -> None:
     """
     record = queue.policies.policy_records[job.id]
     queue.timers.remove((record.expires_ms, Kind.EXPIRE, job.id))
-    if not policy_records.find_ttl_ms(queue, job):  # the limit was removed after the job was put
+    if not records.find_ttl_ms(queue, job):  # the limit was removed after the job was put
         record.expires_ms = 0
         return
     record.has_expired = True
@@ -270,10 +271,10 @@ def dead_letter_job(queue: Queue, job: Job, reason: DeadReason) -> None:
     """Move `job` to the dead letter tube, or bury it if that tube is not configured or is full."""
     tube = job.tube
     target = (tube.policy or NO_POLICY).dead_letter
-    policy_records.job_died(queue, job, reason)
+    records.job_died(queue, job, reason)
     if not target or not _make_dead_letter_room(queue, tube, [job]):
-        queues.make_buried(queue, job, JobEventKind.DEAD, None)
+        placement.make_buried(queue, job, JobEventKind.DEAD, None)
         return
-    policy_records.move_job(queue, job, queue.tube(target))
-    queues.make_ready(queue, job, JobEventKind.DEAD, None)
+    records.move_job(queue, job, queue.tube(target))
+    placement.make_ready(queue, job, JobEventKind.DEAD, None)
     reservations.dispatch(queue, tube)  # the concurrency limit may permit another reservation

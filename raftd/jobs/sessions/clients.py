@@ -13,10 +13,11 @@ receives no jobs but keeps its reservations. It expires after the session timeou
 
 from __future__ import annotations
 
-from raftd.jobs import leases, waits
+from raftd.jobs.containers.timers import Kind
 from raftd.jobs.model import ClientSession, Gateway
-from raftd.jobs.queue import Queue
-from raftd.jobs.timers import Kind
+from raftd.jobs.policies import tube_expiry
+from raftd.jobs.sessions import waits
+from raftd.jobs.state import Queue
 from raftd.schema import replies as r
 from raftd.schema.commands import Attach, AttachAs
 
@@ -83,7 +84,7 @@ def end_session(queue: Queue, session: ClientSession) -> None:
     for tube in session.declared.values():
         tube.declaring -= 1
         queue.drop_if_unused(tube)
-    leases.renew(queue, session.declared.values())
+    tube_expiry.renew(queue, session.declared.values())
     if session.attached_to is not None:
         node, number = session.attached_to
         del queue.gateways[node].attached[number]

@@ -8,10 +8,11 @@ from __future__ import annotations
 
 from typing import cast
 
-from raftd.jobs import subscriptions, transitions
+from raftd.jobs.handlers import transitions
 from raftd.jobs.model import ClientSession, Gateway
-from raftd.jobs.queue import Queue
-from raftd.jobs.waits import find_reserved_jobs, join_queues, send_reply
+from raftd.jobs.sessions import subscriptions
+from raftd.jobs.sessions.waits import find_reserved_jobs, join_queues, send_reply
+from raftd.jobs.state import Queue
 from raftd.limits import MAX_UNCONFIRMED_REPLIES
 from raftd.schema import operations as o
 from raftd.schema import replies as r

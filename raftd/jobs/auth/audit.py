@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Iterator
 
 from raftd.jobs.model import NO_NODE, AnySession, ClientSession
-from raftd.jobs.queue import Queue
+from raftd.jobs.state import Queue
 from raftd.schema import users as g
 from raftd.schema.commands import ACCESS_LEVEL
 

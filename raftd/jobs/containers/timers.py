@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from enum import IntEnum
 
-from raftd.jobs.pages import SortedPages
+from raftd.jobs.containers.sorted_pages import SortedPages
 
 
 class Kind(IntEnum):

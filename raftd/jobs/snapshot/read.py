@@ -9,9 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from raftd.errors import UNDECODABLE, CorruptionError, TooOld
-from raftd.jobs import pieces as p
-from raftd.jobs import policy_records, waits
-from raftd.jobs.access import User
+from raftd.jobs.auth.users import User
+from raftd.jobs.containers.timers import Kind
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import (
     NO_NODE,
@@ -26,8 +25,10 @@ from raftd.jobs.model import (
     Tube,
     Wait,
 )
-from raftd.jobs.schedules import Schedule
-from raftd.jobs.timers import Kind
+from raftd.jobs.policies import records
+from raftd.jobs.schedule_table import Schedule
+from raftd.jobs.sessions import waits
+from raftd.jobs.snapshot import format as p
 from raftd.schema.commands import FEATURE_LEVEL
 
 
@@ -179,7 +180,7 @@ class Loader:
 
     def _load_policy_record(self, job: Job, record: PolicyRecord) -> None:
         self._machine.policies.policy_records[job.id] = record
-        policy_records.add_to_dead_count(self._machine, job.tube, record.dead_reason != "")
+        records.add_to_dead_count(self._machine, job.tube, record.dead_reason != "")
         if record.unique and not record.dead_reason:
             self._machine.policies.unique[job.tube.name, record.unique] = job
         if record.expires_ms and not record.has_expired:

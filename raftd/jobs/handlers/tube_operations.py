@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from raftd.jobs import audit, leases, permissions, policies, reservations
+from raftd.jobs import reservations
+from raftd.jobs.auth import audit, permissions
+from raftd.jobs.containers.timers import Kind
 from raftd.jobs.model import AnySession, ClientSession, JobEventKind, Tube
-from raftd.jobs.queue import Queue
-from raftd.jobs.timers import Kind
+from raftd.jobs.policies import enforcement, tube_expiry
+from raftd.jobs.state import Queue
 from raftd.limits import MAX_SESSION_TUBES
 from raftd.schema import operations as o
 from raftd.schema import replies as r
@@ -48,7 +50,7 @@ def declare(
     tube.is_declared = True
     if client:
         client.add_declared(tube)
-    leases.reset(queue, tube, is_temporary)
+    tube_expiry.reset(queue, tube, is_temporary)
     return r.Declared(is_new)
 
 
@@ -59,7 +61,7 @@ def undeclare(
     # Drop the session's reference to a temporary tube even if the tube is not empty.
     if tube and isinstance(session, ClientSession) and session.declared.pop(tube.name, None):
         tube.declaring -= 1
-        leases.renew(queue, [tube])
+        tube_expiry.renew(queue, [tube])
         queue.drop_if_unused(tube)
     if tube is None or not tube.is_declared:
         return r.NotFound()
@@ -75,14 +77,14 @@ def _remove_declaration(queue: Queue, tube: Tube) -> None:
     if owner:
         queue.access.declared_counts[owner] -= 1
     tube.is_declared = False
-    leases.reset(queue, tube, is_temporary=False)
+    tube_expiry.reset(queue, tube, is_temporary=False)
     queue.drop_if_unused(tube)
 
 
 def set_policies(
     queue: Queue, session: AnySession, operation: o.SetPolicies
 ) -> r.PoliciesSet | r.PolicyRefused:
-    reply = policies.apply_changes(queue, operation.changes)
+    reply = enforcement.apply_changes(queue, operation.changes)
     if type(reply) is r.PoliciesSet:
         for change in operation.changes:
             action = "set-policy" if change.policy is not None else "remove-policy"
@@ -99,16 +101,16 @@ def lease_timed_out(queue: Queue, tube: Tube) -> None:
     assert tube.lease is not None
     due_ms = tube.lease.used_ms + tube.lease.duration_ms
     if tube.is_in_use or due_ms > queue.now_ms:
-        leases.set_timer(queue, tube, 0 if tube.is_in_use else due_ms)
+        tube_expiry.set_timer(queue, tube, 0 if tube.is_in_use else due_ms)
         return
     queue.steps += queue.costs.eviction
     if first := tube.ready.min() or tube.delayed.min() or tube.buried.min():
-        leases.set_timer(queue, tube, queue.now_ms)  # other due timers fire first
+        tube_expiry.set_timer(queue, tube, queue.now_ms)  # other due timers fire first
         job = queue.jobs[first[1]]
         reservations.dequeue(queue, job)
         queue.policies.expired += 1
-        policies.discard(queue, job, JobEventKind.EXPIRED)
+        enforcement.discard(queue, job, JobEventKind.EXPIRED)
         return
     _remove_declaration(queue, tube)
     if tube.policy is not None:
-        policies.apply_changes(queue, [PolicyChange(tube.name, None)])
+        enforcement.apply_changes(queue, [PolicyChange(tube.name, None)])

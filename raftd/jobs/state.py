@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections import OrderedDict, deque
 
-from raftd.jobs.access import Access
+from raftd.jobs.auth.users import Access
 from raftd.jobs.budget import COSTS, COSTS_BEFORE_LEVEL_2, Costs
-from raftd.jobs.finished import FinishedJobs
-from raftd.jobs.keys import IdempotencyKeys
+from raftd.jobs.containers.job_table import JobTable
+from raftd.jobs.containers.timers import Kind, Timers
+from raftd.jobs.idempotency_keys import IdempotencyKeys
 from raftd.jobs.model import (
     NO_NODE,
     NO_POLICY_RECORD,
@@ -23,9 +24,8 @@ from raftd.jobs.model import (
     SessionKey,
     Tube,
 )
-from raftd.jobs.schedules import Schedules
-from raftd.jobs.table import JobTable
-from raftd.jobs.timers import Kind, Timers
+from raftd.jobs.policies.results import FinishedJobs
+from raftd.jobs.schedule_table import Schedules
 from raftd.limits import MAX_JOB_BYTES, SESSION_TIMEOUT_MS
 from raftd.schema import replies as r
 from raftd.schema.commands import Settings

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from raftd.jobs import policy_records, reservations
+from raftd.jobs import reservations
+from raftd.jobs.containers.timers import Kind
 from raftd.jobs.model import (
     BURIALS_PER_MS,
     URGENT_PRI,
@@ -12,8 +13,8 @@ from raftd.jobs.model import (
     State,
     Tube,
 )
-from raftd.jobs.queue import Queue
-from raftd.jobs.timers import Kind
+from raftd.jobs.policies import records
+from raftd.jobs.state import Queue
 from raftd.schema import commands as c
 from raftd.schema.operations import NewJob, Unique
 
@@ -77,7 +78,7 @@ def remove(queue: Queue, job: Job) -> None:
     if queue.clients.errors:
         queue.clients.errors.pop(id, None)
     if id in queue.policies.policy_records:
-        policy_records.job_removed(queue, job)
+        records.job_removed(queue, job)
     tube.jobs -= 1
     tube.bytes -= len(job.body)
 
@@ -105,9 +106,9 @@ def insert(
     if ttl_ms:
         queue.policies.ttls[id] = ttl_ms
     if ttl_ms or tube.policy is not None:
-        policy_records.start_ttl(queue, job)
+        records.start_ttl(queue, job)
     if unique is not None:
-        policy_records.set_unique_key(queue, job, unique)
+        records.set_unique_key(queue, job, unique)
     if put.delay_ms > 0:
         make_delayed(queue, job, put.delay_ms, JobEventKind.PUT, session)
     else:
@@ -125,7 +126,7 @@ def restore(queue: Queue, put: c.PutBack, session: SessionKey) -> None:
     tube.bytes += len(put.body)
     if put.ttl_ms:
         queue.policies.ttls[job.id] = put.ttl_ms
-    policy_records.start_ttl(queue, job, put.expires_ms)
+    records.start_ttl(queue, job, put.expires_ms)
     make_ready(queue, job, JobEventKind.RESTORED, session)
 
 

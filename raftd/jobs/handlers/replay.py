@@ -8,9 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from raftd.jobs import audit, job_operations, policies, policy_records, queues, reservations
+from raftd.jobs import placement, reservations
+from raftd.jobs.auth import audit
+from raftd.jobs.handlers import job_operations
 from raftd.jobs.model import AnySession, Job, JobEventKind, State
-from raftd.jobs.queue import Queue
+from raftd.jobs.policies import enforcement, records
+from raftd.jobs.state import Queue
 from raftd.limits import MAX_REPLAY_JOBS, MAX_REPLAY_SCAN
 from raftd.schema import replies as r
 from raftd.schema.commands import REPLAYS_LEVEL, UNIQUE_LEVEL
@@ -143,7 +146,7 @@ def _replay_job(queue: Queue, session: AnySession, operation: Replay, job: Job) 
     target = job.tube.name
     if operation.action == "move":
         target = operation.to or queue.policy_record(job).origin
-    if queue.level >= UNIQUE_LEVEL and policy_records.is_key_taken(queue, job, target):
+    if queue.level >= UNIQUE_LEVEL and records.is_key_taken(queue, job, target):
         return False
     if target == job.tube.name:
         return type(job_operations.kick_job(queue, session, job.id)) is r.Kicked
@@ -153,14 +156,14 @@ def _replay_job(queue: Queue, session: AnySession, operation: Replay, job: Job) 
 def _move(queue: Queue, session: AnySession, job: Job, name: str) -> bool:
     """Move `job` to the tube `name`. Return False if the tube is full or the job was evicted."""
     before, target = job.tube, queue.tubes.get(name)
-    if target is not None and not policies.make_room(queue, target, 1, len(job.body)):
+    if target is not None and not enforcement.make_room(queue, target, 1, len(job.body)):
         return False
     # Making room may have evicted this job.
     if queue.jobs.get(job.id) is not job or job.tube is not before:
         return False
     reservations.dequeue(queue, job)
-    policy_records.move_job(queue, job, queue.tube(name))
-    policy_records.clear_dead_state(queue, job)
-    queues.make_ready(queue, job, JobEventKind.MOVED, session.key)
+    records.move_job(queue, job, queue.tube(name))
+    records.clear_dead_state(queue, job)
+    placement.make_ready(queue, job, JobEventKind.MOVED, session.key)
     queue.drop_if_unused(before)
     return True

@@ -9,10 +9,12 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from raftd.jobs import audit, permissions, policies, queues
+from raftd.jobs import placement
+from raftd.jobs.auth import audit, permissions
 from raftd.jobs.model import AnySession, State
-from raftd.jobs.queue import Queue
-from raftd.jobs.schedules import Schedule
+from raftd.jobs.policies import enforcement
+from raftd.jobs.schedule_table import Schedule
+from raftd.jobs.state import Queue
 from raftd.schema import operations as o
 from raftd.schema import replies as r
 from raftd.schema.commands import SCHEDULES_LEVEL, Tick
@@ -98,10 +100,10 @@ def run(queue: Queue, session: AnySession, operation: o.RunSchedule) -> r.Schedu
 def _put(queue: Queue, schedule: Schedule) -> bool:
     """Put a schedule's job. Return False if the tube is full or disk space is low."""
     plan, tube = schedule.plan, queue.tube(schedule.plan.tube)
-    if queue.is_disk_space_low or not policies.make_room(queue, tube, 1, len(plan.job.body)):
+    if queue.is_disk_space_low or not enforcement.make_room(queue, tube, 1, len(plan.job.body)):
         queue.drop_if_unused(tube)
         return False
-    schedule.last_job = queues.insert(queue, tube, with_defaults(queue, schedule).plan.job, None)
+    schedule.last_job = placement.insert(queue, tube, with_defaults(queue, schedule).plan.job, None)
     return True
 
 

@@ -11,11 +11,8 @@ from typing import Any
 
 import msgspec
 
-from raftd.jobs import audit, clients, connections, occurrences, replay, subscriptions
-from raftd.jobs import job_operations as jobs
-from raftd.jobs import tube_operations as tubes
-from raftd.jobs.model import AnySession, ClientSession, Session
-from raftd.jobs.permissions import (
+from raftd.jobs.auth import audit
+from raftd.jobs.auth.permissions import (
     Check,
     Refusal,
     require,
@@ -27,7 +24,12 @@ from raftd.jobs.permissions import (
     require_use,
     require_user,
 )
-from raftd.jobs.queue import Queue
+from raftd.jobs.handlers import job_operations as jobs
+from raftd.jobs.handlers import replay, schedules
+from raftd.jobs.handlers import tube_operations as tubes
+from raftd.jobs.model import AnySession, ClientSession, Session
+from raftd.jobs.sessions import clients, connections, subscriptions
+from raftd.jobs.state import Queue
 from raftd.schema import commands as c
 from raftd.schema import operations as o
 from raftd.schema import replies as r
@@ -124,9 +126,9 @@ TRANSITIONS: dict[type, tuple[Transition, Check | None]] = {
     o.SetPolicies: (tubes.set_policies, require_policies),
     o.Replay: (replay.replay, require_replay),
     o.Clear: (replay.clear, require(Right.MANAGE)),
-    o.SetSchedule: (occurrences.set_schedule, require_schedule),
-    o.PauseSchedule: (occurrences.pause, require_schedule),
-    o.RunSchedule: (occurrences.run, require_schedule),
+    o.SetSchedule: (schedules.set_schedule, require_schedule),
+    o.PauseSchedule: (schedules.pause, require_schedule),
+    o.RunSchedule: (schedules.run, require_schedule),
     o.End: (_end, require_user),
     # Connection commands. Single-job commands are frequent and have their own reply types.
     c.Put: (jobs.put_job, require_put),

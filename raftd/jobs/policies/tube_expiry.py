@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from raftd.jobs.containers.timers import Kind
 from raftd.jobs.model import Lease, Tube
-from raftd.jobs.queue import Queue
-from raftd.jobs.timers import Kind
+from raftd.jobs.state import Queue
 from raftd.schema.policy import NO_POLICY
 
 #: Lease duration of a temporary tube whose policy specifies none.

@@ -7,10 +7,12 @@ from __future__ import annotations
 
 from collections import deque
 
-from raftd.jobs import leases, reservations, waits
+from raftd.jobs import reservations
+from raftd.jobs.containers.timers import Kind
 from raftd.jobs.model import ClientSession, Wait
-from raftd.jobs.queue import Queue
-from raftd.jobs.timers import Kind
+from raftd.jobs.policies import tube_expiry
+from raftd.jobs.sessions import waits
+from raftd.jobs.state import Queue
 from raftd.limits import MAX_CREDIT, MAX_DELIVERED_BYTES, MAX_SUBSCRIPTIONS, MAX_WAITING_RESERVES
 from raftd.schema import operations as o
 from raftd.schema import replies as r
@@ -19,7 +21,7 @@ from raftd.schema.commands import ATTEMPTS_LEVEL
 
 def reserve(queue: Queue, session: ClientSession, reserve: o.Reserve) -> r.Jobs | r.TooMany | None:
     tubes = [queue.tubes[name] for name in reserve.tubes if name in queue.tubes]
-    leases.renew(queue, tubes)
+    tube_expiry.renew(queue, tubes)
     reserved: list[r.Job] = []
     size_bytes = 0
     while len(reserved) < reserve.count and size_bytes < MAX_DELIVERED_BYTES:

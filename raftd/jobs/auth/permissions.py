@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Any
 
 from raftd.jobs.model import AnySession, Job, Session, Tube
-from raftd.jobs.queue import Queue
+from raftd.jobs.state import Queue
 from raftd.schema import commands as c
 from raftd.schema import operations as o
 from raftd.schema import replies as r

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from raftd.jobs import permissions, policies, policy_records, queues, reservations
-from raftd.jobs.keys import KeyUse
+from raftd.jobs import placement, reservations
+from raftd.jobs.auth import permissions
+from raftd.jobs.auth.permissions import Refusal
+from raftd.jobs.containers.timers import Kind
+from raftd.jobs.idempotency_keys import KeyUse
 from raftd.jobs.model import AnySession, Job, JobEventKind, Session, State, Tube
-from raftd.jobs.permissions import Refusal
-from raftd.jobs.queue import Queue
-from raftd.jobs.timers import Kind
+from raftd.jobs.policies import enforcement, records
+from raftd.jobs.state import Queue
 from raftd.limits import MAX_ERROR_LENGTH, MAX_KICKED_JOBS
 from raftd.schema import commands as c
 from raftd.schema import operations as o
@@ -29,11 +31,11 @@ def put_job(queue: Queue, session: Session, put: c.Put) -> r.Reply:
     if queue.access.is_enabled and not permissions.admit_put(queue, session, 1, size_bytes):
         return r.OverQuota()
     tube = queue.tube(put.tube) if put.tube else session.used
-    if tube.policy is not None and not policies.make_room(queue, tube, 1, size_bytes):
+    if tube.policy is not None and not enforcement.make_room(queue, tube, 1, size_bytes):
         return r.TubeFull()
     if queue.access.is_enabled:
         permissions.jobs_created(queue, session, 1, size_bytes)
-    return r.Inserted(queues.insert(queue, tube, put, session.key))
+    return r.Inserted(placement.insert(queue, tube, put, session.key))
 
 
 def put_jobs(queue: Queue, session: AnySession, put: o.Put | c.PutMany) -> r.OperationReply:
@@ -59,12 +61,12 @@ def put_jobs(queue: Queue, session: AnySession, put: o.Put | c.PutMany) -> r.Ope
         return r.OverQuota()
     first_id = queue.last_id + 1
     if put.unique is not None:
-        existing = policy_records.find_unique_job(queue, put.tube, put.unique.key)
+        existing = records.find_unique_job(queue, put.tube, put.unique.key)
         if existing is not None:
             if key:
                 queue.keys.remember(key, KeyUse(now_ms, put.fingerprint, existing.id, 1))
             return r.InsertedMany(existing.id, 1, True)
-    if queue.policies.tubes and not policies.make_room_in_all(
+    if queue.policies.tubes and not enforcement.make_room_in_all(
         queue, names, len(put.jobs), size_bytes
     ):
         return r.TubeFull()
@@ -80,9 +82,9 @@ def _insert_jobs(queue: Queue, session: AnySession, tube: Tube, put: o.Put) -> N
     has_rules = tube.policy is not None or put.unique is not None or put.ttl_ms
     if len(put.jobs) == 1 or has_rules or tube.waiters or any(job.delay_ms > 0 for job in put.jobs):
         for job in put.jobs:
-            queues.insert(queue, tube, job, session.key, put.unique, put.ttl_ms)
+            placement.insert(queue, tube, job, session.key, put.unique, put.ttl_ms)
     else:
-        queues.insert_ready(queue, tube, put.jobs, session.key)
+        placement.insert_ready(queue, tube, put.jobs, session.key)
     if not put.jobs:
         queue.drop_if_unused(tube)
 
@@ -91,7 +93,7 @@ def put_back(queue: Queue, session: AnySession, put: c.PutBack) -> r.Reply:
     if put.id in queue.jobs or not 0 < put.id <= queue.last_id:
         return r.NotFound()
     queue.policies.finished.forget(put.id)
-    queues.restore(queue, put, session.key)
+    placement.restore(queue, put, session.key)
     return r.Inserted(put.id)
 
 
@@ -123,7 +125,7 @@ def delete(
     if isinstance(job, Job):
         reservations.end_reservation(queue, job)
         if job.tube.policy is not None:
-            policy_records.job_finished(queue, job, result)
+            records.job_finished(queue, job, result)
     else:
         job = job if token else _find_queued_job(queue, session, id)
         if not isinstance(job, Job):
@@ -131,7 +133,7 @@ def delete(
         reservations.dequeue(queue, job)
         job.state = State.READY  # otherwise the job listener would count the job as completed
     tube = job.tube
-    queues.remove(queue, job)
+    placement.remove(queue, job)
     tube.cmd_delete += 1
     queue.on_job_event(JobEventKind.DELETED, job, session.key)
     if tube.policy is not None:
@@ -166,7 +168,7 @@ def release(
     job.pri = job.pri if pri is None else pri
     job.delay_ms = delay_ms
     job.releases += 1
-    policies.requeue(queue, job, delay_ms, JobEventKind.RELEASED, session.key)
+    enforcement.requeue(queue, job, delay_ms, JobEventKind.RELEASED, session.key)
     return r.Released()
 
 
@@ -188,10 +190,10 @@ def fail(
     if policy is not None and policy.backoff_ms:
         delay_ms = 0 if unless_backoff else delay_ms
     elif default_backoff and not delay_ms and queue.level >= c.BACKOFF_LEVEL:
-        delay_ms = DEFAULT_BACKOFF.delay_ms(id, policy_records.failed_attempts(queue, job))
+        delay_ms = DEFAULT_BACKOFF.delay_ms(id, records.failed_attempts(queue, job))
     job.delay_ms = delay_ms
     _store_error(queue, id, error)
-    policies.job_failed(queue, job, delay_ms, JobEventKind.FAILED, session.key)
+    enforcement.job_failed(queue, job, delay_ms, JobEventKind.FAILED, session.key)
     return r.Released()
 
 
@@ -203,7 +205,7 @@ def dead_letter(
         return job
     reservations.end_reservation(queue, job)
     _store_error(queue, id, error)
-    policies.last_attempt_failed(queue, job, "rejected", JobEventKind.FAILED, session.key)
+    enforcement.last_attempt_failed(queue, job, "rejected", JobEventKind.FAILED, session.key)
     return r.Buried()
 
 
@@ -217,7 +219,7 @@ def bury(
     job.pri = job.pri if pri is None else pri
     job.buries += 1
     _store_error(queue, id, error)
-    queues.make_buried(queue, job, JobEventKind.BURIED, session.key)
+    placement.make_buried(queue, job, JobEventKind.BURIED, session.key)
     return r.Buried()
 
 
@@ -278,8 +280,8 @@ def _kick(queue: Queue, session: AnySession, job: Job) -> None:
     queue.steps += queue.costs.kick
     reservations.dequeue(queue, job)
     job.kicks += 1
-    policy_records.job_kicked(queue, job)
-    queues.make_ready(queue, job, JobEventKind.KICKED, session.key)
+    records.job_kicked(queue, job)
+    placement.make_ready(queue, job, JobEventKind.KICKED, session.key)
 
 
 #: Handlers by operation type. Each checks permissions and changes a single job. It receives the

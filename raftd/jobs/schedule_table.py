@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from raftd.jobs.pages import SortedPages
+from raftd.jobs.containers.sorted_pages import SortedPages
 from raftd.limits import MAX_SCHEDULES
 from raftd.schema import replies as r
 from raftd.schema.operations import Plan

@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable
 from itertools import islice
 
-from raftd.jobs import leases, permissions
+from raftd.jobs.auth import permissions
+from raftd.jobs.containers.timers import Kind
 from raftd.jobs.model import NO_NODE, ClientSession, Job, State, Wait
-from raftd.jobs.queue import Queue
-from raftd.jobs.timers import Kind
+from raftd.jobs.policies import tube_expiry
+from raftd.jobs.state import Queue
 from raftd.limits import MAX_SESSION_TUBES
 from raftd.schema import replies as r
 from raftd.schema.users import Right
@@ -87,7 +88,7 @@ def close_wait(queue: Queue, wait: Wait) -> None:
     for tube in wait.tubes:
         tube.watching -= 1
         queue.drop_if_unused(tube)
-    leases.renew(queue, wait.tubes)
+    tube_expiry.renew(queue, wait.tubes)
 
 
 def end_reserve(queue: Queue, wait: Wait, reply: r.Jobs | r.NotAuthorized) -> None:

@@ -10,10 +10,10 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from raftd.jobs.access import Token
-from raftd.jobs.finished import FinishedJob
-from raftd.jobs.keys import KeyUse
+from raftd.jobs.auth.users import Token
+from raftd.jobs.idempotency_keys import KeyUse
 from raftd.jobs.model import Lease, State
+from raftd.jobs.policies.results import FinishedJob
 from raftd.schema.commands import Settings
 from raftd.schema.levels import Since
 from raftd.schema.operations import Plan

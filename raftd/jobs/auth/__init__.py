@@ -1,0 +1,1 @@
+"""Replicated users, permission checks and the audit log."""

@@ -1,0 +1,1 @@
+"""Collections with bounded work per operation."""

@@ -1,0 +1,1 @@
+"""The functions that apply commands and operations to the queue."""

@@ -1,0 +1,1 @@
+"""The replicated sessions of connections and clients, and their waits for jobs."""

@@ -1,0 +1,1 @@
+"""Snapshots of the queue: their format, and how they are written and read."""
