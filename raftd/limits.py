@@ -292,7 +292,7 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True):
     #: Number of committed entries that are applied at a time.
     apply_entries: int = 512
 
-    # detection of rolled-back disks (`node/positions.py`)
+    # detection of rolled-back disks (`node/peers/positions.py`)
     #: Milliseconds between reports of a node's position to its peers.
     position_report_ms: int = 1_000
     #: Milliseconds between writes of the peers' positions. Each write delays the log by two fsyncs.

@@ -212,7 +212,7 @@ if __name__ == "__main__":
     from raftd.common import passwords
     from raftd.daemon import service
     from raftd.limits import TICK_MS
-    from raftd.node import compaction
+    from raftd.node.snapshots import compaction
     from raftd.server import network
     from raftd.web import stream
 

@@ -21,7 +21,7 @@ from rich.table import Table
 from raftd.jobs.budget import COSTS, StepBudget
 from raftd.jobs.machine import StateMachine
 from raftd.limits import LIMITS, MAX_JOB_BYTES
-from raftd.node.gateway import Gateway
+from raftd.node.gateway.batches import Gateway
 from raftd.raft.core import Raft
 from raftd.raft.log import Log
 from raftd.raft.messages import AppendEntries, Configuration, Entry, EntryKind, Message

@@ -14,7 +14,7 @@ from raftd.cli.retention import list_backups
 from raftd.config import load
 from raftd.errors import CommandRefused
 from raftd.limits import LIMITS
-from raftd.node.disk_space import FREE_DISK_FACTOR
+from raftd.node.snapshots.disk_space import FREE_DISK_FACTOR
 from raftd.storage.filesystem import RealFileSystem
 from raftd.wire.client import Status, StatusRequest
 

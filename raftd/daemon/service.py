@@ -27,7 +27,7 @@ from raftd.errors import Retired, TooOld
 from raftd.limits import CLOCK_CHECK_S, LIMITS, TICK_MS, Limits
 from raftd.node.config import NodeConfig
 from raftd.node.environment import Environment
-from raftd.node.loop import Node
+from raftd.node.node import Node
 from raftd.node.wall_clock import NO_BOOT_CLOCK, BootClock
 from raftd.schema.commands import Settings
 from raftd.server.authentication import Authentication

@@ -11,7 +11,7 @@ from heapq import heappop, heappush
 from typing import NamedTuple
 
 from raftd.jobs.machine import StateMachine
-from raftd.node.session import Read
+from raftd.node.gateway.ordered_channel import Read
 from raftd.node.state import NodeState
 from raftd.raft.ready import ReadState
 

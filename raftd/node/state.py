@@ -10,11 +10,11 @@ from raftd.errors import CorruptionError
 from raftd.jobs.budget import LoopBudgets
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.snapshot.read import check_level, load
-from raftd.node.client_session import ClientSession, OnReply
 from raftd.node.config import NodeConfig
-from raftd.node.gateway import Gateway
-from raftd.node.job_events import JobEventBuffer
-from raftd.node.session import Session
+from raftd.node.gateway.batches import Gateway
+from raftd.node.gateway.ordered_channel import Session
+from raftd.node.gateway.session_channel import ClientSession, OnReply
+from raftd.node.monitoring.job_events import JobEventBuffer
 from raftd.raft.core import Raft
 from raftd.raft.log import Log
 from raftd.raft.ready import HardState

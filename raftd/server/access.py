@@ -13,8 +13,8 @@ from msgspec.structs import replace
 from raftd.common.addresses import SLOTS
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.queries import Query
-from raftd.node.loop import Node
-from raftd.node.session import Session
+from raftd.node.gateway.ordered_channel import Session
+from raftd.node.node import Node
 from raftd.schema.commands import LogIn
 from raftd.schema.operations import Replay
 from raftd.schema.policy import Policy, PolicyChange

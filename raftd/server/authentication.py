@@ -15,7 +15,7 @@ from raftd.config import find_node, find_user
 from raftd.limits import (
     MAX_TOKEN_LENGTH,
 )
-from raftd.node.loop import Node
+from raftd.node.node import Node
 from raftd.schema.users import Login
 from raftd.server.access import Permissions
 from raftd.server.login_failures import Failures, failure_keys

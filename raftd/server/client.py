@@ -19,10 +19,10 @@ from raftd.limits import (
     MIN_SILENCE_S,
     UNTRUSTED_TEXT_CHARACTERS,
 )
-from raftd.node.client_session import ClientSession
-from raftd.node.loop import Node
-from raftd.node.occurrences import find_time_problem
-from raftd.node.session import Done, scan_nothing, size_of
+from raftd.node.gateway.ordered_channel import Done, scan_nothing, size_of
+from raftd.node.gateway.session_channel import ClientSession
+from raftd.node.leader.calendar import find_time_problem
+from raftd.node.node import Node
 from raftd.raft.outcomes import Outcome, Refused
 from raftd.schema import commands as c
 from raftd.schema import operations

@@ -12,7 +12,7 @@ from raftd.limits import (
     HELLO_TIMEOUT_S,
 )
 from raftd.node.admin import describe_admin_request
-from raftd.node.loop import Node
+from raftd.node.node import Node
 from raftd.raft.messages import (
     AddMember,
     AdminRequest,

@@ -21,7 +21,7 @@ from raftd.limits import (
     SESSION_TOKEN_BYTES,
     UNTRUSTED_TEXT_CHARACTERS,
 )
-from raftd.node.loop import Node
+from raftd.node.node import Node
 from raftd.raft.outcomes import Outcome, Refused
 from raftd.schema import replies as r
 from raftd.schema.users import Login

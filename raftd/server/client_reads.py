@@ -17,8 +17,8 @@ from raftd.jobs.model import Job, State, Tube
 from raftd.jobs.queries import Query
 from raftd.jobs.schedule_table import without_body
 from raftd.limits import MAX_COUNTED_JOBS
-from raftd.node.job_events import JobEventBuffer
-from raftd.node.session import scan_nothing
+from raftd.node.gateway.ordered_channel import scan_nothing
+from raftd.node.monitoring.job_events import JobEventBuffer
 from raftd.schema.operations import Selection
 from raftd.schema.replies import NotAuthorized
 from raftd.schema.users import ALL_TUBES, Grant, Quota, Right

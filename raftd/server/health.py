@@ -15,7 +15,7 @@ from twisted.internet.protocol import Factory, Protocol, connectionDone
 from twisted.python.failure import Failure
 
 from raftd.limits import HELLO_TIMEOUT_S, MAX_HELLO_FRAME_BYTES
-from raftd.node.loop import Node
+from raftd.node.node import Node
 
 #: Maximum number of open connections. Above this limit, the oldest is closed, so that idle clients
 #: cannot block probes.

@@ -14,8 +14,8 @@ from raftd.jobs import queries as q
 from raftd.jobs.budget import LONG_REPLY_STEPS
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import Job
-from raftd.node.loop import Node
-from raftd.node.session import Done, scan_nothing
+from raftd.node.gateway.ordered_channel import Done, scan_nothing
+from raftd.node.node import Node
 from raftd.schema import commands as c
 from raftd.schema import replies as r
 from raftd.schema.levels import required_level

@@ -12,7 +12,7 @@ from twisted.logger import Logger
 
 from raftd.common.addresses import format_address
 from raftd.node.config import NodeConfig
-from raftd.node.dialling import find_peers_to_dial
+from raftd.node.peers.dialling import find_peers_to_dial
 from raftd.raft.messages import Configuration, MemberAddress
 from raftd.server.network import Network
 from raftd.server.peer import PeerService, PeerTransport, dial

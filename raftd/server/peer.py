@@ -26,7 +26,7 @@ from raftd.limits import (
     MAX_UNKNOWN_PEERS,
     UNTRUSTED_TEXT_CHARACTERS,
 )
-from raftd.node.loop import Node
+from raftd.node.node import Node
 from raftd.server.limiter import RefusalLog
 from raftd.server.sockets import is_secure, tune_peer, write_immediately
 from raftd.wire.frames import FrameDecoder

@@ -19,8 +19,8 @@ from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from raftd.limits import MAX_REPLY_BYTES
-from raftd.node.loop import Node
-from raftd.node.session import Session
+from raftd.node.gateway.ordered_channel import Session
+from raftd.node.node import Node
 from raftd.schema.users import Login
 from raftd.server.access import Permissions, is_login_valid
 from raftd.server.authentication import Authentication

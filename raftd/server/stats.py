@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 import raftd
 from raftd.jobs.queries import Stats, job_counts
-from raftd.node.loop import Node
+from raftd.node.node import Node
 from raftd.server.reactor import Pauses
 from raftd.wire.client import Status
 from raftd.wire.peer import PeerStatusReply

@@ -7,7 +7,7 @@ from typing import Any
 
 from twisted.internet.defer import Deferred
 
-from raftd.node.loop import Node
+from raftd.node.node import Node
 from raftd.raft.messages import Snapshot
 
 

@@ -16,7 +16,7 @@ from raftd.jobs import queries
 from raftd.jobs.budget import LONG_REPLY_STEPS
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import Job
-from raftd.node.session import Session
+from raftd.node.gateway.ordered_channel import Session
 from raftd.schema import commands as c
 from raftd.schema import operations
 from raftd.schema import replies as r

@@ -21,7 +21,7 @@ from raftd.limits import (
     Limits,
 )
 from raftd.node.config import NodeConfig
-from raftd.node.loop import Node
+from raftd.node.node import Node
 from raftd.schema.commands import Settings
 from raftd.sim.disk import Disk, Keep, keep_nothing
 from raftd.sim.network import Network, NetworkConditions

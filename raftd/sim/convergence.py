@@ -16,7 +16,7 @@ from typing import Any
 
 import msgspec
 
-from raftd.node.schedules import MISSED_AFTER_MS
+from raftd.node.leader.schedules import MISSED_AFTER_MS
 from raftd.raft.messages import EntryKind, TransferLeadership
 from raftd.raft.progress import State
 from raftd.raft.quorum import has_majority

@@ -23,7 +23,7 @@ from raftd.jobs.budget import Costs
 from raftd.limits import TICK_MS
 from raftd.node.config import NodeConfig
 from raftd.node.environment import Environment
-from raftd.node.loop import Node
+from raftd.node.node import Node
 from raftd.node.wall_clock import BootClock
 from raftd.raft.messages import Configuration
 from raftd.raft.ready import Persist, Role, RoleChange

@@ -11,8 +11,8 @@ from twisted.application import service
 from raftd.common.addresses import format_address
 from raftd.config import Config
 from raftd.errors import ConfigError
-from raftd.node.loop import Node
-from raftd.node.series import SAMPLE_INTERVAL_S, History
+from raftd.node.monitoring.series import SAMPLE_INTERVAL_S, History
+from raftd.node.node import Node
 from raftd.server.authentication import Authentication
 from raftd.server.limiter import ConnectionLimiter
 from raftd.server.reporter import EventReporter

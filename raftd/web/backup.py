@@ -7,7 +7,7 @@ from typing import Any
 from twisted.internet.interfaces import IPushProducer
 from zope.interface import implementer
 
-from raftd.node.loop import Node
+from raftd.node.node import Node
 from raftd.raft.messages import Snapshot
 from raftd.server.access import check_operator
 from raftd.server.waiting import back_up

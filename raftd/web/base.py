@@ -9,8 +9,8 @@ import msgspec
 
 from raftd.jobs.machine import StateMachine
 from raftd.limits import HTTP_REPLY_TIMEOUT_S
-from raftd.node.loop import Node
-from raftd.node.session import scan_nothing
+from raftd.node.gateway.ordered_channel import scan_nothing
+from raftd.node.node import Node
 from raftd.schema import commands as c
 from raftd.schema import replies as r
 from raftd.schema.levels import required_level

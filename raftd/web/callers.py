@@ -8,7 +8,7 @@ from typing import Any
 from twisted.internet.defer import CancelledError
 
 from raftd.common.passwords import TOKEN_PREFIX
-from raftd.node.loop import Node
+from raftd.node.node import Node
 from raftd.schema.users import Login
 from raftd.server.access import Permissions, is_login_valid
 from raftd.server.authentication import Authentication

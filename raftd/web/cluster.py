@@ -7,8 +7,8 @@ from typing import Annotated, Any, Literal
 from msgspec import Meta, Struct
 
 from raftd.limits import HTTP_REPLY_TIMEOUT_S
-from raftd.node.loop import Node
-from raftd.node.series import FIELDS, History
+from raftd.node.monitoring.series import FIELDS, History
+from raftd.node.node import Node
 from raftd.raft.messages import (
     AddMember,
     AdminRequest,

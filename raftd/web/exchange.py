@@ -10,8 +10,8 @@ from twisted.internet.defer import CancelledError, Deferred
 from raftd.jobs import queries
 from raftd.jobs.machine import StateMachine
 from raftd.limits import HTTP_REPLY_TIMEOUT_S
-from raftd.node.loop import Node
-from raftd.node.session import Session, State, scan_nothing
+from raftd.node.gateway.ordered_channel import Session, State, scan_nothing
+from raftd.node.node import Node
 from raftd.schema import commands as c
 from raftd.schema import replies as r
 from raftd.schema.users import Login

@@ -23,8 +23,8 @@ from prometheus_client.registry import Collector
 import raftd
 from raftd.common.histogram import Histogram
 from raftd.jobs.model import Job
-from raftd.node.loop import Node
-from raftd.node.outcomes import MAX_METRIC_TUBES
+from raftd.node.monitoring.job_counts import MAX_METRIC_TUBES
+from raftd.node.node import Node
 from raftd.server.stats import Counters
 from raftd.web.tables import TUBE_VALUES, find_oldest_ready
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from raftd.node.loop import Node
+from raftd.node.node import Node
 from raftd.server.access import can_read_everything
 from raftd.server.health import find_unready_reason
 from raftd.server.stats import Counters

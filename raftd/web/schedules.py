@@ -12,7 +12,7 @@ from raftd.jobs.handlers.schedules import with_defaults
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.schedule_table import Schedule, without_body
 from raftd.limits import MAX_SCHEDULES
-from raftd.node.occurrences import find_time_problem
+from raftd.node.leader.calendar import find_time_problem
 from raftd.schema import commands as c
 from raftd.schema import operations
 from raftd.schema import replies as r

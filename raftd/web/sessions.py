@@ -15,7 +15,7 @@ from collections import OrderedDict
 from hashlib import sha256
 from typing import Any
 
-from raftd.node.loop import Node
+from raftd.node.node import Node
 from raftd.schema.users import Login
 from raftd.server.access import Permissions
 

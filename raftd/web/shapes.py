@@ -14,7 +14,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import Job, JobEventKind, State
-from raftd.node import job_events
+from raftd.node.monitoring import job_events
 from raftd.schema.policy import DeadReason
 from raftd.server.client_reads import describe_job
 from raftd.wire.policy import TubeName

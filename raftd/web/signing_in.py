@@ -7,7 +7,7 @@ from typing import Annotated
 from msgspec import Meta, Struct
 
 from raftd.config import Dashboard
-from raftd.node.loop import Node
+from raftd.node.node import Node
 from raftd.server.sockets import is_secure
 from raftd.web import shapes as s
 from raftd.web.problems import Rejected

@@ -22,7 +22,7 @@ from twisted.web.http import NO_BODY_CODES
 from twisted.web.http_headers import Headers
 
 from raftd.limits import MAX_HTTP_BODY_BYTES
-from raftd.node.loop import Node
+from raftd.node.node import Node
 from raftd.schema.users import Login
 from raftd.server.access import Permissions
 from raftd.server.authentication import Authentication

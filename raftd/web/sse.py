@@ -9,7 +9,7 @@ import msgspec
 from twisted.internet.interfaces import IPushProducer
 from zope.interface import implementer
 
-from raftd.node.loop import Node
+from raftd.node.node import Node
 from raftd.server.access import Permissions
 from raftd.web.problems import Rejected
 from raftd.web.site import HttpRequest, Stream

@@ -13,8 +13,8 @@ from typing import Any, Literal
 import msgspec
 from twisted.internet import task
 
-from raftd.node.job_events import JobEvent
-from raftd.node.loop import Node
+from raftd.node.monitoring.job_events import JobEvent
+from raftd.node.node import Node
 from raftd.server.reporter import EventReporter
 from raftd.web import shapes as s
 from raftd.web.routes import BadRequest, read_query, route

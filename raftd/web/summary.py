@@ -18,8 +18,8 @@ import msgspec
 from twisted.internet import task
 
 from raftd.jobs.model import Tube
-from raftd.node.loop import Node
-from raftd.node.series import SAMPLE_INTERVAL_S
+from raftd.node.monitoring.series import SAMPLE_INTERVAL_S
+from raftd.node.node import Node
 from raftd.server.access import Permissions
 from raftd.server.reporter import EventReporter
 from raftd.web import shapes as s

@@ -19,7 +19,7 @@ import msgspec
 
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import Job, Tube
-from raftd.node.series import History
+from raftd.node.monitoring.series import History
 from raftd.web import shapes as s
 from raftd.web.routes import BadRequest
 

@@ -18,7 +18,7 @@ import msgspec
 from raftd.errors import UNDECODABLE
 from raftd.jobs import queries
 from raftd.jobs.machine import StateMachine
-from raftd.node.loop import Node
+from raftd.node.node import Node
 from raftd.schema import commands as c
 from raftd.schema import operations
 from raftd.schema import replies as r

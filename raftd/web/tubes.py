@@ -14,7 +14,7 @@ from raftd.limits import (
     MAX_JOBS_PER_OPERATION,
     MAX_KICKED_JOBS,
 )
-from raftd.node.loop import Node
+from raftd.node.node import Node
 from raftd.schema import commands as c
 from raftd.schema import operations
 from raftd.schema import replies as r

@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 
 from raftd.config import Dashboard
-from raftd.node.loop import Node
+from raftd.node.node import Node
 from raftd.server.stats import Counters
 from raftd.web import problems
 from raftd.web.backup import BackupApi

@@ -9,7 +9,7 @@ import msgspec
 
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import NO_NODE, AnySession, ClientSession, Tube, Wait
-from raftd.node.job_events import JobEventBuffer
+from raftd.node.monitoring.job_events import JobEventBuffer
 
 #: How long a client counts as a worker after its last reservation, in milliseconds.
 WORKER_ACTIVE_MS = 60_000

@@ -16,7 +16,7 @@ from raftd.bench.local import wait_for
 from raftd.client import Client
 from raftd.client.connection import Connection
 from raftd.common.passwords import hash_token
-from raftd.node.series import FIELDS
+from raftd.node.monitoring.series import FIELDS
 from raftd.schema import replies as r
 from raftd.schema import users as g
 from raftd.schema.users import ALL_TUBES, Grant, Right

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftd.limits import MAX_FRAME_BYTES, Limits
-from raftd.node.session import size_of
+from raftd.node.gateway.ordered_channel import size_of
 from raftd.schema import commands as c
 from raftd.schema import operations as o
 from raftd.schema import replies as r

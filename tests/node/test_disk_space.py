@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from raftd.limits import Limits
-from raftd.node import idle
+from raftd.node.snapshots import idle
 from raftd.raft.messages import EntryKind, Snapshot, TransferLeadership
 from raftd.raft.outcomes import DONE, AdminResult
 from raftd.schema import commands as c

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftd.jobs.model import JobEventKind
-from raftd.node.job_events import JobEventBuffer
+from raftd.node.monitoring.job_events import JobEventBuffer
 from raftd.schema import commands as c
 from tests.jobs.test_machine import Queue, put
 

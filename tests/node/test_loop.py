@@ -17,8 +17,8 @@ from raftd.jobs.machine import StateMachine
 from raftd.jobs.snapshot.read import load
 from raftd.jobs.snapshot.write import dump
 from raftd.limits import HEARTBEAT_MS, LIMITS, SESSION_TIMEOUT_MS, Limits
-from raftd.node.compaction import MAX_DEFERRED_PURGES
-from raftd.node.gateway import Gateway
+from raftd.node.gateway.batches import Gateway
+from raftd.node.snapshots.compaction import MAX_DEFERRED_PURGES
 from raftd.raft.messages import (
     AddMember,
     AppendEntries,

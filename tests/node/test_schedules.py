@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from raftd.jobs.schedule_table import Schedule
-from raftd.node.schedules import MISSED_AFTER_MS
+from raftd.node.leader.schedules import MISSED_AFTER_MS
 from raftd.schema import commands as c
 from raftd.schema import operations
 from raftd.sim.cluster import SimCluster

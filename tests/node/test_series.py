@@ -6,8 +6,8 @@ import pytest
 
 from raftd.common.histogram import LATENCIES, Histogram, quantile
 from raftd.jobs.machine import StateMachine
-from raftd.node.job_events import JobEventBuffer
-from raftd.node.series import (
+from raftd.node.monitoring.job_events import JobEventBuffer
+from raftd.node.monitoring.series import (
     MAX_SAMPLED_TUBES,
     SAMPLE_INTERVAL_S,
     SAMPLES_PER_TUBE,
@@ -166,7 +166,7 @@ def test_series_of_deleted_and_excess_tubes_are_removed(monkeypatch):
     queue.put("c", 1)
     queue.sample()
     assert set(queue.history._tubes) == set("abc")
-    monkeypatch.setattr("raftd.node.series.MAX_SAMPLED_TUBES", 2)
+    monkeypatch.setattr("raftd.node.monitoring.series.MAX_SAMPLED_TUBES", 2)
     queue.sample()
     assert set(queue.history._tubes) == {"b", "c"}
     del queue.machine.tubes["b"]
@@ -176,7 +176,7 @@ def test_series_of_deleted_and_excess_tubes_are_removed(monkeypatch):
 
 def test_busy_tube_has_series_among_many_idle_tubes(monkeypatch):
     """Idle tubes must not displace busy tubes."""
-    monkeypatch.setattr("raftd.node.series.MAX_SAMPLED_TUBES", 5)
+    monkeypatch.setattr("raftd.node.monitoring.series.MAX_SAMPLED_TUBES", 5)
     queue = Queue()
     for number in range(50):
         queue.put(f"t{number}", 1)

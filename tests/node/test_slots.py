@@ -9,11 +9,11 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
-from raftd.node.dialling import find_peers_to_dial
-from raftd.node.slots.manager import SlotManager, supersedes_predecessors
-from raftd.node.slots.newcomer import Newcomer
-from raftd.node.slots.requests import Lookup, SlotConfig
-from raftd.node.slots.scale_down import ScaleDown
+from raftd.node.auto_membership.manager import SlotManager, supersedes_predecessors
+from raftd.node.auto_membership.newcomer import Newcomer
+from raftd.node.auto_membership.requests import Lookup, SlotConfig
+from raftd.node.auto_membership.scale_down import ScaleDown
+from raftd.node.peers.dialling import find_peers_to_dial
 from raftd.raft.membership import Membership
 from raftd.raft.messages import Configuration, MemberAddress
 from raftd.sim.cluster import SimCluster

@@ -5,7 +5,7 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any
 
-from raftd.node.statuses import Statuses
+from raftd.node.monitoring.peer_status import Statuses
 from raftd.schema.commands import STATUS_LEVEL
 from raftd.wire.peer import PeerStatusReply, PeerStatusRequest
 

@@ -7,7 +7,7 @@ from collections import Counter
 import pytest
 
 from raftd.limits import ELECTION_TIMEOUT_MS, HEARTBEAT_MS, TICK_MS
-from raftd.node.loop import Node
+from raftd.node.node import Node
 from raftd.raft.messages import AppendEntries, AppendEntriesReply
 from raftd.raft.ready import Role
 from tests.node.test_loop import Client, follower, started

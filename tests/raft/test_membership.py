@@ -9,7 +9,7 @@ import pytest
 
 from raftd.errors import NotLeader
 from raftd.jobs.machine import StateMachine
-from raftd.node.admission import Admission
+from raftd.node.peers.admission import Admission
 from raftd.raft import membership
 from raftd.raft.membership import Membership, add_learner, leave_joint, promote, remove
 from raftd.raft.messages import (

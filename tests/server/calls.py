@@ -9,8 +9,8 @@ import msgspec
 from twisted.internet.defer import Deferred
 
 from raftd.config import Dashboard
-from raftd.node.loop import Node
-from raftd.node.series import History
+from raftd.node.monitoring.series import History
+from raftd.node.node import Node
 from raftd.server.stats import Counters
 from raftd.web import problems
 from raftd.web.origin import is_cross_site

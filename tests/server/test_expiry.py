@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftd.common.passwords import hash_token
-from raftd.node.loop import Node
+from raftd.node.node import Node
 from raftd.schema import operations
 from raftd.schema import users as g
 from raftd.schema.users import ALL_TUBES, Grant, Right

@@ -8,7 +8,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from raftd.jobs.budget import COSTS, LINE_STEPS, READ_ITEM_STEPS, READ_STEPS
 from raftd.limits import LIMITS, MAX_JOB_BYTES_CEILING, MAX_REPLY_BYTES
-from raftd.node.gateway import Gateway
+from raftd.node.gateway.batches import Gateway
 from raftd.schema.commands import FEATURE_LEVEL, Perform, SetPolicies, Settings
 from raftd.schema.operations import KickJobs
 from raftd.schema.policy import Policy, PolicyChange

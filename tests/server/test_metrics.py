@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from raftd.node.outcomes import IDLE_TUBE_MS, MAX_METRIC_TUBES, Outcomes
+from raftd.node.monitoring.job_counts import IDLE_TUBE_MS, MAX_METRIC_TUBES, Outcomes
 from raftd.schema import commands as c
 from raftd.schema import operations as o
 from raftd.server.stats import Counters

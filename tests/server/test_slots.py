@@ -12,7 +12,7 @@ from twisted.internet.defer import execute
 
 from raftd.config import Tls, check, choose_node, node_uri
 from raftd.errors import ConfigError
-from raftd.node.slots.requests import Lookup
+from raftd.node.auto_membership.requests import Lookup
 from raftd.server.network import find_address, is_authenticated_peer
 from raftd.server.slots.requests import Requester, check_certificate
 from raftd.wire.join import JoinRequest

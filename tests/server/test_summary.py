@@ -10,7 +10,7 @@ import pytest
 from twisted.internet.task import Clock
 
 from raftd.common.passwords import hash_token
-from raftd.node.series import History
+from raftd.node.monitoring.series import History
 from raftd.schema import commands as c
 from raftd.schema import operations
 from raftd.schema import users as g

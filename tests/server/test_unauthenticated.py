@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from raftd.limits import HELLO_TIMEOUT_S, MAX_LOGIN_FAILURES
-from raftd.node.loop import Node
+from raftd.node.node import Node
 from raftd.raft.outcomes import Outcome
 from raftd.wire import client as w
 from raftd.wire.frames import FrameDecoder

@@ -1,1 +1,1 @@
-"""The connections, DNS lookups and timers of automatic membership (`raftd/node/slots`)."""
+"""The connections, DNS lookups and timers of automatic membership (`raftd/node/auto_membership`)."""

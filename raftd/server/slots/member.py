@@ -10,8 +10,8 @@ from twisted.internet.threads import deferToThreadPool
 from twisted.logger import Logger
 
 from raftd.config import Config
-from raftd.node.slots.manager import POLL_S, OnReply, SlotManager, supersedes_predecessors
-from raftd.node.slots.scale_down import ScaleDown
+from raftd.node.auto_membership.manager import POLL_S, OnReply, SlotManager, supersedes_predecessors
+from raftd.node.auto_membership.scale_down import ScaleDown
 from raftd.server.network import Network
 from raftd.server.peer import PeerTransport
 from raftd.server.slots.requests import Requester, check_certificate, log_note, make_slot_config

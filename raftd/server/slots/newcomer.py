@@ -9,7 +9,7 @@ from typing import Any
 from twisted.application.service import MultiService
 
 from raftd.config import Config
-from raftd.node.slots.newcomer import RETRY_S, Newcomer
+from raftd.node.auto_membership.newcomer import RETRY_S, Newcomer
 from raftd.server.network import Network
 from raftd.server.slots.requests import (
     JoinFactory,

@@ -17,7 +17,7 @@ from raftd.common.note import Note
 from raftd.config import Config
 from raftd.errors import FrameError
 from raftd.limits import HELLO_TIMEOUT_S
-from raftd.node.slots.requests import Lookup, SlotConfig
+from raftd.node.auto_membership.requests import Lookup, SlotConfig
 from raftd.server.network import Network, find_address, is_authenticated_peer
 from raftd.server.sockets import is_secure
 from raftd.server.waiting import wait_for

@@ -7,15 +7,15 @@ from typing import Any
 import msgspec
 
 from raftd.jobs.machine import StateMachine
-from raftd.node.admission import Admission
-from raftd.node.gateway import Gateway
-from raftd.node.job_events import JobEventBuffer
-from raftd.node.loop import Node
-from raftd.node.proposals import LeaderProposals
+from raftd.node.gateway.batches import Gateway
+from raftd.node.gateway.ordered_channel import Read, Session
+from raftd.node.leader.proposals import LeaderProposals
+from raftd.node.leader.schedules import ScheduleProposals
+from raftd.node.monitoring.job_events import JobEventBuffer
+from raftd.node.node import Node
+from raftd.node.peers.admission import Admission
 from raftd.node.reads import Reads
 from raftd.node.replica import Replica
-from raftd.node.schedules import ScheduleProposals
-from raftd.node.session import Read, Session
 from raftd.node.wall_clock import SystemClocks
 from raftd.raft.messages import Entry
 from raftd.raft.ready import Ready

@@ -8,12 +8,12 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from raftd.node import positions
-from raftd.node.positions import Positions
-from raftd.node.slots import newcomer
-from raftd.node.slots.manager import SlotManager
-from raftd.node.slots.newcomer import Newcomer
-from raftd.node.slots.requests import Lookup
+from raftd.node.auto_membership import newcomer
+from raftd.node.auto_membership.manager import SlotManager
+from raftd.node.auto_membership.newcomer import Newcomer
+from raftd.node.auto_membership.requests import Lookup
+from raftd.node.peers import positions
+from raftd.node.peers.positions import Positions
 from raftd.sim.mutants import registry
 from raftd.storage.slots import SlotDirectories
 from raftd.storage.vote import Identity, VoteFile

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
-from raftd.node.slots.requests import Lookup
+from raftd.node.auto_membership.requests import Lookup
 from raftd.sim.checks.records import require
 from raftd.sim.disk import Disk
 from raftd.sim.process import Process

@@ -9,10 +9,10 @@ from random import Random
 from typing import Protocol
 
 from raftd.common.note import Note
-from raftd.node.slots.manager import POLL_S, OnReply, SlotManager, supersedes_predecessors
-from raftd.node.slots.newcomer import RETRY_S, Newcomer
-from raftd.node.slots.requests import Lookup, SlotConfig
-from raftd.node.slots.scale_down import ScaleDown
+from raftd.node.auto_membership.manager import POLL_S, OnReply, SlotManager, supersedes_predecessors
+from raftd.node.auto_membership.newcomer import RETRY_S, Newcomer
+from raftd.node.auto_membership.requests import Lookup, SlotConfig
+from raftd.node.auto_membership.scale_down import ScaleDown
 from raftd.sim.disk import Disk, Interrupted
 from raftd.sim.process import Process
 from raftd.sim.scheduler import US_PER_MS, Scheduler

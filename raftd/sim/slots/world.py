@@ -11,9 +11,9 @@ from raftd.common.addresses import SLOTS
 from raftd.errors import Retired
 from raftd.jobs.budget import COSTS
 from raftd.limits import MAX_JOB_BYTES, Limits
+from raftd.node.auto_membership.requests import Lookup, SlotConfig
 from raftd.node.config import NodeConfig
-from raftd.node.dialling import find_peers_to_dial
-from raftd.node.slots.requests import Lookup, SlotConfig
+from raftd.node.peers.dialling import find_peers_to_dial
 from raftd.raft.messages import Configuration, MemberAddress
 from raftd.raft.quorum import has_majority
 from raftd.schema.commands import Put, Settings

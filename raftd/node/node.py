@@ -17,25 +17,25 @@ from typing import TypeVar, cast
 from raftd.errors import Retired
 from raftd.limits import MAX_APPLY_BYTES
 from raftd.node.admin import Administration, OnResult
-from raftd.node.admission import Admission
-from raftd.node.backups import OnBackup
-from raftd.node.catch_up import CatchUp
-from raftd.node.compaction import FREE_SPACE_TICKS, Compaction
 from raftd.node.config import NodeConfig
 from raftd.node.environment import Environment, Observer, Transport
-from raftd.node.forwards import ForwardProposals
-from raftd.node.levels import FeatureLevels
-from raftd.node.members import MemberEvents
-from raftd.node.positions import Positions
-from raftd.node.proposals import LeaderProposals
+from raftd.node.leader.forwards import ForwardProposals
+from raftd.node.leader.proposals import LeaderProposals
+from raftd.node.leader.schedules import ScheduleProposals
+from raftd.node.leader.timers import TimerProposals
+from raftd.node.monitoring.catch_up import CatchUp
+from raftd.node.monitoring.member_events import MemberEvents
+from raftd.node.monitoring.peer_status import Statuses
+from raftd.node.monitoring.settings_drift import SettingsCheck
+from raftd.node.peers.admission import Admission
+from raftd.node.peers.levels import FeatureLevels
+from raftd.node.peers.positions import Positions
 from raftd.node.reads import Reads
 from raftd.node.replica import Replica
-from raftd.node.schedules import ScheduleProposals
-from raftd.node.settings import SettingsCheck
+from raftd.node.snapshots.backups import OnBackup
+from raftd.node.snapshots.compaction import FREE_SPACE_TICKS, Compaction
 from raftd.node.state import NodeState
-from raftd.node.statuses import Statuses
 from raftd.node.ticks import Ticks
-from raftd.node.timers import TimerProposals
 from raftd.node.wall_clock import ClockSkewMonitor, SystemClocks
 from raftd.raft.messages import (
     Admin,

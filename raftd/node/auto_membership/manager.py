@@ -6,9 +6,15 @@ from collections.abc import Callable
 
 from raftd.common.addresses import SLOTS
 from raftd.common.note import Note
-from raftd.node.loop import Node
-from raftd.node.slots.changes import change_membership
-from raftd.node.slots.requests import Replies, SlotConfig, SlotNetwork, check_request, request_all
+from raftd.node.auto_membership.changes import change_membership
+from raftd.node.auto_membership.requests import (
+    Replies,
+    SlotConfig,
+    SlotNetwork,
+    check_request,
+    request_all,
+)
+from raftd.node.node import Node
 from raftd.raft.core import Raft
 from raftd.raft.messages import AddMember, Configuration, RemoveMember
 from raftd.raft.outcomes import AdminResult

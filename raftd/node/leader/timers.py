@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import Any
 
 from raftd.jobs.machine import StateMachine
-from raftd.node.proposals import can_propose, try_propose
+from raftd.node.leader.proposals import can_propose, try_propose
 from raftd.raft.core import Raft
 from raftd.storage.store import Clock
 

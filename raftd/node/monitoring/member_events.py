@@ -6,8 +6,8 @@ from collections.abc import Callable
 
 import msgspec
 
-from raftd.node.admission import Admission
 from raftd.node.environment import Observer
+from raftd.node.peers.admission import Admission
 from raftd.raft.core import Raft
 from raftd.wire.peer import Refusal, RefusalCode
 

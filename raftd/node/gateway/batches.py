@@ -21,8 +21,15 @@ from raftd.common.histogram import COUNTS, LATENCIES, Histogram
 from raftd.jobs.budget import ABANDON_SESSION_STEPS, BASE_COST_COMMANDS, Costs, StepBudget
 from raftd.jobs.machine import StateMachine
 from raftd.limits import Limits
-from raftd.node.client_session import ClientSession, OnReply
-from raftd.node.session import CloseCommand, CommandQueue, Read, Session, State, size_of
+from raftd.node.gateway.ordered_channel import (
+    CloseCommand,
+    CommandQueue,
+    Read,
+    Session,
+    State,
+    size_of,
+)
+from raftd.node.gateway.session_channel import ClientSession, OnReply
 from raftd.schema import operations
 from raftd.schema.commands import (
     FEATURE_LEVEL,

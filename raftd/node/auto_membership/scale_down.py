@@ -10,9 +10,9 @@ from functools import partial
 
 from raftd.common.addresses import SLOTS
 from raftd.common.note import Note
-from raftd.node.loop import Node
-from raftd.node.slots.changes import change_membership
-from raftd.node.slots.requests import Lookup, SlotConfig, SlotNetwork
+from raftd.node.auto_membership.changes import change_membership
+from raftd.node.auto_membership.requests import Lookup, SlotConfig, SlotNetwork
+from raftd.node.node import Node
 from raftd.raft.messages import RemoveMember
 from raftd.raft.outcomes import AdminResult
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from raftd.node.session import CommandQueue, SessionOwner, State, size_of
+from raftd.node.gateway.ordered_channel import CommandQueue, SessionOwner, State, size_of
 from raftd.schema import operations
 from raftd.schema import replies as r
 from raftd.schema.commands import Attach, AttachAs, Detach, SessionRequest

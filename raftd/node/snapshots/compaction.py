@@ -22,9 +22,9 @@ from raftd.jobs.machine import StateMachine
 from raftd.jobs.snapshot.read import Loader
 from raftd.jobs.snapshot.write import dump
 from raftd.limits import TICK_MS
-from raftd.node.backups import Backups, OnBackup
-from raftd.node.disk_space import DiskSpace
-from raftd.node.idle import IdleCheck
+from raftd.node.snapshots.backups import Backups, OnBackup
+from raftd.node.snapshots.disk_space import DiskSpace
+from raftd.node.snapshots.idle import IdleCheck
 from raftd.node.state import NodeState
 from raftd.raft.messages import Entry, InstallSnapshot, Snapshot
 from raftd.raft.ready import ChunkFetch, EntriesFetch

@@ -11,9 +11,9 @@ from collections.abc import Callable
 from raftd.errors import Overloaded
 from raftd.jobs.machine import StateMachine
 from raftd.limits import TICK_MS
-from raftd.node.admission import Admission
 from raftd.node.config import NodeConfig
-from raftd.node.levels import FeatureLevels
+from raftd.node.peers.admission import Admission
+from raftd.node.peers.levels import FeatureLevels
 from raftd.raft.core import Raft
 from raftd.raft.messages import Configuration, EntryKind
 from raftd.schema.commands import (

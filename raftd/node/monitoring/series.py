@@ -15,7 +15,7 @@ from typing import NamedTuple
 from raftd.common.histogram import Histogram, quantile
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import Tube
-from raftd.node.job_events import JobEventBuffer
+from raftd.node.monitoring.job_events import JobEventBuffer
 
 #: Interval between samples in seconds.
 SAMPLE_INTERVAL_S = 5

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import Job, JobEventKind, SessionKey, State
 from raftd.jobs.state import ignore_job_event
-from raftd.node.outcomes import Outcomes
+from raftd.node.monitoring.job_counts import Outcomes
 
 #: Number of job events that each node keeps (about 20 MB).
 RECENT_EVENTS = 65_536

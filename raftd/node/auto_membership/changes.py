@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raftd.node.admin import OnResult, describe_admin_request
-from raftd.node.loop import Node
+from raftd.node.node import Node
 from raftd.raft.messages import AdminRequest
 from raftd.raft.outcomes import AdminResult, Outcome
 from raftd.schema.commands import LogIn, Operate

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from msgspec.structs import replace
 
 from raftd.node.environment import Transport
-from raftd.node.levels import FeatureLevels
+from raftd.node.peers.levels import FeatureLevels
 from raftd.node.state import NodeState
 from raftd.raft.messages import Position
 from raftd.schema.commands import VERSION_0_3_LEVEL

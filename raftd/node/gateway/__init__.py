@@ -1,0 +1,1 @@
+"""The path of local clients' commands to the log."""

@@ -1,0 +1,1 @@
+"""The entries that a node proposes while it is the leader."""

@@ -1,0 +1,1 @@
+"""What a node observes about itself, its peers and its jobs."""

@@ -1,0 +1,1 @@
+"""The peers that a node dials and accepts."""

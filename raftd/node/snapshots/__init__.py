@@ -1,0 +1,1 @@
+"""When a node takes, installs and retains snapshots."""
