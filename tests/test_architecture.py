@@ -43,7 +43,7 @@ PACKAGES: dict[str, tuple[set[str], bool]] = {
     "raftd.jobs": ({"raftd.jobs"}, False),
     "raftd.wire": (
         {
-            *("raftd.wire", "raftd.raft.messages", "raftd.raft.outcomes"),
+            *("raftd.wire", "raftd.raft.messages", "raftd.raft.admin_results"),
             *(
                 "raftd.schema.commands",
                 "raftd.schema.operations",
@@ -305,7 +305,7 @@ def test_all_modules_have_a_docstring(module):
 MAY_COMPARE_TEXTS = {
     "raftd.config",
     "raftd.web.routes",
-    "raftd.wire.policy",
+    "raftd.wire.policy_document",
     "raftd.sim.clients",
     "raftd.sim.seed",
     "raftd.sim.swarm",

@@ -8,7 +8,7 @@ import yaml
 from raftd.common.yamlfile import UnquotedScalar, convert_scalars, parse_yaml, resolve, to_yaml
 from raftd.config import Dashboard, check, check_exposure, load
 from raftd.errors import ConfigError
-from raftd.wire.policy import PolicyDocument, parse_document
+from raftd.wire.policy_document import PolicyDocument, parse_document
 
 CONFIG = """
 cluster: {cluster}

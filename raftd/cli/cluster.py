@@ -19,8 +19,8 @@ from raftd.client.tls import parse_tls_files
 from raftd.client.url import SCHEME, SECURE_SCHEME, parse_parameters
 from raftd.common.addresses import format_address
 from raftd.errors import CommandRefused, ConfigError, RaftdError
+from raftd.raft.admin_results import Outcome
 from raftd.raft.messages import MemberAddress
-from raftd.raft.outcomes import Outcome
 from raftd.wire.client import Failed, Request
 
 if TYPE_CHECKING:

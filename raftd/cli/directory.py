@@ -43,7 +43,7 @@ def find_directory(config: str | None, node: str | None, data: str | None) -> st
     Without a configuration, `node` can be omitted if there is only one data directory.
     """
     from raftd.config import choose_node, load
-    from raftd.storage.slots import SlotDirectories
+    from raftd.storage.slot_directories import SlotDirectories
 
     if config is not None:
         loaded = load(config, data)

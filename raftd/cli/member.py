@@ -16,8 +16,8 @@ from raftd.cli.values import ID, Callback, Decorator, Number
 from raftd.client.connection import NoReply
 from raftd.common.addresses import SLOTS, format_address
 from raftd.errors import CommandRefused, RaftdError
+from raftd.raft.admin_results import Outcome
 from raftd.raft.messages import Configuration
-from raftd.raft.outcomes import Outcome
 from raftd.wire.client import (
     AddMemberRequest,
     Done,

@@ -21,7 +21,7 @@ from raftd.cli.output import (
 from raftd.cli.times import format_time, parse_time
 from raftd.cli.values import INPUT, PRIORITY, Number, read_input, version_option
 from raftd.errors import CommandRefused
-from raftd.wire.schedule import ScheduleDocument
+from raftd.wire.schedule_document import ScheduleDocument
 
 if TYPE_CHECKING:
     from raftd.client import ScheduleInfo

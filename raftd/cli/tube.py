@@ -14,7 +14,13 @@ from raftd.cli.values import Number, version_option
 from raftd.errors import CommandRefused, RaftdError
 from raftd.schema.policy import forms_cycle
 from raftd.wire.line import is_tube_name
-from raftd.wire.policy import TUBE_NAME, PolicyDocument, parse_document, to_document, to_policy
+from raftd.wire.policy_document import (
+    TUBE_NAME,
+    PolicyDocument,
+    parse_document,
+    to_document,
+    to_policy,
+)
 
 if TYPE_CHECKING:
     from raftd.client import TubePolicy

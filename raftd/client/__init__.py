@@ -43,8 +43,8 @@ if TYPE_CHECKING:
     )
     from raftd.client.retry import Retry
     from raftd.schema.operations import Action, Selection
-    from raftd.wire.policy import Backoff, PolicyDocument, TubePolicy
-    from raftd.wire.schedule import ScheduleDocument
+    from raftd.wire.policy_document import Backoff, PolicyDocument, TubePolicy
+    from raftd.wire.schedule_document import ScheduleDocument
 
 #: The modules that provide the public names, except the asyncio and Twisted clients.
 _SOURCES = ("client.errors", "client.retry", "client.results", "client.blocking", "wire.policy")

@@ -47,8 +47,8 @@ from raftd.errors import RaftdError
 from raftd.schema import operations as o
 from raftd.schema import replies as r
 from raftd.schema.operations import Action, QueuedState, Selection
-from raftd.wire.policy import PolicyDocument, TubePolicy
-from raftd.wire.schedule import ScheduleDocument
+from raftd.wire.policy_document import PolicyDocument, TubePolicy
+from raftd.wire.schedule_document import ScheduleDocument
 
 
 class Job(JobView):

@@ -9,7 +9,7 @@ import msgspec
 
 from raftd.schema import operations
 from raftd.schema import replies as r
-from raftd.wire.schedule import ScheduleState
+from raftd.wire.schedule_document import ScheduleState
 
 T = TypeVar("T")
 

@@ -15,8 +15,8 @@ from raftd.limits import MAX_SCHEDULES
 from raftd.schema import operations
 from raftd.schema import replies as r
 from raftd.wire import client as w
-from raftd.wire.schedule import ScheduleDocument, to_plan
-from raftd.wire.schedule import parse_document as parse_schedule
+from raftd.wire.schedule_document import ScheduleDocument, to_plan
+from raftd.wire.schedule_document import parse_document as parse_schedule
 
 
 def set_schedule(

@@ -16,7 +16,13 @@ from raftd.schema import operations
 from raftd.schema import replies as r
 from raftd.schema.policy import MAX_DEAD_LETTER_CHAIN, PolicyChange
 from raftd.wire import client as w
-from raftd.wire.policy import PolicyDocument, TubePolicy, parse_document, to_document, to_policy
+from raftd.wire.policy_document import (
+    PolicyDocument,
+    TubePolicy,
+    parse_document,
+    to_document,
+    to_policy,
+)
 
 Policies = Mapping[str, PolicyDocument | Mapping[str, object] | None]
 

@@ -22,7 +22,7 @@ from raftd.server.health import HealthFactory
 from raftd.server.network import listen_tcp
 from raftd.server.slots.newcomer import JoiningNode
 from raftd.server.timers import repeat
-from raftd.storage.slots import SlotDirectories
+from raftd.storage.slot_directories import SlotDirectories
 from raftd.storage.vote import Identity
 
 

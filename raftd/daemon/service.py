@@ -48,7 +48,7 @@ from raftd.server.timers import repeat
 from raftd.server.waiting import wait_for
 from raftd.storage.filesystem import RealFileSystem
 from raftd.storage.recovery import REPLACE_ADVICE
-from raftd.storage.slots import mark_removed
+from raftd.storage.slot_directories import mark_removed
 from raftd.storage.store import Opened, Store
 from raftd.storage.vote import Identity
 from raftd.web.application import WebApplication

@@ -10,8 +10,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from raftd.errors import NotLeader
+from raftd.raft.admin_results import DONE, AdminResult, Outcome, Refused
 from raftd.raft.core import Raft
-from raftd.raft.leadership import Change
 from raftd.raft.membership import add_learner, promote, remove
 from raftd.raft.messages import (
     AddMember,
@@ -22,7 +22,7 @@ from raftd.raft.messages import (
     RemoveMember,
     TransferLeadership,
 )
-from raftd.raft.outcomes import DONE, AdminResult, Outcome, Refused
+from raftd.raft.reconfigure import Change
 
 #: Ticks to wait for a reply from a leader that has been replaced.
 OLD_LEADER_REPLY_TICKS = 100

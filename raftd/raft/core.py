@@ -28,7 +28,6 @@ from raftd.limits import MAX_APPLY_BYTES
 from raftd.raft.election import Election
 from raftd.raft.follower import Follower
 from raftd.raft.leader import Leader
-from raftd.raft.leadership import Leadership
 from raftd.raft.log import Log
 from raftd.raft.membership import Membership, encode
 from raftd.raft.messages import (
@@ -50,6 +49,7 @@ from raftd.raft.messages import (
 )
 from raftd.raft.progress import Progress
 from raftd.raft.ready import Base, HardState, Persist, ReadState, Ready, Role
+from raftd.raft.reconfigure import Leadership
 from raftd.raft.replication import Replication
 from raftd.raft.state import RaftConfig, RaftState
 

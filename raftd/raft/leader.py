@@ -6,7 +6,6 @@ from collections.abc import Sequence
 
 from raftd.errors import Overloaded
 from raftd.limits import TICK_MS
-from raftd.raft.leadership import Leadership
 from raftd.raft.messages import (
     ENTRY_OVERHEAD_BYTES,
     AppendEntriesReply,
@@ -19,6 +18,7 @@ from raftd.raft.messages import (
 from raftd.raft.quorum import has_majority, majority_value
 from raftd.raft.reads import PendingReads
 from raftd.raft.ready import ReadState, Role
+from raftd.raft.reconfigure import Leadership
 from raftd.raft.replication import Replication
 from raftd.raft.state import RaftState
 

@@ -16,8 +16,8 @@ from msgspec.structs import replace
 
 from raftd.common.addresses import format_address
 from raftd.errors import UNDECODABLE
+from raftd.raft.admin_results import Outcome, Refused
 from raftd.raft.messages import Configuration, Entry, EntryKind, MemberAddress
-from raftd.raft.outcomes import Outcome, Refused
 
 #: A host name, or an IPv4 or IPv6 address.
 _HOST = re.compile(r"[A-Za-z0-9_.:%-]{1,255}")

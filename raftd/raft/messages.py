@@ -12,7 +12,7 @@ from enum import IntEnum
 
 import msgspec
 
-from raftd.raft.outcomes import Outcome
+from raftd.raft.admin_results import Outcome
 
 #: Per-entry overhead in bytes, counted towards flow control windows and size limits.
 ENTRY_OVERHEAD_BYTES = 32

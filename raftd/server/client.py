@@ -23,7 +23,7 @@ from raftd.node.gateway.ordered_channel import Done, scan_nothing, size_of
 from raftd.node.gateway.session_channel import ClientSession
 from raftd.node.leader.calendar import find_time_problem
 from raftd.node.node import Node
-from raftd.raft.outcomes import Outcome, Refused
+from raftd.raft.admin_results import Outcome, Refused
 from raftd.schema import commands as c
 from raftd.schema import operations
 from raftd.schema import replies as r

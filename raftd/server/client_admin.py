@@ -13,6 +13,7 @@ from raftd.limits import (
 )
 from raftd.node.admin import describe_admin_request
 from raftd.node.node import Node
+from raftd.raft.admin_results import AdminResult, Outcome
 from raftd.raft.messages import (
     AddMember,
     AdminRequest,
@@ -21,7 +22,6 @@ from raftd.raft.messages import (
     RemoveMember,
     TransferLeadership,
 )
-from raftd.raft.outcomes import AdminResult, Outcome
 from raftd.schema import commands as c
 from raftd.schema import replies as r
 from raftd.server.access import (

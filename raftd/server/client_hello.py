@@ -22,7 +22,7 @@ from raftd.limits import (
     UNTRUSTED_TEXT_CHARACTERS,
 )
 from raftd.node.node import Node
-from raftd.raft.outcomes import Outcome, Refused
+from raftd.raft.admin_results import Outcome, Refused
 from raftd.schema import replies as r
 from raftd.schema.users import Login
 from raftd.server.limiter import ConnectionLimiter

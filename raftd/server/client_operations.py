@@ -9,7 +9,7 @@ from raftd.limits import (
     MAX_DELIVERED_BYTES,
     MAX_PUT_BYTES,
 )
-from raftd.raft.outcomes import Outcome
+from raftd.raft.admin_results import Outcome
 from raftd.schema import operations
 from raftd.schema import replies as r
 from raftd.server.access import (

@@ -17,7 +17,7 @@ import msgspec
 from raftd.client.core import Core, Reservation, Subscription
 from raftd.client.retry import Retry
 from raftd.node.gateway.session_channel import ClientSession
-from raftd.raft.outcomes import Outcome
+from raftd.raft.admin_results import Outcome
 from raftd.schema import operations
 from raftd.schema import replies as r
 from raftd.schema.commands import VERSION_0_3_LEVEL

@@ -9,6 +9,7 @@ from msgspec import Meta, Struct
 from raftd.limits import HTTP_REPLY_TIMEOUT_S
 from raftd.node.monitoring.series import FIELDS, History
 from raftd.node.node import Node
+from raftd.raft.admin_results import Outcome
 from raftd.raft.messages import (
     AddMember,
     AdminRequest,
@@ -17,7 +18,6 @@ from raftd.raft.messages import (
     RemoveMember,
     TransferLeadership,
 )
-from raftd.raft.outcomes import Outcome
 from raftd.schema import commands as c
 from raftd.server.access import check_operator
 from raftd.server.client_admin import describe_members, execute_audited

@@ -30,8 +30,8 @@ from raftd.web import shapes as s
 from raftd.web.base import QueueApi
 from raftd.web.problems import Rejected
 from raftd.web.routes import RoutedRequest, route
-from raftd.wire.policy import TubeName
-from raftd.wire.schedule import Base64
+from raftd.wire.policy_document import TubeName
+from raftd.wire.schedule_document import Base64
 
 #: The maximum number of events in the history of a job.
 MAX_HISTORY_EVENTS = 1_000

@@ -27,7 +27,7 @@ from raftd.web import shapes as s
 from raftd.web.base import Page, QueueApi, Version
 from raftd.web.problems import Rejected
 from raftd.web.routes import BadRequest, RequiredPermission, RoutedRequest, route
-from raftd.wire.policy import PolicyDocument, TubeName, TubePolicy, to_document, to_policy
+from raftd.wire.policy_document import PolicyDocument, TubeName, TubePolicy, to_document, to_policy
 
 _POLICY_PROBLEMS = ("bad-policy", "policy-changed", "older-node", "outcome-unknown")
 #: The end of the year 9999.

@@ -27,8 +27,8 @@ from raftd.web.base import QueueApi
 from raftd.web.problems import RETRY_SOON, Rejected
 from raftd.web.routes import RAW, BadRequest, RoutedRequest, convert, route
 from raftd.wire.checks import find_problem
-from raftd.wire.policy import TubeName
-from raftd.wire.schedule import Base64
+from raftd.wire.policy_document import TubeName
+from raftd.wire.schedule_document import Base64
 
 Key = Annotated[str, Meta(min_length=1, max_length=MAX_KEY_LENGTH, pattern=r"^[!-~]+$(?!\n)")]
 _PUT_PROBLEMS = (

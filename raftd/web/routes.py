@@ -24,7 +24,7 @@ from raftd.web.problems import Rejected
 from raftd.web.sessions import CSRF_HEADER
 from raftd.web.shapes import PARTS
 from raftd.web.site import JSON, HttpRequest
-from raftd.wire.policy import TUBE_NAME
+from raftd.wire.policy_document import TUBE_NAME
 
 #: Bodies up to this size in bytes may contain integers written as floats, such as 3.0. Accepting
 #: them requires a slower decoder.

@@ -23,7 +23,7 @@ from raftd.web.exchange import Exchange
 from raftd.web.problems import RETRY_SOON, Rejected
 from raftd.web.routes import RoutedRequest, route
 from raftd.wire.client import ScheduleInfo
-from raftd.wire.schedule import ScheduleDocument, ScheduleState, to_plan
+from raftd.wire.schedule_document import ScheduleDocument, ScheduleState, to_plan
 
 
 class PauseSchedule(s.Input):

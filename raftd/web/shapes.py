@@ -17,8 +17,8 @@ from raftd.jobs.model import Job, JobEventKind, State
 from raftd.node.monitoring import job_events
 from raftd.schema.policy import DeadReason
 from raftd.server.client_reads import describe_job
-from raftd.wire.policy import TubeName
-from raftd.wire.schedule import Base64, ScheduleName
+from raftd.wire.policy_document import TubeName
+from raftd.wire.schedule_document import Base64, ScheduleName
 
 MAX_U32 = 0xFFFF_FFFF
 

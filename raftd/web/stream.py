@@ -20,7 +20,7 @@ from raftd.web import shapes as s
 from raftd.web.routes import BadRequest, read_query, route
 from raftd.web.site import HttpRequest
 from raftd.web.sse import Subscriber, check_stream_request, encode_event
-from raftd.wire.policy import TubeName
+from raftd.wire.policy_document import TubeName
 
 #: The maximum number of streams.
 MAX_EVENT_STREAMS = 256

@@ -30,7 +30,7 @@ from raftd.web.sse import Subscriber, check_stream_request, encode_event
 from raftd.web.tables import Rows, TubePage, TubeTable, parse_cursor
 from raftd.web.workers import WorkerView, list_workers
 from raftd.wire.peer import PeerStatusReply
-from raftd.wire.policy import TubeName
+from raftd.wire.policy_document import TubeName
 
 #: The time in seconds between summaries while the data is changing.
 SUMMARY_INTERVAL_S = 1.0

@@ -42,7 +42,7 @@ from raftd.web.routes import (
 )
 from raftd.web.shapes import DEFAULT_PRIORITY, DEFAULT_TTR_MS
 from raftd.web.site import HttpRequest
-from raftd.wire.policy import TubeName
+from raftd.wire.policy_document import TubeName
 
 #: The deadline for a reply, in seconds. Clients time out after one second.
 TOPIC_TIMEOUT_S = 0.85

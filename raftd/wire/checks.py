@@ -36,8 +36,8 @@ from raftd.limits import (
 from raftd.schema import operations, users
 from raftd.schema.policy import PolicyChange
 from raftd.wire.line import is_tube_name
-from raftd.wire.policy import TUBE_NAME, find_policy_problem
-from raftd.wire.schedule import SCHEDULE_NAME, is_schedule_name
+from raftd.wire.policy_document import TUBE_NAME, find_policy_problem
+from raftd.wire.schedule_document import SCHEDULE_NAME, is_schedule_name
 
 #: Maximum number of tubes in a reserve or a subscription, and of additional tubes in a put.
 MAX_TUBES_PER_REQUEST = 100

@@ -12,8 +12,8 @@ from typing import TypeVar
 import msgspec
 
 from raftd.errors import UNDECODABLE, FrameError, HelloRefused, UnknownUser
+from raftd.raft.admin_results import Outcome
 from raftd.raft.messages import Configuration
-from raftd.raft.outcomes import Outcome
 from raftd.schema.operations import Operation, Plan, Selection
 from raftd.schema.policy import Policy
 from raftd.schema.replies import AccessChanged, AccessRefused, OperationReply, TakenOver

@@ -14,7 +14,7 @@ from raftd.cli.values import read_secret
 from raftd.common import exit_signals
 from raftd.common.passwords import hash_token, new_token
 from raftd.errors import CommandRefused, NoReply
-from raftd.raft.outcomes import Outcome
+from raftd.raft.admin_results import Outcome
 from raftd.schema.replies import AccessRefused
 from raftd.schema.users import AddToken
 from raftd.wire.client import Failed, UsersFound, WhoAmIRequest

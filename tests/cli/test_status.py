@@ -10,7 +10,7 @@ from rich.console import Console
 
 from raftd.cli import status
 from raftd.errors import NoReply
-from raftd.raft.outcomes import Outcome
+from raftd.raft.admin_results import Outcome
 from raftd.wire.client import Failed, SnapshotFailures
 from tests.wire.test_frames import STATUS
 

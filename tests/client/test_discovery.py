@@ -12,8 +12,8 @@ import pytest
 
 from raftd.client.core import Core
 from raftd.client.retry import Retry
+from raftd.raft.admin_results import Outcome
 from raftd.raft.messages import Configuration, MemberAddress
-from raftd.raft.outcomes import Outcome
 from raftd.schema import replies as r
 from raftd.wire import client as w
 from raftd.wire.frames import FrameDecoder

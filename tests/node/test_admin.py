@@ -6,6 +6,7 @@ import pytest
 
 from raftd.limits import TICK_MS
 from raftd.node.admin import ADMIN_TIMEOUT_TICKS
+from raftd.raft.admin_results import AdminResult, Outcome
 from raftd.raft.messages import (
     AddMember,
     MemberAddress,
@@ -14,7 +15,6 @@ from raftd.raft.messages import (
     TimeoutNow,
     TransferLeadership,
 )
-from raftd.raft.outcomes import AdminResult, Outcome
 from tests.node.test_loop import started
 
 

@@ -7,8 +7,8 @@ import pytest
 
 from raftd.limits import Limits
 from raftd.node.snapshots import idle
+from raftd.raft.admin_results import DONE, AdminResult
 from raftd.raft.messages import EntryKind, Snapshot, TransferLeadership
-from raftd.raft.outcomes import DONE, AdminResult
 from raftd.schema import commands as c
 from raftd.schema import replies as r
 from raftd.sim.cluster import SimCluster

@@ -10,8 +10,8 @@ from raftd.jobs.machine import StateMachine
 from raftd.jobs.snapshot.read import Loader
 from raftd.jobs.snapshot.write import dump
 from raftd.limits import LIMITS, Limits
+from raftd.raft.admin_results import DONE, AdminResult
 from raftd.raft.messages import AddMember, EntryKind, MemberAddress
-from raftd.raft.outcomes import DONE, AdminResult
 from raftd.schema.commands import FEATURE_LEVEL, Features, encode_payload
 from raftd.sim.cluster import SimCluster
 from raftd.wire.peer import RefusalCode

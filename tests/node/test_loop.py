@@ -19,6 +19,7 @@ from raftd.jobs.snapshot.write import dump
 from raftd.limits import HEARTBEAT_MS, LIMITS, SESSION_TIMEOUT_MS, Limits
 from raftd.node.gateway.batches import Gateway
 from raftd.node.snapshots.compaction import MAX_DEFERRED_PURGES
+from raftd.raft.admin_results import DONE, AdminResult, Outcome
 from raftd.raft.messages import (
     AddMember,
     AppendEntries,
@@ -28,7 +29,6 @@ from raftd.raft.messages import (
     RemoveMember,
     TransferLeadership,
 )
-from raftd.raft.outcomes import DONE, AdminResult, Outcome
 from raftd.schema import commands as c
 from raftd.schema import operations
 from raftd.schema import replies as r

@@ -10,6 +10,7 @@ from random import Random
 import pytest
 
 from raftd.limits import LIMITS, Limits
+from raftd.raft.admin_results import Outcome, Refused
 from raftd.raft.core import Raft
 from raftd.raft.log import Log
 from raftd.raft.messages import (
@@ -22,7 +23,6 @@ from raftd.raft.messages import (
     RequestVoteReply,
     Snapshot,
 )
-from raftd.raft.outcomes import Outcome, Refused
 from raftd.raft.ready import (
     NO_BASE,
     Base,

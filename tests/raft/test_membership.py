@@ -11,6 +11,7 @@ from raftd.errors import NotLeader
 from raftd.jobs.machine import StateMachine
 from raftd.node.peers.admission import Admission
 from raftd.raft import membership
+from raftd.raft.admin_results import Outcome
 from raftd.raft.membership import Membership, add_learner, leave_joint, promote, remove
 from raftd.raft.messages import (
     AppendEntries,
@@ -24,7 +25,6 @@ from raftd.raft.messages import (
     RequestVote,
     RequestVoteReply,
 )
-from raftd.raft.outcomes import Outcome
 from raftd.raft.quorum import Tally, has_majority, majority_value
 from raftd.raft.ready import HardState, Role
 from raftd.storage.vote import Identity

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from raftd.errors import NotLeader, Overloaded
+from raftd.raft.admin_results import Outcome
 from raftd.raft.messages import EntryKind, RequestVote, TimeoutNow
-from raftd.raft.outcomes import Outcome
 from raftd.raft.ready import Role
 from tests.raft.harness import T, cluster_with_leader, create_peer, entries, expect_refusal
 

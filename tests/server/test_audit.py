@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from raftd.raft.outcomes import Outcome
+from raftd.raft.admin_results import Outcome
 from raftd.wire import client as w
 from tests.server.harness import Listeners, decode_responses, make_users
 

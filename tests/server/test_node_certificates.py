@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
+from raftd.raft.admin_results import Outcome
 from raftd.raft.messages import RemoveMember
-from raftd.raft.outcomes import Outcome
 from raftd.schema import operations
 from raftd.schema import users as g
 from raftd.schema.users import Login

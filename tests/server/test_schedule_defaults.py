@@ -11,7 +11,7 @@ from raftd.jobs.snapshot.write import dump
 from raftd.schema import commands as c
 from raftd.schema.levels import downgrade, required_level
 from raftd.schema.policy import Policy
-from raftd.wire.schedule import ScheduleDocument, to_plan
+from raftd.wire.schedule_document import ScheduleDocument, to_plan
 from tests.jobs.test_schedules import Schedules
 from tests.server.test_api import create_listener
 

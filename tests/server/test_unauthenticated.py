@@ -8,7 +8,7 @@ import pytest
 
 from raftd.limits import HELLO_TIMEOUT_S, MAX_LOGIN_FAILURES
 from raftd.node.node import Node
-from raftd.raft.outcomes import Outcome
+from raftd.raft.admin_results import Outcome
 from raftd.wire import client as w
 from raftd.wire.frames import FrameDecoder
 from tests.server.harness import Listener, Listeners, decode_responses, make_users

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from raftd.errors import StorageError
 from raftd.storage.filesystem import RealFileSystem
-from raftd.storage.slots import SlotDirectories, mark_removed
+from raftd.storage.slot_directories import SlotDirectories, mark_removed
 from raftd.storage.vote import VoteFile
 
 RANDOM = Random(1)

@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 
 from raftd.errors import FrameError
 from raftd.limits import MAX_FRAME_BYTES, MAX_HELLO_FRAME_BYTES
+from raftd.raft.admin_results import Outcome
 from raftd.raft.messages import (
     AppendEntries,
     AppendEntriesReply,
@@ -24,7 +25,6 @@ from raftd.raft.messages import (
     RequestVote,
     RequestVoteReply,
 )
-from raftd.raft.outcomes import Outcome
 from raftd.schema import operations
 from raftd.schema.commands import Forward, ForwardRefused
 from raftd.schema.replies import InsertedMany, Job, Jobs, Pushed

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftd.schema.policy import Policy
-from raftd.wire.policy import (
+from raftd.wire.policy_document import (
     Backoff,
     PolicyDocument,
     find_policy_problem,

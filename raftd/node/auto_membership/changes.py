@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from raftd.node.admin import OnResult, describe_admin_request
 from raftd.node.node import Node
+from raftd.raft.admin_results import AdminResult, Outcome
 from raftd.raft.messages import AdminRequest
-from raftd.raft.outcomes import AdminResult, Outcome
 from raftd.schema.commands import LogIn, Operate
 from raftd.schema.users import Login
 

@@ -15,9 +15,9 @@ from raftd.node.auto_membership.requests import (
     request_all,
 )
 from raftd.node.node import Node
+from raftd.raft.admin_results import AdminResult
 from raftd.raft.core import Raft
 from raftd.raft.messages import AddMember, Configuration, RemoveMember
-from raftd.raft.outcomes import AdminResult
 from raftd.raft.quorum import has_majority
 from raftd.wire.join import Admitted, Declined, JoinReply, JoinRequest, Removed
 from raftd.wire.peer import Refusal, RefusalCode

@@ -18,7 +18,7 @@ from raftd.node.auto_membership.requests import (
     check_request,
     request_all,
 )
-from raftd.storage.slots import SlotDirectories
+from raftd.storage.slot_directories import SlotDirectories
 from raftd.storage.vote import Identity
 from raftd.wire.join import Admitted, Declined, Empty, JoinReply, JoinRequest
 

@@ -13,8 +13,8 @@ from raftd.common.note import Note
 from raftd.node.auto_membership.changes import change_membership
 from raftd.node.auto_membership.requests import Lookup, SlotConfig, SlotNetwork
 from raftd.node.node import Node
+from raftd.raft.admin_results import AdminResult
 from raftd.raft.messages import RemoveMember
-from raftd.raft.outcomes import AdminResult
 
 #: Number of DNS lookups within `remove_after_ms`. All must report that the name does not exist.
 _LOOKUPS_BEFORE_REMOVAL = 12

@@ -17,7 +17,7 @@ from raftd.server.peer import PeerTransport
 from raftd.server.slots.requests import Requester, check_certificate, log_note, make_slot_config
 from raftd.server.timers import PollingService
 from raftd.server.waiting import wait_for
-from raftd.storage.slots import SlotDirectories
+from raftd.storage.slot_directories import SlotDirectories
 from raftd.wire.join import JoinRequest
 
 _CLEANUP_CHECK_S = 0.5

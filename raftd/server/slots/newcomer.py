@@ -21,7 +21,7 @@ from raftd.server.slots.requests import (
 )
 from raftd.server.timers import PollingService
 from raftd.server.waiting import wait_for
-from raftd.storage.slots import SlotDirectories
+from raftd.storage.slot_directories import SlotDirectories
 from raftd.storage.vote import Identity
 from raftd.wire.join import JoinRequest, encode_join
 

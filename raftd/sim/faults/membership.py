@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 
+from raftd.raft.admin_results import AdminResult, Outcome
 from raftd.raft.messages import (
     AddMember,
     MemberAddress,
@@ -11,7 +12,6 @@ from raftd.raft.messages import (
     RemoveMember,
     TransferLeadership,
 )
-from raftd.raft.outcomes import AdminResult, Outcome
 from raftd.sim.checks import Violation
 from raftd.sim.faults.fault import Fault
 from raftd.sim.faults.links import cut_links, restore_links

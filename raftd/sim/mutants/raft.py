@@ -9,7 +9,6 @@ import msgspec
 from raftd.raft.election import Election
 from raftd.raft.follower import Follower
 from raftd.raft.leader import Leader
-from raftd.raft.leadership import Leadership
 from raftd.raft.log import Log
 from raftd.raft.logtime import LogClock
 from raftd.raft.membership import Membership, leave_joint
@@ -17,6 +16,7 @@ from raftd.raft.messages import AppendEntries, AppendEntriesReply, Entry, Instal
 from raftd.raft.progress import Progress
 from raftd.raft.quorum import majority_value
 from raftd.raft.reads import PendingReads
+from raftd.raft.reconfigure import Leadership
 from raftd.raft.replication import Replication
 from raftd.raft.state import RaftState
 from raftd.sim.mutants.registry import mutant

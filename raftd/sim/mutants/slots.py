@@ -15,7 +15,7 @@ from raftd.node.auto_membership.requests import Lookup
 from raftd.node.peers import positions
 from raftd.node.peers.positions import Positions
 from raftd.sim.mutants import registry
-from raftd.storage.slots import SlotDirectories
+from raftd.storage.slot_directories import SlotDirectories
 from raftd.storage.vote import Identity, VoteFile
 from raftd.wire.peer import Hello, Refusal, RefusalCode
 

@@ -16,7 +16,7 @@ from raftd.node.auto_membership.scale_down import ScaleDown
 from raftd.sim.disk import Disk, Interrupted
 from raftd.sim.process import Process
 from raftd.sim.scheduler import US_PER_MS, Scheduler
-from raftd.storage.slots import SlotDirectories
+from raftd.storage.slot_directories import SlotDirectories
 from raftd.storage.vote import Identity
 from raftd.wire.join import Admitted, Declined, JoinReply, JoinRequest
 

@@ -27,7 +27,7 @@ from raftd.sim.slots.checks import SlotChecks
 from raftd.sim.slots.machine import Machine
 from raftd.sim.swarm import Options
 from raftd.sim.traced import Totals, TracedWorld
-from raftd.storage.slots import mark_removed
+from raftd.storage.slot_directories import mark_removed
 from raftd.storage.vote import Identity
 from raftd.wire.join import Declined, JoinReply, JoinRequest
 

@@ -6,9 +6,9 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 
+from raftd.raft.admin_results import Outcome, Refused
 from raftd.raft.membership import encode, format_nodes, leave_joint, promote
 from raftd.raft.messages import Configuration, EntryKind, TimeoutNow
-from raftd.raft.outcomes import Outcome, Refused
 from raftd.raft.quorum import has_majority
 from raftd.raft.replication import Replication
 from raftd.raft.state import RaftState

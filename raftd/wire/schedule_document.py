@@ -14,7 +14,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 from raftd.limits import MAX_SCHEDULE_NAME_LENGTH
 from raftd.schema.operations import NewJob, Plan
 from raftd.wire.client import ScheduleInfo
-from raftd.wire.policy import TubeName, convert
+from raftd.wire.policy_document import TubeName, convert
 
 _Time = TypeVar("_Time")
 _U32 = 0xFFFF_FFFF
