@@ -37,8 +37,8 @@ def _fail(reason: str) -> NoReturn:
 
     UsageError is not used, because twistd would also print the full usage text.
     """
-    from raftd.server.jsonlog import escape
-    from raftd.server.systemd import is_journal
+    from raftd.server.runtime.log_format import escape
+    from raftd.server.runtime.systemd import is_journal
 
     # twistd may have redirected sys.stderr to its log
     stream = sys.__stderr__
@@ -91,7 +91,7 @@ class Options(usage.Options):
             )
         if twistd.get("logger"):
             return
-        from raftd.server.jsonlog import configure_twistd
+        from raftd.server.runtime.log_format import configure_twistd
 
         configure_twistd(twistd, is_json)
 
@@ -119,7 +119,9 @@ class Options(usage.Options):
         if self["check"]:
             self._check()
         if seed is not None:
-            from raftd.server.join import join  # slow to import, and rarely needed
+            from raftd.server.membership.manual_join import (
+                join,  # slow to import, and rarely needed
+            )
 
             self.config, self.voters, note = join(seed, self.config, self.node, has_file)
             self.notes.append(f"--join: {note}")
@@ -210,7 +212,7 @@ def makeService(options: Options) -> Any:
 
     Most modules are imported here, so that `twistd --help` is fast.
     """
-    from raftd.server.reactor import install
+    from raftd.server.runtime.reactor import install
 
     install()  # before another module imports the default reactor
     from twisted.internet.error import CannotListenError
@@ -246,7 +248,7 @@ def makeService(options: Options) -> Any:
 
 def run(options: Options) -> None:
     """Run a node without twistd, until it is stopped."""
-    from raftd.server.jsonlog import make_observer
+    from raftd.server.runtime.log_format import make_observer
 
     process = makeService(options)
     observer: Any = make_observer(sys.stderr, options["log-format"] == "json")

@@ -204,7 +204,7 @@ if __name__ == "__main__":
     import raftd.common.console_width
     import raftd.daemon.process
     import raftd.pki.certificates
-    import raftd.server.jsonlog
+    import raftd.server.runtime.log_format
     import raftd.server.tls
     import raftd.tap  # noqa: F401
     from raftd.cli import encryption

@@ -20,18 +20,22 @@ from tests.test_architecture import MODULES, parse
 #: The module of raftd, the class of the dependency, and the attributes.
 USED = [
     (
-        "raftd.server.reactor",
+        "raftd.server.runtime.reactor",
         "twisted.internet.epollreactor:EPollReactor",
         ("_doReadOrWrite", "_poller", "_selectables", "doPoll", "timeout"),
     ),
     (
-        "raftd.server.sockets",
+        "raftd.server.runtime.sockets",
         "twisted.internet.tcp:Connection",
         ("_tempDataBuffer", "_tempDataLen", "dataBuffer", "offset", "writeSomeData"),
     ),
-    ("raftd.server.sockets", "twisted.protocols.tls:TLSMemoryBIOProtocol", ("_appSendBuffer",)),
+    (
+        "raftd.server.runtime.sockets",
+        "twisted.protocols.tls:TLSMemoryBIOProtocol",
+        ("_appSendBuffer",),
+    ),
     ("raftd.server.tls", "twisted.protocols.tls:TLSMemoryBIOProtocol", ("wrappedProtocol",)),
-    ("raftd.server.peer", "twisted.application.internet:ClientService", ("_log",)),
+    ("raftd.server.peer.protocol", "twisted.application.internet:ClientService", ("_log",)),
     (
         "raftd.web.site",
         "twisted.web.http:HTTPChannel",

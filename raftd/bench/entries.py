@@ -519,7 +519,7 @@ def _set_policies(queue: Queue) -> Iterator[tuple[int, float]]:
 def measure(size: Size, console: Console) -> list[SlowestEntry]:
     """Return the slowest entry of each kind in a queue of this size."""
     first, second, _ = gc.get_threshold()
-    gc.set_threshold(first, second, 1 << 30)  # as on a node (`server/collector.py`)
+    gc.set_threshold(first, second, 1 << 30)  # as on a node (`server/runtime/garbage_collector.py`)
     with console.status("filling the queue …"):
         queue = Queue(size)
     gc.freeze()

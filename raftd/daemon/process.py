@@ -17,11 +17,11 @@ from twisted.logger import Logger
 from raftd.config import Config
 from raftd.daemon.service import RaftdService
 from raftd.errors import ConfigError, StorageError
-from raftd.server import systemd
 from raftd.server.health import HealthFactory
+from raftd.server.membership.newcomer import JoiningNode
 from raftd.server.network import listen_tcp
-from raftd.server.slots.newcomer import JoiningNode
-from raftd.server.timers import repeat
+from raftd.server.runtime import systemd
+from raftd.server.runtime.periodic import repeat
 from raftd.storage.slot_directories import SlotDirectories
 from raftd.storage.vote import Identity
 

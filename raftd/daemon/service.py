@@ -30,22 +30,22 @@ from raftd.node.environment import Environment
 from raftd.node.node import Node
 from raftd.node.wall_clock import NO_BOOT_CLOCK, BootClock
 from raftd.schema.commands import Settings
-from raftd.server.authentication import Authentication
-from raftd.server.client import ClientServerFactory
-from raftd.server.collector import CycleCollector
-from raftd.server.disk import DiskThread
-from raftd.server.fork import ForkSnapshotWriter
+from raftd.server.auth.authentication import Authentication
 from raftd.server.health import find_unready_reason
 from raftd.server.line import LineServerFactory
-from raftd.server.links import REMOVAL_GRACE_S, Links
+from raftd.server.membership.member import MemberService
+from raftd.server.native.protocol import ClientServerFactory
 from raftd.server.network import Network, find_address, is_authenticated_peer
-from raftd.server.peer import PeerFactory, PeerTransport
-from raftd.server.reactor import IterationReactor, Pauses, find_call_soon
+from raftd.server.peer.dialler import REMOVAL_GRACE_S, Links
+from raftd.server.peer.protocol import PeerFactory, PeerTransport
 from raftd.server.reporter import EventReporter
-from raftd.server.slots.member import MemberService
+from raftd.server.runtime.deferreds import wait_for
+from raftd.server.runtime.disk_thread import DiskThread
+from raftd.server.runtime.garbage_collector import CycleCollector
+from raftd.server.runtime.periodic import repeat
+from raftd.server.runtime.reactor import IterationReactor, Pauses, find_call_soon
+from raftd.server.runtime.snapshot_fork import ForkSnapshotWriter
 from raftd.server.stats import Counters
-from raftd.server.timers import repeat
-from raftd.server.waiting import wait_for
 from raftd.storage.filesystem import RealFileSystem
 from raftd.storage.recovery import REPLACE_ADVICE
 from raftd.storage.slot_directories import mark_removed

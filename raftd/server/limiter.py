@@ -1,6 +1,6 @@
 """Process-wide limits on the number of clients and on their share of each reactor iteration.
 
-`protocol.py` limits individual connections. All clients share CLIENT_BUDGET_MS per iteration. When
+`connection.py` limits individual connections. All clients share CLIENT_BUDGET_MS per iteration. When
 that budget is exhausted, connections are queued for later iterations. Between iterations, the node
 handles ticks and peer messages, so that client load cannot depose a leader.
 """
@@ -22,8 +22,8 @@ from raftd.limits import (
     MAX_REFUSAL_SOURCES,
     REFUSAL_LOG_PERIOD_S,
 )
-from raftd.server.reactor import find_call_soon
-from raftd.server.sockets import source_key
+from raftd.server.runtime.reactor import find_call_soon
+from raftd.server.runtime.sockets import source_key
 
 #: Milliseconds of each reactor iteration that can be spent on client requests.
 CLIENT_BUDGET_MS = 10

@@ -20,7 +20,7 @@ from raftd.schema import commands as c
 from raftd.schema import replies as r
 from raftd.schema.levels import required_level
 from raftd.schema.users import Login
-from raftd.server.access import (
+from raftd.server.auth.permissions import (
     PermissionsGetter,
     estimate_scan_steps,
     filter_unreadable,
@@ -30,8 +30,8 @@ from raftd.server.access import (
     require_used_tube,
     submit_login,
 )
+from raftd.server.connection import ClientConnection, ConnectionFactory
 from raftd.server.limiter import ConnectionLimiter
-from raftd.server.protocol import ClientConnection, ConnectionFactory
 from raftd.server.stats import Counters, stats
 from raftd.wire.line import (
     AUTHORIZED,

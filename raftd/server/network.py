@@ -14,8 +14,8 @@ from raftd.errors import ConfigError
 from raftd.limits import CERTIFICATE_CHECK_S, HANGUP_CHECK_S
 from raftd.raft.messages import MemberAddress
 from raftd.server.limiter import ConnectionLimiter, max_client_connections
-from raftd.server.sockets import is_secure, remove_stale_socket
-from raftd.server.timers import repeat
+from raftd.server.runtime.periodic import repeat
+from raftd.server.runtime.sockets import is_secure, remove_stale_socket
 
 if TYPE_CHECKING:
     from raftd.pki.certificates import Certificates

@@ -13,14 +13,14 @@ from typing import TYPE_CHECKING
 import raftd
 from raftd.jobs.queries import Stats, job_counts
 from raftd.node.node import Node
-from raftd.server.reactor import Pauses
+from raftd.server.runtime.reactor import Pauses
 from raftd.wire.client import Status
 from raftd.wire.peer import PeerStatusReply
 
 if TYPE_CHECKING:
     from raftd.pki.certificates import Certificates
     from raftd.server.limiter import ConnectionLimiter
-    from raftd.server.peer import PeerTransport
+    from raftd.server.peer.protocol import PeerTransport
 
 _COMMANDS = (
     "put",

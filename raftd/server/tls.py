@@ -22,7 +22,7 @@ from raftd.config import TlsMode
 from raftd.limits import HELLO_TIMEOUT_S, MAX_HANDSHAKES, MAX_PEER_HANDSHAKES
 from raftd.pki.certificates import find_common_name, find_uris
 from raftd.server.limiter import ConnectionLimiter
-from raftd.server.sockets import is_tls_handshake
+from raftd.server.runtime.sockets import is_tls_handshake
 
 
 def find_remote_uris(transport: Any) -> frozenset[str] | None:
@@ -48,7 +48,7 @@ class SecureTransport(TLSMemoryBIOProtocol):
     `verify_error` is the reason why the remote certificate is not trusted, or "".
     """
 
-    is_secure = True  # used by `sockets.py`
+    is_secure = True  # used by `runtime/sockets.py`
     verify_error = ""
 
 

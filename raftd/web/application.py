@@ -13,11 +13,11 @@ from raftd.config import Config
 from raftd.errors import ConfigError
 from raftd.node.monitoring.series import SAMPLE_INTERVAL_S, History
 from raftd.node.node import Node
-from raftd.server.authentication import Authentication
+from raftd.server.auth.authentication import Authentication
 from raftd.server.limiter import ConnectionLimiter
 from raftd.server.reporter import EventReporter
+from raftd.server.runtime.periodic import repeat
 from raftd.server.stats import Counters, own_status
-from raftd.server.timers import repeat
 from raftd.web.callers import RequestAuthenticator
 from raftd.web.dashboard import DashboardFiles, find_dashboard_origins
 from raftd.web.operations import Operations

@@ -9,8 +9,8 @@ from zope.interface import implementer
 
 from raftd.node.node import Node
 from raftd.raft.messages import Snapshot
-from raftd.server.access import check_operator
-from raftd.server.waiting import back_up
+from raftd.server.auth.permissions import check_operator
+from raftd.server.runtime.deferreds import back_up
 from raftd.web.base import QueueApi
 from raftd.web.problems import Rejected
 from raftd.web.routes import RAW, RequiredPermission, RoutedRequest, route

@@ -14,9 +14,9 @@ from raftd.node.node import Node
 from raftd.schema import commands as c
 from raftd.schema import replies as r
 from raftd.schema.levels import required_level
-from raftd.server.client_reads import select_page
+from raftd.server.native.reads import select_page
+from raftd.server.runtime.deferreds import wait_for
 from raftd.server.stats import Counters
-from raftd.server.waiting import wait_for
 from raftd.web import shapes as s
 from raftd.web.exchange import Exchange, SessionPool
 from raftd.web.problems import Rejected

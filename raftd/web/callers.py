@@ -10,10 +10,10 @@ from twisted.internet.defer import CancelledError
 from raftd.common.passwords import TOKEN_PREFIX
 from raftd.node.node import Node
 from raftd.schema.users import Login
-from raftd.server.access import Permissions, is_login_valid
-from raftd.server.authentication import Authentication
-from raftd.server.sockets import is_secure
-from raftd.server.waiting import wait_for
+from raftd.server.auth.authentication import Authentication
+from raftd.server.auth.permissions import Permissions, is_login_valid
+from raftd.server.runtime.deferreds import wait_for
+from raftd.server.runtime.sockets import is_secure
 from raftd.web.dashboard import is_page
 from raftd.web.exchange import Exchange
 from raftd.web.problems import RETRY_SOON, Rejected

@@ -19,8 +19,8 @@ from raftd.raft.messages import (
     TransferLeadership,
 )
 from raftd.schema import commands as c
-from raftd.server.access import check_operator
-from raftd.server.client_admin import describe_members, execute_audited
+from raftd.server.auth.permissions import check_operator
+from raftd.server.native.admin import describe_members, execute_audited
 from raftd.server.stats import Counters
 from raftd.web import shapes as s
 from raftd.web.base import QueueApi

@@ -15,7 +15,7 @@ from raftd.node.node import Node
 from raftd.schema import commands as c
 from raftd.schema import replies as r
 from raftd.schema.users import Login
-from raftd.server.access import Permissions, submit_login
+from raftd.server.auth.permissions import Permissions, submit_login
 from raftd.web.problems import RETRY_SOON, Rejected
 from raftd.web.site import HttpRequest, do_nothing
 

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from raftd.node.node import Node
-from raftd.server.access import can_read_everything
+from raftd.server.auth.permissions import can_read_everything
 from raftd.server.health import find_unready_reason
 from raftd.server.stats import Counters
 from raftd.web.metrics import CONTENT_TYPE, Metrics

@@ -17,7 +17,7 @@ from raftd.schema import commands as c
 from raftd.schema import operations
 from raftd.schema import replies as r
 from raftd.schema.policy import Policy, PolicyChange
-from raftd.server.access import (
+from raftd.server.auth.permissions import (
     estimate_scan_steps,
     hide_unreadable_dead_letter,
     hide_unreadable_origin,

@@ -19,7 +19,7 @@ import msgspec
 from raftd.config import Dashboard
 from raftd.errors import UNDECODABLE
 from raftd.node.node import Node
-from raftd.server.access import Permissions
+from raftd.server.auth.permissions import Permissions
 from raftd.web.problems import Rejected
 from raftd.web.sessions import CSRF_HEADER
 from raftd.web.shapes import PARTS

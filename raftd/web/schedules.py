@@ -16,7 +16,7 @@ from raftd.node.leader.calendar import find_time_problem
 from raftd.schema import commands as c
 from raftd.schema import operations
 from raftd.schema import replies as r
-from raftd.server.access import estimate_scan_steps
+from raftd.server.auth.permissions import estimate_scan_steps
 from raftd.web import shapes as s
 from raftd.web.base import Page, QueueApi, Version
 from raftd.web.exchange import Exchange

@@ -17,7 +17,7 @@ from typing import Any
 
 from raftd.node.node import Node
 from raftd.schema.users import Login
-from raftd.server.access import Permissions
+from raftd.server.auth.permissions import Permissions
 
 #: The maximum duration of a session in seconds.
 SESSION_LIFETIME_S = 12 * 3600

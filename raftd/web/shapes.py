@@ -16,7 +16,7 @@ from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import Job, JobEventKind, State
 from raftd.node.monitoring import job_events
 from raftd.schema.policy import DeadReason
-from raftd.server.client_reads import describe_job
+from raftd.server.native.reads import describe_job
 from raftd.wire.policy_document import TubeName
 from raftd.wire.schedule_document import Base64, ScheduleName
 

@@ -8,7 +8,7 @@ from msgspec import Meta, Struct
 
 from raftd.config import Dashboard
 from raftd.node.node import Node
-from raftd.server.sockets import is_secure
+from raftd.server.runtime.sockets import is_secure
 from raftd.web import shapes as s
 from raftd.web.problems import Rejected
 from raftd.web.routes import BadRequest, RequiredPermission, RoutedRequest, route

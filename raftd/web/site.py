@@ -24,10 +24,10 @@ from twisted.web.http_headers import Headers
 from raftd.limits import MAX_HTTP_BODY_BYTES
 from raftd.node.node import Node
 from raftd.schema.users import Login
-from raftd.server.access import Permissions
-from raftd.server.authentication import Authentication
+from raftd.server.auth.authentication import Authentication
+from raftd.server.auth.permissions import Permissions
 from raftd.server.limiter import ConnectionLimiter
-from raftd.server.sockets import unsent, write_immediately
+from raftd.server.runtime.sockets import unsent, write_immediately
 from raftd.server.stats import Counters
 from raftd.web import problems
 from raftd.web.heads import encode_head

@@ -10,7 +10,7 @@ from twisted.internet.interfaces import IPushProducer
 from zope.interface import implementer
 
 from raftd.node.node import Node
-from raftd.server.access import Permissions
+from raftd.server.auth.permissions import Permissions
 from raftd.web.problems import Rejected
 from raftd.web.site import HttpRequest, Stream
 

@@ -20,7 +20,7 @@ from twisted.internet import task
 from raftd.jobs.model import Tube
 from raftd.node.monitoring.series import SAMPLE_INTERVAL_S
 from raftd.node.node import Node
-from raftd.server.access import Permissions
+from raftd.server.auth.permissions import Permissions
 from raftd.server.reporter import EventReporter
 from raftd.web import shapes as s
 from raftd.web.cluster import Cluster, MemberView, cluster_view

@@ -19,9 +19,9 @@ from raftd.schema import commands as c
 from raftd.schema import operations
 from raftd.schema import replies as r
 from raftd.schema.users import Right
-from raftd.server.access import estimate_scan_steps
+from raftd.server.auth.permissions import estimate_scan_steps
+from raftd.server.runtime.deferreds import wait_for
 from raftd.server.stats import Counters
-from raftd.server.waiting import wait_for
 from raftd.web import shapes as s
 from raftd.web.base import QueueApi
 from raftd.web.exchange import Exchange

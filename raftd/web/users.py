@@ -12,7 +12,7 @@ from msgspec import Meta, Struct
 
 from raftd.jobs.machine import StateMachine
 from raftd.schema.users import Grant
-from raftd.server.client_reads import (
+from raftd.server.native.reads import (
     MAX_RECORDS_LISTED,
     MAX_USERS_LISTED,
     audit,

@@ -16,7 +16,7 @@ from raftd.client.core import Core
 from raftd.client.retry import Retry
 from raftd.schema import operations
 from raftd.schema import replies as r
-from raftd.server.client_operations import DRAINING
+from raftd.server.native.operations import DRAINING
 from tests.client.test_core import Peer
 from tests.client.variants import VARIANTS
 from tests.processes.secure import SecureCluster

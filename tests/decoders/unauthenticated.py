@@ -17,7 +17,7 @@ from typing import Any
 from twisted.internet.task import Clock
 
 from raftd.limits import MAX_FRAME_BYTES
-from raftd.server.authentication import Authentication
+from raftd.server.auth.authentication import Authentication
 from raftd.web.callers import RequestAuthenticator
 from raftd.web.sessions import BrowserSessions
 from raftd.web.site import HttpRequest, Site

@@ -36,7 +36,7 @@ from raftd.pki.authority import new_client, save
 from raftd.schema import replies as r
 from raftd.schema import users as g
 from raftd.schema.users import Grant, Right
-from raftd.server.join import join
+from raftd.server.membership.manual_join import join
 from raftd.wire import client as w
 from tests.processes.harness import LineClient, ProcessCluster
 from tests.processes.secure import CLUSTER, SecureCluster

@@ -31,8 +31,8 @@ from raftd.schema import replies as r
 from raftd.schema import users as g
 from raftd.schema.policy import Policy, PolicyChange
 from raftd.schema.users import Grant, Right
-from raftd.server import client as client_listener
 from raftd.server import line
+from raftd.server.native import protocol as client_listener
 from raftd.web.routes import Route
 from raftd.web.v1 import v1
 from raftd.wire import client as w

@@ -14,10 +14,10 @@ from raftd.schema import commands as c
 from raftd.schema import replies as r
 from raftd.schema import users as g
 from raftd.schema.users import ALL_TUBES, Grant, Login, Right
-from raftd.server.authentication import Authentication
-from raftd.server.client import ClientServerFactory
+from raftd.server.auth.authentication import Authentication
 from raftd.server.limiter import ConnectionLimiter
 from raftd.server.line import LineServerFactory
+from raftd.server.native.protocol import ClientServerFactory
 from raftd.server.reporter import EventReporter
 from raftd.server.stats import Counters
 from raftd.sim.cluster import SimCluster

@@ -19,9 +19,9 @@ from raftd.limits import (
     PASSWORD_TIMEOUT_S,
 )
 from raftd.schema.users import Login
-from raftd.server.authentication import Authentication
-from raftd.server.login_failures import Failures
-from raftd.server.password_queue import PasswordQueue
+from raftd.server.auth.authentication import Authentication
+from raftd.server.auth.login_failures import Failures
+from raftd.server.auth.password_queue import PasswordQueue
 
 
 def test_delay_after_failed_logins_doubles():

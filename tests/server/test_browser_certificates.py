@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 from raftd.schema.users import Login
-from raftd.server.authentication import Authentication
+from raftd.server.auth.authentication import Authentication
 from tests.server.harness import Listener, Listeners, make_users
 
 

@@ -26,7 +26,7 @@ from raftd.schema.replies import (
     TooMany,
     UnchangedJobs,
 )
-from raftd.server.client import IDLE_TIMEOUT_S
+from raftd.server.native.protocol import IDLE_TIMEOUT_S
 from raftd.wire import client as w
 from raftd.wire.frames import FrameDecoder, frame
 from tests.server.harness import Listener, Listeners, decode_responses
@@ -214,7 +214,7 @@ class ClientListenerTests(SynchronousTestCase):
             return "cron: it is never due"
 
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr("raftd.server.client.find_time_problem", count)
+            patch.setattr("raftd.server.native.protocol.find_time_problem", count)
             responses = client.submit(
                 *[operations.SetSchedule(f"s{number}", plan) for number in range(20)], ms=2_000
             )

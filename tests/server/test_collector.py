@@ -8,7 +8,7 @@ import weakref
 
 import pytest
 
-from raftd.server.collector import CycleCollector
+from raftd.server.runtime.garbage_collector import CycleCollector
 from raftd.web.exchange import Exchange
 from tests.server.harness import Listeners
 from tests.server.test_api import PUT, create_listener
@@ -21,7 +21,8 @@ class Collected:
         self.calls: list[str] = []
         for name in ("collect", "freeze"):
             monkeypatch.setattr(
-                f"raftd.server.collector.gc.{name}", lambda name=name: self.calls.append(name)
+                f"raftd.server.runtime.garbage_collector.gc.{name}",
+                lambda name=name: self.calls.append(name),
             )
 
     def take_calls(self) -> list[str]:

@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 import pytest
 
-from raftd.server.disk import DiskThread
+from raftd.server.runtime.disk_thread import DiskThread
 
 
 class ManualReactor:
@@ -66,7 +66,7 @@ class Tasks:
 def taking(monkeypatch):
     """Return a function that creates work of a given duration on a simulated clock."""
     durations = []
-    monkeypatch.setattr("raftd.server.disk.perf_counter", lambda: sum(durations))
+    monkeypatch.setattr("raftd.server.runtime.disk_thread.perf_counter", lambda: sum(durations))
     return lambda seconds: lambda: durations.append(seconds)
 
 

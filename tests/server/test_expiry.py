@@ -9,7 +9,7 @@ from raftd.node.node import Node
 from raftd.schema import operations
 from raftd.schema import users as g
 from raftd.schema.users import ALL_TUBES, Grant, Right
-from raftd.server.authentication import LOGIN_CHECK_S
+from raftd.server.auth.authentication import LOGIN_CHECK_S
 from raftd.wire import client as w
 from raftd.wire.client import OperationRequest
 from tests.server.harness import Listeners, change_access, decode_responses, get, make_users

@@ -14,7 +14,7 @@ import pytest_twisted
 from twisted.internet import reactor
 from twisted.internet.defer import Deferred
 
-from raftd.server.fork import ForkSnapshotWriter
+from raftd.server.runtime.snapshot_fork import ForkSnapshotWriter
 
 
 def write(copier: ForkSnapshotWriter, path: str, parts) -> Deferred[object]:
@@ -80,7 +80,7 @@ assert libc.prctl(38, 1, 0, 0, 0) == 0, "PR_SET_NO_NEW_PRIVS"
 assert libc.prctl(22, 2, head, 0, 0) == 0, "PR_SET_SECCOMP"
 
 from twisted.internet import reactor
-from raftd.server.fork import ForkSnapshotWriter
+from raftd.server.runtime.snapshot_fork import ForkSnapshotWriter
 
 def done(error):
     print(error)

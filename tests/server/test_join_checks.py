@@ -8,7 +8,7 @@ import pytest
 
 from raftd.config import check
 from raftd.errors import ConfigError
-from raftd.server.join import join
+from raftd.server.membership.manual_join import join
 
 
 def test_ports_are_checked_on_the_bind_address(tmp_path):

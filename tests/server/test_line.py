@@ -13,9 +13,9 @@ from raftd.schema.commands import FEATURE_LEVEL, Perform, SetPolicies, Settings
 from raftd.schema.operations import KickJobs
 from raftd.schema.policy import Policy, PolicyChange
 from raftd.schema.replies import PoliciesSet
+from raftd.server import connection
 from raftd.server import line as line_listener
-from raftd.server import protocol
-from raftd.server.protocol import MAX_PENDING_REQUESTS
+from raftd.server.connection import MAX_PENDING_REQUESTS
 from tests.server.harness import Listener, Listeners
 
 
@@ -252,7 +252,7 @@ class LineListenerTests(SynchronousTestCase):
         self.listener.protocol.resumeProducing()
         self.assertEqual(self.listener.wait(30), b"INSERTED 1\r\n")
         self.patch(
-            protocol,
+            connection,
             "unsent",
             lambda transport: MAX_REPLY_BYTES + self.listener.protocol.node.max_job_size + 1,
         )

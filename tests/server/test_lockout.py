@@ -11,7 +11,7 @@ from raftd.common import exit_signals
 from raftd.common.passwords import hash_token
 from raftd.schema import replies as r
 from raftd.schema import users as g
-from raftd.server.authentication import Authentication
+from raftd.server.auth.authentication import Authentication
 from raftd.wire import client as w
 from tests.server.harness import Listeners, decode_responses, make_users
 
@@ -47,7 +47,9 @@ class Operator:
             monkeypatch.setattr(node.gateway, "_get_level", lambda: level)
         monkeypatch.setattr(Authentication, "by_certificate", lambda self, transport: certificate)
         self.client = self.listeners.client()
-        monkeypatch.setattr("raftd.server.client.is_secure", lambda _: is_secure, raising=False)
+        monkeypatch.setattr(
+            "raftd.server.native.protocol.is_secure", lambda _: is_secure, raising=False
+        )
         token = "" if certificate else "raftd-of-root"
         self.client.send(w.encode_hello(w.SessionHello("sim", b"", token=token)), 200)
         assert self.change(*DEPUTY) == r.AccessChanged()

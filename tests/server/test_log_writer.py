@@ -13,7 +13,7 @@ from twisted.python.syslog import SyslogObserver
 
 from raftd.bench.local import LocalCluster, wait_for
 from raftd.common.passwords import new_token
-from raftd.server.jsonlog import as_json, as_text
+from raftd.server.runtime.log_format import as_json, as_text
 from raftd.tap import Options
 
 NAME = "\x1b[31meve\x9b\x7f\r\n\u202e\udce4ü"

@@ -11,7 +11,7 @@ from raftd.raft.messages import RemoveMember
 from raftd.schema import operations
 from raftd.schema import users as g
 from raftd.schema.users import Login
-from raftd.server.authentication import LOGIN_CHECK_S, Authentication
+from raftd.server.auth.authentication import LOGIN_CHECK_S, Authentication
 from raftd.wire import client as w
 from tests.server.harness import Listener, Listeners, decode_responses, make_users
 
@@ -111,7 +111,7 @@ def test_certificate_of_new_node_only_permits_joining(listeners, monkeypatch):
 def test_session_of_removed_node_ends_after_rejected_request(listeners, monkeypatch):
     """The request arrives after the removal, but before the periodic check of logins."""
     check_s = 5
-    monkeypatch.setattr("raftd.server.authentication.LOGIN_CHECK_S", check_s)
+    monkeypatch.setattr("raftd.server.auth.authentication.LOGIN_CHECK_S", check_s)
     removed = member_other_than_leader(listeners)
     certify(monkeypatch, removed)
     client, _ = connect(listeners, 1, b"s" * 16)

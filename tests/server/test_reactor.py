@@ -9,8 +9,8 @@ import pytest
 from twisted.internet.abstract import FileDescriptor
 from twisted.internet.task import Clock
 
-from raftd.server import reactor as module
-from raftd.server.reactor import (
+from raftd.server.runtime import reactor as module
+from raftd.server.runtime.reactor import (
     MAX_POLLS,
     MAX_POLLS_S,
     IterationReactor,

@@ -24,7 +24,7 @@ from raftd.schema import replies as r
 from raftd.schema import users as g
 from raftd.schema.users import Grant, Right
 from raftd.server.limiter import RefusalLog
-from raftd.server.peer import PeerTransport
+from raftd.server.peer.protocol import PeerTransport
 from raftd.wire import client as w
 from tests.server.harness import Listeners, change_access, decode_responses, make_users
 

@@ -20,7 +20,7 @@ from raftd.bench.local import free_ports
 from raftd.daemon.service import STOP_TIMEOUT_S, RaftdService
 from raftd.errors import ConfigError
 from raftd.limits import LIMITS, Limits
-from raftd.server.links import describe_majority
+from raftd.server.peer.dialler import describe_majority
 from raftd.web.metrics import Metrics
 from raftd.web.origin import has_unknown_host
 

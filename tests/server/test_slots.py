@@ -13,8 +13,8 @@ from twisted.internet.defer import execute
 from raftd.config import Tls, check, choose_node, node_uri
 from raftd.errors import ConfigError
 from raftd.node.auto_membership.requests import Lookup
+from raftd.server.membership.requests import Requester, check_certificate
 from raftd.server.network import find_address, is_authenticated_peer
-from raftd.server.slots.requests import Requester, check_certificate
 from raftd.wire.join import JoinRequest
 
 VALUES = {
@@ -66,7 +66,8 @@ def test_request_without_a_certificate_is_declined():
 def test_resolver_failure_is_not_a_missing_name(monkeypatch, error, result):
     monkeypatch.setattr(socket, "getaddrinfo", Mock(side_effect=error))
     monkeypatch.setattr(
-        "raftd.server.slots.requests.deferToThreadPool", lambda reactor, pool, *call: execute(*call)
+        "raftd.server.membership.requests.deferToThreadPool",
+        lambda reactor, pool, *call: execute(*call),
     )
     results = []
     Requester(CONFIG, None, Mock()).look_up("pod1", results.append)

@@ -19,8 +19,8 @@ from raftd.errors import FrameError
 from raftd.limits import HELLO_TIMEOUT_S
 from raftd.node.auto_membership.requests import Lookup, SlotConfig
 from raftd.server.network import Network, find_address, is_authenticated_peer
-from raftd.server.sockets import is_secure
-from raftd.server.waiting import wait_for
+from raftd.server.runtime.deferreds import wait_for
+from raftd.server.runtime.sockets import is_secure
 from raftd.wire.frames import FrameDecoder
 from raftd.wire.join import (
     Declined,

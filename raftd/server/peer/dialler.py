@@ -15,8 +15,8 @@ from raftd.node.config import NodeConfig
 from raftd.node.peers.dialling import find_peers_to_dial
 from raftd.raft.messages import Configuration, MemberAddress
 from raftd.server.network import Network
-from raftd.server.peer import PeerService, PeerTransport, dial
-from raftd.server.timers import PollingService
+from raftd.server.peer.protocol import PeerService, PeerTransport, dial
+from raftd.server.runtime.periodic import PollingService
 
 #: Seconds between log messages while no leader is known.
 NO_LEADER_REMINDER_S = 10.0

@@ -8,7 +8,7 @@ from threading import Thread
 from time import perf_counter
 from typing import Any
 
-from raftd.server.reactor import find_call_soon
+from raftd.server.runtime.reactor import find_call_soon
 
 _Job = tuple[Callable[[], None], Callable[[BaseException | None], None]]
 

@@ -12,7 +12,7 @@ from raftd.limits import (
 from raftd.raft.admin_results import Outcome
 from raftd.schema import operations
 from raftd.schema import replies as r
-from raftd.server.access import (
+from raftd.server.auth.permissions import (
     PermissionsGetter,
     hide_unreadable_origin,
     keep_hidden_dead_letter,

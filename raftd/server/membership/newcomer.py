@@ -10,8 +10,7 @@ from twisted.application.service import MultiService
 
 from raftd.config import Config
 from raftd.node.auto_membership.newcomer import RETRY_S, Newcomer
-from raftd.server.network import Network
-from raftd.server.slots.requests import (
+from raftd.server.membership.requests import (
     JoinFactory,
     JoinProtocol,
     Requester,
@@ -19,8 +18,9 @@ from raftd.server.slots.requests import (
     log_note,
     make_slot_config,
 )
-from raftd.server.timers import PollingService
-from raftd.server.waiting import wait_for
+from raftd.server.network import Network
+from raftd.server.runtime.deferreds import wait_for
+from raftd.server.runtime.periodic import PollingService
 from raftd.storage.slot_directories import SlotDirectories
 from raftd.storage.vote import Identity
 from raftd.wire.join import JoinRequest, encode_join

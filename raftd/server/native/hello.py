@@ -25,10 +25,10 @@ from raftd.node.node import Node
 from raftd.raft.admin_results import Outcome, Refused
 from raftd.schema import replies as r
 from raftd.schema.users import Login
+from raftd.server.connection import ClientConnection
 from raftd.server.limiter import ConnectionLimiter
-from raftd.server.protocol import ClientConnection
-from raftd.server.sockets import is_secure
-from raftd.server.waiting import wait_for
+from raftd.server.runtime.deferreds import wait_for
+from raftd.server.runtime.sockets import is_secure
 from raftd.wire import client as w
 from raftd.wire.frames import FrameDecoder
 

@@ -12,11 +12,16 @@ from twisted.logger import Logger
 from raftd.config import Config
 from raftd.node.auto_membership.manager import POLL_S, OnReply, SlotManager, supersedes_predecessors
 from raftd.node.auto_membership.scale_down import ScaleDown
+from raftd.server.membership.requests import (
+    Requester,
+    check_certificate,
+    log_note,
+    make_slot_config,
+)
 from raftd.server.network import Network
-from raftd.server.peer import PeerTransport
-from raftd.server.slots.requests import Requester, check_certificate, log_note, make_slot_config
-from raftd.server.timers import PollingService
-from raftd.server.waiting import wait_for
+from raftd.server.peer.protocol import PeerTransport
+from raftd.server.runtime.deferreds import wait_for
+from raftd.server.runtime.periodic import PollingService
 from raftd.storage.slot_directories import SlotDirectories
 from raftd.wire.join import JoinRequest
 

@@ -22,10 +22,10 @@ from raftd.limits import MAX_REPLY_BYTES
 from raftd.node.gateway.ordered_channel import Session
 from raftd.node.node import Node
 from raftd.schema.users import Login
-from raftd.server.access import Permissions, is_login_valid
-from raftd.server.authentication import Authentication
+from raftd.server.auth.authentication import Authentication
+from raftd.server.auth.permissions import Permissions, is_login_valid
 from raftd.server.limiter import ConnectionLimiter
-from raftd.server.sockets import is_secure, tune, unsent, write_immediately
+from raftd.server.runtime.sockets import is_secure, tune, unsent, write_immediately
 from raftd.server.stats import Counters
 
 #: The maximum time in milliseconds spent on one connection per reactor iteration, so that one

@@ -23,8 +23,8 @@ from raftd.limits import (
     SALT_BYTES,
 )
 from raftd.schema.users import Login
-from raftd.server.login_failures import Failures, failure_keys
-from raftd.server.sockets import source_key
+from raftd.server.auth.login_failures import Failures, failure_keys
+from raftd.server.runtime.sockets import source_key
 from raftd.wire.checks import is_user_name
 
 _NO_SALT = bytes(SALT_BYTES)  # for users without a password, and for unknown users

@@ -22,7 +22,7 @@ from raftd.node.monitoring.job_events import JobEventBuffer
 from raftd.schema.operations import Selection
 from raftd.schema.replies import NotAuthorized
 from raftd.schema.users import ALL_TUBES, Grant, Quota, Right
-from raftd.server.access import (
+from raftd.server.auth.permissions import (
     Permissions,
     PermissionsGetter,
     estimate_scan_steps,

@@ -29,7 +29,7 @@ from twisted.python.logfile import LogFile
 from zope.interface import directlyProvides
 
 from raftd.common.passwords import redact_tokens
-from raftd.server.systemd import is_journal
+from raftd.server.runtime.systemd import is_journal
 
 _RESERVED_FIELDS = ("time", "level", "system", "message")
 #: Syslog priorities by log level.

@@ -24,11 +24,11 @@ from raftd.raft.messages import (
 )
 from raftd.schema import commands as c
 from raftd.schema import replies as r
-from raftd.server.access import (
+from raftd.server.auth.permissions import (
     check_operator,
 )
-from raftd.server.protocol import ClientConnection
-from raftd.server.waiting import back_up, wait_for
+from raftd.server.connection import ClientConnection
+from raftd.server.runtime.deferreds import back_up, wait_for
 from raftd.wire import client as w
 
 ClusterRequest = (

@@ -17,10 +17,10 @@ from raftd.limits import (
 )
 from raftd.node.node import Node
 from raftd.schema.users import Login
-from raftd.server.access import Permissions
-from raftd.server.login_failures import Failures, failure_keys
-from raftd.server.password_queue import PasswordQueue
-from raftd.server.sockets import is_secure, source_key
+from raftd.server.auth.login_failures import Failures, failure_keys
+from raftd.server.auth.password_queue import PasswordQueue
+from raftd.server.auth.permissions import Permissions
+from raftd.server.runtime.sockets import is_secure, source_key
 from raftd.wire.checks import is_user_name
 
 #: Maximum delay in seconds before rejecting a token. Python clients wait two seconds for a reply.

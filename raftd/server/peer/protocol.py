@@ -28,7 +28,7 @@ from raftd.limits import (
 )
 from raftd.node.node import Node
 from raftd.server.limiter import RefusalLog
-from raftd.server.sockets import is_secure, tune_peer, write_immediately
+from raftd.server.runtime.sockets import is_secure, tune_peer, write_immediately
 from raftd.wire.frames import FrameDecoder
 from raftd.wire.join import JoinReply, JoinRequest, decode_join, encode_join
 from raftd.wire.peer import (

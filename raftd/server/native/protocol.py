@@ -29,20 +29,20 @@ from raftd.schema import operations
 from raftd.schema import replies as r
 from raftd.schema.levels import downgrade, required_level
 from raftd.schema.users import find_operator_methods
-from raftd.server.access import (
+from raftd.server.auth.permissions import (
     Permissions,
     is_login_valid,
     submit_login,
 )
-from raftd.server.client_admin import ClusterRequest, administer, create_backup, describe_members
-from raftd.server.client_hello import LOGIN_FAILED, HelloProtocol
-from raftd.server.client_operations import DRAINING, describe, find_rejection, max_bytes, prepare
-from raftd.server.client_reads import READS, make_query
+from raftd.server.connection import MAX_PENDING_REQUESTS, ConnectionFactory
 from raftd.server.limiter import ConnectionLimiter
-from raftd.server.protocol import MAX_PENDING_REQUESTS, ConnectionFactory
-from raftd.server.sockets import is_host_unresponsive, is_secure, shorten_keepalive
+from raftd.server.native.admin import ClusterRequest, administer, create_backup, describe_members
+from raftd.server.native.hello import LOGIN_FAILED, HelloProtocol
+from raftd.server.native.operations import DRAINING, describe, find_rejection, max_bytes, prepare
+from raftd.server.native.reads import READS, make_query
+from raftd.server.runtime.deferreds import wait_for
+from raftd.server.runtime.sockets import is_host_unresponsive, is_secure, shorten_keepalive
 from raftd.server.stats import Counters, overview
-from raftd.server.waiting import wait_for
 from raftd.wire import client as w
 from raftd.wire.checks import find_access_problem, find_problem
 from raftd.wire.legacy import LegacyFailed, LegacyRequest, to_command

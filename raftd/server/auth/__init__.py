@@ -1,0 +1,1 @@
+"""Authentication of connections, and permission checks for reads."""

@@ -1,0 +1,1 @@
+"""Adapters for the reactor and the operating system."""
