@@ -214,12 +214,12 @@ if __name__ == "__main__":
     from raftd.limits import TICK_MS
     from raftd.node.snapshots import compaction
     from raftd.server import network
-    from raftd.web import stream
+    from raftd.web import events
 
     list(getPlugins(IServiceMaker))  # imports them
     assert "twisted.internet.reactor" not in sys.modules
     passwords._N = encryption._SCRYPT_N = CHEAP_SCRYPT_N
-    stream.EVENT_HEARTBEAT_S = network.CERTIFICATE_CHECK_S = service.CLOCK_CHECK_S = (
+    events.EVENT_HEARTBEAT_S = network.CERTIFICATE_CHECK_S = service.CLOCK_CHECK_S = (
         SHORT_INTERVAL_S
     )
     ticks = int(SHORT_INTERVAL_S * 1000) // TICK_MS

@@ -122,7 +122,7 @@ PACKAGES: dict[str, tuple[set[str], bool]] = {
             "raftd.pki.certificates",
             "raftd.pki.pem",
             "raftd.pki.revocations",
-            "raftd.web.origin",
+            "raftd.web.auth.csrf",
             "raftd.sim",
             *_NODE,
         },
@@ -304,7 +304,7 @@ def test_all_modules_have_a_docstring(module):
 #: names of faults and events.
 MAY_COMPARE_TEXTS = {
     "raftd.config",
-    "raftd.web.routes",
+    "raftd.web.http.routing",
     "raftd.wire.policy_document",
     "raftd.sim.clients",
     "raftd.sim.seed",

@@ -37,7 +37,7 @@ USED = [
     ("raftd.server.tls", "twisted.protocols.tls:TLSMemoryBIOProtocol", ("wrappedProtocol",)),
     ("raftd.server.peer.protocol", "twisted.application.internet:ClientService", ("_log",)),
     (
-        "raftd.web.site",
+        "raftd.web.http.site",
         "twisted.web.http:HTTPChannel",
         (
             "_handlingRequest",

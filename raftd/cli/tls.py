@@ -157,7 +157,7 @@ def _find_hosts(config: Config, node: int) -> list[str]:
 
     Some clients remove the final dot of an absolute name before they check a certificate.
     """
-    from raftd.web.origin import host_name
+    from raftd.web.auth.csrf import host_name
 
     host = config.address(node).host
     return [host.removesuffix("."), host, *filter(None, map(host_name, config.http_names))]

@@ -18,18 +18,18 @@ from raftd.server.limiter import ConnectionLimiter
 from raftd.server.reporter import EventReporter
 from raftd.server.runtime.periodic import repeat
 from raftd.server.stats import Counters, own_status
-from raftd.web.callers import RequestAuthenticator
-from raftd.web.dashboard import DashboardFiles, find_dashboard_origins
-from raftd.web.operations import Operations
-from raftd.web.origin import host_name
-from raftd.web.problems import Rejected
-from raftd.web.sessions import BrowserSessions
-from raftd.web.site import NO_PATH, HttpRequest, Site
-from raftd.web.stream import Events
-from raftd.web.summary import Summary
-from raftd.web.tables import TubeTable
+from raftd.web.auth.authenticate import RequestAuthenticator
+from raftd.web.auth.cookies import BrowserSessions
+from raftd.web.auth.csrf import host_name
+from raftd.web.dashboard.static import DashboardFiles, find_dashboard_origins
+from raftd.web.dashboard.summary import Summary
+from raftd.web.events import Events
+from raftd.web.http.problems import Rejected
+from raftd.web.http.site import NO_PATH, HttpRequest, Site
+from raftd.web.probes import Operations
 from raftd.web.topics import Topics
-from raftd.web.v1 import v1
+from raftd.web.v1.router import v1
+from raftd.web.v1.tube_listing import TubeTable
 
 
 def find_host_names(config: Config) -> frozenset[str]:

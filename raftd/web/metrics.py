@@ -26,7 +26,7 @@ from raftd.jobs.model import Job
 from raftd.node.monitoring.job_counts import MAX_METRIC_TUBES
 from raftd.node.node import Node
 from raftd.server.stats import Counters
-from raftd.web.tables import TUBE_VALUES, find_oldest_ready
+from raftd.web.v1.tube_listing import TUBE_VALUES, find_oldest_ready
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 _ROLES = ("leader", "follower", "candidate")

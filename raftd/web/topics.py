@@ -30,9 +30,9 @@ from raftd.server.auth.permissions import (
     require_tube_right,
 )
 from raftd.server.stats import Counters
-from raftd.web.exchange import Exchange, SessionPool
-from raftd.web.problems import Rejected
-from raftd.web.routes import (
+from raftd.web.http.exchange import Exchange, SessionPool
+from raftd.web.http.problems import Rejected
+from raftd.web.http.routing import (
     RequiredPermission,
     RouteTree,
     collect_routes,
@@ -40,8 +40,8 @@ from raftd.web.routes import (
     route,
     to_utf8,
 )
-from raftd.web.shapes import DEFAULT_PRIORITY, DEFAULT_TTR_MS
-from raftd.web.site import HttpRequest
+from raftd.web.http.site import HttpRequest
+from raftd.web.v1.types import DEFAULT_PRIORITY, DEFAULT_TTR_MS
 from raftd.wire.policy_document import TubeName
 
 #: The deadline for a reply, in seconds. Clients time out after one second.

@@ -13,7 +13,7 @@ from raftd.cli.output import json_rows, print_rows
 from raftd.client import Stats
 from raftd.raft.messages import Configuration, MemberAddress
 from raftd.schema.users import Grant, Quota, Right
-from raftd.web import shapes
+from raftd.web.v1 import types
 from raftd.wire.client import Members, TokenInfo, UserInfo
 
 
@@ -55,7 +55,7 @@ def test_user_fields_have_the_names_of_the_http_api():
     grant = Grant(Right.PUT, "mail", is_denied=True)
     token = TokenInfo("ci", 1500, None)
     fields = access._user_fields(UserInfo("eve", False, [grant], [token], Quota()))
-    assert get_field_names(shapes.UserView) <= fields.keys()
+    assert get_field_names(types.UserView) <= fields.keys()
     assert fields["grants"] == [
         {"right": "put", "tubes": "mail", "is_denied": True, "denied": True}
     ]

@@ -8,7 +8,7 @@ from raftd.cli.values import parse_endpoint
 from raftd.client.address import parse_addresses
 from raftd.common.addresses import format_address, parse_address
 from raftd.config import check
-from raftd.web.dashboard import find_dashboard_origins
+from raftd.web.dashboard.static import find_dashboard_origins
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ from raftd.raft.messages import Configuration
 from raftd.raft.ready import Role, RoleChange
 from raftd.server.reporter import EventReporter
 from raftd.server.stats import Counters
-from raftd.web.v1 import OTHER_ROUTES
+from raftd.web.v1.router import OTHER_ROUTES
 
 (EVENTS,) = (route.events for route in OTHER_ROUTES if route.path == "/events")
 

@@ -18,9 +18,9 @@ from twisted.internet.task import Clock
 
 from raftd.limits import MAX_FRAME_BYTES
 from raftd.server.auth.authentication import Authentication
-from raftd.web.callers import RequestAuthenticator
-from raftd.web.sessions import BrowserSessions
-from raftd.web.site import HttpRequest, Site
+from raftd.web.auth.authenticate import RequestAuthenticator
+from raftd.web.auth.cookies import BrowserSessions
+from raftd.web.http.site import HttpRequest, Site
 from raftd.wire import client as w
 from raftd.wire.frames import frame
 from tests.decoders.__main__ import peak_bytes

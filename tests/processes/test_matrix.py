@@ -33,8 +33,8 @@ from raftd.schema.policy import Policy, PolicyChange
 from raftd.schema.users import Grant, Right
 from raftd.server import line
 from raftd.server.native import protocol as client_listener
-from raftd.web.routes import Route
-from raftd.web.v1 import v1
+from raftd.web.http.routing import Route
+from raftd.web.v1.router import v1
 from raftd.wire import client as w
 from raftd.wire.frames import FrameDecoder
 from tests.processes.harness import ProcessCluster

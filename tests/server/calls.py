@@ -12,13 +12,13 @@ from raftd.config import Dashboard
 from raftd.node.monitoring.series import History
 from raftd.node.node import Node
 from raftd.server.stats import Counters
-from raftd.web import problems
-from raftd.web.origin import is_cross_site
-from raftd.web.routes import Router
-from raftd.web.sessions import BrowserSessions
-from raftd.web.site import respond
-from raftd.web.tables import TubeTable
-from raftd.web.v1 import v1
+from raftd.web.auth.cookies import BrowserSessions
+from raftd.web.auth.csrf import is_cross_site
+from raftd.web.http import problems
+from raftd.web.http.routing import Router
+from raftd.web.http.site import respond
+from raftd.web.v1.router import v1
+from raftd.web.v1.tube_listing import TubeTable
 
 JSON = {"Content-Type": "application/json"}
 

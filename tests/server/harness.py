@@ -21,11 +21,11 @@ from raftd.server.native.protocol import ClientServerFactory
 from raftd.server.reporter import EventReporter
 from raftd.server.stats import Counters
 from raftd.sim.cluster import SimCluster
-from raftd.web.callers import RequestAuthenticator
-from raftd.web.operations import Operations
-from raftd.web.sessions import BrowserSessions
-from raftd.web.site import HttpRequest, Site
-from raftd.web.stream import Events
+from raftd.web.auth.authenticate import RequestAuthenticator
+from raftd.web.auth.cookies import BrowserSessions
+from raftd.web.events import Events
+from raftd.web.http.site import HttpRequest, Site
+from raftd.web.probes import Operations
 from raftd.wire import client as w
 from raftd.wire.frames import FrameDecoder
 from tests.server.calls import router_of

@@ -13,9 +13,9 @@ from raftd.limits import HTTP_REPLY_TIMEOUT_S, MAX_HTTP_BODY_BYTES, MAX_REPLY_BY
 from raftd.raft.messages import AppendEntries
 from raftd.server.stats import Counters
 from raftd.sim.cluster import SimCluster
-from raftd.web.jobs import MAX_HISTORY_EVENTS
-from raftd.web.problems import ALIASES
-from raftd.web.v1 import OTHER_ROUTES
+from raftd.web.http.problems import ALIASES
+from raftd.web.v1.jobs import MAX_HISTORY_EVENTS
+from raftd.web.v1.router import OTHER_ROUTES
 from tests.node.test_loop import follower, started
 from tests.server.calls import JSON, FakeCall, begin, router_of
 
@@ -510,7 +510,7 @@ def test_jobs_of_tube_are_listed_by_state_in_pages(limit):
 
 def test_list_of_reserved_jobs_ends_with_the_last_of_them(monkeypatch):
     """An empty list has no next page, even if the queue has many jobs."""
-    monkeypatch.setattr("raftd.web.tubes.MAX_COUNTED_JOBS", 3)
+    monkeypatch.setattr("raftd.web.v1.tubes.MAX_COUNTED_JOBS", 3)
     _cluster, listener = create_listener()
     for _ in range(5):
         listener.request("POST", PUT, {"body": "x"})
@@ -592,7 +592,7 @@ def test_put_with_run_at_is_idempotent(monkeypatch):
     headers = {**JSON, "Idempotency-Key": "order-17"}
     job = {"body": "x", "run_at": "2030-01-01T00:00:00Z"}
     for now_s in (1_800_000_000, 1_800_000_010):
-        monkeypatch.setattr("raftd.web.puts.time", lambda now_s=now_s: now_s)
+        monkeypatch.setattr("raftd.web.v1.put.time", lambda now_s=now_s: now_s)
         assert listener.complete("POST", PUT, job, headers).response == (201, {"ids": [1]})
     later = {**job, "run_at": "2030-01-01T00:00:10Z"}
     assert listener.problem("POST", PUT, later, headers) == (422, "key-reused")
@@ -730,7 +730,7 @@ def test_abandoned_session_is_not_reused():
 
 @pytest.mark.parametrize("problem", ["outcome-unknown", "not-committed"])
 def test_timeout_in_a_reused_session_reports_whether_the_put_was_sent(problem, monkeypatch):
-    monkeypatch.setattr("raftd.web.exchange.IDLE_SESSION_S", 60)
+    monkeypatch.setattr("raftd.web.http.exchange.IDLE_SESSION_S", 60)
     cluster, listener = create_listener()
     listener.request("POST", PUT, {"body": "x"})
     node = listener.node.config.node

@@ -9,7 +9,7 @@ import weakref
 import pytest
 
 from raftd.server.runtime.garbage_collector import CycleCollector
-from raftd.web.exchange import Exchange
+from raftd.web.http.exchange import Exchange
 from tests.server.harness import Listeners
 from tests.server.test_api import PUT, create_listener
 

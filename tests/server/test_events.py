@@ -11,7 +11,7 @@ from raftd.schema import operations
 from raftd.server.reporter import EventReporter
 from raftd.server.stats import Counters
 from raftd.sim.cluster import SimCluster
-from raftd.web.stream import (
+from raftd.web.events import (
     EVENT_HEARTBEAT_S,
     EVENTS_PER_ITERATION,
     MAX_EVENT_STREAMS,

@@ -21,8 +21,8 @@ from raftd.daemon.service import STOP_TIMEOUT_S, RaftdService
 from raftd.errors import ConfigError
 from raftd.limits import LIMITS, Limits
 from raftd.server.peer.dialler import describe_majority
+from raftd.web.auth.csrf import has_unknown_host
 from raftd.web.metrics import Metrics
-from raftd.web.origin import has_unknown_host
 
 
 class LineClient(Protocol):

@@ -11,8 +11,8 @@ from msgspec.structs import replace
 from raftd.config import Dashboard
 from raftd.raft.membership import Membership
 from raftd.raft.messages import Configuration
-from raftd.web.dashboard import DashboardFiles
-from raftd.web.site import HTTP_IDLE_S
+from raftd.web.dashboard.static import DashboardFiles
+from raftd.web.http.site import HTTP_IDLE_S
 from tests.server.harness import Listeners, make_users
 
 

@@ -18,20 +18,20 @@ from raftd.schema.users import Login, Right
 from raftd.server.reporter import EventReporter
 from raftd.server.stats import Counters, own_status
 from raftd.sim.cluster import SimCluster
-from raftd.web.sessions import (
+from raftd.web.auth.cookies import (
     MAX_BROWSER_SESSIONS,
     MAX_SESSIONS_PER_USER,
     SESSION_LIFETIME_S,
     BrowserSessions,
 )
-from raftd.web.summary import (
+from raftd.web.dashboard.summary import (
     MAX_SUMMARY_STREAMS,
     STALL_TIMEOUT_S,
     Summary,
     Viewer,
 )
-from raftd.web.tables import SORT_CACHE_S, TubePage, TubeTable
-from raftd.web.workers import MAX_LISTED_WORKERS, WORKER_ACTIVE_MS, list_workers
+from raftd.web.dashboard.workers import MAX_LISTED_WORKERS, WORKER_ACTIVE_MS, list_workers
+from raftd.web.v1.tube_listing import SORT_CACHE_S, TubePage, TubeTable
 from tests.node.test_loop import Client, follower, started
 from tests.node.test_series import Queue
 from tests.server.calls import FakeCall, FakeStream, begin
@@ -403,7 +403,7 @@ def test_order_of_tubes_is_cached(monkeypatch):
     put(cluster, "a")
     table, machine = page.summary._table, page.node.machine
     now = [1_000.0]
-    monkeypatch.setattr("raftd.web.tables.time.monotonic", lambda: now[0])
+    monkeypatch.setattr("raftd.web.v1.tube_listing.time.monotonic", lambda: now[0])
 
     def names() -> list[str]:
         found: list[list[str]] = []
@@ -426,7 +426,7 @@ def test_order_of_tubes_is_cached(monkeypatch):
 
 
 def test_many_tubes_are_sorted_in_slices_and_paged(monkeypatch):
-    monkeypatch.setattr("raftd.web.tables.TUBES_PER_SORT_RUN", 4)
+    monkeypatch.setattr("raftd.web.v1.tube_listing.TUBES_PER_SORT_RUN", 4)
     cluster, page = open_page()
     for number in range(11):
         put(cluster, f"t{number:02}", number % 5 + 1)

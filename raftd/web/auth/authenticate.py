@@ -14,11 +14,11 @@ from raftd.server.auth.authentication import Authentication
 from raftd.server.auth.permissions import Permissions, is_login_valid
 from raftd.server.runtime.deferreds import wait_for
 from raftd.server.runtime.sockets import is_secure
-from raftd.web.dashboard import is_page
-from raftd.web.exchange import Exchange
-from raftd.web.problems import RETRY_SOON, Rejected
-from raftd.web.sessions import CSRF_HEADER, BrowserSession, BrowserSessions
-from raftd.web.site import HttpRequest
+from raftd.web.auth.cookies import CSRF_HEADER, BrowserSession, BrowserSessions
+from raftd.web.dashboard.static import is_page
+from raftd.web.http.exchange import Exchange
+from raftd.web.http.problems import RETRY_SOON, Rejected
+from raftd.web.http.site import HttpRequest
 
 #: Paths that do not require a login.
 _PUBLIC_PATHS = (["healthz"], ["readyz"], ["v1", "openapi.json"], ["v1", "problems"])

@@ -9,11 +9,11 @@ from msgspec import Meta, Struct
 from raftd.config import Dashboard
 from raftd.node.node import Node
 from raftd.server.runtime.sockets import is_secure
-from raftd.web import shapes as s
-from raftd.web.problems import Rejected
-from raftd.web.routes import BadRequest, RequiredPermission, RoutedRequest, route
-from raftd.web.sessions import BrowserSessions
-from raftd.web.users import grant_view
+from raftd.web.auth.cookies import BrowserSessions
+from raftd.web.http.problems import Rejected
+from raftd.web.http.routing import BadRequest, RequiredPermission, RoutedRequest, route
+from raftd.web.v1 import types as s
+from raftd.web.v1.users import grant_view
 
 
 class NewSession(s.Input):

@@ -9,8 +9,8 @@ from raftd.node.node import Node
 from raftd.server.auth.permissions import can_read_everything
 from raftd.server.health import find_unready_reason
 from raftd.server.stats import Counters
+from raftd.web.http.site import HttpRequest
 from raftd.web.metrics import CONTENT_TYPE, Metrics
-from raftd.web.site import HttpRequest
 
 #: How long metrics are cached, in seconds.
 METRICS_CACHE_S = 0.2

@@ -12,8 +12,8 @@ from typing import NamedTuple
 
 from raftd.common.addresses import format_address
 from raftd.config import Config, Dashboard, TlsMode
-from raftd.web.origin import host_name
-from raftd.web.site import HttpRequest
+from raftd.web.auth.csrf import host_name
+from raftd.web.http.site import HttpRequest
 
 #: Media types by file suffix.
 _KINDS = {

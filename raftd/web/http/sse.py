@@ -11,8 +11,8 @@ from zope.interface import implementer
 
 from raftd.node.node import Node
 from raftd.server.auth.permissions import Permissions
-from raftd.web.problems import Rejected
-from raftd.web.site import HttpRequest, Stream
+from raftd.web.http.problems import Rejected
+from raftd.web.http.site import HttpRequest, Stream
 
 EVENT_STREAM = "text/event-stream"
 

@@ -29,10 +29,10 @@ from raftd.server.auth.permissions import Permissions
 from raftd.server.limiter import ConnectionLimiter
 from raftd.server.runtime.sockets import unsent, write_immediately
 from raftd.server.stats import Counters
-from raftd.web import problems
-from raftd.web.heads import encode_head
-from raftd.web.origin import BROWSER_HEADERS, has_unknown_host, is_cross_site
-from raftd.web.sessions import BrowserSession
+from raftd.web.auth.cookies import BrowserSession
+from raftd.web.auth.csrf import BROWSER_HEADERS, has_unknown_host, is_cross_site
+from raftd.web.http import problems
+from raftd.web.http.response_head import encode_head
 
 #: Seconds between checks for a fully sent reply.
 SENT_CHECK_S = 0.1
@@ -77,7 +77,7 @@ class HttpRequest:
         }
         self._may_be_browser = not BROWSER_HEADERS.isdisjoint(self._headers)
         self._is_delivery_checked = False
-        #: The caller's login, if any (`callers.py`).
+        #: The caller's login, if any (`web/auth/authenticate.py`).
         self.login: Login | None = None
         #: The browser session, if the login comes from its cookie.
         self.session: BrowserSession | None = None

@@ -17,11 +17,11 @@ from raftd.schema import commands as c
 from raftd.schema import operations
 from raftd.schema import replies as r
 from raftd.server.auth.permissions import estimate_scan_steps
-from raftd.web import shapes as s
-from raftd.web.base import Page, QueueApi, Version
-from raftd.web.exchange import Exchange
-from raftd.web.problems import RETRY_SOON, Rejected
-from raftd.web.routes import RoutedRequest, route
+from raftd.web.http.exchange import Exchange
+from raftd.web.http.problems import RETRY_SOON, Rejected
+from raftd.web.http.routing import RoutedRequest, route
+from raftd.web.v1 import types as s
+from raftd.web.v1.base import Page, QueueApi, Version
 from raftd.wire.client import ScheduleInfo
 from raftd.wire.schedule_document import ScheduleDocument, ScheduleState, to_plan
 

@@ -20,8 +20,8 @@ import msgspec
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import Job, Tube
 from raftd.node.monitoring.series import History
-from raftd.web import shapes as s
-from raftd.web.routes import BadRequest
+from raftd.web.http.routing import BadRequest
+from raftd.web.v1 import types as s
 
 #: The maximum age of a sorted list in seconds. Lists are kept longer if sorting would otherwise
 #: take more than 1 % of the time.

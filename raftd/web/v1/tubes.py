@@ -22,12 +22,12 @@ from raftd.schema.users import Right
 from raftd.server.auth.permissions import estimate_scan_steps
 from raftd.server.runtime.deferreds import wait_for
 from raftd.server.stats import Counters
-from raftd.web import shapes as s
-from raftd.web.base import QueueApi
-from raftd.web.exchange import Exchange
-from raftd.web.problems import Rejected
-from raftd.web.routes import RequiredPermission, RoutedRequest, route
-from raftd.web.tables import TubePage, TubeTable, parse_cursor
+from raftd.web.http.exchange import Exchange
+from raftd.web.http.problems import Rejected
+from raftd.web.http.routing import RequiredPermission, RoutedRequest, route
+from raftd.web.v1 import types as s
+from raftd.web.v1.base import QueueApi
+from raftd.web.v1.tube_listing import TubePage, TubeTable, parse_cursor
 
 _TUBE_LINKS: dict[str, dict[str, Any]] = {
     name: {"parameters": {"tube": "$request.path.tube"}}

@@ -9,23 +9,23 @@ import msgspec
 from raftd.config import Dashboard
 from raftd.node.node import Node
 from raftd.server.stats import Counters
-from raftd.web import problems
-from raftd.web.backup import BackupApi
-from raftd.web.cluster import ClusterApi
-from raftd.web.jobs import JobApi
-from raftd.web.openapi import specification
-from raftd.web.policies import PolicyApi
-from raftd.web.puts import PutApi
-from raftd.web.routes import RequiredPermission, RoutedRequest, Router, collect_routes, route
-from raftd.web.schedules import ScheduleApi
-from raftd.web.sessions import BrowserSessions
-from raftd.web.signing_in import SessionApi
-from raftd.web.stream import Events
-from raftd.web.summary import Summary
-from raftd.web.tables import TubeTable
+from raftd.web.auth.cookies import BrowserSessions
+from raftd.web.dashboard.summary import Summary
+from raftd.web.events import Events
+from raftd.web.http import problems
+from raftd.web.http.openapi import specification
+from raftd.web.http.routing import RequiredPermission, RoutedRequest, Router, collect_routes, route
 from raftd.web.topics import Topics
-from raftd.web.tubes import TubeApi
-from raftd.web.users import UsersApi
+from raftd.web.v1.backup import BackupApi
+from raftd.web.v1.cluster import ClusterApi
+from raftd.web.v1.jobs import JobApi
+from raftd.web.v1.policies import PolicyApi
+from raftd.web.v1.put import PutApi
+from raftd.web.v1.schedules import ScheduleApi
+from raftd.web.v1.session import SessionApi
+from raftd.web.v1.tube_listing import TubeTable
+from raftd.web.v1.tubes import TubeApi
+from raftd.web.v1.users import UsersApi
 
 
 class ProblemView(msgspec.Struct):

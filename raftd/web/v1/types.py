@@ -22,7 +22,7 @@ from raftd.wire.schedule_document import Base64, ScheduleName
 
 MAX_U32 = 0xFFFF_FFFF
 
-#: An event id: the log index and the event's number within that entry, or "". `stream.py` validates
+#: An event id: the log index and the event's number within that entry, or "". `web/events.py` validates
 #: it.
 EventId = Annotated[str, Meta(extra_json_schema={"pattern": r"^([0-9]{1,18}\.[0-9]{1,9})?$(?!\n)"})]
 JobId = Annotated[int, Meta(ge=1, le=(1 << 63) - 1)]

@@ -11,11 +11,11 @@ import msgspec
 
 import raftd
 from raftd.limits import MAX_IDEMPOTENCY_KEYS
-from raftd.web import problems
-from raftd.web.routes import RAW, NoParameters, RequiredPermission, Route
-from raftd.web.shapes import PARTS
-from raftd.web.site import JSON
-from raftd.web.sse import EVENT_STREAM
+from raftd.web.http import problems
+from raftd.web.http.routing import RAW, NoParameters, RequiredPermission, Route
+from raftd.web.http.site import JSON
+from raftd.web.http.sse import EVENT_STREAM
+from raftd.web.v1.types import PARTS
 
 #: Problem types common to all requests, requests with a body, writes, and authenticated requests.
 _COMMON_PROBLEMS = (

@@ -16,8 +16,8 @@ from raftd.schema import commands as c
 from raftd.schema import replies as r
 from raftd.schema.users import Login
 from raftd.server.auth.permissions import Permissions, submit_login
-from raftd.web.problems import RETRY_SOON, Rejected
-from raftd.web.site import HttpRequest, do_nothing
+from raftd.web.http.problems import RETRY_SOON, Rejected
+from raftd.web.http.site import HttpRequest, do_nothing
 
 #: The maximum time in seconds that an idle session stays open.
 IDLE_SESSION_S = 0.05

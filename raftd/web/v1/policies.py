@@ -23,10 +23,10 @@ from raftd.server.auth.permissions import (
     hide_unreadable_origin,
     keep_hidden_dead_letter,
 )
-from raftd.web import shapes as s
-from raftd.web.base import Page, QueueApi, Version
-from raftd.web.problems import Rejected
-from raftd.web.routes import BadRequest, RequiredPermission, RoutedRequest, route
+from raftd.web.http.problems import Rejected
+from raftd.web.http.routing import BadRequest, RequiredPermission, RoutedRequest, route
+from raftd.web.v1 import types as s
+from raftd.web.v1.base import Page, QueueApi, Version
 from raftd.wire.policy_document import PolicyDocument, TubeName, TubePolicy, to_document, to_policy
 
 _POLICY_PROBLEMS = ("bad-policy", "policy-changed", "older-node", "outcome-unknown")

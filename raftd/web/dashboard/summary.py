@@ -22,13 +22,13 @@ from raftd.node.monitoring.series import SAMPLE_INTERVAL_S
 from raftd.node.node import Node
 from raftd.server.auth.permissions import Permissions
 from raftd.server.reporter import EventReporter
-from raftd.web import shapes as s
-from raftd.web.cluster import Cluster, MemberView, cluster_view
-from raftd.web.routes import read_query, route
-from raftd.web.site import HttpRequest
-from raftd.web.sse import Subscriber, check_stream_request, encode_event
-from raftd.web.tables import Rows, TubePage, TubeTable, parse_cursor
-from raftd.web.workers import WorkerView, list_workers
+from raftd.web.dashboard.workers import WorkerView, list_workers
+from raftd.web.http.routing import read_query, route
+from raftd.web.http.site import HttpRequest
+from raftd.web.http.sse import Subscriber, check_stream_request, encode_event
+from raftd.web.v1 import types as s
+from raftd.web.v1.cluster import Cluster, MemberView, cluster_view
+from raftd.web.v1.tube_listing import Rows, TubePage, TubeTable, parse_cursor
 from raftd.wire.peer import PeerStatusReply
 from raftd.wire.policy_document import TubeName
 

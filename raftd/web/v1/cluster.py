@@ -22,10 +22,10 @@ from raftd.schema import commands as c
 from raftd.server.auth.permissions import check_operator
 from raftd.server.native.admin import describe_members, execute_audited
 from raftd.server.stats import Counters
-from raftd.web import shapes as s
-from raftd.web.base import QueueApi
-from raftd.web.problems import Rejected
-from raftd.web.routes import RequiredPermission, RoutedRequest, route
+from raftd.web.http.problems import Rejected
+from raftd.web.http.routing import RequiredPermission, RoutedRequest, route
+from raftd.web.v1 import types as s
+from raftd.web.v1.base import QueueApi
 
 _PROBLEMS = ("refused", "outcome-unknown")
 

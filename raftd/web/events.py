@@ -16,10 +16,10 @@ from twisted.internet import task
 from raftd.node.monitoring.job_events import JobEvent
 from raftd.node.node import Node
 from raftd.server.reporter import EventReporter
-from raftd.web import shapes as s
-from raftd.web.routes import BadRequest, read_query, route
-from raftd.web.site import HttpRequest
-from raftd.web.sse import Subscriber, check_stream_request, encode_event
+from raftd.web.http.routing import BadRequest, read_query, route
+from raftd.web.http.site import HttpRequest
+from raftd.web.http.sse import Subscriber, check_stream_request, encode_event
+from raftd.web.v1 import types as s
 from raftd.wire.policy_document import TubeName
 
 #: The maximum number of streams.

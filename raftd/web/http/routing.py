@@ -20,10 +20,10 @@ from raftd.config import Dashboard
 from raftd.errors import UNDECODABLE
 from raftd.node.node import Node
 from raftd.server.auth.permissions import Permissions
-from raftd.web.problems import Rejected
-from raftd.web.sessions import CSRF_HEADER
-from raftd.web.shapes import PARTS
-from raftd.web.site import JSON, HttpRequest
+from raftd.web.auth.cookies import CSRF_HEADER
+from raftd.web.http.problems import Rejected
+from raftd.web.http.site import JSON, HttpRequest
+from raftd.web.v1.types import PARTS
 from raftd.wire.policy_document import TUBE_NAME
 
 #: Bodies up to this size in bytes may contain integers written as floats, such as 3.0. Accepting

@@ -11,10 +11,10 @@ from raftd.node.node import Node
 from raftd.raft.messages import Snapshot
 from raftd.server.auth.permissions import check_operator
 from raftd.server.runtime.deferreds import back_up
-from raftd.web.base import QueueApi
-from raftd.web.problems import Rejected
-from raftd.web.routes import RAW, RequiredPermission, RoutedRequest, route
-from raftd.web.site import Stream
+from raftd.web.http.problems import Rejected
+from raftd.web.http.routing import RAW, RequiredPermission, RoutedRequest, route
+from raftd.web.http.site import Stream
+from raftd.web.v1.base import QueueApi
 
 #: The maximum time in seconds to write the snapshot.
 SNAPSHOT_TIMEOUT_S = 60.0

@@ -17,10 +17,10 @@ from raftd.schema.levels import required_level
 from raftd.server.native.reads import select_page
 from raftd.server.runtime.deferreds import wait_for
 from raftd.server.stats import Counters
-from raftd.web import shapes as s
-from raftd.web.exchange import Exchange, SessionPool
-from raftd.web.problems import Rejected
-from raftd.web.routes import RequiredPermission, RoutedRequest
+from raftd.web.http.exchange import Exchange, SessionPool
+from raftd.web.http.problems import Rejected
+from raftd.web.http.routing import RequiredPermission, RoutedRequest
+from raftd.web.v1 import types as s
 
 
 class Page(s.Input):

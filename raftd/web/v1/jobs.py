@@ -26,10 +26,10 @@ from raftd.schema import operations
 from raftd.schema import replies as r
 from raftd.schema.users import Right
 from raftd.server.runtime.deferreds import wait_for
-from raftd.web import shapes as s
-from raftd.web.base import QueueApi
-from raftd.web.problems import Rejected
-from raftd.web.routes import RoutedRequest, route
+from raftd.web.http.problems import Rejected
+from raftd.web.http.routing import RoutedRequest, route
+from raftd.web.v1 import types as s
+from raftd.web.v1.base import QueueApi
 from raftd.wire.policy_document import TubeName
 from raftd.wire.schedule_document import Base64
 

@@ -22,10 +22,10 @@ from raftd.schema import operations
 from raftd.schema import replies as r
 from raftd.schema.policy import NO_POLICY, Policy
 from raftd.schema.users import Right
-from raftd.web import shapes as s
-from raftd.web.base import QueueApi
-from raftd.web.problems import RETRY_SOON, Rejected
-from raftd.web.routes import RAW, BadRequest, RoutedRequest, convert, route
+from raftd.web.http.problems import RETRY_SOON, Rejected
+from raftd.web.http.routing import RAW, BadRequest, RoutedRequest, convert, route
+from raftd.web.v1 import types as s
+from raftd.web.v1.base import QueueApi
 from raftd.wire.checks import find_problem
 from raftd.wire.policy_document import TubeName
 from raftd.wire.schedule_document import Base64

@@ -19,9 +19,9 @@ from raftd.server.native.reads import (
     count_audit_records,
     users,
 )
-from raftd.web import shapes as s
-from raftd.web.base import QueueApi
-from raftd.web.routes import RequiredPermission, RoutedRequest, route
+from raftd.web.http.routing import RequiredPermission, RoutedRequest, route
+from raftd.web.v1 import types as s
+from raftd.web.v1.base import QueueApi
 from raftd.wire import client as w
 
 

@@ -1,0 +1,1 @@
+"""The server side of the dashboard. Its browser code is in `web/page`."""

@@ -1,0 +1,1 @@
+"""The HTTP server, its routing and its errors."""
