@@ -18,14 +18,14 @@ from celery.exceptions import SoftTimeLimitExceeded, TimeLimitExceeded
 from kombu.exceptions import EncodeError
 
 from raftd.client import Client, Job, RaftdError, StaleToken
-from raftd.client.attempts import (
+from raftd.client.brokers.attempts import (
     Attempt,
     current_attempt,
     is_temporary,
     persist,
     report_unpublished,
 )
-from raftd.client.brokers import MAX_PREFETCH, event_exchanges, fail_job
+from raftd.client.brokers.support import MAX_PREFETCH, event_exchanges, fail_job
 
 
 class _JobKey(NamedTuple):

@@ -24,7 +24,7 @@ from dramatiq.errors import (
 from dramatiq.middleware import TimeLimit
 
 from raftd.client import Client, Job, TooLarge
-from raftd.client.attempts import (
+from raftd.client.brokers.attempts import (
     Attempt,
     current_attempt,
     is_temporary,
@@ -32,7 +32,7 @@ from raftd.client.attempts import (
     record_errors,
     report_unpublished,
 )
-from raftd.client.brokers import (
+from raftd.client.brokers.support import (
     MAX_PREFETCH,
     TASK_TTR_S,
     acquire_client,

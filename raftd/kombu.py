@@ -37,8 +37,8 @@ from raftd.client import (
     Refused,
     Unreachable,
 )
-from raftd.client.attempts import persist, publish
-from raftd.client.brokers import (
+from raftd.client.brokers.attempts import persist, publish
+from raftd.client.brokers.support import (
     MAX_PREFETCH,
     TASK_TTR_S,
     acquire_client,
@@ -48,7 +48,7 @@ from raftd.client.brokers import (
     to_priority,
 )
 from raftd.client.errors import CONNECTION_ERRORS
-from raftd.client.url import without_secrets
+from raftd.client.url_parameters import without_secrets
 
 log = logging.getLogger("raftd.kombu")
 

@@ -14,7 +14,7 @@ from typing import Any, NoReturn
 from twisted.logger import Logger, globalLogBeginner
 from twisted.python import usage
 
-from raftd.client.url import without_secrets
+from raftd.client.url_parameters import without_secrets
 from raftd.common.addresses import format_address, parse_address
 from raftd.config import (
     DEFAULT,

@@ -26,14 +26,14 @@ from taskiq import (
 )
 
 from raftd.client import AsyncClient, AsyncJob
-from raftd.client.attempts import (
+from raftd.client.brokers.attempts import (
     Attempt,
     current_attempt,
     is_temporary,
     publish_async,
     report_unpublished,
 )
-from raftd.client.brokers import SILENCE_LIMIT_S, TASK_TTR_S
+from raftd.client.brokers.support import SILENCE_LIMIT_S, TASK_TTR_S
 
 log = logging.getLogger("raftd.taskiq")
 

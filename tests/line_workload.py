@@ -12,7 +12,7 @@ import time
 import greenstalk
 
 from raftd.bench.workload import Workload
-from raftd.client.address import HostPort
+from raftd.client.url import HostPort
 
 #: Errors of greenstalk after a lost connection: an incomplete reply fails an assertion.
 _LOST = (OSError, AssertionError)

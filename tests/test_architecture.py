@@ -61,11 +61,17 @@ PACKAGES: dict[str, tuple[set[str], bool]] = {
     ),
     "raftd.node": (_NODE, False),
     "raftd.sim": (
-        {"raftd.sim", "raftd.client.core", "raftd.client.retry", "raftd.client.session", *_NODE},
+        {
+            "raftd.sim",
+            "raftd.client.core.core",
+            "raftd.client.retry",
+            "raftd.client.core.requests",
+            *_NODE,
+        },
         True,
     ),
     **dict.fromkeys(
-        ("raftd.client.deferred", "raftd.client.twisted_driver"),
+        ("raftd.client.deferred", "raftd.client.drivers.twisted"),
         ({"raftd.client", "raftd.wire", "raftd.schema.operations", "raftd.schema.replies"}, True),
     ),
     "raftd.client": (
@@ -140,7 +146,7 @@ PACKAGES: dict[str, tuple[set[str], bool]] = {
             "raftd.daemon.options",
             "raftd.web",
             "raftd.server",
-            "raftd.client.url",
+            "raftd.client.url_parameters",
             "raftd.config",
         },
         True,
@@ -245,7 +251,7 @@ def test_modules_import_only_allowed_packages(module):
             "raftd.daemon.process",
             "raftd.cli",
             "raftd.bench",
-            "raftd.client.twisted_driver",
+            "raftd.client.drivers.twisted",
         ), f"{module} imports a reactor"
         assert imported.split(".")[0] != "pickle"
 

@@ -21,7 +21,7 @@ from rich.console import Console
 from rich.table import Table
 
 from raftd.bench.local import LocalCluster, wait_for
-from raftd.client.connection import Connection
+from raftd.client.admin_connection import Connection
 from raftd.errors import LocalError
 from raftd.wire.client import Status, StatusRequest
 

@@ -15,12 +15,12 @@ from typing import Any
 
 import msgspec
 
-from raftd.client.address import HostPort
 from raftd.client.asynchronous import AsyncClient, AsyncJob
 from raftd.client.blocking import Client
-from raftd.client.core import Core
+from raftd.client.core.core import Core
 from raftd.client.credentials import NO_CREDENTIALS, Credentials
 from raftd.client.errors import LostReservation, OutcomeUnknown, TimedOut, Unreachable
+from raftd.client.url import HostPort
 from raftd.common.addresses import format_address
 from raftd.errors import RaftdError
 from raftd.schema import replies as r

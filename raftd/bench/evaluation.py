@@ -21,7 +21,7 @@ from raftd.bench.node_stats import fetch_stats
 from raftd.bench.report import pyplot
 from raftd.bench.servers.base import Server
 from raftd.bench.servers.raftd import RaftdServer
-from raftd.client.connection import NoReply
+from raftd.client.admin_connection import NoReply
 from raftd.errors import LocalError
 
 NODES = (3, 5, 7, 13)

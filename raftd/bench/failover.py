@@ -34,7 +34,7 @@ from raftd.bench.local import wait_for
 from raftd.bench.servers import COMPARISON_SERVERS
 from raftd.bench.servers.base import NotInstalled, Server
 from raftd.bench.servers.raftd import RaftdServer
-from raftd.client.connection import Connection as AdminConnection
+from raftd.client.admin_connection import Connection as AdminConnection
 from raftd.common.console_width import ensure_width
 from raftd.errors import LoadError, LocalError
 from raftd.wire.client import Failed, TransferRequest

@@ -5,7 +5,7 @@ from __future__ import annotations
 import socket
 import time
 
-from raftd.client.connection import NoReply, printable
+from raftd.client.admin_connection import NoReply, printable
 from raftd.client.tls import TlsFiles, describe_connection_error, open_connection
 
 _MAX_REPLY_BYTES = 64 << 10

@@ -25,7 +25,7 @@ from raftd.client import (
     TimedOut,
     Unreachable,
 )
-from raftd.client.address import HostPort
+from raftd.client.url import HostPort
 from raftd.common.addresses import format_address
 from raftd.sim.history import Call
 

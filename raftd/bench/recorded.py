@@ -16,7 +16,7 @@ import msgspec
 from twisted.internet.protocol import ClientFactory, Protocol, connectionDone
 from twisted.python.failure import Failure
 
-from raftd.client.address import HostPort
+from raftd.client.url import HostPort
 from raftd.errors import FrameError
 from raftd.limits import SESSION_TOKEN_BYTES
 from raftd.schema import operations

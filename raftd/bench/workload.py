@@ -13,9 +13,9 @@ import time
 from collections import Counter
 from collections.abc import Callable
 
-from raftd.client.address import HostPort
 from raftd.client.blocking import Client
 from raftd.client.errors import LostReservation, OutcomeUnknown, TimedOut, Unreachable
+from raftd.client.url import HostPort
 from raftd.common.addresses import format_address
 
 _TUBE = "default"

@@ -22,7 +22,7 @@ from raftd.cli.output import (
     with_aliases,
 )
 from raftd.cli.values import Callback, check_does_not_exist, read_secret, write_secret
-from raftd.client.connection import NotAuthorized, Unreachable
+from raftd.client.admin_connection import NotAuthorized, Unreachable
 from raftd.common.passwords import (
     MAX_PASSWORD_BYTES,
     hash_password,

@@ -12,11 +12,11 @@ from urllib.parse import urlencode
 import click
 
 from raftd.cli.values import Callback, Decorator, Number, parse_endpoint
-from raftd.client.address import DEFAULT_PORT, HostPort, parse_addresses, url_or_default
-from raftd.client.connection import Connection, connect_to_any
+from raftd.client.admin_connection import Connection, connect_to_any
 from raftd.client.credentials import CredentialFiles, parse_credentials
 from raftd.client.tls import parse_tls_files
-from raftd.client.url import SCHEME, SECURE_SCHEME, parse_parameters
+from raftd.client.url import DEFAULT_PORT, HostPort, parse_addresses, url_or_default
+from raftd.client.url_parameters import SCHEME, SECURE_SCHEME, parse_parameters
 from raftd.common.addresses import format_address
 from raftd.errors import CommandRefused, ConfigError, RaftdError
 from raftd.raft.admin_results import Outcome

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 
 import click
 
-from raftd.client.connection import NotAuthorized, Unreachable, printable
+from raftd.client.admin_connection import NotAuthorized, Unreachable, printable
 from raftd.common.passwords import redact_tokens
 from raftd.errors import LocalError, NoReply, RaftdError
 

@@ -8,8 +8,8 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 
-from raftd.client.address import HostPort
 from raftd.client.tls import TlsFiles, describe_connection_error, tunnel
+from raftd.client.url import HostPort
 from raftd.common.addresses import format_address
 from raftd.errors import RaftdError
 

@@ -13,9 +13,9 @@ from raftd.cli.cluster import Cluster, cluster_options, find_listeners
 from raftd.cli.line_client import LineClient, NotConnected
 from raftd.cli.output import printable_text
 from raftd.cli.values import parse_endpoint
-from raftd.client.address import HostPort
-from raftd.client.connection import printable
+from raftd.client.admin_connection import printable
 from raftd.client.tls import TlsFiles
+from raftd.client.url import HostPort
 from raftd.common.addresses import format_address
 from raftd.errors import CommandRefused
 from raftd.limits import MAX_JOB_BYTES_CEILING

@@ -11,7 +11,7 @@ import msgspec
 from msgspec.structs import asdict
 
 from raftd.cli.output import with_aliases
-from raftd.client.connection import printable
+from raftd.client.admin_connection import printable
 from raftd.errors import CorruptionError
 from raftd.raft.membership import decode
 from raftd.raft.messages import Configuration, Entry, EntryKind

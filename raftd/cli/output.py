@@ -13,7 +13,7 @@ import click
 import msgspec
 
 from raftd.cli.values import Callback, Decorator
-from raftd.client.connection import printable
+from raftd.client.admin_connection import printable
 
 if TYPE_CHECKING:
     from rich.console import Console

@@ -21,9 +21,9 @@ from raftd.cli.output import (
     with_aliases,
 )
 from raftd.cli.values import parse_endpoint
-from raftd.client.address import DEFAULT_PORT, HostPort
-from raftd.client.connection import Connection, NoReply, printable
-from raftd.client.nodes import find_client_addresses
+from raftd.client.admin_connection import Connection, NoReply, printable
+from raftd.client.core.nodes import find_client_addresses
+from raftd.client.url import DEFAULT_PORT, HostPort
 from raftd.common.addresses import format_address
 from raftd.errors import RaftdError
 from raftd.limits import MAX_CLOCK_SKEW_MS

@@ -11,8 +11,8 @@ from typing import Any, BinaryIO, cast
 import click
 from click.core import ParameterSource
 
-from raftd.client.address import HostPort
-from raftd.client.url import without_secrets
+from raftd.client.url import HostPort
+from raftd.client.url_parameters import without_secrets
 from raftd.common.addresses import parse_address
 from raftd.common.textfile import UTF16_MARKS, read_all, read_lines
 from raftd.errors import CommandRefused

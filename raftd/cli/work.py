@@ -98,7 +98,7 @@ def work(
     Exit with status 0 if no job was interrupted, 1 if jobs were interrupted after --grace, or 128
     plus the signal number after a second signal.
     """
-    from raftd.client.job_calls import check_subscription
+    from raftd.client.calls.jobs import check_subscription
     from raftd.work.options import Options
 
     if function is None and command is None:

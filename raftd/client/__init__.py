@@ -10,9 +10,10 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from raftd.client.arguments import Body
     from raftd.client.asynchronous import AsyncClient, AsyncJob, AsyncJobs
     from raftd.client.blocking import Client, Job, Jobs
+    from raftd.client.calls.arguments import Body
+    from raftd.client.calls.jobs import Until
     from raftd.client.deferred import TwistedClient, TwistedJob, TwistedJobs
     from raftd.client.errors import (
         Conflict,
@@ -30,7 +31,6 @@ if TYPE_CHECKING:
         TubeFull,
         Unreachable,
     )
-    from raftd.client.job_calls import Until
     from raftd.client.results import (
         Finished,
         JobInfo,

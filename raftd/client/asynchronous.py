@@ -23,13 +23,17 @@ from typing import Self
 
 from msgspec import UNSET
 
-from raftd.client import arguments, job_calls, schedule_calls, tube_calls
-from raftd.client.arguments import Body, milliseconds
-from raftd.client.asyncio_driver import AsyncDriver, AsyncSubscription
-from raftd.client.calls import Call, Page, T
+from raftd.client.calls import arguments
+from raftd.client.calls import jobs as job_calls
+from raftd.client.calls import schedules as schedule_calls
+from raftd.client.calls import tubes as tube_calls
+from raftd.client.calls.arguments import Body, milliseconds
+from raftd.client.calls.base import Call, Page, T
+from raftd.client.calls.jobs import Until
+from raftd.client.calls.tubes import Policies
+from raftd.client.core.reservations import Reservation, lost_reservation
+from raftd.client.drivers.asyncio import AsyncDriver, AsyncSubscription
 from raftd.client.errors import OutcomeUnknown, Unreachable
-from raftd.client.job_calls import Until
-from raftd.client.reservations import Reservation, lost_reservation
 from raftd.client.results import (
     JobInfo,
     JobResult,
@@ -39,7 +43,6 @@ from raftd.client.results import (
     Step,
     UniquePutResult,
 )
-from raftd.client.tube_calls import Policies
 from raftd.errors import RaftdError
 from raftd.schema import operations as o
 from raftd.schema import replies as r

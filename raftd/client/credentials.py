@@ -6,7 +6,7 @@ import os
 from contextlib import suppress
 from typing import NamedTuple
 
-from raftd.client.url import describe_file, parse_parameters, without_secrets
+from raftd.client.url_parameters import describe_file, parse_parameters, without_secrets
 
 
 class Credentials(NamedTuple):

@@ -8,8 +8,13 @@ import threading
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from raftd.client.polling import READ, WRITE, wait_until_ready
-from raftd.client.url import SECURE_SCHEME, describe_file, parse_parameters, without_secrets
+from raftd.client.drivers.polling import READ, WRITE, wait_until_ready
+from raftd.client.url_parameters import (
+    SECURE_SCHEME,
+    describe_file,
+    parse_parameters,
+    without_secrets,
+)
 
 if TYPE_CHECKING:
     import ssl

@@ -1,60 +1,53 @@
-"""Cluster URL parameters: file names for TLS and credentials, and a user name."""
+"""Cluster URLs: raftd://HOST[:PORT],HOST[:PORT],…, or raftds:// with TLS."""
 
 from __future__ import annotations
 
 import os
-from urllib.parse import parse_qsl
 
-SCHEME = "raftd://"
-SECURE_SCHEME = "raftds://"
-_TLS_PARAMETERS = ("ca", "certificate", "key")
-_CREDENTIAL_PARAMETERS = ("token", "user", "password")
+from raftd.client.url_parameters import SCHEME, SECURE_SCHEME, without_secrets
+from raftd.common.addresses import parse_address
+
+HostPort = tuple[str, int]
+
+DEFAULT_PORT = 11301
+DEFAULT_URL = "raftd://127.0.0.1:11301"
 
 
-def without_secrets(url: str) -> str:
-    """Return the URL without parameters or credentials, for error messages.
+def url_or_default(url: str | None) -> str:
+    """Return `url` or, if it is None, $RAFTD_URL or the local node's URL.
 
-    >>> without_secrets("raftds://user:secret@queue.example?token=secret")
-    'raftds://queue.example'
+    Raises ValueError if `url` is not a string.
     """
-    scheme, separator, hosts = url.partition("?")[0].rpartition("://")
-    return scheme + separator + hosts.rpartition("@")[2]
-
-
-def describe_file(parameter: str, path: str) -> str:
-    """Return a credentials file name that is safe to show in an error message.
-
-    The user may have specified the secret itself instead of a file name, so the name is shown only
-    if the file exists.
-    """
-    return path if os.path.exists(path) else f"{parameter}=FILE"
-
-
-def parse_parameters(url: str) -> dict[str, str]:
-    """Return the parameters of a URL by name. Raises ValueError.
-
-    >>> parse_parameters("raftds://queue.example?ca=ca.pem&token=worker.token")
-    {'ca': 'ca.pem', 'token': 'worker.token'}
-    """
-    _, separator, query = url.partition("?")
-    parameters: dict[str, str] = {}
-    try:
-        pairs = parse_qsl(query, keep_blank_values=True, strict_parsing=bool(separator))
-    except ValueError:
+    if not isinstance(url, str | None):
         raise ValueError(
-            f"invalid URL {without_secrets(url)!r}: parameters must have the form "
-            "?ca=FILE&certificate=FILE&key=FILE&token=FILE"
-        ) from None
-    for name, value in pairs:
-        if name not in _TLS_PARAMETERS + _CREDENTIAL_PARAMETERS or not value or name in parameters:
-            raise ValueError(
-                f"invalid URL {without_secrets(url)!r}: unknown, empty or duplicate parameter; "
-                "expected ca=FILE, certificate=FILE, key=FILE, token=FILE, password=FILE "
-                "or user=NAME"
-            )
-        if name in _TLS_PARAMETERS and not url.startswith(SECURE_SCHEME):
-            raise ValueError(
-                f"invalid URL {without_secrets(url)!r}: {name}= requires {SECURE_SCHEME}"
-            )
-        parameters[name] = value
-    return parameters
+            f"url must be a string, not {type(url).__name__} (example: {SCHEME}HOST1,HOST2:PORT)"
+        )
+    return url if url is not None else os.environ.get("RAFTD_URL") or DEFAULT_URL
+
+
+def parse_addresses(url: str | None) -> list[HostPort]:
+    """Return the node addresses in `url`, or in the default URL if `url` is None.
+
+    A host without a port uses the port of the next host that specifies one. Raises ValueError.
+
+    >>> parse_addresses("raftd://a,b:1,c:2")
+    [('a', 1), ('b', 1), ('c', 2)]
+    >>> parse_addresses("raftd://[::1]")
+    [('::1', 11301)]
+    """
+    url = url_or_default(url)
+    shown = without_secrets(url)
+    addresses: list[HostPort] = []
+    port = DEFAULT_PORT
+    for part in reversed(_without_scheme(url).rstrip("/").split(",")):
+        try:
+            host, own_port = parse_address(part.strip())
+        except ValueError as error:
+            raise ValueError(f"invalid URL {shown!r}: {error}") from None
+        port = own_port or port
+        addresses.append((host, port))
+    return addresses[::-1]
+
+
+def _without_scheme(url: str) -> str:
+    return url.partition("?")[0].removeprefix(SECURE_SCHEME).removeprefix(SCHEME)

@@ -14,7 +14,7 @@ from zlib import crc32
 
 import msgspec
 
-from raftd.client.core import Core, Reservation, Subscription
+from raftd.client.core.core import Core, Reservation, Subscription
 from raftd.client.retry import Retry
 from raftd.node.gateway.session_channel import ClientSession
 from raftd.raft.admin_results import Outcome

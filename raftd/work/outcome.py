@@ -9,7 +9,7 @@ from typing import Any, Literal
 
 import msgspec
 
-from raftd.client.connection import printable
+from raftd.client.admin_connection import printable
 from raftd.client.errors import LostReservation, describe_error
 from raftd.client.results import JobView
 from raftd.errors import RaftdError

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from traceback import TracebackException
 
-from raftd.client.connection import printable
+from raftd.client.admin_connection import printable
 
 
 def sanitize_traceback(record: logging.LogRecord) -> bool:

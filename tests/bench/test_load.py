@@ -22,7 +22,7 @@ from raftd.bench.processes import cpu_time_s
 from raftd.bench.rounds import Round, ServerResults
 from raftd.bench.workload import Workload
 from raftd.cli.demo import Demo
-from raftd.client.connection import NoReply
+from raftd.client.admin_connection import NoReply
 from raftd.errors import LoadError
 
 GREETING_REPLIES = [b"USING t", b"WATCHING 2", b"WATCHING 1"]

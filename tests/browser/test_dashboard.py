@@ -14,7 +14,7 @@ import pytest
 
 from raftd.bench.local import wait_for
 from raftd.client import Client
-from raftd.client.connection import Connection
+from raftd.client.admin_connection import Connection
 from raftd.common.passwords import hash_token
 from raftd.node.monitoring.series import FIELDS
 from raftd.schema import replies as r

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from raftd.bench.local import wait_for
-from raftd.client.connection import Connection
+from raftd.client.admin_connection import Connection
 from raftd.common.passwords import hash_password
 from raftd.pki.authority import new_client, save
 from raftd.schema import replies as r

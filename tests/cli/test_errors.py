@@ -7,7 +7,7 @@ import pytest
 
 from raftd.cli.errors import handle_errors
 from raftd.cli.main import main
-from raftd.client.connection import NotAuthorized, Unreachable
+from raftd.client.admin_connection import NotAuthorized, Unreachable
 from raftd.errors import CommandRefused, LocalError, NoReply
 
 

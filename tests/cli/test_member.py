@@ -11,7 +11,7 @@ from click.testing import CliRunner
 from raftd.cli import member
 from raftd.cli.cluster import Cluster
 from raftd.cli.main import main
-from raftd.client.connection import NotAuthorized
+from raftd.client.admin_connection import NotAuthorized
 from raftd.raft.messages import Configuration
 from raftd.wire.client import Done, Members
 

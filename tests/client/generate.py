@@ -154,7 +154,7 @@ def generate() -> dict[Path, str]:
     source = SOURCE.read_text()
     twisted = (
         "from twisted.internet.defer import Deferred\n"
-        "from raftd.client.twisted_driver import collect, start\n"
+        "from raftd.client.drivers.twisted import collect, start\n"
     )
     return {
         DIRECTORY / "blocking.py": finish(generate_blocking(source), BLOCKING),

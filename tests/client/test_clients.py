@@ -29,8 +29,8 @@ from raftd.client import (
     TooLarge,
     TubeFull,
     Unreachable,
-    job_calls,
 )
+from raftd.client.calls import jobs as job_calls
 from tests.client.variants import VARIANTS
 
 
@@ -826,7 +826,7 @@ def test_jobs_can_be_finished_without_waiting(queue, tube, caplog):
 
 
 def test_close_waits_for_jobs_that_were_finished_during_an_outage(tmp_path, monkeypatch):
-    monkeypatch.setattr("raftd.client.driver.END_TIMEOUT_S", 0.01)
+    monkeypatch.setattr("raftd.client.drivers.base.END_TIMEOUT_S", 0.01)
     with LocalCluster(tmp_path, 1, session_timeout_ms=60_000) as cluster:
         queues = [make(url(cluster)) for make in VARIANTS.values()]
         queues[0].put_many("t", list("abc"))

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from raftd.client import deletes
-from raftd.client.core import Core, Reservation, Subscription
+from raftd.client.core import deletes
+from raftd.client.core.core import Core, Reservation, Subscription
 from raftd.client.errors import LostReservation, NotAuthorized, OutcomeUnknown, Refused, Unreachable
 from raftd.client.retry import Retry
 from raftd.limits import MAX_WAITING_RESERVES

@@ -12,7 +12,7 @@ import pytest
 
 from raftd.bench.local import wait_for
 from raftd.client import PolicyDocument, Refused
-from raftd.client.core import Core
+from raftd.client.core.core import Core
 from raftd.client.retry import Retry
 from raftd.schema import operations
 from raftd.schema import replies as r
@@ -98,7 +98,9 @@ def test_put_fails_only_while_all_nodes_are_draining():
 
 
 def test_session_outlasts_the_search_among_unreachable_nodes(monkeypatch):
-    monkeypatch.setattr("raftd.client.link._HELLO_TIMEOUT_S", 3.0)  # two exceed the session timeout
+    monkeypatch.setattr(
+        "raftd.client.core.link._HELLO_TIMEOUT_S", 3.0
+    )  # two exceed the session timeout
     world = World()
     world.call(new_put(0), operations.Reserve(["t"]))
     world.drain(world.node)

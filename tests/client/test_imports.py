@@ -14,7 +14,8 @@ from textwrap import dedent
 import pytest
 
 from raftd.bench.local import LocalCluster
-from raftd.client import Client, address
+from raftd.client import Client
+from raftd.client import url as address
 from tests.client.test_clients import url
 
 _SHOW = (

@@ -10,7 +10,8 @@ from unittest.mock import Mock
 import pytest
 
 from raftd.bench.local import wait_for
-from raftd.client import Unreachable, link
+from raftd.client import Unreachable
+from raftd.client.core import link
 from tests.client.variants import VARIANTS
 
 

@@ -6,9 +6,9 @@ import pytest
 from click.testing import CliRunner
 
 from raftd.cli.main import main
-from raftd.client.address import parse_addresses
 from raftd.client.credentials import parse_credentials
 from raftd.client.tls import parse_tls_files
+from raftd.client.url import parse_addresses
 from raftd.common import exit_signals
 
 SECRET = "dGhlIHRva2Vu"

@@ -9,7 +9,7 @@ from twisted.internet.testing import MemoryReactorClock
 from twisted.python.failure import Failure
 
 from raftd.client import TwistedClient
-from raftd.client.loop_driver import CONNECT_TIMEOUT_S
+from raftd.client.drivers.loop import CONNECT_TIMEOUT_S
 
 
 @pytest.fixture

@@ -23,7 +23,7 @@ from raftd.bench.client_workload import RecordedCore
 from raftd.bench.local import wait_for
 from raftd.bench.proxy import Link
 from raftd.client.blocking import Client
-from raftd.client.core import Core
+from raftd.client.core.core import Core
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.snapshot.write import dump
 from raftd.raft.messages import Configuration, EntryKind

@@ -7,7 +7,8 @@ from collections.abc import Iterator
 import pytest
 
 from raftd.bench.local import LocalCluster
-from raftd.client import Client, thread_driver
+from raftd.client import Client
+from raftd.client.drivers import thread
 from tests.client.test_clients import url
 
 
@@ -27,7 +28,7 @@ def close_clients_of_other_nodes(node_url):
 
 def close_shared_clients(except_url=None):
     """Close the clients of `Client.shared`, which otherwise reconnect until the process exits."""
-    for (_, client_url, *_), client in list(thread_driver._shared.items()):
+    for (_, client_url, *_), client in list(thread._shared.items()):
         if client_url != except_url:
             client.close()
 

@@ -14,7 +14,7 @@ import pytest
 
 from raftd.bench.local import LocalCluster, wait_for
 from raftd.client import Client
-from raftd.client.brokers import shared_client
+from raftd.client.brokers.support import shared_client
 from tests.client.test_clients import url
 from tests.frameworks.applications import CREATE, TUBE, WORKERS
 

@@ -12,8 +12,8 @@ import os
 import time
 from pathlib import Path
 
-from raftd.client.driver import Driver
-from raftd.client.thread_driver import ThreadDriver
+from raftd.client.drivers.base import Driver
+from raftd.client.drivers.thread import ThreadDriver
 
 #: The tasks that an application's function `send` starts, and the tasks that follow from each.
 WORKFLOWS = {

@@ -24,8 +24,8 @@ from click.testing import CliRunner, Result
 from raftd.bench.local import free_ports, wait_for
 from raftd.cli.main import main
 from raftd.client import AsyncClient, Client
-from raftd.client.connection import Connection, NoReply, Unreachable
-from raftd.client.connection import NotAuthorized as ConnectionNotAuthorized
+from raftd.client.admin_connection import Connection, NoReply, Unreachable
+from raftd.client.admin_connection import NotAuthorized as ConnectionNotAuthorized
 from raftd.client.credentials import CredentialFiles
 from raftd.client.errors import NotAuthorized, OverQuota
 from raftd.client.tls import TlsFiles

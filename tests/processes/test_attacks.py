@@ -19,7 +19,7 @@ import msgspec
 import pytest
 
 from raftd.bench.local import LocalNode, wait_for
-from raftd.client.connection import Connection
+from raftd.client.admin_connection import Connection
 from raftd.wire.client import StatusRequest
 from tests.processes.harness import LineClient, ProcessCluster
 from tests.processes.speed import slowness

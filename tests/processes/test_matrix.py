@@ -20,7 +20,7 @@ import pytest
 
 from raftd.bench.local import wait_for
 from raftd.client import Client
-from raftd.client.connection import Connection, NotAuthorized
+from raftd.client.admin_connection import Connection, NotAuthorized
 from raftd.client.credentials import CredentialFiles
 from raftd.common.passwords import hash_token
 from raftd.config import Dashboard

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import pytest
 
 from raftd.bench.local import wait_for
-from raftd.client.connection import Connection
+from raftd.client.admin_connection import Connection
 from raftd.client.credentials import CredentialFiles
 from raftd.common.passwords import hash_token
 from raftd.schema import replies as r

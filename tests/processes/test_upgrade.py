@@ -12,7 +12,7 @@ import pytest
 from raftd.bench.client_workload import ClientWorkload
 from raftd.bench.local import LocalNode, wait_for
 from raftd.client import Client, Refused
-from raftd.client.connection import Connection, NoReply
+from raftd.client.admin_connection import Connection, NoReply
 from raftd.schema.commands import FEATURE_LEVEL
 from raftd.wire.client import Status, StatusRequest
 from tests.processes.harness import ProcessCluster

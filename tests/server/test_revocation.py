@@ -16,9 +16,9 @@ from twisted.internet.task import deferLater
 from raftd import config
 from raftd.bench.local import free_ports
 from raftd.client.deferred import TwistedClient
+from raftd.client.drivers.twisted import build_tls_wrapper
 from raftd.client.errors import Unreachable
 from raftd.client.tls import TlsFiles
-from raftd.client.twisted_driver import build_tls_wrapper
 from raftd.daemon.service import RaftdService
 from raftd.pki.authority import (
     create_revocation_list,

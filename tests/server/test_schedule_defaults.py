@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from raftd.client import schedule_calls
+from raftd.client.calls import schedules as schedule_calls
 from raftd.jobs.snapshot.read import load
 from raftd.jobs.snapshot.write import dump
 from raftd.schema import commands as c

@@ -14,10 +14,10 @@ from typing import NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
-from raftd.client.address import HostPort
-from raftd.client.connection import Connection, NoReply
+from raftd.client.admin_connection import Connection, NoReply
 from raftd.client.credentials import CredentialFiles
 from raftd.client.tls import TlsFiles
+from raftd.client.url import HostPort
 from raftd.common.addresses import format_address, is_loopback, parse_ip
 from raftd.config import Config, NodeAddress, TlsMode
 from raftd.errors import ConfigError, RaftdError

@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 
-from raftd.client.session import Session
+from raftd.client.core.requests import Session
 from raftd.jobs import reservations
 from raftd.jobs.handlers import requests
 from raftd.jobs.machine import StateMachine

@@ -8,10 +8,10 @@ from socket import gaierror
 from ssl import SSLError
 from typing import Any, Self
 
-from raftd.client.calls import Call, T
+from raftd.client.calls.base import Call, T
+from raftd.client.core.reservations import Reservation, Subscription
+from raftd.client.drivers.loop import CONNECT_TIMEOUT_S, Cancellable, LoopDriver
 from raftd.client.errors import Unreachable
-from raftd.client.loop_driver import CONNECT_TIMEOUT_S, Cancellable, LoopDriver
-from raftd.client.reservations import Reservation, Subscription
 from raftd.client.tls import describe_connection_error
 from raftd.common.addresses import format_address
 

@@ -10,13 +10,13 @@ from typing import Any, Literal
 
 import msgspec
 
-from raftd.client import arguments
-from raftd.client.arguments import milliseconds, text, whole_number
-from raftd.client.calls import Call, check
+from raftd.client.calls import arguments
+from raftd.client.calls.arguments import milliseconds, text, whole_number
+from raftd.client.calls.base import Call, check
+from raftd.client.core.requests import ignore
+from raftd.client.core.reservations import Reservation
 from raftd.client.errors import KeyReused, NotFound, Refused, StaleToken, TubeFull
-from raftd.client.reservations import Reservation
 from raftd.client.results import JobInfo, JobResult, UniquePutResult
-from raftd.client.session import ignore
 from raftd.limits import MAX_DELIVERED_BYTES, MAX_JOBS_PER_RESERVE
 from raftd.schema import operations
 from raftd.schema import replies as r

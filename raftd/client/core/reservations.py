@@ -7,9 +7,9 @@ from collections.abc import Callable, Iterable, Iterator
 
 import msgspec
 
+from raftd.client.core.link import log
+from raftd.client.core.requests import ignore
 from raftd.client.errors import LostReservation, Unreachable
-from raftd.client.link import log
-from raftd.client.session import ignore
 from raftd.errors import RaftdError
 from raftd.schema import operations
 from raftd.schema import replies as r

@@ -18,9 +18,9 @@ from math import inf
 from random import SystemRandom
 from typing import TYPE_CHECKING, Any
 
-from raftd.client import job_calls
-from raftd.client.calls import T
-from raftd.client.driver import Driver
+from raftd.client.calls import jobs as job_calls
+from raftd.client.calls.base import T
+from raftd.client.drivers.base import Driver
 from raftd.client.errors import (
     CONNECTION_ERRORS,
     KeyReused,

@@ -12,10 +12,10 @@ from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.protocol import ClientFactory, Protocol, connectionDone
 from twisted.python.failure import Failure
 
-from raftd.client.calls import Call, T
+from raftd.client.calls.base import Call, T
+from raftd.client.core.reservations import Reservation, Subscription
+from raftd.client.drivers.loop import CONNECT_TIMEOUT_S, Cancellable, LoopDriver
 from raftd.client.errors import Refused
-from raftd.client.loop_driver import CONNECT_TIMEOUT_S, Cancellable, LoopDriver
-from raftd.client.reservations import Reservation, Subscription
 from raftd.client.retry import Retry
 from raftd.client.tls import TlsFiles
 from raftd.common.textfile import read_bytes

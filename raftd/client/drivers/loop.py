@@ -6,7 +6,7 @@ from abc import abstractmethod
 from math import inf
 from typing import Protocol
 
-from raftd.client.driver import Driver
+from raftd.client.drivers.base import Driver
 
 CONNECT_TIMEOUT_S = 2.0
 #: Minimum time in seconds until the next tick, so that the event loop can process I/O.

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 from functools import partial
 
-from raftd.client import arguments
-from raftd.client.arguments import milliseconds, text, whole_number, whole_number_or_none
-from raftd.client.calls import Call, Page, check
+from raftd.client.calls import arguments
+from raftd.client.calls.arguments import milliseconds, text, whole_number, whole_number_or_none
+from raftd.client.calls.base import Call, Page, check
+from raftd.client.core.requests import ignore
 from raftd.client.errors import NotFound, Refused, version_conflict
 from raftd.client.results import CountStep, Stats, Step
-from raftd.client.session import ignore
 from raftd.limits import MAX_POLICIES
 from raftd.schema import operations
 from raftd.schema import replies as r

@@ -21,7 +21,8 @@ from typing import Any
 
 import msgspec
 
-from raftd.client.address import HostPort
+from raftd.client.core.link import Link
+from raftd.client.core.nodes import Nodes, Target
 from raftd.client.credentials import NO_CREDENTIALS, Credentials
 from raftd.client.errors import (
     NotAuthorized,
@@ -32,9 +33,8 @@ from raftd.client.errors import (
     TooLarge,
     Unreachable,
 )
-from raftd.client.link import Link
-from raftd.client.nodes import Nodes, Target
 from raftd.client.retry import Retry
+from raftd.client.url import HostPort
 from raftd.common.addresses import format_address
 from raftd.errors import FrameError, RaftdError, UnknownUser
 from raftd.limits import MAX_JOB_BYTES_CEILING, MAX_WAITING_RESERVES, SESSION_TOKEN_BYTES

@@ -6,11 +6,11 @@ from collections.abc import Mapping
 from datetime import UTC, datetime
 from functools import partial
 
-from raftd.client.arguments import text, whole_number_or_none
-from raftd.client.calls import Call, Page, check
+from raftd.client.calls.arguments import text, whole_number_or_none
+from raftd.client.calls.base import Call, Page, check
+from raftd.client.core.requests import ignore
 from raftd.client.errors import NotFound, Refused, TubeFull, version_conflict
 from raftd.client.results import ScheduleInfo
-from raftd.client.session import ignore
 from raftd.limits import MAX_SCHEDULES
 from raftd.schema import operations
 from raftd.schema import replies as r

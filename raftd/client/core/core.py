@@ -1,6 +1,6 @@
 """I/O-free logic shared by all clients: a session with its reserved jobs and subscriptions.
 
-A driver (`thread_driver.py`, `asyncio_driver.py`, `twisted_driver.py`) does the I/O:
+A driver (`client/drivers/thread.py`, `client/drivers/asyncio.py`, `client/drivers/twisted.py`) does the I/O:
 
 | method | the driver |
 |---|---|
@@ -17,14 +17,14 @@ from functools import partial
 from math import inf
 from random import Random
 
-from raftd.client.address import HostPort
-from raftd.client.deletes import DeleteBatch
+from raftd.client.core.deletes import DeleteBatch
+from raftd.client.core.requests import Done, Session, ignore
+from raftd.client.core.reservations import Reservation as Reservation
+from raftd.client.core.reservations import Subscription as Subscription
+from raftd.client.core.reservations import find_expired_reservations, lost_reservation
 from raftd.client.errors import OutcomeUnknown, Refused, Unreachable
-from raftd.client.reservations import Reservation as Reservation
-from raftd.client.reservations import Subscription as Subscription
-from raftd.client.reservations import find_expired_reservations, lost_reservation
 from raftd.client.retry import Retry
-from raftd.client.session import Done, Session, ignore
+from raftd.client.url import HostPort
 from raftd.errors import RaftdError
 from raftd.limits import MAX_JOBS_PER_OPERATION
 from raftd.schema import operations

@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections import defaultdict
 from weakref import WeakSet
 
-from raftd.client import arguments, job_calls
 from raftd.client.blocking import Client
-from raftd.client.job_calls import PRIORITY
+from raftd.client.calls import arguments
+from raftd.client.calls import jobs as job_calls
+from raftd.client.calls.jobs import PRIORITY
 from raftd.limits import MAX_COPIED_BYTES, MAX_CREDIT
 from raftd.schema import operations
 

@@ -6,9 +6,9 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Self, TypeVar
 
-from raftd.client.address import HostPort, url_or_default
 from raftd.client.credentials import CredentialFiles, parse_credentials
 from raftd.client.tls import TlsFiles, describe_connection_error, open_connection
+from raftd.client.url import HostPort, url_or_default
 from raftd.common.addresses import format_address
 from raftd.errors import FrameError, HelloRefused, UnknownUser
 from raftd.errors import NoReply as NoReply

@@ -17,16 +17,16 @@ from random import SystemRandom
 from typing import Any, TypeVarTuple
 from weakref import WeakSet
 
-from raftd.client.address import parse_addresses, url_or_default
-from raftd.client.calls import Call, T
-from raftd.client.core import END_TIMEOUT_S, Core
+from raftd.client.calls.base import Call, T
+from raftd.client.core.core import END_TIMEOUT_S, Core
+from raftd.client.core.link import log
+from raftd.client.core.requests import ignore
+from raftd.client.core.reservations import Reservation, Subscription, notify
 from raftd.client.credentials import parse_credentials
-from raftd.client.link import log
-from raftd.client.reservations import Reservation, Subscription, notify
-from raftd.client.resolver import start_lookup
+from raftd.client.drivers.resolver import start_lookup
 from raftd.client.retry import Retry
-from raftd.client.session import ignore
 from raftd.client.tls import TlsFiles, parse_tls_files
+from raftd.client.url import parse_addresses, url_or_default
 from raftd.errors import RaftdError
 from raftd.limits import MAX_SILENCE_S, MIN_SILENCE_S
 from raftd.schema import operations

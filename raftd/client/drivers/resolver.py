@@ -5,7 +5,7 @@ from __future__ import annotations
 import socket
 import threading
 
-from raftd.client.nodes import Lookup
+from raftd.client.core.nodes import Lookup
 
 
 def start_lookup(lookup: Lookup) -> None:

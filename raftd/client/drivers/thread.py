@@ -12,14 +12,14 @@ from math import inf
 from queue import Empty, SimpleQueue
 from typing import Any, Self
 
-from raftd.client.address import HostPort
-from raftd.client.calls import Call, T
-from raftd.client.core import END_TIMEOUT_S
-from raftd.client.driver import Driver
-from raftd.client.polling import READ, WRITE, wait_until_ready
-from raftd.client.reservations import Reservation, Subscription
+from raftd.client.calls.base import Call, T
+from raftd.client.core.core import END_TIMEOUT_S
+from raftd.client.core.reservations import Reservation, Subscription
+from raftd.client.drivers.base import Driver
+from raftd.client.drivers.polling import READ, WRITE, wait_until_ready
 from raftd.client.retry import Retry
 from raftd.client.tls import SecureSocket, describe_connection_error
+from raftd.client.url import HostPort
 from raftd.common.addresses import format_address
 
 _RECV_BYTES = 256 << 10

@@ -7,7 +7,7 @@ from math import inf
 from random import Random
 from typing import NamedTuple
 
-from raftd.client.address import HostPort
+from raftd.client.url import HostPort
 from raftd.common.addresses import is_loopback, parse_ip
 from raftd.wire.client import Members
 

@@ -6,9 +6,9 @@ import logging
 from collections.abc import Iterator
 from random import Random
 
-from raftd.client.address import HostPort
-from raftd.client.nodes import Nodes
+from raftd.client.core.nodes import Nodes
 from raftd.client.retry import Retry
+from raftd.client.url import HostPort
 from raftd.common.addresses import format_address
 from raftd.errors import FrameError
 from raftd.wire import client as w

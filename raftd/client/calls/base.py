@@ -1,6 +1,6 @@
 """The `Call` class, which pairs a request with a parser for its reply.
 
-`job_calls.py`, `tube_calls.py` and `schedule_calls.py` build the calls for all clients.
+`jobs.py`, `tubes.py` and `schedules.py` build the calls for all clients.
 """
 
 from __future__ import annotations
@@ -10,9 +10,9 @@ from typing import Any, Generic, TypeVar
 
 import msgspec
 
+from raftd.client.core.requests import ignore
+from raftd.client.core.reservations import Reservation
 from raftd.client.errors import Refused, TooLarge
-from raftd.client.reservations import Reservation
-from raftd.client.session import ignore
 from raftd.errors import RaftdError
 from raftd.schema import operations
 from raftd.schema import replies as r

@@ -1,0 +1,1 @@
+"""Code that the brokers for Celery, Dramatiq and Taskiq share."""

@@ -1,0 +1,1 @@
+"""The requests behind the client methods, and the parsers of their replies."""

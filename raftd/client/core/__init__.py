@@ -1,0 +1,1 @@
+"""The logic that all clients share, without I/O."""

@@ -1,0 +1,60 @@
+"""Cluster URL parameters: file names for TLS and credentials, and a user name."""
+
+from __future__ import annotations
+
+import os
+from urllib.parse import parse_qsl
+
+SCHEME = "raftd://"
+SECURE_SCHEME = "raftds://"
+_TLS_PARAMETERS = ("ca", "certificate", "key")
+_CREDENTIAL_PARAMETERS = ("token", "user", "password")
+
+
+def without_secrets(url: str) -> str:
+    """Return the URL without parameters or credentials, for error messages.
+
+    >>> without_secrets("raftds://user:secret@queue.example?token=secret")
+    'raftds://queue.example'
+    """
+    scheme, separator, hosts = url.partition("?")[0].rpartition("://")
+    return scheme + separator + hosts.rpartition("@")[2]
+
+
+def describe_file(parameter: str, path: str) -> str:
+    """Return a credentials file name that is safe to show in an error message.
+
+    The user may have specified the secret itself instead of a file name, so the name is shown only
+    if the file exists.
+    """
+    return path if os.path.exists(path) else f"{parameter}=FILE"
+
+
+def parse_parameters(url: str) -> dict[str, str]:
+    """Return the parameters of a URL by name. Raises ValueError.
+
+    >>> parse_parameters("raftds://queue.example?ca=ca.pem&token=worker.token")
+    {'ca': 'ca.pem', 'token': 'worker.token'}
+    """
+    _, separator, query = url.partition("?")
+    parameters: dict[str, str] = {}
+    try:
+        pairs = parse_qsl(query, keep_blank_values=True, strict_parsing=bool(separator))
+    except ValueError:
+        raise ValueError(
+            f"invalid URL {without_secrets(url)!r}: parameters must have the form "
+            "?ca=FILE&certificate=FILE&key=FILE&token=FILE"
+        ) from None
+    for name, value in pairs:
+        if name not in _TLS_PARAMETERS + _CREDENTIAL_PARAMETERS or not value or name in parameters:
+            raise ValueError(
+                f"invalid URL {without_secrets(url)!r}: unknown, empty or duplicate parameter; "
+                "expected ca=FILE, certificate=FILE, key=FILE, token=FILE, password=FILE "
+                "or user=NAME"
+            )
+        if name in _TLS_PARAMETERS and not url.startswith(SECURE_SCHEME):
+            raise ValueError(
+                f"invalid URL {without_secrets(url)!r}: {name}= requires {SECURE_SCHEME}"
+            )
+        parameters[name] = value
+    return parameters
