@@ -9,8 +9,8 @@ from tempfile import TemporaryDirectory
 
 from celery import Celery
 
-from raftd.bench.local import LocalCluster
 from raftd.client import Client
+from raftd.testing.local_cluster import LocalCluster
 
 app = Celery("example", backend="rpc://")
 app.conf.broker_transport = "raftd.kombu:Transport"

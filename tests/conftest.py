@@ -18,8 +18,8 @@ from pathlib import Path
 import pytest
 from hypothesis import settings
 
-from raftd.bench.local import LocalNode
 from raftd.common import passwords
+from raftd.testing.local_cluster import LocalNode
 from tests import forks
 
 _SLOW = (

@@ -11,8 +11,8 @@ import time
 
 import greenstalk
 
-from raftd.bench.workload import Workload
 from raftd.client.url import HostPort
+from raftd.testing.workload import Workload
 
 #: Errors of greenstalk after a lost connection: an incomplete reply fails an assertion.
 _LOST = (OSError, AssertionError)

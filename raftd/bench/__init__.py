@@ -2,9 +2,9 @@
 
 | module | contents |
 |---|---|
-| `rates.py` | throughput of the servers in `servers/` |
+| `throughput.py` | throughput of the servers in `servers/` |
 | `measurement.py` | one round against one server |
-| `machine.py` | the Python build and the disk |
+| `host.py` | the Python build and the disk |
 | `processes.py` | server processes and their resource usage |
 | `load.py`, `loaders/` | load generators |
 | `background.py` | background load during a measurement |
@@ -14,9 +14,9 @@
 | `evaluation.py` | sequential requests for several cluster sizes |
 | `capacity.py` | cost of large queues |
 | `entries.py` | log entries that are slowest to apply |
-| `protocols.py` | comparison of the client protocol with the line protocol |
+| `client.py` | comparison of the client protocol with the line protocol |
 | `worker.py` | throughput of one Python worker |
-| `chaos.py`, `proxy.py` | faults, and the proxy that injects them |
-| `recorded.py`, `*workload.py` | clients whose results are recorded and checked |
-| `local.py` | nodes on this machine |
+| `chaos/run.py`, `chaos/proxy.py` | faults, and the proxy that injects them |
+| `chaos/raw_clients.py`, `*workload.py` | clients whose results are recorded and checked |
+| `testing/local_cluster.py` | nodes on this machine |
 """

@@ -20,9 +20,9 @@ from rich import box
 from rich.console import Console
 from rich.table import Table
 
-from raftd.bench.local import LocalCluster, wait_for
 from raftd.client.admin_connection import Connection
 from raftd.errors import LocalError
+from raftd.testing.local_cluster import LocalCluster, wait_for
 from raftd.wire.client import Status, StatusRequest
 
 _NODES = 4

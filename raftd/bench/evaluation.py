@@ -16,13 +16,13 @@ from rich.console import Console
 from rich.table import Table
 
 from raftd.bench.loaders.beanstalkd import BeanstalkdConnection
-from raftd.bench.local import wait_for
-from raftd.bench.node_stats import fetch_stats
 from raftd.bench.report import pyplot
 from raftd.bench.servers.base import Server
 from raftd.bench.servers.raftd import RaftdServer
 from raftd.client.admin_connection import NoReply
 from raftd.errors import LocalError
+from raftd.testing.local_cluster import wait_for
+from raftd.testing.node_stats import fetch_stats
 
 NODES = (3, 5, 7, 13)
 SIZES = (4, 200, 640)

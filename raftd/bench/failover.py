@@ -27,16 +27,16 @@ from rich.table import Table
 from twisted.internet import reactor as _reactor
 from twisted.internet.threads import blockingCallFromThread
 
-from raftd.bench.chaos import ProxiedCluster
 from raftd.bench.load import CONNECTIONS
 from raftd.bench.loaders.connection import Connection
-from raftd.bench.local import wait_for
 from raftd.bench.servers import COMPARISON_SERVERS
 from raftd.bench.servers.base import NotInstalled, Server
 from raftd.bench.servers.raftd import RaftdServer
+from raftd.chaos.run import ProxiedCluster
 from raftd.client.admin_connection import Connection as AdminConnection
 from raftd.common.console_width import ensure_width
 from raftd.errors import LoadError, LocalError
+from raftd.testing.local_cluster import wait_for
 from raftd.wire.client import Failed, TransferRequest
 
 reactor = cast(Any, _reactor)

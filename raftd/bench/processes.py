@@ -11,8 +11,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Self
 
-from raftd.bench.local import check_running
 from raftd.common import exit_signals
+from raftd.testing.local_cluster import check_running
 
 
 class ProcessGroup:

@@ -12,8 +12,8 @@ from rich import box
 from rich.console import Console
 from rich.table import Table
 
+from raftd.bench.host import describe_python
 from raftd.bench.load import Work
-from raftd.bench.machine import describe_python
 from raftd.bench.rounds import Row, ServerResults
 from raftd.errors import LocalError
 

@@ -10,7 +10,7 @@ from rich import box
 from rich.console import Console
 from rich.table import Table
 
-from raftd.bench.machine import show_python
+from raftd.bench.host import show_python
 from raftd.bench.servers.raftd import RaftdServer
 from raftd.client.blocking import Client
 from raftd.errors import LocalError

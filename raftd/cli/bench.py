@@ -133,7 +133,7 @@ def bench(context: click.Context, /, **arguments: Any) -> None:
 
     This takes about a minute.
     """
-    from raftd.bench import rates
+    from raftd.bench import throughput
 
     if context.invoked_subcommand is not None:
         if any(is_specified(name) for name in arguments):
@@ -143,7 +143,7 @@ def bench(context: click.Context, /, **arguments: Any) -> None:
         return
     groups = (_OTHER_SYSTEMS if name == "all" else [name] for name in arguments["against"])
     arguments["against"] = tuple(dict.fromkeys(name for group in groups for name in group))
-    options = rates.Options(**arguments)
+    options = throughput.Options(**arguments)
     if any(
         row.connections < options.processes * (2 if row.work == "handoff" else 1)
         for row in options.rows
@@ -167,7 +167,7 @@ def bench(context: click.Context, /, **arguments: Any) -> None:
         raise click.UsageError(
             f"--tubes, --waiting and --idle cannot be combined with --against {min(unsupported)}"
         )
-    rates.run(options, create_console())
+    throughput.run(options, create_console())
 
 
 @bench.command("entries", short_help="Measure the largest log entry of each command.")
@@ -291,7 +291,7 @@ def bench_failover(times: int, against: tuple[str, ...], data: Path | None) -> N
 @_DATA
 def bench_client(seconds: float, rounds: int, data: Path | None) -> None:
     """Compare batched puts and pushed jobs with individual line protocol commands."""
-    from raftd.bench.protocols import Options, run
+    from raftd.bench.client import Options, run
 
     run(Options(seconds, rounds, data), create_console())
 

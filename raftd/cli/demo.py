@@ -15,12 +15,12 @@ from rich.console import Console
 from rich.progress import BarColumn, Progress, TextColumn
 from rich.table import Table
 
-from raftd.bench.local import LocalCluster, wait_for
-from raftd.bench.workload import Workload
 from raftd.client.blocking import Client
 from raftd.common.addresses import format_address
 from raftd.common.console_width import ensure_width
 from raftd.errors import LocalError
+from raftd.testing.local_cluster import LocalCluster, wait_for
+from raftd.testing.workload import Workload
 
 NODES = 3
 KILLS = 2

@@ -17,13 +17,13 @@ import pytest
 from rich.console import Console
 
 from raftd.bench.load import Result, Spec, run
-from raftd.bench.node_stats import fetch_stats
 from raftd.bench.processes import cpu_time_s
 from raftd.bench.rounds import Round, ServerResults
-from raftd.bench.workload import Workload
 from raftd.cli.demo import Demo
 from raftd.client.admin_connection import NoReply
 from raftd.errors import LoadError
+from raftd.testing.node_stats import fetch_stats
+from raftd.testing.workload import Workload
 
 GREETING_REPLIES = [b"USING t", b"WATCHING 2", b"WATCHING 1"]
 

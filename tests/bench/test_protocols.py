@@ -7,9 +7,9 @@ import re
 import pytest
 
 from raftd.bench.loaders.raftd import RaftdConnection
-from raftd.bench.local import LocalCluster
 from raftd.client import Client
 from raftd.errors import LoadError
+from raftd.testing.local_cluster import LocalCluster
 from tests.cli.test_commands import run
 from tests.client.test_clients import url
 

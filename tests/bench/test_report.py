@@ -8,7 +8,7 @@ import msgspec
 import pytest
 from rich.console import Console
 
-from raftd.bench import evaluation, machine, report
+from raftd.bench import evaluation, host, report
 from raftd.bench.rounds import Counts, Round, Row, ServerResults
 from raftd.bench.servers.raftd import RaftdServer
 from raftd.errors import LocalError
@@ -53,7 +53,7 @@ def test_summary_is_not_truncated_on_a_narrow_terminal():
 def test_unoptimized_python_causes_a_warning(options, warns, monkeypatch, capsys):
     monkeypatch.setattr("sys.base_prefix", "/opt/python")
     monkeypatch.setattr("sysconfig.get_config_var", {"CONFIG_ARGS": options}.get)
-    machine.show_python(Console())
+    host.show_python(Console())
     output = capsys.readouterr().out
     assert ("warning:" in output, "without PGO" in output) == (warns, warns)
 

@@ -25,8 +25,8 @@ import click
 import msgspec
 
 from raftd.bench.load import Result, Spec
-from raftd.bench.local import wait_for
 from raftd.client import Client
+from raftd.testing.local_cluster import wait_for
 from tests.processes.harness import ProcessCluster
 
 PAGES = 10

@@ -12,7 +12,6 @@ from typing import Any
 
 import pytest
 
-from raftd.bench.local import wait_for
 from raftd.client import Client
 from raftd.client.admin_connection import Connection
 from raftd.common.passwords import hash_token
@@ -20,6 +19,7 @@ from raftd.node.monitoring.series import FIELDS
 from raftd.schema import replies as r
 from raftd.schema import users as g
 from raftd.schema.users import ALL_TUBES, Grant, Right
+from raftd.testing.local_cluster import wait_for
 from raftd.wire import client as w
 from tests.browser.conftest import get_origin
 from tests.processes.harness import ProcessCluster

@@ -6,13 +6,13 @@ from typing import Any
 
 import pytest
 
-from raftd.bench.local import wait_for
 from raftd.client.admin_connection import Connection
 from raftd.common.passwords import hash_password
 from raftd.pki.authority import new_client, save
 from raftd.schema import replies as r
 from raftd.schema import users as g
 from raftd.schema.users import ALL_TUBES, Grant, Right
+from raftd.testing.local_cluster import wait_for
 from raftd.wire import client as w
 from tests.browser.test_dashboard import confirm, press, wait_for_message, wait_for_tile
 from tests.processes.secure import SecureCluster

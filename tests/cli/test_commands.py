@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from raftd.bench.local import free_ports, wait_for
+from raftd.testing.local_cluster import free_ports, wait_for
 from tests import forks
 from tests.processes.harness import ProcessCluster
 

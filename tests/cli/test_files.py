@@ -13,10 +13,10 @@ from pathlib import Path
 
 import pytest
 
-from raftd.bench.local import free_ports, wait_for
 from raftd.cli.archive import restore
 from raftd.cli.recover import create_new_cluster
 from raftd.raft.messages import MemberAddress
+from raftd.testing.local_cluster import free_ports, wait_for
 from tests.cli.test_commands import RAFTD, run
 from tests.processes.harness import ProcessCluster
 

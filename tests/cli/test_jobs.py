@@ -12,10 +12,10 @@ import pytest
 import yaml
 from click.testing import CliRunner
 
-from raftd.bench.local import LocalCluster, free_ports
 from raftd.cli.main import main
 from raftd.client import Client
 from raftd.common import exit_signals
+from raftd.testing.local_cluster import LocalCluster, free_ports
 from tests import forks
 from tests.cli.test_commands import run
 from tests.client.test_clients import url

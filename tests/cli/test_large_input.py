@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from raftd.bench.local import LocalCluster
 from raftd.limits import MAX_JOB_BYTES_CEILING
+from raftd.testing.local_cluster import LocalCluster
 from tests import forks
 from tests.cli.test_commands import run
 from tests.client.test_clients import url

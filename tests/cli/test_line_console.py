@@ -15,11 +15,11 @@ from pathlib import Path
 
 import pytest
 
-from raftd.bench.local import LocalCluster, free_ports, wait_for
 from raftd.cli.cluster import Cluster
 from raftd.cli.line_client import LineClient, ReplyParser
 from raftd.cli.line_console import find_line_listeners, format_help, readable
 from raftd.client import Client
+from raftd.testing.local_cluster import LocalCluster, free_ports, wait_for
 from raftd.wire import line
 from tests import forks
 from tests.cli.test_commands import RAFTD

@@ -8,7 +8,6 @@ import time
 import pytest
 from click.testing import CliRunner
 
-from raftd.bench.local import free_ports
 from raftd.cli.archive import restore
 from raftd.cli.main import main
 from raftd.cli.recover import create_new_cluster
@@ -22,6 +21,7 @@ from raftd.schema import users as g
 from raftd.schema.users import ALL_TUBES, Grant, Login, Right
 from raftd.storage.filesystem import RealFileSystem
 from raftd.storage.snapshots import Meta, SnapshotReader, encode
+from raftd.testing.local_cluster import free_ports
 
 NOW_MS = int(time.time() * 1000)
 DAY_MS = 86_400_000

@@ -9,8 +9,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from raftd.bench.local import LocalCluster
 from raftd.client import Client
+from raftd.testing.local_cluster import LocalCluster
 from tests.client.test_clients import url
 
 

@@ -15,7 +15,6 @@ from typing import Any
 
 import pytest
 
-from raftd.bench.local import LocalCluster, wait_for
 from raftd.client import (
     Client,
     Conflict,
@@ -31,6 +30,7 @@ from raftd.client import (
     Unreachable,
 )
 from raftd.client.calls import jobs as job_calls
+from raftd.testing.local_cluster import LocalCluster, wait_for
 from tests.client.variants import VARIANTS
 
 

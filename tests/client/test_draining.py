@@ -10,13 +10,13 @@ from random import Random
 
 import pytest
 
-from raftd.bench.local import wait_for
 from raftd.client import PolicyDocument, Refused
 from raftd.client.core.core import Core
 from raftd.client.retry import Retry
 from raftd.schema import operations
 from raftd.schema import replies as r
 from raftd.server.native.operations import DRAINING
+from raftd.testing.local_cluster import wait_for
 from tests.client.test_core import Peer
 from tests.client.variants import VARIANTS
 from tests.processes.secure import SecureCluster

@@ -13,8 +13,8 @@ from contextlib import closing
 
 import pytest
 
-from raftd.bench.local import LocalCluster
 from raftd.client import AsyncClient, Client, Refused, Unreachable
+from raftd.testing.local_cluster import LocalCluster
 from tests.client.test_clients import url
 from tests.client.variants import VARIANTS
 

@@ -13,9 +13,9 @@ from textwrap import dedent
 
 import pytest
 
-from raftd.bench.local import LocalCluster
 from raftd.client import Client
 from raftd.client import url as address
+from raftd.testing.local_cluster import LocalCluster
 from tests.client.test_clients import url
 
 _SHOW = (

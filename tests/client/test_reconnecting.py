@@ -9,9 +9,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from raftd.bench.local import wait_for
 from raftd.client import Unreachable
 from raftd.client.core import link
+from raftd.testing.local_cluster import wait_for
 from tests.client.variants import VARIANTS
 
 

@@ -15,8 +15,8 @@ from pathlib import Path
 
 import pytest
 
-from raftd.bench.local import LocalCluster, wait_for
 from raftd.client import Client
+from raftd.testing.local_cluster import LocalCluster, wait_for
 from raftd.wire import client as w
 from raftd.wire.frames import FrameDecoder
 from tests.client.variants import VARIANTS

@@ -13,11 +13,11 @@ import pytest
 from twisted.internet.protocol import Factory, Protocol
 from twisted.internet.testing import StringTransport
 
-from raftd.bench.local import wait_for
 from raftd.client.drivers.twisted import build_tls_wrapper
 from raftd.client.tls import SecureSocket, TlsFiles, parse_tls_files, tunnel
 from raftd.client.url import parse_addresses
 from raftd.pki.authority import new_authority, new_client, new_node, save
+from raftd.testing.local_cluster import wait_for
 
 
 @pytest.fixture(scope="module")

@@ -18,10 +18,9 @@ import msgspec
 from twisted.internet import reactor as _reactor
 from twisted.internet.threads import blockingCallFromThread
 
-from raftd.bench.chaos import ProxiedCluster
-from raftd.bench.client_workload import RecordedCore
-from raftd.bench.local import wait_for
-from raftd.bench.proxy import Link
+from raftd.chaos.proxy import Link
+from raftd.chaos.python_clients import RecordedCore
+from raftd.chaos.run import ProxiedCluster
 from raftd.client.blocking import Client
 from raftd.client.core.core import Core
 from raftd.jobs.machine import StateMachine
@@ -32,6 +31,7 @@ from raftd.storage.filesystem import RealFileSystem
 from raftd.storage.log import SegmentedLog
 from raftd.storage.records import ID_BYTES
 from raftd.storage.snapshots import Meta, encode
+from raftd.testing.local_cluster import wait_for
 from tests.decoders.mutate import CORPUS
 
 reactor = cast(Any, _reactor)

@@ -6,9 +6,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from raftd.bench.local import LocalCluster
 from raftd.client import Client
 from raftd.client.drivers import thread
+from raftd.testing.local_cluster import LocalCluster
 from tests.client.test_clients import url
 
 

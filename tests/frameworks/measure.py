@@ -21,10 +21,10 @@ from kombu import Exchange, Queue
 from kombu.exceptions import OperationalError
 
 import raftd.kombu  # noqa: F401
-from raftd.bench.local import free_ports, wait_for
 from raftd.bench.processes import ProcessGroup
 from raftd.bench.servers.rabbitmq import RabbitmqServer
 from raftd.bench.servers.raftd import RaftdServer
+from raftd.testing.local_cluster import free_ports, wait_for
 
 TASKS, ROUNDS, DELAYED, DELAY_S, WAIT_S = 1_000, 3, 100, 2, 240
 

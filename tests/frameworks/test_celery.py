@@ -14,8 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from raftd.bench.local import LocalCluster, wait_for
 from raftd.client import Client
+from raftd.testing.local_cluster import LocalCluster, wait_for
 
 pytest.importorskip("celery", reason="requires Celery: pip install 'raftd[celery]'")
 

@@ -11,9 +11,9 @@ dramatiq = pytest.importorskip("dramatiq", reason="requires pip install 'raftd[d
 
 from dramatiq.middleware import TimeLimit  # noqa: E402
 
-from raftd.bench.local import wait_for  # noqa: E402
 from raftd.client import TooLarge  # noqa: E402
 from raftd.dramatiq import RaftdBroker  # noqa: E402
+from raftd.testing.local_cluster import wait_for  # noqa: E402
 
 WAIT_MS = 10_000
 

@@ -12,9 +12,9 @@ from contextlib import ExitStack, suppress
 
 import pytest
 
-from raftd.bench.local import LocalCluster, wait_for
 from raftd.client import Client
 from raftd.client.brokers.support import shared_client
+from raftd.testing.local_cluster import LocalCluster, wait_for
 from tests.client.test_clients import url
 from tests.frameworks.applications import CREATE, TUBE, WORKERS
 

@@ -14,8 +14,8 @@ from taskiq import SimpleRetryMiddleware, TaskiqMiddleware
 from taskiq.api import run_receiver_task
 from taskiq.exceptions import SendTaskError
 
-from raftd.bench.local import LocalCluster, wait_for
 from raftd.taskiq import RaftdBroker
+from raftd.testing.local_cluster import LocalCluster, wait_for
 from tests.client.test_clients import url
 
 

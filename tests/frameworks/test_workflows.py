@@ -15,8 +15,8 @@ from contextlib import ExitStack, contextmanager, suppress
 
 import pytest
 
-from raftd.bench.local import LocalCluster, LocalError, wait_for
 from raftd.client import Client
+from raftd.testing.local_cluster import LocalCluster, LocalError, wait_for
 from tests.client.test_clients import url
 from tests.frameworks import workflows
 from tests.frameworks.test_faults import kill

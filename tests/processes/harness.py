@@ -9,8 +9,8 @@ from typing import Self
 
 import yaml
 
-from raftd.bench.local import LocalCluster, wait_for
 from raftd.client.tls import TlsFiles, open_connection
+from raftd.testing.local_cluster import LocalCluster, wait_for
 
 TWISTD = [str(Path(sys.executable).parent / "twistd")]
 

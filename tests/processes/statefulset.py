@@ -13,7 +13,7 @@ from pathlib import Path
 
 import yaml
 
-from raftd.bench.local import wait_for
+from raftd.testing.local_cluster import wait_for
 from tests.processes.cluster_dns import DOMAIN, ClusterDns, format_search_list
 from tests.processes.test_serve import probe
 

@@ -19,9 +19,9 @@ import yaml
 from click.testing import CliRunner
 
 from raftd.bench.load import Result, Spec
-from raftd.bench.local import LocalNode, free_ports, wait_for
 from raftd.cli.main import main
 from raftd.server.limiter import RESERVED_DESCRIPTORS
+from raftd.testing.local_cluster import LocalNode, free_ports, wait_for
 from tests.processes.harness import Closed, LineClient, ProcessCluster
 
 ROOT = Path(__file__).parent.parent.parent

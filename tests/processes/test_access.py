@@ -21,7 +21,6 @@ import greenstalk
 import pytest
 from click.testing import CliRunner, Result
 
-from raftd.bench.local import free_ports, wait_for
 from raftd.cli.main import main
 from raftd.client import AsyncClient, Client
 from raftd.client.admin_connection import Connection, NoReply, Unreachable
@@ -37,6 +36,7 @@ from raftd.schema import replies as r
 from raftd.schema import users as g
 from raftd.schema.users import Grant, Right
 from raftd.server.membership.manual_join import join
+from raftd.testing.local_cluster import free_ports, wait_for
 from raftd.wire import client as w
 from tests.processes.harness import LineClient, ProcessCluster
 from tests.processes.secure import CLUSTER, SecureCluster

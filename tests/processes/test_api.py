@@ -12,8 +12,8 @@ from contextlib import suppress
 
 import pytest
 
-from raftd.bench.local import wait_for
 from raftd.limits import MAX_HTTP_BODY_BYTES
+from raftd.testing.local_cluster import wait_for
 from raftd.web.http.site import MAX_BUFFERED_BODY_BYTES
 from tests.processes.harness import ProcessCluster
 from tests.processes.test_http import get_metrics

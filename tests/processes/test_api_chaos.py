@@ -13,7 +13,7 @@ from collections import Counter
 
 import pytest
 
-from raftd.bench.local import wait_for
+from raftd.testing.local_cluster import wait_for
 from tests.processes.harness import ProcessCluster
 
 SECONDS = float(os.environ.get("RAFTD_CHAOS_S", "20"))

@@ -18,8 +18,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from raftd.bench.local import LocalNode, wait_for
 from raftd.client.admin_connection import Connection
+from raftd.testing.local_cluster import LocalNode, wait_for
 from raftd.wire.client import StatusRequest
 from tests.processes.harness import LineClient, ProcessCluster
 from tests.processes.speed import slowness

@@ -6,7 +6,7 @@ import shutil
 import socket
 from contextlib import ExitStack
 
-from raftd.bench.local import wait_for
+from raftd.testing.local_cluster import wait_for
 from tests import forks
 from tests.processes.test_serve import configure, probe, serve
 

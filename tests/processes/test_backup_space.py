@@ -10,9 +10,9 @@ import sys
 import pytest
 from click.testing import CliRunner
 
-from raftd.bench import local
-from raftd.bench.local import LocalNode, wait_for
 from raftd.cli.main import main
+from raftd.testing import local_cluster
+from raftd.testing.local_cluster import LocalNode, wait_for
 from tests.processes.harness import ProcessCluster
 from tests.processes.test_full_disk import MEBI, get_free_bytes
 
@@ -30,7 +30,7 @@ pytestmark = pytest.mark.load
 
 @pytest.fixture(autouse=True)
 def without_pause_between_backups(monkeypatch):
-    monkeypatch.setattr(local, "TWISTD", [sys.executable, "-c", TWISTD])
+    monkeypatch.setattr(local_cluster, "TWISTD", [sys.executable, "-c", TWISTD])
     monkeypatch.setattr(LocalNode, "start", subprocess.Popen)
 
 

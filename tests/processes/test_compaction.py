@@ -9,8 +9,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from raftd.bench.capacity import measure_disk
-from raftd.bench.local import wait_for
 from raftd.errors import LocalError
+from raftd.testing.local_cluster import wait_for
 from tests.processes.harness import LineClient, ProcessCluster
 
 BOUND = 1 << 20

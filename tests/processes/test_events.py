@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from raftd.bench.local import free_ports, wait_for
+from raftd.testing.local_cluster import free_ports, wait_for
 from tests import forks
 from tests.processes.harness import ProcessCluster
 from tests.processes.test_twistd import run_twistd, try_connect, write_config

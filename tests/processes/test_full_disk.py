@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from raftd.bench.local import wait_for
+from raftd.testing.local_cluster import wait_for
 from tests.processes.harness import Closed, LineClient, ProcessCluster
 
 MEBI = 1 << 20

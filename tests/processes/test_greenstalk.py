@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator
 import greenstalk
 import pytest
 
-from raftd.bench.local import wait_for
+from raftd.testing.local_cluster import wait_for
 from tests.processes.harness import ProcessCluster
 
 LATE_S = 0.05

@@ -13,7 +13,7 @@ from contextlib import suppress
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from raftd.bench.local import wait_for
+from raftd.testing.local_cluster import wait_for
 from tests import forks
 from tests.processes.harness import ProcessCluster
 

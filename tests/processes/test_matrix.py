@@ -18,7 +18,6 @@ from unittest.mock import Mock
 
 import pytest
 
-from raftd.bench.local import wait_for
 from raftd.client import Client
 from raftd.client.admin_connection import Connection, NotAuthorized
 from raftd.client.credentials import CredentialFiles
@@ -33,6 +32,7 @@ from raftd.schema.policy import Policy, PolicyChange
 from raftd.schema.users import Grant, Right
 from raftd.server import line
 from raftd.server.native import protocol as client_listener
+from raftd.testing.local_cluster import wait_for
 from raftd.web.http.routing import Route
 from raftd.web.v1.router import v1
 from raftd.wire import client as w

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from raftd.bench.local import LocalCluster, LocalNode, wait_for
 from raftd.errors import LocalError
+from raftd.testing.local_cluster import LocalCluster, LocalNode, wait_for
 from tests import forks
 from tests.line_workload import LineWorkload
 from tests.processes.harness import ProcessCluster

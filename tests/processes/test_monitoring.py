@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from raftd.bench.local import free_ports, wait_for
+from raftd.testing.local_cluster import free_ports, wait_for
 from tests.processes.harness import ProcessCluster
 from tests.processes.test_http import get, get_metrics
 

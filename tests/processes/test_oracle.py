@@ -16,7 +16,7 @@ import subprocess
 
 import pytest
 
-from raftd.bench.local import free_ports, wait_for
+from raftd.testing.local_cluster import free_ports, wait_for
 from tests.processes.harness import LineClient, ProcessCluster
 from tests.processes.test_twistd import try_connect
 

@@ -13,9 +13,9 @@ from pathlib import Path
 import pytest
 import yaml
 
-from raftd.bench.local import LocalCluster, wait_for
 from raftd.client import Client
 from raftd.client.tls import TlsFiles
+from raftd.testing.local_cluster import LocalCluster, wait_for
 from tests.cli.test_commands import run
 
 pytestmark = pytest.mark.load

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from raftd.bench.local import LocalNode
 from raftd.schema.commands import FEATURE_LEVEL
+from raftd.testing.local_cluster import LocalNode
 from tests.processes.harness import ProcessCluster
 from tests.released.record_program import VARIANTS, find_recorded, run_program
 from tests.released.versions import RELEASED, extract_source

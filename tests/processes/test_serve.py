@@ -15,10 +15,10 @@ import pytest
 import yaml
 
 from raftd import config
-from raftd.bench.local import free_ports, wait_for
 from raftd.cli.cluster import find_listeners
 from raftd.errors import ConfigError
 from raftd.server.health import MAX_PROBES
+from raftd.testing.local_cluster import free_ports, wait_for
 from tests import forks
 
 TLS = {"ca": "tls/ca.pem", "certificate": "tls/node-{node}.pem", "key": "tls/node-{node}.key"}

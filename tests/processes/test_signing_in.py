@@ -10,13 +10,13 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from raftd.bench.local import wait_for
 from raftd.client.admin_connection import Connection
 from raftd.client.credentials import CredentialFiles
 from raftd.common.passwords import hash_token
 from raftd.schema import replies as r
 from raftd.schema import users as g
 from raftd.schema.users import ALL_TUBES, Grant, Right
+from raftd.testing.local_cluster import wait_for
 from raftd.wire import client as w
 from tests.processes.harness import ProcessCluster
 

@@ -13,11 +13,11 @@ from threading import Event
 
 import pytest
 
-from raftd.bench.local import wait_for
 from raftd.cli.cluster import Cluster
 from raftd.client.blocking import Client
 from raftd.common.addresses import SLOTS
 from raftd.limits import PEER_TCP_TIMEOUT_MS
+from raftd.testing.local_cluster import wait_for
 from raftd.wire.client import MembersRequest
 from tests.processes.statefulset import ISOLATED, NAMESPACE, REMOVE_AFTER_S, ROOT, StatefulSet
 

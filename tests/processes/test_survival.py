@@ -7,8 +7,8 @@ import time
 
 import pytest
 
-from raftd.bench.local import wait_for
 from raftd.storage import records
+from raftd.testing.local_cluster import wait_for
 from tests.line_workload import LineWorkload
 from tests.processes.harness import Closed, LineClient, ProcessCluster
 

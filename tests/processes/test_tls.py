@@ -18,12 +18,12 @@ from contextlib import closing, suppress
 
 import pytest
 
-from raftd.bench.local import wait_for
 from raftd.client import AsyncClient, Client
 from raftd.client.errors import RaftdError, Unreachable
 from raftd.client.tls import TlsFiles
 from raftd.errors import LocalError
 from raftd.pki.authority import create_revocation_list, new_authority, new_client, save, write
+from raftd.testing.local_cluster import wait_for
 from tests import forks
 from tests.processes.secure import CLUSTER, SecureCluster
 

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from raftd.bench.local import wait_for
+from raftd.testing.local_cluster import wait_for
 from tests.processes.harness import ProcessCluster
 
 YES, NO = {"success": True}, {"success": False}

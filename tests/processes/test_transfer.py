@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from raftd.bench.local import wait_for
+from raftd.testing.local_cluster import wait_for
 from tests import forks
 from tests.line_workload import LineWorkload
 from tests.processes.harness import ProcessCluster

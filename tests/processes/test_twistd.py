@@ -16,8 +16,8 @@ import pytest
 import yaml
 
 from raftd import config as configuration
-from raftd.bench.local import LocalNode, free_ports, wait_for
 from raftd.tap import Options, port_conflict_hint
+from raftd.testing.local_cluster import LocalNode, free_ports, wait_for
 from tests import forks
 from tests.processes.harness import TWISTD, Closed, LineClient, ProcessCluster
 

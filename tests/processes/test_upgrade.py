@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from raftd.bench.client_workload import ClientWorkload
-from raftd.bench.local import LocalNode, wait_for
+from raftd.chaos.python_clients import ClientWorkload
 from raftd.client import Client, Refused
 from raftd.client.admin_connection import Connection, NoReply
 from raftd.schema.commands import FEATURE_LEVEL
+from raftd.testing.local_cluster import LocalNode, wait_for
 from raftd.wire.client import Status, StatusRequest
 from tests.processes.harness import ProcessCluster
 from tests.released.versions import RELEASED, extract_source

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import re
 
-from raftd.bench.local import LocalNode, wait_for
+from raftd.testing.local_cluster import LocalNode, wait_for
 from tests import forks
 from tests.processes.harness import ProcessCluster
 from tests.processes.test_http import get_metrics

@@ -23,7 +23,7 @@ from typing import Any
 
 import yaml
 
-from raftd.bench.local import free_ports, wait_for
+from raftd.testing.local_cluster import free_ports, wait_for
 from tests.released.fill import fill_after_snapshot, fill_queue, hold_connections
 from tests.released.node_requests import Node, call, find_json_keys, send
 from tests.released.versions import RECORDED, RELEASED, installed

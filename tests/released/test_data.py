@@ -17,7 +17,6 @@ from twisted.internet import reactor
 from twisted.internet.threads import deferToThread
 
 from raftd import config
-from raftd.bench.local import free_ports, wait_for
 from raftd.cli import archive
 from raftd.cli.main import main
 from raftd.common import exit_signals
@@ -26,6 +25,7 @@ from raftd.jobs.snapshot.read import load
 from raftd.raft.messages import MemberAddress
 from raftd.storage.filesystem import RealFileSystem
 from raftd.storage.snapshots import SnapshotReader
+from raftd.testing.local_cluster import free_ports, wait_for
 from raftd.wire import client as w
 from tests.released.gaps import find_closed, find_lost
 from tests.released.make_data import CLUSTER, OPERATE, PASSPHRASE

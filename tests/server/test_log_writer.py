@@ -11,10 +11,10 @@ from twisted.python.failure import Failure
 from twisted.python.reflect import namedAny
 from twisted.python.syslog import SyslogObserver
 
-from raftd.bench.local import LocalCluster, wait_for
 from raftd.common.passwords import new_token
 from raftd.server.runtime.log_format import as_json, as_text
 from raftd.tap import Options
+from raftd.testing.local_cluster import LocalCluster, wait_for
 
 NAME = "\x1b[31meve\x9b\x7f\r\n\u202e\udce4ü"
 ESCAPED = r"\x1b[31meve\x9b\x7f\r\n\u202e\udce4ü"

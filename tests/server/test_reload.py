@@ -8,8 +8,8 @@ import pytest
 import yaml
 
 from raftd import config
-from raftd.bench.local import LocalCluster, wait_for
 from raftd.errors import ConfigError
+from raftd.testing.local_cluster import LocalCluster, wait_for
 
 FILE = {
     "cluster": "demo",

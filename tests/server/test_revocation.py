@@ -14,7 +14,6 @@ from twisted.internet.protocol import Factory, Protocol
 from twisted.internet.task import deferLater
 
 from raftd import config
-from raftd.bench.local import free_ports
 from raftd.client.deferred import TwistedClient
 from raftd.client.drivers.twisted import build_tls_wrapper
 from raftd.client.errors import Unreachable
@@ -28,6 +27,7 @@ from raftd.pki.authority import (
     save,
     write,
 )
+from raftd.testing.local_cluster import free_ports
 
 pytestmark = pytest.mark.slow
 LISTENERS = ("peer", "line", "client", "http")

@@ -16,11 +16,11 @@ from twisted.internet.task import Clock, deferLater
 from twisted.logger import capturedLogs, formatEvent
 
 from raftd import config
-from raftd.bench.local import free_ports
 from raftd.daemon.service import STOP_TIMEOUT_S, RaftdService
 from raftd.errors import ConfigError
 from raftd.limits import LIMITS, Limits
 from raftd.server.peer.dialler import describe_majority
+from raftd.testing.local_cluster import free_ports
 from raftd.web.auth.csrf import has_unknown_host
 from raftd.web.metrics import Metrics
 

@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 
-from raftd.bench.local import LocalCluster, free_ports, wait_for
 from raftd.client import Client
+from raftd.testing.local_cluster import LocalCluster, free_ports, wait_for
 from tests.client.test_clients import url
 from tests.forks import ForkedProcess
 

@@ -6,7 +6,6 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from raftd.bench.secure import SecureCluster
 from raftd.bench.servers.base import Server
 from raftd.bench.servers.beanstalkd import BeanstalkdServer
 from raftd.bench.servers.nats import NatsServer
@@ -14,6 +13,7 @@ from raftd.bench.servers.postgresql import PostgresqlServer
 from raftd.bench.servers.rabbitmq import RabbitmqServer
 from raftd.bench.servers.raftd import RaftdServer
 from raftd.bench.servers.redis import RedisServer
+from raftd.testing.secure_cluster import SecureCluster
 
 #: Servers to compare with raftd, keyed by command-line name.
 COMPARISON_SERVERS: dict[str, Callable[[Path | None], Server]] = {

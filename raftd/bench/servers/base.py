@@ -14,11 +14,11 @@ from tempfile import TemporaryDirectory
 from typing import Any, Self, TypeVar
 
 from raftd.bench.load import Protocol
-from raftd.bench.local import wait_for
 from raftd.bench.processes import ProcessGroup, written_bytes
 from raftd.bench.rounds import Counts
 from raftd.client.tls import TlsFiles
 from raftd.errors import LoadError, LocalError
+from raftd.testing.local_cluster import wait_for
 
 HOST = "127.0.0.1"
 #: Startup timeout in seconds. Erlang can take minutes on a busy machine.

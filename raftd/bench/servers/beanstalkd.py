@@ -6,7 +6,6 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 
 from raftd.bench.loaders.beanstalkd import BeanstalkdConnection
-from raftd.bench.local import free_ports
 from raftd.bench.processes import ProcessGroup
 from raftd.bench.servers.base import (
     HOST,
@@ -15,6 +14,7 @@ from raftd.bench.servers.base import (
     find_version,
     is_listening,
 )
+from raftd.testing.local_cluster import free_ports
 
 
 class BeanstalkdServer(ExternalServer):

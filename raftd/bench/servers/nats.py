@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Any
 
 from raftd.bench.loaders.nats import CONSUMER, NatsConnection
-from raftd.bench.local import free_ports
 from raftd.bench.processes import ProcessGroup
 from raftd.bench.servers.base import (
     HOST,
@@ -19,6 +18,7 @@ from raftd.bench.servers.base import (
     is_listening,
     parse_version,
 )
+from raftd.testing.local_cluster import free_ports
 
 _NODES = 3
 #: Request timeout in seconds. JetStream does not reply while it has no leader.

@@ -12,7 +12,6 @@ from pathlib import Path
 from typing import Any
 
 from raftd.bench.loaders.postgresql import SCHEMA, USER, PostgresqlConnection
-from raftd.bench.local import free_ports
 from raftd.bench.processes import ProcessGroup
 from raftd.bench.servers.base import (
     HOST,
@@ -22,6 +21,7 @@ from raftd.bench.servers.base import (
     parse_version,
     run_program,
 )
+from raftd.testing.local_cluster import free_ports
 
 _SETTINGS = f"""
 listen_addresses = '{HOST}'

@@ -8,13 +8,13 @@ from functools import partial
 from pathlib import Path
 
 from raftd.bench.loaders.amqp import AmqpConnection
-from raftd.bench.local import free_ports
 from raftd.bench.processes import ProcessGroup
 from raftd.bench.servers.base import (
     HOST,
     ExternalServer,
     find_program,
 )
+from raftd.testing.local_cluster import free_ports
 
 _HOME = Path("/usr/lib/rabbitmq")
 _NODES = [f"bench{number}@localhost" for number in (1, 2, 3)]

@@ -11,10 +11,10 @@ from urllib.request import HTTPSHandler, ProxyHandler, build_opener
 
 from raftd.bench.load import Protocol
 from raftd.bench.loaders.beanstalkd import BeanstalkdConnection
-from raftd.bench.local import LocalCluster
 from raftd.bench.rounds import Counts
 from raftd.bench.servers.base import Server
 from raftd.common.addresses import format_address
+from raftd.testing.local_cluster import LocalCluster
 
 _TIMEOUT_S = 5.0
 _METRIC = re.compile(rb"^raftd_(turns_total|fsync_seconds_count) (\S+)$", re.MULTILINE)

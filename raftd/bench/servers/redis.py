@@ -6,7 +6,6 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 
 from raftd.bench.loaders.redis import RedisConnection
-from raftd.bench.local import free_ports
 from raftd.bench.processes import ProcessGroup
 from raftd.bench.servers.base import (
     HOST,
@@ -14,6 +13,7 @@ from raftd.bench.servers.base import (
     find_program,
     find_version,
 )
+from raftd.testing.local_cluster import free_ports
 
 _SETTINGS = (
     *("--bind", HOST, "--appendonly", "yes", "--appendfsync", "always", "--save", ""),

@@ -151,7 +151,7 @@ class ClientWorkload:
             target=self._run_thread, args=(self._run_loop,), daemon=True
         )
 
-    # -- interface for `chaos.py` -------------------------------------------------------------
+    # -- interface for `run.py` -------------------------------------------------------------
 
     def start(self, addresses: list[HostPort], producers: int, workers: int) -> None:
         """Start the clients, each of which may connect to any of `addresses`."""

@@ -15,7 +15,7 @@ import msgspec
 from rich.console import Console
 from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn
 
-from raftd.bench import machine, report
+from raftd.bench import host, report
 from raftd.bench.background import BackgroundLoad
 from raftd.bench.load import Work
 from raftd.bench.measurement import LoadOptions, measure
@@ -62,10 +62,10 @@ def run(options: Options, console: Console) -> None:
     missing: set[str] = set()
     with ExitStack() as stack:
         directory = Path(options.data or gettempdir()).resolve()
-        machine.show_python(console)
-        sync_s = machine.sync_time_s(directory)
+        host.show_python(console)
+        sync_s = host.sync_time_s(directory)
         console.print(
-            f"data in {directory}: writing {machine.SYNC_BYTES} bytes with fdatasync "
+            f"data in {directory}: writing {host.SYNC_BYTES} bytes with fdatasync "
             f"takes {sync_s * 1e3:.2f} ms",
             highlight=False,
             soft_wrap=True,

@@ -19,10 +19,10 @@ from typing import Any, Self, TypeVar
 
 import yaml
 
-from raftd.bench.node_stats import fetch_stats
 from raftd.client.tls import TlsFiles
 from raftd.common import exit_signals
 from raftd.errors import LocalError, NoReply
+from raftd.testing.node_stats import fetch_stats
 
 #: Command that runs twistd with this Python interpreter.
 TWISTD = [sys.executable, "-c", "from twisted.scripts.twistd import run; run()"]

@@ -2,7 +2,7 @@
 
 Workers fail at random. Each job must be either completed or dead-lettered, but not both, and must
 not exceed its tube's attempt limit. A schedule must put exactly one job per second. Requests and
-replies are recorded as in `client_workload.py`, so the model also checks unique keys.
+replies are recorded as in `python_clients.py`, so the model also checks unique keys.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from functools import partial
 from random import Random
 from typing import Any
 
-from raftd.bench.client_workload import RecordedCore
+from raftd.chaos.python_clients import RecordedCore
 from raftd.client import (
     Client,
     Job,
@@ -89,7 +89,7 @@ class PolicyWorkload:
         self._clients: list[_RecordingClient] = []
         self._threads: list[threading.Thread] = []
 
-    # -- interface for `chaos.py` -------------------------------------------------------------
+    # -- interface for `run.py` -------------------------------------------------------------
 
     def start(self, addresses: list[HostPort]) -> None:
         url = "raftd://" + ",".join(format_address(*address) for address in addresses)

@@ -29,11 +29,10 @@ from rich.table import Table
 from twisted.internet import reactor as _reactor
 from twisted.logger import LogEvent, globalLogPublisher
 
-from raftd.bench.client_workload import ClientWorkload
-from raftd.bench.local import LocalCluster
-from raftd.bench.policy_workload import PolicyWorkload
-from raftd.bench.proxy import Pair, Proxy
-from raftd.bench.recorded import RecordedClient, SinglePutClient, StatusMonitor
+from raftd.chaos.policy_clients import PolicyWorkload
+from raftd.chaos.proxy import Pair, Proxy
+from raftd.chaos.python_clients import ClientWorkload
+from raftd.chaos.raw_clients import RecordedClient, SinglePutClient, StatusMonitor
 from raftd.common import exit_signals
 from raftd.common.console_width import ensure_width
 from raftd.errors import LocalError, StorageError
@@ -42,6 +41,7 @@ from raftd.sim import history
 from raftd.storage.filesystem import RealFileSystem
 from raftd.storage.log import SegmentedLog
 from raftd.storage.vote import VoteFile
+from raftd.testing.local_cluster import LocalCluster
 from raftd.wire.client import Status
 from raftd.wire.peer import decode_hello
 

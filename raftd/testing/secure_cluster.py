@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from raftd.bench.local import LocalCluster
 from raftd.client.tls import TlsFiles
 from raftd.pki.authority import new_authority, new_client, new_node, save
+from raftd.testing.local_cluster import LocalCluster
 
 _CLUSTER = "local"
 _DAYS = 30

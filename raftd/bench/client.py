@@ -14,9 +14,9 @@ from rich import box
 from rich.console import Console
 from rich.table import Table
 
+from raftd.bench.host import show_python
 from raftd.bench.load import Protocol
 from raftd.bench.loaders.raftd import BATCH
-from raftd.bench.machine import show_python
 from raftd.bench.measurement import LoadOptions, measure
 from raftd.bench.rounds import Row, ServerResults
 from raftd.bench.servers.raftd import RaftdServer

@@ -1,0 +1,1 @@
+"""`raftd chaos`: faults in a cluster of real nodes."""
