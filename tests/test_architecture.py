@@ -312,9 +312,9 @@ MAY_COMPARE_TEXTS = {
     "raftd.config",
     "raftd.web.http.routing",
     "raftd.wire.policy_document",
-    "raftd.sim.clients",
+    "raftd.sim.clients.line",
     "raftd.sim.seed",
-    "raftd.sim.swarm",
+    "raftd.sim.plan",
 }
 _WORDS = re.compile(r"[A-Za-z]{2,} [A-Za-z]{2,}")
 

@@ -27,7 +27,7 @@ from raftd.client import (
 )
 from raftd.client.url import HostPort
 from raftd.common.addresses import format_address
-from raftd.sim.history import Call
+from raftd.sim.checks.history import Call
 
 _TUBE = "policies"
 _EXPIRING_TUBE = "policies.expiring"

@@ -25,8 +25,8 @@ from raftd.common.addresses import format_address
 from raftd.errors import RaftdError
 from raftd.schema import replies as r
 from raftd.schema.operations import JobAndToken
-from raftd.sim.client_model import REQUEST_REPLY, SESSION_REQUEST
-from raftd.sim.history import Call
+from raftd.sim.checks.history import Call
+from raftd.sim.model.sessions import REQUEST_REPLY, SESSION_REQUEST
 from raftd.wire import client as w
 from raftd.wire.frames import FrameDecoder
 

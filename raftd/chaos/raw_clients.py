@@ -21,8 +21,8 @@ from raftd.errors import FrameError
 from raftd.limits import SESSION_TOKEN_BYTES
 from raftd.schema import operations
 from raftd.schema import replies as r
-from raftd.sim.client_model import REQUEST_REPLY, SESSION_REQUEST
-from raftd.sim.history import Call
+from raftd.sim.checks.history import Call
+from raftd.sim.model.sessions import REQUEST_REPLY, SESSION_REQUEST
 from raftd.wire import client as w
 from raftd.wire.frames import FrameDecoder
 

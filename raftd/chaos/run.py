@@ -37,7 +37,7 @@ from raftd.common import exit_signals
 from raftd.common.console_width import ensure_width
 from raftd.errors import LocalError, StorageError
 from raftd.raft.messages import Entry, EntryKind
-from raftd.sim import history
+from raftd.sim.checks import history
 from raftd.storage.filesystem import RealFileSystem
 from raftd.storage.log import SegmentedLog
 from raftd.storage.vote import VoteFile

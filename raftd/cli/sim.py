@@ -21,11 +21,12 @@ from rich.table import Table
 
 from raftd.common.textfile import read_bytes
 from raftd.errors import UNDECODABLE, CommandRefused
-from raftd.sim import mutants, swarm
+from raftd.sim import mutants
+from raftd.sim import plan as swarm
+from raftd.sim.auto_membership import plan as slots
 from raftd.sim.minimise import minimise
+from raftd.sim.plan import Event, Options, Plan, describe
 from raftd.sim.seed import Outcome, SeedRun
-from raftd.sim.slots import plan as slots
-from raftd.sim.swarm import Event, Options, Plan, describe
 
 #: Maximum number of nodes in runs with a mutant. Larger clusters are slower, but do not detect more
 #: mutants.

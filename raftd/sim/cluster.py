@@ -23,10 +23,10 @@ from raftd.limits import (
 from raftd.node.config import NodeConfig
 from raftd.node.node import Node
 from raftd.schema.commands import Settings
-from raftd.sim.disk import Disk, Keep, keep_nothing
-from raftd.sim.network import Network, NetworkConditions
-from raftd.sim.process import Process, World
-from raftd.sim.scheduler import Scheduler
+from raftd.sim.environment.disk import Disk, Keep, keep_nothing
+from raftd.sim.environment.network import Network, NetworkConditions
+from raftd.sim.environment.process import Process, World
+from raftd.sim.environment.scheduler import Scheduler
 
 WALL_S = 1_700_000_000.0
 _LATENCY_US = 500

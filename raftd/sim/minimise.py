@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from raftd.sim.swarm import Event
+from raftd.sim.plan import Event
 
 
 def minimise(

@@ -1,7 +1,7 @@
 """Run one seed: a simulated cluster with production code, faults and clients.
 
 For twenty simulated seconds, the seed's plan injects faults and sends requests, and invariants are
-checked after every step. The faults then stop, and the cluster must recover (`convergence.py`).
+checked after every step. The faults then stop, and the cluster must recover (`checks/convergence.py`).
 """
 
 from __future__ import annotations
@@ -10,14 +10,14 @@ from traceback import format_exception
 
 import msgspec
 
+from raftd.sim.auto_membership.run import run_with_slots
+from raftd.sim.auto_membership.world import SlotWorld
 from raftd.sim.checks import Violation
-from raftd.sim.convergence import ConvergenceCheck
+from raftd.sim.checks.convergence import ConvergenceCheck
+from raftd.sim.environment.scheduler import US_PER_MS
 from raftd.sim.faults import inject
-from raftd.sim.scheduler import US_PER_MS
+from raftd.sim.plan import FAULT_MS, Event, Options
 from raftd.sim.simulation import Simulation
-from raftd.sim.slots.run import run_with_slots
-from raftd.sim.slots.world import SlotWorld
-from raftd.sim.swarm import FAULT_MS, Event, Options
 
 
 class Outcome(msgspec.Struct):

@@ -13,22 +13,21 @@ from raftd.node.config import NodeConfig
 from raftd.node.wall_clock import BootClock
 from raftd.raft.ready import Persist
 from raftd.schema.commands import FEATURE_LEVEL, Settings
-from raftd.sim import history
-from raftd.sim.checks import Checks, Violation
+from raftd.sim.checks import Checks, Violation, history
 from raftd.sim.checks.durability import check_message, write_completed
+from raftd.sim.checks.log_time import LogTimeCheck
 from raftd.sim.checks.states import compare_states
 from raftd.sim.checks.steps import check_step
-from raftd.sim.clients import SimClient
+from raftd.sim.clients.line import SimClient
+from raftd.sim.clients.session import SimSession
+from raftd.sim.clients.users import Users
 from raftd.sim.damage import Damage
-from raftd.sim.disk import Disk, Interrupted
-from raftd.sim.log_time import LogTimeCheck
-from raftd.sim.network import Network
-from raftd.sim.process import Process
-from raftd.sim.scheduler import US_PER_MS
-from raftd.sim.sessions import SimSession
-from raftd.sim.swarm import BUDGETS, Options
+from raftd.sim.environment.disk import Disk, Interrupted
+from raftd.sim.environment.network import Network
+from raftd.sim.environment.process import Process
+from raftd.sim.environment.scheduler import US_PER_MS
+from raftd.sim.plan import BUDGETS, Options
 from raftd.sim.traced import Totals, TracedWorld
-from raftd.sim.users import Users
 from raftd.wire.peer import PeerMessage
 
 _WALL_S = 1_700_000_000.0

@@ -11,9 +11,9 @@ from typing import NamedTuple
 
 from raftd.limits import TICK_MS
 from raftd.sim.checks import Violation
-from raftd.sim.process import World
-from raftd.sim.scheduler import US_PER_MS, Scheduler
-from raftd.sim.swarm import Options
+from raftd.sim.environment.process import World
+from raftd.sim.environment.scheduler import US_PER_MS, Scheduler
+from raftd.sim.plan import Options
 
 
 class Totals(NamedTuple):

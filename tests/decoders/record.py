@@ -26,7 +26,7 @@ from raftd.client.core.core import Core
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.snapshot.write import dump
 from raftd.raft.messages import Configuration, EntryKind
-from raftd.sim.disk import MemoryFileSystem
+from raftd.sim.environment.disk import MemoryFileSystem
 from raftd.storage.filesystem import RealFileSystem
 from raftd.storage.log import SegmentedLog
 from raftd.storage.records import ID_BYTES

@@ -21,8 +21,8 @@ from raftd.schema import operations
 from raftd.schema import users as g
 from raftd.schema.policy import Policy, PolicyChange
 from raftd.schema.users import Grant, Login, Right
-from raftd.sim.compare import describe_machine, describe_model
-from raftd.sim.model import Model
+from raftd.sim.checks.compare import describe_machine, describe_model
+from raftd.sim.model.queue import Model
 from tests.jobs.test_access import OPERATOR, ROOT, by_token, token_of
 from tests.jobs.test_machine import NOW
 

@@ -20,7 +20,7 @@ from raftd.schema import commands as c
 from raftd.schema import operations
 from raftd.schema import replies as r
 from raftd.schema.policy import MAX_DEAD_LETTER_CHAIN, Policy, PolicyChange
-from raftd.sim.model import Model
+from raftd.sim.model.queue import Model
 from tests.jobs.test_budget import Measured
 from tests.jobs.test_machine import put
 

@@ -22,8 +22,8 @@ from raftd.jobs.snapshot.write import dump
 from raftd.schema import commands as c
 from raftd.schema import operations
 from raftd.schema.policy import Policy, PolicyChange
-from raftd.sim.compare import describe_machine, describe_model
-from raftd.sim.model import Model
+from raftd.sim.checks.compare import describe_machine, describe_model
+from raftd.sim.model.queue import Model
 
 NODES = (1, 2)
 sessions = st.integers(1, 3)

@@ -33,7 +33,7 @@ from raftd.schema import commands as c
 from raftd.schema import operations
 from raftd.schema import replies as r
 from raftd.sim.cluster import SimCluster
-from raftd.sim.disk import Disk
+from raftd.sim.environment.disk import Disk
 
 
 def started(count: int = 3, **more) -> SimCluster:

@@ -17,7 +17,7 @@ from raftd.node.peers.dialling import find_peers_to_dial
 from raftd.raft.membership import Membership
 from raftd.raft.messages import Configuration, MemberAddress
 from raftd.sim.cluster import SimCluster
-from raftd.sim.disk import Disk
+from raftd.sim.environment.disk import Disk
 from raftd.storage.slot_directories import SlotDirectories
 from raftd.storage.vote import Identity, VoteFile
 from raftd.wire.join import Declined, Empty, JoinRequest, Removed

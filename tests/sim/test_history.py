@@ -6,7 +6,7 @@ import pytest
 
 from raftd.schema import commands as c
 from raftd.schema.levels import downgrade
-from raftd.sim.history import Call, LogEntry, check
+from raftd.sim.checks.history import Call, LogEntry, check
 
 PUT = [1, 0, 0, 60_000, b"a", ""]
 

@@ -18,8 +18,8 @@ from raftd.cli.sim import find_detecting_seed, run_seed
 from raftd.errors import CorruptionError
 from raftd.sim import mutants
 from raftd.sim.minimise import minimise
+from raftd.sim.plan import draw, plan
 from raftd.sim.seed import SeedRun
-from raftd.sim.swarm import draw, plan
 from tests.client import test_core as client_core
 from tests.jobs import test_attempts as attempts
 from tests.jobs import test_budget as budget

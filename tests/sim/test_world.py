@@ -9,9 +9,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftd.raft.messages import ReadIndex
-from raftd.sim.disk import Disk
-from raftd.sim.network import Network, NetworkConditions
-from raftd.sim.scheduler import NodeClock, Scheduler
+from raftd.sim.environment.disk import Disk
+from raftd.sim.environment.network import Network, NetworkConditions
+from raftd.sim.environment.scheduler import NodeClock, Scheduler
 
 
 def test_scheduler_runs_calls_in_order_except_cancelled_ones():

@@ -13,7 +13,7 @@ from raftd.errors import CorruptionError
 from raftd.limits import LIMITS, Limits
 from raftd.raft.messages import Entry, EntryKind
 from raftd.raft.ready import HardState, Persist
-from raftd.sim.disk import MemoryFileSystem
+from raftd.sim.environment.disk import MemoryFileSystem
 from raftd.storage.filesystem import FileSystem
 from raftd.storage.store import Opened, Store
 from raftd.storage.vote import Identity

@@ -18,7 +18,7 @@ from raftd.limits import LIMITS, Limits
 from raftd.raft.messages import Configuration, Entry, Snapshot
 from raftd.raft.ready import Base, HardState, Persist
 from raftd.sim import mutants
-from raftd.sim.disk import MemoryFileSystem
+from raftd.sim.environment.disk import MemoryFileSystem
 from raftd.storage.snapshots import Meta, encode
 from tests.storage.harness import Machine, ManualWorker, entry
 

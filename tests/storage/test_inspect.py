@@ -8,7 +8,7 @@ import pytest
 
 from raftd.errors import CorruptionError
 from raftd.limits import SECTOR_BYTES
-from raftd.sim.disk import MemoryFileSystem
+from raftd.sim.environment.disk import MemoryFileSystem
 from raftd.storage.inspect import find_segments, read_consistently, read_log
 from tests.storage.harness import DATA, Machine, entry
 

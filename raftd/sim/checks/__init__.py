@@ -12,7 +12,7 @@ from raftd.sim.checks.leaders import watch_messages
 from raftd.sim.checks.logs import init_from_snapshot
 from raftd.sim.checks.records import ProcessRecord, RunRecord, Violation, require
 from raftd.sim.checks.states import check_restored_state, watch_apply, watch_snapshots
-from raftd.sim.process import Process
+from raftd.sim.environment.process import Process
 
 __all__ = ["Checks", "Violation"]
 

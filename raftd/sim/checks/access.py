@@ -9,10 +9,10 @@ import msgspec
 from raftd.jobs.auth.users import User
 from raftd.jobs.machine import Effects, StateMachine
 from raftd.schema.users import Grant, Right
-from raftd.sim.access_model import NOT_AUTHORIZED, OVER_QUOTA
 from raftd.sim.checks.records import RunRecord, require
-from raftd.sim.client_model import REQUEST_REPLY
-from raftd.sim.users import CERTIFIED_OPERATOR
+from raftd.sim.clients.users import CERTIFIED_OPERATOR
+from raftd.sim.model.sessions import REQUEST_REPLY
+from raftd.sim.model.users import NOT_AUTHORIZED, OVER_QUOTA
 
 _OPERATE = Grant(Right.OPERATE, "*")
 _OPERATE_DENIED = Grant(Right.OPERATE, "*", is_denied=True)

@@ -21,7 +21,7 @@ from raftd.sim.checks.records import (
     extend_hash,
     require,
 )
-from raftd.sim.process import Process
+from raftd.sim.environment.process import Process
 from raftd.storage.inspect import find_snapshots
 from raftd.storage.log import SegmentedLog
 from raftd.storage.recovery import recover_log

@@ -19,7 +19,7 @@ from raftd.sim.checks.records import (
     Violation,
     require,
 )
-from raftd.sim.process import Process
+from raftd.sim.environment.process import Process
 
 #: Maximum relative rate of a monotonic clock, and the tolerance for rounding in milliseconds.
 _MAX_CLOCK_RATE = 1.02

@@ -19,7 +19,7 @@ from raftd.sim.checks.records import (
     extend_hash,
     require,
 )
-from raftd.sim.process import Process
+from raftd.sim.environment.process import Process
 
 
 def _is_valid_transition(before: Configuration, after: Configuration) -> bool:

@@ -17,10 +17,10 @@ from raftd.raft.messages import (
     Configuration,
     Entry,
 )
-from raftd.sim.access_model import User
-from raftd.sim.disk import Disk
-from raftd.sim.model import Model
-from raftd.sim.process import Process
+from raftd.sim.environment.disk import Disk
+from raftd.sim.environment.process import Process
+from raftd.sim.model.queue import Model
+from raftd.sim.model.users import User
 
 #: Maximum factor by which an election timeout can grow.
 _MAX_TIMEOUT_FACTOR = 8

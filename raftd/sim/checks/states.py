@@ -24,6 +24,7 @@ from raftd.schema.commands import (
     decode_payload,
 )
 from raftd.sim.checks.access import check_access
+from raftd.sim.checks.compare import Description, describe_machine, describe_model, difference
 from raftd.sim.checks.logs import init_from_snapshot
 from raftd.sim.checks.records import (
     RunRecord,
@@ -31,9 +32,8 @@ from raftd.sim.checks.records import (
     require,
 )
 from raftd.sim.checks.steps import check_step
-from raftd.sim.compare import Description, describe_machine, describe_model, difference
-from raftd.sim.disk import Disk
-from raftd.sim.process import Process
+from raftd.sim.environment.disk import Disk
+from raftd.sim.environment.process import Process
 from raftd.storage.snapshots import SnapshotReader
 
 #: An entry can overrun its budget by one operation, which costs at most this many commands and tube

@@ -10,7 +10,7 @@ from raftd.sim.checks.records import (
     RunRecord,
     require,
 )
-from raftd.sim.process import Process
+from raftd.sim.environment.process import Process
 
 #: Maximum cost of a loop iteration: a multiple of the per-entry budget, plus slack (in budget
 #: steps) for one read and one reply that overrun their budgets.

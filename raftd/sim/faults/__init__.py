@@ -6,8 +6,8 @@ from collections.abc import Callable
 
 from raftd.sim.faults import clocks, disks, elections, links, membership, processes, snapshots
 from raftd.sim.faults.fault import Fault
+from raftd.sim.plan import Event
 from raftd.sim.simulation import Simulation
-from raftd.sim.swarm import Event
 
 #: The injector for each kind of fault in `swarm.py`. Each returns whether it had an effect.
 _INJECTORS: dict[str, Callable[[Simulation, Fault], bool]] = {

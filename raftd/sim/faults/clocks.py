@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from raftd.sim.environment.scheduler import US_PER_MS
 from raftd.sim.faults.fault import Fault
-from raftd.sim.scheduler import US_PER_MS
 from raftd.sim.simulation import Simulation
 
 _HOUR_S = 3_600

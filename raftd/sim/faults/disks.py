@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from raftd.sim.disk import DAMAGES
+from raftd.sim.environment.disk import DAMAGES
+from raftd.sim.environment.scheduler import US_PER_MS
 from raftd.sim.faults.fault import Fault
 from raftd.sim.faults.processes import crash, power_off_all_except
-from raftd.sim.scheduler import US_PER_MS
 from raftd.sim.simulation import Simulation
 
 _MIN_LOW_DISK_DURATION_MS = 2_000

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+from raftd.sim.environment.process import Process
+from raftd.sim.environment.scheduler import US_PER_MS
 from raftd.sim.faults.disks import damage_log_tail
 from raftd.sim.faults.fault import Fault
 from raftd.sim.faults.links import CONNECT_MS, cut_links
-from raftd.sim.process import Process
-from raftd.sim.scheduler import US_PER_MS
 from raftd.sim.simulation import Simulation
 
 _PARTITION_MS = 3_000

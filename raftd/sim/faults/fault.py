@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from raftd.sim.process import Process
+from raftd.sim.environment.process import Process
 
 
 class Fault(msgspec.Struct, frozen=True):

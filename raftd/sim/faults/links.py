@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from itertools import permutations
 
+from raftd.sim.environment.scheduler import US_PER_MS
 from raftd.sim.faults.fault import Fault
-from raftd.sim.scheduler import US_PER_MS
+from raftd.sim.plan import SHAPES
 from raftd.sim.simulation import Simulation
-from raftd.sim.swarm import SHAPES
 
 #: Time allowed for clients to connect before the leader is cut off.
 CONNECT_MS = 60

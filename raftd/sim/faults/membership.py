@@ -13,9 +13,9 @@ from raftd.raft.messages import (
     TransferLeadership,
 )
 from raftd.sim.checks import Violation
+from raftd.sim.environment.scheduler import US_PER_MS
 from raftd.sim.faults.fault import Fault
 from raftd.sim.faults.links import cut_links, restore_links
-from raftd.sim.scheduler import US_PER_MS
 from raftd.sim.simulation import Simulation
 
 _POLL_US = 2_000

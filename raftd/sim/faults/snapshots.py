@@ -8,10 +8,10 @@ from raftd.raft.messages import (
     Snapshot,
 )
 from raftd.sim.checks.states import check_backup
+from raftd.sim.environment.scheduler import US_PER_MS
 from raftd.sim.faults.fault import Fault
 from raftd.sim.faults.links import cut_links
 from raftd.sim.faults.processes import crash
-from raftd.sim.scheduler import US_PER_MS
 from raftd.sim.simulation import Simulation
 
 #: How long a node stays offline, so that log compaction forces it to fetch a snapshot.

@@ -4,7 +4,17 @@ A mutant replaces attributes of classes or modules while a simulation runs. If t
 not detect a mutant, its checks are incomplete.
 """
 
-from raftd.sim.mutants import access, clients, jobs, node, policies, raft, slots, snapshots, storage
+from raftd.sim.mutants import (
+    access,
+    auto_membership,
+    clients,
+    jobs,
+    node,
+    policies,
+    raft,
+    snapshots,
+    storage,
+)
 from raftd.sim.mutants.registry import BY_TESTS, LIKELY_SEEDS, MUTANTS, WITH_SLOTS, applied
 
 __all__ = [
@@ -19,7 +29,7 @@ __all__ = [
     "node",
     "policies",
     "raft",
-    "slots",
+    "auto_membership",
     "snapshots",
     "storage",
 ]

@@ -19,8 +19,8 @@ from raftd.jobs.state import Queue
 from raftd.schema import commands as c
 from raftd.schema import operations as o
 from raftd.schema import replies as r
+from raftd.sim.clients.session import GENERATED_OPERATIONS
 from raftd.sim.mutants.registry import mutant
-from raftd.sim.sessions import GENERATED_OPERATIONS
 
 
 @mutant("token not checked", job_operations, "find_reserved_job")

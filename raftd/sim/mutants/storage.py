@@ -10,7 +10,7 @@ import msgspec
 from raftd.errors import CorruptionError
 from raftd.raft.messages import Snapshot
 from raftd.raft.ready import HardState, Persist
-from raftd.sim.disk import MemoryFile, MemoryFileSystem
+from raftd.sim.environment.disk import MemoryFile, MemoryFileSystem
 from raftd.sim.mutants.registry import mutant
 from raftd.storage.log import SegmentedLog, Tail
 from raftd.storage.records import Damage, Scan

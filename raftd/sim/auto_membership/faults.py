@@ -7,13 +7,13 @@ from functools import partial
 from typing import NamedTuple
 
 from raftd.node.auto_membership.requests import Lookup
+from raftd.sim.auto_membership.machine import Machine
+from raftd.sim.auto_membership.world import SlotWorld
 from raftd.sim.checks.records import require
-from raftd.sim.disk import Disk
-from raftd.sim.process import Process
-from raftd.sim.scheduler import US_PER_MS
-from raftd.sim.slots.machine import Machine
-from raftd.sim.slots.world import SlotWorld
-from raftd.sim.swarm import Event
+from raftd.sim.environment.disk import Disk
+from raftd.sim.environment.process import Process
+from raftd.sim.environment.scheduler import US_PER_MS
+from raftd.sim.plan import Event
 from raftd.wire.join import Admitted, JoinReply, JoinRequest
 
 #: Time for which a node must be connected until its peers have stored its position.

@@ -15,12 +15,11 @@ from typing import Any
 
 import msgspec
 
-from raftd.sim import access_model as access
-from raftd.sim import client_model as clients
-from raftd.sim import lease_model as leases
-from raftd.sim import policy_model as policies
-from raftd.sim import rights_model as rights
-from raftd.sim import schedule_model as schedules
+from raftd.sim.model import policies, schedules
+from raftd.sim.model import required_rights as rights
+from raftd.sim.model import sessions as clients
+from raftd.sim.model import tube_expiry as leases
+from raftd.sim.model import users as access
 
 # Tags of payloads, commands and replies (`raftd/schema/commands.py` and `replies.py`).
 BATCH, OPEN_GATEWAY, CLOSE_GATEWAY, SETTINGS, DISK_SPACE, FEATURES, DIRECTORY, TICK = range(1, 9)

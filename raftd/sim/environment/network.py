@@ -16,7 +16,7 @@ import msgspec
 
 from raftd.limits import PEER_TCP_TIMEOUT_MS
 from raftd.node.node import Node
-from raftd.sim.scheduler import Scheduler
+from raftd.sim.environment.scheduler import Scheduler
 from raftd.wire.frames import FrameDecoder
 from raftd.wire.peer import PeerMessage, Refusal, decode, encode
 

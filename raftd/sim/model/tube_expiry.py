@@ -1,4 +1,4 @@
-"""Reference model of idle tube expiry, used by `model.py`.
+"""Reference model of idle tube expiry, used by `queue.py`.
 
 The model scans all leases after each state change to find the tubes that are in use.
 """

@@ -18,14 +18,14 @@ from raftd.raft.messages import Configuration, MemberAddress
 from raftd.raft.quorum import has_majority
 from raftd.schema.commands import Put, Settings
 from raftd.schema.replies import Inserted
+from raftd.sim.auto_membership.checks import SlotChecks
+from raftd.sim.auto_membership.machine import Machine
 from raftd.sim.checks import Violation
-from raftd.sim.disk import Disk
-from raftd.sim.network import Network
-from raftd.sim.process import Process
-from raftd.sim.scheduler import US_PER_MS
-from raftd.sim.slots.checks import SlotChecks
-from raftd.sim.slots.machine import Machine
-from raftd.sim.swarm import Options
+from raftd.sim.environment.disk import Disk
+from raftd.sim.environment.network import Network
+from raftd.sim.environment.process import Process
+from raftd.sim.environment.scheduler import US_PER_MS
+from raftd.sim.plan import Options
 from raftd.sim.traced import Totals, TracedWorld
 from raftd.storage.slot_directories import mark_removed
 from raftd.storage.vote import Identity

@@ -1,4 +1,4 @@
-"""Reference model of schedules, used by `model.py`.
+"""Reference model of schedules, used by `queue.py`.
 
 A schedule is a dict of its version, plan, paused flag, next and last occurrences, last job and
 counters.
@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftd.sim import access_model as access
-from raftd.sim import policy_model as policies
+from raftd.sim.model import policies
+from raftd.sim.model import users as access
 
 SET, PAUSE, RUN = 19, 20, 21
 NOT_FOUND, PAUSED, INSERTED_MANY, TUBE_FULL, SCHEDULE_SET, SCHEDULE_REFUSED = 10, 14, 18, 31, 35, 36

@@ -6,9 +6,9 @@ from random import Random
 
 from msgspec.structs import replace
 
-from raftd.sim import swarm
-from raftd.sim.network import NetworkConditions
-from raftd.sim.swarm import FAULT_MS, Event, Options
+from raftd.sim import plan as swarm
+from raftd.sim.environment.network import NetworkConditions
+from raftd.sim.plan import FAULT_MS, Event, Options
 
 #: Faults and their base rates per simulated second.
 FAULTS: dict[str, float] = {

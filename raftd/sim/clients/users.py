@@ -10,8 +10,8 @@ from random import Random
 
 from raftd.schema import users as g
 from raftd.schema.users import Grant, Login, Quota, Right
-from raftd.sim.access_model import is_operator
-from raftd.sim.model import Model
+from raftd.sim.model.queue import Model
+from raftd.sim.model.users import is_operator
 
 #: The only user whose certificate the administrator has.
 CERTIFIED_OPERATOR = "root"

@@ -14,7 +14,7 @@ from typing import Any, Literal
 import msgspec
 
 from raftd.jobs.budget import COSTS, Costs
-from raftd.sim.network import NetworkConditions
+from raftd.sim.environment.network import NetworkConditions
 
 #: Duration of the fault phase in milliseconds, and number of client requests during that time.
 FAULT_MS = 20_000

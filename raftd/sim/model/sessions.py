@@ -1,4 +1,4 @@
-"""Reference model of client sessions, used by `model.py`.
+"""Reference model of client sessions, used by `queue.py`.
 
 A session is a dict:
 
@@ -20,10 +20,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftd.sim import access_model as access
-from raftd.sim import policy_model as policies
-from raftd.sim import rights_model as rights
-from raftd.sim import schedule_model as schedules
+from raftd.sim.model import policies, schedules
+from raftd.sim.model import required_rights as rights
+from raftd.sim.model import users as access
 
 # Tags of operations and their replies (docs/protocol.md).
 PUT, RESERVE, SUBSCRIBE, FLOW, CANCEL, DELETE, RELEASE, FAIL, BURY, TOUCH = range(1, 11)

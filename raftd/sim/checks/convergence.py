@@ -21,11 +21,10 @@ from raftd.raft.messages import EntryKind, TransferLeadership
 from raftd.raft.progress import State
 from raftd.raft.quorum import has_majority
 from raftd.schema.commands import CLIENTS_LEVEL
-from raftd.sim import history
-from raftd.sim.checks import Violation
+from raftd.sim.checks import Violation, history
 from raftd.sim.checks.states import compare_states
-from raftd.sim.model import RESERVE, Model
-from raftd.sim.process import Process
+from raftd.sim.environment.process import Process
+from raftd.sim.model.queue import RESERVE, Model
 from raftd.sim.simulation import Simulation
 from raftd.wire.peer import PeerMessage
 

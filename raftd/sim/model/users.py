@@ -1,4 +1,4 @@
-"""Reference model of users, permissions and quotas, used by `model.py`.
+"""Reference model of users, permissions and quotas, used by `queue.py`.
 
 A user is a dict:
 

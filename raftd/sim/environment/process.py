@@ -27,9 +27,9 @@ from raftd.node.node import Node
 from raftd.node.wall_clock import BootClock
 from raftd.raft.messages import Configuration
 from raftd.raft.ready import Persist, Role, RoleChange
-from raftd.sim.disk import Disk, Interrupted
-from raftd.sim.network import Network
-from raftd.sim.scheduler import Call, NodeClock, Scheduler
+from raftd.sim.environment.disk import Disk, Interrupted
+from raftd.sim.environment.network import Network
+from raftd.sim.environment.scheduler import Call, NodeClock, Scheduler
 from raftd.storage.snapshots import Done
 from raftd.storage.store import Done as Durable
 from raftd.storage.store import Store

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from raftd.raft.messages import Configuration
 from raftd.sim.checks.records import require
-from raftd.sim.process import Process
+from raftd.sim.environment.process import Process
 
 
 class SlotChecks:

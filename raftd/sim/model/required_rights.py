@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftd.sim import access_model as access
-from raftd.sim.access_model import NOT_AUTHORIZED, NOT_FOUND, Key, Model, Refusal
+from raftd.sim.model import users as access
+from raftd.sim.model.users import NOT_AUTHORIZED, NOT_FOUND, Key, Model, Refusal
 
 # Tags of operations (docs/protocol.md).
 _PUT, _RESERVE, _SUBSCRIBE, _DELETE, _KICK, _KICK_JOBS = 1, 2, 3, 6, 11, 12
@@ -61,7 +61,7 @@ def check_job(model: Model, key: Key, tag: int, id: int, token: int = 0) -> Refu
 
 
 def check_command(model: Model, session: dict[str, Any], command: list[Any]) -> Refusal:
-    """Check a connection command. `command` is [tag, …], with the tags of `model.py`."""
+    """Check a connection command. `command` is [tag, …], with the tags of `queue.py`."""
     if not model.users:
         return None
     key, used = session["key"], session["used"]

@@ -1,4 +1,4 @@
-"""Reference model of tube policies, used by `model.py`.
+"""Reference model of tube policies, used by `queue.py`.
 
 A policy is a dict that holds the fields from its log entry, its version and its rate limiter state.
 Each job's policy record is stored in the job itself (`_NEW_POLICY_RECORD`).
@@ -10,7 +10,7 @@ from itertools import zip_longest
 from typing import Any
 from zlib import crc32
 
-from raftd.sim import lease_model as leases
+from raftd.sim.model import tube_expiry as leases
 
 # Reply tags (`raftd/schema/replies.py`).
 TUBE_FULL, POLICIES_SET, POLICY_REFUSED, REPLAYED = 31, 32, 33, 34

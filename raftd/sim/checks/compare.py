@@ -12,9 +12,9 @@ import msgspec
 
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import NO_POLICY_RECORD, Job, Session, State
-from raftd.sim import policy_model as policies
-from raftd.sim.client_model import unfinished
-from raftd.sim.model import Model
+from raftd.sim.model import policies
+from raftd.sim.model.queue import Model
+from raftd.sim.model.sessions import unfinished
 
 _STATES = ("ready", "delayed", "reserved", "buried")
 _JOB_COUNTERS = ("reserves", "timeouts", "releases", "buries", "kicks")

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+from raftd.sim.auto_membership.faults import SlotFaults
+from raftd.sim.auto_membership.world import SlotWorld
 from raftd.sim.checks.records import require
-from raftd.sim.scheduler import US_PER_MS
-from raftd.sim.slots.faults import SlotFaults
-from raftd.sim.slots.world import SlotWorld
-from raftd.sim.swarm import FAULT_MS, Event
+from raftd.sim.environment.scheduler import US_PER_MS
+from raftd.sim.plan import FAULT_MS, Event
 
 _CHECK_MS = 500
 #: Time allowed for a bootstrap, and for replacing and removing several members in turn.

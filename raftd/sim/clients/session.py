@@ -1,6 +1,6 @@
 """Simulated session clients, built on the Python client core.
 
-`history.py` checks the requests and replies on the wire. A client that loses its connection, or
+`sim/checks/history.py` checks the requests and replies on the wire. A client that loses its connection, or
 whose node stops, connects to another node and resumes its session.
 """
 
@@ -25,12 +25,12 @@ from raftd.schema.levels import required_level
 from raftd.schema.policy import Policy, PolicyChange
 from raftd.schema.users import Login
 from raftd.sim.checks import Checks
-from raftd.sim.client_model import REQUEST_REPLY, SESSION_REQUEST
-from raftd.sim.history import Call
-from raftd.sim.policy_model import EXAMPLES
-from raftd.sim.process import Process
-from raftd.sim.scheduler import Scheduler
-from raftd.sim.users import NODE_LOGIN, Users
+from raftd.sim.checks.history import Call
+from raftd.sim.clients.users import NODE_LOGIN, Users
+from raftd.sim.environment.process import Process
+from raftd.sim.environment.scheduler import Scheduler
+from raftd.sim.model.policies import EXAMPLES
+from raftd.sim.model.sessions import REQUEST_REPLY, SESSION_REQUEST
 from raftd.wire import client as w
 from raftd.wire.frames import FrameDecoder
 

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from raftd.sim.model import (
+from raftd.sim.model.queue import (
     ATTACH,
     ATTACH_AS,
     BATCH,

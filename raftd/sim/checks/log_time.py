@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from raftd.sim.process import Process
-from raftd.sim.scheduler import US_PER_MS
+from raftd.sim.environment.process import Process
+from raftd.sim.environment.scheduler import US_PER_MS
 
 #: Tolerance for log time in milliseconds. Estimates are inexact, and nodes persist their clock
 #: readings only after log time has drifted from them by one second.

@@ -13,9 +13,9 @@ from raftd.node.auto_membership.manager import POLL_S, OnReply, SlotManager, sup
 from raftd.node.auto_membership.newcomer import RETRY_S, Newcomer
 from raftd.node.auto_membership.requests import Lookup, SlotConfig
 from raftd.node.auto_membership.scale_down import ScaleDown
-from raftd.sim.disk import Disk, Interrupted
-from raftd.sim.process import Process
-from raftd.sim.scheduler import US_PER_MS, Scheduler
+from raftd.sim.environment.disk import Disk, Interrupted
+from raftd.sim.environment.process import Process
+from raftd.sim.environment.scheduler import US_PER_MS, Scheduler
 from raftd.storage.slot_directories import SlotDirectories
 from raftd.storage.vote import Identity
 from raftd.wire.join import Admitted, Declined, JoinReply, JoinRequest

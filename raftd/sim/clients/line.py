@@ -1,6 +1,6 @@
 """Simulated line protocol clients that use the production gateway.
 
-They send pipelined requests, disconnect at any time, and reconnect to other nodes. `history.py`
+They send pipelined requests, disconnect at any time, and reconnect to other nodes. `sim/checks/history.py`
 checks their requests and replies.
 """
 
@@ -21,9 +21,9 @@ from raftd.schema import commands as c
 from raftd.schema import operations
 from raftd.schema import replies as r
 from raftd.sim.checks import Checks, Violation
-from raftd.sim.history import Call
-from raftd.sim.process import Process
-from raftd.sim.users import Users
+from raftd.sim.checks.history import Call
+from raftd.sim.clients.users import Users
+from raftd.sim.environment.process import Process
 
 _DELAYS_MS = (1, 200, 1_000, 3_000)
 _TTRS_MS = (1, 1_500, 4_000, 60_000)

@@ -1,0 +1,1 @@
+"""Simulated time, disks, networks and processes."""
