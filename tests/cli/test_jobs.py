@@ -349,6 +349,7 @@ def test_schedule_uses_and_shows_the_defaults_of_its_tube(raftd, queue, tube):
     job = queue.peek(queue.run_schedule(tube))
     assert (shown.priority, shown.ttr_s) == (job.priority, job.ttr) == (65_536, 90)
     queue.set_schedule(tube, None)
+    queue.set_policy(tube, None)
 
 
 def test_schedule_can_be_added_run_paused_and_removed(raftd, queue, tube, tmp_path):

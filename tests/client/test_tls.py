@@ -111,15 +111,21 @@ def connect(server: Server, directory: Path) -> SecureSocket:
     plain.setblocking(False)
     client = SecureSocket(plain, TlsFiles(str(directory / "ca.pem")).context(), "127.0.0.1")
     while not client.do_handshake():
-        select.select([client], [], [], 10)
+        wait_until_readable(client)
     server.connected()
     return client
+
+
+def wait_until_readable(client: SecureSocket) -> None:
+    poll = select.poll()  # `select` fails for high descriptor numbers
+    poll.register(client, select.POLLIN)
+    poll.poll(10_000)
 
 
 def receive(client: SecureSocket) -> bytes:
     """Return the next application data. TLS also sends its own records, such as tickets."""
     while True:
-        select.select([client], [], [], 10)
+        wait_until_readable(client)
         with suppress(BlockingIOError):
             return client.recv(1 << 16)
 
