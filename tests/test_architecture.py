@@ -11,168 +11,44 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parent.parent
-COMMON = {
-    *(
-        "raftd",
-        "raftd.common.addresses",
-        "raftd.errors",
-        "raftd.limits",
-        "raftd.common.note",
-        "raftd.common.histogram",
-    ),
-    "raftd.common.textfile",
+#: The parts of raftd that every package can import.
+COMMON = ("raftd.common", "raftd.errors", "raftd.limits")
+_NODE = "node raft jobs schema storage wire"
+_CLIENT = "wire schema"
+#: For each package, and each module with rules of its own: the other parts of raftd that it can
+#: import, and whether it can import Twisted.
+_RULES: dict[str, tuple[str, bool]] = {
+    **dict.fromkeys(("common", "errors", "limits", "config", "schema", "raft"), ("", False)),
+    "pki": ("config", False),
+    "pki.certificates": ("config pki", True),
+    "jobs": ("schema", False),
+    "wire": ("schema raft.messages raft.admin_results", False),
+    "storage": ("raft.messages raft.membership raft.ready", False),
+    "node": (_NODE, False),
+    "client": (_CLIENT, False),
+    **dict.fromkeys(("client.deferred", "client.drivers.twisted"), (f"client {_CLIENT}", True)),
+    **dict.fromkeys(("work", "celery", "dramatiq", "kombu", "taskiq"), ("client", False)),
+    "server": (f"client config pki {_NODE}", True),
+    "web": (f"server config {_NODE}", True),
+    "daemon": (f"web server config {_NODE}", True),
+    "daemon.options": ("", False),
+    "tap": ("daemon web server config client.url_parameters", True),
+    "sim": (f"client.core client.retry {_NODE}", True),
+    "testing": ("client pki.authority", False),
+    "chaos": (f"testing sim client {_NODE}", True),
+    "bench": (f"testing chaos client {_NODE}", True),
+    "cli": (f"bench chaos sim testing work client config pki web.auth.csrf {_NODE}", True),
+    "cli.serve": ("daemon.options tap", False),
+    "__main__": ("cli", False),
 }
-_NODE = {"raftd.node", "raftd.raft", "raftd.jobs", "raftd.storage", "raftd.wire"}
-#: For each package, and each module outside packages: the parts of raftd that it can import, and
-#: whether it can import Twisted.
-PACKAGES: dict[str, tuple[set[str], bool]] = {
-    "raftd.limits": (set(), False),
-    "raftd.common.addresses": (set(), False),
-    "raftd.errors": (set(), False),
-    "raftd.daemon.options": (set(), False),
-    "raftd.common.note": (set(), False),
-    "raftd.common.histogram": (set(), False),
-    "raftd.common.textfile": (set(), False),
-    "raftd.common.yamlfile": (set(), False),
-    "raftd.config": ({"raftd.common.yamlfile"}, False),
-    "raftd.common.passwords": (set(), False),
-    "raftd.common.exit_signals": (set(), False),
-    "raftd.common.console_width": (set(), False),
-    "raftd.pki.authority": ({"raftd.config", "raftd.pki.pem", "raftd.pki.revocations"}, False),
-    "raftd.raft": ({"raftd.raft"}, False),
-    "raftd.jobs": ({"raftd.jobs"}, False),
-    "raftd.wire": (
-        {
-            *("raftd.wire", "raftd.raft.messages", "raftd.raft.admin_results"),
-            *(
-                "raftd.schema.commands",
-                "raftd.schema.operations",
-                "raftd.schema.replies",
-                "raftd.schema.policy",
-                "raftd.schema.users",
-                "raftd.schema.levels",
-            ),
-        },
-        False,
-    ),
-    "raftd.storage": (
-        {"raftd.storage", "raftd.raft.messages", "raftd.raft.membership", "raftd.raft.ready"},
-        False,
-    ),
-    "raftd.node": (_NODE, False),
-    "raftd.sim": (
-        {
-            "raftd.sim",
-            "raftd.client.core.core",
-            "raftd.client.retry",
-            "raftd.client.core.requests",
-            *_NODE,
-        },
-        True,
-    ),
-    **dict.fromkeys(
-        ("raftd.client.deferred", "raftd.client.drivers.twisted"),
-        ({"raftd.client", "raftd.wire", "raftd.schema.operations", "raftd.schema.replies"}, True),
-    ),
-    "raftd.client": (
-        {
-            "raftd.client",
-            "raftd.wire",
-            "raftd.schema.operations",
-            "raftd.schema.replies",
-            "raftd.schema.policy",
-            "raftd.schema.commands",
-            "raftd.schema.levels",
-        },
-        False,
-    ),
-    "raftd.work": ({"raftd.work", "raftd.client"}, False),
-    "raftd.kombu": ({"raftd.client"}, False),
-    "raftd.celery": ({"raftd.client"}, False),
-    "raftd.dramatiq": ({"raftd.client"}, False),
-    "raftd.taskiq": ({"raftd.client"}, False),
-    "raftd.server": (
-        {"raftd.server", "raftd.client", "raftd.config", "raftd.common.passwords", *_NODE},
-        True,
-    ),
-    "raftd.web": (
-        {"raftd.web", "raftd.server", "raftd.config", "raftd.common.passwords", *_NODE},
-        True,
-    ),
-    "raftd.daemon.service": ({"raftd.web", "raftd.server", "raftd.config", *_NODE}, True),
-    "raftd.bench": (
-        {
-            "raftd.bench",
-            "raftd.pki.authority",
-            "raftd.common.exit_signals",
-            "raftd.common.console_width",
-            "raftd.client",
-            "raftd.config",
-            "raftd.sim",
-            *_NODE,
-        },
-        True,
-    ),
-    "raftd.cli": (
-        {
-            "raftd.cli",
-            "raftd.pki.authority",
-            "raftd.common.exit_signals",
-            "raftd.common.console_width",
-            "raftd.bench",
-            "raftd.client",
-            "raftd.work",
-            "raftd.config",
-            "raftd.common.yamlfile",
-            "raftd.common.passwords",
-            "raftd.pki.certificates",
-            "raftd.pki.pem",
-            "raftd.pki.revocations",
-            "raftd.web.auth.csrf",
-            "raftd.sim",
-            *_NODE,
-        },
-        True,
-    ),
-    "raftd.__main__": ({"raftd.cli"}, False),
-    "raftd.cli.serve": ({"raftd.daemon.options", "raftd.tap"}, False),
-    "raftd.daemon.process": (
-        {"raftd.daemon.service", "raftd.server", "raftd.storage", "raftd.config"},
-        True,
-    ),
-    "raftd.tap": (
-        {
-            "raftd.daemon.process",
-            "raftd.daemon.options",
-            "raftd.web",
-            "raftd.server",
-            "raftd.client.url_parameters",
-            "raftd.config",
-        },
-        True,
-    ),
+PACKAGES = {
+    f"raftd.{name}": ([f"raftd.{other}" for other in (name, *allowed.split())], has_twisted)
+    for name, (allowed, has_twisted) in _RULES.items()
 }
+#: Packages that take time, randomness and I/O from their callers.
 PURE = (
-    "raftd.raft",
-    "raftd.jobs",
-    "raftd.wire",
-    "raftd.common.histogram",
-    "raftd.common.note",
-    "raftd.node.gateway.batches",
-    "raftd.node.gateway.ordered_channel",
-    "raftd.node.gateway.session_channel",
-    "raftd.node.reads",
-    "raftd.node.peers.admission",
-    "raftd.node.admin",
-    "raftd.node.snapshots.disk_space",
-    "raftd.node.snapshots.backups",
-    "raftd.node.monitoring.job_events",
-    "raftd.node.monitoring.series",
-    "raftd.node.monitoring.peer_status",
-    "raftd.node.monitoring.catch_up",
-    "raftd.node.peers.positions",
-    "raftd.node.peers.dialling",
-    "raftd.node.auto_membership",
+    *("raftd.raft", "raftd.jobs", "raftd.schema", "raftd.wire", "raftd.node"),
+    *("raftd.common.histogram", "raftd.common.note"),
 )
 IMPURE_MODULES = {
     "os",
@@ -239,18 +115,19 @@ def test_modules_import_only_allowed_packages(module):
     allowed, can_import_twisted = PACKAGES[package]
     for imported in find_imports(MODULES[module]):
         if is_in(imported, "raftd"):
-            assert imported in COMMON or any(is_in(imported, other) for other in allowed), (
-                f"{module} imports {imported}"
-            )
+            assert imported == "raftd" or any(
+                is_in(imported, other) for other in (*COMMON, *allowed)
+            ), f"{module} imports {imported}"
         if is_in(imported, "twisted") or is_in(imported, "zope"):
             assert can_import_twisted, f"{module} imports {imported}"
         assert imported not in ("twisted.internet", "twisted.internet.reactor") or package in (
             "raftd.server",
             "raftd.web",
-            "raftd.daemon.service",
-            "raftd.daemon.process",
+            "raftd.daemon",
             "raftd.cli",
             "raftd.bench",
+            "raftd.chaos",
+            "raftd.pki.certificates",
             "raftd.client.drivers.twisted",
         ), f"{module} imports a reactor"
         assert imported.split(".")[0] != "pickle"
@@ -315,6 +192,7 @@ MAY_COMPARE_TEXTS = {
     "raftd.sim.clients.line",
     "raftd.sim.seed",
     "raftd.sim.plan",
+    "raftd.sim.auto_membership.plan",
 }
 _WORDS = re.compile(r"[A-Za-z]{2,} [A-Za-z]{2,}")
 
@@ -362,7 +240,7 @@ def test_each_rule_has_a_test(number):
 
 
 @pytest.mark.parametrize(
-    "name", [*(f"R{number}" for number in range(1, 37)), *(f"I{number}" for number in range(1, 25))]
+    "name", [*(f"R{number}" for number in range(1, 37)), *(f"I{number}" for number in range(1, 42))]
 )
 def test_each_rule_and_invariant_is_documented(name):
     assert f"\n- **{name}**: " in (ROOT / "docs" / "rules.md").read_text()

@@ -47,7 +47,13 @@ if TYPE_CHECKING:
     from raftd.wire.schedule_document import ScheduleDocument
 
 #: The modules that provide the public names, except the asyncio and Twisted clients.
-_SOURCES = ("client.errors", "client.retry", "client.results", "client.blocking", "wire.policy")
+_SOURCES = (
+    "client.errors",
+    "client.retry",
+    "client.results",
+    "client.blocking",
+    "wire.policy_document",
+)
 __all__ = [
     "Action",
     "AsyncClient",

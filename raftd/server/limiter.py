@@ -1,8 +1,8 @@
 """Process-wide limits on the number of clients and on their share of each reactor iteration.
 
-`connection.py` limits individual connections. All clients share CLIENT_BUDGET_MS per iteration. When
-that budget is exhausted, connections are queued for later iterations. Between iterations, the node
-handles ticks and peer messages, so that client load cannot depose a leader.
+`connection.py` limits individual connections. All clients share CLIENT_BUDGET_MS per iteration.
+When that budget is exhausted, connections are queued for later iterations. Between iterations, the
+node handles ticks and peer messages, so that client load cannot depose a leader.
 """
 
 from __future__ import annotations

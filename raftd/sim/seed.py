@@ -1,7 +1,8 @@
 """Run one seed: a simulated cluster with production code, faults and clients.
 
 For twenty simulated seconds, the seed's plan injects faults and sends requests, and invariants are
-checked after every step. The faults then stop, and the cluster must recover (`checks/convergence.py`).
+checked after every step. The faults then stop, and the cluster must recover
+(`checks/convergence.py`).
 """
 
 from __future__ import annotations

@@ -28,7 +28,7 @@ from raftd.storage.snapshots import Meta
 from raftd.storage.vote import Identity
 
 EXAMPLES = Path(__file__).parent / "recorded/structs.json"
-_PACKAGES = ("raftd.jobs", "raftd.raft", "raftd.wire", "raftd.storage")
+_PACKAGES = ("raftd.jobs", "raftd.schema", "raftd.raft", "raftd.wire", "raftd.storage")
 
 #: Written to snapshots as tuples of their fields (`raftd/jobs/snapshot/read.py`).
 TUPLES: tuple[type[Any], ...] = (Job, PolicyRecord, Schedule, FinishedJob, KeyUse)

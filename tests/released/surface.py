@@ -40,12 +40,14 @@ _INTERNAL = {"core", "core_type"}
 Known = Iterable[str]
 
 
-def _module(name: str, released: str) -> Any:
-    """Import a module that has another name in the released versions."""
+def _module(name: str, *released: str) -> Any:
+    """Import a module that has other names in the released versions."""
     try:
         return import_module(name)
     except ModuleNotFoundError:
-        return import_module(released)
+        if not released:
+            raise
+        return _module(*released)
 
 
 def collect(known: Mapping[str, Known]) -> dict[str, list[str]]:
@@ -284,7 +286,7 @@ def http(known: Known) -> Iterator[str]:
 
 
 def _specification() -> dict[str, Any]:
-    v1 = _module("raftd.web.v1", "raftd.server.http.v1")
+    v1 = _module("raftd.web.v1.router", "raftd.web.v1", "raftd.server.http.v1")
     with mock.patch.object(v1, "specification", wraps=v1.specification) as make:
         v1.v1(*(mock.MagicMock() for _ in inspect.signature(v1.v1).parameters))
         document: dict[str, Any] = json.loads(v1.specification(make.call_args.args[0]))
@@ -333,7 +335,7 @@ def _reply_fields(schema: dict[str, Any], schemas: Any, path: str = "") -> Itera
 
 
 def problems() -> Iterator[str]:
-    found = _module("raftd.web.problems", "raftd.server.http.problems")
+    found = _module("raftd.web.http.problems", "raftd.web.problems", "raftd.server.http.problems")
     yield from (f"{kind.status} {found.PATH}#{name}" for name, kind in found.PROBLEMS.items())
 
 
@@ -400,11 +402,11 @@ def metrics() -> Iterator[str]:
 
 def statistics() -> Iterator[str]:
     """Yield the keys of `stats`, `stats-job` and `stats-tube` of the line protocol."""
-    from raftd.jobs import commands as c
     from raftd.jobs.machine import StateMachine
     from raftd.jobs.queries import stats_job, stats_tube
     from raftd.server.stats import Counters, stats
 
+    c = _module("raftd.schema.commands", "raftd.jobs.commands")
     machine = StateMachine()
     batch = c.Batch(1, 1, 1, [c.Put(1, 0, 0, 1_000, b"")])
     for index, payload in enumerate((c.OpenGateway(1, 1), batch), 1):
@@ -424,7 +426,7 @@ def events() -> Iterator[str]:
 
     from raftd.jobs import model
 
-    stream = _module("raftd.web.stream", "raftd.server.http.stream")
+    stream = _module("raftd.web.events", "raftd.web.stream", "raftd.server.http.stream")
     query = getattr(stream, "EventQuery" if hasattr(stream, "EventQuery") else "_Wanted")
     (kinds,) = get_args(get_type_hints(query)["kind"])
     yield from (f"event {kind}" for kind in (*get_args(kinds), "gap"))
@@ -454,7 +456,7 @@ def exit_statuses() -> Iterator[str]:
     from raftd.cli.main import main
     from raftd.tap import Options
 
-    service = _module("raftd.service", "raftd.server.service")
+    service = _module("raftd.daemon.service", "raftd.service", "raftd.server.service")
 
     yield f"twistd raftd: {service._EXIT_FATAL} after an error of the disk"
     with socket.socket() as bound:

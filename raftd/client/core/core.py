@@ -1,6 +1,6 @@
 """I/O-free logic shared by all clients: a session with its reserved jobs and subscriptions.
 
-A driver (`client/drivers/thread.py`, `client/drivers/asyncio.py`, `client/drivers/twisted.py`) does the I/O:
+A driver (`client/drivers`) does the I/O:
 
 | method | the driver |
 |---|---|

@@ -5,5 +5,6 @@ slots for an id until a member admits it, or until it can bootstrap a new cluste
 members' side of that exchange, and `scale_down` removes members whose machines no longer exist.
 
 This package performs no I/O. Its objects are polled periodically, and reach other slots and DNS
-through `requests.SlotNetwork`. `raftd/server/slots` and the simulator implement that interface.
+through `requests.SlotNetwork`. `raftd/server/membership` and the simulator implement that
+interface.
 """

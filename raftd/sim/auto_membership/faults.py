@@ -131,7 +131,7 @@ class SlotFaults:
         world.dns_faults = dict.fromkeys(slots, (other_names, own_name))
         self._later(ms, world.dns_faults.clear)
         if fault.choice % 2:
-            self._empty_volume(fault._replace(machine=world.machines[1], duration_ms=10))
+            self._empty_volume(_Fault(world.machines[1], 10, fault.choice))
         return True
 
     # -- volumes ------------------------------------------------------------------------------

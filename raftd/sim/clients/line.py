@@ -1,7 +1,7 @@
 """Simulated line protocol clients that use the production gateway.
 
-They send pipelined requests, disconnect at any time, and reconnect to other nodes. `sim/checks/history.py`
-checks their requests and replies.
+They send pipelined requests, disconnect at any time, and reconnect to other nodes.
+`sim/checks/history.py` checks their requests and replies.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Simulated session clients, built on the Python client core.
 
-`sim/checks/history.py` checks the requests and replies on the wire. A client that loses its connection, or
-whose node stops, connects to another node and resumes its session.
+`sim/checks/history.py` checks the requests and replies on the wire. A client that loses its
+connection, or whose node stops, connects to another node and resumes its session.
 """
 
 from __future__ import annotations

@@ -24,12 +24,12 @@ __all__ = [
     "WITH_SLOTS",
     "access",
     "applied",
+    "auto_membership",
     "clients",
     "jobs",
     "node",
     "policies",
     "raft",
-    "auto_membership",
     "snapshots",
     "storage",
 ]

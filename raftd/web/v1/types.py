@@ -22,8 +22,8 @@ from raftd.wire.schedule_document import Base64, ScheduleName
 
 MAX_U32 = 0xFFFF_FFFF
 
-#: An event id: the log index and the event's number within that entry, or "". `web/events.py` validates
-#: it.
+#: An event id: the log index and the event's number within that entry, or "". `web/events.py`
+#: validates it.
 EventId = Annotated[str, Meta(extra_json_schema={"pattern": r"^([0-9]{1,18}\.[0-9]{1,9})?$(?!\n)"})]
 JobId = Annotated[int, Meta(ge=1, le=(1 << 63) - 1)]
 NonNegative = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
