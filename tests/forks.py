@@ -199,7 +199,7 @@ if __name__ == "__main__":
     from twisted.plugin import getPlugins
     from twisted.scripts import twistd
 
-    import raftd.cli.status
+    import raftd.cli.cluster.status
     import raftd.client.blocking
     import raftd.common.console_width
     import raftd.daemon.process
@@ -207,7 +207,7 @@ if __name__ == "__main__":
     import raftd.server.runtime.log_format
     import raftd.server.tls
     import raftd.tap  # noqa: F401
-    from raftd.cli import encryption
+    from raftd.cli.backups import encryption
     from raftd.cli.main import main
     from raftd.common import passwords
     from raftd.daemon import service

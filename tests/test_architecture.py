@@ -38,7 +38,7 @@ _RULES: dict[str, tuple[str, bool]] = {
     "chaos": (f"testing sim client {_NODE}", True),
     "bench": (f"testing chaos client {_NODE}", True),
     "cli": (f"bench chaos sim testing work client config pki web.auth.csrf {_NODE}", True),
-    "cli.serve": ("daemon.options tap", False),
+    "cli.cluster.serve": ("daemon.options tap", False),
     "__main__": ("cli", False),
 }
 PACKAGES = {

@@ -55,7 +55,7 @@ USED = [
             *("_new_queue", "_purge", "_queue_bind", "_restore", "_size"),
         ),
     ),
-    ("raftd.cli.sim", "concurrent.futures:ProcessPoolExecutor", ("_processes",)),
+    ("raftd.cli.testing.sim_runner", "concurrent.futures:ProcessPoolExecutor", ("_processes",)),
 ]
 #: Modules whose framework is not installed.
 MISSING = {

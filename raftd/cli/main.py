@@ -11,24 +11,24 @@ from copy import copy
 import click
 
 import raftd
-from raftd.cli.access import grant, init, revoke, token, user
-from raftd.cli.audit import audit
-from raftd.cli.backup import backup, recover, restore
-from raftd.cli.bench import bench
-from raftd.cli.errors import handle_errors
-from raftd.cli.faults import chaos, demo, sim
-from raftd.cli.files import job, log
-from raftd.cli.jobs import COMMANDS as JOB_COMMANDS
-from raftd.cli.line_console import line_console
-from raftd.cli.member import leader, member
-from raftd.cli.platforms import disable_unavailable_commands
-from raftd.cli.put import put
-from raftd.cli.schedule import schedule
-from raftd.cli.serve import serve
-from raftd.cli.status import status
-from raftd.cli.tls import tls
-from raftd.cli.tube import tube
-from raftd.cli.work import work
+from raftd.cli.backups.backup import backup, recover, restore
+from raftd.cli.cluster.member import leader, member
+from raftd.cli.cluster.serve import serve
+from raftd.cli.cluster.status import status
+from raftd.cli.offline.log import job, log
+from raftd.cli.queue.console import line_console
+from raftd.cli.queue.put import put
+from raftd.cli.queue.reserve import COMMANDS as JOB_COMMANDS
+from raftd.cli.queue.schedule import schedule
+from raftd.cli.queue.tube import tube
+from raftd.cli.queue.work import work
+from raftd.cli.security.audit import audit
+from raftd.cli.security.tls import tls
+from raftd.cli.security.user import grant, init, revoke, token, user
+from raftd.cli.support.errors import handle_errors
+from raftd.cli.support.platforms import disable_unavailable_commands
+from raftd.cli.testing.bench import bench
+from raftd.cli.testing.sim import chaos, demo, sim
 from raftd.common import exit_signals
 
 

@@ -19,7 +19,7 @@ from rich.console import Console
 from raftd.bench.load import Result, Spec, run
 from raftd.bench.processes import cpu_time_s
 from raftd.bench.rounds import Round, ServerResults
-from raftd.cli.demo import Demo
+from raftd.cli.testing.demo_runner import Demo
 from raftd.client.admin_connection import NoReply
 from raftd.errors import LoadError
 from raftd.testing.node_stats import fetch_stats

@@ -16,7 +16,7 @@ from raftd.bench.rounds import Row
 from raftd.bench.servers import COMPARISON_SERVERS
 from raftd.bench.servers.base import NotInstalled
 from raftd.bench.servers.raftd import RaftdServer
-from raftd.cli.bench import bench
+from raftd.cli.testing.bench import bench
 from raftd.errors import LocalError
 from raftd.testing.local_cluster import free_ports, wait_for
 from tests.bench.test_protocols import receive_until

@@ -8,9 +8,9 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from raftd.cli.cluster import cluster_options
-from raftd.cli.errors import handle_errors
 from raftd.cli.main import main
+from raftd.cli.support.cluster_options import cluster_options
+from raftd.cli.support.errors import handle_errors
 from raftd.client.tls import TlsFiles
 
 CONFIG = """

@@ -5,8 +5,8 @@ from __future__ import annotations
 import click
 import pytest
 
-from raftd.cli.errors import handle_errors
 from raftd.cli.main import main
+from raftd.cli.support.errors import handle_errors
 from raftd.client.admin_connection import NotAuthorized, Unreachable
 from raftd.errors import CommandRefused, LocalError, NoReply
 

@@ -15,9 +15,9 @@ from pathlib import Path
 
 import pytest
 
-from raftd.cli.cluster import Cluster
-from raftd.cli.line_client import LineClient, ReplyParser
-from raftd.cli.line_console import find_line_listeners, format_help, readable
+from raftd.cli.queue.console import find_line_listeners, format_help, readable
+from raftd.cli.queue.console_connection import LineClient, ReplyParser
+from raftd.cli.support.cluster_options import Cluster
 from raftd.client import Client
 from raftd.testing.local_cluster import LocalCluster, free_ports, wait_for
 from raftd.wire import line

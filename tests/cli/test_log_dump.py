@@ -6,7 +6,7 @@ from typing import get_args
 
 import pytest
 
-from raftd.cli import log
+from raftd.cli.offline import log_dump
 from raftd.raft.messages import Entry, EntryKind
 from raftd.schema import commands as c
 from raftd.schema import operations as o
@@ -29,11 +29,11 @@ COMMANDS = [
 
 @pytest.mark.parametrize("command", COMMANDS, ids=lambda command: type(command).__name__)
 def test_log_dump_redacts_tokens_and_hashes(command):
-    assert SECRET.decode() not in log.describe(command)
-    assert "[redacted]" in log.describe(command)
+    assert SECRET.decode() not in log_dump.describe(command)
+    assert "[redacted]" in log_dump.describe(command)
     data = c.encode_payload(c.Batch(1, 1, 1, [command]))
-    fields = log.as_fields(
-        log.DumpedEntry("segment", Entry(1, 1, 1, EntryKind.BATCH, data), False, [])
+    fields = log_dump.as_fields(
+        log_dump.DumpedEntry("segment", Entry(1, 1, 1, EntryKind.BATCH, data), False, [])
     )
     assert SECRET.decode() not in str(fields)
     (fields_of_command,) = fields["data"]["commands"]
@@ -41,12 +41,12 @@ def test_log_dump_redacts_tokens_and_hashes(command):
 
 
 def test_log_dump_shows_reservation_tokens_and_token_names():
-    assert "token=7" in log.describe(c.Delete(1, 4711, 7))
-    assert "token='ci'" in log.describe(c.ChangeAccess(1, [AddToken("eve", "ci", SECRET)]))
+    assert "token=7" in log_dump.describe(c.Delete(1, 4711, 7))
+    assert "token='ci'" in log_dump.describe(c.ChangeAccess(1, [AddToken("eve", "ci", SECRET)]))
 
 
 def test_log_dump_replaces_control_characters():
-    assert log.describe(c.Use(1, "\x1b[31mred")).isprintable()
+    assert log_dump.describe(c.Use(1, "\x1b[31mred")).isprintable()
 
 
 def request(what: Operation, id: int = 3) -> c.SessionRequest:
@@ -81,11 +81,11 @@ def request(what: Operation, id: int = 3) -> c.SessionRequest:
 def test_log_dump_selects_commands_by_job_and_tube(command, jobs, tubes):
     data = c.encode_payload(c.Batch(1, 1, 1, [command]))
     entry = Entry(1, 1, 1, EntryKind.BATCH, data)
-    found = log._UsedTubes().find_tubes(entry)
+    found = log_dump._UsedTubes().find_tubes(entry)
     assert found == [tubes]
-    assert [id for id in range(10) if log.Filter(job=id).matches(entry, found)] == jobs
+    assert [id for id in range(10) if log_dump.Filter(job=id).matches(entry, found)] == jobs
     names = ["default", "mail", "news", "dead"]
-    assert {name for name in names if log.Filter(tube=name).matches(entry, found)} == tubes
+    assert {name for name in names if log_dump.Filter(tube=name).matches(entry, found)} == tubes
 
 
 NAMES_BY_TAG = {
@@ -103,5 +103,5 @@ NAMES_BY_TAG = {
 
 @pytest.mark.parametrize("union", NAMES_BY_TAG, ids=["commands", "operations", "changes"])
 def test_command_names_are_stable(union):
-    names = {kind.__struct_config__.tag: log.command_name(kind) for kind in get_args(union)}
+    names = {kind.__struct_config__.tag: log_dump.command_name(kind) for kind in get_args(union)}
     assert names.items() >= set(enumerate(NAMES_BY_TAG[union].split(), 1))

@@ -8,9 +8,9 @@ from types import SimpleNamespace
 import pytest
 from click.testing import CliRunner
 
-from raftd.cli import member
-from raftd.cli.cluster import Cluster
+from raftd.cli.cluster import member
 from raftd.cli.main import main
+from raftd.cli.support.cluster_options import Cluster
 from raftd.client.admin_connection import NotAuthorized
 from raftd.raft.messages import Configuration
 from raftd.wire.client import Done, Members

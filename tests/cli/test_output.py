@@ -8,8 +8,10 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from raftd.cli import access, jobs, member
-from raftd.cli.output import json_rows, print_rows
+from raftd.cli.cluster import member
+from raftd.cli.queue import reserve
+from raftd.cli.security import user
+from raftd.cli.support.output import json_rows, print_rows
 from raftd.client import Stats
 from raftd.raft.messages import Configuration, MemberAddress
 from raftd.schema.users import Grant, Quota, Right
@@ -54,7 +56,7 @@ def get_field_names(struct):
 def test_user_fields_have_the_names_of_the_http_api():
     grant = Grant(Right.PUT, "mail", is_denied=True)
     token = TokenInfo("ci", 1500, None)
-    fields = access._user_fields(UserInfo("eve", False, [grant], [token], Quota()))
+    fields = user._user_fields(UserInfo("eve", False, [grant], [token], Quota()))
     assert get_field_names(types.UserView) <= fields.keys()
     assert fields["grants"] == [
         {"right": "put", "tubes": "mail", "is_denied": True, "denied": True}
@@ -78,9 +80,9 @@ def test_member_states_have_the_names_of_the_http_api():
 
 
 def test_tube_and_job_fields_have_the_names_of_the_http_api(capsys):
-    fields = jobs._tube_fields(Stats("mail", *range(11)))
+    fields = reserve._tube_fields(Stats("mail", *range(11)))
     assert (fields["name"], fields["pause_left_s"]) == ("mail", fields["pause_left"])
-    jobs._print_job({"ttr": 60.0, "age": 1.5, "body": b"text"})
+    reserve._print_job({"ttr": 60.0, "age": 1.5, "body": b"text"})
     assert json.loads(capsys.readouterr().out) == {
         "ttr": 60.0,
         "ttr_s": 60.0,

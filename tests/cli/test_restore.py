@@ -8,9 +8,9 @@ import time
 import pytest
 from click.testing import CliRunner
 
-from raftd.cli.archive import restore
+from raftd.cli.backups.backup_file import restore
 from raftd.cli.main import main
-from raftd.cli.recover import create_new_cluster
+from raftd.cli.offline.recover_directory import create_new_cluster
 from raftd.common.passwords import hash_token
 from raftd.errors import CommandRefused, RaftdError
 from raftd.jobs.machine import StateMachine
@@ -92,7 +92,7 @@ def test_recover_lists_valid_tokens_of_a_new_cluster(directory, monkeypatch):
     restore_backup(directory)
     notes: list[str] = []
     monkeypatch.setattr(
-        "raftd.cli.recover.back_up_directory",
+        "raftd.cli.offline.recover_directory.back_up_directory",
         lambda source, path, note: shutil.copy(directory / "backup", path),
     )
     create_new_cluster(

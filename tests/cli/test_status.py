@@ -8,7 +8,7 @@ import msgspec
 import pytest
 from rich.console import Console
 
-from raftd.cli import status
+from raftd.cli.cluster import status
 from raftd.errors import NoReply
 from raftd.raft.admin_results import Outcome
 from raftd.wire.client import Failed, SnapshotFailures

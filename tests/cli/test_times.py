@@ -9,11 +9,11 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from raftd.cli.cluster import Cluster
-from raftd.cli.log import format_time as format_log_time
 from raftd.cli.main import main
-from raftd.cli.schedule import add
-from raftd.cli.times import format_time, parse_time
+from raftd.cli.offline.log_dump import format_time as format_log_time
+from raftd.cli.queue.schedule import add
+from raftd.cli.support.cluster_options import Cluster
+from raftd.cli.support.times import format_time, parse_time
 from raftd.common import exit_signals
 
 

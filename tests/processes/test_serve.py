@@ -15,7 +15,7 @@ import pytest
 import yaml
 
 from raftd import config
-from raftd.cli.cluster import find_listeners
+from raftd.cli.support.cluster_options import find_listeners
 from raftd.errors import ConfigError
 from raftd.server.health import MAX_PROBES
 from raftd.testing.local_cluster import free_ports, wait_for

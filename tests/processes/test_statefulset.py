@@ -13,7 +13,7 @@ from threading import Event
 
 import pytest
 
-from raftd.cli.cluster import Cluster
+from raftd.cli.support.cluster_options import Cluster
 from raftd.client.blocking import Client
 from raftd.common.addresses import SLOTS
 from raftd.limits import PEER_TCP_TIMEOUT_MS

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from click.testing import CliRunner
 
-from raftd.cli.cluster import Cluster, check_reply
 from raftd.cli.main import main
+from raftd.cli.support.cluster_options import Cluster, check_reply
 from raftd.common import exit_signals
 from raftd.common.passwords import hash_token
 from raftd.schema import replies as r

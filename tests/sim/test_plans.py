@@ -11,7 +11,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from raftd.cli.sim import load_plan
+from raftd.cli.testing.sim_runner import load_plan
 from raftd.errors import CommandRefused
 from raftd.sim import mutants
 from raftd.sim.seed import SeedRun

@@ -14,7 +14,7 @@ from random import Random
 
 import pytest
 
-from raftd.cli.sim import find_detecting_seed, run_seed
+from raftd.cli.testing.sim_runner import find_detecting_seed, run_seed
 from raftd.errors import CorruptionError
 from raftd.sim import mutants
 from raftd.sim.minimise import minimise

@@ -10,9 +10,14 @@ from typing import Any
 
 import click
 
-from raftd.cli.cluster import Cluster, admin_options, check_node_is_stopped, check_reply
-from raftd.cli.output import build_table, create_console, json_object, print_json
-from raftd.cli.values import ID, Callback, Decorator, Number
+from raftd.cli.support.cluster_options import (
+    Cluster,
+    admin_options,
+    check_node_is_stopped,
+    check_reply,
+)
+from raftd.cli.support.output import build_table, create_console, json_object, print_json
+from raftd.cli.support.values import ID, Callback, Decorator, Number
 from raftd.client.admin_connection import NoReply
 from raftd.common.addresses import SLOTS, format_address
 from raftd.errors import CommandRefused, RaftdError

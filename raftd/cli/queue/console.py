@@ -9,10 +9,10 @@ from typing import BinaryIO
 
 import click
 
-from raftd.cli.cluster import Cluster, cluster_options, find_listeners
-from raftd.cli.line_client import LineClient, NotConnected
-from raftd.cli.output import printable_text
-from raftd.cli.values import parse_endpoint
+from raftd.cli.queue.console_connection import LineClient, NotConnected
+from raftd.cli.support.cluster_options import Cluster, cluster_options, find_listeners
+from raftd.cli.support.output import printable_text
+from raftd.cli.support.values import parse_endpoint
 from raftd.client.admin_connection import printable
 from raftd.client.tls import TlsFiles
 from raftd.client.url import HostPort

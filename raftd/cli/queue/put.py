@@ -11,11 +11,11 @@ from typing import IO, TYPE_CHECKING, Any, BinaryIO, Literal, cast
 
 import click
 
-from raftd.cli.cluster import Cluster, cluster_options
-from raftd.cli.errors import warn
-from raftd.cli.output import progress_bar
-from raftd.cli.times import parse_time
-from raftd.cli.values import INPUT, PRIORITY, SECONDS, describe_input, read_input
+from raftd.cli.support.cluster_options import Cluster, cluster_options
+from raftd.cli.support.errors import warn
+from raftd.cli.support.output import progress_bar
+from raftd.cli.support.times import parse_time
+from raftd.cli.support.values import INPUT, PRIORITY, SECONDS, describe_input, read_input
 from raftd.client.errors import OutcomeUnknown, TooLarge
 from raftd.common.textfile import find_encoding_problem, read_raw_lines
 from raftd.errors import CommandRefused, RaftdError

@@ -8,8 +8,8 @@ from typing import Any
 
 import click
 
-from raftd.cli.output import create_console
-from raftd.cli.values import Number, is_specified
+from raftd.cli.support.output import create_console
+from raftd.cli.support.values import Number, is_specified
 
 _WORK_HELP = (
     "Operations to measure. put: only puts; cycle: put, reserve and delete; handoff: like cycle, "

@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from raftd.cli.cluster import Cluster, cluster_options
-from raftd.cli.errors import handle_errors
-from raftd.cli.values import SECONDS, Number, is_specified
+from raftd.cli.support.cluster_options import Cluster, cluster_options
+from raftd.cli.support.errors import handle_errors
+from raftd.cli.support.values import SECONDS, Number, is_specified
 from raftd.client.errors import Refused
 from raftd.errors import CommandRefused, describe_linux_requirement
 

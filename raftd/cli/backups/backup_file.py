@@ -16,12 +16,12 @@ from random import SystemRandom
 
 import msgspec
 
-from raftd.cli.backup_space import BackupSpace
-from raftd.cli.cluster import Cluster, check_node_is_stopped
-from raftd.cli.directory import list_nodes
-from raftd.cli.encryption import EncryptedFiles, encrypt, is_encrypted
-from raftd.cli.output import Progress
-from raftd.cli.values import check_does_not_exist, write_secret
+from raftd.cli.backups.disk_space import BackupSpace
+from raftd.cli.backups.encryption import EncryptedFiles, encrypt, is_encrypted
+from raftd.cli.support.cluster_options import Cluster, check_node_is_stopped
+from raftd.cli.support.directory_options import list_nodes
+from raftd.cli.support.output import Progress
+from raftd.cli.support.values import check_does_not_exist, write_secret
 from raftd.common.passwords import hash_token, new_token
 from raftd.errors import CommandRefused, CorruptionError, TooOld
 from raftd.jobs.auth.users import Token

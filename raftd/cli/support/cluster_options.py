@@ -11,7 +11,7 @@ from urllib.parse import urlencode
 
 import click
 
-from raftd.cli.values import Callback, Decorator, Number, parse_endpoint
+from raftd.cli.support.values import Callback, Decorator, Number, parse_endpoint
 from raftd.client.admin_connection import Connection, connect_to_any
 from raftd.client.credentials import CredentialFiles, parse_credentials
 from raftd.client.tls import parse_tls_files

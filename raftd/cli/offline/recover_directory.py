@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 
 import msgspec
 
-from raftd.cli.archive import (
+from raftd.cli.backups.backup_file import (
     back_up_directory,
     check_directory,
     find_configuration,

@@ -6,8 +6,8 @@ import click
 from rich.console import Group, RenderableType
 from rich.text import Text
 
-from raftd.cli.errors import print_error
-from raftd.cli.output import build_table, create_console, format_size
+from raftd.cli.support.errors import print_error
+from raftd.cli.support.output import build_table, create_console, format_size
 from raftd.common.console_width import ensure_width
 from raftd.errors import CorruptionError
 from raftd.storage.filesystem import FileSystem

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from raftd.cli.log import decode_commands, describe, find_jobs, format_time
+from raftd.cli.offline.log_dump import decode_commands, describe, find_jobs, format_time
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import NO_NODE, Job, JobEventKind, SessionKey, State
 from raftd.jobs.snapshot.read import Loader

@@ -9,8 +9,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
-from raftd.cli.cluster import Cluster
-from raftd.cli.retention import list_backups
+from raftd.cli.backups.rotation import list_backups
+from raftd.cli.support.cluster_options import Cluster
 from raftd.config import load
 from raftd.errors import CommandRefused
 from raftd.limits import LIMITS

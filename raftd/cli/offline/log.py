@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING
 
 import click
 
-from raftd.cli.directory import data_directory
-from raftd.cli.output import JsonFormat, json_rows, print_rows
+from raftd.cli.support.directory_options import data_directory
+from raftd.cli.support.output import JsonFormat, json_rows, print_rows
 from raftd.errors import CommandRefused
 
 if TYPE_CHECKING:
@@ -35,7 +35,7 @@ def log_list(directory: str) -> None:
 
     Exit with status 1 if a file is damaged or missing.
     """
-    from raftd.cli.verify import show
+    from raftd.cli.offline.log_verify import show
 
     raise SystemExit(0 if show(_open_file_system(), directory) else 1)
 
@@ -47,7 +47,7 @@ def log_verify(directory: str) -> None:
 
     Exit with status 1 if a file is damaged or missing.
     """
-    from raftd.cli.verify import verify
+    from raftd.cli.offline.log_verify import verify
 
     raise SystemExit(0 if verify(_open_file_system(), directory) else 1)
 
@@ -82,7 +82,7 @@ def log_dump(
     The newest entries may not be committed: a node's log does not record which entries are
     committed.
     """
-    from raftd.cli import log as log_reader
+    from raftd.cli.offline import log_dump as log_reader
 
     if kind is not None and kind not in log_reader.KINDS:
         raise click.BadParameter(
@@ -110,7 +110,7 @@ def job(id: int, directory: str, form: JsonFormat | None) -> None:
 
     Exit with status 1 if the log has no events for the job.
     """
-    from raftd.cli.history import as_fields, history
+    from raftd.cli.offline.job_history import as_fields, history
 
     events, coverage = history(_open_file_system(), directory, id)
     if not events:

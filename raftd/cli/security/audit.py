@@ -5,9 +5,9 @@ from __future__ import annotations
 import click
 import msgspec
 
-from raftd.cli.access import UNITS_S
-from raftd.cli.cluster import Cluster, admin_options
-from raftd.cli.output import (
+from raftd.cli.security.user import UNITS_S
+from raftd.cli.support.cluster_options import Cluster, admin_options
+from raftd.cli.support.output import (
     JsonFormat,
     build_table,
     json_rows,

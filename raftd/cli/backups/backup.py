@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING
 
 import click
 
-from raftd.cli.cluster import Cluster, admin_options
-from raftd.cli.directory import directory_options, find_directory
-from raftd.cli.errors import warn
-from raftd.cli.output import progress_bar
-from raftd.cli.values import find_secret, is_specified, read_secret_file
+from raftd.cli.support.cluster_options import Cluster, admin_options
+from raftd.cli.support.directory_options import directory_options, find_directory
+from raftd.cli.support.errors import warn
+from raftd.cli.support.output import progress_bar
+from raftd.cli.support.values import find_secret, is_specified, read_secret_file
 from raftd.common.addresses import format_address
 from raftd.common.textfile import TextFileError
 from raftd.errors import CommandRefused
@@ -37,7 +37,7 @@ def _read_passphrase(path: str | None, backup: str | None = None) -> bytes | Non
     Earlier versions used the raw bytes of the first line, including any byte-order mark. For
     existing backups, such passphrases remain valid. Binary files are also accepted.
     """
-    from raftd.cli.encryption import is_correct_passphrase
+    from raftd.cli.backups.encryption import is_correct_passphrase
 
     if path is None:
         return None
@@ -88,8 +88,8 @@ def backup(
     With --directory, back up a stopped node's data directory instead. Use this if the cluster has
     lost its majority.
     """
-    from raftd.cli import archive
-    from raftd.cli.retention import add_backup
+    from raftd.cli.backups import backup_file
+    from raftd.cli.backups.rotation import add_backup
 
     if offline is not None and (is_specified("url") or is_specified("config")):
         raise click.UsageError("--directory cannot be combined with --url or --config")
@@ -99,9 +99,9 @@ def backup(
     def write(file: str) -> Meta:
         passphrase = _read_passphrase(passphrase_file)
         if offline is not None:
-            return archive.back_up_directory(offline.rstrip("/"), file, warn, passphrase)
+            return backup_file.back_up_directory(offline.rstrip("/"), file, warn, passphrase)
         with progress_bar("copying", in_bytes=True) as progress:
-            return archive.back_up(cluster, file, keep is not None, progress, warn, passphrase)
+            return backup_file.back_up(cluster, file, keep is not None, progress, warn, passphrase)
 
     path, meta = (path, write(path)) if keep is None else add_backup(path, keep, write)
     click.echo(
@@ -137,7 +137,7 @@ def restore(
     that were valid at the time of the backup, even if they have been revoked since. The command
     lists these tokens.
     """
-    from raftd.cli import archive
+    from raftd.cli.backups import backup_file
     from raftd.config import choose_node, load
 
     loaded = load(config, data)
@@ -147,7 +147,7 @@ def restore(
     passphrase = _read_passphrase(passphrase_file, file)
     warnings: list[str] = []
     with progress_bar("reading", in_bytes=True) as progress:
-        meta = archive.restore(
+        meta = backup_file.restore(
             file,
             target,
             id,
@@ -187,7 +187,7 @@ def recover(
     directory, and keeps the old directory next to the new one. Use it if too few nodes remain to
     form a majority. Jobs stored only on other nodes are lost.
     """
-    from raftd.cli import recover as recovery
+    from raftd.cli.offline import recover_directory as recovery
 
     if accept_tail and new_cluster:
         raise click.UsageError("--new-cluster and --accept-tail cannot be combined")
@@ -199,8 +199,8 @@ def recover(
 
 
 def _create_new_cluster(config: str | None, node: str | None, data: str | None) -> None:
-    from raftd.cli import recover as recovery
-    from raftd.cli.archive import check_directory, find_configuration
+    from raftd.cli.backups.backup_file import check_directory, find_configuration
+    from raftd.cli.offline import recover_directory as recovery
     from raftd.config import load
     from raftd.storage.filesystem import RealFileSystem
     from raftd.storage.inspect import read_log

@@ -8,7 +8,7 @@ from typing import Any
 
 import click
 
-from raftd.cli.values import Callback
+from raftd.cli.support.values import Callback
 from raftd.errors import ConfigError
 
 

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import msgspec
 from msgspec.structs import asdict
 
-from raftd.cli.output import with_aliases
+from raftd.cli.support.output import with_aliases
 from raftd.client.admin_connection import printable
 from raftd.errors import CorruptionError
 from raftd.raft.membership import decode

@@ -11,9 +11,9 @@ from contextlib import contextmanager
 import click
 from msgspec.structs import asdict, replace
 
-from raftd.cli.cluster import Cluster, admin_options, check_reply
-from raftd.cli.errors import warn
-from raftd.cli.output import (
+from raftd.cli.support.cluster_options import Cluster, admin_options, check_reply
+from raftd.cli.support.errors import warn
+from raftd.cli.support.output import (
     JsonFormat,
     build_table,
     json_rows,
@@ -21,7 +21,7 @@ from raftd.cli.output import (
     print_table,
     with_aliases,
 )
-from raftd.cli.values import Callback, check_does_not_exist, read_secret, write_secret
+from raftd.cli.support.values import Callback, check_does_not_exist, read_secret, write_secret
 from raftd.client.admin_connection import NotAuthorized, Unreachable
 from raftd.common.passwords import (
     MAX_PASSWORD_BYTES,

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Literal
 import click
 import msgspec
 
-from raftd.cli.values import Callback, Decorator
+from raftd.cli.support.values import Callback, Decorator
 from raftd.client.admin_connection import printable
 
 if TYPE_CHECKING:

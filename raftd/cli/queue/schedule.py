@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any
 import click
 import msgspec
 
-from raftd.cli.cluster import Cluster, cluster_options
-from raftd.cli.output import (
+from raftd.cli.support.cluster_options import Cluster, cluster_options
+from raftd.cli.support.output import (
     JsonFormat,
     build_table,
     json_object,
@@ -18,8 +18,8 @@ from raftd.cli.output import (
     print_rows,
     print_table,
 )
-from raftd.cli.times import format_time, parse_time
-from raftd.cli.values import INPUT, PRIORITY, Number, read_input, version_option
+from raftd.cli.support.times import format_time, parse_time
+from raftd.cli.support.values import INPUT, PRIORITY, Number, read_input, version_option
 from raftd.errors import CommandRefused
 from raftd.wire.schedule_document import ScheduleDocument
 

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any, Literal
 import click
 import msgspec
 
-from raftd.cli.cluster import Cluster, cluster_options
-from raftd.cli.output import progress_bar
-from raftd.cli.values import Number, version_option
+from raftd.cli.support.cluster_options import Cluster, cluster_options
+from raftd.cli.support.output import progress_bar
+from raftd.cli.support.values import Number, version_option
 from raftd.errors import CommandRefused, RaftdError
 from raftd.schema.policy import forms_cycle
 from raftd.wire.line import is_tube_name

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import click
 
-from raftd.cli.output import create_console
-from raftd.cli.values import Number, is_specified
+from raftd.cli.support.output import create_console
+from raftd.cli.support.values import Number, is_specified
 
 
 @click.command(short_help="Demonstrate that no job is lost when leaders fail.")
@@ -19,7 +19,7 @@ def demo() -> None:
 
     Exit with status 0 if every acknowledged job was processed exactly once.
     """
-    from raftd.cli.demo import Demo
+    from raftd.cli.testing.demo_runner import Demo
 
     is_ok = Demo(create_console()).run()
     raise SystemExit(0 if is_ok else 1)
@@ -87,7 +87,7 @@ def sim(
 
     Exit with status 1 if an invariant was violated or a mutant (an injected bug) was not detected.
     """
-    from raftd.cli import sim as simulations
+    from raftd.cli.testing import sim_runner as simulations
     from raftd.sim.mutants import MUTANTS, WITH_SLOTS
 
     if seed is None and plan is None and (trace or minimise):

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any
 import click
 from msgspec.structs import asdict
 
-from raftd.cli.cluster import Cluster, cluster_options
-from raftd.cli.errors import print_error
-from raftd.cli.output import (
+from raftd.cli.support.cluster_options import Cluster, cluster_options
+from raftd.cli.support.errors import print_error
+from raftd.cli.support.output import (
     JsonFormat,
     build_table,
     json_object,
@@ -23,7 +23,7 @@ from raftd.cli.output import (
     progress_bar,
     with_aliases,
 )
-from raftd.cli.values import ID, PRIORITY, SECONDS, is_specified
+from raftd.cli.support.values import ID, PRIORITY, SECONDS, is_specified
 from raftd.errors import CommandRefused
 
 if TYPE_CHECKING:

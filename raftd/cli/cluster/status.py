@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, NoReturn
 import click
 import msgspec
 
-from raftd.cli.cluster import Cluster, check_reply, cluster_options
-from raftd.cli.output import (
+from raftd.cli.support.cluster_options import Cluster, check_reply, cluster_options
+from raftd.cli.support.output import (
     JsonFormat,
     build_table,
     create_console,
@@ -20,7 +20,7 @@ from raftd.cli.output import (
     print_rows,
     with_aliases,
 )
-from raftd.cli.values import parse_endpoint
+from raftd.cli.support.values import parse_endpoint
 from raftd.client.admin_connection import Connection, NoReply, printable
 from raftd.client.core.nodes import find_client_addresses
 from raftd.client.url import DEFAULT_PORT, HostPort

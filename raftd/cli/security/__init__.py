@@ -1,0 +1,1 @@
+"""Commands for users, tokens, grants, the audit log and certificates (docs/security.md)."""

@@ -1,0 +1,1 @@
+"""Commands that start their own clusters, real or simulated, to test or measure raftd."""
