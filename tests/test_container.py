@@ -9,8 +9,8 @@ import yaml
 
 from raftd import config as configuration
 from raftd.client.tls import parse_tls_files
+from tests.paths import ROOT
 
-ROOT = Path(__file__).parent.parent
 DOCKERFILE = (ROOT / "Dockerfile").read_text()
 COMPOSE = yaml.safe_load((ROOT / "conf/compose.yaml").read_text())
 

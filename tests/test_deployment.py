@@ -11,8 +11,9 @@ import yaml
 
 from raftd.cli.main import main
 from raftd.config import LISTENERS, load
+from tests.paths import ROOT
 
-CONF = Path(__file__).parent.parent / "conf"
+CONF = ROOT / "conf"
 PROGRAM = "/opt/raftd/bin/raftd"
 SERVICES = ("raftd.service", "raftd-backup.service")
 

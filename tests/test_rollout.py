@@ -6,7 +6,9 @@ import subprocess
 import sys
 from pathlib import Path
 
-SCRIPT = Path(__file__).parent.parent / "conf/kubernetes/rollout.sh"
+from tests.paths import ROOT
+
+SCRIPT = ROOT / "conf/kubernetes/rollout.sh"
 
 
 def run_command(state, program, *arguments):

@@ -15,9 +15,10 @@ from pathlib import Path
 import click
 
 from raftd.client import Client
+from tests.paths import ROOT
 from tests.processes.harness import ProcessCluster
 
-IMAGES = Path(__file__).parent.parent.parent / "docs" / "images"
+IMAGES = ROOT / "docs" / "images"
 PHONE = {
     "viewport": {"width": 390, "height": 844},
     "is_mobile": True,

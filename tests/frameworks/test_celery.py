@@ -10,12 +10,12 @@ import time
 from collections import Counter
 from collections.abc import Iterator
 from importlib import import_module
-from pathlib import Path
 
 import pytest
 
 from raftd.client import Client
 from raftd.testing.local_cluster import LocalCluster, wait_for
+from tests.paths import ROOT
 
 pytest.importorskip("celery", reason="requires Celery: pip install 'raftd[celery]'")
 
@@ -161,7 +161,7 @@ def test_killed_worker_and_leader_lose_no_tasks(celery):
 
 @pytest.mark.load
 def test_example_in_the_documentation():
-    example = Path(__file__).parents[2] / "docs/celery_example.py"
+    example = ROOT / "docs/celery_example.py"
     output = subprocess.check_output([sys.executable, example], text=True)
     assert "killed the leader" in output
     assert output.endswith("square(9) = 81\nall 10 tasks are done\n")

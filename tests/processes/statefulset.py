@@ -14,10 +14,10 @@ from pathlib import Path
 import yaml
 
 from raftd.testing.local_cluster import wait_for
+from tests.paths import ROOT
 from tests.processes.cluster_dns import DOMAIN, ClusterDns, format_search_list
 from tests.processes.test_serve import probe
 
-ROOT = Path(__file__).parents[2]
 #: Prefix for a command whose processes, mounts and interfaces all end with it.
 ISOLATED = ["unshare", "--net", "--pid", "--mount-proc", "--kill-child"]
 REMOVE_AFTER_S = 3

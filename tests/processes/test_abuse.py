@@ -22,9 +22,9 @@ from raftd.bench.load import Result, Spec
 from raftd.cli.main import main
 from raftd.server.limiter import RESERVED_DESCRIPTORS
 from raftd.testing.local_cluster import LocalNode, free_ports, wait_for
+from tests.paths import ROOT
 from tests.processes.harness import Closed, LineClient, ProcessCluster
 
-ROOT = Path(__file__).parent.parent.parent
 ATTEMPTS = 3
 #: For each kind of abuse: connections, seconds, and the maximum memory growth of the leader in MB.
 #: Acknowledged puts stay in memory, so they have no limit.

@@ -21,11 +21,11 @@ import pytest
 from raftd.client.admin_connection import Connection
 from raftd.testing.local_cluster import LocalNode, wait_for
 from raftd.wire.client import StatusRequest
+from tests.paths import ROOT
 from tests.processes.harness import LineClient, ProcessCluster
 from tests.processes.speed import slowness
 from tests.processes.test_abuse import ATTEMPTS, get_role_and_term, print_result
 
-ROOT = Path(__file__).parent.parent.parent
 #: Maximum work between two ticks, on the reference machine of `speed.py`.
 WORK_MS = 50
 #: For each attack: its size, and the number of passes after the first, which fills the queue.

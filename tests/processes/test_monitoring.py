@@ -15,10 +15,11 @@ import pytest
 import yaml
 
 from raftd.testing.local_cluster import free_ports, wait_for
+from tests.paths import ROOT
 from tests.processes.harness import ProcessCluster
 from tests.processes.test_http import get, get_metrics
 
-MONITORING = Path(__file__).parent.parent.parent / "conf/monitoring"
+MONITORING = ROOT / "conf/monitoring"
 needs_prometheus = pytest.mark.skipif(
     not shutil.which("prometheus") or not shutil.which("promtool"),
     reason="prometheus is not installed",

@@ -17,10 +17,11 @@ from raftd.client import Client
 from raftd.client.tls import TlsFiles
 from raftd.testing.local_cluster import LocalCluster, wait_for
 from tests.cli.test_commands import run
+from tests.paths import ROOT
 
 pytestmark = pytest.mark.load
 
-DOCUMENT = Path(__file__).parents[2] / "docs/security.md"
+DOCUMENT = ROOT / "docs/security.md"
 BODIES = [f"job {number}" for number in range(20)]
 
 

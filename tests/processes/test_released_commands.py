@@ -6,17 +6,16 @@ import json
 import os
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
 from raftd.schema.commands import FEATURE_LEVEL
 from raftd.testing.local_cluster import LocalNode
+from tests.paths import ROOT
 from tests.processes.harness import ProcessCluster
 from tests.released.record_program import VARIANTS, find_recorded, run_program
 from tests.released.versions import RELEASED, extract_source
 
-ROOT = Path(__file__).parents[2]
 #: The released levels that have Python clients. Only the oldest is tested by default, to save time.
 CLIENT_LEVELS = [6, pytest.param(7, marks=pytest.mark.load)]
 

@@ -19,7 +19,8 @@ from raftd.common.addresses import SLOTS
 from raftd.limits import PEER_TCP_TIMEOUT_MS
 from raftd.testing.local_cluster import wait_for
 from raftd.wire.client import MembersRequest
-from tests.processes.statefulset import ISOLATED, NAMESPACE, REMOVE_AFTER_S, ROOT, StatefulSet
+from tests.paths import ROOT
+from tests.processes.statefulset import ISOLATED, NAMESPACE, REMOVE_AFTER_S, StatefulSet
 
 
 @pytest.mark.load

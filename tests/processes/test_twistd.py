@@ -19,9 +19,9 @@ from raftd import config as configuration
 from raftd.tap import Options, port_conflict_hint
 from raftd.testing.local_cluster import LocalNode, free_ports, wait_for
 from tests import forks
+from tests.paths import ROOT
 from tests.processes.harness import TWISTD, Closed, LineClient, ProcessCluster
 
-ROOT = Path(__file__).parent.parent.parent
 DEFAULT_DATA = "raftd-data"
 
 

@@ -15,10 +15,10 @@ from raftd.client.admin_connection import Connection, NoReply
 from raftd.schema.commands import FEATURE_LEVEL
 from raftd.testing.local_cluster import LocalNode, wait_for
 from raftd.wire.client import Status, StatusRequest
+from tests.paths import ROOT
 from tests.processes.harness import ProcessCluster
 from tests.released.versions import RELEASED, extract_source
 
-ROOT = Path(__file__).parents[2]
 #: Feature levels of the versions from which a rolling upgrade is supported.
 ROLLING_LEVELS = [level for level in RELEASED if level >= 6]
 #: Bytes of log after which a node writes a snapshot, and the size of a put that exceeds it.

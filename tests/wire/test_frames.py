@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from pathlib import Path
 
 import msgspec
 import pytest
@@ -31,6 +30,7 @@ from raftd.schema.replies import InsertedMany, Job, Jobs, Pushed
 from raftd.wire import client, peer
 from raftd.wire.buffer import Buffer
 from raftd.wire.frames import FrameDecoder, frame
+from tests.paths import ROOT
 
 BODIES = [b"", b"x", b"hello" * 100, bytes(range(256)), b"", b"end"]
 STREAM = b"".join(frame(body) for body in BODIES)
@@ -280,7 +280,7 @@ def test_client_hellos_are_decoded_unchanged():
 
 
 def test_the_example_in_the_protocol_document_is_valid():
-    text = (Path(__file__).parent.parent.parent / "docs/protocol.md").read_text()
+    text = (ROOT / "docs/protocol.md").read_text()
     (example,) = re.findall(r"tube `mail`:\n\n((?:    .*\n)+)", text)
     digits = "".join(
         re.split(r" {3,}", line.strip())[0].replace(" ", "") for line in example.splitlines()
