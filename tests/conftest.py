@@ -23,7 +23,8 @@ from raftd.testing.local_cluster import LocalNode
 from tests import forks
 
 _SLOW = (
-    *("bench", "client", "frameworks", "processes", "sim", "work", "test_container.py"),
+    *("bench", "chaos", "client", "frameworks", "processes", "sim", "work"),
+    *("common/test_addresses.py", "deployment/test_container.py"),
     *("cli/test_commands.py", "cli/test_files.py", "cli/test_jobs.py", "cli/test_line_console.py"),
 )
 #: An in-memory file system, and the free space in bytes that is required to use it.

@@ -14,8 +14,8 @@ from raftd.schema import users as g
 from raftd.schema.users import ALL_TUBES, Grant, Login, Right
 from raftd.server.stats import Counters
 from raftd.wire import client as w
-from tests.server.calls import FakeCall, begin, router_of
 from tests.server.harness import Listeners, decode_responses
+from tests.web.calls import FakeCall, begin, router_of
 
 TOKEN = "t" * 43
 

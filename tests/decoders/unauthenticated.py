@@ -25,8 +25,8 @@ from raftd.wire import client as w
 from raftd.wire.frames import frame
 from tests.decoders.__main__ import peak_bytes
 from tests.decoders.mutate import load_corpus, mutate
-from tests.server.calls import router_of
 from tests.server.harness import Listener, Listeners, make_users
+from tests.web.calls import router_of
 
 HIDDEN_BODY = b"confidential content"
 TOKEN = "raftd-none-of-theirs"

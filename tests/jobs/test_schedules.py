@@ -9,7 +9,7 @@ from raftd.schema import commands as c
 from raftd.schema import operations
 from raftd.schema import replies as r
 from raftd.schema.policy import Policy
-from tests.jobs.test_policies import Policies
+from tests.jobs.policies.test_enforcement import Policies
 
 JOB = operations.NewJob(7, 0, 60_000, b"hello")
 

@@ -8,8 +8,8 @@ from raftd.jobs.model import State
 from raftd.limits import SESSION_TIMEOUT_MS
 from raftd.schema.commands import ATTEMPTS_LEVEL
 from raftd.sim.cluster import SimCluster
-from tests.node.test_levels import restart
-from tests.node.test_loop import Client, follower, started
+from tests.node.peers.test_levels import restart
+from tests.node.test_node import Client, follower, started
 
 
 def stop(cluster: SimCluster, node: int) -> None:

@@ -28,7 +28,7 @@ from raftd.web.http.site import HttpRequest, Site
 from raftd.web.probes import Operations
 from raftd.wire import client as w
 from raftd.wire.frames import FrameDecoder
-from tests.server.calls import router_of
+from tests.web.calls import router_of
 
 
 class MemoryTransport(StringTransport):

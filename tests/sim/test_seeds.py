@@ -20,12 +20,12 @@ from raftd.sim import mutants
 from raftd.sim.minimise import minimise
 from raftd.sim.plan import draw, plan
 from raftd.sim.seed import SeedRun
-from tests.client import test_core as client_core
-from tests.jobs import test_attempts as attempts
+from tests.client.core import test_core as client_core
 from tests.jobs import test_budget as budget
-from tests.jobs import test_policies as policies
 from tests.jobs import test_schedules as schedules
-from tests.node import test_loop as node
+from tests.jobs.policies import test_attempts as attempts
+from tests.jobs.policies import test_enforcement as policies
+from tests.node import test_node as node
 from tests.raft import test_elections as elections
 from tests.raft import test_membership as membership
 from tests.raft import test_replication as replication

@@ -8,7 +8,7 @@ later collections (`gc.freeze`), so that the next collection is short.
 
 Frozen objects are still freed by reference counting, but cycles among them are never collected.
 Client connections and the state of the queue must therefore not be part of a reference cycle once
-they are discarded (`tests/server/test_collector.py`).
+they are discarded (`tests/server/runtime/test_garbage_collector.py`).
 """
 
 from __future__ import annotations

@@ -1,0 +1,324 @@
+"""Low disk space: the cluster rejects puts before a disk is full, and all other commands work."""
+
+from __future__ import annotations
+
+import msgspec
+import pytest
+
+from raftd.limits import Limits
+from raftd.node.snapshots import idle
+from raftd.raft.admin_results import DONE, AdminResult
+from raftd.raft.messages import EntryKind, Snapshot, TransferLeadership
+from raftd.schema import commands as c
+from raftd.schema import replies as r
+from raftd.sim.cluster import SimCluster
+from tests.node.test_node import Client, follower, started
+
+
+def scarce(cluster: SimCluster) -> set[bool]:
+    return {process.node.machine.is_disk_space_low for process in cluster.processes.values()}
+
+
+def put(cluster: SimCluster, node: int) -> object:
+    client = Client(cluster, node)
+    client.put(b"job")
+    assert cluster.run(2_000, lambda: bool(client.results))
+    client.session.close()
+    return client.results[0]
+
+
+def test_one_low_disk_of_three_does_not_reject_puts():
+    cluster = started()
+    cluster.disks[follower(cluster)].limit_free_space(1 << 20)
+    cluster.run(3_000)
+    assert scarce(cluster) == {False}
+    assert type(put(cluster, cluster.leader)) is r.Inserted
+
+
+@pytest.mark.parametrize("whose", ["followers", "the leader and one"])
+def test_two_low_disks_of_three_reject_puts_on_all_nodes(whose):
+    cluster = started()
+    leader = cluster.leader
+    others = [node for node in cluster.config.voters if node != leader]
+    low = others if whose == "followers" else [leader, others[0]]
+    worker = Client(cluster, others[0])
+    worker.put(b"before")
+    for node in low:
+        cluster.disks[node].limit_free_space(1 << 20)
+    assert cluster.run(3_000, lambda: scarce(cluster) == {True})
+    assert [type(put(cluster, node)) for node in cluster.config.voters] == [r.OutOfMemory] * 3
+    worker.reserve()
+    cluster.run(500)
+    worker.submit(delete(worker))
+    cluster.run(500)
+    assert [type(reply) for reply in worker.results] == [
+        r.Inserted,
+        r.Reserved,
+        r.Deleted,
+    ]  # commands that free space still work
+    cluster.disks[low[0]].remove_limit()
+    assert cluster.run(3_000, lambda: scarce(cluster) == {False})
+    assert type(put(cluster, leader)) is r.Inserted
+
+
+def delete(client: Client) -> c.Delete:
+    reserved = next(reply for reply in client.results if type(reply) is r.Reserved)
+    return c.Delete(client.session.number, reserved.id)
+
+
+def test_put_after_disk_space_entry_in_log_is_rejected():
+    """A gateway without that entry still forwards the put. All nodes then reject it."""
+    cluster = started()
+    node = follower(cluster)
+    cluster.network.count_copies = lambda sender, to, message: 0 if to == node else 1
+    for other in cluster.config.voters:
+        cluster.disks[other].limit_free_space(1 << 20)
+    cluster.run(1_500, lambda: cluster[cluster.leader].machine.is_disk_space_low)
+    cluster.network.count_copies = None
+    client = Client(cluster, node)
+    assert not cluster[node].gateway.is_disk_space_low
+    client.put(b"too late")
+    assert cluster.run(3_000, lambda: bool(client.results))
+    assert client.results == [r.OutOfMemory()]
+    assert client.indices[0] > 0  # rejected by the state machine
+    assert not cluster[cluster.leader].machine.jobs
+
+
+def test_inactive_node_counts_as_low_on_disk_space():
+    """With one of three nodes down, new entries would fill up the node that is low on disk."""
+    cluster = started()
+    leader = cluster.leader
+    others = [node for node in cluster.config.voters if node != leader]
+    cluster.disks[others[0]].limit_free_space(1 << 20)
+    cluster.run(2_000)
+    assert scarce(cluster) == {False}
+    cluster.crash(others[1])
+    assert cluster.run(3_000, lambda: scarce(cluster) == {True})
+    cluster.start(others[1])
+    assert cluster.run(3_000, lambda: scarce(cluster) == {False})
+
+
+def test_new_leader_keeps_disk_space_state():
+    cluster = started()
+    for disk in cluster.disks.values():
+        disk.limit_free_space(1 << 20)
+    assert cluster.run(3_000, lambda: scarce(cluster) == {True})
+    old = cluster.leader
+    cluster.crash(old)
+    assert cluster.run(3_000, lambda: cluster.leader not in (0, old))
+    cluster.run(1_000)
+    assert scarce(cluster) == {True}
+    for disk in cluster.disks.values():
+        disk.remove_limit()
+    assert cluster.run(3_000, lambda: scarce(cluster) == {False})
+
+
+def test_low_disk_space_causes_earlier_compaction_and_purges_log():
+    cluster = SimCluster(1, limits=Limits(segment_bytes=2_000, snapshot_min_bytes=100_000))
+    cluster.config = msgspec.structs.replace(cluster.config, snapshot_log_bytes=100_000)
+    cluster.start()
+    cluster.run(500)
+    client = Client(cluster, 1)
+    for _ in range(50):
+        client.put(b"x" * 500)
+        cluster.run(20)
+    assert cluster[1].raft.log.offset == 0  # nothing has been compacted yet
+    cluster.disks[1].limit_free_space(1 << 20)
+    cluster.run(2_000)
+    assert scarce(cluster) == {True}
+    for reply in list(client.results):
+        client.submit(c.Delete(client.session.number, reply.id))
+        cluster.run(20)
+    cluster.run(500)
+    segments = [name for name in cluster.disks[1].names("data/1/log") if name.endswith(".log")]
+    assert len(segments) <= 2
+    assert cluster[1].raft.log.offset > 50
+    assert sum(cluster.disks[1].size(f"data/1/log/{name}") for name in segments) < 6_000
+
+
+def used_bytes(cluster: SimCluster, node: int) -> int:
+    disk = cluster.disks[node]
+    return sum(
+        disk.size(f"data/{node}/{directory}/{name}")
+        for directory in ("log", "snap")
+        for name in disk.names(f"data/{node}/{directory}")
+    )
+
+
+@pytest.fixture
+def checks_often(monkeypatch):
+    """Check every two seconds whether the node is idle."""
+    monkeypatch.setattr(idle, "IDLE_TICKS", 200)
+
+
+@pytest.mark.usefixtures("checks_often")
+def test_idle_node_frees_space_of_deleted_jobs():
+    """An empty queue must not keep a large log indefinitely."""
+    cluster = on_disks_of(10_000 * KILO)
+    client, ids = put_until_refused(cluster, 60)
+    cluster.run(5_000)
+    assert min(used_bytes(cluster, node) for node in (1, 2, 3)) > 300 * KILO
+    for id in ids:
+        client.submit(c.Delete(client.session.number, id))
+    cluster.run(5_000)
+    assert max(used_bytes(cluster, node) for node in (1, 2, 3)) < 5 * KILO
+
+    # A node without a log restarts, and the next entries follow the snapshot.
+    snapshot = cluster[1].raft.snapshot
+    cluster.crash(1)
+    client = Client(cluster, 2)
+    client.put(b"next")
+    cluster.run(1_000)
+    cluster.start(1)
+    cluster.run(5_000)
+    assert [job.body for job in cluster[1].machine.jobs.values()] == [b"next"]
+    assert cluster[1].raft.snapshot == snapshot
+
+
+@pytest.mark.usefixtures("checks_often")
+def test_idle_node_does_not_copy_large_queue_to_free_small_log():
+    cluster = on_disks_of(10_000 * KILO)
+    put_until_refused(cluster, 100)
+    cluster.run(5_000)
+    snapshots = [cluster[node].raft.snapshot for node in (1, 2, 3)]
+    assert all(snapshots)
+    client = Client(cluster, 1)
+    for _ in range(4):
+        client.put(b"x" * 5_000)
+    cluster.run(5_000)
+    assert [cluster[node].raft.snapshot for node in (1, 2, 3)] == snapshots
+
+
+# -- regressions --------------------------------------------------------------------------------
+
+KILO = 1_000
+SEGMENT = 64 * KILO
+
+
+#: All sizes are divided by a thousand: segments of 64 kB, a snapshot after 256 kB of log.
+SCALED = Limits(segment_bytes=SEGMENT, snapshot_min_bytes=16 * KILO, log_memory_bytes=16 * KILO)
+
+
+def on_disks_of(size: int, count: int = 3) -> SimCluster:
+    cluster = SimCluster(count, limits=SCALED)
+    cluster.config = msgspec.structs.replace(
+        cluster.config, snapshot_log_bytes=256 * KILO, min_free_disk_bytes=0
+    )
+    for disk in cluster.disks.values():
+        disk.capacity = size
+    cluster.start()
+    assert cluster.run(
+        5_000, lambda: cluster.leader != 0 and cluster[cluster.leader].raft.has_committed_in_term
+    )
+    return cluster
+
+
+def put_until_refused(cluster: SimCluster, max_jobs: int) -> tuple[Client, list[int]]:
+    client = Client(cluster, 1)
+    for number in range(1, max_jobs + 1):
+        client.put(b"x" * 5_000)
+        assert cluster.run(5_000, lambda number=number: len(client.results) == number), (
+            cluster.failures
+        )
+        if type(client.results[-1]) is r.OutOfMemory:
+            break
+    assert not cluster.failures  # no disk is full
+    return client, [reply.id for reply in client.results if type(reply) is r.Inserted]
+
+
+@pytest.mark.parametrize("count", [1, 3])
+def test_puts_resume_after_deletes_alone(count):
+    """Deletes are too small to trigger a regular snapshot, but only a snapshot frees space."""
+    cluster = on_disks_of(2_000 * KILO, count)
+    client, ids = put_until_refused(cluster, 500)
+    assert 100 < len(ids) < 500
+    for id in ids:
+        client.submit(c.Delete(client.session.number, id))
+    cluster.run(5_000)
+    cluster.run(60_000, lambda: scarce(cluster) == {False})
+    assert scarce(cluster) == {False}
+    assert not cluster.failures
+
+
+@pytest.mark.parametrize("size", [1_600, 1_800, 2_500])
+def test_snapshot_on_low_disk_does_not_fill_it(size):
+    cluster = on_disks_of(size * KILO)
+    client = Client(cluster, 1)
+    for number in range(1, 601):
+        client.put(b"x" * 5_000)
+        assert cluster.run(5_000, lambda number=number: len(client.results) == number), (
+            cluster.failures
+        )
+    assert not cluster.failures
+    refused = [reply for reply in client.results if type(reply) is r.OutOfMemory]
+    assert len(refused) > 100
+    cluster.run(2_000)
+    assert len(scarce(cluster)) == 1
+
+
+def test_snapshot_in_progress_does_not_cause_low_disk_space():
+    """For a short time there are two snapshots, for which space has been reserved."""
+    cluster = on_disks_of(4_000 * KILO)
+    _, ids = put_until_refused(cluster, 200)
+    assert len(ids) == 200
+    assert cluster[1].raft.snapshot is not None
+    scarce = [
+        entry for entry in all_entries(cluster) if c.decode_payload(entry) == c.DiskSpace(True)
+    ]
+    assert not scarce
+
+
+def all_entries(cluster: SimCluster) -> list[bytes]:
+    log = cluster[1].raft.log
+    return [entry.data for entry in log.slice(log.evicted_index + 1, log.last_index)]
+
+
+def announced(cluster: SimCluster, node: int, since: int) -> list[bool]:
+    log = cluster[node].raft.log
+    payloads = [
+        c.decode_payload(entry.data)
+        for entry in log.slice(since + 1, log.last_index)
+        if entry.kind is EntryKind.BATCH
+    ]
+    return [payload.is_scarce for payload in payloads if isinstance(payload, c.DiskSpace)]
+
+
+def test_new_leader_with_low_disk_waits_for_other_nodes():
+    cluster = started()
+    heir = follower(cluster)
+    cluster.disks[heir].limit_free_space(KILO)
+    cluster.run(2_000)
+    since = cluster[heir].raft.log.last_index
+    results: list[AdminResult] = []
+    cluster[cluster.leader].administer(TransferLeadership(heir), results.append)
+    cluster.run(3_000)
+    assert results == [DONE]
+    assert announced(cluster, heir, since) == []
+
+
+def test_restarted_node_reports_low_disk_space_immediately():
+    cluster = started()
+    low = [node for node in cluster.config.voters if node != cluster.leader]
+    for node in low:
+        cluster.disks[node].limit_free_space(100 * KILO)
+    assert cluster.run(3_000, lambda: scarce(cluster) == {True})
+    since = cluster[cluster.leader].raft.log.last_index
+    cluster.crash(low[0])
+    cluster.start(low[0])
+    cluster.run(3_000)
+    assert announced(cluster, cluster.leader, since) == []
+
+
+def test_follower_that_receives_snapshot_counts_as_low_on_disk_space():
+    cluster = started()
+    leader = cluster.leader
+    slow = follower(cluster)
+    cluster.disks[leader].limit_free_space(100 * KILO)
+    cluster.run(1_000)
+    assert scarce(cluster) == {False}
+    other = next(node for node in cluster.config.voters if node not in (leader, slow))
+    progress = cluster[leader].raft.progress
+    progress[slow].send_snapshot(Snapshot(1, 1, 1_000, 0))
+    assert cluster[leader].raft.leadership.has_space is False
+    cluster.disks[leader].remove_limit()
+    assert progress[other].transfer is None

@@ -1,0 +1,128 @@
+"""Backups on a small file system leave the node its reserve, and their rotation proceeds."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+
+import pytest
+from click.testing import CliRunner
+
+from raftd.cli.main import main
+from raftd.testing import local_cluster
+from raftd.testing.local_cluster import LocalNode, wait_for
+from tests.processes.harness import ProcessCluster
+from tests.processes.storage.test_full_disk import MEBI, get_free_bytes
+
+RESERVE = 8 * MEBI
+TWISTD = """
+from msgspec.structs import replace
+from raftd import limits
+limits.LIMITS = replace(limits.LIMITS, backup_ticks=0)
+from twisted.scripts.twistd import run
+run()
+"""
+
+pytestmark = pytest.mark.load
+
+
+@pytest.fixture(autouse=True)
+def without_pause_between_backups(monkeypatch):
+    monkeypatch.setattr(local_cluster, "TWISTD", [sys.executable, "-c", TWISTD])
+    monkeypatch.setattr(LocalNode, "start", subprocess.Popen)
+
+
+@pytest.fixture
+def disk(tmp_path):
+    """A file system of 32 MiB."""
+    directory = tmp_path / "disk"
+    directory.mkdir()
+    mount = ["mount", "-t", "tmpfs", "-o", "size=32m", "none", str(directory)]
+    mounted = subprocess.run(mount, capture_output=True, text=True)
+    if mounted.returncode:
+        pytest.skip(f"a small file system cannot be mounted here: {mounted.stderr.strip()}")
+    yield directory
+    subprocess.run(["umount", "--lazy", str(directory)], check=True)
+
+
+class BackedUpNode(ProcessCluster):
+    """A node with 2 MB of jobs, whose backups are written to `backups`."""
+
+    def __init__(self, directory, backups):
+        super().__init__(directory, 1, snapshot_log_bytes=MEBI, min_free_disk_bytes=RESERVE)
+        self.backups = backups
+
+    def __enter__(self):
+        super().__enter__()
+        self.line = self.client(1)
+        for _ in range(40):
+            self.line.put(b"x" * 50_000)
+        return self
+
+    def __exit__(self, *error):
+        self.line.close()
+        super().__exit__(*error)
+
+    def back_up(self, *options):
+        options = options or ("--config", str(self.config))
+        return CliRunner().invoke(main, ["backup", "--keep", "28", str(self.backups), *options])
+
+    def rotate(self):
+        """Add a backup, and return the backups, oldest first."""
+        before = self.list_backups()
+        result = self.back_up()
+        assert result.exit_code == 0, result.output
+        *kept, new = self.list_backups()
+        assert new not in before
+        assert kept == before[-max(1, len(kept)) :]
+        return [*kept, new]
+
+    def list_backups(self):
+        return sorted(self.backups.glob("*"))
+
+    def accepts_puts(self):
+        return self.line.ask(b"put 0 0 60 1\r\nx").startswith(b"INSERTED")
+
+
+def test_periodic_backups_leave_the_reserve_of_the_node(disk):
+    with BackedUpNode(disk, disk / "backups") as node:
+        for _ in range(16):
+            backups = node.rotate()
+            assert get_free_bytes(disk) > RESERVE + backups[-1].stat().st_size
+            for _ in range(4):
+                node.line.delete(node.line.put(b"x" * 50_000))
+        assert 2 < len(backups) < 16
+        assert "disk space is low" not in node.log(1)
+
+
+def test_rotation_returns_the_reserve_that_earlier_backups_have_taken(disk):
+    with BackedUpNode(disk, disk / "backups") as node:
+        (backup,) = node.rotate()
+        for year in range(1000, 1000 + get_free_bytes(disk) // backup.stat().st_size - 2):
+            shutil.copy(backup, backup.with_name(f"{year}{backup.name[4:]}"))
+        wait_for(lambda: not node.accepts_puts(), description="a rejected put")
+        node.rotate()
+        wait_for(node.accepts_puts, description="an accepted put")
+
+
+def test_backup_that_cannot_fit_removes_nothing(disk):
+    with BackedUpNode(disk, disk / "backups") as node:
+        node.rotate()
+        backups = node.rotate()
+        with (disk / "other").open("wb") as other:
+            os.posix_fallocate(other.fileno(), 0, get_free_bytes(disk) - RESERVE)
+        wait_for(lambda: not node.accepts_puts(), description="a rejected put")
+        for options in ((), ("--url", "{}:{}".format(*node.address(1, "client")))):
+            result = node.back_up(*options)
+            assert result.exit_code == 1
+            assert "must stay free for the node on this file system" in result.output
+            assert node.list_backups() == backups
+
+
+def test_backups_use_a_file_system_without_a_node_completely(tmp_path, disk):
+    with BackedUpNode(tmp_path, disk) as node:
+        for _ in range(18):
+            backups = node.rotate()
+        assert get_free_bytes(disk) < 2 * backups[-1].stat().st_size
