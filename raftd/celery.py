@@ -19,7 +19,7 @@ from kombu.exceptions import EncodeError
 
 from raftd.client import Client, Job, RaftdError, StaleToken
 from raftd.client.brokers.attempts import (
-    Attempt,
+    TaskAttempt,
     current_attempt,
     is_temporary,
     persist,
@@ -85,7 +85,9 @@ def _time_limit_exceeded(find_request: Callable[[], Any], soft: bool, timeout: f
 
 def _task_started(sender: Any, **options: Any) -> None:
     if _find_job(sender.request):
-        current_attempt.set(Attempt(can_repeat=sender.acks_late and not _completes_chord(sender)))
+        current_attempt.set(
+            TaskAttempt(can_repeat=sender.acks_late and not _completes_chord(sender))
+        )
 
 
 def _task_ended(sender: Any, state: str | None, retval: object, **options: Any) -> None:
@@ -113,7 +115,7 @@ def _keep(task: Any, job: _JobKey, error: BaseException) -> None:
         return
     text = report_unpublished(job.id, error)
     method = fail_job if is_temporary(error) else Client.bury
-    previous = current_attempt.set(Attempt())  # so that the calls outlast an outage
+    previous = current_attempt.set(TaskAttempt())  # so that the calls outlast an outage
     try:
         while True:
             with suppress(SoftTimeLimitExceeded), task.app.connection_for_read() as connection:

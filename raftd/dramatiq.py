@@ -25,7 +25,7 @@ from dramatiq.middleware import TimeLimit
 
 from raftd.client import Client, Job, TooLarge
 from raftd.client.brokers.attempts import (
-    Attempt,
+    TaskAttempt,
     current_attempt,
     is_temporary,
     publish,
@@ -54,7 +54,7 @@ def _convert_errors() -> Iterator[None]:
         raise ConnectionClosed(str(error)) from error
 
 
-class _Attempt(Attempt):
+class _Attempt(TaskAttempt):
     """One execution of a message's actor, including its middleware."""
 
     def __init__(self, message: Message) -> None:

@@ -27,7 +27,7 @@ from taskiq import (
 
 from raftd.client import AsyncClient, AsyncJob
 from raftd.client.brokers.attempts import (
-    Attempt,
+    TaskAttempt,
     current_attempt,
     is_temporary,
     publish_async,
@@ -41,7 +41,7 @@ log = logging.getLogger("raftd.taskiq")
 _finishing: set[asyncio.Task[None]] = set()
 
 
-class _Attempt(Attempt):
+class _Attempt(TaskAttempt):
     """One execution of a task, including its middleware."""
 
     def __init__(self, job: AsyncJob) -> None:

@@ -20,7 +20,7 @@ from rich import box
 from rich.console import Console
 from rich.table import Table
 
-from raftd.client.admin_connection import Connection
+from raftd.client.admin_connection import AdminConnection
 from raftd.errors import LocalError
 from raftd.testing.local_cluster import LocalCluster, wait_for
 from raftd.wire.client import Status, StatusRequest
@@ -222,7 +222,7 @@ class CapacityBenchmark:
         return int(stats["applied-index"]) if stats else -1
 
     def _status(self, node: int) -> Status:
-        with Connection(self._cluster.address(node, "client"), _TIMEOUT_S) as connection:
+        with AdminConnection(self._cluster.address(node, "client"), _TIMEOUT_S) as connection:
             reply = connection.send_request(StatusRequest(1)).reply
         assert isinstance(reply, Status)
         return reply

@@ -44,7 +44,7 @@ _JOBS_PER_SECOND = 50_000
 _JOBS_PER_PUT = 1_000
 
 
-class Options(msgspec.Struct, frozen=True):
+class ClientBenchOptions(msgspec.Struct, frozen=True):
     """Options for `raftd bench client`."""
 
     seconds: float
@@ -67,7 +67,7 @@ class _PreloadedServer(RaftdServer):
         super().prepare(tube)
 
 
-def run(options: Options, console: Console) -> None:
+def run(options: ClientBenchOptions, console: Console) -> None:
     """Measure the protocols alternately, and print the medians. Raises LocalError."""
     show_python(console)
     table = Table(

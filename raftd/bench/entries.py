@@ -20,7 +20,7 @@ from rich.table import Table
 
 from raftd.jobs.budget import COSTS
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.model import State
+from raftd.jobs.model import JobState
 from raftd.jobs.state import AddressedReply
 from raftd.limits import MAX_JOBS_PER_PUT, MAX_WATCHED_TUBES
 from raftd.schema import commands as c
@@ -57,7 +57,7 @@ class SlowestEntry(msgspec.Struct):
     entries: int
 
 
-class Queue:
+class WorstCaseQueue:
     """A state machine in a worst-case state, with methods that apply entries."""
 
     def __init__(self, size: Size) -> None:
@@ -127,7 +127,7 @@ class Queue:
             )
             for number in range(jobs)
         )
-        ids = [id for id in self.machine.jobs if self.machine.jobs[id].state is State.READY]
+        ids = [id for id in self.machine.jobs if self.machine.jobs[id].state is JobState.READY]
         reserved, buried = ids[1::3][: jobs // 10], ids[2::3][: jobs // 10]
         self.apply_all(c.ReserveJob(2, id) for id in reserved)
         self.apply_all(
@@ -158,7 +158,7 @@ class Queue:
         )
 
     def jobs(
-        self, state: State, max_count: int, holder: tuple[int, int] | None = None
+        self, state: JobState, max_count: int, holder: tuple[int, int] | None = None
     ) -> list[int]:
         """Return the ids of up to `max_count` jobs in this state.
 
@@ -189,7 +189,7 @@ class Queue:
 
 
 #: A function that applies entries of one kind and yields (command count, CPU seconds) for each.
-EntryBenchmark = Callable[[Queue], Iterator[tuple[int, float]]]
+EntryBenchmark = Callable[[WorstCaseQueue], Iterator[tuple[int, float]]]
 BENCHMARKS: dict[str, EntryBenchmark] = {}
 
 
@@ -203,12 +203,12 @@ def _register(name: str) -> Callable[[EntryBenchmark], EntryBenchmark]:
 
 def _register_commands(
     name: str,
-    make: Callable[[Queue], Iterable[c.Command]],
+    make: Callable[[WorstCaseQueue], Iterable[c.Command]],
     node: int = 1,
     watched: int = 1,
     times: int = 5,
 ) -> None:
-    def benchmark(queue: Queue) -> Iterator[tuple[int, float]]:
+    def benchmark(queue: WorstCaseQueue) -> Iterator[tuple[int, float]]:
         for _ in range(times):
             commands = queue.largest_batch(make(queue), watched)
             if commands:
@@ -260,37 +260,43 @@ _register_commands(
     lambda queue: [c.Reserve(_prepare_largest_session(queue), 0)] * _COMMANDS,
 )
 _register_commands(
-    "reserve-job", lambda queue: (c.ReserveJob(5, id) for id in queue.jobs(State.READY, _COMMANDS))
+    "reserve-job",
+    lambda queue: (c.ReserveJob(5, id) for id in queue.jobs(JobState.READY, _COMMANDS)),
 )
 _register_commands(
-    "delete, ready", lambda queue: (c.Delete(5, id) for id in queue.jobs(State.READY, _COMMANDS))
+    "delete, ready", lambda queue: (c.Delete(5, id) for id in queue.jobs(JobState.READY, _COMMANDS))
 )
 _register_commands(
     "delete, delayed",
-    lambda queue: (c.Delete(5, id) for id in queue.jobs(State.DELAYED, _COMMANDS)),
+    lambda queue: (c.Delete(5, id) for id in queue.jobs(JobState.DELAYED, _COMMANDS)),
 )
 _register_commands(
-    "delete, buried", lambda queue: (c.Delete(5, id) for id in queue.jobs(State.BURIED, _COMMANDS))
+    "delete, buried",
+    lambda queue: (c.Delete(5, id) for id in queue.jobs(JobState.BURIED, _COMMANDS)),
 )
 _register_commands(
     "delete, reserved",
-    lambda queue: (c.Delete(2, id) for id in queue.jobs(State.RESERVED, _COMMANDS, (1, 2))),
+    lambda queue: (c.Delete(2, id) for id in queue.jobs(JobState.RESERVED, _COMMANDS, (1, 2))),
 )
 _register_commands(
     "release",
-    lambda queue: (c.Release(2, id, 3, 0) for id in queue.jobs(State.RESERVED, _COMMANDS, (1, 2))),
+    lambda queue: (
+        c.Release(2, id, 3, 0) for id in queue.jobs(JobState.RESERVED, _COMMANDS, (1, 2))
+    ),
 )
 _register_commands(
     "release with a delay",
     lambda queue: (
-        c.Release(2, id, 3, 3_800_000) for id in queue.jobs(State.RESERVED, _COMMANDS, (1, 2))
+        c.Release(2, id, 3, 3_800_000) for id in queue.jobs(JobState.RESERVED, _COMMANDS, (1, 2))
     ),
 )
 _register_commands(
-    "bury", lambda queue: (c.Bury(2, id, 3) for id in queue.jobs(State.RESERVED, _COMMANDS, (1, 2)))
+    "bury",
+    lambda queue: (c.Bury(2, id, 3) for id in queue.jobs(JobState.RESERVED, _COMMANDS, (1, 2))),
 )
 _register_commands(
-    "touch", lambda queue: (c.Touch(2, id) for id in queue.jobs(State.RESERVED, _COMMANDS, (1, 2)))
+    "touch",
+    lambda queue: (c.Touch(2, id) for id in queue.jobs(JobState.RESERVED, _COMMANDS, (1, 2))),
 )
 _register_commands(
     "kick, buried",
@@ -307,8 +313,8 @@ _register_commands(
     "kick-job",
     lambda queue: (
         c.KickJob(5, id)
-        for id in queue.jobs(State.BURIED, _COMMANDS // 2)
-        + queue.jobs(State.DELAYED, _COMMANDS // 2)
+        for id in queue.jobs(JobState.BURIED, _COMMANDS // 2)
+        + queue.jobs(JobState.DELAYED, _COMMANDS // 2)
     ),
 )
 _register_commands(
@@ -327,7 +333,7 @@ _register_commands(
 )
 
 
-def _prepare_largest_session(queue: Queue) -> int:
+def _prepare_largest_session(queue: WorstCaseQueue) -> int:
     """Return the session with the most reservations, after switching it to an empty tube."""
     if "empty" not in queue.machine.tubes:
         queue.batch([c.Watch(2, "empty"), c.Ignore(2, "default")])
@@ -335,7 +341,7 @@ def _prepare_largest_session(queue: Queue) -> int:
 
 
 @_register("put for waiting sessions that watch 1,000 tubes")
-def _put_for_waiting(queue: Queue) -> Iterator[tuple[int, float]]:
+def _put_for_waiting(queue: WorstCaseQueue) -> Iterator[tuple[int, float]]:
     puts: list[c.Command] = [
         c.Put(5, 1, 0, _LONG_TTR_MS, _BODY, f"wide{number}") for number in range(_COMMANDS)
     ]
@@ -345,7 +351,7 @@ def _put_for_waiting(queue: Queue) -> Iterator[tuple[int, float]]:
 
 
 @_register("reserve that waits, 1,000 tubes watched")
-def _wait(queue: Queue) -> Iterator[tuple[int, float]]:
+def _wait(queue: WorstCaseQueue) -> Iterator[tuple[int, float]]:
     sessions = [
         number
         for number in range(1, _WAITING_SESSIONS + 1)
@@ -370,14 +376,14 @@ def _wait(queue: Queue) -> Iterator[tuple[int, float]]:
 
 
 @_register("reserve that times out, 1,000 tubes watched")
-def _time_out(queue: Queue) -> Iterator[tuple[int, float]]:
+def _time_out(queue: WorstCaseQueue) -> Iterator[tuple[int, float]]:
     queue.now_ms += 60_000
     yield from queue.apply_pending()
     queue.apply_all((c.Reserve(number, None) for number in range(1, _WAITING_SESSIONS + 1)), node=2)
 
 
 @_register("end of a pause, 10,000 waiting sessions")
-def _pause_ends(queue: Queue) -> Iterator[tuple[int, float]]:
+def _pause_ends(queue: WorstCaseQueue) -> Iterator[tuple[int, float]]:
     sessions = queue.size.sessions
     queue.apply_all(
         (
@@ -397,7 +403,7 @@ def _pause_ends(queue: Queue) -> Iterator[tuple[int, float]]:
 
 
 @_register("closing a session that watches 1,000 tubes")
-def _close_session(queue: Queue) -> Iterator[tuple[int, float]]:
+def _close_session(queue: WorstCaseQueue) -> Iterator[tuple[int, float]]:
     commands = queue.largest_batch(
         c.CloseSession(number) for number in range(1, _WAITING_SESSIONS // 2)
     )
@@ -406,30 +412,30 @@ def _close_session(queue: Queue) -> Iterator[tuple[int, float]]:
 
 
 @_register("closing a session with 100,000 reserved jobs")
-def _close_worker_session(queue: Queue) -> Iterator[tuple[int, float]]:
+def _close_worker_session(queue: WorstCaseQueue) -> Iterator[tuple[int, float]]:
     yield 1, queue.batch([c.CloseSession(2)])
     yield from queue.apply_pending()
 
 
 @_register("closing a gateway whose sessions watch 1,000 tubes")
-def _close_gateway(queue: Queue) -> Iterator[tuple[int, float]]:
+def _close_gateway(queue: WorstCaseQueue) -> Iterator[tuple[int, float]]:
     yield 0, queue.apply(c.CloseGateway(2, 1))
     yield from queue.apply_pending()
 
 
 @_register("reopening a gateway with 10,000 sessions")
-def _open_gateway(queue: Queue) -> Iterator[tuple[int, float]]:
+def _open_gateway(queue: WorstCaseQueue) -> Iterator[tuple[int, float]]:
     yield 0, queue.open(1, 2)
     yield from queue.apply_pending()
 
 
 @_register("all delays expiring at once")
-def _expire_delays(queue: Queue) -> Iterator[tuple[int, float]]:
+def _expire_delays(queue: WorstCaseQueue) -> Iterator[tuple[int, float]]:
     queue.now_ms += 10_000_000
     yield from queue.apply_pending()
 
 
-def _put_all(queue: Queue, tube: str, policy: Policy) -> None:
+def _put_all(queue: WorstCaseQueue, tube: str, policy: Policy) -> None:
     """Put `queue.size.jobs` jobs into a tube with a policy."""
     queue.apply_all([c.SetPolicies(5, [PolicyChange(tube, policy)])])
     put = c.PutMany(5, tube, [operations.NewJob(5, 0, _TTR_MS, b"x")] * MAX_JOBS_PER_PUT)
@@ -439,21 +445,21 @@ def _put_all(queue: Queue, tube: str, policy: Policy) -> None:
 
 
 @_register("expiry of all jobs at the same time")
-def _expire(queue: Queue) -> Iterator[tuple[int, float]]:
+def _expire(queue: WorstCaseQueue) -> Iterator[tuple[int, float]]:
     _put_all(queue, "expire", Policy(ttl_ms=_TTR_MS))
     queue.now_ms += _TTR_MS
     yield from queue.apply_pending()
 
 
 @_register("dead-lettering of all jobs at the same time")
-def _dead_letter_all(queue: Queue) -> Iterator[tuple[int, float]]:
+def _dead_letter_all(queue: WorstCaseQueue) -> Iterator[tuple[int, float]]:
     _put_all(queue, "die", Policy(ttl_ms=_TTR_MS, on_expire="dead_letter", dead_letter="dead"))
     queue.now_ms += _TTR_MS
     yield from queue.apply_pending()
 
 
 @_register("replay of dead letters, one request each")
-def _replay(queue: Queue) -> Iterator[tuple[int, float]]:
+def _replay(queue: WorstCaseQueue) -> Iterator[tuple[int, float]]:
     after, reply = 0, None
     for _ in range(100):
         yield (
@@ -473,7 +479,7 @@ def _replay(queue: Queue) -> Iterator[tuple[int, float]]:
 
 
 @_register("put of 1,000 jobs that evicts 1,000 jobs")
-def _drop_oldest(queue: Queue) -> Iterator[tuple[int, float]]:
+def _drop_oldest(queue: WorstCaseQueue) -> Iterator[tuple[int, float]]:
     max_jobs = queue.size.jobs // 100
     queue.apply_all(
         [
@@ -507,7 +513,7 @@ def _drop_oldest(queue: Queue) -> Iterator[tuple[int, float]]:
 
 
 @_register("policies of 1,000 tubes")
-def _set_policies(queue: Queue) -> Iterator[tuple[int, float]]:
+def _set_policies(queue: WorstCaseQueue) -> Iterator[tuple[int, float]]:
     for number in range(8):
         changes = [
             PolicyChange(f"policy{position}", Policy(max_attempts=1 + number, dead_letter="dead"))
@@ -521,7 +527,7 @@ def measure(size: Size, console: Console) -> list[SlowestEntry]:
     first, second, _ = gc.get_threshold()
     gc.set_threshold(first, second, 1 << 30)  # as on a node (`server/runtime/garbage_collector.py`)
     with console.status("filling the queue …"):
-        queue = Queue(size)
+        queue = WorstCaseQueue(size)
     gc.freeze()
     results = []
     for name, benchmark in BENCHMARKS.items():

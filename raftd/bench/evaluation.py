@@ -30,7 +30,7 @@ MESSAGES = (50, 100, 200, 500, 1000, 2000)
 _STATS_TIMEOUT_S = 5.0
 
 
-class Options(msgspec.Struct, frozen=True):
+class EvaluationOptions(msgspec.Struct, frozen=True):
     """Options for `raftd bench evaluation`."""
 
     nodes: tuple[int, ...]
@@ -89,7 +89,7 @@ def _count_ready(address: tuple[str, int]) -> int:
         raise LocalError(str(error)) from None
 
 
-def run(options: Options, console: Console) -> None:
+def run(options: EvaluationOptions, console: Console) -> None:
     """Run the benchmark and report the results. Raises LocalError, OSError or LoadError."""
     # Fail early if matplotlib is not installed.
     plt = pyplot() if options.plot is not None else None

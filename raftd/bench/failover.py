@@ -28,12 +28,12 @@ from twisted.internet import reactor as _reactor
 from twisted.internet.threads import blockingCallFromThread
 
 from raftd.bench.load import CONNECTIONS
-from raftd.bench.loaders.connection import Connection
+from raftd.bench.loaders.connection import LoadConnection
 from raftd.bench.servers import COMPARISON_SERVERS
 from raftd.bench.servers.base import NotInstalled, Server
 from raftd.bench.servers.raftd import RaftdServer
 from raftd.chaos.run import ProxiedCluster
-from raftd.client.admin_connection import Connection as AdminConnection
+from raftd.client.admin_connection import AdminConnection
 from raftd.common.console_width import ensure_width
 from raftd.errors import LoadError, LocalError
 from raftd.testing.local_cluster import wait_for
@@ -56,7 +56,7 @@ _REPLIES = 50
 _SETTLE_S = 0.05
 
 
-class Options(msgspec.Struct, frozen=True):
+class FailoverOptions(msgspec.Struct, frozen=True):
     """Options for `raftd bench failover`."""
 
     times: int
@@ -101,7 +101,7 @@ class _Clients:
                     connection.close()
             self._stopped.wait(_RECONNECT_S)
 
-    def _put(self, connection: Connection) -> None:
+    def _put(self, connection: LoadConnection) -> None:
         connection.socket.settimeout(_REPLY_TIMEOUT_S)
         while not self._stopped.is_set():
             connection.put(1)
@@ -223,7 +223,7 @@ def measure(server: Server, fault: Fault, times: int, report: Callable[[str], No
     return gaps
 
 
-def run(options: Options, console: Console) -> None:
+def run(options: FailoverOptions, console: Console) -> None:
     """Run the benchmark and print a table. Raises LocalError.
 
     Servers other than raftd are tested only by killing the leader.

@@ -29,7 +29,7 @@ import msgspec
 
 from raftd.bench.loaders.amqp import AmqpConnection
 from raftd.bench.loaders.beanstalkd import BeanstalkdConnection
-from raftd.bench.loaders.connection import REPLY_TIMEOUT_S, Connection
+from raftd.bench.loaders.connection import REPLY_TIMEOUT_S, LoadConnection
 from raftd.bench.loaders.http import HttpConnection
 from raftd.bench.loaders.nats import NatsConnection
 from raftd.bench.loaders.postgresql import PostgresqlConnection
@@ -47,7 +47,7 @@ Work = Literal["put", "cycle", "handoff", "work"]
 Protocol = Literal[
     "beanstalkd", "raftd", "http", "nats", "amqp", "postgresql", "redis", "redis-wait"
 ]
-CONNECTIONS: dict[Protocol, type[Connection]] = {
+CONNECTIONS: dict[Protocol, type[LoadConnection]] = {
     "beanstalkd": BeanstalkdConnection,
     "raftd": RaftdConnection,
     "http": HttpConnection,
@@ -80,7 +80,7 @@ class Spec(msgspec.Struct, frozen=True):
     tls: TlsFiles | None = None
 
 
-class Result(msgspec.Struct, frozen=True):
+class LoadResult(msgspec.Struct, frozen=True):
     """Measurements from one load generator.
 
     `latencies` is a histogram with 10 µs buckets. `cpu_s` is the load generator's CPU time, and
@@ -99,7 +99,7 @@ class _Client:
     """A connection, its role, and the start times of its operations, oldest first."""
 
     def __init__(
-        self, connection: Connection, work: Literal["put", "cycle", "work", "reserve"]
+        self, connection: LoadConnection, work: Literal["put", "cycle", "work", "reserve"]
     ) -> None:
         self.connection = connection
         self.work = work
@@ -122,7 +122,7 @@ class _Load:
             tube = spec.tubes[(number // 2 if is_handoff else number) % len(spec.tubes)]
             address = spec.addresses[number % len(spec.addresses)]
             if spec.protocol == "beanstalkd":
-                connection: Connection = BeanstalkdConnection(address, tube, body, spec.tls)
+                connection: LoadConnection = BeanstalkdConnection(address, tube, body, spec.tls)
             else:
                 connection = CONNECTIONS[spec.protocol](address, tube, body)
             client = _Client(
@@ -197,9 +197,9 @@ def run(
     spec: Spec,
     on_connected: Callable[[], None] = lambda: None,
     on_warm: Callable[[], None] = lambda: None,
-    on_finished: Callable[[Result], None] = lambda result: None,
+    on_finished: Callable[[LoadResult], None] = lambda result: None,
     now_ns: Callable[[], int] = time.perf_counter_ns,
-) -> Result:
+) -> LoadResult:
     """Generate load and return the measurements. Raises LoadError or OSError.
 
     `on_connected` is called once all connections are open. It may block to synchronize the start
@@ -243,7 +243,7 @@ def run(
             measure_start, cpu_s = now, time.process_time()
     if not is_warm or now <= measure_start:
         raise LoadError("no replies were received during the measurement")
-    result = Result(
+    result = LoadResult(
         (now - measure_start) / _NS,
         dict(load.latencies),
         time.process_time() - cpu_s,
@@ -256,7 +256,7 @@ def run(
     return result
 
 
-def _report_and_wait(result: Result | None = None) -> None:
+def _report_and_wait(result: LoadResult | None = None) -> None:
     print(msgspec.json.encode(result).decode() if result else "", flush=True)
     sys.stdin.readline()
 

@@ -12,7 +12,7 @@ from typing import Literal
 
 import msgspec
 
-from raftd.bench.load import Result, Spec
+from raftd.bench.load import LoadResult, Spec
 from raftd.bench.processes import cpu_time_s
 from raftd.bench.rounds import Round, Row
 from raftd.bench.servers.base import Server
@@ -59,7 +59,7 @@ def _measure(server: Server, row: Row, options: LoadOptions) -> Round:
             generator.read_line()  # warmed up
         before, counts = [cpu_time_s(pid) for pid in pids], server.counts()
         results = [
-            msgspec.json.decode(generator.read_line(), type=Result) for generator in generators
+            msgspec.json.decode(generator.read_line(), type=LoadResult) for generator in generators
         ]
         cpu_s = [cpu_time_s(pid) - start_s for pid, start_s in zip(pids, before, strict=True)]
         counts = server.counts().since(counts)
@@ -103,7 +103,7 @@ def _prepare(server: Server, row: Row, options: LoadOptions) -> list[Spec]:
     ]
 
 
-def check_job_count(server: Server, spec: Spec, results: list[Result]) -> None:
+def check_job_count(server: Server, spec: Spec, results: list[LoadResult]) -> None:
     """Raise LocalError unless the server's job count matches the completed puts and deletes."""
     if spec.work == "work":  # the number of preloaded jobs is unknown here
         return

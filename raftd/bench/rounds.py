@@ -10,7 +10,7 @@ import msgspec
 from raftd.bench.load import LATENCY_UNIT_S, Work
 
 
-class Counts(msgspec.Struct, frozen=True):
+class ProcessCounts(msgspec.Struct, frozen=True):
     """Counters summed over a server's processes.
 
     `written_bytes` counts bytes written to disk. `fsyncs` and `loop_iterations` (`turns` in JSON)
@@ -21,8 +21,8 @@ class Counts(msgspec.Struct, frozen=True):
     fsyncs: int | None = None
     loop_iterations: int | None = msgspec.field(default=None, name="turns")
 
-    def since(self, earlier: Counts) -> Counts:
-        return Counts(
+    def since(self, earlier: ProcessCounts) -> ProcessCounts:
+        return ProcessCounts(
             self.written_bytes - earlier.written_bytes,
             self.fsyncs - earlier.fsyncs
             if self.fsyncs is not None and earlier.fsyncs is not None
@@ -32,9 +32,9 @@ class Counts(msgspec.Struct, frozen=True):
             else None,
         )
 
-    def plus(self, other: Counts) -> Counts:
+    def plus(self, other: ProcessCounts) -> ProcessCounts:
         """Add two sets of counters. A counter that is None in `other` is None in the result."""
-        return Counts(
+        return ProcessCounts(
             self.written_bytes + other.written_bytes,
             (self.fsyncs or 0) + other.fsyncs if other.fsyncs is not None else None,
             (self.loop_iterations or 0) + other.loop_iterations
@@ -76,7 +76,7 @@ class Round(msgspec.Struct, frozen=True):
     seconds: float
     generator_cpu: float
     cpu_s: list[float]
-    counts: Counts = Counts(0)
+    counts: ProcessCounts = ProcessCounts(0)
     unanswered: int = 0
 
     @property
@@ -97,7 +97,7 @@ class ServerResults(msgspec.Struct):
     latencies: Counter[int] = msgspec.field(default_factory=Counter)
     generator_cpu: float = 0.0
     cpu_us: list[list[float]] = []
-    counts: Counts = Counts(0)
+    counts: ProcessCounts = ProcessCounts(0)
     unanswered: int = 0
 
     @property

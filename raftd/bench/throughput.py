@@ -25,7 +25,7 @@ from raftd.bench.servers.base import NotInstalled, Server
 from raftd.bench.servers.raftd import RaftdServer
 
 
-class Options(LoadOptions, frozen=True):
+class ThroughputOptions(LoadOptions, frozen=True):
     """Options for `raftd bench`, named as on the command line."""
 
     work: Work | Literal["both"]
@@ -54,7 +54,7 @@ class Options(LoadOptions, frozen=True):
         return [Row(work, self.connections, self.in_flight, self.size, self.rate) for work in works]
 
 
-def run(options: Options, console: Console) -> None:
+def run(options: ThroughputOptions, console: Console) -> None:
     """Start the servers, measure them alternately and print the results. Raises LocalError."""
     if options.plot is not None:
         report.pyplot()  # if matplotlib is not installed, fail before the measurement
@@ -109,7 +109,9 @@ def run(options: Options, console: Console) -> None:
         report.plot(measured, options.plot)
 
 
-def _start(options: Options, stack: ExitStack, missing: set[str], console: Console) -> list[Server]:
+def _start(
+    options: ThroughputOptions, stack: ExitStack, missing: set[str], console: Console
+) -> list[Server]:
     """Start the servers for one row of the results, raftd first.
 
     Servers that are not installed are skipped and reported once.

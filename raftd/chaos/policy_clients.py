@@ -27,7 +27,7 @@ from raftd.client import (
 )
 from raftd.client.url import HostPort
 from raftd.common.addresses import format_address
-from raftd.sim.checks.history import Call
+from raftd.sim.checks.history import RecordedCall
 
 _TUBE = "policies"
 _EXPIRING_TUBE = "policies.expiring"
@@ -119,7 +119,7 @@ class PolicyWorkload:
             thread.join(_JOIN_TIMEOUT_S)
 
     @property
-    def calls(self) -> list[Call]:
+    def calls(self) -> list[RecordedCall]:
         cores: list[Any] = [client.core for client in self._clients]
         return [call for core in cores for call in core.calls]
 

@@ -1,7 +1,7 @@
 """The `raftd chaos` proxy, which forwards frames between nodes and injects network faults.
 
 The proxy listens on a separate port for each node and identifies the caller from the initial Hello
-message. A `Link` carries frames from one node to another, regardless of which node opened the
+message. A `ProxyLink` carries frames from one node to another, regardless of which node opened the
 connection. Links can be slowed down or cut. A cut link either buffers frames until it is restored,
 as TCP does when packets are lost, or drops them, which Raft must also tolerate.
 """
@@ -22,7 +22,7 @@ from raftd.wire.frames import FrameDecoder, frame
 Pair = tuple[int, int]
 
 
-class Link:
+class ProxyLink:
     """A one-way link between two nodes."""
 
     def __init__(self, proxy: Proxy) -> None:
@@ -98,7 +98,7 @@ class _Side(Protocol):
     transport: Any
 
     def __init__(self, proxy: Proxy) -> None:
-        self.link: Link | None = None  # None until the calling node is identified
+        self.link: ProxyLink | None = None  # None until the calling node is identified
         self.other: _Side | None = None
         self._proxy = proxy
         self._decoder = FrameDecoder()
@@ -244,7 +244,9 @@ class Proxy:
         self.identify_caller = identify_caller
         self.counts: Counter[str] = Counter()
         self.sides: set[_Side] = set()
-        self.links: dict[Pair, Link] = {pair: Link(self) for pair in permutations(addresses, 2)}
+        self.links: dict[Pair, ProxyLink] = {
+            pair: ProxyLink(self) for pair in permutations(addresses, 2)
+        }
         self._listening = [
             reactor.listenTCP(port, _ListenerFactory(self, node), interface=host)
             for node, (_, port) in addresses.items()

@@ -25,7 +25,7 @@ from raftd.common.addresses import format_address
 from raftd.errors import RaftdError
 from raftd.schema import replies as r
 from raftd.schema.operations import JobAndToken
-from raftd.sim.checks.history import Call
+from raftd.sim.checks.history import RecordedCall
 from raftd.sim.model.sessions import REQUEST_REPLY, SESSION_REQUEST
 from raftd.wire import client as w
 from raftd.wire.frames import FrameDecoder
@@ -52,8 +52,8 @@ class RecordedCore(Core):
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
-        self.calls: list[Call] = []
-        self._recorded_calls: dict[tuple[bytes, int], Call] = {}
+        self.calls: list[RecordedCall] = []
+        self._recorded_calls: dict[tuple[bytes, int], RecordedCall] = {}
         self._sent_frames, self._received_frames = FrameDecoder(), FrameDecoder()
 
     def connected(self, now_s: float, credentials: Credentials = NO_CREDENTIALS) -> None:
@@ -72,7 +72,7 @@ class RecordedCore(Core):
                 and (self.token, request.id) not in self._recorded_calls
             ):
                 operation = msgspec.msgpack.decode(msgspec.msgpack.encode(request.what))
-                call = self._recorded_calls[self.token, request.id] = Call(
+                call = self._recorded_calls[self.token, request.id] = RecordedCall(
                     [SESSION_REQUEST, self.token, request.id], time.monotonic(), operation=operation
                 )
                 self.calls.append(call)
@@ -103,7 +103,7 @@ class RecordedCore(Core):
         index = 0 if isinstance(answer.reply, w.Failed) else answer.index
         if isinstance(answer.reply, r.Pushed) or call.replied_at is not None:
             self.calls.append(
-                Call(
+                RecordedCall(
                     call.command,
                     call.sent_at,
                     replied_at=now_s,
@@ -204,7 +204,7 @@ class ClientWorkload:
         ]
 
     @property
-    def calls(self) -> list[Call]:
+    def calls(self) -> list[RecordedCall]:
         return [call for core in self._cores for call in core.calls]
 
     @property

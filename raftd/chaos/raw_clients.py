@@ -21,7 +21,7 @@ from raftd.errors import FrameError
 from raftd.limits import SESSION_TOKEN_BYTES
 from raftd.schema import operations
 from raftd.schema import replies as r
-from raftd.sim.checks.history import Call
+from raftd.sim.checks.history import RecordedCall
 from raftd.sim.model.sessions import REQUEST_REPLY, SESSION_REQUEST
 from raftd.wire import client as w
 from raftd.wire.frames import FrameDecoder
@@ -120,7 +120,7 @@ class RecordedClient:
         pause_s: float,
     ) -> None:
         """`pipeline` limits the requests in flight. `pause_s` is the mean interval between them."""
-        self.calls: list[Call] = []
+        self.calls: list[RecordedCall] = []
         #: Number of session resumptions.
         self.resumed = 0
         #: Descriptions of invalid replies.
@@ -137,9 +137,9 @@ class RecordedClient:
         self._connected_s = 0.0
         self._is_attached = False
         self._operations: dict[int, operations.Operation] = {}  # by request id
-        self._pending: dict[int, Call] = {}  # requests awaiting a reply, by id
+        self._pending: dict[int, RecordedCall] = {}  # requests awaiting a reply, by id
         self._reserved: list[operations.JobAndToken] = []
-        self._subscription: Call | None = None
+        self._subscription: RecordedCall | None = None
         self._received = 0  # number of the last pushed job
         self._last_id = 0
         self._is_finishing = False
@@ -243,7 +243,7 @@ class RecordedClient:
 
     def _submit(self, connection: RecordedConnection, operation: operations.Operation) -> None:
         self._last_id += 1
-        call = Call(
+        call = RecordedCall(
             [SESSION_REQUEST, self._token, self._last_id],
             time.monotonic(),
             operation=msgspec.msgpack.decode(msgspec.msgpack.encode(operation)),
@@ -315,7 +315,7 @@ class RecordedClient:
         ):
             subscription = self._subscription
             self.calls.append(
-                Call(
+                RecordedCall(
                     subscription.command,
                     subscription.sent_at,
                     replied_at=time.monotonic(),

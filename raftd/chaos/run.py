@@ -411,7 +411,7 @@ class Chaos:
     # -- check --------------------------------------------------------------------------------
 
     @property
-    def _calls(self) -> list[history.Call]:
+    def _calls(self) -> list[history.RecordedCall]:
         return (
             [call for client in self._clients for call in client.calls]
             + self._python_clients.calls

@@ -21,23 +21,23 @@ _RECV_BYTES = 64 << 10
 _HELLO_TIMEOUT_S = 5.0
 
 
-class Unreachable(NoReply):
+class NodeUnreachable(NoReply):
     """The node is not reachable. No request was sent."""
 
 
-class NotAuthorized(NoReply):
+class LoginFailed(NoReply):
     """Authentication failed. No request was sent."""
 
 
-class Refused(Unreachable):
+class ClientRefused(NodeUnreachable):
     """The node refused this client. The message gives the reason."""
 
 
-class TimedOut(NoReply):
+class ReplyTimedOut(NoReply):
     """No reply arrived in time. The request may still take effect."""
 
 
-class Connection:
+class AdminConnection:
     """A connection to a client listener, for one request at a time.
 
     As a context manager, it closes on exit. Any method can raise NoReply, in which case the
@@ -62,19 +62,19 @@ class Connection:
             values = (credentials or parse_credentials(url_or_default(None))).read()
             self._socket = open_connection(address, hello_timeout_s, tls)
         except (OSError, ValueError) as error:
-            raise Unreachable(describe_connection_error(error)) from None
+            raise NodeUnreachable(describe_connection_error(error)) from None
         hello = w.SessionHello("", b"", "", *values) if any(values) else w.ClientHello()
         try:
             self._send(w.encode_hello(hello))
             self._receive(w.decode_node_hello, hello_timeout_s)
         except NoReply as error:
             self._socket.close()
-            if isinstance(error, NotAuthorized | Refused):
+            if isinstance(error, LoginFailed | ClientRefused):
                 raise
             reason = str(error) if tls else f"{error} (if the node requires TLS, use raftds://)"
-            if isinstance(error, TimedOut):
+            if isinstance(error, ReplyTimedOut):
                 reason = f"handshake timed out after {hello_timeout_s:g} s; is this a client port?"
-            raise Unreachable(reason) from None
+            raise NodeUnreachable(reason) from None
         self._decoder.raise_size_limit()
 
     def __enter__(self) -> Self:
@@ -104,7 +104,7 @@ class Connection:
             while (body := self._decoder.next_frame()) is None:
                 remaining_s = deadline_s - time.monotonic()
                 if remaining_s <= 0:
-                    raise TimedOut("timed out")
+                    raise ReplyTimedOut("timed out")
                 self._socket.settimeout(remaining_s)
                 data = self._socket.recv(_RECV_BYTES)
                 if not data:
@@ -112,13 +112,13 @@ class Connection:
                 self._decoder.feed(data)
             return decode(body)
         except TimeoutError:
-            raise TimedOut("timed out") from None
+            raise ReplyTimedOut("timed out") from None
         except OSError as error:
             raise NoReply(describe_connection_error(error)) from None
         except UnknownUser as error:
-            raise NotAuthorized(str(error)) from None
+            raise LoginFailed(str(error)) from None
         except HelloRefused as error:
-            raise Refused(str(error)) from None
+            raise ClientRefused(str(error)) from None
         except FrameError as error:
             raise NoReply(f"the port is not a raftd client listener ({error})") from None
 
@@ -128,15 +128,15 @@ def connect_to_any(
     timeout_s: float,
     tls: TlsFiles | None = None,
     credentials: CredentialFiles | None = None,
-) -> Connection:
+) -> AdminConnection:
     """Return a connection to the first reachable node. Raises NoReply."""
     reasons: list[str] = []
     for address in addresses:
         try:
-            return Connection(address, timeout_s, tls, credentials)
-        except Unreachable as reason:
+            return AdminConnection(address, timeout_s, tls, credentials)
+        except NodeUnreachable as reason:
             reasons.append(f"{format_address(*address)}: {reason}")
-    raise Unreachable("; ".join(reasons))
+    raise NodeUnreachable("; ".join(reasons))
 
 
 def printable(text: str) -> str:

@@ -17,7 +17,7 @@ import msgspec
 from raftd.jobs import placement, reservations
 from raftd.jobs.containers.timers import Kind, Timer
 from raftd.jobs.handlers import requests, schedules, transitions, tube_operations
-from raftd.jobs.model import Gateway, JobEventKind
+from raftd.jobs.model import GatewayState, JobEventKind
 from raftd.jobs.policies import enforcement
 from raftd.jobs.sessions import clients, connections, subscriptions, waits
 from raftd.jobs.snapshot.disposal import clear_in_steps
@@ -143,7 +143,7 @@ class StateMachine(Queue):
         self.charge_to_batch(command_count * self.costs.command)
         return False
 
-    def _apply_session_command(self, gateway: Gateway, command: c.Command) -> None:
+    def _apply_session_command(self, gateway: GatewayState, command: c.Command) -> None:
         """Open, detach or close sessions."""
         number = command.session
         if isinstance(command, c.Attach | c.AttachAs):

@@ -47,7 +47,7 @@ SessionKey = tuple[int, int]
 NO_NODE = 0
 
 
-class State(IntEnum):
+class JobState(IntEnum):
     READY = 0
     DELAYED = 1
     RESERVED = 2
@@ -75,7 +75,7 @@ class Job(Struct, gc=False):
     ttr_ms: int
     body: bytes
     created_ms: int
-    state: State = State.READY
+    state: JobState = JobState.READY
     deadline_ms: int = 0
     holder: tuple[int, int] = (0, 0)
     token: int = 0
@@ -93,7 +93,7 @@ class Job(Struct, gc=False):
     @property
     def failures(self) -> int:
         """Number of failed attempts."""
-        return self.attempts - (self.state is State.RESERVED)
+        return self.attempts - (self.state is JobState.RESERVED)
 
     @property
     def burial_position(self) -> int:
@@ -110,7 +110,7 @@ class Job(Struct, gc=False):
     @property
     def has_deadline(self) -> bool:
         """Whether a delay or a time to run is in progress."""
-        return self.state is State.DELAYED or self.state is State.RESERVED
+        return self.state is JobState.DELAYED or self.state is JobState.RESERVED
 
 
 class PolicyRecord(Struct, gc=False):
@@ -204,7 +204,7 @@ class Tube:
     #: (position in burial order, id)
     buried: JobIndex = field(default_factory=SortedPages)
     #: In order of arrival.
-    waiters: OrderedDict[Session | Wait, None] = field(default_factory=OrderedDict)
+    waiters: OrderedDict[ConnectionSession | Wait, None] = field(default_factory=OrderedDict)
     is_declared: bool = False
     lease: Lease | None = None
     declaring: int = 0  # number of client sessions that declared it as temporary
@@ -294,7 +294,7 @@ class AnySession:
         self.reserved = SortedPages()
 
 
-class Session(AnySession):
+class ConnectionSession(AnySession):
     """The session for one connection to any node in the cluster.
 
     `key` is (node, session number within that node's gateway).
@@ -489,7 +489,7 @@ class Wait:
 
 
 @dataclass(slots=True, eq=False, repr=False)
-class Gateway:
+class GatewayState:
     """A node's gateway. It is kept after closing so that late duplicate batches are rejected."""
 
     node: int
@@ -497,7 +497,7 @@ class Gateway:
     is_open: bool = True
     seq: int = 0
     waiting: int = 0  # number of waiting sessions
-    sessions: dict[int, Session] = field(default_factory=dict)
+    sessions: dict[int, ConnectionSession] = field(default_factory=dict)
     #: Client sessions by the number of the attached connection.
     attached: dict[int, ClientSession] = field(default_factory=dict)
 

@@ -9,8 +9,8 @@ from raftd.jobs.model import (
     URGENT_PRI,
     Job,
     JobEventKind,
+    JobState,
     SessionKey,
-    State,
     Tube,
 )
 from raftd.jobs.policies import records
@@ -20,7 +20,7 @@ from raftd.schema.operations import NewJob, Unique
 
 #: Minimum time to run, as in beanstalkd.
 _MIN_TTR_MS = 1_000
-_READY = State.READY  # avoids a slow enum lookup in `make_ready`
+_READY = JobState.READY  # avoids a slow enum lookup in `make_ready`
 
 
 def make_ready(queue: Queue, job: Job, event: JobEventKind, session: SessionKey | None) -> None:
@@ -40,7 +40,7 @@ def make_ready(queue: Queue, job: Job, event: JobEventKind, session: SessionKey 
 def make_delayed(
     queue: Queue, job: Job, delay_ms: int, event: JobEventKind, session: SessionKey | None
 ) -> None:
-    job.state = State.DELAYED
+    job.state = JobState.DELAYED
     job.deadline_ms = queue.now_ms + delay_ms
     job.tube.delayed.add((job.deadline_ms, job.id))
     queue.counts.delayed += 1
@@ -50,7 +50,7 @@ def make_delayed(
 
 
 def make_buried(queue: Queue, job: Job, event: JobEventKind, session: SessionKey | None) -> None:
-    job.state = State.BURIED
+    job.state = JobState.BURIED
     last = job.tube.buried.max()
     job.deadline_ms = last[0] + 1 if last is not None else 1
     if queue.level >= c.REPLAYS_LEVEL:

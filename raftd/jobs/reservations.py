@@ -6,7 +6,16 @@ from collections.abc import Iterable
 
 from raftd.jobs.auth import permissions
 from raftd.jobs.containers.timers import Kind
-from raftd.jobs.model import URGENT_PRI, AnySession, Job, JobEventKind, Session, State, Tube, Wait
+from raftd.jobs.model import (
+    URGENT_PRI,
+    AnySession,
+    ConnectionSession,
+    Job,
+    JobEventKind,
+    JobState,
+    Tube,
+    Wait,
+)
 from raftd.jobs.policies import records, tube_expiry
 from raftd.jobs.sessions import waits
 from raftd.jobs.state import Queue
@@ -100,7 +109,7 @@ def deliver_job(queue: Queue, tube: Tube, wait: Wait, job: Job) -> None:
 # -- waiting connection sessions ----------------------------------------------------------------
 
 
-def end_wait(queue: Queue, session: Session) -> None:
+def end_wait(queue: Queue, session: ConnectionSession) -> None:
     queue.steps += len(session.watched) * queue.costs.tube
     session.waiting = False
     if not session.is_closed:
@@ -119,7 +128,7 @@ def end_wait(queue: Queue, session: Session) -> None:
     session.wait_until_ms = session.deadline_soon_ms = 0
 
 
-def detach(queue: Queue, session: Session) -> None:
+def detach(queue: Queue, session: ConnectionSession) -> None:
     """Remove a closed session from all tubes that it uses and watches."""
     if session.waiting:
         end_wait(queue, session)
@@ -149,7 +158,7 @@ def find_next_job(queue: Queue, tubes: Iterable[Tube]) -> Job | None:
     return queue.jobs[best[1]] if best is not None else None
 
 
-def reserve_and_reply(queue: Queue, session: Session, job: Job) -> r.Reserved:
+def reserve_and_reply(queue: Queue, session: ConnectionSession, job: Job) -> r.Reserved:
     """Reserve `job` for `session`, end its wait, and return the reply."""
     if session.waiting:
         end_wait(queue, session)
@@ -197,14 +206,14 @@ def end_reservation(queue: Queue, job: Job) -> None:
 def dequeue(queue: Queue, job: Job) -> None:
     """Remove a ready, delayed or buried job from its queue."""
     tube = job.tube
-    state, job.state = job.state, State.RESERVED
-    if state is State.READY:
+    state, job.state = job.state, JobState.RESERVED
+    if state is JobState.READY:
         tube.ready.remove((job.pri, job.id))
         queue.counts.ready -= 1
         if job.pri < URGENT_PRI:
             tube.urgent -= 1
             queue.counts.urgent -= 1
-    elif state is State.DELAYED:
+    elif state is JobState.DELAYED:
         tube.delayed.remove((job.deadline_ms, job.id))
         queue.counts.delayed -= 1
         queue.timers.remove((job.deadline_ms, Kind.DELAY, job.id))

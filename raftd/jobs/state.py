@@ -14,13 +14,13 @@ from raftd.jobs.model import (
     NO_POLICY_RECORD,
     AnySession,
     ClientSession,
+    ConnectionSession,
     Counts,
-    Gateway,
+    GatewayState,
     Job,
     JobEventKind,
     JobListener,
     PolicyRecord,
-    Session,
     SessionKey,
     Tube,
 )
@@ -106,7 +106,7 @@ class Queue:
         self.level = 0
         self.jobs = JobTable()
         self.tubes: dict[str, Tube] = {}
-        self.gateways: dict[int, Gateway] = {}
+        self.gateways: dict[int, GatewayState] = {}
         #: Each node's data directory id. A node that presents a different id has lost acknowledged
         #: data.
         self.directories: dict[int, bytes] = {}
@@ -123,7 +123,7 @@ class Queue:
         self.closing: deque[AnySession] = deque()
         #: Closed sessions that still watch tubes, by id: node, session, and gateway incarnation.
         #: These session numbers cannot be reused yet.
-        self.closed: dict[tuple[int, int, int], Session] = {}
+        self.closed: dict[tuple[int, int, int], ConnectionSession] = {}
         #: Tubes with ready jobs and waiting sessions that were not dispatched because of the step
         #: limit. Other sessions cannot reserve these jobs.
         self.undispatched: OrderedDict[str, Tube] = OrderedDict()
@@ -164,7 +164,7 @@ class Queue:
 
     # -- sessions and jobs --------------------------------------------------------------------
 
-    def session(self, node: int, session: int) -> Session | None:
+    def session(self, node: int, session: int) -> ConnectionSession | None:
         """Return the session of a connection to `node`, or None."""
         gateway = self.gateways.get(node)
         return gateway.sessions.get(session) if gateway is not None else None

@@ -1,7 +1,7 @@
 """Administrative requests, which any node accepts and forwards to the leader.
 
 The node that received the request returns the result. Requests are not replicated: if the leader
-fails, their outcome is `Outcome.UNKNOWN`.
+fails, their outcome is `AdminOutcome.UNKNOWN`.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from raftd.errors import NotLeader
-from raftd.raft.admin_results import DONE, AdminResult, Outcome, Refused
+from raftd.raft.admin_results import DONE, AdminOutcome, AdminRefused, AdminResult
 from raftd.raft.core import Raft
 from raftd.raft.membership import add_learner, promote, remove
 from raftd.raft.messages import (
@@ -84,7 +84,7 @@ class Administration:
         queues = (self._forwarded, self._without_leader, self._deferred, self._changes)
         if sum(map(len, queues)) >= MAX_ADMIN_REQUESTS:
             text = "too many administrative requests are in progress: nothing was changed"
-            on_result(AdminResult(Outcome.BUSY, f"{text}. Try again later"))
+            on_result(AdminResult(AdminOutcome.BUSY, f"{text}. Try again later"))
         elif self._raft.is_leader:
             self._execute(request, on_result)
         elif leader:
@@ -143,11 +143,11 @@ class Administration:
         except NotLeader:
             on_result(
                 AdminResult(
-                    Outcome.NOT_LEADER,
+                    AdminOutcome.NOT_LEADER,
                     "the node that processed the request is no longer the leader: try again",
                 )
             )
-        except Refused as refused:
+        except AdminRefused as refused:
             on_result(refused.result)
 
     def _transfer_and_resubmit(self, request: AdminRequest, on_result: OnResult) -> None:
@@ -192,7 +192,7 @@ class Administration:
             elif raft.tick_count >= until_tick:
                 on_result(
                     AdminResult(
-                        Outcome.NO_LEADER, "no leader is known: try again when one is elected"
+                        AdminOutcome.NO_LEADER, "no leader is known: try again when one is elected"
                     )
                 )
             else:
@@ -220,7 +220,7 @@ class Administration:
                     f"the leader (node {forwarded.leader}) has not replied: "
                     "the request may or may not have taken effect"
                 )
-                forwarded.on_result(AdminResult(Outcome.UNKNOWN, text))
+                forwarded.on_result(AdminResult(AdminOutcome.UNKNOWN, text))
 
     def _poll_transfer(self) -> None:
         """Report a transfer's result when a leader is known, or after `ADMIN_TIMEOUT_TICKS`."""
@@ -236,15 +236,15 @@ class Administration:
                 f"node {target} did not become leader within an election timeout: "
                 f"node {raft.node} remains the leader"
             )
-            on_result(AdminResult(Outcome.TRANSFER_FAILED, text))
+            on_result(AdminResult(AdminOutcome.TRANSFER_FAILED, text))
         elif raft.leader == target:
             on_result(DONE)
         elif raft.leader:
             text = f"node {raft.leader} became leader, not node {target}"
-            on_result(AdminResult(Outcome.TRANSFER_FAILED, text))
+            on_result(AdminResult(AdminOutcome.TRANSFER_FAILED, text))
         else:
             text = f"node {raft.node} is no longer the leader, and the new leader is unknown"
-            on_result(AdminResult(Outcome.UNKNOWN, text))
+            on_result(AdminResult(AdminOutcome.UNKNOWN, text))
 
     def _poll_changes(self) -> None:
         """Report the results of membership changes.
@@ -268,7 +268,7 @@ class Administration:
                 text = (
                     "the leader has changed: `raftd member list` shows whether the change succeeded"
                 )
-                on_result(AdminResult(Outcome.UNKNOWN, text))
+                on_result(AdminResult(AdminOutcome.UNKNOWN, text))
 
     @property
     def _is_change_complete(self) -> bool:

@@ -12,8 +12,8 @@ from raftd.jobs.machine import StateMachine
 from raftd.jobs.snapshot.read import check_level, load
 from raftd.node.config import NodeConfig
 from raftd.node.gateway.batches import Gateway
-from raftd.node.gateway.ordered_channel import Session
-from raftd.node.gateway.session_channel import ClientSession, OnReply
+from raftd.node.gateway.ordered_channel import OrderedChannel
+from raftd.node.gateway.session_channel import OnReply, SessionChannel
 from raftd.node.monitoring.job_events import JobEventBuffer
 from raftd.raft.core import Raft
 from raftd.raft.log import Log
@@ -86,14 +86,14 @@ class NodeState:
         settings = self.machine.settings if self.machine.settings_index else self.config.settings
         return settings.max_job_size
 
-    def open_session(self, on_lost: Callable[[], None]) -> Session:
+    def open_session(self, on_lost: Callable[[], None]) -> OrderedChannel:
         """Open a session for a client connection.
 
         `on_lost` is called if the outcome of a command is unknown. It must close the connection.
         """
         return self.gateway.open_session(on_lost)
 
-    def open_client_session(self, on_lost: Callable[[], None], on_reply: OnReply) -> ClientSession:
+    def open_client_session(self, on_lost: Callable[[], None], on_reply: OnReply) -> SessionChannel:
         """Create the local handle through which a connection uses a replicated client session.
 
         `on_lost` is as in `open_session`. `on_reply` is called with each reply.

@@ -9,7 +9,7 @@ import msgspec
 from raftd.errors import RaftdError
 
 
-class Outcome(IntEnum):
+class AdminOutcome(IntEnum):
     """The outcome of an administrative request.
 
     Programs compare codes, never messages. The codes are part of the peer and client protocols, so
@@ -52,20 +52,20 @@ class Outcome(IntEnum):
 class AdminResult(msgspec.Struct, frozen=True, gc=False):
     """An outcome and its explanation, which is empty on success."""
 
-    outcome: Outcome
+    outcome: AdminOutcome
     text: str = ""
 
     @property
     def is_done(self) -> bool:
-        return self.outcome is Outcome.DONE
+        return self.outcome is AdminOutcome.DONE
 
 
-DONE = AdminResult(Outcome.DONE)
+DONE = AdminResult(AdminOutcome.DONE)
 
 
-class Refused(RaftdError):
+class AdminRefused(RaftdError):
     """An administrative request cannot be carried out. Nothing was changed."""
 
-    def __init__(self, outcome: Outcome, text: str) -> None:
+    def __init__(self, outcome: AdminOutcome, text: str) -> None:
         super().__init__(text)
         self.result = AdminResult(outcome, text)

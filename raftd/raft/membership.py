@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from raftd.common.addresses import format_address
 from raftd.errors import UNDECODABLE
-from raftd.raft.admin_results import Outcome, Refused
+from raftd.raft.admin_results import AdminOutcome, AdminRefused
 from raftd.raft.messages import Configuration, Entry, EntryKind, MemberAddress
 
 #: A host name, or an IPv4 or IPv6 address.
@@ -136,23 +136,23 @@ def format_nodes(nodes: Iterable[int]) -> str:
 def add_learner(configuration: Configuration, node: int, address: MemberAddress) -> Configuration:
     """Add `node` as a learner. It receives the log but does not vote until it is promoted."""
     if node < 1:
-        raise Refused(Outcome.INVALID, f"invalid node id {node}: must be 1 or greater")
+        raise AdminRefused(AdminOutcome.INVALID, f"invalid node id {node}: must be 1 or greater")
     if (
         not _HOST.fullmatch(address.host)
         or not 0 < address.peer < 65_536
         or not 0 <= address.client < 65_536
     ):
-        raise Refused(
-            Outcome.INVALID,
+        raise AdminRefused(
+            AdminOutcome.INVALID,
             f"invalid node address {address.host!a}:{address.peer} (client port {address.client})",
         )
     if node in configuration.removed:  # R28
-        raise Refused(
-            Outcome.ID_USED_BEFORE,
+        raise AdminRefused(
+            AdminOutcome.ID_USED_BEFORE,
             f"node {node} has been removed from the cluster, and its id cannot be used again",
         )
     if node in configuration.voters or node in configuration.learners:
-        raise Refused(Outcome.ALREADY_MEMBER, f"node {node} is already a member")
+        raise AdminRefused(AdminOutcome.ALREADY_MEMBER, f"node {node} is already a member")
     others = {
         other
         for other, known in configuration.addresses.items()
@@ -160,8 +160,8 @@ def add_learner(configuration: Configuration, node: int, address: MemberAddress)
         and other not in configuration.removed
     }
     if others:
-        raise Refused(
-            Outcome.ADDRESS_IN_USE,
+        raise AdminRefused(
+            AdminOutcome.ADDRESS_IN_USE,
             f"the address {format_address(address.host, address.peer)} is already used by "
             f"node {format_nodes(others)}",
         )
@@ -175,12 +175,12 @@ def add_learner(configuration: Configuration, node: int, address: MemberAddress)
 def promote(configuration: Configuration, node: int, is_caught_up: bool) -> Configuration:
     """Make the learner `node` a voter. The result is a joint configuration."""
     if node in configuration.voters:
-        raise Refused(Outcome.ALREADY_VOTER, f"node {node} is already a voter")
+        raise AdminRefused(AdminOutcome.ALREADY_VOTER, f"node {node} is already a voter")
     if node not in configuration.learners:
-        raise Refused(Outcome.NOT_MEMBER, f"node {node} is not a member; add it first")
+        raise AdminRefused(AdminOutcome.NOT_MEMBER, f"node {node} is not a member; add it first")
     if not is_caught_up:
-        raise Refused(
-            Outcome.NOT_CAUGHT_UP,
+        raise AdminRefused(
+            AdminOutcome.NOT_CAUGHT_UP,
             f"node {node} is not up to date yet; it will be promoted automatically",
         )
     return replace(
@@ -203,12 +203,14 @@ def remove(configuration: Configuration, node: int) -> Configuration:
         return _without_old_addresses(replace(configuration, learners=learners, removed=removed))
     if node not in configuration.voters:
         members = (*configuration.voters, *configuration.learners)
-        raise Refused(
-            Outcome.NOT_MEMBER,
+        raise AdminRefused(
+            AdminOutcome.NOT_MEMBER,
             f"node {node} is not a member; the members are {format_nodes(members)}",
         )
     if len(configuration.voters) == 1:
-        raise Refused(Outcome.LAST_VOTER, f"node {node} is the only voter and cannot be removed")
+        raise AdminRefused(
+            AdminOutcome.LAST_VOTER, f"node {node} is the only voter and cannot be removed"
+        )
     voters = tuple(voter for voter in configuration.voters if voter != node)
     return replace(configuration, voters=voters, outgoing=configuration.voters, removed=removed)
 

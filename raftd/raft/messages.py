@@ -12,7 +12,7 @@ from enum import IntEnum
 
 import msgspec
 
-from raftd.raft.admin_results import Outcome
+from raftd.raft.admin_results import AdminOutcome
 
 #: Per-entry overhead in bytes, counted towards flow control windows and size limits.
 ENTRY_OVERHEAD_BYTES = 32
@@ -271,7 +271,7 @@ class AdminReply(msgspec.Struct, frozen=True, array_like=True, tag=25, gc=False)
     """Reply to an `Admin` message with the same `number`."""
 
     number: int
-    outcome: Outcome
+    outcome: AdminOutcome
     text: str
 
 

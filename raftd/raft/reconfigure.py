@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 
-from raftd.raft.admin_results import Outcome, Refused
+from raftd.raft.admin_results import AdminOutcome, AdminRefused
 from raftd.raft.membership import encode, format_nodes, leave_joint, promote
 from raftd.raft.messages import Configuration, EntryKind, TimeoutNow
 from raftd.raft.quorum import has_majority
@@ -64,16 +64,16 @@ class Leadership:
         raft = self._raft
         voters = raft.membership.latest.voters
         if target == raft.node:
-            raise Refused(Outcome.ALREADY_LEADER, f"node {target} is already the leader")
+            raise AdminRefused(AdminOutcome.ALREADY_LEADER, f"node {target} is already the leader")
         if target not in voters:
-            raise Refused(
-                Outcome.NOT_VOTER,
+            raise AdminRefused(
+                AdminOutcome.NOT_VOTER,
                 f"node {target} is not a voter; the voters are {format_nodes(voters)}",
             )
         self._check_no_transfer()
         if not self._is_active(target):
-            raise Refused(
-                Outcome.NOT_ACTIVE, f"no reply from node {target} within an election timeout"
+            raise AdminRefused(
+                AdminOutcome.NOT_ACTIVE, f"no reply from node {target} within an election timeout"
             )
         self.successor = target
         self.timeout_tick = raft.tick_count + raft.election_ticks
@@ -81,8 +81,8 @@ class Leadership:
 
     def _check_no_transfer(self) -> None:
         if self.successor:
-            raise Refused(
-                Outcome.TRANSFER_IN_PROGRESS,
+            raise AdminRefused(
+                AdminOutcome.TRANSFER_IN_PROGRESS,
                 f"leadership is being transferred to node {self.successor}; try again later",
             )
 
@@ -156,12 +156,13 @@ class Leadership:
         raft = self._raft
         self._check_no_transfer()
         if not raft.has_committed_in_term:
-            raise Refused(
-                Outcome.LEADER_NOT_READY, "the new leader has not committed an entry yet; try again"
+            raise AdminRefused(
+                AdminOutcome.LEADER_NOT_READY,
+                "the new leader has not committed an entry yet; try again",
             )
         if raft.membership.latest.outgoing or raft.membership.index > raft.log.commit_index:
-            raise Refused(
-                Outcome.CHANGE_IN_PROGRESS,
+            raise AdminRefused(
+                AdminOutcome.CHANGE_IN_PROGRESS,
                 "another membership change is in progress; try again later (`raftd member list`)",
             )
         configuration = transform(raft.membership.latest)
@@ -172,8 +173,8 @@ class Leadership:
         ]
         if configuration.outgoing and 2 * len(inactive) >= len(configuration.voters):
             nodes = format_nodes(inactive)
-            raise Refused(
-                Outcome.NO_MAJORITY_LEFT,
+            raise AdminRefused(
+                AdminOutcome.NO_MAJORITY_LEFT,
                 f"the remaining voters would not have a quorum; unreachable nodes: {nodes}",
             )
         return self._append(configuration)
@@ -192,7 +193,7 @@ class Leadership:
         raft = self._raft
         for learner in raft.membership.latest.learners:
             if self.is_caught_up(learner) and self._is_active(learner):
-                with suppress(Refused):
+                with suppress(AdminRefused):
                     self.change(partial(promote, node=learner, is_caught_up=True))
                     break
         self._previous_commit_index = raft.log.commit_index

@@ -12,7 +12,7 @@ from raftd.raft.messages import (
     InstallSnapshotReply,
     total_bytes,
 )
-from raftd.raft.progress import Progress, State
+from raftd.raft.progress import Progress, ReplicationState
 from raftd.raft.ready import ChunkFetch, EntriesFetch
 from raftd.raft.state import RaftState
 
@@ -67,7 +67,7 @@ class Replication:
         for progress in self.progress.values():
             if (
                 progress.is_message_due
-                or progress.state is State.SNAPSHOT
+                or progress.state is ReplicationState.SNAPSHOT
                 or progress.next_index <= log.offset
             ):
                 return True
@@ -83,7 +83,7 @@ class Replication:
         """Send each follower as many entries or snapshot chunks as its window allows."""
         log = self._log
         for peer, progress in self.progress.items():
-            if progress.state is State.SNAPSHOT or progress.next_index <= log.offset:
+            if progress.state is ReplicationState.SNAPSHOT or progress.next_index <= log.offset:
                 self._send_snapshot(peer, progress)
             while progress.next_index <= log.last_index and progress.can_send:
                 entries = self._next_entries(peer, progress)
@@ -113,7 +113,7 @@ class Replication:
         self, peer: int, progress: Progress, entries: tuple[Entry, ...], read_round: int
     ) -> None:
         # Heartbeats sent during a snapshot transfer use previous index 0, which matches any log.
-        prev = progress.next_index - 1 if progress.state is not State.SNAPSHOT else 0
+        prev = progress.next_index - 1 if progress.state is not ReplicationState.SNAPSHOT else 0
         prev_term = self._log.term_at(prev) if prev else 0
         if prev_term is None:
             raise AssertionError(

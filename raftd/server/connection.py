@@ -19,7 +19,7 @@ from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from raftd.limits import MAX_REPLY_BYTES
-from raftd.node.gateway.ordered_channel import Session
+from raftd.node.gateway.ordered_channel import OrderedChannel
 from raftd.node.node import Node
 from raftd.schema.users import Login
 from raftd.server.auth.authentication import Authentication
@@ -40,7 +40,7 @@ MAX_PENDING_REQUESTS = 128
 MAX_PENDING_BYTES = 1 << 20
 
 
-class State(Enum):
+class ConnectionState(Enum):
     """The state of a connection."""
 
     OPEN = auto()  # requests are handled
@@ -50,7 +50,7 @@ class State(Enum):
     CLOSED = auto()
 
 
-class Event(Enum):
+class ConnectionEvent(Enum):
     """The events that change the state."""
 
     CLIENT_CLOSED = auto()  # the client has closed its side
@@ -59,27 +59,33 @@ class Event(Enum):
 
 
 _TRANSITIONS = {
-    State.OPEN: {
-        Event.CLIENT_CLOSED: State.HALF_CLOSED,
-        Event.CLIENT_QUIT: State.QUIT,
-        Event.CLOSE: State.CLOSED,
+    ConnectionState.OPEN: {
+        ConnectionEvent.CLIENT_CLOSED: ConnectionState.HALF_CLOSED,
+        ConnectionEvent.CLIENT_QUIT: ConnectionState.QUIT,
+        ConnectionEvent.CLOSE: ConnectionState.CLOSED,
     },
-    State.HALF_CLOSED: {Event.CLIENT_QUIT: State.ENDING, Event.CLOSE: State.CLOSED},
-    State.QUIT: {
-        Event.CLIENT_CLOSED: State.ENDING,
-        Event.CLIENT_QUIT: State.QUIT,
-        Event.CLOSE: State.CLOSED,
+    ConnectionState.HALF_CLOSED: {
+        ConnectionEvent.CLIENT_QUIT: ConnectionState.ENDING,
+        ConnectionEvent.CLOSE: ConnectionState.CLOSED,
     },
-    State.ENDING: {Event.CLIENT_QUIT: State.ENDING, Event.CLOSE: State.CLOSED},
-    State.CLOSED: {
-        Event.CLIENT_CLOSED: State.CLOSED,
-        Event.CLIENT_QUIT: State.CLOSED,
-        Event.CLOSE: State.CLOSED,
+    ConnectionState.QUIT: {
+        ConnectionEvent.CLIENT_CLOSED: ConnectionState.ENDING,
+        ConnectionEvent.CLIENT_QUIT: ConnectionState.QUIT,
+        ConnectionEvent.CLOSE: ConnectionState.CLOSED,
+    },
+    ConnectionState.ENDING: {
+        ConnectionEvent.CLIENT_QUIT: ConnectionState.ENDING,
+        ConnectionEvent.CLOSE: ConnectionState.CLOSED,
+    },
+    ConnectionState.CLOSED: {
+        ConnectionEvent.CLIENT_CLOSED: ConnectionState.CLOSED,
+        ConnectionEvent.CLIENT_QUIT: ConnectionState.CLOSED,
+        ConnectionEvent.CLOSE: ConnectionState.CLOSED,
     },
 }
-_ACCEPTS_REQUESTS = (State.OPEN, State.HALF_CLOSED)
-_CLOSES_AFTER_REPLIES = (State.HALF_CLOSED, State.ENDING)
-_CLOSED = State.CLOSED
+_ACCEPTS_REQUESTS = (ConnectionState.OPEN, ConnectionState.HALF_CLOSED)
+_CLOSES_AFTER_REPLIES = (ConnectionState.HALF_CLOSED, ConnectionState.ENDING)
+_CLOSED = ConnectionState.CLOSED
 
 
 @implementer(IPushProducer, IHalfCloseableProtocol)
@@ -106,7 +112,7 @@ class ClientConnection(Protocol, ABC):
         self.node = node
         self.host: str | None = None
         self.authentication: Authentication
-        self.session: Session
+        self.session: OrderedChannel
         self._clock = clock
         self._limiter = limiter
         self._no_progress_s = node.config.limits.no_progress_s
@@ -120,7 +126,7 @@ class ClientConnection(Protocol, ABC):
         self._max_stall_s = 0.0  # the client's own limit, which can extend `_no_progress_s`
         self._reply_count = 0
         self._reply_timer: Any = None
-        self._state = State.OPEN
+        self._state = ConnectionState.OPEN
         self._output_full = False
         self._is_paused = False
         self._is_reading = True
@@ -138,9 +144,9 @@ class ClientConnection(Protocol, ABC):
 
     @property
     def is_closed(self) -> bool:
-        return self._state is State.CLOSED
+        return self._state is ConnectionState.CLOSED
 
-    def _advance(self, event: Event) -> None:
+    def _advance(self, event: ConnectionEvent) -> None:
         self._state = _TRANSITIONS[self._state][event]
 
     def request_started(self, size: int) -> None:
@@ -178,12 +184,12 @@ class ClientConnection(Protocol, ABC):
 
     def stop_reading(self) -> None:
         """Stop reading after the client quits."""
-        self._advance(Event.CLIENT_QUIT)
+        self._advance(ConnectionEvent.CLIENT_QUIT)
 
     def finish(self) -> None:
         """Close the connection after all data has been sent."""
         self._flush()
-        self._advance(Event.CLOSE)
+        self._advance(ConnectionEvent.CLOSE)
         self._watch_progress()
         self.transport.unregisterProducer()
         self.transport.loseConnection()
@@ -271,7 +277,7 @@ class ClientConnection(Protocol, ABC):
 
     def abort(self) -> None:
         """Close the connection immediately, without sending buffered data."""
-        self._advance(Event.CLOSE)
+        self._advance(ConnectionEvent.CLOSE)
         self.transport.abortConnection()
 
     # -- Twisted's side -----------------------------------------------------------------------
@@ -291,7 +297,7 @@ class ClientConnection(Protocol, ABC):
             self._read()
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
-        self._advance(Event.CLOSE)
+        self._advance(ConnectionEvent.CLOSE)
         self._limiter.forget(self)
         self._limiter.cancel_login_timeout(self)
         self._limiter.release(self.host)
@@ -306,7 +312,7 @@ class ClientConnection(Protocol, ABC):
     def readConnectionLost(self) -> None:
         """Handle a client that has closed its side. Received requests are still executed and
         answered."""
-        self._advance(Event.CLIENT_CLOSED)
+        self._advance(ConnectionEvent.CLIENT_CLOSED)
         self._limiter.set_reading(self, True)  # no more data can arrive
         self._watch_replies()
         self.session.stop_waiting()
@@ -437,7 +443,10 @@ class ClientConnection(Protocol, ABC):
         self._finish_if_done()
 
     def _set_reading(self, reading: bool) -> None:
-        if reading is not self._is_reading and self._state in (State.OPEN, State.QUIT):
+        if reading is not self._is_reading and self._state in (
+            ConnectionState.OPEN,
+            ConnectionState.QUIT,
+        ):
             self._is_reading = reading
             self._limiter.set_reading(self, reading)
             if reading:

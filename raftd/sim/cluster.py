@@ -24,7 +24,7 @@ from raftd.node.config import NodeConfig
 from raftd.node.node import Node
 from raftd.schema.commands import Settings
 from raftd.sim.environment.disk import Disk, Keep, keep_nothing
-from raftd.sim.environment.network import Network, NetworkConditions
+from raftd.sim.environment.network import NetworkConditions, SimNetwork
 from raftd.sim.environment.process import Process, World
 from raftd.sim.environment.scheduler import Scheduler
 
@@ -63,7 +63,7 @@ class SimCluster(World):
         #: A (node, error) pair for each node that stopped because of an error.
         self.failures: list[tuple[int, BaseException]] = []
         self._random = Random(seed)
-        self.network = Network(
+        self.network = SimNetwork(
             self.scheduler,
             self._random,
             NetworkConditions((_LATENCY_US, _LATENCY_US), holds=False),

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 
-class Damage:
+class DamageRecord:
     """Damage to one voter's disk. All other disks are left intact."""
 
     def __init__(self) -> None:

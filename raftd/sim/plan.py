@@ -74,7 +74,7 @@ class Event(msgspec.Struct, frozen=True):
     numbers: tuple[int, ...]
 
 
-class Options(msgspec.Struct, frozen=True):
+class SimOptions(msgspec.Struct, frozen=True):
     """The options generated from a seed. Saved plans depend on the encoded field names."""
 
     seed: int
@@ -109,14 +109,14 @@ class Options(msgspec.Struct, frozen=True):
     has_slots: bool = False
 
 
-class Plan(msgspec.Struct, frozen=True):
+class SimPlan(msgspec.Struct, frozen=True):
     """A complete run: its options and events.
 
     Plans are stored as JSON, so that later changes to `draw` and `plan` do not affect them. `about`
     is the name of a mutant that the plan detects.
     """
 
-    options: Options
+    options: SimOptions
     events: list[Event]
     about: str = ""
 
@@ -192,7 +192,7 @@ SMALL_LIMITS: dict[str, tuple[int, ...]] = {
 }
 
 
-def draw(seed: int) -> Options:
+def draw(seed: int) -> SimOptions:
     """Generate the options for a seed."""
     random = Random(f"options {seed}")
     nodes = random.choice((1, 2, 3, 3, 3, 3, 3, 4, 5, 5, 5, 7, 9, 13))
@@ -232,7 +232,7 @@ def draw(seed: int) -> Options:
         limits.setdefault("segment_bytes", 1_000)  # only whole segments are removed
         if "interrupted transfer" in fault_rates:
             limits.setdefault("snapshot_chunk_bytes", 1_000)
-    options = Options(
+    options = SimOptions(
         seed=seed,
         nodes=nodes,
         spares=spares,
@@ -275,7 +275,7 @@ def draw(seed: int) -> Options:
     return options
 
 
-def plan(options: Options) -> list[Event]:
+def plan(options: SimOptions) -> list[Event]:
     """Generate the events, in chronological order."""
     random = Random(f"plan {options.seed}")
 
@@ -324,7 +324,7 @@ def plan(options: Options) -> list[Event]:
     return sorted(events, key=lambda event: event.at_ms)
 
 
-def describe(options: Options) -> str:
+def describe(options: SimOptions) -> str:
     """Format the options, one per line."""
     raw: dict[str, Any] = msgspec.to_builtins(options)
     lines = []

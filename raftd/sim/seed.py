@@ -17,11 +17,11 @@ from raftd.sim.checks import Violation
 from raftd.sim.checks.convergence import ConvergenceCheck
 from raftd.sim.environment.scheduler import US_PER_MS
 from raftd.sim.faults import inject
-from raftd.sim.plan import FAULT_MS, Event, Options
+from raftd.sim.plan import FAULT_MS, Event, SimOptions
 from raftd.sim.simulation import Simulation
 
 
-class Outcome(msgspec.Struct):
+class SeedOutcome(msgspec.Struct):
     """The result of running a seed. `violation` is empty if all checks passed.
 
     `unknown` is the number of unanswered calls. If it exceeds 20% of all calls, the history check
@@ -43,7 +43,7 @@ class Outcome(msgspec.Struct):
 class SeedRun:
     """A simulation and its plan. If `keep_trace` is set, `trace` has one line per event."""
 
-    def __init__(self, options: Options, events: list[Event], keep_trace: bool = False) -> None:
+    def __init__(self, options: SimOptions, events: list[Event], keep_trace: bool = False) -> None:
         self._simulation: Simulation | SlotWorld = (
             SlotWorld(options, keep_trace) if options.has_slots else Simulation(options, keep_trace)
         )
@@ -54,7 +54,7 @@ class SeedRun:
     def trace(self) -> list[str]:
         return self._simulation.trace
 
-    def run(self) -> Outcome:
+    def run(self) -> SeedOutcome:
         """Run the simulation. Return its outcome, even after an error."""
         simulation, violation = self._simulation, ""
         try:
@@ -70,7 +70,7 @@ class SeedRun:
         if violation:
             simulation.note(f"VIOLATION {violation}")
         totals = simulation.totals
-        return Outcome(
+        return SeedOutcome(
             self._options.seed,
             violation,
             simulation.trace_hash(),

@@ -21,13 +21,13 @@ from raftd.sim.checks.steps import check_step
 from raftd.sim.clients.line import SimClient
 from raftd.sim.clients.session import SimSession
 from raftd.sim.clients.users import Users
-from raftd.sim.damage import Damage
+from raftd.sim.damage import DamageRecord
 from raftd.sim.environment.disk import Disk, Interrupted
-from raftd.sim.environment.network import Network
+from raftd.sim.environment.network import SimNetwork
 from raftd.sim.environment.process import Process
 from raftd.sim.environment.scheduler import US_PER_MS
-from raftd.sim.plan import BUDGETS, Options
-from raftd.sim.traced import Totals, TracedWorld
+from raftd.sim.plan import BUDGETS, SimOptions
+from raftd.sim.traced import RunTotals, TracedWorld
 from raftd.wire.peer import PeerMessage
 
 _WALL_S = 1_700_000_000.0
@@ -40,7 +40,7 @@ _ADMINISTRATOR_PIPELINE = 8
 class Simulation(TracedWorld):
     """The simulated world for one seed."""
 
-    def __init__(self, options: Options, keep_trace: bool = False) -> None:
+    def __init__(self, options: SimOptions, keep_trace: bool = False) -> None:
         super().__init__(options, keep_trace)
         #: Initial and added nodes, including removed ones.
         self.nodes = list(range(1, options.nodes + 1))
@@ -59,7 +59,7 @@ class Simulation(TracedWorld):
         self.checks = Checks(
             self.disks, self.nodes, max(1, options.election_timeout_ms // TICK_MS), self.costs
         )
-        self.network = Network(self.scheduler, self.random, options.conditions, self)
+        self.network = SimNetwork(self.scheduler, self.random, options.conditions, self)
         self.running: dict[int, Process] = {}
         #: Known job IDs, shared by all clients.
         self.jobs: list[int] = []
@@ -97,7 +97,7 @@ class Simulation(TracedWorld):
         #: Number of power failures per node.
         self._boots = Counter[int]()
         self._log_time = LogTimeCheck()
-        self.damage = Damage()
+        self.damage = DamageRecord()
 
     # -- time ---------------------------------------------------------------------------------
 
@@ -113,15 +113,15 @@ class Simulation(TracedWorld):
     # -- state --------------------------------------------------------------------------------
 
     @property
-    def calls(self) -> list[history.Call]:
+    def calls(self) -> list[history.RecordedCall]:
         calls = [call for client in self.clients for call in client.calls]
         return calls + [call for session in self.sessions for call in session.calls]
 
     @property
-    def totals(self) -> Totals:
+    def totals(self) -> RunTotals:
         calls = self.calls
         unknown = sum(call.replied_at is None for call in calls)
-        return Totals(len(calls), unknown, len(self.checks.committed))
+        return RunTotals(len(calls), unknown, len(self.checks.committed))
 
     def leader(self) -> int | None:
         """Return a node that considers itself the leader, or None."""

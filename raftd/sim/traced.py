@@ -13,10 +13,10 @@ from raftd.limits import TICK_MS
 from raftd.sim.checks import Violation
 from raftd.sim.environment.process import World
 from raftd.sim.environment.scheduler import US_PER_MS, Scheduler
-from raftd.sim.plan import Options
+from raftd.sim.plan import SimOptions
 
 
-class Totals(NamedTuple):
+class RunTotals(NamedTuple):
     """The number of client calls, of calls without a reply, and of committed entries."""
 
     operations: int
@@ -27,7 +27,7 @@ class Totals(NamedTuple):
 class TracedWorld(World):
     """A world that is determined by its seed, and records its events."""
 
-    def __init__(self, options: Options, keep_trace: bool) -> None:
+    def __init__(self, options: SimOptions, keep_trace: bool) -> None:
         self.options = options
         self.scheduler = Scheduler()
         self.random = Random(f"world {options.seed}")
@@ -41,7 +41,7 @@ class TracedWorld(World):
 
     @property
     @abstractmethod
-    def totals(self) -> Totals: ...
+    def totals(self) -> RunTotals: ...
 
     def run_for(self, ms: int) -> None:
         self.scheduler.run(self.scheduler.now_us + ms * US_PER_MS)

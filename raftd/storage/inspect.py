@@ -143,7 +143,7 @@ def find_snapshots(fs: FileSystem, directory: str, verify: bool) -> Iterator[Sna
             yield SnapshotReport(name, size, meta, snapshot, "")
 
 
-class Log(NamedTuple):
+class StoredLog(NamedTuple):
     """The log in a data directory.
 
     `entries` has no gaps and no replaced entries, `meta` describes the newest snapshot, and `tail`
@@ -157,7 +157,7 @@ class Log(NamedTuple):
     tail: Tail | None
 
 
-def read_log(fs: FileSystem, directory: str) -> Log:
+def read_log(fs: FileSystem, directory: str) -> StoredLog:
     """Read the log as on startup. Raises CorruptionError if the node would fail to start."""
     identity, _ = find_identity(fs, directory)
     if identity is None:
@@ -181,7 +181,7 @@ def read_log(fs: FileSystem, directory: str) -> Log:
                 if entries and entry.index <= entries[-1].index:
                     del entries[max(0, entry.index - entries[0].index) :]
                 entries.append(entry)
-    return Log(identity, entries, meta, recovered.tail)
+    return StoredLog(identity, entries, meta, recovered.tail)
 
 
 def read_consistently(

@@ -11,7 +11,7 @@ from twisted.application import service
 from raftd.common.addresses import format_address
 from raftd.config import Config
 from raftd.errors import ConfigError
-from raftd.node.monitoring.series import SAMPLE_INTERVAL_S, History
+from raftd.node.monitoring.series import SAMPLE_INTERVAL_S, NodeHistory
 from raftd.node.node import Node
 from raftd.server.auth.authentication import Authentication
 from raftd.server.limiter import ConnectionLimiter
@@ -73,7 +73,7 @@ class WebApplication(service.MultiService):
         node.statuses.get_local_status = partial(
             own_status, node, counters, self._http_address(node.config.node) or ""
         )
-        history = History(
+        history = NodeHistory(
             lambda: node.machine, node.job_events, node.gateway.commit_s, node.write_s
         )
         repeat(clock, SAMPLE_INTERVAL_S, self._sample, history).setServiceParent(self)
@@ -93,7 +93,7 @@ class WebApplication(service.MultiService):
             Summary(node, clock, table, self._reporter, self._http_address).handles,
         )
 
-    def _sample(self, history: History) -> None:
+    def _sample(self, history: NodeHistory) -> None:
         """Sample the queue statistics over several reactor iterations, unless already sampling."""
         if self._is_sampling:
             return

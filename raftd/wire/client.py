@@ -12,7 +12,7 @@ from typing import TypeVar
 import msgspec
 
 from raftd.errors import UNDECODABLE, FrameError, HelloRefused, UnknownUser
-from raftd.raft.admin_results import Outcome
+from raftd.raft.admin_results import AdminOutcome
 from raftd.raft.messages import Configuration
 from raftd.schema.operations import Operation, Plan, Selection
 from raftd.schema.policy import Policy
@@ -412,21 +412,21 @@ class Chunk(_Message, frozen=True, tag=45):
 class Failed(_Message, frozen=True, tag=41):
     """The request failed. `text` is the error message.
 
-    With `Outcome.UNKNOWN`, the request may have been applied.
+    With `AdminOutcome.UNKNOWN`, the request may have been applied.
     """
 
-    outcome: Outcome
+    outcome: AdminOutcome
     text: str
 
 
 def is_authorization_failure(failed: Failed) -> bool:
     """Return whether authentication failed or the user lacks the permission."""
-    return failed.outcome is Outcome.NOT_AUTHORIZED
+    return failed.outcome is AdminOutcome.NOT_AUTHORIZED
 
 
 def is_drain_rejection(failed: Failed) -> bool:
     """Return whether a put was rejected because the node is draining."""
-    return failed.outcome is Outcome.DRAINING
+    return failed.outcome is AdminOutcome.DRAINING
 
 
 class Done(_Message, frozen=True, tag=42):

@@ -56,7 +56,7 @@ class Request(msgspec.Struct, frozen=True, gc=False):
     args: tuple[int | str | bytes, ...] = ()
 
 
-class Put(NamedTuple):
+class PutHeader(NamedTuple):
     """The arguments of a put whose body has not been received completely."""
 
     pri: int
@@ -229,7 +229,7 @@ class LineParser:
     def __init__(self, max_job_size: int) -> None:
         self.max_job_size = max_job_size
         self._buffer = Buffer()
-        self._put: Put | None = None  # the put whose body is being received
+        self._put: PutHeader | None = None  # the put whose body is being received
         self._skip = 0  # bytes left to skip in a rejected body
         self._discarding = False  # whether the rest of an overlong line is being skipped
 
@@ -316,10 +316,10 @@ class LineParser:
             return None
         if match.end() != len(line):
             return _error(BAD_FORMAT)
-        self._put = Put(pri, delay_s, ttr_s, size)
+        self._put = PutHeader(pri, delay_s, ttr_s, size)
         return None
 
-    def _body(self, put: Put) -> Request | None:
+    def _body(self, put: PutHeader) -> Request | None:
         if self._buffer.size < put.size + 2:
             return None
         self._put = None

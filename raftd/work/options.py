@@ -16,7 +16,7 @@ log = logging.getLogger("raftd.work")
 REPORT_TIMEOUT_S = 86_400.0
 
 
-class Options(msgspec.Struct, frozen=True):
+class WorkOptions(msgspec.Struct, frozen=True):
     """Options for `raftd work`.
 
     `retry_delay_s` is the delay before a failed job is retried, and `grace_s` is the grace period

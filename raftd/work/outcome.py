@@ -14,13 +14,13 @@ from raftd.client.errors import LostReservation, describe_error
 from raftd.client.results import JobView
 from raftd.errors import RaftdError
 from raftd.work import Dead, DeadLetter, Retry, Snooze
-from raftd.work.options import Options, log
+from raftd.work.options import WorkOptions, log
 
 #: Maximum delay in seconds. The client would reject an infinite delay.
 _MAX_DELAY_S = 1e9
 
 
-class Outcome(msgspec.Struct, frozen=True):
+class AttemptOutcome(msgspec.Struct, frozen=True):
     """The result of an attempt, its error, and the delay before the next attempt.
 
     If `unless_backoff` is set, the tube's backoff policy takes precedence over the delay.
@@ -35,7 +35,7 @@ class Outcome(msgspec.Struct, frozen=True):
 class Attempt:
     """A single execution of the worker function."""
 
-    def __init__(self, job: JobView, options: Options) -> None:
+    def __init__(self, job: JobView, options: WorkOptions) -> None:
         self._job: Any = job  # a Job or an AsyncJob
         self._options = options
         self._started_s = time.monotonic()
@@ -111,20 +111,20 @@ def _limit_delay_s(seconds: float) -> float:
     return 0.0 if is_nan else min(max(seconds, 0.0), _MAX_DELAY_S)
 
 
-def _determine_outcome(error: BaseException | None, retry_delay_s: float) -> Outcome:
+def _determine_outcome(error: BaseException | None, retry_delay_s: float) -> AttemptOutcome:
     """Return a job's outcome. `error` is the exception that its function raised, if any.
 
     `retry_delay_s` applies if the error does not specify a delay.
     """
     match error:
         case None:
-            return Outcome("done")
+            return AttemptOutcome("done")
         case Snooze(seconds=seconds):
-            return Outcome("snoozed", "", _limit_delay_s(seconds))
+            return AttemptOutcome("snoozed", "", _limit_delay_s(seconds))
         case Retry(seconds=seconds, error=reason):
-            return Outcome("failed", reason, _limit_delay_s(seconds))
+            return AttemptOutcome("failed", reason, _limit_delay_s(seconds))
         case DeadLetter(error=reason):
-            return Outcome("dead-lettered", reason)
+            return AttemptOutcome("dead-lettered", reason)
         case Dead(error=reason):
-            return Outcome("buried", reason)
-    return Outcome("failed", error, retry_delay_s, unless_backoff=True)
+            return AttemptOutcome("buried", reason)
+    return AttemptOutcome("failed", error, retry_delay_s, unless_backoff=True)

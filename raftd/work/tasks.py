@@ -11,7 +11,7 @@ from typing import Any
 
 from raftd.client.asynchronous import AsyncClient, AsyncJob
 from raftd.errors import RaftdError
-from raftd.work.options import REPORT_TIMEOUT_S, Options, exit_now
+from raftd.work.options import REPORT_TIMEOUT_S, WorkOptions, exit_now
 from raftd.work.outcome import Attempt
 from raftd.work.signals import handle_stop_signals
 
@@ -27,7 +27,9 @@ class Tasks:
     cancelled if its job's reservation expires.
     """
 
-    def __init__(self, options: Options, function: Callable[[AsyncJob], Awaitable[Any]]) -> None:
+    def __init__(
+        self, options: WorkOptions, function: Callable[[AsyncJob], Awaitable[Any]]
+    ) -> None:
         self._options = options
         self._function = function
         self._tasks: set[asyncio.Task[None]] = set()

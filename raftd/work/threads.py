@@ -10,7 +10,7 @@ from typing import Any
 
 from raftd.client.blocking import Client, Job, Jobs
 from raftd.errors import RaftdError
-from raftd.work.options import REPORT_TIMEOUT_S, Options
+from raftd.work.options import REPORT_TIMEOUT_S, WorkOptions
 from raftd.work.outcome import Attempt, check_result
 from raftd.work.signals import handle_stop_signals
 
@@ -36,7 +36,7 @@ class Threads:
     failed attempt.
     """
 
-    def __init__(self, options: Options, function: Callable[[Job], Any]) -> None:
+    def __init__(self, options: WorkOptions, function: Callable[[Job], Any]) -> None:
         self._options = options
         self._function = function
         self._client = Client(options.url, timeout=REPORT_TIMEOUT_S)

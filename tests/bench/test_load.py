@@ -16,7 +16,7 @@ from collections.abc import Callable
 import pytest
 from rich.console import Console
 
-from raftd.bench.load import Result, Spec, run
+from raftd.bench.load import LoadResult, Spec, run
 from raftd.bench.processes import cpu_time_s
 from raftd.bench.rounds import Round, ServerResults
 from raftd.cli.testing.demo_runner import Demo
@@ -73,7 +73,7 @@ def reply_with(*answers: bytes) -> Callable[[io.BufferedRWPair], None]:
     return serve
 
 
-def load(spec: Spec) -> Result:
+def load(spec: Spec) -> LoadResult:
     """Run the load generator with a clock that advances by one millisecond at each call."""
     moments = itertools.count(step=1_000_000)
     return run(spec, now_ns=lambda: next(moments))

@@ -9,7 +9,7 @@ import pytest
 from rich.console import Console
 
 from raftd.bench import evaluation, host, report
-from raftd.bench.rounds import Counts, Round, Row, ServerResults
+from raftd.bench.rounds import ProcessCounts, Round, Row, ServerResults
 from raftd.bench.servers.raftd import RaftdServer
 from raftd.errors import LocalError
 
@@ -18,8 +18,8 @@ def measured() -> dict[tuple[Row, str], ServerResults]:
     """Return results of one row in which raftd is twice as fast as another server."""
     row, found = Row("put", 64, 1, 200), {}
     for name, count, counts in (
-        ("raftd, 3 nodes", 200, Counts(4096, 20, 10)),
-        ("other", 100, Counts(2048)),
+        ("raftd, 3 nodes", 200, ProcessCounts(4096, 20, 10)),
+        ("other", 100, ProcessCounts(2048)),
     ):
         found[row, name] = ServerResults("synced")
         found[row, name].add(Round(Counter({100: count}), 1.0, 0.1, [0.2, 0.1], counts))
@@ -61,7 +61,7 @@ def test_unoptimized_python_causes_a_warning(options, warns, monkeypatch, capsys
 def test_missed_rate_of_an_open_loop_is_reported():
     row = Row("put", 64, 1, 200, 500.0)
     one = ServerResults()
-    one.add(Round(Counter({100: 400}), 1.0, 0.1, [], Counts(0), 77))
+    one.add(Round(Counter({100: 400}), 1.0, 0.1, [], ProcessCounts(0), 77))
     console = Console(width=140)
     with console.capture() as captured:
         report.show({(row, "slow"): one}, console)

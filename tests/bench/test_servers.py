@@ -112,7 +112,7 @@ def test_wrong_job_count_fails_the_round(work, count, monkeypatch):
     monkeypatch.setattr(measurement, "_COUNT_TIMEOUT_S", 0)
     server = SimpleNamespace(count_jobs=lambda tube: count)
     spec = load.Spec([], 4, 1, 20, work, 0, 1)
-    result = load.Result(1, {}, 0, unanswered=4, completed=100)
+    result = load.LoadResult(1, {}, 0, unanswered=4, completed=100)
     with pytest.raises(LocalError, match=f"found {count} jobs"):
         measurement.check_job_count(server, spec, [result])
 

@@ -24,7 +24,7 @@ from typing import Any
 import click
 import msgspec
 
-from raftd.bench.load import Result, Spec
+from raftd.bench.load import LoadResult, Spec
 from raftd.client import Client
 from raftd.testing.local_cluster import wait_for
 from tests.processes.harness import ProcessCluster
@@ -165,7 +165,7 @@ def measure_put_rate(cluster: ProcessCluster, node: int) -> float:
     spec = Spec([cluster.line_address(node)], 64, 1, 200, "put", 2.0, ROUND_S)
     command = [sys.executable, "-m", "raftd.bench.load", msgspec.json.encode(spec).decode()]
     load = subprocess.run(command, input=b"\n", stdout=subprocess.PIPE, check=True)
-    result = msgspec.json.decode(load.stdout.strip(), type=Result)
+    result = msgspec.json.decode(load.stdout.strip(), type=LoadResult)
     return sum(result.latencies.values()) / result.seconds
 
 

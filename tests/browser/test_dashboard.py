@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from raftd.client import Client
-from raftd.client.admin_connection import Connection
+from raftd.client.admin_connection import AdminConnection
 from raftd.common.passwords import hash_token
 from raftd.node.monitoring.series import FIELDS
 from raftd.schema import replies as r
@@ -459,7 +459,7 @@ def test_page_switches_to_another_node_when_its_node_fails(tmp_path, open_page):
 def test_page_shows_only_actions_that_the_user_is_allowed(tmp_path, open_page):
     with ProcessCluster(tmp_path, 1) as cluster:
         cluster.leader()
-        with Connection(cluster.address(1, "client"), 10) as first:
+        with AdminConnection(cluster.address(1, "client"), 10) as first:
             grants = [g.AddGrant("root", Grant(right, ALL_TUBES)) for right in Right]
             users = [
                 g.AddUser("root"),

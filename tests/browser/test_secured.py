@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from raftd.client.admin_connection import Connection
+from raftd.client.admin_connection import AdminConnection
 from raftd.common.passwords import hash_password
 from raftd.pki.authority import new_client, save
 from raftd.schema import replies as r
@@ -38,7 +38,7 @@ def test_users_sign_in_with_a_certificate_or_a_password(tmp_path, open_page):
     with SecureCluster(tmp_path, 1) as cluster:
         cluster.leader()
         _, port = cluster.address(1, "http")
-        with Connection(cluster.address(1, "client"), 10, tls=cluster.secured) as first:
+        with AdminConnection(cluster.address(1, "client"), 10, tls=cluster.secured) as first:
             salt = b"s" * 16
             password = g.Password(salt, hash_password(PASSWORD, salt))
             grants = [g.AddGrant("tester", Grant(right, ALL_TUBES)) for right in Right]

@@ -7,16 +7,16 @@ import pytest
 
 from raftd.cli.main import main
 from raftd.cli.support.errors import handle_errors
-from raftd.client.admin_connection import NotAuthorized, Unreachable
+from raftd.client.admin_connection import LoginFailed, NodeUnreachable
 from raftd.errors import CommandRefused, LocalError, NoReply
 
 
 @pytest.mark.parametrize(
     ("error", "start"),
     [
-        (Unreachable("refused"), "raftd: no node is reachable: refused. "),
+        (NodeUnreachable("refused"), "raftd: no node is reachable: refused. "),
         (NoReply("timed out"), "raftd: no reply: timed out\n"),
-        (NotAuthorized("authentication failed"), "raftd: authentication failed\n"),
+        (LoginFailed("authentication failed"), "raftd: authentication failed\n"),
         (CommandRefused("a\nb"), "raftd: a?b\n"),
         (LocalError("node 1 exited:\ndisk full"), "raftd: node 1 exited:\nraftd: disk full\n"),
     ],

@@ -11,7 +11,7 @@ from click.testing import CliRunner
 from raftd.cli.cluster import member
 from raftd.cli.main import main
 from raftd.cli.support.cluster_options import Cluster
-from raftd.client.admin_connection import NotAuthorized
+from raftd.client.admin_connection import LoginFailed
 from raftd.raft.messages import Configuration
 from raftd.wire.client import Done, Members
 
@@ -89,7 +89,7 @@ def test_revocation_hint_considers_slots(removing_node, tmp_path, arguments, fil
 
 def test_member_remove_reports_a_failed_login_without_retrying(monkeypatch):
     def connect(cluster):
-        raise NotAuthorized("authentication failed")
+        raise LoginFailed("authentication failed")
 
     monkeypatch.setattr(Cluster, "connect", connect)
     result = CliRunner().invoke(main, "member remove 4")

@@ -14,7 +14,7 @@ from raftd.cli.support.values import read_secret
 from raftd.common import exit_signals
 from raftd.common.passwords import hash_token, new_token
 from raftd.errors import CommandRefused, NoReply
-from raftd.raft.admin_results import Outcome
+from raftd.raft.admin_results import AdminOutcome
 from raftd.schema.replies import AccessRefused
 from raftd.schema.users import AddToken
 from raftd.wire.client import Failed, UsersFound, WhoAmIRequest
@@ -97,7 +97,7 @@ def test_cluster_is_not_changed_if_the_token_cannot_be_saved(issue_token, tmp_pa
     assert issue_token(None, "--out", tmp_path / "missing/token") == ("", [])
 
 
-@pytest.mark.parametrize("reply", [NoReply("timed out"), Failed(Outcome.UNKNOWN, "no leader")])
+@pytest.mark.parametrize("reply", [NoReply("timed out"), Failed(AdminOutcome.UNKNOWN, "no leader")])
 def test_token_is_kept_if_the_outcome_is_unknown(issue_token, tmp_path, reply):
     output, digests = issue_token(reply)
     assert digests == [hash_token(output.strip())]
@@ -106,5 +106,5 @@ def test_token_is_kept_if_the_outcome_is_unknown(issue_token, tmp_path, reply):
 
 
 def test_token_file_is_removed_if_the_request_is_rejected(issue_token, tmp_path):
-    issue_token(Failed(Outcome.NOT_AUTHORIZED, "not allowed"), "--out", tmp_path / "token")
+    issue_token(Failed(AdminOutcome.NOT_AUTHORIZED, "not allowed"), "--out", tmp_path / "token")
     assert not (tmp_path / "token").exists()

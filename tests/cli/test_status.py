@@ -10,7 +10,7 @@ from rich.console import Console
 
 from raftd.cli.cluster import status
 from raftd.errors import NoReply
-from raftd.raft.admin_results import Outcome
+from raftd.raft.admin_results import AdminOutcome
 from raftd.wire.client import Failed, SnapshotFailures
 from tests.wire.test_frames import STATUS
 
@@ -33,7 +33,7 @@ def render_table(*replies) -> str:
     [
         (SnapshotFailures(3, 65_000), 3, 65.0, True),
         (SnapshotFailures(3, 0), 3, 0.0, False),
-        (Failed(Outcome.INVALID, "an older node"), None, None, False),
+        (Failed(AdminOutcome.INVALID, "an older node"), None, None, False),
     ],
 )
 def test_failed_snapshots_are_in_the_table_and_in_json(reply, count, failing_s, has_remark):

@@ -18,7 +18,7 @@ import msgspec
 from twisted.internet import reactor as _reactor
 from twisted.internet.threads import blockingCallFromThread
 
-from raftd.chaos.proxy import Link
+from raftd.chaos.proxy import ProxyLink
 from raftd.chaos.python_clients import RecordedCore
 from raftd.chaos.run import ProxiedCluster
 from raftd.client.blocking import Client
@@ -212,14 +212,14 @@ def main() -> None:
     """Run the cluster and write the corpus."""
     examples = _Examples()
     _Core.examples = examples
-    carry = Link.carry
+    carry = ProxyLink.carry
 
-    def record_and_carry(link: Link, to: Any, data: bytes) -> None:
+    def record_and_carry(link: ProxyLink, to: Any, data: bytes) -> None:
         body = data[4:]
         examples.add("peer", body, 0 if body.startswith(b"raftd") else _kind(body))
         carry(link, to, data)
 
-    Link.carry = record_and_carry
+    ProxyLink.carry = record_and_carry
     thread = threading.Thread(
         target=reactor.run, kwargs={"installSignalHandlers": False}, daemon=True
     )

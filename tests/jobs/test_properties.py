@@ -16,7 +16,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 from raftd.jobs import queries
 from raftd.jobs.budget import COSTS, Costs
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.model import State
+from raftd.jobs.model import JobState
 from raftd.jobs.snapshot.read import Loader
 from raftd.jobs.snapshot.write import dump
 from raftd.schema import commands as c
@@ -550,7 +550,9 @@ class PolicyLife(Life):
     )
     def a_reservation_ends(self, step, data, what):
         reserved = sorted(
-            (job.id, job.token) for job in self.machine.jobs.values() if job.state is State.RESERVED
+            (job.id, job.token)
+            for job in self.machine.jobs.values()
+            if job.state is JobState.RESERVED
         )
         if what == "session ends":
             self.run(1, [c.CloseSession(1), *(c.Watch(1, tube) for tube in POLICY_TUBES)], step)

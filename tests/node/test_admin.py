@@ -6,7 +6,7 @@ import pytest
 
 from raftd.limits import TICK_MS
 from raftd.node.admin import ADMIN_TIMEOUT_TICKS
-from raftd.raft.admin_results import AdminResult, Outcome
+from raftd.raft.admin_results import AdminOutcome, AdminResult
 from raftd.raft.messages import (
     AddMember,
     MemberAddress,
@@ -32,7 +32,7 @@ def test_disconnected_leader_replies_to_its_own_client(change):
     cluster[leader].administer(request, results.append)
     cluster.run(5_000)
     assert cluster[leader].raft.leader == 0
-    assert [result.outcome for result in results] == [Outcome.UNKNOWN]
+    assert [result.outcome for result in results] == [AdminOutcome.UNKNOWN]
 
 
 def test_transfer_by_disconnected_leader_receives_reply():
@@ -46,7 +46,7 @@ def test_transfer_by_disconnected_leader_receives_reply():
     raft.step(min(others), PreVoteReply(raft.term + 1, False))  # it is no longer the leader
     cluster.run(ADMIN_TIMEOUT_TICKS * TICK_MS + 1_000)
     assert raft.leader == 0
-    assert [result.outcome for result in results] == [Outcome.UNKNOWN]
+    assert [result.outcome for result in results] == [AdminOutcome.UNKNOWN]
 
 
 def test_second_transfer_does_not_receive_reply_to_first():
@@ -65,5 +65,5 @@ def test_second_transfer_does_not_receive_reply_to_first():
     cluster.network.count_copies = None
     leader.administer(TransferLeadership(second), lambda result: results.setdefault(second, result))
     assert cluster.run(2_000, lambda: len(results) == 2)
-    assert results[first].outcome is Outcome.TRANSFER_FAILED
+    assert results[first].outcome is AdminOutcome.TRANSFER_FAILED
     assert results[second].is_done

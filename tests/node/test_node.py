@@ -19,7 +19,7 @@ from raftd.jobs.snapshot.write import dump
 from raftd.limits import HEARTBEAT_MS, LIMITS, SESSION_TIMEOUT_MS, Limits
 from raftd.node.gateway.batches import Gateway
 from raftd.node.snapshots.compaction import MAX_DEFERRED_PURGES
-from raftd.raft.admin_results import DONE, AdminResult, Outcome
+from raftd.raft.admin_results import DONE, AdminOutcome, AdminResult
 from raftd.raft.messages import (
     AddMember,
     AppendEntries,
@@ -763,7 +763,7 @@ def test_administrative_request_without_quorum_reports_missing_leader():
     cluster.run(4_000)
     assert results == []
     cluster.run(2_000)
-    assert [result.outcome for result in results] == [Outcome.NO_LEADER]
+    assert [result.outcome for result in results] == [AdminOutcome.NO_LEADER]
 
 
 def test_r28_wiped_disk_is_refused_by_member_that_never_connected():

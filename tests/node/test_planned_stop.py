@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftd.jobs.model import State
+from raftd.jobs.model import JobState
 from raftd.limits import SESSION_TIMEOUT_MS
 from raftd.schema.commands import ATTEMPTS_LEVEL
 from raftd.sim.cluster import SimCluster
@@ -38,7 +38,7 @@ def test_planned_stop_releases_jobs_of_line_clients(role):
         cluster.start(node)
     cluster.run(2 * SESSION_TIMEOUT_MS)
     machine = cluster[cluster.leader].machine
-    assert (machine.jobs[1].state, machine.attempts(machine.jobs[1])) == (State.READY, 0)
+    assert (machine.jobs[1].state, machine.attempts(machine.jobs[1])) == (JobState.READY, 0)
 
 
 @pytest.mark.parametrize("role", ["leader", "follower"])

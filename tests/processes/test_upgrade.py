@@ -11,7 +11,7 @@ import pytest
 
 from raftd.chaos.python_clients import ClientWorkload
 from raftd.client import Client, Refused
-from raftd.client.admin_connection import Connection, NoReply
+from raftd.client.admin_connection import AdminConnection, NoReply
 from raftd.schema.commands import FEATURE_LEVEL
 from raftd.testing.local_cluster import LocalNode, wait_for
 from raftd.wire.client import Status, StatusRequest
@@ -44,7 +44,7 @@ class MixedCluster(ProcessCluster):
     def status(self, node: int) -> Status | None:
         """The status of the node, None while it does not reply."""
         try:
-            with Connection(self.address(node, "client"), 5.0) as connection:
+            with AdminConnection(self.address(node, "client"), 5.0) as connection:
                 return connection.send_request(StatusRequest(1)).reply
         except NoReply:
             return None

@@ -10,7 +10,7 @@ from random import Random
 import pytest
 
 from raftd.limits import LIMITS, Limits
-from raftd.raft.admin_results import Outcome, Refused
+from raftd.raft.admin_results import AdminOutcome, AdminRefused
 from raftd.raft.core import Raft
 from raftd.raft.log import Log
 from raftd.raft.messages import (
@@ -41,9 +41,9 @@ WALL_MS = 1_700_000_000_000
 
 
 @contextmanager
-def expect_refusal(outcome: Outcome) -> Iterator[None]:
+def expect_refusal(outcome: AdminOutcome) -> Iterator[None]:
     """Expect that the body raises Refused with this outcome."""
-    with pytest.raises(Refused) as raised:
+    with pytest.raises(AdminRefused) as raised:
         yield
     assert raised.value.result.outcome is outcome
 

@@ -11,7 +11,7 @@ from raftd.errors import NotLeader
 from raftd.jobs.machine import StateMachine
 from raftd.node.peers.admission import Admission
 from raftd.raft import membership
-from raftd.raft.admin_results import Outcome
+from raftd.raft.admin_results import AdminOutcome
 from raftd.raft.membership import Membership, add_learner, leave_joint, promote, remove
 from raftd.raft.messages import (
     AppendEntries,
@@ -115,7 +115,7 @@ def test_r23_new_leader_rejects_changes_before_its_first_commit():
     cluster[2].campaign("requested by the test")
     cluster.settle()
     assert cluster[2].is_leader
-    with expect_refusal(Outcome.LEADER_NOT_READY):
+    with expect_refusal(AdminOutcome.LEADER_NOT_READY):
         add(cluster, 4, leader=2)
     cluster.filter = lambda sender, to, message: True
     cluster.tick(T)
@@ -126,7 +126,7 @@ def test_r24_second_concurrent_change_is_rejected():
     cluster = cluster_with_leader()
     cluster.isolate(1)
     add(cluster, 4)
-    with expect_refusal(Outcome.CHANGE_IN_PROGRESS):
+    with expect_refusal(AdminOutcome.CHANGE_IN_PROGRESS):
         add(cluster, 5)
     cluster.heal()
     cluster.tick(T // 2)
@@ -463,15 +463,15 @@ def test_r27_address_of_a_removed_voter_stays_in_the_joint_configuration():
 @pytest.mark.parametrize(
     ("change", "outcome"),
     [
-        (lambda c: add_learner(c, 2, ADDRESSES[2]), Outcome.ALREADY_MEMBER),
-        (lambda c: add_learner(c, 4, ADDRESSES[4]), Outcome.ALREADY_MEMBER),
-        (lambda c: add_learner(c, 9, ADDRESSES[4]), Outcome.ADDRESS_IN_USE),
-        (lambda c: add_learner(c, 7, ADDRESSES[7]), Outcome.ID_USED_BEFORE),
-        (lambda c: add_learner(c, 0, ADDRESSES[7]), Outcome.INVALID),
-        (lambda c: promote(c, 2, True), Outcome.ALREADY_VOTER),
-        (lambda c: promote(c, 8, True), Outcome.NOT_MEMBER),
-        (lambda c: promote(c, 4, False), Outcome.NOT_CAUGHT_UP),
-        (lambda c: remove(c, 8), Outcome.NOT_MEMBER),
+        (lambda c: add_learner(c, 2, ADDRESSES[2]), AdminOutcome.ALREADY_MEMBER),
+        (lambda c: add_learner(c, 4, ADDRESSES[4]), AdminOutcome.ALREADY_MEMBER),
+        (lambda c: add_learner(c, 9, ADDRESSES[4]), AdminOutcome.ADDRESS_IN_USE),
+        (lambda c: add_learner(c, 7, ADDRESSES[7]), AdminOutcome.ID_USED_BEFORE),
+        (lambda c: add_learner(c, 0, ADDRESSES[7]), AdminOutcome.INVALID),
+        (lambda c: promote(c, 2, True), AdminOutcome.ALREADY_VOTER),
+        (lambda c: promote(c, 8, True), AdminOutcome.NOT_MEMBER),
+        (lambda c: promote(c, 4, False), AdminOutcome.NOT_CAUGHT_UP),
+        (lambda c: remove(c, 8), AdminOutcome.NOT_MEMBER),
     ],
 )
 def test_r28_invalid_change_is_rejected_with_its_outcome(change, outcome):
@@ -483,14 +483,14 @@ def test_r28_invalid_change_is_rejected_with_its_outcome(change, outcome):
 
 
 def test_r28_last_voter_cannot_be_removed():
-    with expect_refusal(Outcome.LAST_VOTER):
+    with expect_refusal(AdminOutcome.LAST_VOTER):
         remove(Configuration(b"", (1,), learners=(2,)), 1)
 
 
 def test_r28_removed_id_cannot_be_added_again():
     configuration = leave_joint(remove(Configuration(b"", (1, 2, 3)), 3))
     assert configuration == Configuration(b"", (1, 2), removed=(3,))
-    with expect_refusal(Outcome.ID_USED_BEFORE):
+    with expect_refusal(AdminOutcome.ID_USED_BEFORE):
         add_learner(configuration, 3, ADDRESSES[3])
     assert leave_joint(promote(add_learner(configuration, 4, ADDRESSES[4]), 4, True)).voters == (
         1,
@@ -506,7 +506,7 @@ def test_changes_require_a_leader_without_a_transfer():
     cluster.isolate(2)
     cluster.put(1, b"more")
     cluster[1].leadership.transfer(2)
-    with expect_refusal(Outcome.TRANSFER_IN_PROGRESS):
+    with expect_refusal(AdminOutcome.TRANSFER_IN_PROGRESS):
         add(cluster, 4)
 
 
@@ -514,7 +514,7 @@ def test_removal_that_leaves_no_active_majority_is_rejected():
     cluster = cluster_with_leader()
     cluster.dead.add(3)
     cluster.tick(2 * T)
-    with expect_refusal(Outcome.NO_MAJORITY_LEFT):
+    with expect_refusal(AdminOutcome.NO_MAJORITY_LEFT):
         cluster[1].leadership.change(lambda configuration: remove(configuration, 2))
     cluster[1].leadership.change(lambda configuration: remove(configuration, 3))
     cluster.tick(T)
@@ -568,5 +568,5 @@ def test_restarted_node_reads_the_members_from_its_log():
     ],
 )
 def test_member_with_an_invalid_address_is_rejected(address):
-    with expect_refusal(Outcome.INVALID):
+    with expect_refusal(AdminOutcome.INVALID):
         add_learner(Configuration(b"", (1,)), 2, address)

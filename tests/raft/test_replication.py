@@ -17,7 +17,7 @@ from raftd.raft.messages import (
     PreVote,
     RequestVote,
 )
-from raftd.raft.progress import State
+from raftd.raft.progress import ReplicationState
 from raftd.raft.ready import Base, Role
 from tests.raft.harness import HEARTBEAT, WALL_MS, Cluster, T, create_peer, entries, terms
 from tests.raft.test_elections import append, sent
@@ -222,10 +222,14 @@ def test_r12_match_index_never_decreases_and_old_refusals_are_ignored():
     peer = create_leader(1, 1, 1)
     progress = peer.raft.progress[2]
     peer.raft.step(2, reply(2, True, 3))
-    assert (progress.match_index, progress.next_index, progress.state) == (3, 4, State.REPLICATE)
+    assert (progress.match_index, progress.next_index, progress.state) == (
+        3,
+        4,
+        ReplicationState.REPLICATE,
+    )
     peer.raft.step(2, reply(2, True, 1))
     peer.raft.step(2, reply(2, False, 2, 0, 0))
-    assert (progress.match_index, progress.state) == (3, State.REPLICATE)
+    assert (progress.match_index, progress.state) == (3, ReplicationState.REPLICATE)
     assert progress.match_index < progress.next_index
 
 
@@ -236,7 +240,7 @@ def test_r12_old_refusal_does_not_change_the_probe():
     assert progress.next_index == 4
     peer.raft.step(2, reply(2, True, 2))
     peer.raft.link_changed(2)
-    assert (progress.state, progress.next_index) == (State.PROBE, 3)
+    assert (progress.state, progress.next_index) == (ReplicationState.PROBE, 3)
     peer.raft.step(2, reply(2, False, 2, 0, 0))
     assert progress.next_index == 3
 
@@ -480,9 +484,9 @@ def test_r33_peer_that_is_up_to_date_leaves_probing():
     cluster = Cluster(3)
     cluster.elect(1)
     cluster[1].link_changed(2)
-    assert cluster[1].progress[2].state is State.PROBE
+    assert cluster[1].progress[2].state is ReplicationState.PROBE
     cluster.tick(HEARTBEAT)
-    assert cluster[1].progress[2].state is State.REPLICATE
+    assert cluster[1].progress[2].state is ReplicationState.REPLICATE
 
 
 def test_r33_full_window_of_lost_messages_recovers():
@@ -507,7 +511,7 @@ def test_r33_refusal_during_replication_returns_to_probing():
     progress = peer.raft.progress[2]
     # All messages after entry 4 were lost.
     peer.raft.step(2, reply(2, False, progress.next_index - 1, 4, 2))
-    assert (progress.state, progress.next_index) == (State.PROBE, 5)
+    assert (progress.state, progress.next_index) == (ReplicationState.PROBE, 5)
 
 
 def test_invalid_append_entries_are_ignored():

@@ -17,7 +17,7 @@ from raftd.raft.messages import (
     InstallSnapshotReply,
     Snapshot,
 )
-from raftd.raft.progress import State
+from raftd.raft.progress import ReplicationState
 from raftd.raft.ready import Base, Role
 from tests.raft.harness import (
     SNAPSHOT_BYTES,
@@ -60,7 +60,7 @@ def test_disconnected_node_gets_a_snapshot_and_later_entries():
     assert cluster[3].log.offset == 12
     assert cluster[3].log.applied_index == cluster[1].log.last_index == 13
     assert [entry.data for entry in cluster.peers[3].applied] == [b"last"]
-    assert cluster[1].progress[3].state is State.REPLICATE
+    assert cluster[1].progress[3].state is ReplicationState.REPLICATE
     sizes = [len(message.data) for message in installs(cluster)]
     assert sum(sizes) == SNAPSHOT_BYTES
     assert max(sizes) == LIMITS.snapshot_chunk_bytes
@@ -231,11 +231,11 @@ def test_r30_candidate_installs_no_snapshot():
 def test_r30_acknowledgement_within_the_leaders_log_ends_the_transfer():
     peer = create_leader_with_purged_log()
     sent(peer)
-    assert peer.raft.progress[2].state is State.SNAPSHOT
+    assert peer.raft.progress[2].state is ReplicationState.SNAPSHOT
     peer.raft.step(2, AppendEntriesReply(peer.raft.term, True, 9, 0, 0, 0, 1, False))
-    assert peer.raft.progress[2].state is State.SNAPSHOT
+    assert peer.raft.progress[2].state is ReplicationState.SNAPSHOT
     peer.raft.step(2, AppendEntriesReply(peer.raft.term, True, 10, 0, 0, 0, 1, False))
-    assert peer.raft.progress[2].state is State.REPLICATE
+    assert peer.raft.progress[2].state is ReplicationState.REPLICATE
     assert peer.raft.progress[2].next_index == 11
 
 

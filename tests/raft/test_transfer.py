@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftd.errors import NotLeader, Overloaded
-from raftd.raft.admin_results import Outcome
+from raftd.raft.admin_results import AdminOutcome
 from raftd.raft.messages import EntryKind, RequestVote, TimeoutNow
 from raftd.raft.ready import Role
 from tests.raft.harness import T, cluster_with_leader, create_peer, entries, expect_refusal
@@ -92,7 +92,7 @@ def test_r32_transfer_ends_when_the_leader_steps_down():
 
 
 @pytest.mark.parametrize(
-    ("target", "outcome"), [(1, Outcome.ALREADY_LEADER), (7, Outcome.NOT_VOTER)]
+    ("target", "outcome"), [(1, AdminOutcome.ALREADY_LEADER), (7, AdminOutcome.NOT_VOTER)]
 )
 def test_r32_transfer_to_itself_or_to_a_non_voter_is_rejected(target, outcome):
     cluster = cluster_with_leader()
@@ -105,11 +105,11 @@ def test_r32_inactive_target_and_second_transfer_are_rejected():
     cluster = cluster_with_leader()
     cluster.dead.add(3)
     cluster.tick(T)
-    with expect_refusal(Outcome.NOT_ACTIVE):
+    with expect_refusal(AdminOutcome.NOT_ACTIVE):
         cluster[1].leadership.transfer(3)
     assert cluster[1].leadership.find_successor() == 2
     cluster[1].leadership.transfer(2)
-    with expect_refusal(Outcome.TRANSFER_IN_PROGRESS):
+    with expect_refusal(AdminOutcome.TRANSFER_IN_PROGRESS):
         cluster[1].leadership.transfer(2)
     with pytest.raises(NotLeader):
         cluster[2].leadership.transfer(1)

@@ -7,7 +7,7 @@ from typing import get_args, get_type_hints
 import msgspec
 import pytest
 
-from raftd.jobs.model import State
+from raftd.jobs.model import JobState
 from raftd.jobs.snapshot.read import load
 from raftd.jobs.snapshot.write import dump
 from raftd.schema.levels import Since
@@ -145,7 +145,7 @@ def test_rows_of_a_snapshot():
         ttr_ms=23,
         body=b"24",
         created_ms=25,
-        state=State.READY,
+        state=JobState.READY,
         deadline_ms=0,
         holder=(0, 26),
         token=27,

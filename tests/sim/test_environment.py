@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from raftd.raft.messages import ReadIndex
 from raftd.sim.environment.disk import Disk
-from raftd.sim.environment.network import Network, NetworkConditions
+from raftd.sim.environment.network import NetworkConditions, SimNetwork
 from raftd.sim.environment.scheduler import NodeClock, Scheduler
 
 
@@ -77,9 +77,9 @@ class _Silent:
     def count_event(self, fault) -> None: ...
 
 
-def network(conditions: NetworkConditions) -> tuple[Scheduler, Network, _Process, _Process]:
+def network(conditions: NetworkConditions) -> tuple[Scheduler, SimNetwork, _Process, _Process]:
     scheduler = Scheduler()
-    world = Network(scheduler, Random(1), conditions, _Silent())
+    world = SimNetwork(scheduler, Random(1), conditions, _Silent())
     one, two = _Process(1), _Process(2)
     world.started(one)
     world.started(two)
@@ -96,7 +96,7 @@ LINKS = st.sampled_from(
 STEPS = st.lists(st.one_of(st.just("send"), LINKS, st.integers(1, 60_000)), max_size=40)
 
 
-def play(conditions: NetworkConditions, steps: list[object]) -> tuple[Network, int, list[int]]:
+def play(conditions: NetworkConditions, steps: list[object]) -> tuple[SimNetwork, int, list[int]]:
     """Send numbered messages from node 1 while links are cut and restored.
 
     Return the network, the number of messages, and those that node 2 has received.

@@ -6,7 +6,7 @@ import pytest
 
 from raftd.schema import commands as c
 from raftd.schema.levels import downgrade
-from raftd.sim.checks.history import Call, LogEntry, check
+from raftd.sim.checks.history import LogEntry, RecordedCall, check
 
 PUT = [1, 0, 0, 60_000, b"a", ""]
 
@@ -26,12 +26,12 @@ def log(*batches: list[c.Command]) -> list[LogEntry]:
 ENTRIES = log([c.Put(7, 0, 0, 60_000, b"a")], [c.Reserve(7, 0)], [c.Delete(7, 1)])
 
 
-def calls(**changes: dict[str, object]) -> list[Call]:
+def calls(**changes: dict[str, object]) -> list[RecordedCall]:
     history = {
-        "put": Call(PUT, 1.0, (1, 7), 2.0, 2, [1, 1]),
-        "reserve": Call([5, 0], 3.0, (1, 7), 4.0, 3, [6, 1, b"a", 1]),
-        "delete": Call([7, 1, 0], 5.0, (1, 7), 6.0, 4, [9]),
-        "peek": Call(["peek", 1], 4.5, (1, 7), 4.9, 3, b"a"),
+        "put": RecordedCall(PUT, 1.0, (1, 7), 2.0, 2, [1, 1]),
+        "reserve": RecordedCall([5, 0], 3.0, (1, 7), 4.0, 3, [6, 1, b"a", 1]),
+        "delete": RecordedCall([7, 1, 0], 5.0, (1, 7), 6.0, 4, [9]),
+        "peek": RecordedCall(["peek", 1], 4.5, (1, 7), 4.9, 3, b"a"),
     }
     for name, change in changes.items():
         for field, value in change.items():
@@ -97,10 +97,10 @@ def test_call_without_reply_may_have_been_applied():
 
 
 def test_reserve_of_disconnected_client_can_be_logged_without_timeout():
-    waiting = Call([5, 1_000], 3.0)
+    waiting = RecordedCall([5, 1_000], 3.0)
     without = [call for call in calls() if call.command[0] != 5]
     assert check(ENTRIES, [*without, waiting]).problems == []
-    answered = Call([5, 1_000], 3.0, None, 4.0, 3, [6, 1, b"a", 1])
+    answered = RecordedCall([5, 1_000], 3.0, None, 4.0, 3, [6, 1, b"a", 1])
     assert (
         check(ENTRIES, [*without, answered]).problems[-1]
         == "phantom: entry 3 contains [5, 0], which no client requested"
@@ -110,7 +110,7 @@ def test_reserve_of_disconnected_client_can_be_logged_without_timeout():
 @pytest.mark.parametrize(("ttl_ms", "is_valid"), [(0, True), (500, False)])
 def test_only_unused_fields_may_be_omitted_for_older_nodes(ttl_ms, is_valid):
     entries = log(downgrade([c.PutBack(7, 1, "mail", 0, 1_000, b"a")], 6))
-    call = Call([16, 1, "mail", 0, 1_000, b"a", ttl_ms, 0], 1.0, (1, 7), 2.0, 2, [10])
+    call = RecordedCall([16, 1, "mail", 0, 1_000, b"a", ttl_ms, 0], 1.0, (1, 7), 2.0, 2, [10])
     assert (not check(entries, [call]).problems) == is_valid
 
 
@@ -120,20 +120,28 @@ def test_reply_belongs_to_its_command():
     other = [1, 0, 0, 60_000, b"b", ""]
     assert (
         check(
-            entries, [Call(PUT, 1.0, None, 2.0, 2, [1, 1]), Call(other, 1.0, None, 2.0, 3, [1, 2])]
+            entries,
+            [
+                RecordedCall(PUT, 1.0, None, 2.0, 2, [1, 1]),
+                RecordedCall(other, 1.0, None, 2.0, 3, [1, 2]),
+            ],
         ).problems
         == []
     )
     swapped = check(
-        entries, [Call(PUT, 1.0, None, 2.0, 3, [1, 2]), Call(other, 1.0, None, 2.0, 2, [1, 1])]
+        entries,
+        [
+            RecordedCall(PUT, 1.0, None, 2.0, 3, [1, 2]),
+            RecordedCall(other, 1.0, None, 2.0, 2, [1, 1]),
+        ],
     ).problems
     assert [problem.split(":")[0] for problem in swapped] == ["lost", "lost", "phantom", "phantom"]
     borrowed = check(
         entries,
         [
-            Call(PUT, 1.0),
-            Call(other, 1.0, None, 2.0, 3, [1, 2]),
-            Call([7, 1, 0], 1.0, None, 2.0, 2, [1, 1]),
+            RecordedCall(PUT, 1.0),
+            RecordedCall(other, 1.0, None, 2.0, 3, [1, 2]),
+            RecordedCall([7, 1, 0], 1.0, None, 2.0, 2, [1, 1]),
         ],
     )
     assert borrowed.problems == [
@@ -142,29 +150,39 @@ def test_reply_belongs_to_its_command():
 
 
 def test_only_rejections_have_no_entry():
-    assert check([], [Call(PUT, 1.0, None, 2.0, 0, [16])]).problems == []
-    assert check([], [Call(PUT, 1.0, None, 2.0, 0, [1, 1])]).problems[0].startswith("refused: ")
+    assert check([], [RecordedCall(PUT, 1.0, None, 2.0, 0, [16])]).problems == []
+    assert (
+        check([], [RecordedCall(PUT, 1.0, None, 2.0, 0, [1, 1])])
+        .problems[0]
+        .startswith("refused: ")
+    )
 
 
 def test_calls_with_known_session_are_matched_first():
     entries = log([c.Use(7, "t")], [c.Use(8, "t")])
     use = [2, "t"]
-    both = [Call(use, 1.0, None, 2.0, 2, [3, "t"]), Call(use, 1.0, (1, 8), 2.0, 3, [3, "t"])]
+    both = [
+        RecordedCall(use, 1.0, None, 2.0, 2, [3, "t"]),
+        RecordedCall(use, 1.0, (1, 8), 2.0, 3, [3, "t"]),
+    ]
     assert check(entries, both).problems == []
     entries = [
         LogEntry(1, 1, entries[0].data),
         LogEntry(2, 2, c.encode_payload(c.Batch(1, 1, 1, [c.Use(7, "t"), c.Use(8, "t")]))),
     ]
-    both = [Call(use, 1.0, None, 2.0, 2, [3, "t"]), Call(use, 1.0, (1, 7), 2.0, 2, [3, "t"])]
+    both = [
+        RecordedCall(use, 1.0, None, 2.0, 2, [3, "t"]),
+        RecordedCall(use, 1.0, (1, 7), 2.0, 2, [3, "t"]),
+    ]
     assert check(entries, both).problems == []
 
 
 def test_command_is_not_applied_before_its_request():
     """A call without a reply cannot explain an entry that another client already knew."""
     entries = log([c.Put(7, 0, 0, 60_000, b"a")], [c.Use(7, "t")])
-    use = Call([2, "t"], 1.0, None, 2.0, 3, [3, "t"])
-    assert check(entries, [use, Call(PUT, 1.5)]).problems == []
-    assert check(entries, [use, Call(PUT, 2.5)]).problems == [
+    use = RecordedCall([2, "t"], 1.0, None, 2.0, 3, [3, "t"])
+    assert check(entries, [use, RecordedCall(PUT, 1.5)]).problems == []
+    assert check(entries, [use, RecordedCall(PUT, 2.5)]).problems == [
         "phantom: entry 2 contains [1, 0, 0, 60000, b'a', ''], which no client requested"
     ]
 
@@ -180,12 +198,12 @@ def test_simultaneous_calls_have_no_order():
 
 
 def test_reply_matches_only_one_call():
-    twice = [*calls(), Call([7, 1, 0], 5.0, (1, 7), 6.0, 4, [9])]
+    twice = [*calls(), RecordedCall([7, 1, 0], 5.0, (1, 7), 6.0, 4, [9])]
     assert len(check(ENTRIES, twice).problems) == 1
 
 
 def test_history_with_few_replies_is_inconclusive():
-    unknown = Call(PUT, 1.0, (1, 8))
+    unknown = RecordedCall(PUT, 1.0, (1, 8))
     assert not check([], []).is_conclusive
     assert not check(ENTRIES, [*calls(), unknown, unknown]).is_conclusive
     assert check(ENTRIES, [*calls(), unknown]).is_conclusive
@@ -198,22 +216,24 @@ A, B, USE = [1, 0, 0, 60_000, b"a", ""], [1, 0, 0, 60_000, b"b", ""], [2, "t"]
 def test_commands_of_connection_are_applied_in_order():
     """The puts identify the session of the connection."""
     entries = log([c.Put(7, 0, 0, 60_000, b"a"), c.Use(7, "t")], [c.Put(7, 0, 0, 60_000, b"b")])
-    asked = [Call(what, 1.0, connection=5) for what in (A, USE, B)]
+    asked = [RecordedCall(what, 1.0, connection=5) for what in (A, USE, B)]
     assert check(entries, asked).problems == []
     assert {call.session for call in asked} == {(1, 1, 7)}
-    swapped = [Call(what, 1.0, connection=5) for what in (A, B, USE)]
+    swapped = [RecordedCall(what, 1.0, connection=5) for what in (A, B, USE)]
     assert check(entries, swapped).problems == [
         "order: entry 3 contains [1, 0, 0, 60000, b'b', ''], "
         "but its connection sent no further request"
     ]
-    swapped = [Call(what, 1.0, connection=5) for what in (USE, A, B)]
+    swapped = [RecordedCall(what, 1.0, connection=5) for what in (USE, A, B)]
     assert check(entries, swapped).problems == [
         "order: entry 2 contains [1, 0, 0, 60000, b'a', ''], "
         "but the next request on its connection was [2, 't']"
     ]
     refused = [1, 0, 0, 60_000, b"refused, and the connection was lost with the answer", ""]
     assert (
-        check(entries, [Call(what, 1.0, connection=5) for what in (A, refused, USE, B)]).problems
+        check(
+            entries, [RecordedCall(what, 1.0, connection=5) for what in (A, refused, USE, B)]
+        ).problems
         == []
     )
 
@@ -227,7 +247,7 @@ def test_gap_in_log_is_detected():
 def test_reserve_without_timeout_receives_reply_from_its_own_entry():
     """Seed 3003740: a later reply was matched with the first of three equal commands."""
     entries = log([c.Reserve(7, 0)], [c.Reserve(7, 0)], [c.Reserve(7, 0)])
-    stopped = Call([5, 3_000], 1.0, (1, 7), 5.0, 2, [7], stopped_waiting=True)
-    answered = Call([5, 0], 1.0, (1, 7), 6.0, 3, [7])
-    unknown = Call([5, 0], 2.0, (1, 7))
+    stopped = RecordedCall([5, 3_000], 1.0, (1, 7), 5.0, 2, [7], stopped_waiting=True)
+    answered = RecordedCall([5, 0], 1.0, (1, 7), 6.0, 3, [7])
+    unknown = RecordedCall([5, 0], 2.0, (1, 7))
     assert check(entries, [stopped, answered, unknown]).problems == []

@@ -9,7 +9,7 @@ import msgspec
 from twisted.internet.defer import Deferred
 
 from raftd.config import Dashboard
-from raftd.node.monitoring.series import History
+from raftd.node.monitoring.series import NodeHistory
 from raftd.node.node import Node
 from raftd.server.stats import Counters
 from raftd.web.auth.cookies import BrowserSessions
@@ -27,7 +27,9 @@ def router_of(
     node: Node, clock: Any, counters: Counters, sessions: BrowserSessions | None = None
 ) -> Router:
     """Return a router with all routes of `/v1` for this node."""
-    history = History(lambda: node.machine, node.job_events, node.gateway.commit_s, node.write_s)
+    history = NodeHistory(
+        lambda: node.machine, node.job_events, node.gateway.commit_s, node.write_s
+    )
     own = sessions if sessions is not None else BrowserSessions(clock, "sim", node.config.node)
     return v1(node, clock, counters, TubeTable(clock, history), own, Dashboard.FULL)
 

@@ -10,7 +10,7 @@ import pytest
 from twisted.internet.task import Clock
 
 from raftd.common.passwords import hash_token
-from raftd.node.monitoring.series import History
+from raftd.node.monitoring.series import NodeHistory
 from raftd.schema import commands as c
 from raftd.schema import operations
 from raftd.schema import users as g
@@ -43,7 +43,7 @@ class Page:
     def __init__(self, cluster: SimCluster, node: int) -> None:
         self.cluster, self.node = cluster, cluster[node]
         clock: Any = cluster.processes[node].store._clock
-        self.history = History(
+        self.history = NodeHistory(
             lambda: self.node.machine,
             self.node.job_events,
             self.node.gateway.commit_s,

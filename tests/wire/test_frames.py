@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from raftd.errors import FrameError
 from raftd.limits import MAX_FRAME_BYTES, MAX_HELLO_FRAME_BYTES
-from raftd.raft.admin_results import Outcome
+from raftd.raft.admin_results import AdminOutcome
 from raftd.raft.messages import (
     AppendEntries,
     AppendEntriesReply,
@@ -252,7 +252,7 @@ def test_requests_and_replies_are_decoded_unchanged():
         Jobs([Job(4, 2, "tube", b"b", 5, 1_000, 1)]),
         Pushed(7, Job(4, 2, "tube", b"b", 5, 1_000, 1)),
         client.TubesFound([client.TubeInfo("t", 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, True)], False),
-        client.Failed(Outcome.BUSY, "why"),
+        client.Failed(AdminOutcome.BUSY, "why"),
         STATUS,
     ):
         (body,) = decode(client.encode_response(client.Answer(1, 9, reply)))
@@ -269,7 +269,7 @@ def test_client_hellos_are_decoded_unchanged():
     )
     assert client.decode_attached_hello(body).epoch == 1
     (body,) = decode(
-        client.encode_response(client.Answer(0, 0, client.Failed(Outcome.INVALID, "not here")))
+        client.encode_response(client.Answer(0, 0, client.Failed(AdminOutcome.INVALID, "not here")))
     )
     with pytest.raises(FrameError, match="not here"):
         client.decode_attached_hello(body)

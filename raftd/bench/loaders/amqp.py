@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import struct
 
-from raftd.bench.loaders.connection import Connection, unexpected_reply
+from raftd.bench.loaders.connection import LoadConnection, unexpected_reply
 from raftd.errors import LoadError
 
 _METHOD, _HEADER, _BODY, _HEARTBEAT, _END = 1, 2, 3, 8, b"\xce"
@@ -46,7 +46,7 @@ def _method(method: tuple[int, int], arguments: bytes, channel: int = _CHANNEL) 
     return _frame(_METHOD, channel, struct.pack(">HH", *method) + arguments)
 
 
-class AmqpConnection(Connection):
+class AmqpConnection(LoadConnection):
     """A connection that uses the queue `tube`.
 
     The first call to `reserve` starts the consumer and sets the prefetch limit to `count`.

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import re
 
-from raftd.bench.loaders.connection import Connection, unexpected_reply
+from raftd.bench.loaders.connection import LoadConnection, unexpected_reply
 from raftd.client.tls import TlsFiles
 
 
-class BeanstalkdConnection(Connection):
+class BeanstalkdConnection(LoadConnection):
     """A connection that deletes each job as soon as it is reserved."""
 
     def __init__(

@@ -16,7 +16,7 @@ REPLY_TIMEOUT_S = 10.0
 _RECV_BYTES = 64 << 10
 
 
-class Connection(ABC):
+class LoadConnection(ABC):
     """A client connection. Any method can raise OSError or LoadError.
 
     `receive` adds completed operations to `puts_done` and `deletes_done`, which the load generator

@@ -7,14 +7,14 @@ from collections import deque
 
 import msgspec
 
-from raftd.bench.loaders.connection import Connection, unexpected_reply
+from raftd.bench.loaders.connection import LoadConnection, unexpected_reply
 from raftd.common.addresses import format_address
 
 _CONTENT_LENGTH = re.compile(rb"\r\ncontent-length: *(\d+)", re.IGNORECASE)
 _RESERVE_TIMEOUT_S = 30
 
 
-class HttpConnection(Connection):
+class HttpConnection(LoadConnection):
     """A connection that puts, reserves or deletes one job per request.
 
     The API does not support pipelining, so each request is queued until the previous one completes.

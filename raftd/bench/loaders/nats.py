@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 from typing import Any
 
-from raftd.bench.loaders.connection import Connection, unexpected_reply
+from raftd.bench.loaders.connection import LoadConnection, unexpected_reply
 
 #: Subscription IDs.
 _PUT, _MESSAGE, _ACK, _REPLY = b"1", b"2", b"3", b"4"
@@ -19,7 +19,7 @@ CONSUMER = "workers"
 _PULL_NS = 600 * 10**9
 
 
-class NatsConnection(Connection):
+class NatsConnection(LoadConnection):
     """A connection that uses the stream `tube`, whose only subject has the same name."""
 
     def __init__(self, address: tuple[str, int], tube: str, body: bytes) -> None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import struct
 
-from raftd.bench.loaders.connection import Connection
+from raftd.bench.loaders.connection import LoadConnection
 from raftd.errors import LoadError
 
 USER = "bench"
@@ -52,7 +52,7 @@ def _execute(statement: bytes, *values: bytes) -> bytes:
 _RESERVE = _execute(b"reserve")
 
 
-class PostgresqlConnection(Connection):
+class PostgresqlConnection(LoadConnection):
     """A connection that uses the table `tube`. If `tube` is empty, only `query` is supported."""
 
     def __init__(self, address: tuple[str, int], tube: str = "", body: bytes = b"") -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 
-from raftd.bench.loaders.connection import Connection, unexpected_reply
+from raftd.bench.loaders.connection import LoadConnection, unexpected_reply
 from raftd.errors import LoadError
 from raftd.limits import SESSION_TOKEN_BYTES
 from raftd.schema import operations
@@ -20,7 +20,7 @@ BATCH = 100
 _MAX_BODY_BYTES = 4_096
 
 
-class RaftdConnection(Connection):
+class RaftdConnection(LoadConnection):
     """A connection that puts jobs in batches, and receives jobs from a subscription.
 
     Each job is deleted by a separate request. The first call to `reserve` sets the prefetch limit.

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import deque
 from typing import Literal
 
-from raftd.bench.loaders.connection import Connection, unexpected_reply
+from raftd.bench.loaders.connection import LoadConnection, unexpected_reply
 
 _Step = Literal["put", "reserve", "delete"]
 
@@ -18,7 +18,7 @@ def _encode(*words: bytes) -> bytes:
     return b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%b\r\n" % (len(w), w) for w in words)
 
 
-class RedisConnection(Connection):
+class RedisConnection(LoadConnection):
     """A connection that uses the list `tube`, and a list `tube:PORT` for its reserved jobs."""
 
     #: Optional command sent after each group of commands. It must return 1.

@@ -15,7 +15,7 @@ from typing import Any, Self, TypeVar
 
 from raftd.bench.load import Protocol
 from raftd.bench.processes import ProcessGroup, written_bytes
-from raftd.bench.rounds import Counts
+from raftd.bench.rounds import ProcessCounts
 from raftd.client.tls import TlsFiles
 from raftd.errors import LoadError, LocalError
 from raftd.testing.local_cluster import wait_for
@@ -74,8 +74,8 @@ class Server(ABC):
     def processes(self) -> list[int]:
         """Return the process ID of each node, leader first."""
 
-    def counts(self) -> Counts:
-        return Counts(sum(map(written_bytes, self.processes())))
+    def counts(self) -> ProcessCounts:
+        return ProcessCounts(sum(map(written_bytes, self.processes())))
 
     @abstractmethod
     def check(self) -> None:

@@ -11,7 +11,7 @@ from urllib.request import HTTPSHandler, ProxyHandler, build_opener
 
 from raftd.bench.load import Protocol
 from raftd.bench.loaders.beanstalkd import BeanstalkdConnection
-from raftd.bench.rounds import Counts
+from raftd.bench.rounds import ProcessCounts
 from raftd.bench.servers.base import Server
 from raftd.common.addresses import format_address
 from raftd.testing.local_cluster import LocalCluster
@@ -70,7 +70,7 @@ class RaftdServer(Server):
     def processes(self) -> list[int]:
         return [self.cluster.running[node].process.pid for node in self.nodes_by_role()]
 
-    def counts(self) -> Counts:
+    def counts(self) -> ProcessCounts:
         scheme, context = ("https", self.tls.context()) if self.tls else ("http", None)
         # The nodes are on loopback, so ignore any proxy in the environment.
         opener = build_opener(ProxyHandler({}), HTTPSHandler(context=context))
@@ -80,7 +80,7 @@ class RaftdServer(Server):
             with opener.open(url, timeout=_TIMEOUT_S) as response:
                 for name, value in _METRIC.findall(response.read()):
                     totals[name] += int(float(value))
-        return Counts(
+        return ProcessCounts(
             super().counts().written_bytes, totals[b"fsync_seconds_count"], totals[b"turns_total"]
         )
 

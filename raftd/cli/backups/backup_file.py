@@ -33,7 +33,7 @@ from raftd.raft.messages import Configuration, EntryKind, MemberAddress
 from raftd.schema.commands import FEATURE_LEVEL
 from raftd.schema.users import Right
 from raftd.storage.filesystem import RealFileSystem
-from raftd.storage.inspect import Log, read_log
+from raftd.storage.inspect import StoredLog, read_log
 from raftd.storage.records import ID_BYTES, Damage, new_id
 from raftd.storage.snapshots import Meta, SnapshotReader, encode, snapshot_path
 from raftd.storage.vote import VOTE_FILES, Identity, VoteFile
@@ -119,7 +119,7 @@ def back_up_directory(
         return _write(path, encode(meta, dump(machine)), passphrase)
 
 
-def find_configuration(log: Log) -> Configuration:
+def find_configuration(log: StoredLog) -> Configuration:
     """Return the newest configuration in a log or its snapshot, or else the initial voters."""
     for entry in reversed(log.entries):
         if entry.kind is EntryKind.CONFIG:

@@ -21,7 +21,7 @@ from raftd.cli.support.values import ID, Callback, Decorator, Number
 from raftd.client.admin_connection import NoReply
 from raftd.common.addresses import SLOTS, format_address
 from raftd.errors import CommandRefused, RaftdError
-from raftd.raft.admin_results import Outcome
+from raftd.raft.admin_results import AdminOutcome
 from raftd.raft.messages import Configuration
 from raftd.wire.client import (
     AddMemberRequest,
@@ -187,8 +187,8 @@ def _remove_member(node: int, cluster: Cluster) -> None:
         try:
             reply = connection.send_request(RemoveMemberRequest(1, node)).reply
         except NoReply as error:
-            reply = Failed(Outcome.UNKNOWN, f"no reply: {error}")
-    is_unknown = isinstance(reply, Failed) and reply.outcome is Outcome.UNKNOWN
+            reply = Failed(AdminOutcome.UNKNOWN, f"no reply: {error}")
+    is_unknown = isinstance(reply, Failed) and reply.outcome is AdminOutcome.UNKNOWN
     if not (is_unknown and _is_removed(node, cluster)):
         check_reply(reply, Done)
     click.echo(f"node {node} has been removed")

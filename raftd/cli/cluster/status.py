@@ -21,7 +21,7 @@ from raftd.cli.support.output import (
     with_aliases,
 )
 from raftd.cli.support.values import parse_endpoint
-from raftd.client.admin_connection import Connection, NoReply, printable
+from raftd.client.admin_connection import AdminConnection, NoReply, printable
 from raftd.client.core.nodes import find_client_addresses
 from raftd.client.url import DEFAULT_PORT, HostPort
 from raftd.common.addresses import format_address
@@ -171,7 +171,7 @@ def _request_all(cluster: Cluster, addresses: list[HostPort]) -> Results:
         return dict(zip(addresses, threads.map(request, addresses), strict=True))
 
 
-def _request_failures(connection: Connection, level: int) -> object:
+def _request_failures(connection: AdminConnection, level: int) -> object:
     if level == _STRICT_LEVEL:
         return None
     try:

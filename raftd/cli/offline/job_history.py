@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from raftd.cli.offline.log_dump import decode_commands, describe, find_jobs, format_time
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.model import NO_NODE, Job, JobEventKind, SessionKey, State
+from raftd.jobs.model import NO_NODE, Job, JobEventKind, JobState, SessionKey
 from raftd.jobs.snapshot.read import Loader
 from raftd.raft.messages import EntryKind
 from raftd.storage.filesystem import FileSystem
@@ -66,10 +66,10 @@ def _describe_client(key: SessionKey) -> str:
 
 
 def _describe_state(job: Job) -> str:
-    if job.state is State.RESERVED:
+    if job.state is JobState.RESERVED:
         client = _describe_client(job.holder)
         return f"reserved by {client} until {format_time(job.deadline_ms)}, token {job.token}"
-    if job.state is State.DELAYED:
+    if job.state is JobState.DELAYED:
         return f"delayed until {format_time(job.deadline_ms)} in {job.tube.name!r}"
     return f"{job.state.name.lower()} in {job.tube.name!r}"
 

@@ -14,7 +14,7 @@ from raftd.client.errors import Refused
 from raftd.errors import CommandRefused, describe_linux_requirement
 
 if TYPE_CHECKING:
-    from raftd.work.options import Options
+    from raftd.work.options import WorkOptions
 
 _MAX_PROCESSES = 256
 _MAX_THREADS = 1_000
@@ -99,7 +99,7 @@ def work(
     plus the signal number after a second signal.
     """
     from raftd.client.calls.jobs import check_subscription
-    from raftd.work.options import Options
+    from raftd.work.options import WorkOptions
 
     if function is None and command is None:
         raise click.UsageError("specify either MODULE:FUNCTION or --exec COMMAND")
@@ -118,7 +118,7 @@ def work(
     cluster.find_credentials()  # report unreadable credentials before any worker starts
     # The client reads $RAFTD_URL later, because importing the worker's module may set it.
     url = cluster.url if is_specified("url") or is_specified("config") else None
-    options = Options(url, tubes, retry_delay, threads, max_reserved, grace, traceback)
+    options = WorkOptions(url, tubes, retry_delay, threads, max_reserved, grace, traceback)
 
     def run_child() -> int:
         # A child process does not return to `main`, so it must report its own errors.
@@ -138,7 +138,7 @@ def work(
     raise SystemExit(Processes(processes, run_child).run())
 
 
-def _run(options: Options, name: str | None, command: str | None) -> int:
+def _run(options: WorkOptions, name: str | None, command: str | None) -> int:
     import asyncio
     import logging
     from inspect import iscoroutinefunction

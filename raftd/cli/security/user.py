@@ -22,7 +22,7 @@ from raftd.cli.support.output import (
     with_aliases,
 )
 from raftd.cli.support.values import Callback, check_does_not_exist, read_secret, write_secret
-from raftd.client.admin_connection import NotAuthorized, Unreachable
+from raftd.client.admin_connection import LoginFailed, NodeUnreachable
 from raftd.common.passwords import (
     MAX_PASSWORD_BYTES,
     hash_password,
@@ -161,7 +161,7 @@ def _issue_token(path: str | None) -> Iterator[bytes]:
         write_secret(path, token)
     try:
         yield hash_token(token)
-    except (CommandRefused, ConfigError, NotAuthorized, Unreachable):
+    except (CommandRefused, ConfigError, LoginFailed, NodeUnreachable):
         if path is not None:
             os.unlink(path)
         raise

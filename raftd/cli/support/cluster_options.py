@@ -12,14 +12,14 @@ from urllib.parse import urlencode
 import click
 
 from raftd.cli.support.values import Callback, Decorator, Number, parse_endpoint
-from raftd.client.admin_connection import Connection, connect_to_any
+from raftd.client.admin_connection import AdminConnection, connect_to_any
 from raftd.client.credentials import CredentialFiles, parse_credentials
 from raftd.client.tls import parse_tls_files
 from raftd.client.url import DEFAULT_PORT, HostPort, parse_addresses, url_or_default
 from raftd.client.url_parameters import SCHEME, SECURE_SCHEME, parse_parameters
 from raftd.common.addresses import format_address
 from raftd.errors import CommandRefused, ConfigError, RaftdError
-from raftd.raft.admin_results import Outcome
+from raftd.raft.admin_results import AdminOutcome
 from raftd.raft.messages import MemberAddress
 from raftd.wire.client import Failed, Request
 
@@ -66,18 +66,18 @@ class Cluster(ExitStack):
         except ValueError as error:
             raise ConfigError(str(error)) from None
 
-    def connect(self, timeout_s: float | None = None) -> Connection:
+    def connect(self, timeout_s: float | None = None) -> AdminConnection:
         """Open a new connection to the first reachable node. The caller must close it."""
         return connect_to_any(
             self.addresses, timeout_s or self.timeout_s, self.tls, self.find_credentials()
         )
 
-    def connect_to(self, address: HostPort) -> Connection:
+    def connect_to(self, address: HostPort) -> AdminConnection:
         """Open a new connection to a specific node. The caller must close it."""
-        return Connection(address, self.timeout_s, self.tls, self.find_credentials())
+        return AdminConnection(address, self.timeout_s, self.tls, self.find_credentials())
 
     @cached_property
-    def connection(self) -> Connection:
+    def connection(self) -> AdminConnection:
         """The connection for administrative requests, which are never retried."""
         return self.enter_context(self.connect())
 
@@ -102,7 +102,7 @@ def check_reply(reply: object, reply_type: type[_T]) -> _T:
     Raises CommandRefused if the request was rejected, or RaftdError if its outcome is unknown.
     """
     if isinstance(reply, Failed):
-        error = RaftdError if reply.outcome is Outcome.UNKNOWN else CommandRefused
+        error = RaftdError if reply.outcome is AdminOutcome.UNKNOWN else CommandRefused
         raise error(reply.text)
     if not isinstance(reply, reply_type):
         raise RaftdError(f"unexpected reply from the node: {type(reply).__name__}")

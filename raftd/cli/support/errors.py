@@ -8,7 +8,7 @@ from contextlib import contextmanager
 
 import click
 
-from raftd.client.admin_connection import NotAuthorized, Unreachable, printable
+from raftd.client.admin_connection import LoginFailed, NodeUnreachable, printable
 from raftd.common.passwords import redact_tokens
 from raftd.errors import LocalError, NoReply, RaftdError
 
@@ -36,11 +36,11 @@ def handle_errors() -> Iterator[None]:
 
 
 def _describe(error: Exception) -> str:
-    if isinstance(error, Unreachable):
+    if isinstance(error, NodeUnreachable):
         return (
             f"no node is reachable: {error}. Specify the client listeners with --url or $RAFTD_URL"
         )
-    if isinstance(error, NoReply) and not isinstance(error, NotAuthorized):
+    if isinstance(error, NoReply) and not isinstance(error, LoginFailed):
         return f"no reply: {error}"
     return str(error)
 

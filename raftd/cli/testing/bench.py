@@ -143,7 +143,7 @@ def bench(context: click.Context, /, **arguments: Any) -> None:
         return
     groups = (_OTHER_SYSTEMS if name == "all" else [name] for name in arguments["against"])
     arguments["against"] = tuple(dict.fromkeys(name for group in groups for name in group))
-    options = throughput.Options(**arguments)
+    options = throughput.ThroughputOptions(**arguments)
     if any(
         row.connections < options.processes * (2 if row.work == "handoff" else 1)
         for row in options.rows
@@ -238,7 +238,9 @@ def bench_evaluation(
     from raftd.bench import evaluation
 
     evaluation.run(
-        evaluation.Options(nodes or evaluation.NODES, messages or evaluation.MESSAGES, data, plot),
+        evaluation.EvaluationOptions(
+            nodes or evaluation.NODES, messages or evaluation.MESSAGES, data, plot
+        ),
         create_console(),
     )
 
@@ -270,9 +272,9 @@ def bench_failover(times: int, against: tuple[str, ...], data: Path | None) -> N
 
     Exit with status 1 if puts do not resume within a minute.
     """
-    from raftd.bench.failover import Options, run
+    from raftd.bench.failover import FailoverOptions, run
 
-    run(Options(times, against, data), create_console())
+    run(FailoverOptions(times, against, data), create_console())
 
 
 @bench.command("client", short_help="Compare the client protocol with the line protocol.")
@@ -291,9 +293,9 @@ def bench_failover(times: int, against: tuple[str, ...], data: Path | None) -> N
 @_DATA
 def bench_client(seconds: float, rounds: int, data: Path | None) -> None:
     """Compare batched puts and pushed jobs with individual line protocol commands."""
-    from raftd.bench.client import Options, run
+    from raftd.bench.client import ClientBenchOptions, run
 
-    run(Options(seconds, rounds, data), create_console())
+    run(ClientBenchOptions(seconds, rounds, data), create_console())
 
 
 @bench.command("worker", short_help="Measure the throughput of one Python worker.")

@@ -25,8 +25,8 @@ from raftd.sim import mutants
 from raftd.sim import plan as swarm
 from raftd.sim.auto_membership import plan as slots
 from raftd.sim.minimise import minimise
-from raftd.sim.plan import Event, Options, Plan, describe
-from raftd.sim.seed import Outcome, SeedRun
+from raftd.sim.plan import Event, SimOptions, SimPlan, describe
+from raftd.sim.seed import SeedOutcome, SeedRun
 
 #: Maximum number of nodes in runs with a mutant. Larger clusters are slower, but do not detect more
 #: mutants.
@@ -40,7 +40,7 @@ def apply_mutant(mutant: str | None) -> AbstractContextManager[None]:
     return mutants.applied(mutant) if mutant is not None else nullcontext()
 
 
-def run_seed(seed: int, mutant: str | None = None, has_slots: bool = False) -> Outcome:
+def run_seed(seed: int, mutant: str | None = None, has_slots: bool = False) -> SeedOutcome:
     """Run the simulation for `seed`, optionally with a mutant applied."""
     plan = create_plan(seed, has_slots)
     gc.disable()  # garbage collection would take about 14% of the run time
@@ -52,7 +52,7 @@ def run_seed(seed: int, mutant: str | None = None, has_slots: bool = False) -> O
         gc.collect()
 
 
-def find_detecting_seed(mutant: str, max_seeds: int) -> tuple[int, Outcome | None]:
+def find_detecting_seed(mutant: str, max_seeds: int) -> tuple[int, SeedOutcome | None]:
     """Run seeds with a mutant until a run fails.
 
     Return the number of runs, and the outcome of the failed run or None.
@@ -113,7 +113,9 @@ def _workers(jobs: int) -> Iterator[ProcessPoolExecutor]:
     pool.shutdown()
 
 
-def _print_summary(outcomes: list[Outcome], seconds: float, jobs: int, console: Console) -> None:
+def _print_summary(
+    outcomes: list[SeedOutcome], seconds: float, jobs: int, console: Console
+) -> None:
     faults: Counter[str] = Counter()
     for outcome in outcomes:
         faults.update(outcome.faults)
@@ -144,7 +146,7 @@ def _print_summary(outcomes: list[Outcome], seconds: float, jobs: int, console: 
     console.print(table)
 
 
-def _combine_hashes(outcomes: list[Outcome]) -> str:
+def _combine_hashes(outcomes: list[SeedOutcome]) -> str:
     """Return a hash of all traces that does not depend on the order of the runs."""
     digest = blake2b(digest_size=8)
     for outcome in sorted(outcomes, key=lambda outcome: outcome.seed):
@@ -152,23 +154,23 @@ def _combine_hashes(outcomes: list[Outcome]) -> str:
     return digest.hexdigest()
 
 
-def load_plan(path: Path) -> Plan:
+def load_plan(path: Path) -> SimPlan:
     """Read a saved plan. Raises OSError, or RaftdError if the file is invalid."""
     try:
-        return msgspec.json.decode(read_bytes(path), type=Plan)
+        return msgspec.json.decode(read_bytes(path), type=SimPlan)
     except UNDECODABLE as error:
         raise CommandRefused(f"{path} is not a valid plan: {error}") from None
 
 
-def create_plan(seed: int, has_slots: bool = False) -> Plan:
+def create_plan(seed: int, has_slots: bool = False) -> SimPlan:
     """Generate the simulation plan for a seed, with or without automatic membership."""
     draw, plan = (slots.draw, slots.plan) if has_slots else (swarm.draw, swarm.plan)
     options = draw(seed)
-    return Plan(options, plan(options))
+    return SimPlan(options, plan(options))
 
 
 def replay(
-    plan: Plan, with_trace: bool, should_minimise: bool, save: Path | None, console: Console
+    plan: SimPlan, with_trace: bool, should_minimise: bool, save: Path | None, console: Console
 ) -> bool:
     """Run a plan, and print its options and the hash of its trace.
 
@@ -191,14 +193,14 @@ def replay(
         if save is not None:
             save.write_bytes(
                 msgspec.json.format(
-                    msgspec.json.encode(Plan(options, smallest, outcome.violation)), indent=1
+                    msgspec.json.encode(SimPlan(options, smallest, outcome.violation)), indent=1
                 )
             )
     return not outcome.violation
 
 
 def _minimise(
-    options: Options, events: list[Event], outcome: Outcome, console: Console
+    options: SimOptions, events: list[Event], outcome: SeedOutcome, console: Console
 ) -> list[Event]:
     """Return a minimal subset of `events` that violates the same invariant; print its trace."""
     invariant = outcome.violation.partition(":")[0]

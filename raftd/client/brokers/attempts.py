@@ -1,8 +1,8 @@
 """Messages that a task publishes, such as its retry, its callbacks or the next step of its chain.
 
 The frameworks acknowledge a task even if such a message was not stored. The brokers therefore track
-each execution of a task as an `Attempt`. Its publishes wait for the cluster, and if a publish fails
-nevertheless, the broker keeps the task's job instead of deleting it.
+each execution of a task as an `TaskAttempt`. Its publishes wait for the cluster, and if a publish
+fails nevertheless, the broker keeps the task's job instead of deleting it.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ _RETRY = Retry(longest_s=0.5)
 
 
 @dataclass
-class Attempt:
+class TaskAttempt:
     """One execution of a task."""
 
     #: Whether running the task again would publish its messages again. If not, the task waits for
@@ -57,7 +57,7 @@ class Attempt:
 
 
 #: The attempt that is running in this thread or asyncio task.
-current_attempt: ContextVar[Attempt | None] = ContextVar("raftd_attempt", default=None)
+current_attempt: ContextVar[TaskAttempt | None] = ContextVar("raftd_attempt", default=None)
 
 
 def is_temporary(error: BaseException) -> bool:

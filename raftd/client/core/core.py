@@ -18,7 +18,7 @@ from math import inf
 from random import Random
 
 from raftd.client.core.deletes import DeleteBatch
-from raftd.client.core.requests import Done, Session, ignore
+from raftd.client.core.requests import Done, Requests, ignore
 from raftd.client.core.reservations import Reservation as Reservation
 from raftd.client.core.reservations import Subscription as Subscription
 from raftd.client.core.reservations import find_expired_reservations, lost_reservation
@@ -42,7 +42,7 @@ def _batches(keys: list[operations.JobAndToken]) -> Iterator[list[operations.Job
         yield keys[start : start + MAX_JOBS_PER_OPERATION]
 
 
-class Core(Session):
+class Core(Requests):
     """The state of a client. It has no clock: the driver passes the current time in seconds."""
 
     def __init__(

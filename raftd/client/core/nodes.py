@@ -28,7 +28,7 @@ class Target(NamedTuple):
     ip: str = ""
 
 
-class Lookup:
+class PendingName:
     """The background lookups of a host name. The driver sets `ips`, then clears `is_running`."""
 
     def __init__(self, host: str) -> None:
@@ -67,7 +67,7 @@ class Nodes:
         self._given = [Target(*address) for address in addresses]
         random.shuffle(self._given)
         self._learned: list[HostPort] = []
-        self._lookups: dict[str, Lookup] = {}  # by learned host
+        self._lookups: dict[str, PendingName] = {}  # by learned host
         self._member_count = 0
         self._needs_target = False
         self._planned: list[Target] = []  # targets to try before the others
@@ -76,7 +76,7 @@ class Nodes:
         #: The target of the current connection or of the last attempt.
         self.current = self._given[0]
         #: Starts a lookup without blocking. The driver sets this.
-        self.start_lookup: Callable[[Lookup], object] = lambda lookup: None
+        self.start_lookup: Callable[[PendingName], object] = lambda lookup: None
 
     @property
     def targets(self) -> list[Target]:
@@ -88,7 +88,9 @@ class Nodes:
         """Replace the learned addresses with those that the current node has announced."""
         addresses = find_client_addresses(members, self.current.host)
         self._learned = [address for address in addresses if Target(*address) not in self._given]
-        self._lookups = {host: self._lookups.get(host) or Lookup(host) for host, _ in self._learned}
+        self._lookups = {
+            host: self._lookups.get(host) or PendingName(host) for host, _ in self._learned
+        }
         self._member_count = len(members.configuration.addresses)
         self.cluster_id = members.configuration.cluster_id
         self._refresh(now_s)

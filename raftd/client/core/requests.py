@@ -117,7 +117,7 @@ def _convert_rejection(reply: object) -> object:
     return reply
 
 
-class Session(ABC):
+class Requests(ABC):
     """A session and its pending requests. The caller passes the current time in seconds."""
 
     def __init__(

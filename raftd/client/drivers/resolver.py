@@ -5,10 +5,10 @@ from __future__ import annotations
 import socket
 import threading
 
-from raftd.client.core.nodes import Lookup
+from raftd.client.core.nodes import PendingName
 
 
-def start_lookup(lookup: Lookup) -> None:
+def start_lookup(lookup: PendingName) -> None:
     """Resolve a name in a daemon thread.
 
     In an event loop's thread pool, slow lookups would delay other work and the program's exit.
@@ -19,7 +19,7 @@ def start_lookup(lookup: Lookup) -> None:
         lookup.is_running = False
 
 
-def _resolve(lookup: Lookup) -> None:
+def _resolve(lookup: PendingName) -> None:
     try:
         found = socket.getaddrinfo(lookup.host, None, type=socket.SOCK_STREAM)
         lookup.ips = sorted({str(address[0]) for *_, address in found})

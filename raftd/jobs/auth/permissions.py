@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from raftd.jobs.model import AnySession, Job, Session, Tube
+from raftd.jobs.model import AnySession, ConnectionSession, Job, Tube
 from raftd.jobs.state import Queue
 from raftd.schema import commands as c
 from raftd.schema import operations as o
@@ -51,7 +51,7 @@ def jobs_created(queue: Queue, session: AnySession, jobs: int, size_bytes: int) 
         queue.access.charge_quota(session.login, jobs, size_bytes, queue.now_ms)
 
 
-def permitted_tubes(queue: Queue, session: Session) -> list[Tube]:
+def permitted_tubes(queue: Queue, session: ConnectionSession) -> list[Tube]:
     """Return the watched tubes from which the session may reserve jobs.
 
     The result is cached until any user is added, modified or removed.
@@ -130,11 +130,11 @@ def require(right: Right) -> Check:
     return check
 
 
-def require_put(queue: Queue, session: Session, put: c.Put) -> Refusal | None:
+def require_put(queue: Queue, session: ConnectionSession, put: c.Put) -> Refusal | None:
     return _require(queue, session, (Right.PUT, put.tube or session.used.name))
 
 
-def require_use(queue: Queue, session: Session, use: c.Use) -> Refusal | None:
+def require_use(queue: Queue, session: ConnectionSession, use: c.Use) -> Refusal | None:
     """Require put, read or manage permission on the tube."""
     rights = (Right.PUT, Right.READ, Right.MANAGE)
     is_permitted = any(_require(queue, session, (right, use.tube)) is None for right in rights)

@@ -9,7 +9,7 @@ from raftd.jobs.auth import permissions
 from raftd.jobs.auth.permissions import Refusal
 from raftd.jobs.containers.timers import Kind
 from raftd.jobs.idempotency_keys import KeyUse
-from raftd.jobs.model import AnySession, Job, JobEventKind, Session, State, Tube
+from raftd.jobs.model import AnySession, ConnectionSession, Job, JobEventKind, JobState, Tube
 from raftd.jobs.policies import enforcement, records
 from raftd.jobs.state import Queue
 from raftd.limits import MAX_ERROR_LENGTH, MAX_KICKED_JOBS
@@ -22,7 +22,7 @@ from raftd.schema.users import Right
 # -- puts ---------------------------------------------------------------------------------------
 
 
-def put_job(queue: Queue, session: Session, put: c.Put) -> r.Reply:
+def put_job(queue: Queue, session: ConnectionSession, put: c.Put) -> r.Reply:
     size_bytes = len(put.body)
     if size_bytes > queue.settings.max_job_size:
         return r.JobTooBig()
@@ -108,7 +108,7 @@ def find_reserved_job(queue: Queue, session: AnySession, id: int, token: int) ->
     job = permissions.find_job(queue, session, id, Right.WORK)
     if not isinstance(job, Job):
         return job
-    if job.state is not State.RESERVED or token not in (0, job.token):
+    if job.state is not JobState.RESERVED or token not in (0, job.token):
         return r.NotFound()
     if not token:
         return job if session.holds(job) else r.NotFound()
@@ -131,7 +131,7 @@ def delete(
         if not isinstance(job, Job):
             return job
         reservations.dequeue(queue, job)
-        job.state = State.READY  # otherwise the job listener would count the job as completed
+        job.state = JobState.READY  # otherwise the job listener would count the job as completed
     tube = job.tube
     placement.remove(queue, job)
     tube.cmd_delete += 1
@@ -148,7 +148,7 @@ def _find_queued_job(queue: Queue, session: AnySession, id: int) -> Job | Refusa
     job = queue.jobs.get(id)
     if job is None:
         return r.NotFound()
-    is_reserved = job.state is State.RESERVED
+    is_reserved = job.state is JobState.RESERVED
     if permissions.has_right(queue, session, Right.MANAGE, job.tube):
         return r.NotFound() if is_reserved else job
     # Workers expect "not found" after their reservation has expired.
@@ -270,7 +270,7 @@ def kick_job(queue: Queue, session: AnySession, id: int) -> r.Kicked | Refusal:
     job = permissions.find_job(queue, session, id, Right.MANAGE)
     if not isinstance(job, Job):
         return job
-    if job.state not in (State.BURIED, State.DELAYED):
+    if job.state not in (JobState.BURIED, JobState.DELAYED):
         return r.NotFound()
     _kick(queue, session, job)
     return r.Kicked(None)

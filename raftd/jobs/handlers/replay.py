@@ -11,7 +11,7 @@ from collections.abc import Callable
 from raftd.jobs import placement, reservations
 from raftd.jobs.auth import audit
 from raftd.jobs.handlers import job_operations
-from raftd.jobs.model import AnySession, Job, JobEventKind, State
+from raftd.jobs.model import AnySession, Job, JobEventKind, JobState
 from raftd.jobs.policies import enforcement, records
 from raftd.jobs.state import Queue
 from raftd.limits import MAX_REPLAY_JOBS, MAX_REPLAY_SCAN
@@ -22,14 +22,14 @@ from raftd.schema.operations import Clear, Replay, Selection
 
 def is_selected(queue: Queue, selection: Selection, job: Job) -> bool:
     """Return whether `job` belongs to the selection."""
-    if job.tube.name != selection.tube or job.state is State.RESERVED:
+    if job.tube.name != selection.tube or job.state is JobState.RESERVED:
         return False
     record = queue.policy_record(job)
     is_dead_letter = record.dead_reason != "" and job.tube.name != record.origin
-    if job.state is not State.BURIED and not is_dead_letter:
+    if job.state is not JobState.BURIED and not is_dead_letter:
         return False
     since_ms = record.died_ms if record.dead_reason else job.created_ms
-    if job.state is State.BURIED:
+    if job.state is JobState.BURIED:
         since_ms = max(since_ms, job.buried_ms)
     is_in_time = selection.from_ms <= since_ms and (
         not selection.before_ms or since_ms <= selection.before_ms
@@ -49,7 +49,7 @@ def count(queue: Queue, selection: Selection, after: int, max_jobs: int) -> r.Re
     ids = queue.jobs.ids_after(after, max_jobs)
     ids_in_range = [id for id in ids if not selection.up_to or id <= selection.up_to]
     found = [job for id in ids_in_range if is_selected(queue, selection, job := queue.jobs[id])]
-    buried = sum(job.state is State.BURIED for job in found)
+    buried = sum(job.state is JobState.BURIED for job in found)
     return r.Replayed(
         len(found),
         buried,
@@ -89,7 +89,7 @@ def clear(queue: Queue, session: AnySession, operation: Clear) -> r.Replayed:
         ids,
         after,
         operation.up_to,
-        lambda job: job.tube is tube and job.state is State[state.upper()],
+        lambda job: job.tube is tube and job.state is JobState[state.upper()],
         lambda job: type(job_operations.delete(queue, session, job.id)) is r.Deleted,
     )
     _record(queue, session, f"clear-{state}", tube.name, after, reply)

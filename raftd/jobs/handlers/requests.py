@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import cast
 
 from raftd.jobs.handlers import transitions
-from raftd.jobs.model import ClientSession, Gateway
+from raftd.jobs.model import ClientSession, GatewayState
 from raftd.jobs.sessions import subscriptions
 from raftd.jobs.sessions.waits import find_reserved_jobs, join_queues, send_reply
 from raftd.jobs.state import Queue
@@ -19,7 +19,7 @@ from raftd.schema import replies as r
 from raftd.schema.commands import VERSION_0_3_LEVEL, SessionRequest
 
 
-def apply_request(queue: Queue, gateway: Gateway, command: SessionRequest) -> None:
+def apply_request(queue: Queue, gateway: GatewayState, command: SessionRequest) -> None:
     """Apply a request once, and send the reply. Ignore it if the connection is not attached."""
     session = gateway.attached.get(command.session)
     if session is None:

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from raftd.jobs import placement
 from raftd.jobs.auth import audit, permissions
-from raftd.jobs.model import AnySession, State
+from raftd.jobs.model import AnySession, JobState
 from raftd.jobs.policies import enforcement
 from raftd.jobs.schedule_table import Schedule
 from raftd.jobs.state import Queue
@@ -61,7 +61,7 @@ def _is_unfinished(queue: Queue, id: int) -> bool:
     job = queue.jobs.get(id)
     if job is None or queue.level < SCHEDULES_LEVEL:
         return job is not None
-    return job.state is not State.BURIED and not queue.policy_record(job).dead_reason
+    return job.state is not JobState.BURIED and not queue.policy_record(job).dead_reason
 
 
 def set_schedule(queue: Queue, session: AnySession, operation: o.SetSchedule) -> r.ScheduleReply:

@@ -27,7 +27,7 @@ from raftd.jobs.auth.permissions import (
 from raftd.jobs.handlers import job_operations as jobs
 from raftd.jobs.handlers import replay, schedules
 from raftd.jobs.handlers import tube_operations as tubes
-from raftd.jobs.model import AnySession, ClientSession, Session
+from raftd.jobs.model import AnySession, ClientSession, ConnectionSession
 from raftd.jobs.sessions import clients, connections, subscriptions
 from raftd.jobs.state import Queue
 from raftd.schema import commands as c
@@ -39,13 +39,13 @@ from raftd.schema.users import Right
 Transition = Callable[[Queue, Any, Any], r.Reply | None]
 
 
-def _operate(queue: Queue, session: Session, command: c.Operate) -> r.MayOperate:
+def _operate(queue: Queue, session: ConnectionSession, command: c.Operate) -> r.MayOperate:
     audit.record(queue, session, command.what, command.to, log=queue.access.records)
     return r.MayOperate()
 
 
 def _change_access(
-    queue: Queue, session: Session, command: c.ChangeAccess
+    queue: Queue, session: ConnectionSession, command: c.ChangeAccess
 ) -> r.AccessChanged | r.AccessRefused:
     user = audit.find_user(queue, session)  # the change can remove the user
     reply = queue.access.change(
@@ -90,13 +90,13 @@ def _for_each_job(change: Callable[..., r.Reply]) -> Transition:
 
 
 def _get_operation(
-    session: Session, command: c.Perform | c.Replay | c.ChangeSchedule
+    session: ConnectionSession, command: c.Perform | c.Replay | c.ChangeSchedule
 ) -> o.Operation:
     return command.what
 
 
 #: Translations from connection commands to operations.
-TRANSLATIONS: dict[type, Callable[[Session, Any], o.Operation]] = {
+TRANSLATIONS: dict[type, Callable[[ConnectionSession, Any], o.Operation]] = {
     c.Kick: lambda session, kick: o.Kick(session.used.name, kick.count),
     c.PauseTube: lambda session, pause: o.Pause(pause.tube, pause.pause_ms),
     c.Declare: lambda session, declare: o.Declare(declare.tube),
@@ -172,7 +172,7 @@ def check_permission(queue: Queue, session: AnySession, command: object) -> Refu
     return check(queue, session, command)
 
 
-def apply_command(queue: Queue, session: Session, command: c.Command) -> r.Reply | None:
+def apply_command(queue: Queue, session: ConnectionSession, command: c.Command) -> r.Reply | None:
     """Apply a connection command. The reply is None if the session waits for a job."""
     operation: c.Command | o.Operation = command
     row = TRANSITIONS.get(type(command))

@@ -15,7 +15,7 @@ from operator import gt
 
 from raftd.jobs import placement, reservations
 from raftd.jobs.containers.timers import Kind
-from raftd.jobs.model import Job, JobEventKind, SessionKey, State, Tube
+from raftd.jobs.model import Job, JobEventKind, JobState, SessionKey, Tube
 from raftd.jobs.policies import records, tube_expiry
 from raftd.jobs.state import Queue
 from raftd.limits import MAX_POLICIES
@@ -229,7 +229,7 @@ def discard(queue: Queue, job: Job, event: JobEventKind) -> None:
 
 def _report_event(queue: Queue, job: Job, event: JobEventKind, session: SessionKey | None) -> None:
     """Report an event for a dequeued job. The listener must not see it as reserved."""
-    job.state = State.READY
+    job.state = JobState.READY
     queue.on_job_event(event, job, session)
 
 
@@ -247,7 +247,7 @@ def ttl_expired(queue: Queue, job: Job) -> None:
         record.expires_ms = 0
         return
     record.has_expired = True
-    if job.state in (State.READY, State.DELAYED):
+    if job.state in (JobState.READY, JobState.DELAYED):
         reservations.dequeue(queue, job)
         _expire(queue, job)
 

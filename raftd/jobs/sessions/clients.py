@@ -14,7 +14,7 @@ receives no jobs but keeps its reservations. It expires after the session timeou
 from __future__ import annotations
 
 from raftd.jobs.containers.timers import Kind
-from raftd.jobs.model import ClientSession, Gateway
+from raftd.jobs.model import ClientSession, GatewayState
 from raftd.jobs.policies import tube_expiry
 from raftd.jobs.sessions import waits
 from raftd.jobs.state import Queue
@@ -23,7 +23,7 @@ from raftd.schema.commands import Attach, AttachAs
 
 
 def attach(
-    queue: Queue, gateway: Gateway, command: Attach | AttachAs
+    queue: Queue, gateway: GatewayState, command: Attach | AttachAs
 ) -> r.Attached | r.NotAuthorized:
     """Attach a connection to a client session. The session is created if it does not exist."""
     clients, number, owner = queue.clients, command.session, ""
@@ -56,7 +56,7 @@ def attach(
     return r.Attached(session.number, session.epoch, session.last_id)
 
 
-def detach(queue: Queue, gateway: Gateway, number: int) -> None:
+def detach(queue: Queue, gateway: GatewayState, number: int) -> None:
     """Detach a closed connection, unless another one has replaced it."""
     session = gateway.attached.pop(number, None)
     if session is not None:

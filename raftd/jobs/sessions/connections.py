@@ -11,7 +11,7 @@ from raftd.jobs import reservations
 from raftd.jobs.auth import permissions
 from raftd.jobs.budget import COSTS_BEFORE_LEVEL_2
 from raftd.jobs.containers.timers import Kind, Timer
-from raftd.jobs.model import Gateway, Job, JobEventKind, Session, State, Tube
+from raftd.jobs.model import ConnectionSession, GatewayState, Job, JobEventKind, JobState, Tube
 from raftd.jobs.policies import enforcement, tube_expiry
 from raftd.jobs.sessions import clients
 from raftd.jobs.state import Queue
@@ -24,8 +24,8 @@ from raftd.schema.users import Right
 _DEADLINE_SOON_MS = 1_000
 
 
-def open_session(queue: Queue, gateway: Gateway, number: int) -> Session:
-    session = gateway.sessions[number] = Session(
+def open_session(queue: Queue, gateway: GatewayState, number: int) -> ConnectionSession:
+    session = gateway.sessions[number] = ConnectionSession(
         (gateway.node, number), gateway.incarnation, queue.default
     )
     queue.default.using += 1
@@ -37,7 +37,9 @@ def open_session(queue: Queue, gateway: Gateway, number: int) -> Session:
 # -- commands -----------------------------------------------------------------------------------
 
 
-def log_in(queue: Queue, session: Session, command: c.LogIn) -> r.LoggedIn | r.NotAuthorized:
+def log_in(
+    queue: Queue, session: ConnectionSession, command: c.LogIn
+) -> r.LoggedIn | r.NotAuthorized:
     """Authenticate the session. An invalid login leaves it unauthenticated."""
     name = queue.access.find_user(command.login, queue.now_ms)
     session.login = command.login if name is not None or not queue.access.is_enabled else None
@@ -45,7 +47,7 @@ def log_in(queue: Queue, session: Session, command: c.LogIn) -> r.LoggedIn | r.N
     return r.LoggedIn(name or "") if session.login is not None else r.NotAuthorized()
 
 
-def use(queue: Queue, session: Session, use: c.Use) -> r.Using:
+def use(queue: Queue, session: ConnectionSession, use: c.Use) -> r.Using:
     tube = queue.tube(use.tube)
     tube.using += 1
     session.used.using -= 1
@@ -54,7 +56,7 @@ def use(queue: Queue, session: Session, use: c.Use) -> r.Using:
     return r.Using(tube.name)
 
 
-def watch(queue: Queue, session: Session, watch: c.Watch) -> r.Watching | r.OutOfMemory:
+def watch(queue: Queue, session: ConnectionSession, watch: c.Watch) -> r.Watching | r.OutOfMemory:
     if watch.tube not in session.watched:
         if len(session.watched) >= MAX_WATCHED_TUBES:
             return r.OutOfMemory()
@@ -66,7 +68,7 @@ def watch(queue: Queue, session: Session, watch: c.Watch) -> r.Watching | r.OutO
     return r.Watching(len(session.watched))
 
 
-def ignore(queue: Queue, session: Session, ignore: c.Ignore) -> r.Watching | r.NotIgnored:
+def ignore(queue: Queue, session: ConnectionSession, ignore: c.Ignore) -> r.Watching | r.NotIgnored:
     tube = session.watched.get(ignore.tube)
     if tube is not None:
         if len(session.watched) == 1:
@@ -80,7 +82,7 @@ def ignore(queue: Queue, session: Session, ignore: c.Ignore) -> r.Watching | r.N
     return r.Watching(len(session.watched))
 
 
-def reserve(queue: Queue, session: Session, reserve: c.Reserve) -> r.Reply | None:
+def reserve(queue: Queue, session: ConnectionSession, reserve: c.Reserve) -> r.Reply | None:
     queue.charge_to_batch(len(session.watched) * queue.costs.tube)
     watched: Iterable[Tube] = session.watched.values()
     if queue.access.is_enabled:
@@ -107,11 +109,11 @@ def reserve(queue: Queue, session: Session, reserve: c.Reserve) -> r.Reply | Non
     return None
 
 
-def reserve_job(queue: Queue, session: Session, reserve: c.ReserveJob) -> r.Reply:
+def reserve_job(queue: Queue, session: ConnectionSession, reserve: c.ReserveJob) -> r.Reply:
     job = permissions.find_job(queue, session, reserve.id, Right.WORK)
     if not isinstance(job, Job):
         return job
-    if job.state is State.RESERVED:
+    if job.state is JobState.RESERVED:
         return r.NotFound()
     return reservations.reserve_and_reply(queue, session, job)
 
@@ -119,13 +121,15 @@ def reserve_job(queue: Queue, session: Session, reserve: c.ReserveJob) -> r.Repl
 # -- wait timers --------------------------------------------------------------------------------
 
 
-def _find_deadline_soon(queue: Queue, session: Session) -> int | None:
+def _find_deadline_soon(queue: Queue, session: ConnectionSession) -> int | None:
     """Return the log time of the next deadline warning, or None if no job is reserved."""
     first_ms = session.first_deadline_ms(queue.jobs)
     return None if first_ms is None else first_ms - _DEADLINE_SOON_MS
 
 
-def _schedule_deadline_soon(queue: Queue, session: Session, deadline_soon_ms: int | None) -> None:
+def _schedule_deadline_soon(
+    queue: Queue, session: ConnectionSession, deadline_soon_ms: int | None
+) -> None:
     session.deadline_soon_ms = deadline_soon_ms or 0
     if deadline_soon_ms:
         queue.timers.add((deadline_soon_ms, Kind.SOON, session.id))
@@ -159,7 +163,7 @@ def open_gateway(queue: Queue, node: int, incarnation: int) -> None:
         if incarnation <= gateway.incarnation:
             return
         close_gateway(queue, node, gateway.incarnation)
-    queue.gateways[node] = Gateway(node, incarnation)
+    queue.gateways[node] = GatewayState(node, incarnation)
 
 
 def close_gateway(queue: Queue, node: int, incarnation: int) -> None:
@@ -173,7 +177,7 @@ def close_gateway(queue: Queue, node: int, incarnation: int) -> None:
         clients.detach(queue, gateway, number)
 
 
-def close_connections(queue: Queue, gateway: Gateway, *, releases: bool = False) -> None:
+def close_connections(queue: Queue, gateway: GatewayState, *, releases: bool = False) -> None:
     """Close the gateway's connection sessions. Client sessions are not affected."""
     gateway.waiting = 0
     for session in gateway.sessions.values():
@@ -182,7 +186,7 @@ def close_connections(queue: Queue, gateway: Gateway, *, releases: bool = False)
     gateway.sessions = {}
 
 
-def close(queue: Queue, session: Session) -> None:
+def close(queue: Queue, session: ConnectionSession) -> None:
     """Mark the session as closed. `close_sessions` removes it and requeues its jobs."""
     session.is_closed = True
     session.login, session.permitted_tubes = None, None
@@ -199,7 +203,7 @@ def close_sessions(queue: Queue) -> None:
     closing, costs = queue.closing, queue.costs
     while closing and queue.steps < queue.step_limit:
         session = closing[0]
-        if type(session) is Session and session.watched:
+        if type(session) is ConnectionSession and session.watched:
             reservations.detach(queue, session)
             continue
         oldest = session.reserved.min()
@@ -211,7 +215,7 @@ def close_sessions(queue: Queue) -> None:
         queue.steps += costs.requeue
         token, id = oldest
         job = queue.jobs.get(id)
-        if job is not None and job.state is State.RESERVED and job.token == token:
+        if job is not None and job.state is JobState.RESERVED and job.token == token:
             is_released = session.releases or token in queue.clients.prefetched
             reservations.end_reservation(queue, job)
             if is_released:

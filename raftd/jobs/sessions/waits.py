@@ -7,7 +7,7 @@ from itertools import islice
 
 from raftd.jobs.auth import permissions
 from raftd.jobs.containers.timers import Kind
-from raftd.jobs.model import NO_NODE, ClientSession, Job, State, Wait
+from raftd.jobs.model import NO_NODE, ClientSession, Job, JobState, Wait
 from raftd.jobs.policies import tube_expiry
 from raftd.jobs.state import Queue
 from raftd.limits import MAX_SESSION_TUBES
@@ -44,7 +44,7 @@ def find_reserved_jobs(
         describe_job(queue, job)
         for id, token in jobs
         if (job := queue.jobs.get(id)) is not None
-        and job.state is State.RESERVED
+        and job.state is JobState.RESERVED
         and job.token == token
         and permissions.has_right(queue, session, Right.WORK, job.tube)
     ]

@@ -12,7 +12,7 @@ import msgspec
 
 from raftd.jobs.auth.users import Token
 from raftd.jobs.idempotency_keys import KeyUse
-from raftd.jobs.model import Lease, State
+from raftd.jobs.model import JobState, Lease
 from raftd.jobs.policies.results import FinishedJob
 from raftd.schema.commands import Settings
 from raftd.schema.levels import Since
@@ -28,11 +28,11 @@ class Piece(
     """Base class of pieces.
 
     Tags up to 37 are used; the next is 38. `dump` yields a piece after the pieces it refers to, and
-    `End` last.
+    `EndPiece` last.
     """
 
 
-class Head(Piece, frozen=True, tag=1):
+class HeadPiece(Piece, frozen=True, tag=1):
     applied_index: int
     now_ms: int
     settings: Settings
@@ -49,32 +49,47 @@ class Head(Piece, frozen=True, tag=1):
 TubeRow = tuple[str, int, int, int, int, int]
 #: The fields of `Job`. The tube is stored as its index in creation order.
 JobRow = tuple[
-    int, int, int, int, int, bytes, int, State, int, tuple[int, int], int, int, int, int, int, int
+    int,
+    int,
+    int,
+    int,
+    int,
+    bytes,
+    int,
+    JobState,
+    int,
+    tuple[int, int],
+    int,
+    int,
+    int,
+    int,
+    int,
+    int,
 ]
 
 
-class Tubes(Piece, frozen=True, tag=2):
+class TubesPiece(Piece, frozen=True, tag=2):
     rows: list[TubeRow]
 
 
-class Jobs(Piece, frozen=True, tag=3):
+class JobsPiece(Piece, frozen=True, tag=3):
     rows: list[JobRow]
 
 
-class Buried(Piece, frozen=True, tag=4):
+class BuriedPiece(Piece, frozen=True, tag=4):
     """A tube's buried jobs, in burial order."""
 
     tube: str
     ids: list[int]
 
 
-class Gateways(Piece, frozen=True, tag=5):
+class GatewaysPiece(Piece, frozen=True, tag=5):
     """Gateways: node, incarnation, is_open, seq."""
 
     rows: list[tuple[int, int, bool, int]]
 
 
-class Session(Piece, frozen=True, tag=6):
+class SessionPiece(Piece, frozen=True, tag=6):
     """A session. Sessions are sorted by gateway, then by creation. Its reservations follow."""
 
     key: tuple[int, int]
@@ -85,32 +100,33 @@ class Session(Piece, frozen=True, tag=6):
     deadline_soon_ms: int
 
 
-class Reservations(Piece, frozen=True, tag=7):
+class ReservationsPiece(Piece, frozen=True, tag=7):
     """The preceding session's reservations as (job, token) pairs, in order."""
 
     reserved: list[tuple[int, int]]
 
 
-class Waiters(Piece, frozen=True, tag=8):
+class WaitersPiece(Piece, frozen=True, tag=8):
     """Sessions waiting on a tube, in order of arrival."""
 
     tube: str
     ids: list[tuple[int, int]]
 
 
-class Closing(Piece, frozen=True, tag=9):
+class ClosingPiece(Piece, frozen=True, tag=9):
     """A closed session whose jobs must be requeued. Its reservations follow."""
 
     key: tuple[int, int]
 
 
-class Ended(Piece, frozen=True, tag=23):
-    """Like `Closing`, but the jobs are released without a failed attempt. Since feature level 3."""
+class EndedPiece(Piece, frozen=True, tag=23):
+    """Like `ClosingPiece`, but the jobs are released without a failed attempt. Since feature level
+    3."""
 
     key: tuple[int, int]
 
 
-class Closed(Piece, frozen=True, tag=13):
+class ClosedPiece(Piece, frozen=True, tag=13):
     """A closed session that still watches tubes. Its reservations follow. Since feature level 2."""
 
     key: tuple[int, int]
@@ -122,12 +138,12 @@ class Closed(Piece, frozen=True, tag=13):
     deadline_soon_ms: int
 
 
-class Releases(Piece, frozen=True, tag=34):
-    """Marks the preceding `Closed` session's jobs for release. Since feature level 7."""
+class ReleasesPiece(Piece, frozen=True, tag=34):
+    """Marks the preceding `ClosedPiece` session's jobs for release. Since feature level 7."""
 
 
-class AllWaiters(Piece, frozen=True, tag=14):
-    """Like `Waiters`, for a tube whose waiters include closed sessions. Since feature level 2.
+class AllWaitersPiece(Piece, frozen=True, tag=14):
+    """Like `WaitersPiece`, for a tube whose waiters include closed sessions. Since feature level 2.
 
     Each id is (node, session, incarnation).
     """
@@ -136,7 +152,7 @@ class AllWaiters(Piece, frozen=True, tag=14):
     ids: list[tuple[int, int, int]]
 
 
-class Clients(Piece, frozen=True, tag=17):
+class ClientsPiece(Piece, frozen=True, tag=17):
     """State of all client sessions. Since feature level 3.
 
     Holds the last session number and the detached sessions whose waits are not yet suspended.
@@ -146,7 +162,7 @@ class Clients(Piece, frozen=True, tag=17):
     detaching: list[int]
 
 
-class Client(Piece, frozen=True, tag=18):
+class ClientPiece(Piece, frozen=True, tag=18):
     """A client session. Its waits, replies and reservations follow. Since feature level 3."""
 
     number: int
@@ -159,7 +175,7 @@ class Client(Piece, frozen=True, tag=18):
     declared: Annotated[tuple[str, ...], Since(7)] = ()
 
 
-class Wait(Piece, frozen=True, tag=19):
+class WaitPiece(Piece, frozen=True, tag=19):
     """A wait belonging to the preceding client session."""
 
     request_id: int
@@ -172,7 +188,7 @@ class Wait(Piece, frozen=True, tag=19):
     unconfirmed: list[tuple[int, int, int]]
 
 
-class Unfinished(Piece, frozen=True, tag=32):
+class UnfinishedPiece(Piece, frozen=True, tag=32):
     """Unfinished jobs for a subscription with known concurrency. Since feature level 7.
 
     The subscription belongs to the last loaded client session. See `model.Wait` and
@@ -185,7 +201,7 @@ class Unfinished(Piece, frozen=True, tag=32):
     tokens: list[int]
 
 
-class Prefetched(Piece, frozen=True, tag=33):
+class PrefetchedPiece(Piece, frozen=True, tag=33):
     """Reservation tokens of prefetched jobs (`queue.Clients`). Since feature level 7."""
 
     tokens: list[int]
@@ -195,15 +211,15 @@ class Prefetched(Piece, frozen=True, tag=33):
 ReplyRow = tuple[int, OperationReply | None, list[tuple[int, int]]]
 
 
-class Replies(Piece, frozen=True, tag=20):
+class RepliesPiece(Piece, frozen=True, tag=20):
     """The preceding client session's stored replies, including replies to blocked reserves."""
 
     rows: list[ReplyRow]
     late: list[tuple[int, list[tuple[int, int]]]]
 
 
-class Waiting(Piece, frozen=True, tag=21):
-    """Like `Waiters`, for a tube whose waiters include client sessions. Since feature level 3.
+class WaitingPiece(Piece, frozen=True, tag=21):
+    """Like `WaitersPiece`, for a tube whose waiters include client sessions. Since feature level 3.
 
     Each id is (node, session, incarnation) or (0, client session, request).
     """
@@ -212,7 +228,7 @@ class Waiting(Piece, frozen=True, tag=21):
     ids: list[tuple[int, int, int]]
 
 
-class Errors(Piece, frozen=True, tag=22):
+class ErrorsPiece(Piece, frozen=True, tag=22):
     """Each job's last error: (job, error). Since feature level 3."""
 
     rows: list[tuple[int, str]]
@@ -226,7 +242,7 @@ PolicyRecordRow = tuple[
 ]
 
 
-class Policies(Piece, frozen=True, tag=24):
+class PoliciesPiece(Piece, frozen=True, tag=24):
     """Tube policies, in the order in which they were set. Since feature level 4."""
 
     last_version: int
@@ -236,19 +252,19 @@ class Policies(Piece, frozen=True, tag=24):
     rows: list[PolicyRow]
 
 
-class PolicyRecords(Piece, frozen=True, tag=25):
+class PolicyRecordsPiece(Piece, frozen=True, tag=25):
     """Per-job policy records. Since feature level 4."""
 
     rows: list[PolicyRecordRow]
 
 
-class TimesToLive(Piece, frozen=True, tag=36):
+class TimesToLivePiece(Piece, frozen=True, tag=36):
     """Jobs with their own time to live: (job, ttl_ms). Since feature level 7."""
 
     rows: list[tuple[int, int]]
 
 
-class Finished(Piece, frozen=True, tag=26):
+class FinishedPiece(Piece, frozen=True, tag=26):
     """Finished jobs, in order of completion. Since feature level 4."""
 
     rows: list[tuple[int, FinishedJob]]
@@ -258,7 +274,7 @@ class Finished(Piece, frozen=True, tag=26):
 ScheduleRow = tuple[str, int, Plan, bool, int, int, int, int, int]
 
 
-class Schedules(Piece, frozen=True, tag=27):
+class SchedulesPiece(Piece, frozen=True, tag=27):
     """Schedules, least recently changed first. Since feature level 4."""
 
     last_version: int
@@ -269,13 +285,13 @@ class Schedules(Piece, frozen=True, tag=27):
 UserRow = tuple[str, int, Password | None, list[Grant], list[tuple[str, Token]], Quota, int, int]
 
 
-class User(Piece, frozen=True, tag=28):
+class UserPiece(Piece, frozen=True, tag=28):
     """A user. Users are in order of creation. Since feature level 5."""
 
     row: UserRow
 
 
-class Logins(Piece, frozen=True, tag=29):
+class LoginsPiece(Piece, frozen=True, tag=29):
     """Session logins: ((node, session), login, owner). Since feature level 5.
 
     Client sessions use node 0.
@@ -284,101 +300,101 @@ class Logins(Piece, frozen=True, tag=29):
     rows: list[tuple[tuple[int, int], Login | None, str]]
 
 
-class Holders(Piece, frozen=True, tag=35):
+class HoldersPiece(Piece, frozen=True, tag=35):
     """Users that reserved jobs: (job, user). Since feature level 7."""
 
     rows: list[tuple[int, str]]
 
 
-class Records(Piece, frozen=True, tag=30):
+class RecordsPiece(Piece, frozen=True, tag=30):
     """Audit records of user and membership changes, or of tube changes. Since feature level 5."""
 
     is_tube_log: bool
     rows: list[Record]
 
 
-class Undispatched(Piece, frozen=True, tag=15):
+class UndispatchedPiece(Piece, frozen=True, tag=15):
     """Tubes whose ready jobs have yet to be dispatched, in order. Since feature level 2."""
 
     tubes: list[str]
 
 
-class Topics(Piece, frozen=True, tag=11):
+class TopicsPiece(Piece, frozen=True, tag=11):
     """Declared tubes, in order of declaration."""
 
     names: list[str]
 
 
-class Leases(Piece, frozen=True, tag=37):
+class LeasesPiece(Piece, frozen=True, tag=37):
     """Tubes that expire when they are unused: (tube, lease). Since feature level 7."""
 
     rows: list[tuple[str, Lease]]
 
 
-class Owners(Piece, frozen=True, tag=31):
+class OwnersPiece(Piece, frozen=True, tag=31):
     """Tubes declared by users: (tube, user). Since feature level 5."""
 
     rows: list[tuple[str, str]]
 
 
-class Keys(Piece, frozen=True, tag=12):
+class KeysPiece(Piece, frozen=True, tag=12):
     """Idempotency keys, in order of use."""
 
     rows: list[tuple[str, KeyUse]]
 
 
-class End(Piece, frozen=True, tag=10):
+class EndPiece(Piece, frozen=True, tag=10):
     """End of the snapshot."""
 
 
-class Directories(Piece, frozen=True, tag=16):
+class DirectoriesPiece(Piece, frozen=True, tag=16):
     """Data directories: (node, id). Since feature level 2."""
 
     rows: list[tuple[int, bytes]]
 
 
 #: Pieces that hold session state.
-SessionPiece = (
-    Session
-    | Reservations
-    | Closing
-    | Ended
-    | Closed
-    | Releases
-    | Waiters
-    | AllWaiters
-    | Waiting
-    | Logins
-    | Clients
-    | Client
-    | Wait
-    | Unfinished
-    | Prefetched
-    | Replies
-    | Errors
+SessionStatePiece = (
+    SessionPiece
+    | ReservationsPiece
+    | ClosingPiece
+    | EndedPiece
+    | ClosedPiece
+    | ReleasesPiece
+    | WaitersPiece
+    | AllWaitersPiece
+    | WaitingPiece
+    | LoginsPiece
+    | ClientsPiece
+    | ClientPiece
+    | WaitPiece
+    | UnfinishedPiece
+    | PrefetchedPiece
+    | RepliesPiece
+    | ErrorsPiece
 )
 AnyPiece = (
-    SessionPiece
-    | Head
-    | Tubes
-    | Jobs
-    | Buried
-    | Gateways
-    | Undispatched
-    | Policies
-    | PolicyRecords
-    | TimesToLive
-    | Finished
-    | Schedules
-    | User
-    | Holders
-    | Records
-    | Leases
-    | Owners
-    | Directories
-    | Topics
-    | Keys
-    | End
+    SessionStatePiece
+    | HeadPiece
+    | TubesPiece
+    | JobsPiece
+    | BuriedPiece
+    | GatewaysPiece
+    | UndispatchedPiece
+    | PoliciesPiece
+    | PolicyRecordsPiece
+    | TimesToLivePiece
+    | FinishedPiece
+    | SchedulesPiece
+    | UserPiece
+    | HoldersPiece
+    | RecordsPiece
+    | LeasesPiece
+    | OwnersPiece
+    | DirectoriesPiece
+    | TopicsPiece
+    | KeysPiece
+    | EndPiece
 )
 encode = msgspec.msgpack.Encoder().encode
 _decoder: msgspec.msgpack.Decoder[AnyPiece] = msgspec.msgpack.Decoder(AnyPiece)

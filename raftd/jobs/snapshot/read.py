@@ -17,11 +17,11 @@ from raftd.jobs.model import (
     URGENT_PRI,
     AnySession,
     ClientSession,
-    Gateway,
+    ConnectionSession,
+    GatewayState,
     Job,
+    JobState,
     PolicyRecord,
-    Session,
-    State,
     Tube,
     Wait,
 )
@@ -88,67 +88,67 @@ class Loader:
         machine = self._machine
         access, policies, schedules = machine.access, machine.policies, machine.schedules
         match piece:
-            case p.Head():
+            case p.HeadPiece():
                 # Check the level first, because later pieces may use a newer format.
                 check_level(piece.level, self._known_level)
                 for name in piece.__struct_fields__:
                     setattr(machine, name, getattr(piece, name))
-            case p.Tubes():
+            case p.TubesPiece():
                 for row in piece.rows:
                     self._load_tube(row)
-            case p.Jobs():
+            case p.JobsPiece():
                 for job_row in piece.rows:
                     self._load_job(job_row)
-            case p.Buried():
+            case p.BuriedPiece():
                 self._load_buried(machine.tubes[piece.tube], piece.ids)
-            case p.Gateways():
+            case p.GatewaysPiece():
                 for node, incarnation, is_open, seq in piece.rows:
-                    gateway = machine.gateways[node] = Gateway(node, incarnation)
+                    gateway = machine.gateways[node] = GatewayState(node, incarnation)
                     gateway.is_open, gateway.seq = is_open, seq
-            case p.Undispatched():
+            case p.UndispatchedPiece():
                 machine.undispatched.update((name, machine.tubes[name]) for name in piece.tubes)
-            case p.Policies():
+            case p.PoliciesPiece():
                 policies.last_version, policies.died = piece.last_version, piece.died
                 policies.expired, policies.dropped = piece.expired, piece.dropped
                 for policy_row in piece.rows:
                     self._load_policy(policy_row)
-            case p.PolicyRecords():
+            case p.PolicyRecordsPiece():
                 for record in piece.rows:
                     self._load_policy_record(machine.jobs[record[0]], PolicyRecord(*record[1:]))
-            case p.TimesToLive():
+            case p.TimesToLivePiece():
                 policies.ttls.update(piece.rows)
-            case p.Finished():
+            case p.FinishedPiece():
                 for id, finished in piece.rows:
                     policies.finished.add(id, finished)
-            case p.Schedules():
+            case p.SchedulesPiece():
                 schedules.last_version = piece.last_version
                 for schedule_row in piece.rows:
                     schedules.add(Schedule(*schedule_row))
-            case p.User(row=user):
+            case p.UserPiece(row=user):
                 access.replace(user[0], User(*user[:4], dict(user[4]), *user[5:]))
-            case p.Holders():
+            case p.HoldersPiece():
                 access.holders.update(piece.rows)
-            case p.Records():
+            case p.RecordsPiece():
                 (access.tube_audit_records if piece.is_tube_log else access.records).extend(
                     piece.rows
                 )
-            case p.Directories():
+            case p.DirectoriesPiece():
                 machine.directories.update(piece.rows)
-            case p.Topics():
+            case p.TopicsPiece():
                 for name in piece.names:
                     machine.add_declaration(name, "")
                     machine.tubes[name].is_declared = True
-            case p.Owners():
+            case p.OwnersPiece():
                 for name, owner in piece.rows:
                     machine.add_declaration(name, owner)
-            case p.Leases():
+            case p.LeasesPiece():
                 for name, lease in piece.rows:
                     machine.tubes[name].lease = lease
                     if lease.timer_ms:
                         machine.timers.add((lease.timer_ms, Kind.UNUSED, name))
-            case p.Keys():
+            case p.KeysPiece():
                 machine.keys.used.update(piece.rows)
-            case p.End():
+            case p.EndPiece():
                 machine.clients.detaching.update(
                     (number, machine.clients.sessions[number]) for number in self._detaching
                 )
@@ -193,17 +193,17 @@ class Loader:
         tube.jobs += 1
         tube.bytes += len(job.body)
         counts = machine.counts
-        if job.state is State.READY:
+        if job.state is JobState.READY:
             tube.ready.add((job.pri, id))
             counts.ready += 1
             if job.pri < URGENT_PRI:
                 tube.urgent += 1
                 counts.urgent += 1
-        elif job.state is State.DELAYED:
+        elif job.state is JobState.DELAYED:
             tube.delayed.add((job.deadline_ms, id))
             counts.delayed += 1
             machine.timers.add((job.deadline_ms, Kind.DELAY, id))
-        elif job.state is State.RESERVED:
+        elif job.state is JobState.RESERVED:
             tube.reserved += 1
             counts.reserved += 1
             machine.timers.add((job.deadline_ms, Kind.TTR, id))
@@ -220,59 +220,61 @@ class Loader:
 
     # -- sessions -----------------------------------------------------------------------------
 
-    def _load_session_piece(self, piece: p.SessionPiece) -> None:
+    def _load_session_piece(self, piece: p.SessionStatePiece) -> None:
         machine, clients = self._machine, self._machine.clients
         match piece:
-            case p.Session(key=(node, number)):
+            case p.SessionPiece(key=(node, number)):
                 gateway = machine.gateways[node]
-                session = Session(piece.key, gateway.incarnation, machine.default)
+                session = ConnectionSession(piece.key, gateway.incarnation, machine.default)
                 self._session = gateway.sessions[number] = session
                 gateway.waiting += piece.waiting
                 self._load_watching(session, piece)
-            case p.Reservations():
+            case p.ReservationsPiece():
                 if self._session is None:
                     raise KeyError("reservation record has no preceding session record")
                 self._load_reservations(self._session, piece.reserved)
-            case p.Closing() | p.Ended():
+            case p.ClosingPiece() | p.EndedPiece():
                 session = self._add_closing_session(piece.key, 0)
                 session.watched = {}
-                session.releases = isinstance(piece, p.Ended)
-            case p.Closed():
+                session.releases = isinstance(piece, p.EndedPiece)
+            case p.ClosedPiece():
                 session = self._add_closing_session(piece.key, piece.incarnation)
                 machine.closed[session.id] = session
                 self._load_watching(session, piece)
-            case p.Releases():
+            case p.ReleasesPiece():
                 machine.closing[-1].releases = True
-            case p.Waiters(tube, ids) | p.AllWaiters(tube, ids) | p.Waiting(tube, ids):
+            case (
+                p.WaitersPiece(tube, ids) | p.AllWaitersPiece(tube, ids) | p.WaitingPiece(tube, ids)
+            ):
                 machine.tubes[tube].waiters.update((self._find_waiter(*id), None) for id in ids)
-            case p.Logins():
+            case p.LoginsPiece():
                 for (node, number), login, owner in piece.rows:
                     if node == NO_NODE:
                         client = clients.sessions[number]
                         client.login, client.owner = login, owner
                     else:
                         machine.gateways[node].sessions[number].login = login
-            case p.Clients():
+            case p.ClientsPiece():
                 clients.last_number = piece.last_number
                 self._detaching = piece.detaching
-            case p.Client():
+            case p.ClientPiece():
                 self._load_client(piece)
-            case p.Wait():
+            case p.WaitPiece():
                 self._load_wait(self._client, piece)
-            case p.Unfinished():
+            case p.UnfinishedPiece():
                 wait = self._client.waits[piece.request_id]
                 wait.concurrency = piece.concurrency
                 wait.unfinished = dict.fromkeys(piece.tokens, True)
                 if piece.recent_timeouts:
                     wait.session.recent_timeouts[piece.request_id] = piece.recent_timeouts
-            case p.Prefetched():
+            case p.PrefetchedPiece():
                 clients.prefetched.update(piece.tokens)
-            case p.Replies():
+            case p.RepliesPiece():
                 self._client.answers.update(
                     (id, jobs if reply is None else reply) for id, reply, jobs in piece.rows
                 )
                 self._client.late_replies.update(piece.late)
-            case p.Errors():
+            case p.ErrorsPiece():
                 clients.errors.update(piece.rows)
 
     @property
@@ -281,7 +283,7 @@ class Loader:
             raise KeyError("record has no preceding client session record")
         return self._session
 
-    def _find_waiter(self, node: int, number: int, suffix: int = 0) -> Session | Wait:
+    def _find_waiter(self, node: int, number: int, suffix: int = 0) -> ConnectionSession | Wait:
         """Look up a waiter. `suffix` is a client's request id or a gateway's incarnation."""
         machine = self._machine
         if node == NO_NODE:
@@ -289,7 +291,7 @@ class Loader:
         closed = machine.closed.get((node, number, suffix))
         return closed or machine.gateways[node].sessions[number]
 
-    def _load_client(self, piece: p.Client) -> None:
+    def _load_client(self, piece: p.ClientPiece) -> None:
         machine = self._machine
         self._session = session = ClientSession(piece.number, piece.token)
         session.epoch, session.attached_to = piece.epoch, piece.attached_to
@@ -304,7 +306,7 @@ class Loader:
         if session.until_ms:
             machine.timers.add((session.until_ms, Kind.DETACHED, session.number))
 
-    def _load_wait(self, session: ClientSession, piece: p.Wait) -> None:
+    def _load_wait(self, session: ClientSession, piece: p.WaitPiece) -> None:
         tubes = [self._machine.tubes[name] for name in piece.tubes]
         wait = Wait(session, piece.request_id, tubes, piece.credit, piece.is_subscription)
         wait.is_suspended, wait.until_ms = piece.is_suspended, piece.until_ms
@@ -325,13 +327,15 @@ class Loader:
             else:
                 raise KeyError(f"job {id} is not reserved with token {token}")
 
-    def _add_closing_session(self, key: tuple[int, int], incarnation: int) -> Session:
-        self._session = session = Session(key, incarnation, self._machine.default)
+    def _add_closing_session(self, key: tuple[int, int], incarnation: int) -> ConnectionSession:
+        self._session = session = ConnectionSession(key, incarnation, self._machine.default)
         session.is_closed = True
         self._machine.closing.append(session)
         return session
 
-    def _load_watching(self, session: Session, piece: p.Session | p.Closed) -> None:
+    def _load_watching(
+        self, session: ConnectionSession, piece: p.SessionPiece | p.ClosedPiece
+    ) -> None:
         machine = self._machine
         session.used = machine.tubes[piece.used]
         session.used.using += 1

@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from raftd.jobs.containers.timers import Kind
-from raftd.jobs.model import AnySession, Job, Session, State, Tube, Wait
+from raftd.jobs.model import AnySession, ConnectionSession, Job, JobState, Tube, Wait
 from raftd.jobs.snapshot import format as p
 from raftd.jobs.state import Clients, Policies, Queue
 from raftd.limits import LIMITS, MAX_ERROR_LENGTH, MAX_KEY_LENGTH
@@ -37,7 +37,7 @@ def dump(queue: Queue, piece_bytes: int = LIMITS.snapshot_piece_bytes) -> Iterat
 def _dump(queue: Queue, piece_bytes: int) -> Iterator[p.Piece]:
     max_items = max(1, piece_bytes // _ITEM_BYTES)
     max_named_items = max(1, piece_bytes // (_ITEM_BYTES + MAX_KEY_LENGTH))
-    yield p.Head(*(getattr(queue, name) for name in p.Head.__struct_fields__))
+    yield p.HeadPiece(*(getattr(queue, name) for name in p.HeadPiece.__struct_fields__))
     tubes = queue.tubes.values()
     rows = (
         (
@@ -50,18 +50,18 @@ def _dump(queue: Queue, piece_bytes: int) -> Iterator[p.Piece]:
         )
         for tube in tubes
     )
-    yield from map(p.Tubes, _batches(rows, max_named_items))
+    yield from map(p.TubesPiece, _batches(rows, max_named_items))
     yield from _dump_jobs(queue, piece_bytes)
     yield from _dump_policies(queue.policies, max_named_items)
     for tube in tubes:
         for items in _batches(tube.buried, max_items):
-            yield p.Buried(tube.name, [id for _, id in items])
+            yield p.BuriedPiece(tube.name, [id for _, id in items])
     gateways = [gateway for _, gateway in sorted(queue.gateways.items())]
-    yield p.Gateways([(row.node, row.incarnation, row.is_open, row.seq) for row in gateways])
+    yield p.GatewaysPiece([(row.node, row.incarnation, row.is_open, row.seq) for row in gateways])
     sessions = [session for gateway in gateways for session in gateway.sessions.values()]
     for session in sessions:
         waits = (session.waiting, session.wait_until_ms, session.deadline_soon_ms)
-        yield p.Session(session.key, session.used.name, list(session.watched), *waits)
+        yield p.SessionPiece(session.key, session.used.name, list(session.watched), *waits)
         yield from _dump_reserved(session, max_items)
     yield from _dump_clients(queue.clients, max_items, piece_bytes)
     for closing in queue.closing:
@@ -69,22 +69,22 @@ def _dump(queue: Queue, piece_bytes: int) -> Iterator[p.Piece]:
         yield from _dump_reserved(closing, max_items)
     for tube in tubes:
         yield from _dump_waiters(tube, max_items)
-    yield from map(p.Undispatched, _batches(queue.undispatched, max_named_items))
+    yield from map(p.UndispatchedPiece, _batches(queue.undispatched, max_named_items))
     schedules = queue.schedules
     if schedules.last_version:
-        yield p.Schedules(schedules.last_version, [])
+        yield p.SchedulesPiece(schedules.last_version, [])
     yield from _dump_access(queue, sessions, max_named_items)
     for schedule in schedules.by_name.values():  # one piece each: bodies can be large
-        yield p.Schedules(schedules.last_version, [msgspec.structs.astuple(schedule)])
+        yield p.SchedulesPiece(schedules.last_version, [msgspec.structs.astuple(schedule)])
     if queue.directories:
-        yield p.Directories(sorted(queue.directories.items()))
-    yield from map(p.Topics, _batches(queue.topics, max_named_items))
+        yield p.DirectoriesPiece(sorted(queue.directories.items()))
+    yield from map(p.TopicsPiece, _batches(queue.topics, max_named_items))
     owners = ((name, owner) for name, owner in queue.topics.items() if owner)
-    yield from map(p.Owners, _batches(owners, max_named_items))
+    yield from map(p.OwnersPiece, _batches(owners, max_named_items))
     leases = ((tube.name, tube.lease) for tube in tubes if tube.lease is not None)
-    yield from map(p.Leases, _batches(leases, max_named_items))
-    yield from map(p.Keys, _batches(queue.keys.used.items(), max_named_items))
-    yield p.End()
+    yield from map(p.LeasesPiece, _batches(leases, max_named_items))
+    yield from map(p.KeysPiece, _batches(queue.keys.used.items(), max_named_items))
+    yield p.EndPiece()
 
 
 def _batches(items: Iterable[_T], max_items: int) -> Iterator[list[_T]]:
@@ -106,14 +106,14 @@ def _dump_jobs(queue: Queue, piece_bytes: int) -> Iterator[p.Piece]:
         _, tube, *row = msgspec.structs.astuple(job)
         # Normalize `deadline_ms`: unused values and old burial positions can differ between nodes.
         if not job.has_deadline:
-            row[_DEADLINE] = job.burial_position if job.state is State.BURIED else 0
+            row[_DEADLINE] = job.burial_position if job.state is JobState.BURIED else 0
         rows.append((id, numbers[tube.name], *row))
         size_bytes += len(job.body) + _ITEM_BYTES
         if size_bytes >= piece_bytes:
-            yield p.Jobs(rows)
+            yield p.JobsPiece(rows)
             rows, size_bytes = [], 0
     if rows:
-        yield p.Jobs(rows)
+        yield p.JobsPiece(rows)
 
 
 def _dump_policies(policies: Policies, max_items: int) -> Iterator[p.Piece]:
@@ -124,17 +124,19 @@ def _dump_policies(policies: Policies, max_items: int) -> Iterator[p.Piece]:
         if tube.policy
     )
     for batch in _batches(rows, max_items):
-        yield p.Policies(*counts, batch)
+        yield p.PoliciesPiece(*counts, batch)
     if any(counts) and not policies.tubes:
-        yield p.Policies(*counts, [])
+        yield p.PoliciesPiece(*counts, [])
     records: Iterator[Any] = (
         (id, *msgspec.structs.astuple(record))
         for id, record in sorted(policies.policy_records.items())
     )
-    yield from map(p.PolicyRecords, _batches(records, max_items))
-    yield from map(p.TimesToLive, _batches(sorted(policies.ttls.items()), max_items))
+    yield from map(p.PolicyRecordsPiece, _batches(records, max_items))
+    yield from map(p.TimesToLivePiece, _batches(sorted(policies.ttls.items()), max_items))
     # Use smaller batches, because a result can be up to 4 KiB.
-    yield from map(p.Finished, _batches(policies.finished.jobs.items(), max(1, max_items // 64)))
+    yield from map(
+        p.FinishedPiece, _batches(policies.finished.jobs.items(), max(1, max_items // 64))
+    )
 
 
 # -- sessions -----------------------------------------------------------------------------------
@@ -142,20 +144,20 @@ def _dump_policies(policies: Policies, max_items: int) -> Iterator[p.Piece]:
 
 def _dump_reserved(session: AnySession, max_items: int) -> Iterator[p.Piece]:
     for reserved in _batches(session.reserved, max_items):
-        yield p.Reservations([(id, token) for token, id in reserved])
+        yield p.ReservationsPiece([(id, token) for token, id in reserved])
 
 
 def _dump_clients(clients: Clients, max_items: int, piece_bytes: int) -> Iterator[p.Piece]:
     if not clients.last_number:
         return
-    yield p.Clients(clients.last_number, list(clients.detaching))
+    yield p.ClientsPiece(clients.last_number, list(clients.detaching))
     for session in clients.sessions.values():
         fields = (session.epoch, session.attached_to, session.until_ms, session.last_id)
-        yield p.Client(
+        yield p.ClientPiece(
             session.number, session.token, *fields, session.name, tuple(session.declared)
         )
         for wait in session.waits.values():
-            yield p.Wait(
+            yield p.WaitPiece(
                 wait.request_id,
                 [tube.name for tube in wait.tubes],
                 wait.credit,
@@ -167,7 +169,7 @@ def _dump_clients(clients: Clients, max_items: int, piece_bytes: int) -> Iterato
             )
             if wait.concurrency:
                 recent_timeouts = session.recent_timeouts.get(wait.request_id, 0)
-                yield p.Unfinished(
+                yield p.UnfinishedPiece(
                     wait.request_id, wait.concurrency, recent_timeouts, list(wait.unfinished)
                 )
         replies = (
@@ -176,18 +178,18 @@ def _dump_clients(clients: Clients, max_items: int, piece_bytes: int) -> Iterato
         )
         # Use smaller batches, because a reply can contain hundreds of jobs.
         for rows in _batches(replies, max(1, max_items // 64)):
-            yield p.Replies(rows, [])
+            yield p.RepliesPiece(rows, [])
         if session.late_replies:
-            yield p.Replies([], sorted(session.late_replies.items()))
+            yield p.RepliesPiece([], sorted(session.late_replies.items()))
         yield from _dump_reserved(session, max_items)
     max_errors = max(1, piece_bytes // (_ITEM_BYTES + MAX_ERROR_LENGTH))
-    yield from map(p.Errors, _batches(sorted(clients.errors.items()), max_errors))
-    yield from map(p.Prefetched, _batches(sorted(clients.prefetched), max_items))
+    yield from map(p.ErrorsPiece, _batches(sorted(clients.errors.items()), max_errors))
+    yield from map(p.PrefetchedPiece, _batches(sorted(clients.prefetched), max_items))
 
 
 def _dump_closing(queue: Queue, session: AnySession) -> Iterator[p.Piece]:
-    if not isinstance(session, Session) or not session.watched:
-        yield p.Ended(session.key) if session.releases else p.Closing(session.key)
+    if not isinstance(session, ConnectionSession) or not session.watched:
+        yield p.EndedPiece(session.key) if session.releases else p.ClosingPiece(session.key)
         return
     # Do not restore a closed session's timer if it has already fired.
     wait_until_ms, deadline_soon_ms = (
@@ -197,7 +199,7 @@ def _dump_closing(queue: Queue, session: AnySession) -> Iterator[p.Piece]:
             (session.deadline_soon_ms, Kind.SOON),
         )
     )
-    yield p.Closed(
+    yield p.ClosedPiece(
         session.key,
         session.incarnation,
         session.used.name,
@@ -207,36 +209,40 @@ def _dump_closing(queue: Queue, session: AnySession) -> Iterator[p.Piece]:
         deadline_soon_ms,
     )
     if session.releases:
-        yield p.Releases()
+        yield p.ReleasesPiece()
 
 
 def _dump_waiters(tube: Tube, max_items: int) -> Iterator[p.Piece]:
     """Yield the waiters in the oldest format that can represent them."""
     has_clients = any(isinstance(waiter, Wait) for waiter in tube.waiters)
-    has_closed = any(isinstance(waiter, Session) and waiter.is_closed for waiter in tube.waiters)
+    has_closed = any(
+        isinstance(waiter, ConnectionSession) and waiter.is_closed for waiter in tube.waiters
+    )
     for waiters in _batches(tube.waiters, max_items):
         ids = [waiter.id for waiter in waiters]
         if has_clients:
-            yield p.Waiting(tube.name, ids)
+            yield p.WaitingPiece(tube.name, ids)
         elif has_closed:
-            yield p.AllWaiters(tube.name, ids)
+            yield p.AllWaitersPiece(tube.name, ids)
         else:
-            yield p.Waiters(tube.name, [id[:2] for id in ids])
+            yield p.WaitersPiece(tube.name, [id[:2] for id in ids])
 
 
-def _dump_access(queue: Queue, sessions: list[Session], max_items: int) -> Iterator[p.Piece]:
+def _dump_access(
+    queue: Queue, sessions: list[ConnectionSession], max_items: int
+) -> Iterator[p.Piece]:
     access = queue.access
     for user in access.users.values():
         row = msgspec.structs.replace(user, tokens=list(user.tokens.items()))
-        yield p.User(msgspec.structs.astuple(row))
+        yield p.UserPiece(msgspec.structs.astuple(row))
     logins: list[Any] = [(session.key, session.login, "") for session in sessions if session.login]
     logins += [
         (session.key, session.login, session.owner)
         for session in queue.clients.sessions.values()
         if session.owner or session.login
     ]
-    yield from map(p.Logins, _batches(logins, max_items))
-    yield from map(p.Holders, _batches(sorted(access.holders.items()), max_items))
+    yield from map(p.LoginsPiece, _batches(logins, max_items))
+    yield from map(p.HoldersPiece, _batches(sorted(access.holders.items()), max_items))
     for is_tube_log, log in ((False, access.records), (True, access.tube_audit_records)):
         for records in _batches(log, max_items):
-            yield p.Records(is_tube_log, records)
+            yield p.RecordsPiece(is_tube_log, records)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from raftd.node.admin import OnResult, describe_admin_request
 from raftd.node.node import Node
-from raftd.raft.admin_results import AdminResult, Outcome
+from raftd.raft.admin_results import AdminOutcome, AdminResult
 from raftd.raft.messages import AdminRequest
 from raftd.schema.commands import LogIn, Operate
 from raftd.schema.users import Login
@@ -20,7 +20,7 @@ def change_membership(node: Node, request: AdminRequest, on_result: OnResult) ->
     """
 
     def finished(result: AdminResult) -> None:
-        if node.supports_users and (result.is_done or result.outcome is Outcome.UNKNOWN):
+        if node.supports_users and (result.is_done or result.outcome is AdminOutcome.UNKNOWN):
             session = node.open_session(lambda: None)
             record = Operate(session.number, *describe_admin_request(request))
             session.submit(LogIn(session.number, _LOGIN), lambda reply, index: None)

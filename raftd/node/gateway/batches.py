@@ -22,14 +22,14 @@ from raftd.jobs.budget import ABANDON_SESSION_STEPS, BASE_COST_COMMANDS, Costs, 
 from raftd.jobs.machine import StateMachine
 from raftd.limits import Limits
 from raftd.node.gateway.ordered_channel import (
+    ChannelState,
     CloseCommand,
     CommandQueue,
+    OrderedChannel,
     Read,
-    Session,
-    State,
     size_of,
 )
-from raftd.node.gateway.session_channel import ClientSession, OnReply
+from raftd.node.gateway.session_channel import OnReply, SessionChannel
 from raftd.schema import operations
 from raftd.schema.commands import (
     FEATURE_LEVEL,
@@ -88,7 +88,7 @@ class Gateway:
         self._batch_steps = costs.commands
         self.incarnation = incarnation
         #: Reads waiting for a read index. Each session has at most one.
-        self.reads: dict[Session, Read] = {}
+        self.reads: dict[OrderedChannel, Read] = {}
         self.sessions: dict[int, CommandQueue] = {}
         #: Total size of the commands awaiting a reply.
         self.pending_bytes = 0
@@ -102,7 +102,7 @@ class Gateway:
         #: Sessions yet to be notified that the outcome of their commands is unknown.
         self._abandoned: deque[CommandQueue] = deque()
         #: Sessions with local replies that exceeded the budget of an earlier loop iteration.
-        self._deferred: OrderedDict[Session, None] = OrderedDict()
+        self._deferred: OrderedDict[OrderedChannel, None] = OrderedDict()
         self._reply_budget = reply_budget
         self._timeout_ms = timeout_ms
         self._next_session = 1
@@ -162,7 +162,7 @@ class Gateway:
             session, _ = self._deferred.popitem(last=False)
             session.resume()
 
-    def try_consume_reply_budget(self, session: Session, steps: int) -> bool:
+    def try_consume_reply_budget(self, session: OrderedChannel, steps: int) -> bool:
         """Charge a local reply for `session` to this iteration's budget.
 
         If the budget is exhausted, return False and defer the session to the next iteration.
@@ -190,22 +190,22 @@ class Gateway:
 
     # -- sessions -----------------------------------------------------------------------------
 
-    def open_session(self, on_lost: Callable[[], None]) -> Session:
+    def open_session(self, on_lost: Callable[[], None]) -> OrderedChannel:
         """Open a session for a client connection.
 
         `on_lost` is called if the outcome of a command is unknown. It must close the connection.
         """
-        session = Session(self, self._next_session, on_lost)
+        session = OrderedChannel(self, self._next_session, on_lost)
         self._next_session += 1
         self.sessions[session.number] = session
         return session
 
-    def open_client_session(self, on_lost: Callable[[], None], on_reply: OnReply) -> ClientSession:
+    def open_client_session(self, on_lost: Callable[[], None], on_reply: OnReply) -> SessionChannel:
         """Open a session for a connection that attaches to a replicated client session.
 
         `on_lost` is as in `open_session`. `on_reply` is called with each reply.
         """
-        session = ClientSession(self, self._next_session, on_lost, on_reply)
+        session = SessionChannel(self, self._next_session, on_lost, on_reply)
         self._next_session += 1
         self.sessions[session.number] = session
         return session
@@ -236,7 +236,7 @@ class Gateway:
         """
         self.sessions.pop(session.number, None)
         self._sessions_with_commands.pop(session, None)
-        if isinstance(session, Session):
+        if isinstance(session, OrderedChannel):
             self._deferred.pop(session, None)
             self.reads.pop(session, None)
         if close_command is not None:
@@ -303,7 +303,7 @@ class Gateway:
                 commands.append(command)
                 queued.popleft()
                 is_served = True
-            if is_served and session.state is State.USED:
+            if is_served and session.state is ChannelState.USED:
                 session.batched()
             if not queued:
                 del self._sessions_with_commands[session]
@@ -387,7 +387,8 @@ class Gateway:
                 replicated_session is not None and replicated_session.waiting,
             ):
                 self.forget(
-                    session, session.close_command if session.state is State.REPLICATED else None
+                    session,
+                    session.close_command if session.state is ChannelState.REPLICATED else None,
                 )
                 self._abandoned.append(session)
         self.resend()

@@ -71,7 +71,7 @@ class Read(NamedTuple):
     result.
     """
 
-    session: Session
+    session: OrderedChannel
     query: Query
     done: Done
     count_scanned: Callable[[StateMachine], int]
@@ -97,7 +97,7 @@ class SessionOwner(Protocol):
 
     def rejects(self, command: Command) -> bool: ...
 
-    def try_consume_reply_budget(self, session: Session, steps: int) -> bool: ...
+    def try_consume_reply_budget(self, session: OrderedChannel, steps: int) -> bool: ...
 
     def enqueue(self, session: CommandQueue) -> None: ...
 
@@ -118,7 +118,7 @@ def _ignore() -> None:
     pass
 
 
-class State(Enum):
+class ChannelState(Enum):
     """State of a session."""
 
     NEW = auto()  # the client has sent no command
@@ -128,12 +128,12 @@ class State(Enum):
 
 
 _TRANSITIONS = {
-    State.NEW: (State.USED, State.CLOSED),
-    State.USED: (State.REPLICATED, State.CLOSED),
-    State.REPLICATED: (State.CLOSED,),
-    State.CLOSED: (),
+    ChannelState.NEW: (ChannelState.USED, ChannelState.CLOSED),
+    ChannelState.USED: (ChannelState.REPLICATED, ChannelState.CLOSED),
+    ChannelState.REPLICATED: (ChannelState.CLOSED,),
+    ChannelState.CLOSED: (),
 }
-_NEW, _CLOSED = State.NEW, State.CLOSED  # looking up an enum member is slow
+_NEW, _CLOSED = ChannelState.NEW, ChannelState.CLOSED  # looking up an enum member is slow
 
 
 class CommandQueue(ABC):
@@ -145,7 +145,7 @@ class CommandQueue(ABC):
         self.on_lost = on_lost
         #: Commands waiting to be batched.
         self.queued: deque[Command] = deque()
-        self.state = State.NEW
+        self.state = ChannelState.NEW
         #: The user's credentials. The state machine checks permissions for each command.
         self.login: Login | None = None
         #: Upper bound on the number of watched tubes.
@@ -173,7 +173,7 @@ class CommandQueue(ABC):
 
     def batched(self) -> None:
         """Record that this session's first command has been batched."""
-        self._advance(State.REPLICATED)
+        self._advance(ChannelState.REPLICATED)
 
     def abandon(self) -> None:
         """Drop the session and call `on_lost` when replies can no longer arrive.
@@ -181,7 +181,7 @@ class CommandQueue(ABC):
         Either the gateway was closed, or this node installed a snapshot that already includes the
         pending commands.
         """
-        if self.state is not State.CLOSED:
+        if self.state is not ChannelState.CLOSED:
             on_lost = self.on_lost
             self._drop()
             on_lost()
@@ -191,19 +191,19 @@ class CommandQueue(ABC):
         self._end(self.close_command)
 
     def _end(self, close_command: CloseCommand) -> None:
-        if self.state is not State.CLOSED:
-            is_replicated = self.state is State.REPLICATED
+        if self.state is not ChannelState.CLOSED:
+            is_replicated = self.state is ChannelState.REPLICATED
             self._drop()
             self._gateway.forget(self, close_command if is_replicated else None)
 
     def _drop(self) -> None:
-        self._advance(State.CLOSED)
+        self._advance(ChannelState.CLOSED)
         # Break the reference cycle with the owner, so that both are freed immediately.
         self.on_lost = _ignore
         self.queued.clear()
         self._count_bytes(-self.pending_bytes)
 
-    def _advance(self, state: State) -> None:
+    def _advance(self, state: ChannelState) -> None:
         assert state in _TRANSITIONS[self.state], (
             f"invalid session state transition from {self.state} to {state}"
         )
@@ -214,7 +214,7 @@ class CommandQueue(ABC):
         self._gateway.pending_bytes += size
 
 
-class Session(CommandQueue):
+class OrderedChannel(CommandQueue):
     """A client connection that processes requests and replies in order.
 
     A read starts when all earlier commands have been applied here. Later commands wait until the
@@ -249,11 +249,11 @@ class Session(CommandQueue):
             self.local(OutOfMemory, done)
             return
         if self.state is _NEW:
-            self._advance(State.USED)
+            self._advance(ChannelState.USED)
         size = size_of(command)
         self._count_bytes(size)
         if self._requests or self._is_blocked or self._is_paused:
-            self._requests.append(_Request(Session._start_command, (command, size), done))
+            self._requests.append(_Request(OrderedChannel._start_command, (command, size), done))
         else:
             self._start_command((command, size), done)
 
@@ -261,23 +261,23 @@ class Session(CommandQueue):
         self, query: Query, done: Done, count_scanned: Callable[[StateMachine], int] = scan_nothing
     ) -> None:
         """Run a linearizable query. `done` receives its result. `count_scanned` is as in `Read`."""
-        self._queue_request(_Request(Session._start_read, (query, count_scanned), done))
+        self._queue_request(_Request(OrderedChannel._start_read, (query, count_scanned), done))
 
     def local(self, make_reply: Callable[[], object], done: Done, steps: int = LINE_STEPS) -> None:
         """Call `make_reply` after all earlier requests. `done` receives its result.
 
         `steps` is the cost charged to the gateway's reply budget.
         """
-        self._queue_request(_Request(Session._start_local, (make_reply, steps), done))
+        self._queue_request(_Request(OrderedChannel._start_local, (make_reply, steps), done))
 
     def register(self) -> None:
         """Register the session in the cluster before its first read."""
-        if self.state is State.NEW:
+        if self.state is ChannelState.NEW:
             self.submit(Touch(self.number, _NO_JOB), lambda reply, index: None)
 
     def stop_waiting(self) -> None:
         """Time out current and future reserves after the client half-closes the connection."""
-        if self._is_input_closed or self.state is State.CLOSED:
+        if self._is_input_closed or self.state is ChannelState.CLOSED:
             return
         self._is_input_closed = True
         if self._is_blocked and self._awaiting_reply:
@@ -299,7 +299,7 @@ class Session(CommandQueue):
         self._awaiting_reply.clear()
 
     def _queue_request(self, request: _Request) -> None:
-        if self.state is not State.CLOSED:
+        if self.state is not ChannelState.CLOSED:
             self._requests.append(request)
             self._start_requests()
 
@@ -330,10 +330,10 @@ class Session(CommandQueue):
     def _start_requests(self) -> None:
         while self._requests and not self._is_blocked and not self._is_paused:
             start, argument, done = self._requests[0]
-            if self._awaiting_reply and start is not Session._start_command:
+            if self._awaiting_reply and start is not OrderedChannel._start_command:
                 # Earlier replies must be sent first. Each one calls this method again.
                 return
-            if start is Session._start_local and not self._gateway.try_consume_reply_budget(
+            if start is OrderedChannel._start_local and not self._gateway.try_consume_reply_budget(
                 self, argument[1]
             ):
                 return
@@ -377,7 +377,7 @@ class Session(CommandQueue):
 
     def read_completed(self, read: Read, result: object, index: int) -> None:
         """Deliver the result of a read, unless the session or its gateway is closed."""
-        if self.state is State.CLOSED or self.number not in self._gateway.sessions:
+        if self.state is ChannelState.CLOSED or self.number not in self._gateway.sessions:
             return
         self._is_blocked = False
         read.done(result, index)

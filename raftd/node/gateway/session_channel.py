@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from raftd.node.gateway.ordered_channel import CommandQueue, SessionOwner, State, size_of
+from raftd.node.gateway.ordered_channel import ChannelState, CommandQueue, SessionOwner, size_of
 from raftd.schema import operations
 from raftd.schema import replies as r
 from raftd.schema.commands import Attach, AttachAs, Detach, SessionRequest
@@ -19,7 +19,7 @@ from raftd.schema.commands import Attach, AttachAs, Detach, SessionRequest
 OnReply = Callable[[int, r.OperationReply | r.Attached | r.TakenOver | r.NotAuthorized, int], None]
 
 
-class ClientSession(CommandQueue):
+class SessionChannel(CommandQueue):
     """The command queue for a connection that uses a client session.
 
     After `attach`, any number of requests can be in progress. Each receives one reply; a
@@ -55,7 +55,7 @@ class ClientSession(CommandQueue):
         `is_repeat` marks a retry. The gateway never rejects a retried put, because the put may
         already have been applied.
         """
-        if self.state is State.CLOSED:
+        if self.state is ChannelState.CLOSED:
             return
         command = SessionRequest(self.number, id, answered, waiting, operation)
         if not is_repeat and self._gateway.rejects(command):
@@ -67,8 +67,8 @@ class ClientSession(CommandQueue):
         self._queue(command)
 
     def _queue(self, command: Attach | AttachAs | SessionRequest) -> None:
-        if self.state is State.NEW:
-            self._advance(State.USED)
+        if self.state is ChannelState.NEW:
+            self._advance(ChannelState.USED)
         self.queued.append(command)
         self._gateway.enqueue(self)
 
@@ -90,7 +90,7 @@ class ClientSession(CommandQueue):
 
     def has_lost_replies(self, unapplied: int, is_waiting: bool) -> bool:
         """Return whether the client must reattach to recover lost replies."""
-        return self.state is State.REPLICATED
+        return self.state is ChannelState.REPLICATED
 
     def _drop(self) -> None:
         super()._drop()

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.model import Job, JobEventKind, SessionKey, State
+from raftd.jobs.model import Job, JobEventKind, JobState, SessionKey
 from raftd.jobs.state import ignore_job_event
 from raftd.node.monitoring.job_counts import Outcomes
 
@@ -22,7 +22,7 @@ RECENT_EVENTS = 65_536
 EventId = tuple[int, int]
 _TIME, _KIND, _JOB, _TUBE, _SESSION = 2, 3, 4, 5, 6  # positions of these fields in a JobEvent
 _MAX_NUMBER = 1 << 62  # greater than the number of any event in an entry
-_DELAYED, _RESERVED, _DELETED = State.DELAYED, State.RESERVED, JobEventKind.DELETED
+_DELAYED, _RESERVED, _DELETED = JobState.DELAYED, JobState.RESERVED, JobEventKind.DELETED
 #: Events that count as failures in the metrics.
 _FAILURES = frozenset(
     {JobEventKind.FAILED, JobEventKind.BURIED, JobEventKind.TIMED_OUT, JobEventKind.REQUEUED}

@@ -174,7 +174,7 @@ class TubeSeries:
         ]
 
 
-class History:
+class NodeHistory:
     """All time series for a node.
 
     `machine` returns the current state machine, which a snapshot can replace. `events` and the

@@ -23,7 +23,7 @@ from raftd.jobs.snapshot.read import Loader
 from raftd.jobs.snapshot.write import dump
 from raftd.limits import TICK_MS
 from raftd.node.snapshots.backups import Backups, OnBackup
-from raftd.node.snapshots.disk_space import DiskSpace
+from raftd.node.snapshots.disk_space import DiskSpaceMonitor
 from raftd.node.snapshots.idle import IdleCheck
 from raftd.node.state import NodeState
 from raftd.raft.messages import Entry, InstallSnapshot, Snapshot
@@ -70,7 +70,7 @@ class Compaction:
         #: Called to replace this node's state with the state from a leader's snapshot.
         self.replace_state = replace_state
         self._on_note = on_note
-        self._space = DiskSpace(
+        self._space = DiskSpaceMonitor(
             config.min_free_disk_bytes, store.segment_bytes, node.machine.is_disk_space_low, on_note
         )
         self._idle = IdleCheck(node.machine, config.limits.snapshot_min_bytes)

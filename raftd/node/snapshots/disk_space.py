@@ -11,7 +11,7 @@ from raftd.common.note import Note
 FREE_DISK_FACTOR = 1.25
 
 
-class DiskSpace:
+class DiskSpaceMonitor:
     """Tracks whether disk space is low on this node. `low_bytes` is the configured minimum."""
 
     def __init__(

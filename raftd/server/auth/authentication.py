@@ -32,7 +32,7 @@ _TOKEN_DELAY_S = 1.0
 LOGIN_CHECK_S = 1.0
 
 
-class Connection(Protocol):
+class LoggedInConnection(Protocol):
     """A connection whose client has logged in."""
 
     def login_ended(self) -> None:
@@ -51,12 +51,12 @@ class Authentication:
         self._cluster = cluster
         self._local_user = local_user
         self.by_password = PasswordQueue(clock, self._failures).add
-        self._logged_in: dict[Permissions, dict[Connection, None]] = {}
-        self._logins: dict[Connection, tuple[Permissions, str]] = {}  # with the user's name
+        self._logged_in: dict[Permissions, dict[LoggedInConnection, None]] = {}
+        self._logins: dict[LoggedInConnection, tuple[Permissions, str]] = {}  # with the user's name
         self._connections: Counter[str] = Counter()  # by user
         self._login_check_timer: Any = None
 
-    def log_in(self, node: Node, login: Login, connection: Connection) -> bool:
+    def log_in(self, node: Node, login: Login, connection: LoggedInConnection) -> bool:
         """Count the connection against its user's quota. Return False if the quota is exceeded.
 
         A connection with an unknown login is accepted but not counted, because this node may be
@@ -77,7 +77,7 @@ class Authentication:
             self._login_check_timer = self._clock.callLater(LOGIN_CHECK_S, self._check_logins)
         return True
 
-    def log_out(self, connection: Connection) -> None:
+    def log_out(self, connection: LoggedInConnection) -> None:
         """Release the connection's quota slot on disconnect or reauthentication."""
         permissions, name = self._logins.pop(connection, (None, ""))
         if permissions is None:

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from raftd.common.addresses import SLOTS
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.queries import Query
-from raftd.node.gateway.ordered_channel import Session
+from raftd.node.gateway.ordered_channel import OrderedChannel
 from raftd.node.node import Node
 from raftd.schema.commands import LogIn
 from raftd.schema.operations import Replay
@@ -184,7 +184,7 @@ def is_login_valid(get_permissions: PermissionsGetter) -> Query:
 
 
 def submit_login(
-    session: Session, get_permissions: PermissionsGetter, on_refused: Callable[[], None]
+    session: OrderedChannel, get_permissions: PermissionsGetter, on_refused: Callable[[], None]
 ) -> None:
     """Submit the session's login. This must precede its first command.
 

@@ -14,7 +14,7 @@ from typing import NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
-from raftd.client.admin_connection import Connection, NoReply
+from raftd.client.admin_connection import AdminConnection, NoReply
 from raftd.client.credentials import CredentialFiles
 from raftd.client.tls import TlsFiles
 from raftd.client.url import HostPort
@@ -79,13 +79,13 @@ def join(seed: HostPort, config: Config, node: int, has_file: bool) -> Joined:
     return Joined(config, voters, f"joined cluster {members.cluster!r} at {format_address(*seed)}")
 
 
-def _connect(seed: HostPort, config: Config, node: int, timeout_s: float) -> Connection:
+def _connect(seed: HostPort, config: Config, node: int, timeout_s: float) -> AdminConnection:
     """Connect with the node's certificate if TLS is required, otherwise with $RAFTD_TOKEN."""
     if config.tls is None or config.tls.mode is TlsMode.ACCEPT:
-        return Connection(seed, timeout_s)
+        return AdminConnection(seed, timeout_s)
     files = config.tls.for_node(node)
     tls = TlsFiles(files.ca, files.certificate, files.key)
-    return Connection(seed, timeout_s, tls, CredentialFiles())
+    return AdminConnection(seed, timeout_s, tls, CredentialFiles())
 
 
 def _rejoin(seed: HostPort, config: Config, identity: Identity, has_file: bool) -> Joined:
@@ -154,7 +154,7 @@ def _check_port(host: str, port: int) -> None:
         ) from None
 
 
-def _request(connection: Connection, request: Request, reply_type: type[_T]) -> _T:
+def _request(connection: AdminConnection, request: Request, reply_type: type[_T]) -> _T:
     reply = connection.send_request(request).reply
     if isinstance(reply, Failed):
         raise ConfigError(reply.text)
@@ -164,7 +164,7 @@ def _request(connection: Connection, request: Request, reply_type: type[_T]) -> 
 
 
 def _become_member(
-    connection: Connection, configuration: Configuration, node: int, own: NodeAddress
+    connection: AdminConnection, configuration: Configuration, node: int, own: NodeAddress
 ) -> None:
     if node in configuration.voters or node in configuration.learners:
         known = configuration.addresses.get(node)

@@ -13,7 +13,7 @@ from raftd.limits import (
 )
 from raftd.node.admin import describe_admin_request
 from raftd.node.node import Node
-from raftd.raft.admin_results import AdminResult, Outcome
+from raftd.raft.admin_results import AdminOutcome, AdminResult
 from raftd.raft.messages import (
     AddMember,
     AdminRequest,
@@ -65,7 +65,7 @@ async def execute_audited(
     if node.supports_users:  # older feature levels have no audit log
         await record(action, target)
     result: AdminResult = await wait_for(node.administer, request)
-    if node.supports_users and not result.is_done and result.outcome is not Outcome.UNKNOWN:
+    if node.supports_users and not result.is_done and result.outcome is not AdminOutcome.UNKNOWN:
         await record(f"{action}-refused", target)
     return result
 
@@ -79,7 +79,7 @@ async def administer(connection: ClientConnection, clock: Any, request: ClusterR
         record = partial(_record, connection)
         result = await execute_audited(connection.node, _admin_request(request), record)
     except TimeoutError:
-        return w.Failed(Outcome.NO_LEADER, "no leader is known; try again after the election")
+        return w.Failed(AdminOutcome.NO_LEADER, "no leader is known; try again after the election")
     except _RecordRejected as rejected:
         return rejected.args[0]
     return w.Done() if result.is_done else w.Failed(result.outcome, result.text)
@@ -109,7 +109,7 @@ async def create_backup(connection: ClientConnection) -> object:
         return r.NotAuthorized()
     snapshot, problem = await back_up(connection.node)
     if snapshot is None:
-        return w.Failed(Outcome.NO_SNAPSHOT, f"could not write a snapshot: {problem}")
+        return w.Failed(AdminOutcome.NO_SNAPSHOT, f"could not write a snapshot: {problem}")
     return w.BackupReply(snapshot.index, snapshot.size_bytes)
 
 

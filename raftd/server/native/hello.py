@@ -22,7 +22,7 @@ from raftd.limits import (
     UNTRUSTED_TEXT_CHARACTERS,
 )
 from raftd.node.node import Node
-from raftd.raft.admin_results import Outcome, Refused
+from raftd.raft.admin_results import AdminOutcome, AdminRefused
 from raftd.schema import replies as r
 from raftd.schema.users import Login
 from raftd.server.connection import ClientConnection
@@ -70,7 +70,7 @@ class HelloProtocol(ClientConnection):
             elif self.session.login is not None and self.node.has_users:
                 await self._check_certificate(hello, self.session.login)
             if self.is_unauthenticated():
-                self._refuse(LOGIN_FAILED, Outcome.NOT_AUTHORIZED, "not-authenticated")
+                self._refuse(LOGIN_FAILED, AdminOutcome.NOT_AUTHORIZED, "not-authenticated")
             elif isinstance(hello, w.SessionHello) and hello.session:
                 await self._attach(hello)
             elif self._acquire_connection():
@@ -80,7 +80,7 @@ class HelloProtocol(ClientConnection):
             pass
         except FrameError as error:
             self._refuse(str(error))
-        except Refused as refused:
+        except AdminRefused as refused:
             self.session.login = None
             self._refuse(refused.result.text, refused.result.outcome)
 
@@ -119,8 +119,8 @@ class HelloProtocol(ClientConnection):
                 lambda: not self.is_closed,
             )
             if login is None:
-                raise Refused(
-                    Outcome.BUSY,
+                raise AdminRefused(
+                    AdminOutcome.BUSY,
                     "too many pending logins; try again, or use a token",
                 )
         is_valid = login is not None and await self._wait_for(self.confirm, login)
@@ -128,7 +128,7 @@ class HelloProtocol(ClientConnection):
         delay_s = self.authentication.record_result(is_valid, self.host, login)
         if not is_valid:
             await self._wait_for(self._clock.callLater, delay_s)
-            raise Refused(Outcome.NOT_AUTHORIZED, LOGIN_FAILED)
+            raise AdminRefused(AdminOutcome.NOT_AUTHORIZED, LOGIN_FAILED)
         return login
 
     async def _wait_for(self, start: Callable[..., object], *args: Any) -> Any:
@@ -154,7 +154,7 @@ class HelloProtocol(ClientConnection):
                 f"the certificate belongs to {login.user!r}, which is not a user of the cluster "
                 "(`raftd user add`)"
             )
-        raise Refused(Outcome.NOT_AUTHORIZED, text)
+        raise AdminRefused(AdminOutcome.NOT_AUTHORIZED, text)
 
     def _acquire_connection(self) -> bool:
         """Acquire a slot in the user's quota, or refuse the connection and return False."""
@@ -164,14 +164,14 @@ class HelloProtocol(ClientConnection):
         self.refused("connection quota exceeded", login, "over-quota")
         self._refuse(
             "the user has reached the maximum number of connections to this node",
-            Outcome.NOT_AUTHORIZED,
+            AdminOutcome.NOT_AUTHORIZED,
             counted_as=None,
         )
         return False
 
     def _reject_unauthenticated(self) -> None:
         self.session.login = None
-        self._refuse(LOGIN_FAILED, Outcome.NOT_AUTHORIZED)
+        self._refuse(LOGIN_FAILED, AdminOutcome.NOT_AUTHORIZED)
 
     def login_ended(self) -> None:
         """Close the connection when its login expires or is revoked.
@@ -209,7 +209,7 @@ class HelloProtocol(ClientConnection):
         elif self._is_paused:
             self._refuse(
                 f"the cluster could not verify the login within {HELLO_TIMEOUT_S:g} s; try again",
-                Outcome.NO_LEADER,
+                AdminOutcome.NO_LEADER,
             )
         elif not self.is_closed:
             self._limiter.refusals[self.listener, "login-timeout"] += 1
@@ -218,7 +218,7 @@ class HelloProtocol(ClientConnection):
     def _refuse(
         self,
         reason: str,
-        outcome: Outcome = Outcome.INVALID,
+        outcome: AdminOutcome = AdminOutcome.INVALID,
         counted_as: str | None = "failed-login",
     ) -> None:
         """Send an error and close the connection. If a hello is rejected as unauthorized,
@@ -229,7 +229,7 @@ class HelloProtocol(ClientConnection):
             who = format_address(
                 str(getattr(address, "host", address)), getattr(address, "port", "")
             )
-            if outcome is Outcome.NOT_AUTHORIZED and not self._greeted and counted_as:
+            if outcome is AdminOutcome.NOT_AUTHORIZED and not self._greeted and counted_as:
                 self._limiter.refusals[self.listener, counted_as] += 1
             if self._limiter.can_log(self.host):
                 self._log.info("refused the client at {who}: {reason}", who=who, reason=reason)

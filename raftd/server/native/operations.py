@@ -9,7 +9,7 @@ from raftd.limits import (
     MAX_DELIVERED_BYTES,
     MAX_PUT_BYTES,
 )
-from raftd.raft.admin_results import Outcome
+from raftd.raft.admin_results import AdminOutcome
 from raftd.schema import operations
 from raftd.schema import replies as r
 from raftd.server.auth.permissions import (
@@ -20,7 +20,7 @@ from raftd.server.auth.permissions import (
 from raftd.wire import client as w
 
 DRAINING = w.Failed(
-    Outcome.DRAINING, "this node is draining and rejects new jobs; use another node"
+    AdminOutcome.DRAINING, "this node is draining and rejects new jobs; use another node"
 )
 
 
@@ -36,7 +36,7 @@ def find_rejection(
         return None
     if len(sizes) > 1 and sum(sizes) > MAX_PUT_BYTES:
         return w.Failed(
-            Outcome.INVALID, f"jobs: the total size must be at most {MAX_PUT_BYTES} bytes"
+            AdminOutcome.INVALID, f"jobs: the total size must be at most {MAX_PUT_BYTES} bytes"
         )
     return r.JobTooBig() if max(sizes) > max_job_size else None
 

@@ -20,10 +20,10 @@ from raftd.limits import (
     UNTRUSTED_TEXT_CHARACTERS,
 )
 from raftd.node.gateway.ordered_channel import Done, scan_nothing, size_of
-from raftd.node.gateway.session_channel import ClientSession
+from raftd.node.gateway.session_channel import SessionChannel
 from raftd.node.leader.calendar import find_time_problem
 from raftd.node.node import Node
-from raftd.raft.admin_results import Outcome, Refused
+from raftd.raft.admin_results import AdminOutcome, AdminRefused
 from raftd.schema import commands as c
 from raftd.schema import operations
 from raftd.schema import replies as r
@@ -57,7 +57,7 @@ _MOVING_CLIENT_LEVEL = 8
 
 #: The reply to unauthorized requests other than operations. All client versions support it.
 _NOT_AUTHORIZED = w.Failed(
-    Outcome.NOT_AUTHORIZED,
+    AdminOutcome.NOT_AUTHORIZED,
     "not authorized (`raftd user whoami` shows your permissions)",
 )
 
@@ -86,7 +86,7 @@ class ClientProtocol(HelloProtocol):
     ) -> None:
         super().__init__(node, clock, limiter)
         self._counters = counters
-        self._client: ClientSession | None = None
+        self._client: SessionChannel | None = None
         self._name = ""  # the name that the client has sent, for log messages
         #: Requests up to this id are already applied; a retry only fetches the reply.
         self._applied_id = 0
@@ -172,7 +172,7 @@ class ClientProtocol(HelloProtocol):
             case w.PingRequest():
                 self._reply_now(id, w.Done(), node.machine.applied_index)
             case w.Unknown(text=text):
-                self._reply_now(id, w.Failed(Outcome.INVALID, text))
+                self._reply_now(id, w.Failed(AdminOutcome.INVALID, text))
             case w.StatusRequest():
                 status = partial(overview, node, self._counters)
                 self.session.local(status, self._start_request(id), LONG_REPLY_STEPS)
@@ -193,7 +193,7 @@ class ClientProtocol(HelloProtocol):
                 )
                 if not node.read_backup_chunk(index, offset, lambda data: done(w.Chunk(data), 0)):
                     text = f"the snapshot at index {index} is not available; start a new backup"
-                    done(w.Failed(Outcome.NO_SNAPSHOT, text), 0)
+                    done(w.Failed(AdminOutcome.NO_SNAPSHOT, text), 0)
             case _ if isinstance(request, ClusterRequest):
                 reply = Deferred.fromCoroutine(administer(self, self._clock, request))
                 reply.addCallback(self._start_request(id), 0)
@@ -241,7 +241,7 @@ class ClientProtocol(HelloProtocol):
             done(_to_legacy_reply(reply), index)
 
         if text := find_problem(arguments):
-            self.session.local(lambda: w.Failed(Outcome.INVALID, text), answered)
+            self.session.local(lambda: w.Failed(AdminOutcome.INVALID, text), answered)
         elif isinstance(command, c.Put) and len(command.body) > self.node.max_job_size:
             self.session.local(r.JobTooBig, answered)
         elif isinstance(command, c.Put) and self._counters.draining:
@@ -258,7 +258,7 @@ class ClientProtocol(HelloProtocol):
         elif not self.node.has_users and not self._is_local:
             text = "the first user must be created from the node's own host (`raftd init`)"
         if text:
-            self._reply_now(request.id, w.Failed(Outcome.INVALID, text))
+            self._reply_now(request.id, w.Failed(AdminOutcome.INVALID, text))
             return
         done = self._start_request(request.id)
         submit_login(self.session, self.permissions, self._reject_unauthenticated)
@@ -283,7 +283,7 @@ class ClientProtocol(HelloProtocol):
             is_valid = wait_for(self.session.read, is_login_valid(self.permissions))
             self.node.wake()
             if not await is_valid:
-                raise Refused(Outcome.NOT_AUTHORIZED, LOGIN_FAILED)
+                raise AdminRefused(AdminOutcome.NOT_AUTHORIZED, LOGIN_FAILED)
         self._client = self.node.open_client_session(self.abort, self._session_replied)
         self._client.login = login
         self._client.attach(hello.session, self._name or self.host or "")
@@ -318,7 +318,7 @@ class ClientProtocol(HelloProtocol):
         elif level < c.FEATURE_LEVEL and level < required_level(operation):
             text = "not all nodes support this operation yet; upgrade all nodes"
         if text:
-            self._reply_now(id, w.Failed(Outcome.INVALID, text))
+            self._reply_now(id, w.Failed(AdminOutcome.INVALID, text))
         elif id <= self._applied_id:
             self._submit(request)
         elif isinstance(operation, operations.Put) and self._counters.draining:
@@ -352,7 +352,7 @@ class ClientProtocol(HelloProtocol):
         def checked(problem: Any, index: int) -> None:
             self.set_paused(False)
             if problem:
-                done(w.Failed(Outcome.INVALID, problem), 0)
+                done(w.Failed(AdminOutcome.INVALID, problem), 0)
             elif not self.is_closed:
                 self.request_withdrawn(_REQUEST_BYTES)
                 self._submit(request)

@@ -13,7 +13,7 @@ from raftd.jobs.auth.users import User
 from raftd.jobs.handlers import replay
 from raftd.jobs.handlers.schedules import with_defaults
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.model import Job, State, Tube
+from raftd.jobs.model import Job, JobState, Tube
 from raftd.jobs.queries import Query
 from raftd.jobs.schedule_table import without_body
 from raftd.limits import MAX_COUNTED_JOBS
@@ -139,7 +139,7 @@ def describe_job(
         record.origin if record.origin in readable else "",
         record.attempts,
         max(0, now_ms - record.died_ms) if record.dead_reason else 0,
-        max(0, now_ms - job.buried_ms) if job.state is State.BURIED and job.buried_ms else None,
+        max(0, now_ms - job.buried_ms) if job.state is JobState.BURIED and job.buried_ms else None,
     )
 
 

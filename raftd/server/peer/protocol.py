@@ -45,7 +45,7 @@ _RETRY_FIRST_S = 0.05
 _RETRY_LAST_S = 1.0
 
 
-class State(Enum):
+class PeerState(Enum):
     """The states of a connection, in order. CLOSED can follow any state."""
 
     GREETING = "greeting"  # waiting for the peer's hello
@@ -54,7 +54,7 @@ class State(Enum):
     CLOSED = "closed"
 
 
-_READING = (State.GREETING, State.OPEN)
+_READING = (PeerState.GREETING, PeerState.OPEN)
 
 
 class PeerProtocol(Protocol):
@@ -66,7 +66,7 @@ class PeerProtocol(Protocol):
         self._peers = peers
         self._expected = expected
         self._decoder = FrameDecoder()
-        self._state = State.GREETING
+        self._state = PeerState.GREETING
         self._hello_timeout: Any = None
         self._close_timeout: Any = None  # timeout for a graceful close
         self.peer = 0
@@ -90,10 +90,10 @@ class PeerProtocol(Protocol):
             while self._decoder.is_in_frame and self._state in _READING:
                 body = self._decoder.next_frame()
                 if body is None:
-                    if self._state is State.OPEN:
+                    if self._state is PeerState.OPEN:
                         self._peers.node.partial_message_received(self.peer)
                     break
-                if self._state is State.GREETING:
+                if self._state is PeerState.GREETING:
                     self._greet(body)
                 else:
                     self._message(decode(body))
@@ -103,7 +103,7 @@ class PeerProtocol(Protocol):
     def _greet(self, body: bytes) -> None:
         handle_join = self._peers.handle_join
         if handle_join is not None and isinstance(request := decode_join(body), JoinRequest):
-            self._state = State.WAITING
+            self._state = PeerState.WAITING
             self.transport.pauseProducing()
             handle_join(self.transport, request, self._reply_to_join)
             return
@@ -126,7 +126,7 @@ class PeerProtocol(Protocol):
             # displace the one that this node has opened.
             self.close()
             return
-        self._state = State.WAITING
+        self._state = PeerState.WAITING
         self.peer = hello.node
         self._decoder.raise_size_limit()
         self.transport.pauseProducing()
@@ -140,9 +140,9 @@ class PeerProtocol(Protocol):
             self.close()
 
     def _accepted(self) -> None:
-        if self._state is not State.WAITING:
+        if self._state is not PeerState.WAITING:
             return  # the connection has since been lost
-        self._state = State.OPEN
+        self._state = PeerState.OPEN
         self.transport.resumeProducing()
         self._peers.opened(self)
         self._read()
@@ -157,7 +157,7 @@ class PeerProtocol(Protocol):
 
     def _refuse(self, refusal: Refusal) -> None:
         """Log the refusal, send it to the peer and close the connection."""
-        if self._state is State.CLOSED:
+        if self._state is PeerState.CLOSED:
             return
         self._peers.refused(self.peer or self._expected, self.transport.getPeer(), refusal.text)
         self.transport.write(encode(refusal))
@@ -166,24 +166,24 @@ class PeerProtocol(Protocol):
     def close(self) -> None:
         """Close the connection once all buffered data has been sent, or after a timeout. Reading
         resumes because a TLS shutdown waits for the peer's reply."""
-        if self._state is State.CLOSED:
+        if self._state is PeerState.CLOSED:
             return
-        self._state = State.CLOSED
+        self._state = PeerState.CLOSED
         self._close_timeout = self._peers.clock.callLater(CLOSE_TIMEOUT_S, self.abort)
         self.transport.resumeProducing()
         self.transport.loseConnection()
 
     @property
     def is_closed(self) -> bool:
-        return self._state is State.CLOSED
+        return self._state is PeerState.CLOSED
 
     def abort(self) -> None:
-        self._state = State.CLOSED
+        self._state = PeerState.CLOSED
         self.transport.abortConnection()
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
-        was_greeting, was_closed = self._state is State.GREETING, self.is_closed
-        self._state = State.CLOSED
+        was_greeting, was_closed = self._state is PeerState.GREETING, self.is_closed
+        self._state = PeerState.CLOSED
         for timer in (self._hello_timeout, self._close_timeout):
             if timer is not None and timer.active():
                 timer.cancel()

@@ -25,7 +25,7 @@ _LOOKUP_US = 1_000
 RESTART_MS = 500
 
 
-class Site(Protocol):
+class Surroundings(Protocol):
     """The surroundings of a machine."""
 
     scheduler: Scheduler
@@ -48,7 +48,7 @@ class Site(Protocol):
 class Machine:
     """A machine and its volume. It is the `SlotNetwork` of its own process."""
 
-    def __init__(self, site: Site, config: SlotConfig, disk: Disk) -> None:
+    def __init__(self, site: Surroundings, config: SlotConfig, disk: Disk) -> None:
         self.config = config
         self.slot = config.slot
         self.disk = disk

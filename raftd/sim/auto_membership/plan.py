@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from raftd.sim import plan as swarm
 from raftd.sim.environment.network import NetworkConditions
-from raftd.sim.plan import FAULT_MS, Event, Options
+from raftd.sim.plan import FAULT_MS, Event, SimOptions
 
 #: Faults and their base rates per simulated second.
 FAULTS: dict[str, float] = {
@@ -31,7 +31,7 @@ _PUTS = 60
 _BOOTSTRAP_MS = (600, 1_600)
 
 
-def draw(seed: int) -> Options:
+def draw(seed: int) -> SimOptions:
     """Generate the options for a seed. `nodes` are the initial slots, and `spares` the others."""
     random = Random(f"slot options {seed}")
     nodes, spares = random.choice(((1, 2), (1, 4), (2, 1), (3, 0), (3, 0), (3, 2), (3, 2), (5, 0)))
@@ -54,7 +54,7 @@ def draw(seed: int) -> Options:
     )
 
 
-def plan(options: Options) -> list[Event]:
+def plan(options: SimOptions) -> list[Event]:
     """Generate the events, in chronological order."""
     random = Random(f"slot plan {options.seed}")
     times = [(random.randrange(FAULT_MS), "put") for _ in range(_PUTS)]

@@ -22,11 +22,11 @@ from raftd.sim.auto_membership.checks import SlotChecks
 from raftd.sim.auto_membership.machine import Machine
 from raftd.sim.checks import Violation
 from raftd.sim.environment.disk import Disk
-from raftd.sim.environment.network import Network
+from raftd.sim.environment.network import SimNetwork
 from raftd.sim.environment.process import Process
 from raftd.sim.environment.scheduler import US_PER_MS
-from raftd.sim.plan import Options
-from raftd.sim.traced import Totals, TracedWorld
+from raftd.sim.plan import SimOptions
+from raftd.sim.traced import RunTotals, TracedWorld
 from raftd.storage.slot_directories import mark_removed
 from raftd.storage.vote import Identity
 from raftd.wire.join import Declined, JoinReply, JoinRequest
@@ -40,10 +40,10 @@ _REMOVAL_GRACE_MS = 100
 class SlotWorld(TracedWorld):
     """The simulated world for one seed."""
 
-    def __init__(self, options: Options, keep_trace: bool = False) -> None:
+    def __init__(self, options: SimOptions, keep_trace: bool = False) -> None:
         super().__init__(options, keep_trace)
         self.costs = COSTS
-        self.network = Network(self.scheduler, self.random, options.conditions, self)
+        self.network = SimNetwork(self.scheduler, self.random, options.conditions, self)
         self.network.can_connect = self._can_connect
         slots = range(1, options.nodes + options.spares + 1)
         self._addresses = {slot: MemberAddress(f"host{slot}", 1) for slot in slots}
@@ -79,8 +79,8 @@ class SlotWorld(TracedWorld):
         return [machine.process for machine in self.machines.values() if machine.process]
 
     @property
-    def totals(self) -> Totals:
-        return Totals(self.puts, self.puts - len(self.checks.jobs), self.checks.commit_index)
+    def totals(self) -> RunTotals:
+        return RunTotals(self.puts, self.puts - len(self.checks.jobs), self.checks.commit_index)
 
     def is_intact(self, node: int) -> bool:
         """Return whether the node's slot exists and has the node's current data."""

@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.model import NO_POLICY_RECORD, Job, Session, State
+from raftd.jobs.model import NO_POLICY_RECORD, ConnectionSession, Job, JobState
 from raftd.sim.model import policies
 from raftd.sim.model.queue import Model
 from raftd.sim.model.sessions import unfinished
@@ -44,10 +44,12 @@ def describe_machine(machine: StateMachine) -> list[Description]:
             "ttr": job.ttr_ms,
             "body": job.body,
             "state": job.state.name.lower(),
-            "deadline": job.deadline_ms if job.state in (State.DELAYED, State.RESERVED) else None,
-            "buried since": job.buried_ms if job.state is State.BURIED else None,
+            "deadline": job.deadline_ms
+            if job.state in (JobState.DELAYED, JobState.RESERVED)
+            else None,
+            "buried since": job.buried_ms if job.state is JobState.BURIED else None,
             "holder": job.holder
-            if job.state is State.RESERVED and _has_holder(machine, job)
+            if job.state is JobState.RESERVED and _has_holder(machine, job)
             else None,
             "token": job.token,
             "counts": [getattr(job, name) for name in _JOB_COUNTERS],
@@ -157,7 +159,7 @@ def describe_machine(machine: StateMachine) -> list[Description]:
         "undispatched": list(machine.undispatched),
         "closing": [
             [session.id, session.used.name, list(session.watched), list(session.reserved)]
-            if isinstance(session, Session) and session.watched
+            if isinstance(session, ConnectionSession) and session.watched
             else [session.key, "default", [], list(session.reserved)]
             for session in machine.closing
         ],

@@ -18,7 +18,7 @@ import msgspec
 
 from raftd.node.leader.schedules import MISSED_AFTER_MS
 from raftd.raft.messages import EntryKind, TransferLeadership
-from raftd.raft.progress import State
+from raftd.raft.progress import ReplicationState
 from raftd.raft.quorum import has_majority
 from raftd.schema.commands import CLIENTS_LEVEL
 from raftd.sim.checks import Violation, history
@@ -430,7 +430,7 @@ class ConvergenceCheck:
                     progress = raft.progress[peer]
                     done = (progress.state, progress.match_index, progress.messages_in_flight)
                     unfinished[f"unfinished replication to node {peer}"] = done != (
-                        State.REPLICATE,
+                        ReplicationState.REPLICATE,
                         raft.log.last_index,
                         0,
                     )

@@ -49,7 +49,7 @@ _CONNECTION_COMMANDS = (
 MAX_UNKNOWN = 0.2
 
 
-class Call(msgspec.Struct):
+class RecordedCall(msgspec.Struct):
     """A client request and its reply.
 
     | kind | `command` | other fields |
@@ -121,7 +121,7 @@ def _command_key(command: list[Any]) -> bytes:
 
 
 def check(
-    entries: Sequence[LogEntry], calls: Iterable[Call], model: Model | None = None
+    entries: Sequence[LogEntry], calls: Iterable[RecordedCall], model: Model | None = None
 ) -> Verdict:
     """Find replies and applied commands that are lost, unrequested, out of order or wrong.
 
@@ -155,7 +155,7 @@ def check(
     return verdict
 
 
-def _check_requests(model: Model, calls: list[Call], problems: list[str]) -> None:
+def _check_requests(model: Model, calls: list[RecordedCall], problems: list[str]) -> None:
     """Check that every applied session operation was requested, and was applied only once.
 
     This includes sessions that expired and were recreated.
@@ -190,7 +190,7 @@ class _ModelReply(NamedTuple):
 
 
 def _match_reply(
-    call: Call, replies_by_index: dict[int, list[_ModelReply]], problems: list[str]
+    call: RecordedCall, replies_by_index: dict[int, list[_ModelReply]], problems: list[str]
 ) -> None:
     if not call.index:
         if (call.reply[2] if call.is_session_request else call.reply)[0] not in _REJECTIONS:
@@ -235,7 +235,7 @@ class _Command(NamedTuple):
 
 
 def _replay(
-    model: Model, entries: Sequence[LogEntry], reads: list[Call], problems: list[str]
+    model: Model, entries: Sequence[LogEntry], reads: list[RecordedCall], problems: list[str]
 ) -> tuple[dict[int, list[_ModelReply]], list[_Command]]:
     """Replay the log through the model and verify the results of `reads`.
 
@@ -272,12 +272,14 @@ def _replay(
     return replies_by_index, commands
 
 
-def _match_sessions(commands: list[_Command], calls: list[Call], problems: list[str]) -> None:
+def _match_sessions(
+    commands: list[_Command], calls: list[RecordedCall], problems: list[str]
+) -> None:
     """Identify each connection's session from a put that is unique to that connection.
 
     The session's commands must be a prefix of the connection's requests.
     """
-    requests: dict[int, list[Call]] = defaultdict(list)
+    requests: dict[int, list[RecordedCall]] = defaultdict(list)
     for call in calls:
         if (
             call.connection is not None
@@ -307,7 +309,7 @@ def _match_sessions(commands: list[_Command], calls: list[Call], problems: list[
 
 
 def _check_session_order(
-    commands: list[_Command], requests: list[Call], problems: list[str]
+    commands: list[_Command], requests: list[RecordedCall], problems: list[str]
 ) -> None:
     """Check that a session's commands were applied in the order in which they were sent."""
     calls = iter(requests)
@@ -335,7 +337,7 @@ def _check_session_order(
             return
 
 
-def _check_read(model: Model, read: Call, problems: list[str]) -> None:
+def _check_read(model: Model, read: RecordedCall, problems: list[str]) -> None:
     expected = model.read(read.command, read.session_key, read.clock_ms)
     if expected != read.reply:
         problems.append(
@@ -343,13 +345,13 @@ def _check_read(model: Model, read: Call, problems: list[str]) -> None:
         )
 
 
-def _check_order(calls: list[Call], problems: list[str]) -> dict[int, int]:
+def _check_order(calls: list[RecordedCall], problems: list[str]) -> dict[int, int]:
     """Check that each request was applied after all entries acknowledged before it was sent.
 
     A read may share the index of the latest such entry. Return the highest acknowledged index at
     the time of each call, keyed by `id(call)`.
     """
-    events: list[tuple[float, int, Call]] = []
+    events: list[tuple[float, int, RecordedCall]] = []
     for call in calls:
         events.append((call.sent_at, 0, call))
         if call.replied_at is not None and call.index:
@@ -376,8 +378,8 @@ class _UnmatchedCalls:
     """Calls with identical commands that have not yet been matched to the log."""
 
     def __init__(self) -> None:
-        self.answered: deque[Call] = deque()  # ordered by index
-        self.unknown: list[Call] = []
+        self.answered: deque[RecordedCall] = deque()  # ordered by index
+        self.unknown: list[RecordedCall] = []
 
     def take_answered(
         self, command: _Command, is_known: bool, acknowledged: dict[int, int]
@@ -401,7 +403,7 @@ class _UnmatchedCalls:
 
     @staticmethod
     def _take(
-        calls: deque[Call] | list[Call],
+        calls: deque[RecordedCall] | list[RecordedCall],
         last_index: int | None,
         command: _Command,
         is_known: bool,
@@ -427,7 +429,10 @@ class _UnmatchedCalls:
 
 
 def _match_commands(
-    commands: list[_Command], calls: list[Call], acknowledged: dict[int, int], problems: list[str]
+    commands: list[_Command],
+    calls: list[RecordedCall],
+    acknowledged: dict[int, int],
+    problems: list[str],
 ) -> None:
     """Check that each applied command belongs to an earlier call that was not rejected."""
     requests: dict[bytes, _UnmatchedCalls] = defaultdict(_UnmatchedCalls)

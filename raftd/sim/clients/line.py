@@ -16,12 +16,12 @@ from raftd.jobs import queries
 from raftd.jobs.budget import LONG_REPLY_STEPS
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import Job
-from raftd.node.gateway.ordered_channel import Session
+from raftd.node.gateway.ordered_channel import OrderedChannel
 from raftd.schema import commands as c
 from raftd.schema import operations
 from raftd.schema import replies as r
 from raftd.sim.checks import Checks, Violation
-from raftd.sim.checks.history import Call
+from raftd.sim.checks.history import RecordedCall
 from raftd.sim.clients.users import Users
 from raftd.sim.environment.process import Process
 
@@ -44,7 +44,7 @@ _QUERIES: dict[str, Callable[..., queries.Query]] = {
 }
 
 
-def _flood(session: Session) -> None:
+def _flood(session: OrderedChannel) -> None:
     """Submit many requests that the node handles locally."""
     for _ in range(40):
         session.local(lambda: None, lambda result, index: None, LONG_REPLY_STEPS)
@@ -99,9 +99,9 @@ class SimClient:
         With `fixed_node`, the client connects only to that node.
         """
         self._fixed_node = fixed_node
-        self.calls: list[Call] = []
+        self.calls: list[RecordedCall] = []
         #: Unanswered requests on the current connection, in order.
-        self.pending: list[Call] = []
+        self.pending: list[RecordedCall] = []
         #: Called after each reply.
         self.on_reply: Callable[[], object] = lambda: None
         self._connection: _Connection | None = None
@@ -321,9 +321,9 @@ class SimClient:
             number % 14 == 0,
         )
 
-    def _start_call(self, connection: _Connection, command: list[Any]) -> Call:
+    def _start_call(self, connection: _Connection, command: list[Any]) -> RecordedCall:
         self._request_count += 1
-        call = Call(
+        call = RecordedCall(
             command,
             self._world.now_us(),
             (connection.process.node_id, connection.session.number),
@@ -432,14 +432,14 @@ class SimClient:
                 )
             return query(machine, now_ms, node, session)
 
-        def read(session: Session) -> None:
+        def read(session: OrderedChannel) -> None:
             session.register()
             session.read(checked_query, done)
 
         connection.send_request(read)
 
     def _make_callback(
-        self, connection: _Connection, call: Call, describe: Callable[[object], object]
+        self, connection: _Connection, call: RecordedCall, describe: Callable[[object], object]
     ) -> Callable[[object, int], None]:
         acknowledged_index = self._world.checks.acknowledged
 
@@ -480,7 +480,7 @@ class SimClient:
 class _Connection:
     """A connection between a client and a process."""
 
-    session: Session
+    session: OrderedChannel
 
     def __init__(self, process: Process, number: int) -> None:
         self.process = process
@@ -493,7 +493,7 @@ class _Connection:
         """Whether the feature level supports all commands for users."""
         return self.process.node.machine.level >= c.VERSION_0_3_LEVEL
 
-    def send_request(self, request: Callable[[Session], object]) -> None:
+    def send_request(self, request: Callable[[OrderedChannel], object]) -> None:
         """Deliver a request to the process."""
 
         def arrive() -> None:

@@ -16,8 +16,8 @@ import msgspec
 
 from raftd.client.core.core import Core, Reservation, Subscription
 from raftd.client.retry import Retry
-from raftd.node.gateway.session_channel import ClientSession
-from raftd.raft.admin_results import Outcome
+from raftd.node.gateway.session_channel import SessionChannel
+from raftd.raft.admin_results import AdminOutcome
 from raftd.schema import operations
 from raftd.schema import replies as r
 from raftd.schema.commands import VERSION_0_3_LEVEL
@@ -25,7 +25,7 @@ from raftd.schema.levels import required_level
 from raftd.schema.policy import Policy, PolicyChange
 from raftd.schema.users import Login
 from raftd.sim.checks import Checks
-from raftd.sim.checks.history import Call
+from raftd.sim.checks.history import RecordedCall
 from raftd.sim.clients.users import NODE_LOGIN, Users
 from raftd.sim.environment.process import Process
 from raftd.sim.environment.scheduler import Scheduler
@@ -81,7 +81,7 @@ class SimSession:
     """A simulated session client. All its choices are derived from `Event.numbers`."""
 
     def __init__(self, world: SessionWorld, number: int, tubes: int, jobs: list[int]) -> None:
-        self.calls: list[Call] = []
+        self.calls: list[RecordedCall] = []
         self.is_ended = False
         self._world = world
         self._number = number
@@ -92,7 +92,7 @@ class SimSession:
         self._random = Random(f"session {number}")
         self.core = Core([("node", 1)], f"session {number}", self._random, Retry())
         self._connection: _Connection | None = None
-        self._calls_by_id: dict[tuple[bytes, int], Call] = {}
+        self._calls_by_id: dict[tuple[bytes, int], RecordedCall] = {}
         self._subscription: Subscription | None = None
         self._puts = 0
         world.scheduler.after(_TICK_US, self._tick)
@@ -110,7 +110,7 @@ class SimSession:
         return required_level(operation) <= self._level
 
     @property
-    def pending(self) -> list[Call]:
+    def pending(self) -> list[RecordedCall]:
         return [call for call in self.calls if call.replied_at is None]
 
     @property
@@ -340,7 +340,7 @@ class SimSession:
                 and (token, request.id) not in self._calls_by_id
             ):
                 operation = msgspec.msgpack.decode(msgspec.msgpack.encode(request.what))
-                call = Call(
+                call = RecordedCall(
                     [SESSION_REQUEST, token, request.id], self._world.now_us(), operation=operation
                 )
                 self._calls_by_id[token, request.id] = call
@@ -381,7 +381,7 @@ class SimSession:
             self._world.checks.check_reply(answer.index, False, 0)
         if isinstance(answer.reply, r.Pushed) or call.replied_at is not None:
             self.calls.append(
-                Call(
+                RecordedCall(
                     call.command,
                     call.sent_at,
                     replied_at=now_us,
@@ -455,7 +455,7 @@ class _Connection:
         self.sent = _RequestDecoder()
         self.token = b""
         self._owner = owner
-        self._session: ClientSession | None = None
+        self._session: SessionChannel | None = None
         self._is_closed = False
 
     def arrive(self, requests: list[Any]) -> None:
@@ -489,7 +489,7 @@ class _Connection:
                 )
             )
         elif isinstance(reply, r.NotAuthorized) and not id:
-            self._send_reply(w.Answer(0, 0, w.Failed(Outcome.NOT_AUTHORIZED, "login refused")))
+            self._send_reply(w.Answer(0, 0, w.Failed(AdminOutcome.NOT_AUTHORIZED, "login refused")))
         else:
             self._send_reply(w.Answer(id, index, reply))
 

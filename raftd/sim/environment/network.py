@@ -26,7 +26,7 @@ _REDIAL_US = (20_000, 1_000_000)
 _MAX_DETECTION_US = 20_000
 
 
-class Process(Protocol):
+class NetworkHost(Protocol):
     """The interface that the network requires of a process."""
 
     @property
@@ -54,7 +54,7 @@ class NetworkConditions(msgspec.Struct):
     holds: bool = True  # a cut link buffers data instead of dropping it
 
 
-class Observer(Protocol):
+class NetworkObserver(Protocol):
     def message_sent(self, sender: int, to: int, message: PeerMessage) -> None:
         """Handle a message that a process sends, even if it will be lost."""
 
@@ -66,7 +66,7 @@ class Observer(Protocol):
 class _Endpoint:
     """An endpoint of a connection."""
 
-    def __init__(self, process: Process, peer: int) -> None:
+    def __init__(self, process: NetworkHost, peer: int) -> None:
         self.process = process
         self.peer = peer
         self.is_open = False  # whether the peer's Hello has been accepted
@@ -81,7 +81,7 @@ class _Endpoint:
 class SimConnection:
     """A connection between two processes."""
 
-    def __init__(self, node: Process, other: Process) -> None:
+    def __init__(self, node: NetworkHost, other: NetworkHost) -> None:
         self.ends = {
             node.node_id: _Endpoint(node, other.node_id),
             other.node_id: _Endpoint(other, node.node_id),
@@ -91,13 +91,13 @@ class SimConnection:
         self.buffered_since_us: int | None = None
 
 
-class Network:
+class SimNetwork:
     def __init__(
         self,
         scheduler: Scheduler,
         random: Random,
         conditions: NetworkConditions,
-        observer: Observer,
+        observer: NetworkObserver,
     ) -> None:
         self.conditions = conditions
         #: Directed links that deliver no data.
@@ -109,7 +109,7 @@ class Network:
         self.count_copies: Callable[[int, int, PeerMessage], int] | None = None
         #: Given the lower and the higher id, returns whether two running nodes find each other.
         self.can_connect: Callable[[int, int], bool] = lambda node, other: True
-        self.running: dict[int, Process] = {}
+        self.running: dict[int, NetworkHost] = {}
         self._scheduler = scheduler
         self._random = random
         self._observer = observer
@@ -119,7 +119,7 @@ class Network:
 
     # -- connections --------------------------------------------------------------------------
 
-    def started(self, process: Process) -> None:
+    def started(self, process: NetworkHost) -> None:
         """Connect a new process to all others.
 
         The node with the lower id opens the connection, as in production.
@@ -223,7 +223,7 @@ class Network:
 
     # -- frames -------------------------------------------------------------------------------
 
-    def send(self, process: Process, to: int, message: PeerMessage) -> None:
+    def send(self, process: NetworkHost, to: int, message: PeerMessage) -> None:
         sender = process.node_id
         connection = self._connections.get((min(sender, to), max(sender, to)))
         if (

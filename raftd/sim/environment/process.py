@@ -28,8 +28,8 @@ from raftd.node.wall_clock import BootClock
 from raftd.raft.messages import Configuration
 from raftd.raft.ready import Persist, Role, RoleChange
 from raftd.sim.environment.disk import Disk, Interrupted
-from raftd.sim.environment.network import Network
-from raftd.sim.environment.scheduler import Call, NodeClock, Scheduler
+from raftd.sim.environment.network import SimNetwork
+from raftd.sim.environment.scheduler import NodeClock, ScheduledCall, Scheduler
 from raftd.storage.snapshots import Done
 from raftd.storage.store import Done as Durable
 from raftd.storage.store import Store
@@ -45,7 +45,7 @@ class World(ABC):
     """The environment in which processes run. Event hooks do nothing by default."""
 
     scheduler: Scheduler
-    network: Network
+    network: SimNetwork
     #: Entry costs, which determine the duration of a step.
     costs: Costs
 
@@ -95,7 +95,7 @@ class World(ABC):
         """Count an event for the summary."""
 
 
-class Worker:
+class SimWorker:
     """The disk thread. Each of its jobs takes as long as a disk write.
 
     While the disk is `stalled`, jobs wait.
@@ -143,7 +143,7 @@ class Worker:
             execute()
 
 
-class SnapshotWriter:
+class SimSnapshotWriter:
     """The forked child process that writes snapshots.
 
     It captures the state at fork time and takes as long as one disk write.
@@ -171,7 +171,7 @@ class SnapshotWriter:
                 offset += len(part)
             file.sync()
 
-        Worker(self._process).run(job, done)
+        SimWorker(self._process).run(job, done)
 
 
 class _Store(Store):
@@ -203,7 +203,7 @@ class Process:
         self.node_id = config.node
         self.alive = True
         self.stopped = False
-        self.worker = Worker(self)
+        self.worker = SimWorker(self)
         #: Start times of unfinished writes, in ticks.
         self.write_start_ticks: deque[int] = deque()
         self._backlog: deque[tuple[Callable[..., object], tuple[Any, ...]]] = deque()
@@ -214,7 +214,7 @@ class Process:
         clock: Any = NodeClock(world.scheduler, self.later, rate, random.randrange(1, 1_000_000))
         self._tick_us = int(TICK_MS * 1000 / rate)
         owner = Identity(config.node, config.cluster, config.voters)
-        self.reader = Worker(self)
+        self.reader = SimWorker(self)
         directory = f"data/{config.node}"
         self.store = _Store(
             disk,
@@ -223,7 +223,7 @@ class Process:
             random,
             self.worker,
             self.reader,
-            SnapshotWriter(self, disk),
+            SimSnapshotWriter(self, disk),
             clock,
             self._fail,
             config.limits,
@@ -294,7 +294,7 @@ class Process:
         if self.alive:
             self._resume_later()
 
-    def later(self, delay_us: int, call: Callable[..., object], *args: object) -> Call:
+    def later(self, delay_us: int, call: Callable[..., object], *args: object) -> ScheduledCall:
         return self.world.scheduler.after(delay_us, self.call_soon, call, *args)
 
     def _tick(self) -> None:

@@ -14,7 +14,7 @@ US = 1_000_000
 US_PER_MS = 1_000
 
 
-class Call:
+class ScheduledCall:
     """A scheduled call, which can be cancelled until it runs."""
 
     __slots__ = ("args", "function", "time_us")
@@ -46,19 +46,21 @@ class Scheduler:
     def __init__(self) -> None:
         self.now_us = 0
         self.steps = 0
-        self._heap: list[tuple[int, int, Call]] = []
+        self._heap: list[tuple[int, int, ScheduledCall]] = []
         self._scheduled_count = 0
 
     def seconds(self) -> float:
         return self.now_us / US
 
-    def callLater(self, delay: float, callable: Callable[..., object], *args: object) -> Call:
+    def callLater(
+        self, delay: float, callable: Callable[..., object], *args: object
+    ) -> ScheduledCall:
         return self.after(int(delay * US), callable, *args)
 
-    def after(self, delay_us: int, function: Callable[..., object], *args: object) -> Call:
+    def after(self, delay_us: int, function: Callable[..., object], *args: object) -> ScheduledCall:
         """Schedule a call in `delay_us` microseconds."""
         time_us = self.now_us + delay_us
-        call = Call(time_us, function, args)
+        call = ScheduledCall(time_us, function, args)
         self._scheduled_count += 1
         heappush(self._heap, (time_us, self._scheduled_count, call))
         return call
@@ -92,7 +94,11 @@ class NodeClock:
     """
 
     def __init__(
-        self, scheduler: Scheduler, later: Callable[..., Call], rate: float, offset_s: float
+        self,
+        scheduler: Scheduler,
+        later: Callable[..., ScheduledCall],
+        rate: float,
+        offset_s: float,
     ) -> None:
         self._scheduler = scheduler
         self._later = later
@@ -102,5 +108,7 @@ class NodeClock:
     def seconds(self) -> float:
         return self._offset_s + self._scheduler.now_us * self._rate / US
 
-    def callLater(self, delay: float, callable: Callable[..., object], *args: object) -> Call:
+    def callLater(
+        self, delay: float, callable: Callable[..., object], *args: object
+    ) -> ScheduledCall:
         return self._later(int(delay / self._rate * US), callable, *args)

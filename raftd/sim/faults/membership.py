@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 
-from raftd.raft.admin_results import AdminResult, Outcome
+from raftd.raft.admin_results import AdminOutcome, AdminResult
 from raftd.raft.messages import (
     AddMember,
     MemberAddress,
@@ -184,7 +184,11 @@ def replace_node(sim: Simulation, fault: Fault) -> bool:
     def result_received(result: AdminResult) -> None:
         request = requests[0]
         sim.note(f"{request}: {result}")
-        if result.outcome in (Outcome.DONE, Outcome.ALREADY_MEMBER, Outcome.NOT_MEMBER):
+        if result.outcome in (
+            AdminOutcome.DONE,
+            AdminOutcome.ALREADY_MEMBER,
+            AdminOutcome.NOT_MEMBER,
+        ):
             sim.count_event(f"replace: {'added' if isinstance(request, AddMember) else 'removed'}")
             if isinstance(request, AddMember) and new not in sim.nodes:
                 sim.nodes.append(new)

@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 
-from raftd.client.core.requests import Session
+from raftd.client.core.requests import Requests
 from raftd.jobs import reservations
 from raftd.jobs.handlers import requests
 from raftd.jobs.machine import StateMachine
@@ -69,9 +69,9 @@ def _job_delivered_to_a_detached_session(original: Any) -> Any:
     return deliver_job
 
 
-@mutant("new session mistaken for the old one", Session, "_attached", detected_by_simulator=False)
+@mutant("new session mistaken for the old one", Requests, "_attached", detected_by_simulator=False)
 def _new_session_mistaken_for_the_old_one(original: Any) -> Any:
-    def attached(self: Session, hello: AttachedHello, now_s: float) -> None:
+    def attached(self: Requests, hello: AttachedHello, now_s: float) -> None:
         # Recognize the session by its epoch instead of its number.
         is_known = self._session and hello.epoch != 1
         original(

@@ -12,8 +12,8 @@ from raftd.jobs.containers.sorted_pages import SortedPages
 from raftd.jobs.handlers import job_operations, transitions
 from raftd.jobs.idempotency_keys import IdempotencyKeys
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.model import Session as JobSession
-from raftd.jobs.model import State
+from raftd.jobs.model import ConnectionSession as JobSession
+from raftd.jobs.model import JobState
 from raftd.jobs.sessions import connections
 from raftd.jobs.state import Queue
 from raftd.schema import commands as c
@@ -27,7 +27,7 @@ from raftd.sim.mutants.registry import mutant
 def _token_not_checked(original: Any) -> Any:
     def holds(queue: Queue, session: Any, id: int, token: int) -> Any:
         job = queue.jobs.get(id)
-        return job if job is not None and job.state is State.RESERVED else r.NotFound()
+        return job if job is not None and job.state is JobState.RESERVED else r.NotFound()
 
     return holds
 
@@ -82,7 +82,7 @@ def _timers_fire_in_the_wrong_order(original: Any) -> Any:
 @mutant("job reserved twice", reservations, "dequeue")
 def _job_reserved_twice(original: Any) -> Any:
     def dequeue(queue: Queue, job: Any) -> None:
-        if job.state is State.READY and job.id % 10 == 0:
+        if job.state is JobState.READY and job.id % 10 == 0:
             original(queue, job)
             job.tube.ready.add((job.pri, job.id))
         else:

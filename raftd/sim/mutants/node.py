@@ -8,7 +8,7 @@ import msgspec
 
 from raftd.jobs.machine import StateMachine
 from raftd.node.gateway.batches import Gateway
-from raftd.node.gateway.ordered_channel import Read, Session
+from raftd.node.gateway.ordered_channel import OrderedChannel, Read
 from raftd.node.leader.proposals import LeaderProposals
 from raftd.node.leader.schedules import ScheduleProposals
 from raftd.node.monitoring.job_events import JobEventBuffer
@@ -74,18 +74,18 @@ def _gateway_never_closed(original: Any) -> Any:
 
 @mutant("close command lost", Gateway, "forget")
 def _close_command_lost(original: Any) -> Any:
-    def forget(self: Gateway, session: Session, close_command: Any) -> None:
+    def forget(self: Gateway, session: OrderedChannel, close_command: Any) -> None:
         original(self, session, None)
 
     return forget
 
 
-@mutant("read overtakes earlier commands", Session, "_start_requests")
+@mutant("read overtakes earlier commands", OrderedChannel, "_start_requests")
 def _read_overtakes_commands(original: Any) -> Any:
-    def start_requests(self: Session) -> None:
+    def start_requests(self: OrderedChannel) -> None:
         if (
             self._requests
-            and self._requests[0].start is Session._start_read
+            and self._requests[0].start is OrderedChannel._start_read
             and self._awaiting_reply
             and not self._is_blocked
         ):
@@ -96,18 +96,18 @@ def _read_overtakes_commands(original: Any) -> Any:
     return start_requests
 
 
-@mutant("commands overtake a waiting reserve", Session, "_start_command")
+@mutant("commands overtake a waiting reserve", OrderedChannel, "_start_command")
 def _commands_overtake_reserve(original: Any) -> Any:
-    def start(self: Session, command: Any, done: Any) -> None:
+    def start(self: OrderedChannel, command: Any, done: Any) -> None:
         original(self, command, done)
         self._is_blocked = False
 
     return start
 
 
-@mutant("memory of completed commands not released", Session, "reply_received")
+@mutant("memory of completed commands not released", OrderedChannel, "reply_received")
 def _memory_not_released(original: Any) -> Any:
-    def reply_received(self: Session, reply: Any, index: int) -> None:
+    def reply_received(self: OrderedChannel, reply: Any, index: int) -> None:
         self._gateway.pending_bytes += 1
         original(self, reply, index)
 
@@ -233,7 +233,7 @@ def _reads_without_cost(original: Any) -> Any:
 
 @mutant("closed gateway accepts commands", Gateway, "enqueue", detected_by_simulator=False)
 def _closed_gateway_accepts_commands(original: Any) -> Any:
-    def enqueue(self: Gateway, session: Session) -> None:
+    def enqueue(self: Gateway, session: OrderedChannel) -> None:
         self._sessions_with_commands[session] = None
 
     return enqueue

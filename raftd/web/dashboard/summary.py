@@ -85,7 +85,7 @@ class RoleView(msgspec.Struct):
     reason: str
 
 
-class Totals(msgspec.Struct):
+class SummaryTotals(msgspec.Struct):
     urgent: int
     ready: int
     reserved: int
@@ -123,7 +123,7 @@ class SummaryView(msgspec.Struct):
     nodes: list[NodeRow]
     roles: list[RoleView]
     pages: dict[int, str]
-    queue: Totals | None
+    queue: SummaryTotals | None
     rates: dict[str, float | None]
     sample_s: int
     tubes: list[TubeRow]
@@ -329,9 +329,9 @@ class Summary:
 
         return [describe_member(member) for member in cluster.members]
 
-    def _totals(self) -> Totals:
+    def _totals(self) -> SummaryTotals:
         machine, counts = self._node.machine, self._node.machine.counts
-        return Totals(
+        return SummaryTotals(
             *(counts.urgent, counts.ready, counts.reserved, counts.delayed, counts.buried),
             machine.policies.dead,
             machine.total_jobs,

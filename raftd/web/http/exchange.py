@@ -10,7 +10,7 @@ from twisted.internet.defer import CancelledError, Deferred
 from raftd.jobs import queries
 from raftd.jobs.machine import StateMachine
 from raftd.limits import HTTP_REPLY_TIMEOUT_S
-from raftd.node.gateway.ordered_channel import Session, State, scan_nothing
+from raftd.node.gateway.ordered_channel import ChannelState, OrderedChannel, scan_nothing
 from raftd.node.node import Node
 from raftd.schema import commands as c
 from raftd.schema import replies as r
@@ -36,9 +36,9 @@ class SessionPool:
     def __init__(self, node: Node, clock: Any) -> None:
         self._node = node
         self._clock = clock
-        self._idle: dict[Login | None, list[Session]] = {}
+        self._idle: dict[Login | None, list[OrderedChannel]] = {}
 
-    def take(self, login: Login | None, on_lost: Callable[[], None]) -> Session:
+    def take(self, login: Login | None, on_lost: Callable[[], None]) -> OrderedChannel:
         """Return an idle session, or open a new one."""
         idle = self._idle.get(login)
         while idle:
@@ -48,7 +48,7 @@ class SessionPool:
                 return session
         return self._node.open_session(on_lost)
 
-    def keep(self, session: Session) -> None:
+    def keep(self, session: OrderedChannel) -> None:
         """Return a session to the pool. It must have no pending requests, reservations or selected
         tubes."""
         if not self._idle:
@@ -184,7 +184,7 @@ class Exchange:
         return done
 
     def _start_wait(self) -> Deferred[Any]:
-        if self.session.state is State.CLOSED:
+        if self.session.state is ChannelState.CLOSED:
             raise CancelledError
         self._waiting = Deferred()
         return self._waiting
@@ -224,7 +224,7 @@ class Exchange:
             self._waiting.cancel()
 
     def _deadline_passed(self) -> None:
-        was_sent = self.session.state is State.REPLICATED and (
+        was_sent = self.session.state is ChannelState.REPLICATED and (
             # A pooled session may already be replicated, so check for commands in flight.
             self._pool is None or self.session.unanswered > len(self.session.queued)
         )

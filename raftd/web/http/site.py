@@ -58,7 +58,7 @@ class HttpRequest:
     """A request. `parts` are the percent-decoded path segments."""
 
     def __init__(
-        self, channel: Channel, method: bytes, target: bytes, headers: Headers, body: bytes
+        self, channel: SiteConnection, method: bytes, target: bytes, headers: Headers, body: bytes
     ) -> None:
         path, _, query = target.partition(b"?")
         self.method = method.decode("ascii", "replace")
@@ -171,7 +171,7 @@ class HttpRequest:
 
     def stream(
         self, kind: str, producer: Any, headers: Mapping[str, str] | None = None
-    ) -> Stream | None:
+    ) -> StreamedReply | None:
         """Start a streamed reply. Return None if the client has disconnected, or for HEAD requests.
 
         `producer` (an IPushProducer) is paused while the client is reading too slowly, and stopped
@@ -189,7 +189,7 @@ class HttpRequest:
             channel.finish_reply()
             return None
         channel.registerProducer(producer, True)
-        return Stream(channel, is_chunked)
+        return StreamedReply(channel, is_chunked)
 
 
 def do_nothing() -> None:
@@ -207,10 +207,10 @@ def _split_path(target: bytes) -> list[str]:
     return [unquote(part) for part in path.split("/")] if "%" in path else path.split("/")
 
 
-class Stream:
+class StreamedReply:
     """A streamed reply."""
 
-    def __init__(self, channel: Channel, is_chunked: bool) -> None:
+    def __init__(self, channel: SiteConnection, is_chunked: bool) -> None:
         self._channel = channel
         self._is_chunked = is_chunked
 
@@ -259,7 +259,7 @@ class _Request:
 
     responseHeaders = Headers()  # written by the parser, but never sent
 
-    def __init__(self, channel: Channel, queued: object) -> None:
+    def __init__(self, channel: SiteConnection, queued: object) -> None:
         self.requestHeaders = Headers()
         self._channel = channel
         self._body = bytearray()
@@ -297,7 +297,7 @@ class _Request:
         self._body.clear()
 
 
-class Channel(http.HTTPChannel):
+class SiteConnection(http.HTTPChannel):
     """An HTTP connection from the address `host`."""
 
     requestFactory = cast(Any, _Request)
@@ -541,7 +541,7 @@ class Site(ServerFactory):
         self.authentication = authentication
         self.handler = handler
         self.names = names
-        self.channels: set[Channel] = set()
+        self.channels: set[SiteConnection] = set()
         #: The total size of incomplete request bodies.
         self.buffered_body_bytes = 0
 
@@ -557,4 +557,4 @@ class Site(ServerFactory):
         if not self.limiter.admit(host):
             self.limiter.refusals["http", "too-many-connections"] += 1
             return None
-        return Channel(self, host)
+        return SiteConnection(self, host)

@@ -12,7 +12,7 @@ from zope.interface import implementer
 from raftd.node.node import Node
 from raftd.server.auth.permissions import Permissions
 from raftd.web.http.problems import Rejected
-from raftd.web.http.site import HttpRequest, Stream
+from raftd.web.http.site import HttpRequest, StreamedReply
 
 EVENT_STREAM = "text/event-stream"
 
@@ -38,7 +38,7 @@ def encode_event(name: str, fields: object, id: str = "") -> bytes:
 class Subscriber:
     """A client of an event stream. `on_closed` receives the subscriber when its stream ends."""
 
-    stream: Stream
+    stream: StreamedReply
 
     def __init__(self, node: Node, call: HttpRequest, on_closed: Callable[[Any], None]) -> None:
         self.permissions = Permissions(node, call.login)

@@ -13,7 +13,7 @@ from raftd.server.auth.permissions import check_operator
 from raftd.server.runtime.deferreds import back_up
 from raftd.web.http.problems import Rejected
 from raftd.web.http.routing import RAW, RequiredPermission, RoutedRequest, route
-from raftd.web.http.site import Stream
+from raftd.web.http.site import StreamedReply
 from raftd.web.v1.base import QueueApi
 
 #: The maximum time in seconds to write the snapshot.
@@ -59,11 +59,11 @@ class _Download:
         self._node = node
         self._clock = clock
         self._snapshot = snapshot
-        self._stream: Stream | None = None
+        self._stream: StreamedReply | None = None
         self._sent_bytes = 0
         self._is_paused = self._is_reading = False
 
-    def begin(self, stream: Stream | None) -> None:
+    def begin(self, stream: StreamedReply | None) -> None:
         """Start sending. `stream` is None if there is nothing to send, because the client has
         disconnected or has sent a HEAD request."""
         self._stream = stream

@@ -7,9 +7,9 @@ from typing import Annotated, Any, Literal
 from msgspec import Meta, Struct
 
 from raftd.limits import HTTP_REPLY_TIMEOUT_S
-from raftd.node.monitoring.series import FIELDS, History
+from raftd.node.monitoring.series import FIELDS, NodeHistory
 from raftd.node.node import Node
-from raftd.raft.admin_results import Outcome
+from raftd.raft.admin_results import AdminOutcome
 from raftd.raft.messages import (
     AddMember,
     AdminRequest,
@@ -126,7 +126,7 @@ _SPANS = ("15m", "3h", "1d")
 class ClusterApi(QueueApi):
     """Cluster endpoints."""
 
-    def __init__(self, node: Node, clock: Any, counters: Counters, history: History) -> None:
+    def __init__(self, node: Node, clock: Any, counters: Counters, history: NodeHistory) -> None:
         super().__init__(node, clock, counters)
         self._history = history
 
@@ -164,7 +164,7 @@ class ClusterApi(QueueApi):
                 timeout.cancel()
         if result.is_done:
             return cluster_view(self._node)
-        problem = "outcome-unknown" if result.outcome is Outcome.UNKNOWN else "refused"
+        problem = "outcome-unknown" if result.outcome is AdminOutcome.UNKNOWN else "refused"
         raise Rejected(problem, result.text)
 
     @route(

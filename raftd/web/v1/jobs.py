@@ -14,7 +14,7 @@ from typing import Annotated, Any
 from msgspec import UNSET, Meta, Struct, UnsetType, field
 
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.model import Job, State
+from raftd.jobs.model import Job, JobState
 from raftd.jobs.state import DEFAULT_TUBE
 from raftd.limits import (
     HTTP_REPLY_TIMEOUT_S,
@@ -283,7 +283,7 @@ class JobApi(QueueApi):
         reply = await self._command(request, c.Delete, request.parts["id"], token)
         if isinstance(reply, r.NotFound):
             job = self._node.machine.jobs.get(request.parts["id"])
-            is_reserved = job is not None and job.state == State.RESERVED
+            is_reserved = job is not None and job.state == JobState.RESERVED
             rights = [Right.WORK] if token or is_reserved else []
             rights += [Right.MANAGE] if not token else []
             raise self._explain(request, "stale-token" if token else "reserved", *rights)

@@ -19,7 +19,7 @@ import msgspec
 
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import Job, Tube
-from raftd.node.monitoring.series import History
+from raftd.node.monitoring.series import NodeHistory
 from raftd.web.http.routing import BadRequest
 from raftd.web.v1 import types as s
 
@@ -90,7 +90,7 @@ TUBE_VALUES: dict[str, Callable[[Tube], float]] = {
 class TubeTable:
     """A cache of sorted tube lists. `history` contains the node's recent measurements."""
 
-    def __init__(self, clock: Any, history: History) -> None:
+    def __init__(self, clock: Any, history: NodeHistory) -> None:
         self.history = history
         self._clock = clock
         self._orders: dict[str, tuple[float, _Order]] = {}  # each with its expiry time

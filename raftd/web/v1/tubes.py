@@ -8,7 +8,7 @@ from typing import Annotated, Any, Literal
 from msgspec import Meta, Struct
 
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.model import State, Tube
+from raftd.jobs.model import JobState, Tube
 from raftd.limits import (
     MAX_COUNTED_JOBS,
     MAX_JOBS_PER_OPERATION,
@@ -134,7 +134,7 @@ def _select_jobs(machine: StateMachine, tube: Tube, page: _JobPage) -> tuple[lis
     if page.state == "reserved":
         ids = machine.jobs.ids_after(id, MAX_COUNTED_JOBS)
         jobs = [machine.jobs[id] for id in ids]
-        found = [job.id for job in jobs if job.tube is tube and job.state is State.RESERVED]
+        found = [job.id for job in jobs if job.tube is tube and job.state is JobState.RESERVED]
         if len(found) > limit:
             return found[:limit], f"0.{found[limit - 1]}"
         has_all = id == 0 and len(found) == tube.reserved

@@ -13,7 +13,7 @@ from typing import Annotated, Any, Literal, cast
 from msgspec import UNSET, Meta, Struct, UnsetType
 
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.model import Job, JobEventKind, State
+from raftd.jobs.model import Job, JobEventKind, JobState
 from raftd.node.monitoring import job_events
 from raftd.schema.policy import DeadReason
 from raftd.server.native.reads import describe_job
@@ -245,7 +245,7 @@ def job_view(
         delay_s=job.delay_ms / 1000,
         ttr_s=job.ttr_ms / 1000,
         left_s=info.left_ms / 1000 if job.has_deadline else None,
-        held_by=Who(*job.holder) if job.state is State.RESERVED else None,
+        held_by=Who(*job.holder) if job.state is JobState.RESERVED else None,
         buried_at=format_time(job.buried_ms) if info.buried_ms is not None else None,
         reserves=job.reserves,
         timeouts=job.timeouts,

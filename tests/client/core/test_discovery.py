@@ -12,7 +12,7 @@ import pytest
 
 from raftd.client.core.core import Core
 from raftd.client.retry import Retry
-from raftd.raft.admin_results import Outcome
+from raftd.raft.admin_results import AdminOutcome
 from raftd.raft.messages import Configuration, MemberAddress
 from raftd.schema import replies as r
 from raftd.wire import client as w
@@ -107,7 +107,7 @@ def test_failed_login_at_a_learned_address_does_not_fail_calls(failing_over):
     core, results = failing_over
     assert core.wants_connection(0)
     core.connected(0)
-    refusal = w.Answer(0, 0, w.Failed(Outcome.NOT_AUTHORIZED, "unknown user"))
+    refusal = w.Answer(0, 0, w.Failed(AdminOutcome.NOT_AUTHORIZED, "unknown user"))
     assert not core.received(w.encode_response(refusal), 0)
     assert results == []
 

@@ -10,7 +10,7 @@ import pytest
 from raftd.jobs.budget import COSTS
 from raftd.jobs.handlers import replay
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.model import JobEventKind, State
+from raftd.jobs.model import JobEventKind, JobState
 from raftd.jobs.policies import enforcement as policies
 from raftd.jobs.policies.results import MAX_EVICTIONS, FinishedJob, FinishedJobs
 from raftd.jobs.snapshot.read import load
@@ -261,7 +261,7 @@ def test_backoff_with_a_list_of_delays_and_jitter():
             queue.fail(id)
             job = queue.machine.jobs[id]
             delays.append(job.delay_ms)
-            assert (job.state, job.deadline_ms) == (State.DELAYED, queue.now + job.delay_ms)
+            assert (job.state, job.deadline_ms) == (JobState.DELAYED, queue.now + job.delay_ms)
             queue.later(job.delay_ms)
         queue.request(operations.Delete([(id, 0)]))
     first, second, third = delays[::3], delays[1::3], delays[2::3]
@@ -1107,7 +1107,7 @@ def test_a_restore_into_a_new_cluster_releases_all_jobs():
     queue.take()
     machine = load(dump(queue.machine))
     machine.close_all_sessions()
-    assert (machine.jobs[id].state, machine.attempts(machine.jobs[id])) == (State.READY, 0)
+    assert (machine.jobs[id].state, machine.attempts(machine.jobs[id])) == (JobState.READY, 0)
 
 
 def test_a_large_put_drops_a_limited_number_of_small_jobs():

@@ -12,7 +12,7 @@ from raftd.node.monitoring.series import (
     SAMPLE_INTERVAL_S,
     SAMPLES_PER_TUBE,
     SPANS,
-    History,
+    NodeHistory,
     TubeSeries,
 )
 from raftd.schema import commands as c
@@ -26,7 +26,7 @@ class Queue:
         self.machine = StateMachine()
         self.events = JobEventBuffer(self.machine)
         self.commit_s, self.fsync_s = Histogram(LATENCIES), Histogram(LATENCIES)
-        self.history = History(lambda: self.machine, self.events, self.commit_s, self.fsync_s)
+        self.history = NodeHistory(lambda: self.machine, self.events, self.commit_s, self.fsync_s)
         self.entry(c.OpenGateway(1, 1))
         self.seq = 0
 

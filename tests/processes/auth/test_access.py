@@ -23,8 +23,8 @@ from click.testing import CliRunner, Result
 
 from raftd.cli.main import main
 from raftd.client import AsyncClient, Client
-from raftd.client.admin_connection import Connection, NoReply, Unreachable
-from raftd.client.admin_connection import NotAuthorized as ConnectionNotAuthorized
+from raftd.client.admin_connection import AdminConnection, NodeUnreachable, NoReply
+from raftd.client.admin_connection import LoginFailed as ConnectionNotAuthorized
 from raftd.client.credentials import CredentialFiles
 from raftd.client.errors import NotAuthorized, OverQuota
 from raftd.client.tls import TlsFiles
@@ -54,7 +54,7 @@ class UserAdmin:
 
     def change(self, *changes: g.Change) -> None:
         address = ("127.0.0.1", self.cluster.addresses[1]["client"])
-        with Connection(
+        with AdminConnection(
             address, 10, self.cluster.tls, CredentialFiles(token=self.token)
         ) as connection:
             assert (
@@ -497,7 +497,9 @@ def test_restarted_node_requires_authentication_before_it_applies_the_log(tmp_pa
             plain.kill(node)
         plain.start(1)
         address = ("127.0.0.1", plain.addresses[1]["client"])
-        wait_for(lambda: not isinstance(get_refusal(address), Unreachable), description="the node")
+        wait_for(
+            lambda: not isinstance(get_refusal(address), NodeUnreachable), description="the node"
+        )
         assert isinstance(get_refusal(address), ConnectionNotAuthorized)
         for method, path in (
             ("GET", "/v1/cluster"),
@@ -520,7 +522,7 @@ def request_http(plain: ProcessCluster, method: str, path: str) -> int:
 
 def get_refusal(address: tuple[str, int]) -> Exception | None:
     try:
-        Connection(address, 5, credentials=CredentialFiles())
+        AdminConnection(address, 5, credentials=CredentialFiles())
     except NoReply as refused:
         return refused
     return None

@@ -19,7 +19,7 @@ from unittest.mock import Mock
 import pytest
 
 from raftd.client import Client
-from raftd.client.admin_connection import Connection, NotAuthorized
+from raftd.client.admin_connection import AdminConnection, LoginFailed
 from raftd.client.credentials import CredentialFiles
 from raftd.common.passwords import hash_token
 from raftd.config import Dashboard
@@ -91,7 +91,7 @@ class NodeWithUsers:
     def __init__(self, cluster: ProcessCluster) -> None:
         self.cluster = cluster
         self.ports = cluster.addresses[1]
-        with Connection(("127.0.0.1", self.ports["client"]), 10) as first:
+        with AdminConnection(("127.0.0.1", self.ports["client"]), 10) as first:
             changes: list[g.Change] = []
             for user, granted in USERS.items():
                 if user != "unauthenticated":
@@ -119,9 +119,9 @@ class NodeWithUsers:
         path.write_text(make_token("everything"))
         return str(path)
 
-    def connect(self, user: str) -> Connection:
+    def connect(self, user: str) -> AdminConnection:
         credentials = CredentialFiles(token=make_token(user) if user != "unauthenticated" else "")
-        return Connection(("127.0.0.1", self.ports["client"]), 10, credentials=credentials)
+        return AdminConnection(("127.0.0.1", self.ports["client"]), 10, credentials=credentials)
 
     def grant(self, user: str, right: Right, is_given: bool) -> None:
         grant = Grant(right, TUBE)
@@ -524,7 +524,7 @@ def _is_request_allowed(
     try:
         with node.connect(user) as connection:
             reply = connection.send_request(request).reply
-    except NotAuthorized:
+    except LoginFailed:
         return False
     is_empty = EMPTY.get(type(reply), lambda reply: False)(reply)
     is_refused = isinstance(reply, w.Failed) and w.is_authorization_failure(reply)

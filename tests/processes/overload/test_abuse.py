@@ -18,7 +18,7 @@ import pytest
 import yaml
 from click.testing import CliRunner
 
-from raftd.bench.load import Result, Spec
+from raftd.bench.load import LoadResult, Spec
 from raftd.cli.main import main
 from raftd.server.limiter import RESERVED_DESCRIPTORS
 from raftd.testing.local_cluster import LocalNode, free_ports, wait_for
@@ -154,7 +154,7 @@ def test_leader_serves_64_busy_and_2000_idle_connections(tmp_path, capsys):
                 check=True,
                 timeout=60,
             )
-            result = msgspec.json.decode(load.stdout, type=Result)
+            result = msgspec.json.decode(load.stdout, type=LoadResult)
             stats = cluster.stats(leader)
             after = get_role_and_term(cluster, leader)
             idle_clients.communicate(timeout=30)

@@ -19,7 +19,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from raftd.client.admin_connection import Connection
+from raftd.client.admin_connection import AdminConnection
 from raftd.testing.local_cluster import LocalNode, wait_for
 from raftd.wire.client import StatusRequest
 from tests.paths import ROOT
@@ -115,7 +115,7 @@ class Attacker:
 
 
 def get_longest_work_ms(cluster: ProcessCluster, node: int) -> float:
-    with Connection(cluster.address(node, "client"), 10) as operator:
+    with AdminConnection(cluster.address(node, "client"), 10) as operator:
         return operator.send_request(StatusRequest(1)).reply.longest_work_ms
 
 

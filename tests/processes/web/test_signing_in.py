@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from raftd.client.admin_connection import Connection
+from raftd.client.admin_connection import AdminConnection
 from raftd.client.credentials import CredentialFiles
 from raftd.common.passwords import hash_token
 from raftd.schema import replies as r
@@ -79,7 +79,7 @@ class Browser:
 def ports(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, int]]:
     with ProcessCluster(tmp_path_factory.mktemp("signing-in"), 1) as cluster:
         cluster.leader()
-        with Connection(("127.0.0.1", cluster.addresses[1]["client"]), 10) as first:
+        with AdminConnection(("127.0.0.1", cluster.addresses[1]["client"]), 10) as first:
             grants = [g.AddGrant("root", Grant(right, ALL_TUBES)) for right in Right]
             changes = [g.AddUser("root"), g.AddToken("root", "t", hash_token(TOKEN)), *grants]
             wait_for(
@@ -262,7 +262,7 @@ def test_cookie_is_invalid_after_sign_out(browser):
 
 
 def test_revoking_a_token_ends_its_browser_sessions(browser, ports):
-    with Connection(
+    with AdminConnection(
         ("127.0.0.1", ports["client"]), 10, credentials=CredentialFiles(token=TOKEN)
     ) as operator:
         change = g.AddToken("root", "second", hash_token("raftd-second"))

@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from raftd.raft.admin_results import Outcome
+from raftd.raft.admin_results import AdminOutcome
 from raftd.wire import client as w
 from tests.server.harness import Listeners, decode_responses, make_users
 
@@ -41,7 +41,7 @@ def test_refused_request_of_client_protocol_is_recorded_as_refused(listeners):
     client = listeners.client()
     client.send(w.encode_hello(w.SessionHello("", b"", token=TOKEN)))
     (reply,) = decode_responses(client.send(w.encode_request(w.RemoveMemberRequest(7, 9)), 200))
-    assert (reply.id, reply.reply.outcome) == (7, Outcome.NOT_MEMBER)
+    assert (reply.id, reply.reply.outcome) == (7, AdminOutcome.NOT_MEMBER)
     assert find_member_changes(listeners) == [
         "remove-member node 9",
         "remove-member-refused node 9",

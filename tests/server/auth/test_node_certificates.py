@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from raftd.raft.admin_results import Outcome
+from raftd.raft.admin_results import AdminOutcome
 from raftd.raft.messages import RemoveMember
 from raftd.schema import operations
 from raftd.schema import users as g
@@ -101,7 +101,7 @@ def test_certificate_of_new_node_only_permits_joining(listeners, monkeypatch):
     refused += [w.AddMemberRequest(1, 7, "h", 1, 2), w.RemoveMemberRequest(1, 2)]
     for request in refused:
         client, _ = connect(listeners, 1)
-        assert send_request(client, request).outcome is Outcome.NOT_AUTHORIZED, request
+        assert send_request(client, request).outcome is AdminOutcome.NOT_AUTHORIZED, request
     client, _ = connect(listeners, 1)
     assert isinstance(send_request(client, w.AddMemberRequest(1, 6, "h", 1, 2)), w.Done)
     assert 6 in listeners.cluster[1].raft.membership.members

@@ -8,7 +8,7 @@ import pytest
 
 from raftd.limits import HELLO_TIMEOUT_S, MAX_LOGIN_FAILURES
 from raftd.node.node import Node
-from raftd.raft.admin_results import Outcome
+from raftd.raft.admin_results import AdminOutcome
 from raftd.wire import client as w
 from raftd.wire.frames import FrameDecoder
 from tests.server.harness import Listener, Listeners, decode_responses, make_users
@@ -70,7 +70,7 @@ def test_node_without_known_users_checks_permissions_with_leader(listeners, requ
     """A node that has just started has not applied the log entries with the users yet."""
     monkeypatch.setattr(Node, "has_users", property(lambda node: False))
     for node in (1, 2, 3):
-        assert send_request(listeners.client(node), request_).outcome is Outcome.NOT_AUTHORIZED
+        assert send_request(listeners.client(node), request_).outcome is AdminOutcome.NOT_AUTHORIZED
 
 
 def test_request_of_operator_fails_without_leader(listeners):
@@ -83,7 +83,7 @@ def test_request_of_operator_fails_without_leader(listeners):
     (response,) = decode_responses(
         listener.send(w.encode_request(w.RemoveMemberRequest(1, 3)), HELLO_TIMEOUT_S * 1_000 + 100)
     )
-    assert response.reply.outcome is Outcome.NO_LEADER
+    assert response.reply.outcome is AdminOutcome.NO_LEADER
 
 
 def test_replies_to_auth_keep_order_of_commands(listeners):
@@ -121,7 +121,7 @@ def test_login_without_leader_fails_in_time(listeners):
     decoder = FrameDecoder()
     decoder.feed(data)
     reply = w.decode_response(decoder.next_frame() or b"").reply
-    assert reply.outcome is Outcome.NO_LEADER
+    assert reply.outcome is AdminOutcome.NO_LEADER
     assert listener.is_closed
 
 
