@@ -26,6 +26,7 @@ from raftd.limits import MAX_JOBS_PER_PUT, MAX_WATCHED_TUBES
 from raftd.schema import commands as c
 from raftd.schema import operations
 from raftd.schema import replies as r
+from raftd.schema.levels import FEATURE_LEVEL
 from raftd.schema.policy import Policy, PolicyChange
 
 _BODY = b"x" * 200
@@ -67,7 +68,7 @@ class WorstCaseQueue:
         #: Replies to the last entry.
         self.replies: list[AddressedReply] = []
         self._seqs: dict[int, int] = {}
-        self.apply(c.Features(c.FEATURE_LEVEL))
+        self.apply(c.Features(FEATURE_LEVEL))
         for node in (1, 2, 3):
             self.open(node, 1)
         self.counter = count()

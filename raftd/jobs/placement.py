@@ -16,6 +16,7 @@ from raftd.jobs.model import (
 from raftd.jobs.policies import records
 from raftd.jobs.state import Queue
 from raftd.schema import commands as c
+from raftd.schema.levels import REPLAYS_LEVEL
 from raftd.schema.operations import NewJob, Unique
 
 #: Minimum time to run, as in beanstalkd.
@@ -53,7 +54,7 @@ def make_buried(queue: Queue, job: Job, event: JobEventKind, session: SessionKey
     job.state = JobState.BURIED
     last = job.tube.buried.max()
     job.deadline_ms = last[0] + 1 if last is not None else 1
-    if queue.level >= c.REPLAYS_LEVEL:
+    if queue.level >= REPLAYS_LEVEL:
         job.deadline_ms = max(job.deadline_ms, queue.now_ms * BURIALS_PER_MS)
     job.tube.buried.add((job.deadline_ms, job.id))
     queue.counts.buried += 1

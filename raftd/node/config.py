@@ -8,7 +8,8 @@ from raftd.jobs.budget import COSTS, Costs
 from raftd.limits import LIMITS, MIN_FREE_DISK_BYTES, TICK_MS, Limits
 from raftd.raft.messages import Configuration, MemberAddress
 from raftd.raft.state import RaftConfig
-from raftd.schema.commands import FEATURE_LEVEL, Settings
+from raftd.schema.commands import Settings
+from raftd.schema.levels import FEATURE_LEVEL
 
 
 class NodeConfig(msgspec.Struct, frozen=True):

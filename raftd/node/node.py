@@ -48,11 +48,13 @@ from raftd.raft.messages import (
     TransferLeadership,
 )
 from raftd.raft.ready import Ready
-from raftd.schema.commands import ATTEMPTS_LEVEL, Forward, ForwardRefused
+from raftd.schema.levels import ATTEMPTS_LEVEL
 from raftd.storage.store import Opened, Store
 from raftd.wire.peer import (
     ClockReply,
     ClockRequest,
+    Forward,
+    ForwardRefused,
     Hello,
     PeerMessage,
     PeerStatusReply,

@@ -18,7 +18,7 @@ from raftd.node.monitoring.job_events import JobEventBuffer
 from raftd.raft.core import Raft
 from raftd.raft.log import Log
 from raftd.raft.ready import HardState
-from raftd.schema.commands import ACCESS_LEVEL, CLIENTS_LEVEL
+from raftd.schema.levels import ACCESS_LEVEL, CLIENTS_LEVEL
 from raftd.storage.store import Opened, Store
 
 

@@ -13,7 +13,7 @@ from typing import NamedTuple
 from raftd.common.note import Note
 from raftd.limits import CLOCK_REPLY_TIMEOUT_MS, MAX_CLOCK_SKEW_MS
 from raftd.raft.core import Raft
-from raftd.schema.commands import POLICIES_LEVEL
+from raftd.schema.levels import POLICIES_LEVEL
 from raftd.storage.vote import ClockReadings
 from raftd.wire.peer import ClockReply, ClockRequest
 

@@ -24,7 +24,6 @@ from cryptography.hazmat.primitives.serialization import (
 )
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from raftd.config import node_uri, user_uri
 from raftd.errors import RaftdError
 from raftd.pki.pem import read_certificates, read_crls, read_private_key
 from raftd.pki.revocations import (
@@ -33,6 +32,7 @@ from raftd.pki.revocations import (
     key_hash,
     key_hash_extension,
 )
+from raftd.pki.uris import node_uri, user_uri
 
 #: Certificates are backdated by this much to allow for clock skew.
 _CLOCK_TOLERANCE = timedelta(hours=1)

@@ -18,11 +18,12 @@ from OpenSSL import SSL, crypto
 from twisted.internet import ssl
 from twisted.logger import Logger
 
-from raftd.config import Tls, is_node, node_uri
+from raftd.config import Tls
 from raftd.errors import ConfigError
 from raftd.limits import CERTIFICATE_WARNING_DAYS
 from raftd.pki.pem import read_certificates, read_crls, read_private_key
 from raftd.pki.revocations import CertificateId, Revocations, identify
+from raftd.pki.uris import is_node, node_uri
 
 _HTTP = b"http/1.1"
 #: Ciphers for TLS 1.2 with forward secrecy and authenticated encryption, as in TLS 1.3. Twisted's

@@ -405,48 +405,6 @@ class Tick(_Payload, frozen=True, tag=8):
     puts: bool
 
 
-#: The newest feature level that this version supports. A feature that an older version would reject
-#: or apply differently is assigned a level, and is used only when the cluster has reached it
-#: (docs/operations.md: Upgrade).
-FEATURE_LEVEL = 8
-
-#: Minimum feature level for client sessions.
-CLIENTS_LEVEL = 3
-
-#: Minimum feature level for tube policies.
-POLICIES_LEVEL = 4
-
-#: Minimum feature level for users and permissions.
-ACCESS_LEVEL = 5
-
-#: Minimum feature level for exchanging node status.
-STATUS_LEVEL = 6
-
-#: Minimum feature level for burial timestamps and for auditing replays that do not start at the
-#: first job.
-REPLAYS_LEVEL = 6
-
-#: From this level on, an attempt counts as failed only if the application received the job, and a
-#: planned node shutdown does not count as a failure.
-ATTEMPTS_LEVEL = 7
-
-#: From this level on, a reservation belongs to the user who made it, and changing a job that the
-#: user may only read returns `NotAuthorized` instead of `NotFound`.
-RESERVATION_OWNER_LEVEL = 7
-
-#: From this level on, schedules adjust to clock corrections, and dead jobs do not count as running.
-SCHEDULES_LEVEL = 7
-
-#: From this level on, a dead job keeps its unique key for a replay, and the audit log omits a
-#: replay that could not process any selected job.
-UNIQUE_LEVEL = 7
-
-#: Minimum feature level for the default backoff.
-BACKOFF_LEVEL = 7
-
-#: Minimum feature level for the log entries, fields and effects that are new in version 0.3.
-VERSION_0_3_LEVEL = 8
-
 #: The data of an entry. An entry without data only advances log time.
 Payload = Batch | OpenGateway | CloseGateway | Settings | DiskSpace | Features | Directory | Tick
 
@@ -461,31 +419,3 @@ def decode_payload(data: bytes) -> Payload | None:
         return _payload_decoder.decode(data)
     except UNDECODABLE:
         return None
-
-
-class _ToLeader(msgspec.Struct, frozen=True, array_like=True, tag=True, gc=False):
-    pass
-
-
-class Forward(_ToLeader, frozen=True, tag=20):
-    """A payload that a gateway forwards to the leader.
-
-    `attempt` is incremented each time the gateway starts resending its unapplied payloads.
-    """
-
-    incarnation: int
-    attempt: int
-    payload: bytes
-
-
-class ForwardRefused(_ToLeader, frozen=True, tag=21):
-    """The leader refused a payload and will refuse all later ones in the same attempt.
-
-    The gateway resends all unapplied payloads after a delay.
-    """
-
-    incarnation: int
-    attempt: int
-
-
-GatewayMessage = Forward | ForwardRefused

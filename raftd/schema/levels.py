@@ -21,6 +21,48 @@ from msgspec import Struct, structs
 
 _T = TypeVar("_T")
 
+#: The newest feature level that this version supports. A feature that an older version would reject
+#: or apply differently is assigned a level, and is used only when the cluster has reached it
+#: (docs/operations.md: Upgrade).
+FEATURE_LEVEL = 8
+
+#: Minimum feature level for client sessions.
+CLIENTS_LEVEL = 3
+
+#: Minimum feature level for tube policies.
+POLICIES_LEVEL = 4
+
+#: Minimum feature level for users and permissions.
+ACCESS_LEVEL = 5
+
+#: Minimum feature level for exchanging node status.
+STATUS_LEVEL = 6
+
+#: Minimum feature level for burial timestamps and for auditing replays that do not start at the
+#: first job.
+REPLAYS_LEVEL = 6
+
+#: From this level on, an attempt counts as failed only if the application received the job, and a
+#: planned node shutdown does not count as a failure.
+ATTEMPTS_LEVEL = 7
+
+#: From this level on, a reservation belongs to the user who made it, and changing a job that the
+#: user may only read returns `NotAuthorized` instead of `NotFound`.
+RESERVATION_OWNER_LEVEL = 7
+
+#: From this level on, schedules adjust to clock corrections, and dead jobs do not count as running.
+SCHEDULES_LEVEL = 7
+
+#: From this level on, a dead job keeps its unique key for a replay, and the audit log omits a
+#: replay that could not process any selected job.
+UNIQUE_LEVEL = 7
+
+#: Minimum feature level for the default backoff.
+BACKOFF_LEVEL = 7
+
+#: Minimum feature level for the log entries, fields and effects that are new in version 0.3.
+VERSION_0_3_LEVEL = 8
+
 
 class Since(NamedTuple):
     """The feature level that introduced a field. The field's default must disable the feature.

@@ -9,9 +9,10 @@ from twisted.application import internet, service
 from twisted.internet.endpoints import HostnameEndpoint
 
 from raftd.common.addresses import is_loopback
-from raftd.config import Config, TlsMode, is_node
+from raftd.config import Config, TlsMode
 from raftd.errors import ConfigError
 from raftd.limits import CERTIFICATE_CHECK_S, HANGUP_CHECK_S
+from raftd.pki.uris import is_node
 from raftd.raft.messages import MemberAddress
 from raftd.server.limiter import ConnectionLimiter, max_client_connections
 from raftd.server.runtime.periodic import repeat

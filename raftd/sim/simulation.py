@@ -12,7 +12,8 @@ from raftd.limits import MAX_JOB_BYTES, TICK_MS, Limits
 from raftd.node.config import NodeConfig
 from raftd.node.wall_clock import BootClock
 from raftd.raft.ready import Persist
-from raftd.schema.commands import FEATURE_LEVEL, Settings
+from raftd.schema.commands import Settings
+from raftd.schema.levels import FEATURE_LEVEL
 from raftd.sim.checks import Checks, Violation, history
 from raftd.sim.checks.durability import check_message, write_completed
 from raftd.sim.checks.log_time import LogTimeCheck

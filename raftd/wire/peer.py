@@ -13,13 +13,12 @@ import msgspec
 
 from raftd.errors import UNDECODABLE, FrameError
 from raftd.raft.messages import Admin, AdminReply, Message, Position
-from raftd.schema.commands import GatewayMessage
 from raftd.schema.levels import Since
 from raftd.wire.frames import decode_body, frame
 
 _MAGIC = b"raftd-peer"
 #: A node refuses connections from nodes with a different protocol version. Messages that were added
-#: within a version require a feature level (`schema/commands.py`).
+#: within a version require a feature level (`schema/levels.py`).
 VERSION = 2
 _SHORT_HELLO_FIELDS = 7
 
@@ -118,6 +117,34 @@ class PeerStatusReply(msgspec.Struct, frozen=True, array_like=True, tag=34):
     uptime_s: int
     version: str
     http: str
+
+
+class _ToLeader(msgspec.Struct, frozen=True, array_like=True, tag=True, gc=False):
+    pass
+
+
+class Forward(_ToLeader, frozen=True, tag=20):
+    """A payload that a gateway forwards to the leader.
+
+    `attempt` is incremented each time the gateway starts resending its unapplied payloads.
+    """
+
+    incarnation: int
+    attempt: int
+    payload: bytes
+
+
+class ForwardRefused(_ToLeader, frozen=True, tag=21):
+    """The leader refused a payload and will refuse all later ones in the same attempt.
+
+    The gateway resends all unapplied payloads after a delay.
+    """
+
+    incarnation: int
+    attempt: int
+
+
+GatewayMessage = Forward | ForwardRefused
 
 
 PeerMessage = (

@@ -17,6 +17,7 @@ from raftd.limits import MAX_WATCHED_TUBES
 from raftd.schema import commands as c
 from raftd.schema import operations
 from raftd.schema import replies as r
+from raftd.schema.levels import FEATURE_LEVEL
 
 NOW = 1_700_000_000_000
 
@@ -24,7 +25,7 @@ NOW = 1_700_000_000_000
 class Queue:
     """A state machine with one gateway. `do` applies a batch and returns the replies."""
 
-    def __init__(self, level: int = c.FEATURE_LEVEL) -> None:
+    def __init__(self, level: int = FEATURE_LEVEL) -> None:
         self.machine = StateMachine()
         self.machine.level = level
         self.now = NOW

@@ -21,6 +21,7 @@ from raftd.jobs.snapshot.read import Loader
 from raftd.jobs.snapshot.write import dump
 from raftd.schema import commands as c
 from raftd.schema import operations
+from raftd.schema.levels import ACCESS_LEVEL, FEATURE_LEVEL, POLICIES_LEVEL
 from raftd.schema.policy import Policy, PolicyChange
 from raftd.sim.checks.compare import describe_machine, describe_model
 from raftd.sim.model.queue import Model
@@ -270,7 +271,7 @@ class Life(RuleBasedStateMachine):
 
     @rule()
     def all_nodes_know_every_feature(self):
-        self.entry(c.Features(c.FEATURE_LEVEL))
+        self.entry(c.Features(FEATURE_LEVEL))
 
     @rule(step=steps)
     def time_passes(self, step):
@@ -279,7 +280,7 @@ class Life(RuleBasedStateMachine):
     @rule(changes=changes, step=steps, what=st.sampled_from(["any", "newest", "newest", "ask"]))
     def policies_are_set(self, changes, step, what):
         """`what` selects the expected versions of the policies."""
-        if self.machine.level < c.POLICIES_LEVEL:
+        if self.machine.level < POLICIES_LEVEL:
             self.all_nodes_know_every_feature()
         if what == "newest":
             known = self.machine.policies.tubes
@@ -490,7 +491,7 @@ class PolicyLife(Life):
 
     def __init__(self) -> None:
         super().__init__()
-        self.entry(c.Features(c.ACCESS_LEVEL))
+        self.entry(c.Features(ACCESS_LEVEL))
         self.run(1, [c.Attach(11, b"worker"), *(c.Watch(1, tube) for tube in POLICY_TUBES)])
 
     @rule(
@@ -609,7 +610,7 @@ class PolicyLife(Life):
 
     @rule(what=level_7_operations, step=steps)
     def a_feature_of_level_7_is_used(self, what, step):
-        if self.machine.level < c.FEATURE_LEVEL:
+        if self.machine.level < FEATURE_LEVEL:
             self.all_nodes_know_every_feature()
         self.request(what, step)
 

@@ -8,6 +8,7 @@ from raftd.limits import MAX_SCHEDULES
 from raftd.schema import commands as c
 from raftd.schema import operations
 from raftd.schema import replies as r
+from raftd.schema.levels import SCHEDULES_LEVEL
 from raftd.schema.policy import Policy
 from tests.jobs.policies.test_enforcement import Policies
 
@@ -145,7 +146,7 @@ def test_a_kicked_job_counts_as_running_again():
 
 def test_entries_before_the_feature_level_keep_their_effect():
     queue = Schedules(mail=Policy(max_attempts=1, dead_letter="dead"))
-    queue.machine.level = c.SCHEDULES_LEVEL - 1
+    queue.machine.level = SCHEDULES_LEVEL - 1
     queue.plan(skips_overlap=True)
     queue.tick(0, 1_000)
     assert queue.tick(1_000, 2_000) == 1
@@ -158,12 +159,12 @@ def test_entries_before_the_feature_level_keep_their_effect():
 
 def test_the_next_occurrence_can_move_back_from_the_feature_level():
     queue = Schedules()
-    queue.machine.level = c.SCHEDULES_LEVEL - 1
+    queue.machine.level = SCHEDULES_LEVEL - 1
     queue.plan()
     queue.tick(0, 90_000)
     queue.tick(90_000, 2_000, puts=False)
     assert queue.daily.next_ms == 90_000
-    queue.machine.level = c.SCHEDULES_LEVEL
+    queue.machine.level = SCHEDULES_LEVEL
     assert queue.tick(90_000, 2_000, puts=False) == 0
     assert (queue.daily.next_ms, queue.daily.last_ms, queue.daily.skipped) == (2_000, 0, 0)
     assert queue.tick(2_000, 1_000) == 0  # this tick puts no job

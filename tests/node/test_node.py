@@ -34,6 +34,7 @@ from raftd.schema import operations
 from raftd.schema import replies as r
 from raftd.sim.cluster import SimCluster
 from raftd.sim.environment.disk import Disk
+from raftd.wire.peer import Forward, ForwardRefused
 
 
 def started(count: int = 3, **more) -> SimCluster:
@@ -121,7 +122,7 @@ def test_refusals_without_progress_double_retry_delay():
     now_ms = 0
     for _ in range(8):
         (forward,) = gateway.collect(now_ms)
-        gateway.batch_refused(c.ForwardRefused(1, forward.attempt), now_ms)
+        gateway.batch_refused(ForwardRefused(1, forward.attempt), now_ms)
         began_ms = now_ms
         while not gateway.collect(now_ms + 1):
             now_ms += 1
@@ -131,7 +132,7 @@ def test_refusals_without_progress_double_retry_delay():
     assert waits == [20, 40, 80, 160, 320, 500, 500, 500]
     gateway.leader_changed()
     (forward,) = gateway.collect(now_ms)
-    gateway.batch_refused(c.ForwardRefused(1, forward.attempt), now_ms)
+    gateway.batch_refused(ForwardRefused(1, forward.attempt), now_ms)
     assert gateway.collect(now_ms + 19) == []
     assert gateway.collect(now_ms + 20) != []
 
@@ -422,7 +423,7 @@ def test_read_does_not_use_session_of_earlier_process():
     cluster.run(100)
     cluster.crash(node)
     cluster.network.count_copies = lambda sender, to, message: (
-        0 if sender == node and isinstance(message, c.Forward) else 1
+        0 if sender == node and isinstance(message, Forward) else 1
     )
     cluster.start(node)
     new = Client(cluster, node)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from raftd.limits import CLOCK_REPLY_TIMEOUT_MS, MAX_CLOCK_SKEW_MS
-from raftd.schema.commands import CLIENTS_LEVEL, POLICIES_LEVEL
+from raftd.schema.levels import CLIENTS_LEVEL, POLICIES_LEVEL
 from raftd.sim.cluster import SimCluster
 from raftd.wire.peer import ClockReply, ClockRequest
 

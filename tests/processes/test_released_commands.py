@@ -9,7 +9,7 @@ import sys
 
 import pytest
 
-from raftd.schema.commands import FEATURE_LEVEL
+from raftd.schema.levels import FEATURE_LEVEL
 from raftd.testing.local_cluster import LocalNode
 from tests.paths import ROOT
 from tests.processes.harness import ProcessCluster

@@ -12,7 +12,7 @@ import pytest
 from raftd.chaos.python_clients import ClientWorkload
 from raftd.client import Client, Refused
 from raftd.client.admin_connection import AdminConnection, NoReply
-from raftd.schema.commands import FEATURE_LEVEL
+from raftd.schema.levels import FEATURE_LEVEL
 from raftd.testing.local_cluster import LocalNode, wait_for
 from raftd.wire.client import Status, StatusRequest
 from tests.paths import ROOT

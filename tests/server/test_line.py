@@ -9,7 +9,8 @@ from twisted.trial.unittest import SynchronousTestCase
 from raftd.jobs.budget import COSTS, LINE_STEPS, READ_ITEM_STEPS, READ_STEPS
 from raftd.limits import LIMITS, MAX_JOB_BYTES_CEILING, MAX_REPLY_BYTES
 from raftd.node.gateway.batches import Gateway
-from raftd.schema.commands import FEATURE_LEVEL, Perform, SetPolicies, Settings
+from raftd.schema.commands import Perform, SetPolicies, Settings
+from raftd.schema.levels import FEATURE_LEVEL
 from raftd.schema.operations import KickJobs
 from raftd.schema.policy import Policy, PolicyChange
 from raftd.schema.replies import PoliciesSet

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import msgspec
 
-from raftd.schema import commands as c
+from raftd.schema.levels import POLICIES_LEVEL
 from raftd.schema.replies import AccessChanged
 from raftd.schema.users import ALL_TUBES, AddGrant, AddToken, AddUser, Grant, Right
 from raftd.sim.cluster import SimCluster
@@ -53,7 +53,7 @@ def test_http_requests_are_rejected_if_a_node_does_not_connect():
 def test_http_requests_are_rejected_immediately_with_an_older_node():
     cluster = SimCluster(3)
     cluster.start(1, 2)
-    cluster.config = msgspec.structs.replace(cluster.config, level=c.POLICIES_LEVEL - 1)
+    cluster.config = msgspec.structs.replace(cluster.config, level=POLICIES_LEVEL - 1)
     cluster.start(3)
     cluster.run(1_000)
     assert run(cluster, begin(cluster), 20) == [409, 409, 409]

@@ -9,7 +9,7 @@ from raftd.client.calls import schedules as schedule_calls
 from raftd.jobs.snapshot.read import load
 from raftd.jobs.snapshot.write import dump
 from raftd.schema import commands as c
-from raftd.schema.levels import downgrade, required_level
+from raftd.schema.levels import FEATURE_LEVEL, POLICIES_LEVEL, downgrade, required_level
 from raftd.schema.policy import Policy
 from raftd.wire.schedule_document import ScheduleDocument, to_plan
 from tests.jobs.test_schedules import Schedules
@@ -48,7 +48,7 @@ def run_occurrence(queue: Schedules) -> tuple[int, int]:
 def test_schedule_of_a_client(fields, expected):
     queue = Schedules(mail=POLICY)
     queue.do(set_schedule(fields))
-    queue.machine = load(dump(queue.machine), c.FEATURE_LEVEL)
+    queue.machine = load(dump(queue.machine), FEATURE_LEVEL)
     assert run_occurrence(queue) == expected
 
 
@@ -80,7 +80,7 @@ def test_each_occurrence_uses_the_current_policy():
 
 def test_a_schedule_set_before_level_8_keeps_its_values():
     command = set_schedule({})
-    assert required_level(command) == c.POLICIES_LEVEL
+    assert required_level(command) == POLICIES_LEVEL
     older = downgrade(command, 7)
     assert len(older[2][2]) == 8  # the number of fields of a plan at level 7
     queue = Schedules(mail=POLICY)

@@ -12,6 +12,7 @@ from raftd.sim.cluster import SimCluster
 from raftd.web.topics import Topics
 from tests.node.test_node import Client, follower, started
 from tests.web.calls import FakeCall, begin
+from raftd.wire.peer import Forward
 
 NO = {"success": False}
 
@@ -47,7 +48,7 @@ def create_listener(*messages: str) -> tuple[SimCluster, Listener]:
 
 
 def command_types(forward: object) -> set[type]:
-    payload = c.decode_payload(forward.payload) if isinstance(forward, c.Forward) else None
+    payload = c.decode_payload(forward.payload) if isinstance(forward, Forward) else None
     return (
         {type(command) for command in payload.commands} if isinstance(payload, c.Batch) else set()
     )

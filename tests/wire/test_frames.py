@@ -25,12 +25,12 @@ from raftd.raft.messages import (
     RequestVoteReply,
 )
 from raftd.schema import operations
-from raftd.schema.commands import Forward, ForwardRefused
 from raftd.schema.replies import InsertedMany, Job, Jobs, Pushed
 from raftd.wire import client, peer
 from raftd.wire.buffer import Buffer
 from raftd.wire.frames import FrameDecoder, frame
 from tests.paths import ROOT
+from raftd.wire.peer import Forward, ForwardRefused
 
 BODIES = [b"", b"x", b"hello" * 100, bytes(range(256)), b"", b"end"]
 STREAM = b"".join(frame(body) for body in BODIES)

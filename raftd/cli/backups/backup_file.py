@@ -30,7 +30,7 @@ from raftd.jobs.snapshot.read import Loader, load
 from raftd.jobs.snapshot.write import dump
 from raftd.raft.membership import decode
 from raftd.raft.messages import Configuration, EntryKind, MemberAddress
-from raftd.schema.commands import FEATURE_LEVEL
+from raftd.schema.levels import FEATURE_LEVEL
 from raftd.schema.users import Right
 from raftd.storage.filesystem import RealFileSystem
 from raftd.storage.inspect import StoredLog, read_log

@@ -124,9 +124,10 @@ def renew(config: str, directory: Path | None, days: int, node: tuple[int, ...])
 
     A client certificate is renewed if it is in the directory with its key and is not revoked.
     """
-    from raftd.config import find_user, load
+    from raftd.config import load
     from raftd.pki.authority import find_certificates, new_client, new_node, reusable_key, save
     from raftd.pki.certificates import find_uris
+    from raftd.pki.uris import find_user
 
     directory = _find_directory(directory, config)
     loaded = load(config)
@@ -276,11 +277,12 @@ def check(config: str, warn: int) -> None:
     Exit with status 1 if a certificate is invalid or expires soon, or if a node certificate is
     revoked.
     """
-    from raftd.config import find_user, load
+    from raftd.config import load
     from raftd.pki.authority import find_certificates
     from raftd.pki.certificates import Certificates, find_uris
     from raftd.pki.pem import read_crls
     from raftd.pki.revocations import Revocations, identify
+    from raftd.pki.uris import find_user
 
     is_ok = True
     loaded = load(config)

@@ -40,8 +40,7 @@ from raftd.errors import FrameError, RaftdError, UnknownUser
 from raftd.limits import MAX_JOB_BYTES_CEILING, MAX_WAITING_RESERVES, SESSION_TOKEN_BYTES
 from raftd.schema import operations
 from raftd.schema import replies as r
-from raftd.schema.commands import FEATURE_LEVEL
-from raftd.schema.levels import downgrade, required_level
+from raftd.schema.levels import FEATURE_LEVEL, downgrade, required_level
 from raftd.wire import client as w
 
 #: A function that receives the reply, or an error.

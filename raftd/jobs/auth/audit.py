@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from raftd.jobs.model import NO_NODE, AnySession, ClientSession
 from raftd.jobs.state import Queue
 from raftd.schema import users as g
-from raftd.schema.commands import ACCESS_LEVEL
+from raftd.schema.levels import ACCESS_LEVEL
 
 
 def find_user(queue: Queue, session: AnySession) -> str:

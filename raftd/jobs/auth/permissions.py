@@ -14,6 +14,7 @@ from raftd.jobs.state import Queue
 from raftd.schema import commands as c
 from raftd.schema import operations as o
 from raftd.schema import replies as r
+from raftd.schema.levels import RESERVATION_OWNER_LEVEL, VERSION_0_3_LEVEL
 from raftd.schema.users import ALL_TUBES, Right
 
 Refusal = r.NotAuthorized | r.NotFound
@@ -40,14 +41,14 @@ def admit_put(queue: Queue, session: AnySession, jobs: int, size_bytes: int) -> 
     if not access.is_enabled:
         return True
     is_admitted = access.has_quota(session.login, jobs, size_bytes, queue.now_ms)
-    if is_admitted and queue.level < c.VERSION_0_3_LEVEL:
+    if is_admitted and queue.level < VERSION_0_3_LEVEL:
         access.charge_quota(session.login, jobs, size_bytes, queue.now_ms)
     return is_admitted
 
 
 def jobs_created(queue: Queue, session: AnySession, jobs: int, size_bytes: int) -> None:
     """Charge the jobs of an admitted put to the user's quota."""
-    if queue.access.is_enabled and queue.level >= c.VERSION_0_3_LEVEL:
+    if queue.access.is_enabled and queue.level >= VERSION_0_3_LEVEL:
         queue.access.charge_quota(session.login, jobs, size_bytes, queue.now_ms)
 
 
@@ -86,13 +87,13 @@ def refuse_job(queue: Queue, session: AnySession, job: Job) -> Refusal:
     """
     can_read = has_right(queue, session, Right.READ, job.tube)
     return (
-        r.NotAuthorized() if can_read and queue.level >= c.RESERVATION_OWNER_LEVEL else r.NotFound()
+        r.NotAuthorized() if can_read and queue.level >= RESERVATION_OWNER_LEVEL else r.NotFound()
     )
 
 
 def job_reserved(queue: Queue, session: AnySession, job: Job) -> None:
     """Store the user that reserved `job`."""
-    if queue.level >= c.RESERVATION_OWNER_LEVEL:
+    if queue.level >= RESERVATION_OWNER_LEVEL:
         queue.access.holders[job.id] = identity(queue, session)
 
 

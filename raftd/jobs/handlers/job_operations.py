@@ -16,6 +16,7 @@ from raftd.limits import MAX_ERROR_LENGTH, MAX_KICKED_JOBS
 from raftd.schema import commands as c
 from raftd.schema import operations as o
 from raftd.schema import replies as r
+from raftd.schema.levels import BACKOFF_LEVEL
 from raftd.schema.policy import DEFAULT_BACKOFF
 from raftd.schema.users import Right
 
@@ -189,7 +190,7 @@ def fail(
     policy = job.tube.policy
     if policy is not None and policy.backoff_ms:
         delay_ms = 0 if unless_backoff else delay_ms
-    elif default_backoff and not delay_ms and queue.level >= c.BACKOFF_LEVEL:
+    elif default_backoff and not delay_ms and queue.level >= BACKOFF_LEVEL:
         delay_ms = DEFAULT_BACKOFF.delay_ms(id, records.failed_attempts(queue, job))
     job.delay_ms = delay_ms
     _store_error(queue, id, error)

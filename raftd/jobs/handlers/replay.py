@@ -16,7 +16,7 @@ from raftd.jobs.policies import enforcement, records
 from raftd.jobs.state import Queue
 from raftd.limits import MAX_REPLAY_JOBS, MAX_REPLAY_SCAN
 from raftd.schema import replies as r
-from raftd.schema.commands import REPLAYS_LEVEL, UNIQUE_LEVEL
+from raftd.schema.levels import REPLAYS_LEVEL, UNIQUE_LEVEL
 from raftd.schema.operations import Clear, Replay, Selection
 
 

@@ -16,7 +16,8 @@ from raftd.jobs.state import Queue
 from raftd.limits import MAX_UNCONFIRMED_REPLIES
 from raftd.schema import operations as o
 from raftd.schema import replies as r
-from raftd.schema.commands import VERSION_0_3_LEVEL, SessionRequest
+from raftd.schema.commands import SessionRequest
+from raftd.schema.levels import VERSION_0_3_LEVEL
 
 
 def apply_request(queue: Queue, gateway: GatewayState, command: SessionRequest) -> None:

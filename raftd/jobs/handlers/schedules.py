@@ -17,7 +17,8 @@ from raftd.jobs.schedule_table import Schedule
 from raftd.jobs.state import Queue
 from raftd.schema import operations as o
 from raftd.schema import replies as r
-from raftd.schema.commands import SCHEDULES_LEVEL, Tick
+from raftd.schema.commands import Tick
+from raftd.schema.levels import SCHEDULES_LEVEL
 
 
 def tick(queue: Queue, tick: Tick) -> None:

@@ -6,7 +6,7 @@ from raftd.jobs.containers.timers import Kind
 from raftd.jobs.model import Job, PolicyRecord, Tube
 from raftd.jobs.policies.results import FinishedJob
 from raftd.jobs.state import Queue
-from raftd.schema.commands import UNIQUE_LEVEL
+from raftd.schema.levels import UNIQUE_LEVEL
 from raftd.schema.operations import Unique
 from raftd.schema.policy import NO_POLICY, DeadReason
 

@@ -16,7 +16,7 @@ from raftd.jobs.state import Queue
 from raftd.limits import MAX_CREDIT, MAX_DELIVERED_BYTES, MAX_SUBSCRIPTIONS, MAX_WAITING_RESERVES
 from raftd.schema import operations as o
 from raftd.schema import replies as r
-from raftd.schema.commands import ATTEMPTS_LEVEL
+from raftd.schema.levels import ATTEMPTS_LEVEL
 
 
 def reserve(queue: Queue, session: ClientSession, reserve: o.Reserve) -> r.Jobs | r.TooMany | None:

@@ -29,7 +29,7 @@ from raftd.jobs.policies import records
 from raftd.jobs.schedule_table import Schedule
 from raftd.jobs.sessions import waits
 from raftd.jobs.snapshot import format as p
-from raftd.schema.commands import FEATURE_LEVEL
+from raftd.schema.levels import FEATURE_LEVEL
 
 
 def check_level(level: int, known_level: int) -> None:

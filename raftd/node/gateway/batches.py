@@ -32,11 +32,8 @@ from raftd.node.gateway.ordered_channel import (
 from raftd.node.gateway.session_channel import OnReply, SessionChannel
 from raftd.schema import operations
 from raftd.schema.commands import (
-    FEATURE_LEVEL,
     Batch,
     Command,
-    Forward,
-    ForwardRefused,
     OpenGateway,
     Put,
     PutMany,
@@ -45,7 +42,8 @@ from raftd.schema.commands import (
     decode_payload,
     encode_payload,
 )
-from raftd.schema.levels import downgrade
+from raftd.schema.levels import FEATURE_LEVEL, downgrade
+from raftd.wire.peer import Forward, ForwardRefused
 
 #: Delay before refused batches are resent. It doubles with each refusal until a batch is applied,
 #: because each retry takes space in the log.

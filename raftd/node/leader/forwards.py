@@ -13,7 +13,7 @@ from collections.abc import Callable
 from raftd.errors import NotLeader, Overloaded
 from raftd.raft.core import Raft
 from raftd.raft.messages import EntryKind
-from raftd.schema.commands import Forward, ForwardRefused
+from raftd.wire.peer import Forward, ForwardRefused
 
 
 class ForwardProposals:

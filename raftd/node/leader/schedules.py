@@ -15,7 +15,8 @@ from raftd.node.leader import calendar
 from raftd.node.leader.proposals import can_propose, try_propose
 from raftd.node.wall_clock import SystemClocks
 from raftd.raft.core import Raft
-from raftd.schema.commands import SCHEDULES_LEVEL, Tick, encode_payload
+from raftd.schema.commands import Tick, encode_payload
+from raftd.schema.levels import SCHEDULES_LEVEL
 
 #: Delay in milliseconds after which an occurrence counts as missed. Schedules also ignore a clock
 #: that is set back by less than this, so that a small correction does not repeat an occurrence.

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from raftd.raft.core import Raft
-from raftd.schema.commands import STATUS_LEVEL
+from raftd.schema.levels import STATUS_LEVEL
 from raftd.wire.peer import PeerStatusReply, PeerStatusRequest
 
 

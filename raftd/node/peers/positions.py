@@ -17,7 +17,7 @@ from raftd.node.environment import Transport
 from raftd.node.peers.levels import FeatureLevels
 from raftd.node.state import NodeState
 from raftd.raft.messages import Position
-from raftd.schema.commands import VERSION_0_3_LEVEL
+from raftd.schema.levels import VERSION_0_3_LEVEL
 from raftd.wire.peer import Hello, Refusal, RefusalCode
 
 

@@ -11,11 +11,11 @@ from typing import Any, Protocol
 
 from raftd.common.addresses import is_loopback
 from raftd.common.passwords import hash_token
-from raftd.config import find_node, find_user
 from raftd.limits import (
     MAX_TOKEN_LENGTH,
 )
 from raftd.node.node import Node
+from raftd.pki.uris import find_node, find_user
 from raftd.schema.users import Login
 from raftd.server.auth.login_failures import Failures, failure_keys
 from raftd.server.auth.password_queue import PasswordQueue

@@ -27,7 +27,13 @@ from raftd.raft.admin_results import AdminOutcome, AdminRefused
 from raftd.schema import commands as c
 from raftd.schema import operations
 from raftd.schema import replies as r
-from raftd.schema.levels import downgrade, required_level
+from raftd.schema.levels import (
+    ACCESS_LEVEL,
+    CLIENTS_LEVEL,
+    FEATURE_LEVEL,
+    downgrade,
+    required_level,
+)
 from raftd.schema.users import find_operator_methods
 from raftd.server.auth.permissions import (
     Permissions,
@@ -118,9 +124,7 @@ class ClientProtocol(HelloProtocol):
             if body is None:
                 return False
             message = w.decode_request(body) if self._greeted else w.decode_client_hello(body)
-            if self.node.machine.level >= c.FEATURE_LEVEL or not self._defer_until_supported(
-                message
-            ):
+            if self.node.machine.level >= FEATURE_LEVEL or not self._defer_until_supported(message):
                 self._process(message)
         except FrameError as error:
             self._refuse(str(error))
@@ -315,7 +319,7 @@ class ClientProtocol(HelloProtocol):
             text = "id: must be greater than all previous ids, and at least 1"
         elif len(request.waiting) > MAX_WAITING_RESERVES:
             text = f"waiting: must contain at most {MAX_WAITING_RESERVES} ids"
-        elif level < c.FEATURE_LEVEL and level < required_level(operation):
+        elif level < FEATURE_LEVEL and level < required_level(operation):
             text = "not all nodes support this operation yet; upgrade all nodes"
         if text:
             self._reply_now(id, w.Failed(AdminOutcome.INVALID, text))
@@ -498,11 +502,11 @@ def _needed_level(message: _Message) -> int:
     """Return the feature level that a hello or a request requires."""
     match message:
         case w.SessionHello(session=session) if session:
-            return c.CLIENTS_LEVEL
+            return CLIENTS_LEVEL
         case w.OperationRequest(what=operation):
             return required_level(operation)
         case w.ChangeAccessRequest():
-            return c.ACCESS_LEVEL
+            return ACCESS_LEVEL
     return 0
 
 

@@ -20,7 +20,7 @@ from raftd.node.leader.schedules import MISSED_AFTER_MS
 from raftd.raft.messages import EntryKind, TransferLeadership
 from raftd.raft.progress import ReplicationState
 from raftd.raft.quorum import has_majority
-from raftd.schema.commands import CLIENTS_LEVEL
+from raftd.schema.levels import CLIENTS_LEVEL
 from raftd.sim.checks import Violation, history
 from raftd.sim.checks.states import compare_states
 from raftd.sim.environment.process import Process

@@ -9,9 +9,6 @@ from raftd.raft.messages import (
     RequestVoteReply,
 )
 from raftd.raft.ready import NO_BASE, Persist
-from raftd.schema.commands import (
-    Forward,
-)
 from raftd.sim.checks.logs import entry_appended
 from raftd.sim.checks.records import (
     NodeRecord,
@@ -26,7 +23,7 @@ from raftd.storage.inspect import find_snapshots
 from raftd.storage.log import SegmentedLog
 from raftd.storage.recovery import recover_log
 from raftd.storage.vote import Identity, VoteFile
-from raftd.wire.peer import PeerMessage
+from raftd.wire.peer import Forward, PeerMessage
 
 #: Number of acknowledgements between disk checks, which are expensive.
 _DISK_CHECK_INTERVAL = 50

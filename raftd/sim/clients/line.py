@@ -20,6 +20,7 @@ from raftd.node.gateway.ordered_channel import OrderedChannel
 from raftd.schema import commands as c
 from raftd.schema import operations
 from raftd.schema import replies as r
+from raftd.schema.levels import VERSION_0_3_LEVEL
 from raftd.sim.checks import Checks, Violation
 from raftd.sim.checks.history import RecordedCall
 from raftd.sim.clients.users import Users
@@ -491,7 +492,7 @@ class _Connection:
     @property
     def has_level(self) -> bool:
         """Whether the feature level supports all commands for users."""
-        return self.process.node.machine.level >= c.VERSION_0_3_LEVEL
+        return self.process.node.machine.level >= VERSION_0_3_LEVEL
 
     def send_request(self, request: Callable[[OrderedChannel], object]) -> None:
         """Deliver a request to the process."""

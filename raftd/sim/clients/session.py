@@ -20,8 +20,7 @@ from raftd.node.gateway.session_channel import SessionChannel
 from raftd.raft.admin_results import AdminOutcome
 from raftd.schema import operations
 from raftd.schema import replies as r
-from raftd.schema.commands import VERSION_0_3_LEVEL
-from raftd.schema.levels import required_level
+from raftd.schema.levels import VERSION_0_3_LEVEL, required_level
 from raftd.schema.policy import Policy, PolicyChange
 from raftd.schema.users import Login
 from raftd.sim.checks import Checks

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from raftd.schema.commands import FEATURE_LEVEL
+from raftd.schema.levels import FEATURE_LEVEL
 from raftd.sim.environment.scheduler import US_PER_MS
 from raftd.sim.faults.fault import Fault
 from raftd.sim.simulation import Simulation

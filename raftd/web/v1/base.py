@@ -13,7 +13,7 @@ from raftd.node.gateway.ordered_channel import scan_nothing
 from raftd.node.node import Node
 from raftd.schema import commands as c
 from raftd.schema import replies as r
-from raftd.schema.levels import required_level
+from raftd.schema.levels import FEATURE_LEVEL, required_level
 from raftd.server.native.reads import select_page
 from raftd.server.runtime.deferreds import wait_for
 from raftd.server.stats import Counters
@@ -75,7 +75,7 @@ class QueueApi:
 
         The command must not reserve jobs or select tubes, because the session is reused.
         """
-        if self._node.machine.level < c.FEATURE_LEVEL:
+        if self._node.machine.level < FEATURE_LEVEL:
             await self._require(required_level(command(0, *args)))
         with Exchange(self._node, self._clock, request.call, pool=self._pool) as exchange:
             return await exchange.submit(command(exchange.number, *args))

@@ -19,6 +19,7 @@ from raftd.jobs.snapshot.write import dump
 from raftd.schema import commands as c
 from raftd.schema import operations
 from raftd.schema import users as g
+from raftd.schema.levels import FEATURE_LEVEL
 from raftd.schema.policy import Policy, PolicyChange
 from raftd.schema.users import Grant, Login, Right
 from raftd.sim.checks.compare import describe_machine, describe_model
@@ -168,7 +169,7 @@ def begin() -> list[c.Command]:
 def test_a_restored_node_has_the_same_replies_and_state(seed):
     life, now_ms = Life(seed), NOW
     machine = StateMachine(SMALL)
-    machine.level = c.FEATURE_LEVEL
+    machine.level = FEATURE_LEVEL
     machine.apply(1, now_ms, c.encode_payload(c.OpenGateway(1, 1)))
     other = load(list(dump(machine)), machine=StateMachine(SMALL))
     granted = refused = 0
@@ -191,7 +192,7 @@ def test_a_restored_node_has_the_same_replies_and_state(seed):
     assert refused > 0
 
 
-@pytest.mark.parametrize("level", [7, c.FEATURE_LEVEL])
+@pytest.mark.parametrize("level", [7, FEATURE_LEVEL])
 @pytest.mark.parametrize("seed", range(3))
 def test_the_model_of_the_simulator_has_the_same_replies_and_state(seed, level):
     life, now_ms = Life(seed), NOW

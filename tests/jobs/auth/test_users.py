@@ -20,6 +20,7 @@ from raftd.schema import commands as c
 from raftd.schema import operations
 from raftd.schema import replies as r
 from raftd.schema import users as g
+from raftd.schema.levels import ACCESS_LEVEL, FEATURE_LEVEL, RESERVATION_OWNER_LEVEL
 from raftd.schema.policy import Policy, PolicyChange
 from raftd.schema.users import Grant, Login, Right, Tubes
 from tests.jobs.test_machine import Queue, put
@@ -470,7 +471,7 @@ def test_users_are_restored_from_a_snapshot():
 
 def test_no_audit_records_before_level_5():
     """An older version could not load a snapshot with audit records."""
-    queue = Queue(level=c.ACCESS_LEVEL - 1)
+    queue = Queue(level=ACCESS_LEVEL - 1)
     queue.do(c.Declare(1, "mail"))
     assert not queue.machine.access.tube_audit_records
 
@@ -693,9 +694,9 @@ ASKS_ABOUT_A_JOB = (
 @pytest.mark.parametrize(
     ("granted", "level", "reply"),
     [
-        (Right.READ, c.RESERVATION_OWNER_LEVEL, r.NotAuthorized()),
-        (Right.PUT, c.RESERVATION_OWNER_LEVEL, r.NotFound()),
-        (Right.READ, c.RESERVATION_OWNER_LEVEL - 1, r.NotFound()),
+        (Right.READ, RESERVATION_OWNER_LEVEL, r.NotAuthorized()),
+        (Right.PUT, RESERVATION_OWNER_LEVEL, r.NotFound()),
+        (Right.READ, RESERVATION_OWNER_LEVEL - 1, r.NotFound()),
     ],
 )
 def test_a_job_that_the_user_can_only_read_is_not_authorized(granted, level, reply):
@@ -767,7 +768,7 @@ def test_touch_lists_lost_reservations():
 class TwoWorkers(Secured):
     """The user ann has reserved job 1 with token 1; the user bob can work on the same tube."""
 
-    def __init__(self, *of_bob: Right, level: int = c.FEATURE_LEVEL) -> None:
+    def __init__(self, *of_bob: Right, level: int = FEATURE_LEVEL) -> None:
         super().__init__()
         self.machine.level = level
         rights = [(right, "*") for right in (Right.PUT, Right.WORK, Right.READ)]
@@ -816,8 +817,8 @@ def test_a_new_user_does_not_inherit_the_reservations_of_a_removed_one():
 
 
 def test_before_level_7_a_reservation_belongs_to_its_token():
-    queue = TwoWorkers(Right.WORK, level=c.RESERVATION_OWNER_LEVEL - 1)
-    queue.machine.level = c.RESERVATION_OWNER_LEVEL
+    queue = TwoWorkers(Right.WORK, level=RESERVATION_OWNER_LEVEL - 1)
+    queue.machine.level = RESERVATION_OWNER_LEVEL
     assert only(queue.do(OF_A_RESERVATION[-1])) == r.Deleted()
 
 

@@ -9,6 +9,7 @@ from raftd.jobs.budget import COSTS
 from raftd.schema import commands as c
 from raftd.schema import operations
 from raftd.schema import replies as r
+from raftd.schema.levels import ATTEMPTS_LEVEL, FEATURE_LEVEL
 from raftd.schema.policy import Policy
 from tests.jobs.policies.test_enforcement import Policies
 
@@ -20,7 +21,7 @@ NO_CARRYOVER = msgspec.structs.replace(COSTS, entry=0, commands=0, carryover=0)
 class Worker(Policies):
     """A client that receives `prefetch` of five jobs and works on `concurrency` of them."""
 
-    def __init__(self, concurrency: int, level: int = c.FEATURE_LEVEL, prefetch: int = 4) -> None:
+    def __init__(self, concurrency: int, level: int = FEATURE_LEVEL, prefetch: int = 4) -> None:
         super().__init__()
         self.machine.level = level
         self.set(mail=Policy(max_attempts=5))
@@ -68,14 +69,14 @@ def test_only_the_job_that_crashes_its_worker_is_dead_lettered():
 
 
 def test_before_level_7_all_jobs_fail_if_the_worker_is_lost():
-    worker = Worker(1, level=c.ATTEMPTS_LEVEL - 1)
+    worker = Worker(1, level=ATTEMPTS_LEVEL - 1)
     worker.dies()
     assert worker.attempts == [1, 1, 1, 1, 0]
 
 
 def test_flow_sets_the_concurrency_of_older_subscriptions():
-    worker = Worker(1, level=c.ATTEMPTS_LEVEL - 1, prefetch=0)
-    worker.machine.level = c.ATTEMPTS_LEVEL
+    worker = Worker(1, level=ATTEMPTS_LEVEL - 1, prefetch=0)
+    worker.machine.level = ATTEMPTS_LEVEL
     worker.request(operations.Flow(worker.subscription, 0, 4, 1))
     worker.dies()
     assert worker.attempts == [1, 0, 0, 0, 0]

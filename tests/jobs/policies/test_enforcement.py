@@ -19,6 +19,7 @@ from raftd.limits import MAX_JOBS_PER_PUT, MAX_POLICIES, MAX_REPLAY_JOBS
 from raftd.schema import commands as c
 from raftd.schema import operations
 from raftd.schema import replies as r
+from raftd.schema.levels import POLICIES_LEVEL
 from raftd.schema.policy import MAX_DEAD_LETTER_CHAIN, Policy, PolicyChange
 from raftd.sim.model.queue import Model
 from tests.jobs.test_budget import Measured
@@ -984,7 +985,7 @@ def test_the_number_of_policies_is_limited():
 
 def test_older_versions_can_load_snapshots_before_level_4():
     queue = Measured()
-    queue.machine.level = c.POLICIES_LEVEL
+    queue.machine.level = POLICIES_LEVEL
     queue.do(put(), c.Reserve(1, 0))
     before = [piece[:2] for piece in dump(queue.machine)]
     queue.do(

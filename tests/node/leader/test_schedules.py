@@ -9,6 +9,7 @@ from raftd.jobs.schedule_table import Schedule
 from raftd.node.leader.schedules import MISSED_AFTER_MS
 from raftd.schema import commands as c
 from raftd.schema import operations
+from raftd.schema.levels import FEATURE_LEVEL, SCHEDULES_LEVEL
 from raftd.sim.cluster import SimCluster
 from tests.node.test_node import Client, follower, started
 
@@ -120,7 +121,7 @@ def test_paused_schedule_appends_no_entries():
 class Clocks(SimCluster):
     """Nodes whose wall clocks can be set."""
 
-    def __init__(self, count: int = 1, level: int = c.FEATURE_LEVEL) -> None:
+    def __init__(self, count: int = 1, level: int = FEATURE_LEVEL) -> None:
         self.ahead_ms = dict.fromkeys(range(1, count + 1), 0)
         super().__init__(count)
         self.config = msgspec.structs.replace(self.config, level=level)
@@ -218,7 +219,7 @@ def test_small_clock_correction_does_not_repeat_occurrences():
 
 
 def test_schedule_follows_clock_only_from_feature_level():
-    clocks = Clocks(level=c.SCHEDULES_LEVEL - 1)
+    clocks = Clocks(level=SCHEDULES_LEVEL - 1)
     clocks.plan(every_ms=1_000)
     clocks.run(5_000)
     next_ms = beat(clocks).next_ms

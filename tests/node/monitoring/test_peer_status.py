@@ -6,7 +6,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from raftd.node.monitoring.peer_status import Statuses
-from raftd.schema.commands import STATUS_LEVEL
+from raftd.schema.levels import STATUS_LEVEL
 from raftd.wire.peer import PeerStatusReply, PeerStatusRequest
 
 STATUS = PeerStatusReply(

@@ -12,7 +12,8 @@ from raftd.jobs.snapshot.write import dump
 from raftd.limits import LIMITS, Limits
 from raftd.raft.admin_results import DONE, AdminResult
 from raftd.raft.messages import AddMember, EntryKind, MemberAddress
-from raftd.schema.commands import FEATURE_LEVEL, Features, encode_payload
+from raftd.schema.commands import Features, encode_payload
+from raftd.schema.levels import FEATURE_LEVEL
 from raftd.sim.cluster import SimCluster
 from raftd.wire.peer import RefusalCode
 from tests.node.test_node import follower, started

@@ -236,7 +236,7 @@ def test_client_certificate_is_refused_at_the_peer_listener(cluster):
 
 
 def _make_hello() -> bytes:
-    from raftd.schema.commands import FEATURE_LEVEL
+    from raftd.schema.levels import FEATURE_LEVEL
     from raftd.wire.peer import Hello, encode_hello
 
     return encode_hello(Hello(CLUSTER, (1, 2, 3), b"", 2, 99, b"d" * 16, FEATURE_LEVEL))

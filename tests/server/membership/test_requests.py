@@ -10,9 +10,10 @@ import pytest
 from msgspec.structs import replace
 from twisted.internet.defer import execute
 
-from raftd.config import Tls, check, choose_node, node_uri
+from raftd.config import Tls, check, choose_node
 from raftd.errors import ConfigError
 from raftd.node.auto_membership.requests import Lookup
+from raftd.pki.uris import node_uri
 from raftd.server.membership.requests import Requester, check_certificate
 from raftd.server.network import find_address, is_authenticated_peer
 from raftd.wire.join import JoinRequest
