@@ -80,7 +80,7 @@ class WorstCaseQueue:
         before = time.thread_time()
         effects = self.machine.apply(self.machine.applied_index + 1, self.now_ms, data)
         seconds = time.thread_time() - before
-        self.replies = effects.answers
+        self.replies = effects.replies
         return seconds
 
     def open(self, node: int, incarnation: int) -> float:
@@ -330,7 +330,7 @@ _register_commands(
 )
 _register_commands(
     "undeclare",
-    lambda queue: (c.Undeclare(5, name) for name in list(queue.machine.topics)[-_COMMANDS:]),
+    lambda queue: (c.Undeclare(5, name) for name in list(queue.machine.declarations)[-_COMMANDS:]),
 )
 
 

@@ -128,7 +128,7 @@ def _apply_cycles() -> int:
             reply
             for _, _, reply in machine.apply(
                 index, index, c.encode_payload(c.Batch(1, 1, index - 1, commands))
-            ).answers
+            ).replies
         ]
 
     numbers = range(1, _BATCH + 1)

@@ -172,21 +172,21 @@ class StepBudget:
 class LoopBudgets:
     """Budgets for one iteration of the node's loop."""
 
-    __slots__ = ("_limits", "answers", "entries", "reads")
+    __slots__ = ("_limits", "entries", "reads", "replies")
 
     def __init__(self, limits: Limits) -> None:
         self.entries = StepBudget()
         self.reads = StepBudget()
-        self.answers = StepBudget()
+        self.replies = StepBudget()
         self._limits = limits
         self.begin()
 
     def begin(self) -> None:
         self.entries.remaining = self._limits.apply_steps
         self.reads.remaining = self._limits.reads_steps
-        self.answers.remaining = self._limits.reply_steps
+        self.replies.remaining = self._limits.reply_steps
 
     @property
     def used(self) -> int:
         """Total steps used since the node started."""
-        return self.entries.used + self.reads.used + self.answers.used
+        return self.entries.used + self.reads.used + self.replies.used

@@ -33,12 +33,12 @@ _NO_LIMIT = 1 << 62
 class Effects(msgspec.Struct):
     """Side effects of applying a log entry.
 
-    `answers` are the replies, in order. `notified_nodes` are the nodes whose gateways must be
+    `replies` are in order. `notified_nodes` are the nodes whose gateways must be
     notified that the entry was applied. `gaps` are the nodes whose batch was rejected because the
     previous one is missing.
     """
 
-    answers: list[AddressedReply]
+    replies: list[AddressedReply]
     notified_nodes: set[int]
     gaps: set[int]
 
@@ -56,8 +56,8 @@ class StateMachine(Queue):
                 f"entry {index} (log time {time_ms} ms) cannot follow "
                 f"entry {self.applied_index} (log time {self.now_ms} ms)"
             )
-        self.answers = []
-        effects = Effects(self.answers, set(), set())
+        self.replies = []
+        effects = Effects(self.replies, set(), set())
         self.applied_index = index
         self.now_ms = time_ms
         self.select_costs()
@@ -111,7 +111,7 @@ class StateMachine(Queue):
         if batch.seq != gateway.seq + 1:
             return True
         gateway.seq = batch.seq
-        command_count, table, answers = 0, transitions.TRANSITIONS, self.answers
+        command_count, table, replies = 0, transitions.TRANSITIONS, self.replies
         for command in batch.commands:
             row = table.get(type(command))
             if row is None:
@@ -133,13 +133,13 @@ class StateMachine(Queue):
                 # Gateways hold back commands from a waiting session. A command that arrives anyway
                 # ends the wait.
                 reservations.end_wait(self, session)
-                answers.append((node, number, r.TimedOut()))
+                replies.append((node, number, r.TimedOut()))
             if row is None or self.access.is_enabled:
                 reply = transitions.apply_command(self, session, command)
             else:
                 reply = row[0](self, session, command)
             if reply is not None:
-                answers.append((node, number, reply))
+                replies.append((node, number, reply))
         self.charge_to_batch(command_count * self.costs.command)
         return False
 
@@ -148,7 +148,7 @@ class StateMachine(Queue):
         number = command.session
         if isinstance(command, c.Attach | c.AttachAs):
             reply = clients.attach(self, gateway, command)
-            self.answers.append((gateway.node, number, reply))
+            self.replies.append((gateway.node, number, reply))
             return
         if isinstance(command, c.Detach):
             clients.detach(self, gateway, number)

@@ -86,14 +86,14 @@ class Job(Struct, gc=False):
     kicks: int = 0
 
     @property
-    def attempts(self) -> int:
+    def started_attempts(self) -> int:
         """Number of reservations not ended by a release or bury, including the current one."""
         return self.reserves - self.releases - self.buries
 
     @property
     def failures(self) -> int:
         """Number of failed attempts."""
-        return self.attempts - (self.state is JobState.RESERVED)
+        return self.started_attempts - (self.state is JobState.RESERVED)
 
     @property
     def burial_position(self) -> int:
@@ -372,7 +372,6 @@ class ClientSession(AnySession):
     """
 
     __slots__ = (
-        "answers",
         "attached_to",
         "declared",
         "epoch",
@@ -381,6 +380,7 @@ class ClientSession(AnySession):
         "name",
         "owner",
         "recent_timeouts",
+        "replies",
         "token",
         "until_ms",
         "waits",
@@ -398,7 +398,7 @@ class ClientSession(AnySession):
         self.until_ms = 0  # log time at which it expires; 0 while attached
         self.last_id = 0  # last applied request
         #: Replies by request id. Jobs in a reply are stored as (id, token) only.
-        self.answers: OrderedDict[int, OperationReply | list[tuple[int, int]]] = OrderedDict()
+        self.replies: OrderedDict[int, OperationReply | list[tuple[int, int]]] = OrderedDict()
         #: Replies to reserves that blocked.
         self.late_replies: dict[int, list[tuple[int, int]]] = {}
         self.waits: dict[int, Wait] = {}  # by request id
@@ -429,9 +429,9 @@ class ClientSession(AnySession):
 
     def confirm(self, answered: int, waiting: list[int]) -> None:
         """Discard stored replies with request ids below `answered`, except those in `waiting`."""
-        answers = self.answers
-        while answers and next(iter(answers)) < answered:
-            id, kept = answers.popitem(last=False)
+        replies = self.replies
+        while replies and next(iter(replies)) < answered:
+            id, kept = replies.popitem(last=False)
             if id in waiting and isinstance(kept, list):
                 # The client lists this reserve as waiting, although it never blocked.
                 self.late_replies[id] = kept
@@ -442,7 +442,7 @@ class ClientSession(AnySession):
     @property
     def unconfirmed(self) -> int:
         """Number of stored replies."""
-        return len(self.answers) + len(self.late_replies)
+        return len(self.replies) + len(self.late_replies)
 
 
 @dataclass(slots=True, eq=False, repr=False)

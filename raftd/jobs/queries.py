@@ -45,11 +45,11 @@ def list_tubes(machine: StateMachine, now_ms: int, node: int, session: int) -> l
 
 def list_topics(machine: StateMachine, now_ms: int, node: int, session: int) -> list[str]:
     """Return all declared tubes in order of declaration."""
-    return list(machine.topics)
+    return list(machine.declarations)
 
 
 def is_topic(name: str) -> Query:
-    return lambda machine, now_ms, node, session: name in machine.topics
+    return lambda machine, now_ms, node, session: name in machine.declarations
 
 
 def list_tubes_watched(machine: StateMachine, now_ms: int, node: int, session: int) -> list[str]:

@@ -52,7 +52,7 @@ def dispatch(queue: Queue, tube: Tube) -> None:
             reply = r.NotAuthorized()
         else:
             reply = reserve_and_reply(queue, waiter, queue.jobs[first[1]])
-        queue.answers.append((*waiter.key, reply))
+        queue.replies.append((*waiter.key, reply))
 
 
 def dispatch_remaining(queue: Queue) -> None:

@@ -94,7 +94,7 @@ class Queue:
         self.is_disk_space_low = False
         #: Declared tubes in order of declaration, and the users that declared them
         #: (`Access.identity`, "" without authentication).
-        self.topics: dict[str, str] = {}
+        self.declarations: dict[str, str] = {}
         self.keys = IdempotencyKeys()
         self.clients = Clients()
         self.policies = Policies()
@@ -133,7 +133,7 @@ class Queue:
         self._costs_since_level_2 = costs
         self.costs = COSTS_BEFORE_LEVEL_2
         #: Replies to the current entry, in order. Not part of the state.
-        self.answers: list[AddressedReply] = []
+        self.replies: list[AddressedReply] = []
 
     @property
     def items(self) -> int:
@@ -160,7 +160,7 @@ class Queue:
     def send_reply(self, session: ClientSession, reply: r.Reply) -> None:
         """Send a reply to the connection that is attached to the session, if any."""
         if session.attached_to is not None:
-            self.answers.append((*session.attached_to, reply))
+            self.replies.append((*session.attached_to, reply))
 
     # -- sessions and jobs --------------------------------------------------------------------
 
@@ -217,6 +217,6 @@ class Queue:
 
     def add_declaration(self, name: str, owner: str) -> None:
         """Record that the user `owner` (`Access.identity`, or "") declared a tube."""
-        self.topics[name] = owner
+        self.declarations[name] = owner
         if owner:
             self.access.declared_counts[owner] += 1

@@ -56,7 +56,7 @@ class Replica:
             if not is_own:
                 node.job_events.outcomes.pending.clear()  # old entries would inflate the rates
             affected |= effects.notified_nodes
-            for owner, session_number, reply in effects.answers:
+            for owner, session_number, reply in effects.replies:
                 if owner != number:
                     affected.add(owner)
                 elif is_own and (session := gateway.sessions.get(session_number)) is not None:

@@ -60,7 +60,7 @@ class NodeState:
             config.node,
             identity.incarnation,
             2 * config.election_timeout_ms,
-            self.budgets.answers,
+            self.budgets.replies,
             config.costs,
             config.limits,
             lambda: self.machine.level,

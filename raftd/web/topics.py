@@ -217,7 +217,7 @@ class Topics:
             # If this node knows the topic, no query is necessary: a topic that was just deleted is
             # empty, which results in the same reply. In a cluster with users, the query always
             # runs, so that unauthorized users receive 403 whether or not the topic exists.
-            if self._node.has_users or name not in self._node.machine.topics:
+            if self._node.has_users or name not in self._node.machine.declarations:
                 query = require_tube_right(
                     exchange.permissions, queries.is_topic(name), name, Right.WORK
                 )
@@ -249,7 +249,9 @@ class Topics:
 
 def _count_scanned_topics(machine: StateMachine) -> int:
     """Return the cost of scanning all topics, including those that the reply omits."""
-    return estimate_scan_steps(machine, len(machine.topics)) if machine.access.is_enabled else 0
+    return (
+        estimate_scan_steps(machine, len(machine.declarations)) if machine.access.is_enabled else 0
+    )
 
 
 def _as_message(body: bytes) -> Message:

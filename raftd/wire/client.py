@@ -45,11 +45,11 @@ class ClientHello(_Message, frozen=True):
 class SessionHello(_Message, frozen=True):
     """Hello from a client with a session or credentials.
 
-    `session` is the session token, 16 random bytes. The session is resumed, or created if it does
-    not exist. If the token is empty, the connection has no session. `client` is a descriptive name
-    for the client, and `level` is the newest feature level that it supports.
+    `session_token` consists of 16 random bytes. The session is resumed, or created if it does
+    not exist. If the token is empty, the connection has no session. `name` describes
+    the client, and `level` is the newest feature level that it supports.
 
-    The credentials are an API `token`, or `user` and `password` (only with TLS). If they are empty,
+    The credentials are a `user_token`, or `user` and `password` (only with TLS). If they are empty,
     the client certificate identifies the user.
 
     `silence_ms` is how long the client may neither send nor read before the node disconnects it.
@@ -57,9 +57,9 @@ class SessionHello(_Message, frozen=True):
     """
 
     cluster: str
-    session: bytes
-    client: str = ""
-    token: str = ""
+    session_token: bytes
+    name: str = ""
+    user_token: str = ""
     user: str = ""
     password: str = ""
     level: int = _UNSTATED_LEVEL

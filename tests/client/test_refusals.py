@@ -55,7 +55,7 @@ def test_line_protocol_hides_unreadable_jobs(listeners):
 
 def test_client_protocol_hides_unreadable_jobs(listeners):
     client = listeners.client()
-    client.send(w.encode_hello(w.SessionHello("", b"s" * 16, token=TOKEN)))
+    client.send(w.encode_hello(w.SessionHello("", b"s" * 16, user_token=TOKEN)))
     requests = [
         operations.Delete([(1, 0)]),
         operations.KickJobs([1]),

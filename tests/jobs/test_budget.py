@@ -38,7 +38,7 @@ class Measured(Queue):
         before = self.machine.steps
         effects = super().entry(payload, later)
         self.longest = max(self.longest, self.machine.steps - before)
-        self.answers = [(session, reply) for _, session, reply in effects.answers]
+        self.answers = [(session, reply) for _, session, reply in effects.replies]
         return effects
 
     def in_batches(self, commands: list[c.Command], size: int = 400) -> list[r.Reply]:

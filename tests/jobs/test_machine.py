@@ -40,10 +40,10 @@ class Queue:
     def do(self, *commands: c.Command, later: int = 0) -> list[tuple[int, r.Reply]]:
         self.seq += 1
         effects = self.entry(c.Batch(1, 1, self.seq, list(commands)), later)
-        return [(session, reply) for _, session, reply in effects.answers]
+        return [(session, reply) for _, session, reply in effects.replies]
 
     def later(self, ms: int) -> list[tuple[int, r.Reply]]:
-        return [(session, reply) for _, session, reply in self.entry(later=ms).answers]
+        return [(session, reply) for _, session, reply in self.entry(later=ms).replies]
 
     def job(self, id: int) -> dict:
         return dict(queries.stats_job(id)(self.machine, self.now, 1, 1))
@@ -78,7 +78,7 @@ def test_waiting_sessions_of_all_nodes_receive_jobs_in_order():
     queue.entry(c.Batch(2, 7, 1, [c.Reserve(1, None)]))
     queue.seq += 1
     effects = queue.entry(c.Batch(1, 1, queue.seq, [put(9), put(9)]))
-    assert [(node, session, type(reply)) for node, session, reply in effects.answers] == [
+    assert [(node, session, type(reply)) for node, session, reply in effects.replies] == [
         (1, 5, r.Reserved),
         (1, 9, r.Inserted),
         (2, 1, r.Reserved),
@@ -271,7 +271,7 @@ def test_an_invalid_entry_only_advances_log_time(name):
     queue.do(put(delay=1_000))
     queue.now += 1_000
     effects = queue.machine.apply(queue.machine.applied_index + 1, queue.now, NO_PAYLOADS[name])
-    assert effects.answers == []
+    assert effects.replies == []
     assert queue.machine.gateways[1].seq == 1
     assert queue.job(1)["state"] == "ready"
 
@@ -398,7 +398,7 @@ def test_a_declared_tube_is_kept():
         (1, r.Declared(True)),
         (2, r.Declared(False)),
     ]
-    assert list(queue.machine.topics) == ["t", "s"]
+    assert list(queue.machine.declarations) == ["t", "s"]
 
 
 def test_a_restored_job_keeps_its_position():

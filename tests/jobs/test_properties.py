@@ -259,7 +259,7 @@ class Life(RuleBasedStateMachine):
         twin = self.twin.apply(self.twin.applied_index + 1, self.now, data)
         assert effects == twin
         assert effects == self.restored.apply(self.restored.applied_index + 1, self.now, data)
-        assert list(map(msgspec.msgpack.encode, effects.answers)) == list(
+        assert list(map(msgspec.msgpack.encode, effects.replies)) == list(
             map(msgspec.msgpack.encode, self.model.apply_entry(self.now, data))
         )
         return effects

@@ -160,7 +160,7 @@ def test_rows_of_a_snapshot():
     user = machine.access.users["root"]
     check_fields("_User", user, since=71, jobs_refilled_us=77, bytes_refilled_us=78)
     assert [*user.tokens] == ["ci"]
-    assert machine.topics == {"mail": "root"}
+    assert machine.declarations == {"mail": "root"}
     for (name, piece), written in zip(PIECES.items(), dump(machine), strict=True):
         row = msgspec.msgpack.decode(written)
         assert extends(row, piece), (

@@ -45,7 +45,7 @@ def put_jobs(queue: Queue, session: AnySession, put: o.Put | c.PutMany) -> r.Ope
     if key and (reply := queue.keys.reply(key, put.fingerprint, now_ms)):
         return reply
     if isinstance(put, c.PutMany):
-        if put.only_topic and put.tube not in queue.topics:
+        if put.only_topic and put.tube not in queue.declarations:
             return r.NotFound()
         put = o.Put(put.tube, put.jobs, put.key, put.fingerprint)
     names = put.tubes

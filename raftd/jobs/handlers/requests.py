@@ -34,7 +34,7 @@ def apply_request(queue: Queue, gateway: GatewayState, command: SessionRequest) 
         # A refusal means that a request had no effect, so it must not replace a stored reply. Only
         # a reserve is checked again, because its reply contains jobs.
         keeps_reply = type(operation) is not o.Reserve and queue.level >= VERSION_0_3_LEVEL
-        if refusal is None or (keeps_reply and id in session.answers):
+        if refusal is None or (keeps_reply and id in session.replies):
             _repeat_reply(queue, session, id)
         else:
             send_reply(queue, session, id, refusal)
@@ -49,7 +49,7 @@ def apply_request(queue: Queue, gateway: GatewayState, command: SessionRequest) 
         reply = cast("r.OperationReply | None", transition(queue, session, operation))
     if reply is None:
         return
-    session.answers[id] = (
+    session.replies[id] = (
         [(job.id, job.token) for job in reply.jobs] if type(reply) is r.Jobs else reply
     )
     send_reply(queue, session, id, reply)
@@ -69,7 +69,7 @@ def _repeat_reply(queue: Queue, session: ClientSession, id: int) -> None:
             subscriptions.activate_wait(queue, wait)
         return
     # If no reply is stored, either the client confirmed it or the request was rejected.
-    reply = session.answers.get(id, session.late_replies.get(id, r.TooMany()))
+    reply = session.replies.get(id, session.late_replies.get(id, r.TooMany()))
     if isinstance(reply, list):
         reply = r.Jobs(find_reserved_jobs(queue, session, reply))
     send_reply(queue, session, id, reply)

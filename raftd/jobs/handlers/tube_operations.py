@@ -35,7 +35,7 @@ def declare(
     queue: Queue, session: AnySession, declare: o.Declare
 ) -> r.Declared | r.OverQuota | r.TooMany:
     name, access = declare.tube, queue.access
-    is_new = name not in queue.topics
+    is_new = name not in queue.declarations
     is_temporary = declare.temporary if is_new else queue.tubes[name].is_temporary
     client = session if isinstance(session, ClientSession) and is_temporary else None
     if client and name not in client.declared and len(client.declared) >= MAX_SESSION_TUBES:
@@ -73,7 +73,7 @@ def undeclare(
 
 
 def _remove_declaration(queue: Queue, tube: Tube) -> None:
-    owner = queue.topics.pop(tube.name, "")
+    owner = queue.declarations.pop(tube.name, "")
     if owner:
         queue.access.declared_counts[owner] -= 1
     tube.is_declared = False

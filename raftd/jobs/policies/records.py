@@ -17,7 +17,7 @@ def _get_or_create(queue: Queue, job: Job) -> PolicyRecord:
 
 def failed_attempts(queue: Queue, job: Job) -> int:
     """Return the number of failed attempts since the last reset. `job` must not be reserved."""
-    return job.attempts - queue.policy_record(job).ignored_attempts
+    return job.started_attempts - queue.policy_record(job).ignored_attempts
 
 
 # -- unique keys --------------------------------------------------------------------------------
@@ -113,9 +113,9 @@ def job_kicked(queue: Queue, job: Job) -> None:
     if not has_limits and (record is None or not record.dead_reason):
         return
     cancel_expiry(queue, job)
-    if job.attempts or record is not None:
+    if job.started_attempts or record is not None:
         record = _get_or_create(queue, job)
-        record.ignored_attempts = job.attempts
+        record.ignored_attempts = job.started_attempts
         if record.origin == job.tube.name:  # otherwise it stays a dead letter
             clear_dead_state(queue, job)
     start_ttl(queue, job)
@@ -159,7 +159,7 @@ def move_job(queue: Queue, job: Job, target: Tube) -> None:
     Unless the job is being dead-lettered, the caller must then call `clear_dead_state`.
     """
     record = _get_or_create(queue, job)
-    record.ignored_attempts = job.attempts
+    record.ignored_attempts = job.started_attempts
     cancel_expiry(queue, job)
     free_unique_key(queue, job, keep_key=True)
     is_dead = record.dead_reason != ""

@@ -151,7 +151,7 @@ def wait_timed_out(queue: Queue, timer: Timer, id: tuple[int, int, int]) -> None
             _schedule_deadline_soon(queue, session, deadline_soon_ms)
             return
     reservations.end_wait(queue, session)
-    queue.answers.append((node, number, r.TimedOut() if kind is Kind.WAIT else r.DeadlineSoon()))
+    queue.replies.append((node, number, r.TimedOut() if kind is Kind.WAIT else r.DeadlineSoon()))
 
 
 # -- closing ------------------------------------------------------------------------------------

@@ -270,7 +270,7 @@ class Loader:
             case p.PrefetchedPiece():
                 clients.prefetched.update(piece.tokens)
             case p.RepliesPiece():
-                self._client.answers.update(
+                self._client.replies.update(
                     (id, jobs if reply is None else reply) for id, reply, jobs in piece.rows
                 )
                 self._client.late_replies.update(piece.late)

@@ -78,8 +78,8 @@ def _dump(queue: Queue, piece_bytes: int) -> Iterator[p.Piece]:
         yield p.SchedulesPiece(schedules.last_version, [msgspec.structs.astuple(schedule)])
     if queue.directories:
         yield p.DirectoriesPiece(sorted(queue.directories.items()))
-    yield from map(p.TopicsPiece, _batches(queue.topics, max_named_items))
-    owners = ((name, owner) for name, owner in queue.topics.items() if owner)
+    yield from map(p.TopicsPiece, _batches(queue.declarations, max_named_items))
+    owners = ((name, owner) for name, owner in queue.declarations.items() if owner)
     yield from map(p.OwnersPiece, _batches(owners, max_named_items))
     leases = ((tube.name, tube.lease) for tube in tubes if tube.lease is not None)
     yield from map(p.LeasesPiece, _batches(leases, max_named_items))
@@ -174,7 +174,7 @@ def _dump_clients(clients: Clients, max_items: int, piece_bytes: int) -> Iterato
                 )
         replies = (
             (id, None, reply) if isinstance(reply, list) else (id, reply, [])
-            for id, reply in session.answers.items()
+            for id, reply in session.replies.items()
         )
         # Use smaller batches, because a reply can contain hundreds of jobs.
         for rows in _batches(replies, max(1, max_items // 64)):

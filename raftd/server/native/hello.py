@@ -65,13 +65,13 @@ class HelloProtocol(ClientConnection):
         try:
             self._check_hello(hello)
             self._level = getattr(hello, "level", 0)
-            if isinstance(hello, w.SessionHello) and (hello.token or hello.password):
+            if isinstance(hello, w.SessionHello) and (hello.user_token or hello.password):
                 self.session.login = await self._log_in(hello)
             elif self.session.login is not None and self.node.has_users:
                 await self._check_certificate(hello, self.session.login)
             if self.is_unauthenticated():
                 self._refuse(LOGIN_FAILED, AdminOutcome.NOT_AUTHORIZED, "not-authenticated")
-            elif isinstance(hello, w.SessionHello) and hello.session:
+            elif isinstance(hello, w.SessionHello) and hello.session_token:
                 await self._attach(hello)
             elif self._acquire_connection():
                 config = self.node.config
@@ -89,9 +89,9 @@ class HelloProtocol(ClientConnection):
         cluster = self.node.config.cluster
         if hello.cluster not in ("", cluster):
             raise FrameError(f"wrong cluster {hello.cluster!r}: this node belongs to {cluster!r}")
-        if not isinstance(hello, w.SessionHello) or not hello.session:
+        if not isinstance(hello, w.SessionHello) or not hello.session_token:
             return
-        if len(hello.session) != SESSION_TOKEN_BYTES:
+        if len(hello.session_token) != SESSION_TOKEN_BYTES:
             raise FrameError(f"session token must be {SESSION_TOKEN_BYTES} bytes long")
         if not self.node.supports_client_sessions:
             raise FrameError(
@@ -104,8 +104,8 @@ class HelloProtocol(ClientConnection):
         valid, and FrameError for passwords without TLS."""
         self.set_paused(True)
         self.session.login = None
-        if hello.token:
-            login = self.authentication.by_token(hello.user, hello.token)
+        if hello.user_token:
+            login = self.authentication.by_token(hello.user, hello.user_token)
         elif not is_secure(self.transport):
             raise FrameError("passwords are only accepted over TLS (raftds://)")
         else:
@@ -142,7 +142,7 @@ class HelloProtocol(ClientConnection):
         """Raise Refused if the certificate login is not valid. A joining node is not a member yet,
         but can connect without a session."""
         self.set_paused(True)
-        has_session = isinstance(hello, w.SessionHello) and bool(hello.session)
+        has_session = isinstance(hello, w.SessionHello) and bool(hello.session_token)
         if await self._wait_for(self.confirm, login) or (
             self.permissions().joining and not has_session
         ):

@@ -275,7 +275,7 @@ class ClientProtocol(HelloProtocol):
     async def _attach(self, hello: w.SessionHello) -> None:
         """Attach the connection to the session. Reading is paused until the hello is answered."""
         self._stop_waiting_for_hello()
-        self._name = hello.client[:UNTRUSTED_TEXT_CHARACTERS]
+        self._name = hello.name[:UNTRUSTED_TEXT_CHARACTERS]
         self.set_paused(True)
         if hello.silence_ms:
             limit_s = min(max(hello.silence_ms / 1_000, MIN_SILENCE_S), MAX_SILENCE_S)
@@ -290,7 +290,7 @@ class ClientProtocol(HelloProtocol):
                 raise AdminRefused(AdminOutcome.NOT_AUTHORIZED, LOGIN_FAILED)
         self._client = self.node.open_client_session(self.abort, self._session_replied)
         self._client.login = login
-        self._client.attach(hello.session, self._name or self.host or "")
+        self._client.attach(hello.session_token, self._name or self.host or "")
         self.node.wake()
 
     def _attached(self, attached: r.Attached) -> None:
@@ -501,7 +501,7 @@ def _is_allowed(permissions: Permissions, request: _Request) -> bool:
 def _needed_level(message: _Message) -> int:
     """Return the feature level that a hello or a request requires."""
     match message:
-        case w.SessionHello(session=session) if session:
+        case w.SessionHello(session_token=session) if session:
             return CLIENTS_LEVEL
         case w.OperationRequest(what=operation):
             return required_level(operation)

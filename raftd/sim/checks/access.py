@@ -30,7 +30,7 @@ def check_access(run: RunRecord, machine: StateMachine, effects: Effects, node: 
         "I36",
         f"no operator can log in after {place}",
     )
-    replies = msgspec.msgpack.decode(msgspec.msgpack.encode(effects.answers))
+    replies = msgspec.msgpack.decode(msgspec.msgpack.encode(effects.replies))
     expected_replies = [msgspec.msgpack.decode(reply) for reply in run.expected_replies[index - 1]]
     for invariant, tag in (("I34", NOT_AUTHORIZED), ("I35", OVER_QUOTA)):
         require(

@@ -111,7 +111,7 @@ def describe_machine(machine: StateMachine) -> list[Description]:
             "login": session.login and list(msgspec.structs.astuple(session.login)),
             "owner": session.owner,
             "declared": set(session.declared),
-            "answers": sorted(session.answers),
+            "answers": sorted(session.replies),
             "unconfirmed_reserves": {id: list(jobs) for id, jobs in session.late_replies.items()},
             "reserved jobs": [id for _, id in session.reserved],
             "waits": [
@@ -139,7 +139,7 @@ def describe_machine(machine: StateMachine) -> list[Description]:
     global_values = {
         "disk space is low, level": [machine.is_disk_space_low, machine.level],
         "temporary": {tube.name for tube in machine.tubes.values() if tube.is_temporary},
-        "topics": list(machine.topics.items()),
+        "topics": list(machine.declarations.items()),
         "directories": machine.directories,
         "keys": [
             (key, used.first, used.jobs)

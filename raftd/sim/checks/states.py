@@ -86,7 +86,7 @@ def watch_apply(run: RunRecord, process: Process) -> None:
             "cost",
             f"entry {index} took {steps} steps on node {process.node_id}, not {expected_steps}",
         )
-        replies = [msgspec.msgpack.encode(reply) for reply in effects.answers]
+        replies = [msgspec.msgpack.encode(reply) for reply in effects.replies]
         if replies != run.expected_replies[index - 1]:
             actual = [msgspec.msgpack.decode(reply) for reply in replies]
             expected = [msgspec.msgpack.decode(reply) for reply in run.expected_replies[index - 1]]

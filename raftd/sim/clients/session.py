@@ -465,7 +465,7 @@ class _Connection:
             if isinstance(request, w.SessionHello):
                 self._session = node.open_client_session(self._lost, self._on_reply)
                 self._session.login = self._login
-                self._session.attach(request.session, request.client)
+                self._session.attach(request.session_token, request.name)
             elif isinstance(request, w.OperationRequest) and self._session is not None:
                 self._session.submit(request.id, request.answered, request.waiting, request.what)
             elif isinstance(request, w.PingRequest):

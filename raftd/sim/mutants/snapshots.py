@@ -114,7 +114,7 @@ def _session_replies_missing_from_the_snapshot(original: Any) -> Any:
     def load(self: Loader, piece: Any) -> None:
         original(self, piece)
         if isinstance(self._session, ClientSession):
-            self._session.answers.clear()
+            self._session.replies.clear()
 
     return load
 

@@ -180,12 +180,12 @@ def test_a_restored_node_has_the_same_replies_and_state(seed):
         )
         data = c.encode_payload(c.Batch(1, 1, seq, commands))
         one, two = (each.apply(each.applied_index + 1, now_ms, data) for each in (machine, other))
-        assert one.answers == two.answers
+        assert one.replies == two.replies
         pieces = list(dump(other))
         assert pieces == list(dump(machine))
         other = load(pieces, machine=StateMachine(SMALL))
         assert other.digest() == machine.digest()
-        names = [type(getattr(reply, "reply", reply)).__name__ for _, _, reply in one.answers]
+        names = [type(getattr(reply, "reply", reply)).__name__ for _, _, reply in one.replies]
         granted += sum(name in ("Reserved", "Jobs", "Pushed", "Inserted") for name in names)
         refused += names.count("NotAuthorized")
     assert granted > 0
@@ -205,7 +205,7 @@ def test_the_model_of_the_simulator_has_the_same_replies_and_state(seed, level):
     for index, payload in enumerate(payloads, 1):
         now_ms += life.random.choice((0, 1, 10, 500))
         data = c.encode_payload(payload)
-        answers = msgspec.msgpack.encode(machine.apply(index, now_ms, data).answers)
+        answers = msgspec.msgpack.encode(machine.apply(index, now_ms, data).replies)
         expected = msgspec.msgpack.encode(model.apply_entry(now_ms, data))
         assert msgspec.msgpack.decode(answers) == msgspec.msgpack.decode(expected)
         assert machine.steps == model.steps

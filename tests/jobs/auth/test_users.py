@@ -523,7 +523,7 @@ def test_closed_sessions_have_no_login_after_a_snapshot():
             machine.apply(machine.applied_index + 1, queue.now, data)
             for machine in (queue.machine, other)
         )
-        assert first.answers == second.answers
+        assert first.replies == second.replies
         assert queue.machine.digest() == other.digest()
 
 

@@ -19,7 +19,7 @@ def check_expires_after(queue, duration_ms):
     assert "mail" in queue.machine.tubes
     queue.later(1)
     assert list(queue.machine.tubes) == ["default"]
-    assert not any([queue.machine.jobs, queue.machine.topics, queue.machine.timers])
+    assert not any([queue.machine.jobs, queue.machine.declarations, queue.machine.timers])
 
 
 def test_an_unused_tube_is_removed_with_jobs_in_all_states():
@@ -87,7 +87,7 @@ def test_a_declared_tube_does_not_become_temporary():
     assert queue.request(TEMPORARY) == r.Declared(False)
     queue.request(o.End())
     queue.later(60_000)
-    assert "mail" in queue.machine.topics
+    assert "mail" in queue.machine.declarations
 
 
 def test_the_temporary_tubes_of_a_session_are_limited():

@@ -39,7 +39,7 @@ def test_refused_http_request_is_recorded_as_refused(listeners):
 
 def test_refused_request_of_client_protocol_is_recorded_as_refused(listeners):
     client = listeners.client()
-    client.send(w.encode_hello(w.SessionHello("", b"", token=TOKEN)))
+    client.send(w.encode_hello(w.SessionHello("", b"", user_token=TOKEN)))
     (reply,) = decode_responses(client.send(w.encode_request(w.RemoveMemberRequest(7, 9)), 200))
     assert (reply.id, reply.reply.outcome) == (7, AdminOutcome.NOT_MEMBER)
     assert find_member_changes(listeners) == [

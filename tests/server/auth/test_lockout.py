@@ -51,7 +51,7 @@ class Operator:
             "raftd.server.native.protocol.is_secure", lambda _: is_secure, raising=False
         )
         token = "" if certificate else "raftd-of-root"
-        self.client.send(w.encode_hello(w.SessionHello("sim", b"", token=token)), 200)
+        self.client.send(w.encode_hello(w.SessionHello("sim", b"", user_token=token)), 200)
         assert self.change(*DEPUTY) == r.AccessChanged()
         self._url = "raftds://node" if is_secure else "raftd://node"
         monkeypatch.setattr(exit_signals, "exit_on_signals", lambda: None)
@@ -118,7 +118,7 @@ def test_other_users_can_be_changed_if_operators_have_only_expiring_tokens(monke
     operator.change(g.AddToken("root", "short", hash_token("short"), 60_000), g.AddUser("ann"))
     assert operator.run("token revoke root t --force").exit_code == 0
     operator.client = operator.listeners.client()
-    operator.client.send(w.encode_hello(w.SessionHello("sim", b"", token="short")), 200)
+    operator.client.send(w.encode_hello(w.SessionHello("sim", b"", user_token="short")), 200)
     assert operator.run("user remove ann").exit_code == 0
     assert "use --force" in operator.run("token revoke root short").stderr
 
