@@ -10,9 +10,9 @@ from raftd.schema import operations
 from raftd.server.stats import Counters
 from raftd.sim.cluster import SimCluster
 from raftd.web.topics import Topics
+from raftd.wire.peer import Forward
 from tests.node.test_node import Client, follower, started
 from tests.web.calls import FakeCall, begin
-from raftd.wire.peer import Forward
 
 NO = {"success": False}
 

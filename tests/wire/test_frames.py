@@ -29,8 +29,8 @@ from raftd.schema.replies import InsertedMany, Job, Jobs, Pushed
 from raftd.wire import client, peer
 from raftd.wire.buffer import Buffer
 from raftd.wire.frames import FrameDecoder, frame
-from tests.paths import ROOT
 from raftd.wire.peer import Forward, ForwardRefused
+from tests.paths import ROOT
 
 BODIES = [b"", b"x", b"hello" * 100, bytes(range(256)), b"", b"end"]
 STREAM = b"".join(frame(body) for body in BODIES)
