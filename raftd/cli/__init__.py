@@ -1,1 +1,27 @@
-"""The `raftd` command."""
+"""The `raftd` command.
+
+A command parses its arguments, calls the client library or reads files, and prints the result. It
+contains no rules of the queue. The packages group the commands by topic:
+
+- `queue`: jobs, tubes, schedules, workers and the console
+- `cluster`: running a node, status, members and the leader
+- `security`: users, tokens, grants, the audit log and certificates
+- `backups`: backup and restore, with encryption and rotation
+- `offline`: inspection and repair of a data directory
+- `testing`: benchmarks, the simulator, fault tests and the demo
+- `support`: shared options, argument types, output and errors, but no commands
+
+The rules:
+
+- A command and its options are declared in the file that has its name or the name of its group:
+  `raftd log dump` is in `offline/log.py`. The exception is `raftd tubes`, in `queue/tube.py`. Files
+  with other names hold what is too large for that file, or what several commands share.
+- Every start imports all declarations. Commands therefore import large modules (Rich, YAML,
+  OpenSSL, Twisted and the state machine) and modules that need Unix only when they run.
+  `support/platforms.py` disables the commands that the operating system cannot run.
+- A command reports a failure by raising an exception. `support/errors.py` turns it into a message
+  and an exit status.
+
+Read `main.py` first, then `queue/bury.py` as a small example, then `support/cluster_options.py`,
+which turns `--url` and `--config` into a connection.
+"""

@@ -1,8 +1,4 @@
-"""The `raftd` command.
-
-To keep startup fast, commands import large modules (Rich, YAML, OpenSSL, Twisted and the state
-machine) only when they run.
-"""
+"""The entry point: the `raftd` group, which lists all commands."""
 
 from __future__ import annotations
 
@@ -11,24 +7,41 @@ from copy import copy
 import click
 
 import raftd
-from raftd.cli.backups.backup import backup, recover, restore
-from raftd.cli.cluster.member import leader, member
+from raftd.cli.backups.backup import backup
+from raftd.cli.backups.restore import restore
+from raftd.cli.cluster.leader import leader
+from raftd.cli.cluster.member import member
 from raftd.cli.cluster.serve import serve
 from raftd.cli.cluster.status import status
-from raftd.cli.offline.log import job, log
-from raftd.cli.queue.console import line_console
+from raftd.cli.offline.job import job
+from raftd.cli.offline.log import log
+from raftd.cli.offline.recover import recover
+from raftd.cli.queue.bury import bury
+from raftd.cli.queue.console import console
+from raftd.cli.queue.dead_letter import dead_letter
+from raftd.cli.queue.delete import delete
+from raftd.cli.queue.kick import kick
+from raftd.cli.queue.peek import peek
 from raftd.cli.queue.put import put
-from raftd.cli.queue.reserve import COMMANDS as JOB_COMMANDS
+from raftd.cli.queue.release import release
+from raftd.cli.queue.reserve import reserve
 from raftd.cli.queue.schedule import schedule
-from raftd.cli.queue.tube import tube
+from raftd.cli.queue.stats import stats
+from raftd.cli.queue.tube import tube, tubes
 from raftd.cli.queue.work import work
 from raftd.cli.security.audit import audit
+from raftd.cli.security.grant import grant
+from raftd.cli.security.init import init
+from raftd.cli.security.revoke import revoke
 from raftd.cli.security.tls import tls
-from raftd.cli.security.user import grant, init, revoke, token, user
+from raftd.cli.security.token import token
+from raftd.cli.security.user import user
 from raftd.cli.support.errors import handle_errors
 from raftd.cli.support.platforms import disable_unavailable_commands
 from raftd.cli.testing.bench import bench
-from raftd.cli.testing.sim import chaos, demo, sim
+from raftd.cli.testing.chaos import chaos
+from raftd.cli.testing.demo import demo
+from raftd.cli.testing.sim import sim
 from raftd.common import exit_signals
 
 
@@ -46,9 +59,17 @@ class _Main(click.Group):
     commands=[
         serve,
         put,
-        *JOB_COMMANDS,
+        reserve,
+        delete,
+        release,
+        bury,
+        dead_letter,
+        kick,
+        peek,
+        tubes,
+        stats,
         work,
-        line_console,
+        console,
         tube,
         schedule,
         status,

@@ -9,8 +9,8 @@ import pytest
 from click.testing import CliRunner
 
 from raftd.cli.cluster import member
-from raftd.cli.queue import reserve
 from raftd.cli.security import user
+from raftd.cli.support import job_output
 from raftd.cli.support.output import json_rows, print_rows
 from raftd.client import Stats
 from raftd.raft.messages import Configuration, MemberAddress
@@ -80,9 +80,9 @@ def test_member_states_have_the_names_of_the_http_api():
 
 
 def test_tube_and_job_fields_have_the_names_of_the_http_api(capsys):
-    fields = reserve._tube_fields(Stats("mail", *range(11)))
+    fields = job_output.tube_fields(Stats("mail", *range(11)))
     assert (fields["name"], fields["pause_left_s"]) == ("mail", fields["pause_left"])
-    reserve._print_job({"ttr": 60.0, "age": 1.5, "body": b"text"})
+    job_output.print_job({"ttr": 60.0, "age": 1.5, "body": b"text"})
     assert json.loads(capsys.readouterr().out) == {
         "ttr": 60.0,
         "ttr_s": 60.0,

@@ -7,8 +7,8 @@ from io import BytesIO
 
 import pytest
 
-from raftd.cli.backups.backup import _read_passphrase
 from raftd.cli.backups.encryption import encrypt
+from raftd.cli.backups.passphrase import read_passphrase
 from raftd.cli.support.values import read_secret
 from raftd.client.credentials import CredentialFiles, parse_credentials
 from raftd.common.textfile import TextFileError, read_lines, read_text
@@ -86,7 +86,7 @@ def test_secrets_and_the_configuration_can_have_a_byte_order_mark(encoding, tmp_
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
 def test_passphrase_can_have_a_byte_order_mark(encoding, tmp_path):
     (tmp_path / "f").write_bytes("sécret\r\n".encode(encoding))
-    assert _read_passphrase(str(tmp_path / "f")) == "sécret".encode()
+    assert read_passphrase(str(tmp_path / "f")) == "sécret".encode()
 
 
 def test_latin_1_is_rejected_with_the_line_number(tmp_path):
@@ -130,14 +130,14 @@ def test_passphrase_of_an_earlier_backup_remains_valid(line, tmp_path, monkeypat
     (tmp_path / "passphrase").write_bytes(line + b"\n")
     (tmp_path / "earlier").write_bytes(b"".join(encrypt([b"x"], line)))
     passphrase, backup = str(tmp_path / "passphrase"), str(tmp_path / "earlier")
-    assert _read_passphrase(passphrase, backup) == line
+    assert read_passphrase(passphrase, backup) == line
     new = {b"\xef\xbb\xbfsecret": b"secret"}.get(line, line)
-    assert _read_passphrase(passphrase) == new
+    assert read_passphrase(passphrase) == new
     (tmp_path / "new").write_bytes(b"".join(encrypt([b"x"], new)))
-    assert _read_passphrase(passphrase, str(tmp_path / "new")) == new
+    assert read_passphrase(passphrase, str(tmp_path / "new")) == new
 
 
 def test_space_after_a_new_passphrase_causes_a_warning(tmp_path, capsys):
     (tmp_path / "f").write_text("secret \n")
-    assert _read_passphrase(str(tmp_path / "f")) == b"secret "
+    assert read_passphrase(str(tmp_path / "f")) == b"secret "
     assert "whitespace is treated as part of the passphrase" in capsys.readouterr().err

@@ -1,4 +1,4 @@
-"""`raftd backup` and `raftd restore`: back up a queue, and create a cluster from a backup.
+"""Writing and verifying a backup file, and creating a data directory from one.
 
 A backup is an ordinary snapshot file, including checksums.
 """

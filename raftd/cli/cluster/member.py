@@ -1,4 +1,4 @@
-"""`raftd member` and `raftd leader`: the members of a cluster."""
+"""`raftd member`: list, add, promote, remove and replace the members of a cluster."""
 
 from __future__ import annotations
 
@@ -31,7 +31,6 @@ from raftd.wire.client import (
     MembersRequest,
     PromoteMemberRequest,
     RemoveMemberRequest,
-    TransferRequest,
 )
 
 _POLL_INTERVAL_S = 0.2
@@ -312,21 +311,3 @@ def member_replace(
     click.echo(f"node {new} has caught up and is a voter")
     if not is_replaced:
         _remove_member(old, cluster)
-
-
-@click.group(short_help="Change the leader.")
-def leader() -> None:
-    """Change the leader of the cluster."""
-
-
-@leader.command("transfer", short_help="Transfer leadership to another node.")
-@click.argument("node", type=ID)
-@admin_options()
-def leader_transfer(node: int, cluster: Cluster) -> None:
-    """Transfer leadership to NODE. Requests are delayed by a few milliseconds.
-
-    This is not necessary before you stop a node: a leader that receives SIGTERM transfers
-    leadership automatically.
-    """
-    cluster.request(TransferRequest(1, node), Done)
-    click.echo(f"node {node} is the leader")

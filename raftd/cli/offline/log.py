@@ -1,23 +1,11 @@
-"""`raftd log` and `raftd job`: read-only commands for a data directory."""
+"""`raftd log`: list, verify and print the files of a data directory."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import click
 
-from raftd.cli.support.directory_options import data_directory
+from raftd.cli.support.directory_options import data_directory, open_file_system
 from raftd.cli.support.output import JsonFormat, json_rows, print_rows
-from raftd.errors import CommandRefused
-
-if TYPE_CHECKING:
-    from raftd.storage.filesystem import FileSystem
-
-
-def _open_file_system() -> FileSystem:
-    from raftd.storage.filesystem import RealFileSystem  # cannot be imported on Windows
-
-    return RealFileSystem()
 
 
 @click.group(short_help="Inspect a node's data directory.")
@@ -37,7 +25,7 @@ def log_list(directory: str) -> None:
     """
     from raftd.cli.offline.log_verify import show
 
-    raise SystemExit(0 if show(_open_file_system(), directory) else 1)
+    raise SystemExit(0 if show(open_file_system(), directory) else 1)
 
 
 @log.command("verify", short_help="Verify all checksums.")
@@ -49,7 +37,7 @@ def log_verify(directory: str) -> None:
     """
     from raftd.cli.offline.log_verify import verify
 
-    raise SystemExit(0 if verify(_open_file_system(), directory) else 1)
+    raise SystemExit(0 if verify(open_file_system(), directory) else 1)
 
 
 @log.command("dump", short_help="Print the log entries.")
@@ -90,34 +78,9 @@ def log_dump(
             param_hint="--kind",
         )
     selection = log_reader.Filter(first, last, kind, job, tube)
-    entries = log_reader.dump(_open_file_system(), directory, selection)
+    entries = log_reader.dump(open_file_system(), directory, selection)
     if form is not None:
         print_rows(map(log_reader.as_fields, entries), form)
         return
     for entry in entries:
         click.echo(log_reader.as_text(entry, selection))
-
-
-@click.command(short_help="Show the history of a job.")
-@click.argument("id", type=click.IntRange(1))
-@data_directory
-@json_rows("lines")
-def job(id: int, directory: str, form: JsonFormat | None) -> None:
-    """Show the history of job ID from a node's log.
-
-    Each event, such as put, reserved, released or deleted, is shown with its log index and time
-    (UTC). Events before the first entry in the log are not available. The node need not be stopped.
-
-    Exit with status 1 if the log has no events for the job.
-    """
-    from raftd.cli.offline.job_history import as_fields, history
-
-    events, coverage = history(_open_file_system(), directory, id)
-    if not events:
-        raise CommandRefused(f"the log has no events for job {id}: {coverage}")
-    if form is not None:
-        print_rows(map(as_fields, events), form)
-        return
-    for event in events:
-        click.echo(f"{event.entry:>9}  {event.time}  {event.description}")
-    click.echo(f"({coverage})")

@@ -1,4 +1,4 @@
-"""`raftd recover`: diagnose and repair a stopped node's data directory."""
+"""The diagnosis and the repairs of `raftd recover`."""
 
 from __future__ import annotations
 

@@ -269,10 +269,10 @@ def _history_file() -> Path:
     return path
 
 
-@click.command("console", short_help="Send line protocol commands interactively.")
+@click.command(short_help="Send line protocol commands interactively.")
 @click.argument("addresses", nargs=-1, metavar="[HOST:PORT]...")
 @cluster_options(None)
-def line_console(addresses: tuple[str, ...], cluster: Cluster) -> None:
+def console(addresses: tuple[str, ...], cluster: Cluster) -> None:
     """Connect to the line listener at HOST:PORT, failing over to the next address if necessary.
 
     By default, connect to the nodes in --config or in --url. For --url, the line port is assumed to

@@ -1,4 +1,4 @@
-"""`raftd tube`: tube policies and dead letter replay (docs/queues.md)."""
+"""`raftd tube` and `raftd tubes`: policies, dead letter replay and the list of tubes."""
 
 from __future__ import annotations
 
@@ -9,7 +9,15 @@ import click
 import msgspec
 
 from raftd.cli.support.cluster_options import Cluster, cluster_options
-from raftd.cli.support.output import progress_bar
+from raftd.cli.support.job_output import tube_fields
+from raftd.cli.support.output import (
+    JsonFormat,
+    build_table,
+    json_rows,
+    print_rows,
+    print_table,
+    progress_bar,
+)
 from raftd.cli.support.values import Number, version_option
 from raftd.errors import CommandRefused, RaftdError
 from raftd.schema.policy import forms_cycle
@@ -23,7 +31,7 @@ from raftd.wire.policy_document import (
 )
 
 if TYPE_CHECKING:
-    from raftd.client import TubePolicy
+    from raftd.client import Stats, TubePolicy
 
 
 @click.group()
@@ -321,3 +329,22 @@ def _format_difference(name: str, before: Any, after: Any) -> str:
     removed = [f"  -{line}\n" for line in old if line not in new]
     added = [f"  +{line}\n" for line in new if line not in old]
     return "".join([f"{name}:\n", *removed, *added])
+
+
+@click.command(short_help="List the tubes.")
+@json_rows("lines")
+@cluster_options()
+def tubes(form: JsonFormat | None, cluster: Cluster) -> None:
+    """List the tubes with the number of jobs in each state."""
+    if form is not None:
+        print_rows(map(tube_fields, cluster.client.tubes()), form)
+        return
+    headings = ("tube", "ready", "reserved", "delayed", "buried", "waiting", "pause left")
+    rows = map(_tube_row, cluster.client.tubes())
+    print_table(build_table(headings, rows, right=headings[1:], has_rule=True))
+
+
+def _tube_row(stats: Stats) -> list[str]:
+    counts = (stats.ready, stats.reserved, stats.delayed, stats.buried, stats.waiting)
+    pause = f"{stats.pause_left:.0f} s" if stats.pause_left else ""
+    return [stats.tube, *(f"{count:,}" for count in counts), pause]

@@ -5,7 +5,6 @@ from __future__ import annotations
 import click
 import msgspec
 
-from raftd.cli.security.user import UNITS_S
 from raftd.cli.support.cluster_options import Cluster, admin_options
 from raftd.cli.support.output import (
     JsonFormat,
@@ -15,6 +14,7 @@ from raftd.cli.support.output import (
     print_table,
     with_aliases,
 )
+from raftd.cli.support.times import UNITS_S
 from raftd.wire.client import AuditFound, AuditRecord, AuditRequest
 
 

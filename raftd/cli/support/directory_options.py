@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import os
 from functools import wraps
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from raftd.cli.support.values import Callback
 from raftd.errors import ConfigError
+
+if TYPE_CHECKING:
+    from raftd.storage.filesystem import FileSystem
 
 
 def directory_options(command: Callback) -> Callback:
@@ -67,3 +70,9 @@ def find_directory(config: str | None, node: str | None, data: str | None) -> st
 def list_nodes(parent: str) -> list[str]:
     """Return the ids of the nodes that have a data directory in `parent`."""
     return sorted(filter(str.isdigit, os.listdir(parent))) if os.path.isdir(parent) else []
+
+
+def open_file_system() -> FileSystem:
+    from raftd.storage.filesystem import RealFileSystem  # cannot be imported on Windows
+
+    return RealFileSystem()

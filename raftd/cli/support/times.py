@@ -7,6 +7,7 @@ from datetime import datetime, timedelta
 
 import click
 
+UNITS_S = {"s": 1, "m": 60, "h": 3_600, "d": 86_400, "w": 7 * 86_400}
 _TIME = re.compile(
     r"(\d{4})-(\d\d?)- ?(\d\d?)(?:T|\s+)(\d\d?):(\d\d?)(?::(\d\d?)([.,]\d+)?)?"
     r" ?(Z|UTC|[+-]\d\d(?::?\d\d){0,2})?",

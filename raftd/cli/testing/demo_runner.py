@@ -1,4 +1,4 @@
-"""`raftd demo`: run three nodes under load and kill the leader twice."""
+"""The run of `raftd demo`: three nodes under load, whose leader is killed twice."""
 
 from __future__ import annotations
 

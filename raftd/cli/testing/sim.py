@@ -1,4 +1,4 @@
-"""`raftd demo`, `raftd sim` and `raftd chaos`: commands that test clusters under faults."""
+"""`raftd sim`: test simulated clusters under random faults."""
 
 from __future__ import annotations
 
@@ -8,21 +8,7 @@ from pathlib import Path
 import click
 
 from raftd.cli.support.output import create_console
-from raftd.cli.support.values import Number, is_specified
-
-
-@click.command(short_help="Demonstrate that no job is lost when leaders fail.")
-def demo() -> None:
-    """Start three nodes, put and process jobs, kill the leader twice, and count lost jobs.
-
-    The demo runs for about 30 seconds.
-
-    Exit with status 0 if every acknowledged job was processed exactly once.
-    """
-    from raftd.cli.testing.demo_runner import Demo
-
-    is_ok = Demo(create_console()).run()
-    raise SystemExit(0 if is_ok else 1)
+from raftd.cli.support.values import is_specified
 
 
 @click.command(short_help="Test simulated clusters under random faults.")
@@ -127,20 +113,4 @@ def sim(
         is_ok = simulations.run_mutants([mutant], seeds, jobs, console)
     else:
         is_ok = simulations.run_seeds(start, seeds, jobs, auto_membership, console)
-    raise SystemExit(0 if is_ok else 1)
-
-
-@click.command(short_help="Test real nodes under random faults.")
-@click.option("--minutes", "-m", default=1.0, type=Number(0.05, 1_440), help="Duration in minutes.")
-def chaos(minutes: float) -> None:
-    """Kill, pause, partition and slow down three nodes on this machine while clients use them.
-
-    Afterwards, check every reply against the committed log.
-
-    Exit with status 1 if a job was lost, duplicated or out of order, or if there were too few
-    replies to be conclusive.
-    """
-    from raftd.chaos.run import run
-
-    is_ok = run(minutes, create_console())
     raise SystemExit(0 if is_ok else 1)

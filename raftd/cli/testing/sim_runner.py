@@ -1,4 +1,4 @@
-"""`raftd sim`: simulate clusters under faults, reproducibly from a seed."""
+"""The runs of `raftd sim`: seeds in parallel, replays of plans, and mutants."""
 
 from __future__ import annotations
 

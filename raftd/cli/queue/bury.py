@@ -1,0 +1,20 @@
+"""`raftd bury`: bury a reserved job."""
+
+from __future__ import annotations
+
+import click
+
+from raftd.cli.support.cluster_options import Cluster, cluster_options
+from raftd.cli.support.job_options import error_option, priority_option, token_option
+from raftd.cli.support.values import ID
+
+
+@click.command(short_help="Bury a reserved job.")
+@click.argument("id", type=ID)
+@token_option
+@error_option
+@priority_option
+@cluster_options()
+def bury(id: int, token: int, error: str, priority: int | None, cluster: Cluster) -> None:
+    """Bury a job reserved with `raftd reserve`. It stays buried until kicked or deleted."""
+    cluster.client.bury(id, token, error, priority)

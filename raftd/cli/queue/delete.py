@@ -1,0 +1,20 @@
+"""`raftd delete`: delete jobs."""
+
+from __future__ import annotations
+
+import click
+
+from raftd.cli.support.cluster_options import Cluster, cluster_options
+from raftd.cli.support.values import ID
+
+
+@click.command(short_help="Delete jobs.")
+@click.argument("ids", type=ID, nargs=-1, required=True, metavar="ID...")
+@click.option("--token", type=ID, help="Token printed by `raftd reserve` for the job.")
+@cluster_options()
+def delete(ids: tuple[int, ...], token: int | None, cluster: Cluster) -> None:
+    """Delete jobs that are not reserved, or one job that was reserved with `raftd reserve`."""
+    if token is not None and len(ids) > 1:
+        raise click.UsageError(f"--token requires a single ID, not {len(ids)}")
+    for id in ids:
+        cluster.client.delete(id, token or 0)

@@ -1,0 +1,50 @@
+"""`raftd peek`: show a job without reserving it."""
+
+from __future__ import annotations
+
+import click
+from msgspec.structs import asdict
+
+from raftd.cli.support.cluster_options import Cluster, cluster_options
+from raftd.cli.support.job_output import format_numbers, print_body, print_job
+from raftd.cli.support.output import json_object, print_fields
+from raftd.cli.support.values import ID
+from raftd.errors import CommandRefused
+
+
+@click.command(short_help="Show a job.")
+@click.argument("id", type=ID, required=False)
+@click.option("--tube", "-t", help="Tube whose next job is shown.")
+@click.option(
+    "--state",
+    type=click.Choice(["ready", "delayed", "buried"]),
+    default="ready",
+    help="State of the job to show with --tube.",
+)
+@json_object
+@cluster_options()
+def peek(id: int | None, tube: str | None, state: str, as_json: bool, cluster: Cluster) -> None:
+    """Show the attributes and body of job ID, or of the next job in a tube.
+
+    Exit with status 1 if the job does not exist.
+    """
+    if (id is None) == (tube is None):
+        raise click.UsageError("specify either ID or --tube")
+    job = cluster.client.peek(id) if id is not None else cluster.client.peek_next(str(tube), state)
+    if job is None:
+        raise CommandRefused(
+            f"job {id} does not exist" if id is not None else f"tube {tube} has no {state} jobs"
+        )
+    fields = asdict(job)
+    if as_json:
+        print_job(fields)
+        return
+    body = fields.pop("body")
+    if not job.death:
+        for name in ("death", "origin", "death_attempts", "dead_for"):
+            del fields[name]
+    if job.buried_for is None:
+        del fields["buried_for"]
+    print_fields(format_numbers(fields))
+    click.echo()
+    print_body(body if body.endswith(b"\n") else body + b"\n")

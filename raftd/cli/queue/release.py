@@ -1,0 +1,22 @@
+"""`raftd release`: release a reserved job."""
+
+from __future__ import annotations
+
+import click
+
+from raftd.cli.support.cluster_options import Cluster, cluster_options
+from raftd.cli.support.job_options import priority_option, token_option
+from raftd.cli.support.values import ID, SECONDS
+
+
+@click.command(short_help="Release a reserved job.")
+@click.argument("id", type=ID)
+@token_option
+@click.option(
+    "--delay", type=SECONDS, default=0.0, help="Time in seconds before the job becomes ready."
+)
+@priority_option
+@cluster_options()
+def release(id: int, token: int, delay: float, priority: int | None, cluster: Cluster) -> None:
+    """Release a job that was reserved with `raftd reserve`, so that it can be reserved again."""
+    cluster.client.release(id, token, delay, priority)

@@ -1,0 +1,74 @@
+"""Requests that read and change users, and the check that an operator can still log in."""
+
+from __future__ import annotations
+
+from raftd.cli.support.cluster_options import Cluster, check_reply
+from raftd.errors import CommandRefused
+from raftd.jobs.auth.users import Access, Token, User, removes_access
+from raftd.schema.replies import AccessChanged, AccessRefused
+from raftd.schema.users import Change, Password, find_operator_methods
+from raftd.wire.checks import find_access_problem
+from raftd.wire.client import ChangeAccessRequest, UserInfo, UsersFound, UsersRequest
+
+#: Error message for each reason in `AccessRefused`.
+_ERRORS = {
+    "no-user": "user {user} does not exist",
+    "user-exists": "user {user} already exists",
+    "no-token": "user {user} has no token with this name",
+    "token-exists": "user {user} already has a token with this name",
+    "no-grant": "user {user} does not have this grant (see `raftd user list`). To revoke a "
+    "denial, use --deny",
+    "too-many": "the limit on users, grants or tokens has been reached",
+    "no-operator": "at least one user must have the right to operate the cluster. To create the "
+    "first user, run `raftd init`",
+}
+_LOCKOUT = (
+    "this would leave no operator with a non-expiring token, or with a password and TLS, so the "
+    "cluster might no longer be manageable. To continue anyway, use --force"
+)
+
+
+def change_access(cluster: Cluster, *changes: Change, force: bool = False) -> None:
+    """Apply all changes atomically. Raises CommandRefused if they are rejected."""
+    problem = find_access_problem(list(changes))
+    if problem:
+        raise CommandRefused(problem)
+    if not force and any(map(removes_access, changes)):
+        _check_changed(_try_on_copy(cluster, list(changes)))
+    _check_changed(cluster.request(ChangeAccessRequest(1, list(changes), force), object))
+
+
+def _try_on_copy(cluster: Cluster, changes: list[Change]) -> AccessChanged | AccessRefused:
+    """Apply the changes to a copy of the users, and return the reply.
+
+    Below feature level 8, the cluster does not check that an operator can still log in.
+    """
+    access = Access()
+    for info in request_users(cluster, ""):
+        tokens = {
+            token.name: Token(f"{info.name} {token.name}".encode(), 0, token.left_ms is not None)
+            for token in info.tokens
+        }
+        password = Password(b"", b"") if info.has_password else None
+        access.replace(info.name, User(info.name, 0, password, info.grants, tokens))
+    return access.change(changes, 0, 0, find_operator_methods(cluster.tls is not None))
+
+
+def _check_changed(reply: object) -> None:
+    """Raise CommandRefused if the changes were rejected."""
+    if isinstance(reply, AccessRefused):
+        messages = _ERRORS | {"no-operator": _LOCKOUT} if reply.user else _ERRORS
+        raise CommandRefused(messages[reply.reason].format(user=reply.user))
+    check_reply(reply, AccessChanged)
+
+
+def request_users(cluster: Cluster, name: str) -> list[UserInfo]:
+
+    users: list[UserInfo] = []
+    page = UsersFound([], has_more=True)
+    while page.has_more:
+        page = cluster.request(UsersRequest(1, name, users[-1].name if users else ""), UsersFound)
+        users += page.users
+    if name and not users:
+        raise CommandRefused(f"user {name} does not exist")
+    return users

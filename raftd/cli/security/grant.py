@@ -1,0 +1,34 @@
+"""`raftd grant`: grant a right to a user, or deny it."""
+
+from __future__ import annotations
+
+import click
+
+from raftd.cli.security.access_requests import change_access
+from raftd.cli.security.shared_options import force_option, grant_arguments
+from raftd.cli.support.cluster_options import Cluster, admin_options
+from raftd.schema.users import AddGrant, Grant, Right
+
+
+@click.command(short_help="Grant a right to a user.")
+@grant_arguments
+@click.option(
+    "--deny", is_flag=True, help="Deny the right. A denial takes precedence over all grants."
+)
+@force_option
+@admin_options()
+def grant(user: str, right: str, tubes: str, deny: bool, force: bool, cluster: Cluster) -> None:
+    """Grant USER a right on the tubes that match TUBES.
+
+    TUBES is a name or a pattern with one *, which matches any characters.
+
+    \b
+    put      put jobs
+    work     reserve jobs; delete, release, bury and touch reserved jobs
+    read     show tubes, jobs, policies and schedules
+    manage   kick jobs; delete jobs that are not reserved; pause and declare tubes;
+             set policies and schedules; replay dead letters
+    operate  manage users, cluster members, leadership and backups
+    """
+    change_access(cluster, AddGrant(user, Grant(Right(right), tubes, deny)), force=force)
+    click.echo(f"{'denied' if deny else 'granted'} {right} on {tubes} to user {user}")
