@@ -17,7 +17,7 @@ import pytest
 
 from raftd.cli.queue.console import find_line_listeners, format_help, readable
 from raftd.cli.queue.console_connection import LineClient, ReplyParser
-from raftd.cli.support.cluster_options import Cluster
+from raftd.cli.support.cluster_options import ClusterClient
 from raftd.client import Client
 from raftd.testing.local_cluster import LocalCluster, free_ports, wait_for
 from raftd.wire import line
@@ -129,7 +129,7 @@ def test_default_addresses_are_the_nodes_of_the_url(monkeypatch, url, addresses)
     monkeypatch.delenv("RAFTD_URL", raising=False)
     if url is not None:
         monkeypatch.setenv("RAFTD_URL", url)
-    assert find_line_listeners(Cluster()) == addresses
+    assert find_line_listeners(ClusterClient()) == addresses
 
 
 def test_pipe_connects_to_a_node_of_the_url():

@@ -10,7 +10,7 @@ from click.testing import CliRunner
 
 from raftd.cli.cluster import member
 from raftd.cli.main import main
-from raftd.cli.support.cluster_options import Cluster
+from raftd.cli.support.cluster_options import ClusterClient
 from raftd.client.admin_connection import LoginFailed
 from raftd.raft.messages import Configuration
 from raftd.wire.client import Done, Members
@@ -24,7 +24,7 @@ REVOKE = "    raftd tls revoke {0}tls/node-4.pem --config {0}{1}"
 def removing_node(monkeypatch, tmp_path):
     """Simulate a node that removes each member, and write two configuration files."""
     connection = SimpleNamespace(send_request=lambda request: SimpleNamespace(reply=Done()))
-    monkeypatch.setattr(Cluster, "connect", lambda *arguments: nullcontext(connection))
+    monkeypatch.setattr(ClusterClient, "connect", lambda *arguments: nullcontext(connection))
     monkeypatch.chdir(tmp_path)
     (tmp_path / "plain.yaml").write_text(CONFIG)
     (tmp_path / "secure.yaml").write_text(CONFIG + TLS)
@@ -91,6 +91,6 @@ def test_member_remove_reports_a_failed_login_without_retrying(monkeypatch):
     def connect(cluster):
         raise LoginFailed("authentication failed")
 
-    monkeypatch.setattr(Cluster, "connect", connect)
+    monkeypatch.setattr(ClusterClient, "connect", connect)
     result = CliRunner().invoke(main, "member remove 4")
     assert (result.exit_code, result.output) == (1, "raftd: authentication failed\n")

@@ -9,7 +9,7 @@ import pytest
 from click.testing import CliRunner
 
 from raftd.cli.main import main
-from raftd.cli.support.cluster_options import Cluster
+from raftd.cli.support.cluster_options import ClusterClient
 from raftd.cli.support.values import read_secret
 from raftd.common import exit_signals
 from raftd.common.passwords import hash_token, new_token
@@ -53,7 +53,9 @@ def test_error_contains_the_name_of_an_existing_file(tmp_path):
 )
 def test_password_that_clients_could_not_use_is_rejected(password, problem, tmp_path, monkeypatch):
     monkeypatch.setattr(exit_signals, "exit_on_signals", lambda: None)
-    monkeypatch.setattr(Cluster, "connect", lambda *_: pytest.fail("the password was accepted"))
+    monkeypatch.setattr(
+        ClusterClient, "connect", lambda *_: pytest.fail("the password was accepted")
+    )
     path = tmp_path / "password"
     path.write_bytes(password if isinstance(password, bytes) else password.encode())
     done = CliRunner().invoke(main, ["user", "passwd", "eve", "--password-file", str(path)])
@@ -64,7 +66,9 @@ def test_password_that_clients_could_not_use_is_rejected(password, problem, tmp_
 def test_error_does_not_contain_a_token_given_as_user_name(monkeypatch):
     token = new_token()
     monkeypatch.setattr(exit_signals, "exit_on_signals", lambda: None)
-    monkeypatch.setattr(Cluster, "request", lambda *_: AccessRefused(reason="no-user", user=token))
+    monkeypatch.setattr(
+        ClusterClient, "request", lambda *_: AccessRefused(reason="no-user", user=token)
+    )
     done = CliRunner().invoke(main, ["token", "revoke", "--force", token])
     assert done.output == "raftd: user raftd-[redacted] does not exist\n"
 
@@ -85,7 +89,7 @@ def issue_token(request, monkeypatch):
                 raise reply
             return SimpleNamespace(reply=reply)
 
-        monkeypatch.setattr(Cluster, "connection", SimpleNamespace(send_request=send_request))
+        monkeypatch.setattr(ClusterClient, "connection", SimpleNamespace(send_request=send_request))
         result = CliRunner().invoke(main, [*request.param.split(), *map(str, options)])
         assert (result.exit_code, type(result.exception)) == (1, SystemExit)
         return result.stdout, digests

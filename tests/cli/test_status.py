@@ -19,7 +19,7 @@ ADDRESS = ("127.0.0.1", 11301)
 
 def render_table(*replies) -> str:
     results = {
-        ("127.0.0.1", port): status.NodeStatus(**msgspec.structs.asdict(reply))
+        ("127.0.0.1", port): status.DetailedStatus(**msgspec.structs.asdict(reply))
         for port, reply in enumerate(replies)
     }
     console = Console(width=200)

@@ -12,7 +12,7 @@ from click.testing import CliRunner
 from raftd.cli.main import main
 from raftd.cli.offline.log_dump import format_time as format_log_time
 from raftd.cli.queue.schedule import add
-from raftd.cli.support.cluster_options import Cluster
+from raftd.cli.support.cluster_options import ClusterClient
 from raftd.cli.support.times import format_time, parse_time
 from raftd.common import exit_signals
 
@@ -80,7 +80,7 @@ def test_time_after_the_year_9999_is_handled(monkeypatch):
     monkeypatch.setenv("TZ", "America/New_York")
     time.tzset()
     monkeypatch.setattr(exit_signals, "exit_on_signals", lambda: None)
-    monkeypatch.setattr(Cluster, "connect", lambda *_: pytest.fail("the time was accepted"))
+    monkeypatch.setattr(ClusterClient, "connect", lambda *_: pytest.fail("the time was accepted"))
     done = CliRunner().invoke(main, ["put", "t", "x", "--run-at", "9999-12-31 23:59"])
     assert (done.exit_code, type(done.exception)) == (2, SystemExit)
     assert "invalid time '9999-12-31 23:59'" in done.output

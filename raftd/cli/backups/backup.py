@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import click
 
 from raftd.cli.backups.passphrase import passphrase_option, read_passphrase
-from raftd.cli.support.cluster_options import Cluster, admin_options
+from raftd.cli.support.cluster_options import ClusterClient, admin_options
 from raftd.cli.support.errors import warn
 from raftd.cli.support.output import progress_bar
 from raftd.cli.support.values import is_specified
@@ -35,7 +35,11 @@ if TYPE_CHECKING:
 )
 @passphrase_option
 def backup(
-    path: str, keep: int | None, cluster: Cluster, offline: str | None, passphrase_file: str | None
+    path: str,
+    keep: int | None,
+    cluster: ClusterClient,
+    offline: str | None,
+    passphrase_file: str | None,
 ) -> None:
     """Write a consistent backup of the whole queue to the new file PATH.
 

@@ -18,7 +18,7 @@ import msgspec
 
 from raftd.cli.backups.disk_space import BackupSpace
 from raftd.cli.backups.encryption import EncryptedFiles, encrypt, is_encrypted
-from raftd.cli.support.cluster_options import Cluster, check_node_is_stopped
+from raftd.cli.support.cluster_options import ClusterClient, check_node_is_stopped
 from raftd.cli.support.directory_options import list_nodes
 from raftd.cli.support.output import Progress
 from raftd.cli.support.values import check_does_not_exist, write_secret
@@ -49,7 +49,7 @@ _CLOCK_TOLERANCE_MS = 60_000
 
 
 def back_up(
-    cluster: Cluster,
+    cluster: ClusterClient,
     path: str,
     rotates: bool,
     progress: Progress,

@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from raftd.cli.backups.rotation import list_backups
-from raftd.cli.support.cluster_options import Cluster
+from raftd.cli.support.cluster_options import ClusterClient
 from raftd.config import load
 from raftd.errors import CommandRefused
 from raftd.limits import LIMITS
@@ -36,7 +36,7 @@ class BackupSpace:
     """
 
     def __init__(
-        self, cluster: Cluster, directory: str, rotates: bool, warn: Callable[[str], None]
+        self, cluster: ClusterClient, directory: str, rotates: bool, warn: Callable[[str], None]
     ) -> None:
         self._fs = RealFileSystem()
         self._cluster = cluster

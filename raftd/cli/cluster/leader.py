@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from raftd.cli.support.cluster_options import Cluster, admin_options
+from raftd.cli.support.cluster_options import ClusterClient, admin_options
 from raftd.cli.support.values import ID
 from raftd.wire.client import Done, TransferRequest
 
@@ -17,7 +17,7 @@ def leader() -> None:
 @leader.command("transfer", short_help="Transfer leadership to another node.")
 @click.argument("node", type=ID)
 @admin_options()
-def leader_transfer(node: int, cluster: Cluster) -> None:
+def leader_transfer(node: int, cluster: ClusterClient) -> None:
     """Transfer leadership to NODE. Requests are delayed by a few milliseconds.
 
     This is not necessary before you stop a node: a leader that receives SIGTERM transfers

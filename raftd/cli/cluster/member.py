@@ -11,7 +11,7 @@ from typing import Any
 import click
 
 from raftd.cli.support.cluster_options import (
-    Cluster,
+    ClusterClient,
     admin_options,
     check_node_is_stopped,
     check_reply,
@@ -46,7 +46,7 @@ def member() -> None:
 @member.command("list", short_help="List the members.")
 @admin_options()
 @json_object
-def member_list(cluster: Cluster, as_json: bool) -> None:
+def member_list(cluster: ClusterClient, as_json: bool) -> None:
     """List the cluster members, as reported by the first reachable node."""
     members = _request_members(cluster)
     if as_json:
@@ -109,7 +109,7 @@ def _member_fields(configuration: Configuration, node: int) -> dict[str, object]
     }
 
 
-def _request_members(cluster: Cluster) -> Members:
+def _request_members(cluster: ClusterClient) -> Members:
 
     return cluster.request(MembersRequest(1), Members)
 
@@ -144,7 +144,7 @@ def _address_options(is_required: bool) -> Decorator:
 @click.argument("node", type=ID)
 @_address_options(is_required=True)
 @admin_options()
-def member_add(node: int, host: str, peer: int, client: int, cluster: Cluster) -> None:
+def member_add(node: int, host: str, peer: int, client: int, cluster: ClusterClient) -> None:
     """Add NODE as a learner. It becomes a voter automatically when it has caught up.
 
     NODE must be an id that the cluster has never used. Afterwards, start the node with a
@@ -158,7 +158,7 @@ def member_add(node: int, host: str, peer: int, client: int, cluster: Cluster) -
 @member.command("promote", short_help="Make a learner a voter.")
 @click.argument("node", type=ID)
 @admin_options()
-def member_promote(node: int, cluster: Cluster) -> None:
+def member_promote(node: int, cluster: ClusterClient) -> None:
     """Make the learner NODE a voter now, instead of waiting for its automatic promotion.
 
     The command fails if the node has not caught up.
@@ -170,12 +170,12 @@ def member_promote(node: int, cluster: Cluster) -> None:
 @member.command("remove", short_help="Remove a node permanently.")
 @click.argument("node", type=ID)
 @admin_options()
-def member_remove(node: int, cluster: Cluster) -> None:
+def member_remove(node: int, cluster: ClusterClient) -> None:
     """Remove NODE permanently. If it is running, it exits. Its id cannot be reused."""
     _remove_member(node, cluster)
 
 
-def _remove_member(node: int, cluster: Cluster) -> None:
+def _remove_member(node: int, cluster: ClusterClient) -> None:
     """Remove a member. Raises RaftdError.
 
     If the node being removed receives the request, that node may exit before replying. In this
@@ -194,7 +194,7 @@ def _remove_member(node: int, cluster: Cluster) -> None:
     _suggest_revocation(node, cluster)
 
 
-def _suggest_revocation(node: int, cluster: Cluster) -> None:
+def _suggest_revocation(node: int, cluster: ClusterClient) -> None:
     """Print the command that revokes a removed node's certificate, if the cluster uses TLS."""
     from raftd.config import load
 
@@ -224,7 +224,7 @@ def _suggest_revocation(node: int, cluster: Cluster) -> None:
     )
 
 
-def _is_removed(node: int, cluster: Cluster) -> bool:
+def _is_removed(node: int, cluster: ClusterClient) -> bool:
     """Wait until a node confirms that the removal is committed. Return False after a timeout."""
     deadline_s = time.monotonic() + _CONFIRM_TIMEOUT_S
     while time.monotonic() < deadline_s:
@@ -251,7 +251,7 @@ def member_replace(
     peer: int | None,
     client: int,
     wait: float,
-    cluster: Cluster,
+    cluster: ClusterClient,
 ) -> None:
     """Add the node NEW, wait until it has caught up and is a voter, then remove OLD.
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, NoReturn
 import click
 import msgspec
 
-from raftd.cli.support.cluster_options import Cluster, check_reply, cluster_options
+from raftd.cli.support.cluster_options import ClusterClient, check_reply, cluster_options
 from raftd.cli.support.output import (
     JsonFormat,
     build_table,
@@ -65,7 +65,7 @@ _GATEWAY = ("node", "incarnation", "is_open", "clients")
 _STRICT_LEVEL = 1
 
 
-class NodeStatus(Status, frozen=True, array_like=True, tag=40):
+class DetailedStatus(Status, frozen=True, array_like=True, tag=40):
     """A status with failure details. The snapshot fields are None for older nodes."""
 
     snapshot_failures: int | None = None
@@ -74,7 +74,7 @@ class NodeStatus(Status, frozen=True, array_like=True, tag=40):
 
 
 #: The status of each node, or the reason why it is not available.
-Results = dict[HostPort, NodeStatus | RaftdError]
+Results = dict[HostPort, DetailedStatus | RaftdError]
 
 
 @click.command(short_help="Show the status of the nodes.")
@@ -83,7 +83,7 @@ Results = dict[HostPort, NodeStatus | RaftdError]
 @json_rows("array")
 @click.option("--watch", is_flag=True, help="Refresh every second until Ctrl-C.")
 def status(
-    addresses: tuple[str, ...], cluster: Cluster, form: JsonFormat | None, watch: bool
+    addresses: tuple[str, ...], cluster: ClusterClient, form: JsonFormat | None, watch: bool
 ) -> None:
     """Show the role, log, disk space, clients and jobs of each node.
 
@@ -107,7 +107,7 @@ def status(
     raise SystemExit(0 if _replies(results) == results else 1)
 
 
-def _watch(cluster: Cluster, addresses: list[HostPort]) -> NoReturn:
+def _watch(cluster: ClusterClient, addresses: list[HostPort]) -> NoReturn:
     """Print the table every second until interrupted."""
     from rich.live import Live
 
@@ -122,7 +122,7 @@ def _watch(cluster: Cluster, addresses: list[HostPort]) -> NoReturn:
             time.sleep(_REFRESH_INTERVAL_S)
 
 
-def _collect(cluster: Cluster, addresses: list[HostPort]) -> Results:
+def _collect(cluster: ClusterClient, addresses: list[HostPort]) -> Results:
     """Return the results for `addresses`, or by default for the nodes in the URL.
 
     With --config, add the configured nodes and all other members. A configured node is omitted if
@@ -140,13 +140,13 @@ def _collect(cluster: Cluster, addresses: list[HostPort]) -> Results:
     )
 
 
-def _replies(results: Results) -> dict[HostPort, NodeStatus]:
+def _replies(results: Results) -> dict[HostPort, DetailedStatus]:
     return {
-        address: result for address, result in results.items() if isinstance(result, NodeStatus)
+        address: result for address, result in results.items() if isinstance(result, DetailedStatus)
     }
 
 
-def _find_members(cluster: Cluster, addresses: list[HostPort]) -> list[HostPort]:
+def _find_members(cluster: ClusterClient, addresses: list[HostPort]) -> list[HostPort]:
     """Return the client listeners of all members, according to the first node to reply."""
     for address in addresses:
         with suppress(RaftdError), cluster.connect_to(address) as connection:
@@ -155,11 +155,11 @@ def _find_members(cluster: Cluster, addresses: list[HostPort]) -> list[HostPort]
     return []
 
 
-def _request_all(cluster: Cluster, addresses: list[HostPort]) -> Results:
+def _request_all(cluster: ClusterClient, addresses: list[HostPort]) -> Results:
     """Request the status of the nodes concurrently."""
     from concurrent.futures import ThreadPoolExecutor
 
-    def request(address: HostPort) -> NodeStatus | RaftdError:
+    def request(address: HostPort) -> DetailedStatus | RaftdError:
         try:
             with cluster.connect_to(address) as connection:
                 reply = check_reply(connection.send_request(StatusRequest(1)).reply, Status)
@@ -182,11 +182,11 @@ def _request_failures(connection: AdminConnection, level: int) -> object:
         return None  # an old node that does not know its cluster's feature level
 
 
-def _with_failures(status: Status, failures: object) -> NodeStatus:
+def _with_failures(status: Status, failures: object) -> DetailedStatus:
     fields = msgspec.structs.asdict(status)
     if not isinstance(failures, SnapshotFailures):
-        return NodeStatus(**fields)
-    return NodeStatus(
+        return DetailedStatus(**fields)
+    return DetailedStatus(
         **fields,
         snapshot_failures=failures.count,
         snapshot_failing_s=failures.failing_ms / 1_000,
@@ -259,7 +259,7 @@ def render(results: Results, width: int) -> RenderableType:
     return Group(_fit_table(rows, width), *lines) if rows else Group(*lines)
 
 
-def _node_warnings(status: NodeStatus) -> Iterator[str]:
+def _node_warnings(status: DetailedStatus) -> Iterator[str]:
     node = f"node {status.node}"
     for peer, problem in status.peer_problems.items():
         yield f"{node} cannot communicate with node {peer}: {problem}"

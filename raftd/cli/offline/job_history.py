@@ -19,7 +19,7 @@ from raftd.storage.inspect import read_consistently, read_log
 from raftd.storage.snapshots import SnapshotReader, snapshot_path
 
 
-class Event(NamedTuple):
+class HistoryEvent(NamedTuple):
     """A job event in log entry `entry`. `time` is log time in UTC."""
 
     entry: int
@@ -27,7 +27,7 @@ class Event(NamedTuple):
     description: str
 
 
-def as_fields(event: Event) -> dict[str, object]:
+def as_fields(event: HistoryEvent) -> dict[str, object]:
     """Return an event as JSON fields."""
     return {"entry": event.entry, "time": event.time, "what": event.description}
 
@@ -36,7 +36,7 @@ class _Recorder:
     """Records the events of the job `id` in `machine`."""
 
     def __init__(self, machine: StateMachine, id: int) -> None:
-        self.events: list[Event] = []
+        self.events: list[HistoryEvent] = []
         self._machine = machine
         self._id = id
         machine.on_job_event = self._job_changed
@@ -56,7 +56,9 @@ class _Recorder:
 
     def _add(self, description: str) -> None:
         machine = self._machine
-        self.events.append(Event(machine.applied_index, format_time(machine.now_ms), description))
+        self.events.append(
+            HistoryEvent(machine.applied_index, format_time(machine.now_ms), description)
+        )
 
 
 def _describe_client(key: SessionKey) -> str:
@@ -110,7 +112,7 @@ def _describe(kind: JobEventKind, job: Job, client: SessionKey | None) -> str:
             return "removed: it was the oldest job of a full tube"
 
 
-def history(fs: FileSystem, directory: str, id: int) -> tuple[list[Event], str]:
+def history(fs: FileSystem, directory: str, id: int) -> tuple[list[HistoryEvent], str]:
     """Return a job's events from a data directory, and a description of the log range searched.
 
     Raises CorruptionError.
@@ -120,11 +122,11 @@ def history(fs: FileSystem, directory: str, id: int) -> tuple[list[Event], str]:
     )
 
 
-def _history(fs: FileSystem, directory: str, id: int) -> tuple[list[Event], str]:
+def _history(fs: FileSystem, directory: str, id: int) -> tuple[list[HistoryEvent], str]:
     log = read_log(fs, directory)
     machine = StateMachine()
     recorder = _Recorder(machine, id)
-    commands: list[Event] = []
+    commands: list[HistoryEvent] = []
     entries = log.entries
     coverage = "the log starts with the first entry of the cluster"
     if log.meta is not None and (not entries or entries[0].index > 1):
@@ -137,7 +139,7 @@ def _history(fs: FileSystem, directory: str, id: int) -> tuple[list[Event], str]
         older = [entry for entry in entries if entry.index <= index]
         entries = [entry for entry in entries if entry.index > index]
         commands = [
-            Event(
+            HistoryEvent(
                 entry.index,
                 format_time(entry.time_ms),
                 f"command: {describe(command)}; its result is no longer in the log",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from raftd.cli.support.cluster_options import Cluster, cluster_options
+from raftd.cli.support.cluster_options import ClusterClient, cluster_options
 from raftd.cli.support.job_options import error_option, priority_option, token_option
 from raftd.cli.support.values import ID
 
@@ -15,6 +15,6 @@ from raftd.cli.support.values import ID
 @error_option
 @priority_option
 @cluster_options()
-def bury(id: int, token: int, error: str, priority: int | None, cluster: Cluster) -> None:
+def bury(id: int, token: int, error: str, priority: int | None, cluster: ClusterClient) -> None:
     """Bury a job reserved with `raftd reserve`. It stays buried until kicked or deleted."""
     cluster.client.bury(id, token, error, priority)

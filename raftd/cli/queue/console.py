@@ -10,7 +10,7 @@ from typing import BinaryIO
 import click
 
 from raftd.cli.queue.console_connection import LineClient, NotConnected
-from raftd.cli.support.cluster_options import Cluster, cluster_options, find_listeners
+from raftd.cli.support.cluster_options import ClusterClient, cluster_options, find_listeners
 from raftd.cli.support.output import printable_text
 from raftd.cli.support.values import parse_endpoint
 from raftd.client.admin_connection import printable
@@ -34,7 +34,7 @@ _PUT_ARGS_BEFORE_SIZE = 3
 LINE_PORT = 11300
 
 
-def find_line_listeners(cluster: Cluster) -> list[HostPort]:
+def find_line_listeners(cluster: ClusterClient) -> list[HostPort]:
     """Return the line protocol addresses of the nodes in a configuration file or URL.
 
     A URL contains only client ports. The line port is assumed to be the client port minus one, as
@@ -272,7 +272,7 @@ def _history_file() -> Path:
 @click.command(short_help="Send line protocol commands interactively.")
 @click.argument("addresses", nargs=-1, metavar="[HOST:PORT]...")
 @cluster_options(None)
-def console(addresses: tuple[str, ...], cluster: Cluster) -> None:
+def console(addresses: tuple[str, ...], cluster: ClusterClient) -> None:
     """Connect to the line listener at HOST:PORT, failing over to the next address if necessary.
 
     By default, connect to the nodes in --config or in --url. For --url, the line port is assumed to

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from raftd.cli.support.cluster_options import Cluster, cluster_options
+from raftd.cli.support.cluster_options import ClusterClient, cluster_options
 from raftd.cli.support.job_options import error_option, token_option
 from raftd.cli.support.values import ID
 
@@ -14,7 +14,7 @@ from raftd.cli.support.values import ID
 @token_option
 @error_option
 @cluster_options()
-def dead_letter(id: int, token: int, error: str, cluster: Cluster) -> None:
+def dead_letter(id: int, token: int, error: str, cluster: ClusterClient) -> None:
     """Dead-letter a job reserved with `raftd reserve`, regardless of its remaining attempts.
 
     The job moves to the dead letter tube, or is buried if the tube's policy does not specify one.

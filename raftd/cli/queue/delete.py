@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from raftd.cli.support.cluster_options import Cluster, cluster_options
+from raftd.cli.support.cluster_options import ClusterClient, cluster_options
 from raftd.cli.support.values import ID
 
 
@@ -12,7 +12,7 @@ from raftd.cli.support.values import ID
 @click.argument("ids", type=ID, nargs=-1, required=True, metavar="ID...")
 @click.option("--token", type=ID, help="Token printed by `raftd reserve` for the job.")
 @cluster_options()
-def delete(ids: tuple[int, ...], token: int | None, cluster: Cluster) -> None:
+def delete(ids: tuple[int, ...], token: int | None, cluster: ClusterClient) -> None:
     """Delete jobs that are not reserved, or one job that was reserved with `raftd reserve`."""
     if token is not None and len(ids) > 1:
         raise click.UsageError(f"--token requires a single ID, not {len(ids)}")

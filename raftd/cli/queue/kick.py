@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from raftd.cli.support.cluster_options import Cluster, cluster_options
+from raftd.cli.support.cluster_options import ClusterClient, cluster_options
 from raftd.cli.support.output import progress_bar
 from raftd.cli.support.values import ID
 from raftd.errors import CommandRefused
@@ -25,7 +25,7 @@ _JOBS_PER_KICK = 1_000
 @click.option("--job", "ids", type=ID, multiple=True, help="Id of a job to kick. Can be repeated.")
 @cluster_options()
 def kick(
-    tube: str | None, count: int, kick_all: bool, ids: tuple[int, ...], cluster: Cluster
+    tube: str | None, count: int, kick_all: bool, ids: tuple[int, ...], cluster: ClusterClient
 ) -> None:
     """Kick the buried jobs in TUBE, or its delayed jobs if none are buried, and print the count.
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 from msgspec.structs import asdict
 
-from raftd.cli.support.cluster_options import Cluster, cluster_options
+from raftd.cli.support.cluster_options import ClusterClient, cluster_options
 from raftd.cli.support.job_output import format_numbers, print_body, print_job
 from raftd.cli.support.output import json_object, print_fields
 from raftd.cli.support.values import ID
@@ -23,7 +23,9 @@ from raftd.errors import CommandRefused
 )
 @json_object
 @cluster_options()
-def peek(id: int | None, tube: str | None, state: str, as_json: bool, cluster: Cluster) -> None:
+def peek(
+    id: int | None, tube: str | None, state: str, as_json: bool, cluster: ClusterClient
+) -> None:
     """Show the attributes and body of job ID, or of the next job in a tube.
 
     Exit with status 1 if the job does not exist.

@@ -11,7 +11,7 @@ from typing import IO, TYPE_CHECKING, Any, BinaryIO, Literal, cast
 
 import click
 
-from raftd.cli.support.cluster_options import Cluster, cluster_options
+from raftd.cli.support.cluster_options import ClusterClient, cluster_options
 from raftd.cli.support.errors import warn
 from raftd.cli.support.output import progress_bar
 from raftd.cli.support.times import parse_time
@@ -108,7 +108,7 @@ def put(
     unique: str | None,
     until: Literal["deleted", "reserved"],
     unique_for: float | None,
-    cluster: Cluster,
+    cluster: ClusterClient,
     **options: Any,
 ) -> None:
     """Put jobs into TUBE and print their ids.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from raftd.cli.support.cluster_options import Cluster, cluster_options
+from raftd.cli.support.cluster_options import ClusterClient, cluster_options
 from raftd.cli.support.job_options import priority_option, token_option
 from raftd.cli.support.values import ID, SECONDS
 
@@ -17,6 +17,8 @@ from raftd.cli.support.values import ID, SECONDS
 )
 @priority_option
 @cluster_options()
-def release(id: int, token: int, delay: float, priority: int | None, cluster: Cluster) -> None:
+def release(
+    id: int, token: int, delay: float, priority: int | None, cluster: ClusterClient
+) -> None:
     """Release a job that was reserved with `raftd reserve`, so that it can be reserved again."""
     cluster.client.release(id, token, delay, priority)

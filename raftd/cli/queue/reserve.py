@@ -6,7 +6,7 @@ import sys
 
 import click
 
-from raftd.cli.support.cluster_options import Cluster, cluster_options
+from raftd.cli.support.cluster_options import ClusterClient, cluster_options
 from raftd.cli.support.errors import print_error
 from raftd.cli.support.job_output import print_body, print_job
 from raftd.cli.support.output import json_object
@@ -26,7 +26,9 @@ _RESERVATION_FIELDS = ("id", "token", "tube", "priority", "ttr", "attempts", "bo
 )
 @json_object
 @cluster_options()
-def reserve(tubes: tuple[str, ...], wait: float | None, as_json: bool, cluster: Cluster) -> None:
+def reserve(
+    tubes: tuple[str, ...], wait: float | None, as_json: bool, cluster: ClusterClient
+) -> None:
     """Reserve a job from any TUBE (by default from the tube `default`) and print its body.
 
     The id and the token are printed to standard error. Use the token to delete, release or bury the

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 import click
 import msgspec
 
-from raftd.cli.support.cluster_options import Cluster, cluster_options
+from raftd.cli.support.cluster_options import ClusterClient, cluster_options
 from raftd.cli.support.output import (
     JsonFormat,
     build_table,
@@ -84,7 +84,7 @@ def add(
     body: str,
     file: str | None,
     version: int | None,
-    cluster: Cluster,
+    cluster: ClusterClient,
     **fields: Any,
 ) -> None:
     """Create or replace the schedule NAME, which puts BODY into TUBE.
@@ -102,7 +102,7 @@ def add(
 @schedule.command("list", short_help="List the schedules.")
 @json_rows("lines")
 @cluster_options()
-def list_schedules(form: JsonFormat | None, cluster: Cluster) -> None:
+def list_schedules(form: JsonFormat | None, cluster: ClusterClient) -> None:
     """List the schedules, sorted by name."""
     if form is not None:
         print_rows(cluster.client.schedules(), form)
@@ -126,7 +126,7 @@ def list_schedules(form: JsonFormat | None, cluster: Cluster) -> None:
 @click.argument("name")
 @json_object
 @cluster_options()
-def show(name: str, as_json: bool, cluster: Cluster) -> None:
+def show(name: str, as_json: bool, cluster: ClusterClient) -> None:
     """Show the schedule NAME. Exit with status 1 if it does not exist."""
     info = _find_schedule(cluster, name)
     if as_json:
@@ -140,7 +140,7 @@ def show(name: str, as_json: bool, cluster: Cluster) -> None:
 @schedule.command("pause", short_help="Pause a schedule.")
 @click.argument("name")
 @cluster_options()
-def pause(name: str, cluster: Cluster) -> None:
+def pause(name: str, cluster: ClusterClient) -> None:
     """Pause the schedule NAME. No jobs are created until you resume it."""
     cluster.client.pause_schedule(name)
 
@@ -148,7 +148,7 @@ def pause(name: str, cluster: Cluster) -> None:
 @schedule.command("resume", short_help="Resume a paused schedule.")
 @click.argument("name")
 @cluster_options()
-def resume(name: str, cluster: Cluster) -> None:
+def resume(name: str, cluster: ClusterClient) -> None:
     """Resume the schedule NAME from its next scheduled time."""
     cluster.client.resume_schedule(name)
 
@@ -156,7 +156,7 @@ def resume(name: str, cluster: Cluster) -> None:
 @schedule.command("run", short_help="Run a schedule immediately.")
 @click.argument("name")
 @cluster_options()
-def run(name: str, cluster: Cluster) -> None:
+def run(name: str, cluster: ClusterClient) -> None:
     """Run the schedule NAME immediately, and print the job id."""
     click.echo(cluster.client.run_schedule(name))
 
@@ -165,7 +165,7 @@ def run(name: str, cluster: Cluster) -> None:
 @click.argument("name")
 @version_option
 @cluster_options()
-def remove(name: str, version: int | None, cluster: Cluster) -> None:
+def remove(name: str, version: int | None, cluster: ClusterClient) -> None:
     """Remove the schedule NAME. Existing jobs are not affected.
 
     Exit with status 1 if the schedule does not exist.
@@ -174,7 +174,7 @@ def remove(name: str, version: int | None, cluster: Cluster) -> None:
     cluster.client.set_schedule(name, None, info.version if version is None else version)
 
 
-def _find_schedule(cluster: Cluster, name: str) -> ScheduleInfo:
+def _find_schedule(cluster: ClusterClient, name: str) -> ScheduleInfo:
     info = cluster.client.schedule(name)
     if info is None:
         raise CommandRefused(f"schedule {name!r} does not exist")

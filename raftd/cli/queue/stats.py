@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 from msgspec.structs import asdict
 
-from raftd.cli.support.cluster_options import Cluster, cluster_options
+from raftd.cli.support.cluster_options import ClusterClient, cluster_options
 from raftd.cli.support.job_output import format_numbers, tube_fields
 from raftd.cli.support.output import json_object, print_fields, print_json
 from raftd.errors import CommandRefused
@@ -15,7 +15,7 @@ from raftd.errors import CommandRefused
 @click.argument("tube", required=False)
 @json_object
 @cluster_options()
-def stats(tube: str | None, as_json: bool, cluster: Cluster) -> None:
+def stats(tube: str | None, as_json: bool, cluster: ClusterClient) -> None:
     """Show statistics for TUBE, or totals for all tubes.
 
     Exit with status 1 if the tube does not exist. For node statistics, see `raftd status`.

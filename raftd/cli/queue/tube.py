@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Literal
 import click
 import msgspec
 
-from raftd.cli.support.cluster_options import Cluster, cluster_options
+from raftd.cli.support.cluster_options import ClusterClient, cluster_options
 from raftd.cli.support.job_output import tube_fields
 from raftd.cli.support.output import (
     JsonFormat,
@@ -50,7 +50,7 @@ def tube() -> None:
 @version_option
 @cluster_options()
 def set_policy(
-    tube: str, fields: tuple[str, ...], update: bool, version: int | None, cluster: Cluster
+    tube: str, fields: tuple[str, ...], update: bool, version: int | None, cluster: ClusterClient
 ) -> None:
     """Set the policy of TUBE. Omitted fields are reset to their defaults and listed as removed.
 
@@ -115,7 +115,7 @@ def _parse_fields(fields: Iterable[str], update: bool) -> dict[str, Any]:
 @click.argument("tube")
 @version_option
 @cluster_options()
-def unset_policy(tube: str, version: int | None, cluster: Cluster) -> None:
+def unset_policy(tube: str, version: int | None, cluster: ClusterClient) -> None:
     """Remove the policy of TUBE. Exit with status 1 if the tube has no policy."""
     policy = _find_policy(cluster, tube)
     cluster.client.set_policy(tube, None, policy.version if version is None else version)
@@ -124,7 +124,7 @@ def unset_policy(tube: str, version: int | None, cluster: Cluster) -> None:
 @tube.command("show", short_help="Show policies.")
 @click.argument("tube", required=False)
 @cluster_options()
-def show_policies(tube: str | None, cluster: Cluster) -> None:
+def show_policies(tube: str | None, cluster: ClusterClient) -> None:
     """Show the policy of TUBE, or all policies, in the format read by `raftd tube apply`.
 
     Exit with status 1 if TUBE has no policy.
@@ -143,7 +143,7 @@ def show_policies(tube: str | None, cluster: Cluster) -> None:
     help="Show the changes without applying them. Exit with status 2 if there are any.",
 )
 @cluster_options()
-def apply_policies(file: str, prune: bool, dry_run: bool, cluster: Cluster) -> None:
+def apply_policies(file: str, prune: bool, dry_run: bool, cluster: ClusterClient) -> None:
     """Set all policies in the YAML file FILE. If any policy is invalid, nothing is changed.
 
     The file maps each tube to the fields of its policy, or to null to remove the policy. The
@@ -215,7 +215,7 @@ def replay(
     older: float,
     newer: float | None,
     dry_run: bool,
-    cluster: Cluster,
+    cluster: ClusterClient,
 ) -> None:
     """Move dead letters from TUBE to their source tubes, and print the count.
 
@@ -250,7 +250,7 @@ def replay(
 @click.argument("tube")
 @click.argument("state", type=click.Choice(["ready", "delayed", "buried"]))
 @cluster_options()
-def clear(tube: str, state: Literal["ready", "delayed", "buried"], cluster: Cluster) -> None:
+def clear(tube: str, state: Literal["ready", "delayed", "buried"], cluster: ClusterClient) -> None:
     """Delete all jobs in TUBE that are in the given state, and print the count.
 
     Jobs that are put while the command runs may also be deleted. Reserved jobs are not affected.
@@ -258,7 +258,7 @@ def clear(tube: str, state: Literal["ready", "delayed", "buried"], cluster: Clus
     click.echo(cluster.client.clear(tube, state))
 
 
-def _find_policy(cluster: Cluster, tube: str) -> TubePolicy:
+def _find_policy(cluster: ClusterClient, tube: str) -> TubePolicy:
     policy = cluster.client.policy(tube)
     if policy is None:
         raise CommandRefused(f"tube {tube!r} has no policy")
@@ -334,7 +334,7 @@ def _format_difference(name: str, before: Any, after: Any) -> str:
 @click.command(short_help="List the tubes.")
 @json_rows("lines")
 @cluster_options()
-def tubes(form: JsonFormat | None, cluster: Cluster) -> None:
+def tubes(form: JsonFormat | None, cluster: ClusterClient) -> None:
     """List the tubes with the number of jobs in each state."""
     if form is not None:
         print_rows(map(tube_fields, cluster.client.tubes()), form)

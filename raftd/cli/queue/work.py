@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from raftd.cli.support.cluster_options import Cluster, cluster_options
+from raftd.cli.support.cluster_options import ClusterClient, cluster_options
 from raftd.cli.support.errors import handle_errors
 from raftd.cli.support.values import SECONDS, Number, is_specified
 from raftd.client.errors import Refused
@@ -80,7 +80,7 @@ def work(
     retry_delay: float,
     grace: float,
     traceback: bool,
-    cluster: Cluster,
+    cluster: ClusterClient,
 ) -> None:
     """Reserve jobs, and call a Python function or run a command for each job.
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftd.cli.support.cluster_options import Cluster, check_reply
+from raftd.cli.support.cluster_options import ClusterClient, check_reply
 from raftd.errors import CommandRefused
 from raftd.jobs.auth.users import Access, Token, User, removes_access
 from raftd.schema.replies import AccessChanged, AccessRefused
@@ -28,7 +28,7 @@ _LOCKOUT = (
 )
 
 
-def change_access(cluster: Cluster, *changes: Change, force: bool = False) -> None:
+def change_access(cluster: ClusterClient, *changes: Change, force: bool = False) -> None:
     """Apply all changes atomically. Raises CommandRefused if they are rejected."""
     problem = find_access_problem(list(changes))
     if problem:
@@ -38,7 +38,7 @@ def change_access(cluster: Cluster, *changes: Change, force: bool = False) -> No
     _check_changed(cluster.request(ChangeAccessRequest(1, list(changes), force), object))
 
 
-def _try_on_copy(cluster: Cluster, changes: list[Change]) -> AccessChanged | AccessRefused:
+def _try_on_copy(cluster: ClusterClient, changes: list[Change]) -> AccessChanged | AccessRefused:
     """Apply the changes to a copy of the users, and return the reply.
 
     Below feature level 8, the cluster does not check that an operator can still log in.
@@ -62,7 +62,7 @@ def _check_changed(reply: object) -> None:
     check_reply(reply, AccessChanged)
 
 
-def request_users(cluster: Cluster, name: str) -> list[UserInfo]:
+def request_users(cluster: ClusterClient, name: str) -> list[UserInfo]:
 
     users: list[UserInfo] = []
     page = UsersFound([], has_more=True)

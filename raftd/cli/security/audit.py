@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 import msgspec
 
-from raftd.cli.support.cluster_options import Cluster, admin_options
+from raftd.cli.support.cluster_options import ClusterClient, admin_options
 from raftd.cli.support.output import (
     JsonFormat,
     build_table,
@@ -27,7 +27,7 @@ from raftd.wire.client import AuditFound, AuditRecord, AuditRequest
 )
 @admin_options()
 @json_rows("lines")
-def audit(limit: int, by: str | None, cluster: Cluster, form: JsonFormat | None) -> None:
+def audit(limit: int, by: str | None, cluster: ClusterClient, form: JsonFormat | None) -> None:
     """Show changes to users, grants, members, policies, schedules and tubes, newest first.
 
     The cluster keeps the last 10,000 user, grant and membership changes, and the last 10,000 other
@@ -52,7 +52,7 @@ def audit(limit: int, by: str | None, cluster: Cluster, form: JsonFormat | None)
     print_table(build_table(("age", "user", "action", "target", "node", "entry"), cells, gap=2))
 
 
-def _request_records(cluster: Cluster, limit: int, by: str | None) -> list[AuditRecord]:
+def _request_records(cluster: ClusterClient, limit: int, by: str | None) -> list[AuditRecord]:
 
     records: list[AuditRecord] = []
     before, has_more = 0, True

@@ -7,7 +7,7 @@ import click
 from raftd.cli.security.access_requests import change_access
 from raftd.cli.security.issued_secret import DEFAULT_TOKEN, issue_token
 from raftd.cli.security.shared_options import out_option
-from raftd.cli.support.cluster_options import Cluster, admin_options
+from raftd.cli.support.cluster_options import ClusterClient, admin_options
 from raftd.cli.support.values import check_does_not_exist
 from raftd.errors import CommandRefused
 from raftd.schema.users import ALL_TUBES, AddGrant, AddToken, AddUser, Grant, Right
@@ -18,7 +18,7 @@ from raftd.wire.client import UsersFound, WhoAmIRequest
 @click.argument("name")
 @out_option
 @admin_options()
-def init(name: str, out: str | None, cluster: Cluster) -> None:
+def init(name: str, out: str | None, cluster: ClusterClient) -> None:
     """Create the user NAME with all rights, enable authentication, and print a token.
 
     Run this command on the same host as a running node. Afterwards, all clients must log in and are

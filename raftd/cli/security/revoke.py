@@ -6,7 +6,7 @@ import click
 
 from raftd.cli.security.access_requests import change_access
 from raftd.cli.security.shared_options import force_option, grant_arguments
-from raftd.cli.support.cluster_options import Cluster, admin_options
+from raftd.cli.support.cluster_options import ClusterClient, admin_options
 from raftd.schema.users import Grant, RemoveGrant, Right
 
 
@@ -17,7 +17,9 @@ from raftd.schema.users import Grant, RemoveGrant, Right
 )
 @force_option
 @admin_options()
-def revoke(user: str, right: str, tubes: str, deny: bool, force: bool, cluster: Cluster) -> None:
+def revoke(
+    user: str, right: str, tubes: str, deny: bool, force: bool, cluster: ClusterClient
+) -> None:
     """Revoke the grant that exactly matches USER, RIGHT and TUBES.
 
     The change takes effect immediately, even on open connections.

@@ -9,7 +9,7 @@ import click
 from raftd.cli.security.access_requests import change_access
 from raftd.cli.security.issued_secret import DEFAULT_TOKEN, issue_token
 from raftd.cli.security.shared_options import force_option, out_option
-from raftd.cli.support.cluster_options import Cluster, admin_options
+from raftd.cli.support.cluster_options import ClusterClient, admin_options
 from raftd.cli.support.times import UNITS_S
 from raftd.schema.users import AddToken, RemoveToken
 
@@ -46,7 +46,9 @@ def token() -> None:
 @_EXPIRES
 @out_option
 @admin_options()
-def token_create(user: str, name: str, expires: int, out: str | None, cluster: Cluster) -> None:
+def token_create(
+    user: str, name: str, expires: int, out: str | None, cluster: ClusterClient
+) -> None:
     """Create a token for USER and print it.
 
     The token cannot be shown again, because the cluster stores only its hash. NAME defaults to
@@ -61,7 +63,7 @@ def token_create(user: str, name: str, expires: int, out: str | None, cluster: C
 @click.argument("name", default=DEFAULT_TOKEN, metavar="[NAME]")
 @force_option
 @admin_options()
-def token_revoke(user: str, name: str, force: bool, cluster: Cluster) -> None:
+def token_revoke(user: str, name: str, force: bool, cluster: ClusterClient) -> None:
     """Revoke the token NAME of USER. Connections that use it are logged out.
 
     NAME defaults to "first".

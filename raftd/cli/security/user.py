@@ -7,7 +7,7 @@ from msgspec.structs import asdict, replace
 
 from raftd.cli.security.access_requests import change_access, request_users
 from raftd.cli.security.shared_options import force_option
-from raftd.cli.support.cluster_options import Cluster, admin_options
+from raftd.cli.support.cluster_options import ClusterClient, admin_options
 from raftd.cli.support.output import (
     JsonFormat,
     build_table,
@@ -31,7 +31,7 @@ def user() -> None:
 @user.command("add", short_help="Add a user.")
 @click.argument("name")
 @admin_options()
-def user_add(name: str, cluster: Cluster) -> None:
+def user_add(name: str, cluster: ClusterClient) -> None:
     """Add the user NAME, without any rights. Use `raftd grant` to grant rights.
 
     The user can log in with a token (`raftd token create`), a password (`raftd user passwd`) or a
@@ -45,7 +45,7 @@ def user_add(name: str, cluster: Cluster) -> None:
 @click.argument("name")
 @force_option
 @admin_options()
-def user_remove(name: str, force: bool, cluster: Cluster) -> None:
+def user_remove(name: str, force: bool, cluster: ClusterClient) -> None:
     """Remove the user NAME with their tokens and grants, and log out their connections."""
     change_access(cluster, RemoveUser(name), force=force)
 
@@ -54,7 +54,7 @@ def user_remove(name: str, force: bool, cluster: Cluster) -> None:
 @click.argument("name", required=False)
 @admin_options()
 @json_rows("array")
-def user_list(name: str | None, cluster: Cluster, form: JsonFormat | None) -> None:
+def user_list(name: str | None, cluster: ClusterClient, form: JsonFormat | None) -> None:
     """List all users, or the user NAME, with grants, credentials and quotas."""
     _show_users(request_users(cluster, name or ""), form)
 
@@ -62,7 +62,7 @@ def user_list(name: str | None, cluster: Cluster, form: JsonFormat | None) -> No
 @user.command("whoami", short_help="Show the current user.")
 @admin_options()
 @json_rows("array")
-def whoami(cluster: Cluster, form: JsonFormat | None) -> None:
+def whoami(cluster: ClusterClient, form: JsonFormat | None) -> None:
     """Show the current user's grants, credentials and quota."""
     users = cluster.request(WhoAmIRequest(1), UsersFound).users
     if not users and form is None:
@@ -130,7 +130,7 @@ def _describe_grants(grants: list[Grant], is_denied: bool) -> str:
 @force_option
 @admin_options()
 def user_passwd(
-    name: str, password_file: str | None, remove: bool, force: bool, cluster: Cluster
+    name: str, password_file: str | None, remove: bool, force: bool, cluster: ClusterClient
 ) -> None:
     """Set the password of the user NAME (8 to 1,024 bytes).
 
@@ -182,7 +182,7 @@ def user_passwd(
     "--tubes", type=click.IntRange(0, 1 << 20), help="Maximum declared tubes, or 0 for no limit."
 )
 @admin_options()
-def user_quota(name: str, cluster: Cluster, **limits: int | None) -> None:
+def user_quota(name: str, cluster: ClusterClient, **limits: int | None) -> None:
     """Set the quota of the user NAME. Without options, show it.
 
     Rates are averaged over a few seconds. Puts and connections that exceed the quota are rejected.

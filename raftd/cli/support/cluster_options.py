@@ -32,7 +32,7 @@ _PROBE_TIMEOUT_S = 3.0
 _T = TypeVar("_T")
 
 
-class Cluster(ExitStack):
+class ClusterClient(ExitStack):
     """The cluster that --url, --config or $RAFTD_URL selects.
 
     `client` and `connection` connect on first use, and are closed when the context exits. They
@@ -140,7 +140,7 @@ def cluster_options(timeout_s: float | None = _TIMEOUT_S, *aliases: str) -> Deco
         def with_cluster(
             url: str | None, config: str | None, timeout: float = _TIMEOUT_S, **arguments: Any
         ) -> None:
-            with Cluster(url, config, timeout) as cluster:
+            with ClusterClient(url, config, timeout) as cluster:
                 command(cluster=cluster, **arguments)
 
         return url_option(

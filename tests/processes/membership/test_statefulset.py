@@ -13,7 +13,7 @@ from threading import Event
 
 import pytest
 
-from raftd.cli.support.cluster_options import Cluster
+from raftd.cli.support.cluster_options import ClusterClient
 from raftd.client.blocking import Client
 from raftd.common.addresses import SLOTS
 from raftd.limits import PEER_TCP_TIMEOUT_MS
@@ -52,7 +52,7 @@ def produce(url, stopped):
 
 def change_pods(pods, url):
     def find_voters():
-        with Cluster(url).connect(30) as connection:
+        with ClusterClient(url).connect(30) as connection:
             members = connection.send_request(MembersRequest(1)).reply
         return set(members.configuration.voters if members.is_settled else ())
 

@@ -6,7 +6,7 @@ import pytest
 from click.testing import CliRunner
 
 from raftd.cli.main import main
-from raftd.cli.support.cluster_options import Cluster, check_reply
+from raftd.cli.support.cluster_options import ClusterClient, check_reply
 from raftd.common import exit_signals
 from raftd.common.passwords import hash_token
 from raftd.schema import replies as r
@@ -56,7 +56,7 @@ class Operator:
         self._url = "raftds://node" if is_secure else "raftd://node"
         monkeypatch.setattr(exit_signals, "exit_on_signals", lambda: None)
         monkeypatch.setattr(
-            Cluster,
+            ClusterClient,
             "request",
             lambda _, request, kind: check_reply(send_request(self.client, request), kind),
         )
