@@ -10,7 +10,9 @@ from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).parent.parent
+from tests.modules import MODULES, parse
+from tests.paths import ROOT
+
 #: The parts of raftd that every package can import.
 COMMON = ("raftd.common", "raftd.errors", "raftd.limits")
 _NODE = "node raft jobs schema storage wire"
@@ -63,18 +65,6 @@ IMPURE_MODULES = {
     "uuid",
     "pickle",
 }
-
-
-def get_module_name(path: Path) -> str:
-    return ".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__")
-
-
-MODULES = {get_module_name(path): path for path in sorted((ROOT / "raftd").rglob("*.py"))}
-
-
-@cache
-def parse(path: Path) -> ast.Module:
-    return ast.parse(path.read_text())
 
 
 @cache

@@ -15,7 +15,7 @@ from importlib.machinery import PathFinder
 
 import pytest
 
-from tests.test_architecture import MODULES, parse
+from tests.modules import MODULES, parse
 
 #: The module of raftd, the class of the dependency, and the attributes.
 USED = [

@@ -10,13 +10,9 @@ from raftd.bench.loaders.raftd import RaftdConnection
 from raftd.client import Client
 from raftd.errors import LoadError
 from raftd.testing.local_cluster import LocalCluster
-from tests.cli.test_commands import run
-from tests.client.test_clients import url
-
-
-def receive_until(connection: RaftdConnection, name: str, count: int) -> None:
-    while getattr(connection, name) < count:
-        connection.receive()
+from tests.bench.harness import receive_until
+from tests.cli.harness import run
+from tests.client.harness import url
 
 
 @pytest.mark.slow

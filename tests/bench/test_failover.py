@@ -10,7 +10,7 @@ import pytest
 
 from raftd.bench.failover import FAULTS, measure
 from raftd.bench.servers.raftd import RaftdServer
-from tests.cli.test_commands import run
+from tests.cli.harness import run
 
 
 @pytest.mark.load

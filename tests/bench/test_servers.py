@@ -19,7 +19,7 @@ from raftd.bench.servers.raftd import RaftdServer
 from raftd.cli.testing.bench import bench
 from raftd.errors import LocalError
 from raftd.testing.local_cluster import free_ports, wait_for
-from tests.bench.test_client import receive_until
+from tests.bench.harness import receive_until
 
 
 @pytest.fixture

@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from tests.cli.test_commands import run
+from tests.cli.harness import run
 
 
 @pytest.mark.slow

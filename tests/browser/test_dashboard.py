@@ -22,20 +22,13 @@ from raftd.schema.users import ALL_TUBES, Grant, Right
 from raftd.testing.local_cluster import wait_for
 from raftd.wire import client as w
 from tests.browser.conftest import get_origin
+from tests.browser.harness import confirm, get_tile, press, wait_for_message, wait_for_tile
 from tests.processes.harness import ProcessCluster
 
 pytestmark = [pytest.mark.browser, pytest.mark.slow]
 
 SCRIPT = "<script>alert('body')</script><img src=x onerror=alert(1)>"
 PHONE = {"viewport": {"width": 390, "height": 780}, "has_touch": True, "is_mobile": True}
-
-
-def get_tile(page: Any, name: str) -> str:
-    return (
-        page.locator(".tile", has=page.locator(".tile-name", has_text=re.compile(f"^{name}$")))
-        .locator("b")
-        .inner_text()
-    )
 
 
 def wait_for_expression(page: Any, expression: str) -> None:
@@ -45,22 +38,6 @@ def wait_for_expression(page: Any, expression: str) -> None:
     `eval`.
     """
     wait_for(lambda: page.evaluate(expression), description=expression)
-
-
-def wait_for_tile(page: Any, name: str, value: str) -> None:
-    wait_for(lambda: get_tile(page, name) == value, description=f"{name} being {value}")
-
-
-def press(page: Any, text: str) -> None:
-    page.get_by_role("button", name=text, exact=True).click()
-
-
-def confirm(page: Any, text: str) -> None:
-    page.locator("dialog").get_by_role("button", name=text, exact=True).click()
-
-
-def wait_for_message(page: Any, text: str) -> None:
-    page.locator(".toast", has_text=text).first.wait_for()
 
 
 def patch_summaries(page: Any, script: str) -> None:

@@ -14,7 +14,7 @@ from raftd.schema import users as g
 from raftd.schema.users import ALL_TUBES, Grant, Right
 from raftd.testing.local_cluster import wait_for
 from raftd.wire import client as w
-from tests.browser.test_dashboard import confirm, press, wait_for_message, wait_for_tile
+from tests.browser.harness import confirm, press, wait_for_message, wait_for_tile
 from tests.processes.secure import SecureCluster
 
 pytestmark = [pytest.mark.browser, pytest.mark.slow]

@@ -15,7 +15,7 @@ from twisted.internet.protocol import Factory, Protocol
 
 from raftd.chaos.proxy import Proxy
 from raftd.wire.frames import FrameDecoder, frame
-from tests.cli.test_commands import processes_below, run
+from tests.cli.harness import processes_below, run
 
 
 class Peer(Protocol):

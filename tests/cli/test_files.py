@@ -17,7 +17,7 @@ from raftd.cli.backups.backup_file import restore
 from raftd.cli.offline.recover_directory import create_new_cluster
 from raftd.raft.messages import MemberAddress
 from raftd.testing.local_cluster import free_ports, wait_for
-from tests.cli.test_commands import RAFTD, run
+from tests.cli.harness import RAFTD, run
 from tests.processes.harness import ProcessCluster
 
 

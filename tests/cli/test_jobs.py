@@ -17,8 +17,8 @@ from raftd.client import Client
 from raftd.common import exit_signals
 from raftd.testing.local_cluster import LocalCluster, free_ports
 from tests import forks
-from tests.cli.test_commands import run
-from tests.client.test_clients import url
+from tests.cli.harness import run
+from tests.client.harness import url
 from tests.processes.harness import LineClient
 
 

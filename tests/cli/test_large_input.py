@@ -11,8 +11,8 @@ import pytest
 from raftd.limits import MAX_JOB_BYTES_CEILING
 from raftd.testing.local_cluster import LocalCluster
 from tests import forks
-from tests.cli.test_commands import run
-from tests.client.test_clients import url
+from tests.cli.harness import run
+from tests.client.harness import url
 
 pytestmark = pytest.mark.slow
 

@@ -22,8 +22,8 @@ from raftd.client import Client
 from raftd.testing.local_cluster import LocalCluster, free_ports, wait_for
 from raftd.wire import line
 from tests import forks
-from tests.cli.test_commands import RAFTD
-from tests.client.test_clients import url
+from tests.cli.harness import RAFTD
+from tests.client.harness import url
 
 
 @pytest.fixture(scope="module")

@@ -12,7 +12,7 @@ from raftd.cli.cluster import status
 from raftd.errors import NoReply
 from raftd.raft.admin_results import AdminOutcome
 from raftd.wire.client import Failed, SnapshotFailures
-from tests.wire.test_frames import STATUS
+from tests.wire.harness import STATUS
 
 ADDRESS = ("127.0.0.1", 11301)
 

@@ -31,6 +31,7 @@ from raftd.client import (
 )
 from raftd.client.calls import jobs as job_calls
 from raftd.testing.local_cluster import LocalCluster, wait_for
+from tests.client.harness import url
 from tests.client.variants import VARIANTS
 
 
@@ -49,11 +50,6 @@ def cluster(
 @pytest.fixture(params=VARIANTS)
 def make(request: pytest.FixtureRequest) -> Any:
     return VARIANTS[request.param]
-
-
-def url(cluster: LocalCluster, *nodes: int) -> str:
-    ports = [cluster.address(node, "client")[1] for node in nodes or cluster.nodes]
-    return "raftd://" + ",".join(f"127.0.0.1:{port}" for port in ports)
 
 
 @pytest.fixture

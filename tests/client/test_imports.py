@@ -16,7 +16,7 @@ import pytest
 from raftd.client import Client
 from raftd.client import url as address
 from raftd.testing.local_cluster import LocalCluster
-from tests.client.test_clients import url
+from tests.client.harness import url
 
 _SHOW = (
     "import sys; print(' '.join(sorted({{name.partition('.')[0] for name in sys.modules}} "

@@ -14,7 +14,7 @@ import pytest
 import raftd.client
 import raftd.client.errors
 import raftd.work
-from tests.client.core.test_core import job
+from tests.client.core.harness import job
 from tests.released.versions import extract_source
 
 #: Prints all public attributes of the exported classes, without any exceptions.

@@ -9,7 +9,7 @@ import pytest
 from raftd.client import Client
 from raftd.client.drivers import thread
 from raftd.testing.local_cluster import LocalCluster
-from tests.client.test_clients import url
+from tests.client.harness import url
 
 
 @pytest.fixture(scope="session")

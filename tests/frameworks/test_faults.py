@@ -8,15 +8,16 @@ import subprocess
 import sys
 import time
 from collections import Counter
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 
 import pytest
 
 from raftd.client import Client
 from raftd.client.brokers.support import shared_client
 from raftd.testing.local_cluster import LocalCluster, wait_for
-from tests.client.test_clients import url
+from tests.client.harness import url
 from tests.frameworks.applications import CREATE, TUBE, WORKERS
+from tests.frameworks.harness import kill
 
 FRAMEWORKS = os.environ.get("RAFTD_FRAMEWORKS", "celery").split(",")
 OUTAGE_S = float(os.environ.get("RAFTD_OUTAGE_S", "1"))
@@ -96,12 +97,6 @@ class Scenario:
         wait_for(is_empty, WAIT_S, "an empty tube")
         assert self.read("done") == self.sent - Counter(dead)
         assert self.read("started") == self.sent + Counter(interrupted)
-
-
-def kill(worker):
-    with suppress(ProcessLookupError):
-        os.killpg(worker.pid, signal.SIGKILL)
-    worker.wait()
 
 
 @pytest.fixture(params=FRAMEWORKS)

@@ -16,7 +16,7 @@ from taskiq.exceptions import SendTaskError
 
 from raftd.taskiq import RaftdBroker
 from raftd.testing.local_cluster import LocalCluster, wait_for
-from tests.client.test_clients import url
+from tests.client.harness import url
 
 
 def test_tasks_run_after_their_delay_and_are_acknowledged(node_url, raftd):

@@ -17,9 +17,9 @@ import pytest
 
 from raftd.client import Client
 from raftd.testing.local_cluster import LocalCluster, LocalError, wait_for
-from tests.client.test_clients import url
+from tests.client.harness import url
 from tests.frameworks import workflows
-from tests.frameworks.test_faults import kill
+from tests.frameworks.harness import kill
 from tests.frameworks.workflows import CREATE, WORKFLOWS
 
 for framework in CREATE:

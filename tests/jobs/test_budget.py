@@ -20,44 +20,7 @@ from raftd.limits import MAX_JOBS_PER_PUT, MAX_KICKED_JOBS, MAX_WATCHED_TUBES
 from raftd.schema import commands as c
 from raftd.schema import operations
 from raftd.schema import replies as r
-from tests.jobs.test_machine import Queue, put
-
-#: The longest operation that can start just below the limit: closing a waiting session with the
-#: longest watch list.
-LONGEST = 4 * MAX_WATCHED_TUBES * COSTS.tube
-
-
-class Measured(Queue):
-    """A queue that records the maximum number of steps of an entry."""
-
-    def __init__(self) -> None:
-        self.longest = 0
-        super().__init__()
-
-    def entry(self, payload=None, later=0):
-        before = self.machine.steps
-        effects = super().entry(payload, later)
-        self.longest = max(self.longest, self.machine.steps - before)
-        self.answers = [(session, reply) for _, session, reply in effects.replies]
-        return effects
-
-    def in_batches(self, commands: list[c.Command], size: int = 400) -> list[r.Reply]:
-        """Send commands like a gateway: the commands of a batch do not exceed its step limit."""
-        replies = []
-        for first in range(0, len(commands), size):
-            replies += [reply for _, reply in self.do(*commands[first : first + size])]
-        return replies
-
-    def settle(self) -> int:
-        """Apply entries until no work remains, and return their number."""
-        count = 0
-        while (due := self.machine.next_due_ms()) is not None and due <= self.now:
-            self.later(0)
-            count += 1
-        return count
-
-    def is_bounded(self) -> bool:
-        return self.longest <= COSTS.entry + LONGEST
+from tests.jobs.harness import Measured, Queue, put
 
 
 def test_a_job_is_in_its_queue_only_once():

@@ -12,47 +12,11 @@ import pytest
 from raftd.jobs import queries
 from raftd.jobs.budget import COSTS, COSTS_BEFORE_LEVEL_2
 from raftd.jobs.idempotency_keys import KEY_WINDOW_MS, MAX_EVICTIONS, IdempotencyKeys
-from raftd.jobs.machine import StateMachine
 from raftd.limits import MAX_WATCHED_TUBES
 from raftd.schema import commands as c
 from raftd.schema import operations
 from raftd.schema import replies as r
-from raftd.schema.levels import FEATURE_LEVEL
-
-NOW = 1_700_000_000_000
-
-
-class Queue:
-    """A state machine with one gateway. `do` applies a batch and returns the replies."""
-
-    def __init__(self, level: int = FEATURE_LEVEL) -> None:
-        self.machine = StateMachine()
-        self.machine.level = level
-        self.now = NOW
-        self.seq = 0
-        self.entry(c.OpenGateway(1, 1))
-
-    def entry(self, payload: c.Payload | None = None, later: int = 0):
-        self.now += later
-        data = c.encode_payload(payload) if payload is not None else b""
-        return self.machine.apply(self.machine.applied_index + 1, self.now, data)
-
-    def do(self, *commands: c.Command, later: int = 0) -> list[tuple[int, r.Reply]]:
-        self.seq += 1
-        effects = self.entry(c.Batch(1, 1, self.seq, list(commands)), later)
-        return [(session, reply) for _, session, reply in effects.replies]
-
-    def later(self, ms: int) -> list[tuple[int, r.Reply]]:
-        return [(session, reply) for _, session, reply in self.entry(later=ms).replies]
-
-    def job(self, id: int) -> dict:
-        return dict(queries.stats_job(id)(self.machine, self.now, 1, 1))
-
-
-def put(
-    session: int = 1, pri: int = 10, delay: int = 0, ttr: int = 60_000, body: bytes = b"b"
-) -> c.Put:
-    return c.Put(session, pri, delay, ttr, body)
+from tests.jobs.harness import NOW, Queue, put
 
 
 def test_reserve_selects_the_lowest_priority_and_id_of_all_tubes():
@@ -361,7 +325,8 @@ def test_reads_use_the_tube_of_the_session_and_log_time():
 
 
 SCRIPT = """
-from tests.jobs.test_machine import *
+from raftd.schema import commands as c
+from tests.jobs.harness import Queue, put
 queue = Queue()
 for number in range(40):
     queue.do(

@@ -8,8 +8,8 @@ from raftd.schema import operations as o
 from raftd.schema import replies as r
 from raftd.schema.policy import Policy
 from raftd.schema.users import Quota, Right, SetQuota
-from tests.jobs.auth.test_users import Secured, only
-from tests.jobs.policies.test_enforcement import Policies
+from tests.jobs.auth.harness import Secured, only
+from tests.jobs.harness import Policies
 
 JOB = o.NewJob(1, 0, 60_000, b"x")
 

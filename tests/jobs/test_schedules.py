@@ -5,40 +5,11 @@ from __future__ import annotations
 import pytest
 
 from raftd.limits import MAX_SCHEDULES
-from raftd.schema import commands as c
 from raftd.schema import operations
 from raftd.schema import replies as r
 from raftd.schema.levels import SCHEDULES_LEVEL
 from raftd.schema.policy import Policy
-from tests.jobs.policies.test_enforcement import Policies
-
-JOB = operations.NewJob(7, 0, 60_000, b"hello")
-
-
-class Schedules(Policies):
-    def change(self, operation: operations.ScheduleOperation) -> r.ScheduleReply:
-        return self.do(c.ChangeSchedule(1, operation))[-1][1]
-
-    def plan(
-        self, name: str = "daily", version: int | None = None, **more: object
-    ) -> r.ScheduleReply:
-        return self.change(
-            operations.SetSchedule(
-                name, operations.Plan("mail", JOB, every_ms=1_000, **more), version
-            )
-        )
-
-    def tick(
-        self, due_ms: int, next_ms: int, puts: bool = True, version: int = 1, name: str = "daily"
-    ) -> int:
-        """Apply a tick, and return the number of jobs that it puts."""
-        before = self.machine.total_jobs
-        self.entry(c.Tick(name, version, due_ms, next_ms, puts))
-        return self.machine.total_jobs - before
-
-    @property
-    def daily(self):
-        return self.machine.schedules.by_name["daily"]
+from tests.jobs.harness import JOB, Schedules
 
 
 def test_each_occurrence_is_put_once_despite_leader_changes():

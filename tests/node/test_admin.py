@@ -15,7 +15,7 @@ from raftd.raft.messages import (
     TimeoutNow,
     TransferLeadership,
 )
-from tests.node.test_node import started
+from tests.node.harness import started
 
 
 @pytest.mark.parametrize("change", ["add", "remove"])

@@ -10,7 +10,7 @@ from raftd.schema import commands as c
 from raftd.schema import operations as o
 from raftd.schema import replies as r
 from raftd.schema.policy import Policy, PolicyChange
-from tests.node.test_node import Client, follower, started
+from tests.node.harness import Client, follower, started
 
 JOB = o.NewJob(0, 0, 60_000, bytes(65_000))
 SCHEDULE = o.SetSchedule("daily", o.Plan("mail", JOB))

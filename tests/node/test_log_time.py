@@ -11,7 +11,7 @@ from raftd.node.wall_clock import READINGS_INTERVAL_MS, BootClock, SystemClocks
 from raftd.schema import commands as c
 from raftd.sim.cluster import SimCluster
 from raftd.storage.vote import ClockReadings
-from tests.node.test_node import Client
+from tests.node.harness import Client
 
 HOUR_MS = 3_600_000
 

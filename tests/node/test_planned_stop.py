@@ -8,8 +8,7 @@ from raftd.jobs.model import JobState
 from raftd.limits import SESSION_TIMEOUT_MS
 from raftd.schema.levels import ATTEMPTS_LEVEL
 from raftd.sim.cluster import SimCluster
-from tests.node.peers.test_levels import restart
-from tests.node.test_node import Client, follower, started
+from tests.node.harness import Client, follower, restart, started
 
 
 def stop(cluster: SimCluster, node: int) -> None:

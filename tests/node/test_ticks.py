@@ -10,7 +10,7 @@ from raftd.limits import ELECTION_TIMEOUT_MS, HEARTBEAT_MS, TICK_MS
 from raftd.node.node import Node
 from raftd.raft.messages import AppendEntries, AppendEntriesReply
 from raftd.raft.ready import Role
-from tests.node.test_node import Client, follower, started
+from tests.node.harness import Client, follower, started
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ import re
 from raftd.testing.local_cluster import LocalNode, wait_for
 from tests import forks
 from tests.processes.harness import ProcessCluster
-from tests.processes.web.test_http import get_metrics
+from tests.processes.web.harness import get_metrics
 
 #: Code that Python runs first in the process of the node.
 AHEAD = f"""

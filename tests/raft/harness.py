@@ -14,6 +14,7 @@ from raftd.raft.admin_results import AdminOutcome, AdminRefused
 from raftd.raft.core import Raft
 from raftd.raft.log import Log
 from raftd.raft.messages import (
+    AppendEntries,
     Configuration,
     Entry,
     EntryKind,
@@ -337,3 +338,13 @@ def win_election(peer) -> None:
     peer.pump()
     peer.raft.step(3, RequestVoteReply(peer.raft.term, True, False, 0, 0))
     peer.pump()
+
+
+def append(
+    term: int, prev: int = 0, prev_term: int = 0, *, batch=(), commit: int = 0, clock: int = WALL_MS
+) -> AppendEntries:
+    return AppendEntries(term, prev, prev_term, tuple(batch), commit, clock, 0, 1, 0)
+
+
+def sent(peer, kind):
+    return [message for _, message in peer.pump() if isinstance(message, kind)]

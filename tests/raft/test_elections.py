@@ -22,22 +22,13 @@ from tests.raft.harness import (
     WALL_MS,
     Cluster,
     T,
+    append,
     cluster_with_leader,
     create_peer,
     entries,
+    sent,
     win_election,
 )
-
-
-def append(
-    term: int, prev: int = 0, prev_term: int = 0, *, batch=(), commit: int = 0, clock: int = WALL_MS
-) -> AppendEntries:
-    return AppendEntries(term, prev, prev_term, tuple(batch), commit, clock, 0, 1, 0)
-
-
-def sent(peer, kind):
-    return [message for _, message in peer.pump() if isinstance(message, kind)]
-
 
 # -- the paper --------------------------------------------------------------------------------
 

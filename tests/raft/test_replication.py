@@ -19,8 +19,17 @@ from raftd.raft.messages import (
 )
 from raftd.raft.progress import ReplicationState
 from raftd.raft.ready import Base, Role
-from tests.raft.harness import HEARTBEAT, WALL_MS, Cluster, T, create_peer, entries, terms
-from tests.raft.test_elections import append, sent
+from tests.raft.harness import (
+    HEARTBEAT,
+    WALL_MS,
+    Cluster,
+    T,
+    append,
+    create_peer,
+    entries,
+    sent,
+    terms,
+)
 
 
 def reply(

@@ -8,7 +8,7 @@ from raftd.schema import commands as c
 from raftd.schema import operations as o
 from raftd.schema.levels import downgrade, required_level
 from raftd.schema.policy import Policy, PolicyChange
-from tests.jobs.policies.test_enforcement import Policies
+from tests.jobs.harness import Policies
 
 
 @pytest.mark.parametrize(

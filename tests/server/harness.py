@@ -30,6 +30,8 @@ from raftd.wire import client as w
 from raftd.wire.frames import FrameDecoder
 from tests.web.calls import router_of
 
+TOKEN = b"0123456789abcdef"
+
 
 class MemoryTransport(StringTransport):
     """A transport that records `abortConnection` and `setTcpNoDelay`."""

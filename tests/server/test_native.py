@@ -29,9 +29,7 @@ from raftd.schema.replies import (
 from raftd.server.native.protocol import IDLE_TIMEOUT_S
 from raftd.wire import client as w
 from raftd.wire.frames import FrameDecoder, frame
-from tests.server.harness import Listener, Listeners, decode_responses
-
-TOKEN = b"0123456789abcdef"
+from tests.server.harness import TOKEN, Listener, Listeners, decode_responses
 
 
 def put(

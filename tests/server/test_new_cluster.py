@@ -13,9 +13,8 @@ from raftd.schema.users import ALL_TUBES, AddGrant, AddToken, AddUser, Grant, Ri
 from raftd.sim.cluster import SimCluster
 from raftd.wire import client as w
 from raftd.wire.frames import FrameDecoder
-from tests.server.harness import Listeners, decode_responses
-from tests.server.test_native import TOKEN
-from tests.web.test_v1 import PUT, Listener
+from tests.server.harness import TOKEN, Listeners, decode_responses
+from tests.web.harness import PUT, Listener
 
 REQUESTS = [
     ("PUT", "/v1/tubes/t/policy", {"max_jobs": 5}),

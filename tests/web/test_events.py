@@ -18,7 +18,7 @@ from raftd.web.events import (
     EventListener,
     Events,
 )
-from tests.node.test_node import Client, follower, started
+from tests.node.harness import Client, follower, started
 from tests.web.calls import FakeCall, FakeStream, begin
 
 

@@ -11,9 +11,9 @@ from raftd.schema import commands as c
 from raftd.schema import operations as o
 from raftd.server.stats import Counters
 from raftd.web.metrics import NodeCollector
-from tests.node.monitoring.test_series import Queue
-from tests.node.snapshots.test_backups import Asked, filled, read
-from tests.node.test_node import Client, started
+from tests.node.harness import Client, started
+from tests.node.monitoring.harness import Queue
+from tests.node.snapshots.harness import Asked, filled, read
 
 
 def scrape(node, name: str) -> dict[str, float]:

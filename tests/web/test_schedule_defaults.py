@@ -12,8 +12,8 @@ from raftd.schema import commands as c
 from raftd.schema.levels import FEATURE_LEVEL, POLICIES_LEVEL, downgrade, required_level
 from raftd.schema.policy import Policy
 from raftd.wire.schedule_document import ScheduleDocument, to_plan
-from tests.jobs.test_schedules import Schedules
-from tests.web.test_v1 import create_listener
+from tests.jobs.harness import Schedules
+from tests.web.harness import create_listener
 
 POLICY = Policy(default_ttr_ms=90_000, default_pri=0)
 SCHEDULE = {"tube": "mail", "every_s": 1}

@@ -32,8 +32,8 @@ from raftd.web.dashboard.summary import (
 )
 from raftd.web.dashboard.workers import MAX_LISTED_WORKERS, WORKER_ACTIVE_MS, list_workers
 from raftd.web.v1.tube_listing import SORT_CACHE_S, TubePage, TubeTable
-from tests.node.monitoring.test_series import Queue
-from tests.node.test_node import Client, follower, started
+from tests.node.harness import Client, follower, started
+from tests.node.monitoring.harness import Queue
 from tests.web.calls import FakeCall, FakeStream, begin
 
 

@@ -11,7 +11,7 @@ from raftd.server.stats import Counters
 from raftd.sim.cluster import SimCluster
 from raftd.web.topics import Topics
 from raftd.wire.peer import Forward
-from tests.node.test_node import Client, follower, started
+from tests.node.harness import Client, follower, started
 from tests.web.calls import FakeCall, begin
 
 NO = {"success": False}

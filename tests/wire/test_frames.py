@@ -31,6 +31,7 @@ from raftd.wire.buffer import Buffer
 from raftd.wire.frames import FrameDecoder, frame
 from raftd.wire.peer import Forward, ForwardRefused
 from tests.paths import ROOT
+from tests.wire.harness import STATUS
 
 BODIES = [b"", b"x", b"hello" * 100, bytes(range(256)), b"", b"end"]
 STREAM = b"".join(frame(body) for body in BODIES)
@@ -194,39 +195,6 @@ def test_decoders_raise_only_frame_errors(data):
 
 
 # -- clients ------------------------------------------------------------------------------------
-
-
-#: With all fields.
-STATUS = client.Status(
-    node=1,
-    role="leader",
-    term=2,
-    leader=1,
-    commit_index=9,
-    applied_index=9,
-    nodes=3,
-    cluster_id=b"c" * 16,
-    cluster="demo",
-    pid=4711,
-    version="1.0",
-    feature_level=1,
-    last_index=9,
-    match={2: 9, 3: 8},
-    log_bytes=1_000,
-    log_first_index=3,
-    snapshot_index=4,
-    snapshot_bytes=500,
-    free_bytes=1 << 40,
-    is_low_on_disk=False,
-    space_is_scarce=False,
-    is_draining=True,
-    gateways=[(1, 7, True, 2)],
-    jobs=(1, 2, 3, 4),
-    longest_pause_ms=1.5,
-    longest_work_ms=0.5,
-    clock_ahead_ms=None,
-    is_insecure=False,
-)
 
 
 def test_requests_and_replies_are_decoded_unchanged():

@@ -15,7 +15,7 @@ import pytest
 
 from raftd.client import Client
 from raftd.testing.local_cluster import LocalCluster, free_ports, wait_for
-from tests.client.test_clients import url
+from tests.client.harness import url
 from tests.forks import ForkedProcess
 
 TASKS = """

@@ -3,71 +3,17 @@
 from __future__ import annotations
 
 from math import inf
-from random import Random
-from typing import Any
 
 import pytest
 
 from raftd.client.core import deletes
-from raftd.client.core.core import Core, Reservation, Subscription
+from raftd.client.core.core import Reservation, Subscription
 from raftd.client.errors import LostReservation, NotAuthorized, OutcomeUnknown, Refused, Unreachable
-from raftd.client.retry import Retry
 from raftd.limits import MAX_WAITING_RESERVES
 from raftd.schema import operations
 from raftd.schema import replies as r
 from raftd.wire import client as w
-from raftd.wire.frames import FrameDecoder
-
-
-class Peer:
-    """A client core and its simulated node."""
-
-    def __init__(self) -> None:
-        self.core = Core([("node", 1)], "", Random(1), Retry())
-        self.now_s = 0.0
-        self.results: list[Any] = []
-
-    def attach(
-        self, epoch: int = 1, last_id: int = 0, session: int = 1, level: int = 7
-    ) -> list[Any]:
-        self.core.connected(self.now_s)
-        self.core.output()
-        self.core.received(
-            w.encode_hello(
-                w.AttachedHello("c", 1, 65_535, session, epoch, last_id, 5_000, 15_000, level)
-            ),
-            self.now_s,
-        )
-        return self.sent()
-
-    def sent(self) -> list[Any]:
-        """Return the operations that the core has sent since the last call."""
-        decoder = FrameDecoder()
-        decoder.raise_size_limit()
-        decoder.feed(self.core.output())
-        found = []
-        while (body := decoder.next_frame()) is not None:
-            request = w.decode_request(body)
-            if isinstance(request, w.OperationRequest):
-                found.append(request)
-        return found
-
-    def reply(self, id: int, reply: Any) -> None:
-        assert self.core.received(w.encode_response(w.Answer(id, 9, reply)), self.now_s)
-
-    def submit(self, what: operations.Operation, within_s: float = 10.0, done: Any = None) -> None:
-        self.core.submit(what, self.now_s, self.now_s + within_s, done or self.results.append)
-
-    def later(self, seconds: float) -> bool:
-        self.now_s += seconds
-        return self.core.tick(self.now_s)
-
-
-PUT = operations.Put("t", [operations.NewJob(1, 0, 1_000, b"x")])
-
-
-def job(id: int, body: bytes = b"x", ttr_ms: int = 60_000) -> r.Job:
-    return r.Job(id, id, "t", body, 1, ttr_ms, 0)
+from tests.client.core.harness import PUT, Peer, job
 
 
 def test_operation_without_a_reply_is_repeated_with_its_id():

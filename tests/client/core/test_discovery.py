@@ -17,7 +17,7 @@ from raftd.raft.messages import Configuration, MemberAddress
 from raftd.schema import replies as r
 from raftd.wire import client as w
 from raftd.wire.frames import FrameDecoder
-from tests.client.core.test_core import PUT
+from tests.client.core.harness import PUT
 from tests.client.variants import VARIANTS
 
 

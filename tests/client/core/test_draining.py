@@ -17,7 +17,7 @@ from raftd.schema import operations
 from raftd.schema import replies as r
 from raftd.server.native.operations import DRAINING
 from raftd.testing.local_cluster import wait_for
-from tests.client.core.test_core import Peer
+from tests.client.core.harness import Peer
 from tests.client.variants import VARIANTS
 from tests.processes.secure import SecureCluster
 from tests.server.harness import Listeners

@@ -15,7 +15,7 @@ import pytest
 
 from raftd.client import AsyncClient, Client, Refused, Unreachable
 from raftd.testing.local_cluster import LocalCluster
-from tests.client.test_clients import url
+from tests.client.harness import url
 from tests.client.variants import VARIANTS
 
 #: Reserve a job, fork a child that keeps running, and print the number of the child.

@@ -10,7 +10,7 @@ from raftd.schema import operations as o
 from raftd.schema import replies as r
 from raftd.schema.policy import Policy, PolicyChange
 from raftd.schema.users import Quota, Right, SetQuota
-from tests.jobs.auth.test_users import ROOT, Secured, only
+from tests.jobs.auth.harness import ROOT, Secured, only
 
 JOB = o.NewJob(1, 0, 1_000, b"x")
 QUOTAS = [Quota(jobs_per_s=1), Quota(bytes_per_s=1)]

@@ -24,8 +24,8 @@ from raftd.schema.policy import Policy, PolicyChange
 from raftd.schema.users import Grant, Login, Right
 from raftd.sim.checks.compare import describe_machine, describe_model
 from raftd.sim.model.queue import Model
-from tests.jobs.auth.test_users import OPERATOR, ROOT, by_token, token_of
-from tests.jobs.test_machine import NOW
+from tests.jobs.auth.harness import OPERATOR, ROOT, by_token, token_of
+from tests.jobs.harness import NOW
 
 SMALL = msgspec.structs.replace(COSTS, entry=400, commands=200, carryover=100)
 TUBES = ("mine", "mine2", "theirs", "default")

@@ -11,7 +11,7 @@ from raftd.schema import operations
 from raftd.schema import replies as r
 from raftd.schema.levels import ATTEMPTS_LEVEL, FEATURE_LEVEL
 from raftd.schema.policy import Policy
-from tests.jobs.policies.test_enforcement import Policies
+from tests.jobs.harness import Policies
 
 SESSION_TIMEOUT_MS = 5_000
 #: Step limits with which an entry closes no session, but the next one does.

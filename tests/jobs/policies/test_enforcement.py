@@ -22,68 +22,7 @@ from raftd.schema import replies as r
 from raftd.schema.levels import POLICIES_LEVEL
 from raftd.schema.policy import MAX_DEAD_LETTER_CHAIN, Policy, PolicyChange
 from raftd.sim.model.queue import Model
-from tests.jobs.test_budget import Measured
-from tests.jobs.test_machine import put
-
-
-class Policies(Measured):
-    """Session 1 of the line protocol puts jobs, and the client at connection 11 processes them."""
-
-    def __init__(self, **policies: Policy | None) -> None:
-        super().__init__()
-        self.asked = 0
-        self.events: list[tuple[JobEventKind, int, str]] = []
-        self.machine.on_job_event = lambda what, job, who: self.events.append(
-            (what, job.id, job.tube.name)
-        )
-        self.do(c.Attach(11, b"worker"))
-        if policies:
-            self.set(**policies)
-
-    def set(self, **policies: Policy | None) -> r.Reply:
-        return self.do(
-            c.SetPolicies(1, [PolicyChange(tube, policy) for tube, policy in policies.items()])
-        )[-1][1]
-
-    def put(self, tube: str = "mail", body: bytes = b"b", pri: int = 10, delay: int = 0) -> int:
-        """Put a job and return its id, or 0 if the tube is full."""
-        reply = self.do(c.Put(1, pri, delay, 60_000, body, tube))[-1][1]
-        assert isinstance(reply, r.Inserted | r.TubeFull)
-        return reply.id if isinstance(reply, r.Inserted) else 0
-
-    def request(self, operation: operations.Operation, later: int = 0) -> r.Reply:
-        self.asked += 1
-        replies = [
-            reply.reply
-            for _, reply in self.do(
-                c.SessionRequest(11, self.asked, self.asked, [], operation), later=later
-            )
-            if type(reply) is r.RequestReply
-        ]
-        return replies[-1]
-
-    def take(self, tube: str = "mail", count: int = 1) -> list[tuple[int, int]]:
-        """Reserve jobs, and return (job, failed attempts) for each."""
-        reply = self.request(operations.Reserve([tube], count, 0))
-        assert isinstance(reply, r.Jobs)
-        return [(job.id, job.failures) for job in reply.jobs]
-
-    def fail(self, id: int, error: str = "it broke", delay: int = 0) -> None:
-        job = self.machine.jobs[id]
-        assert self.request(operations.Fail([(id, job.token)], delay, error)) == r.UnchangedJobs([])
-
-    def where(self, id: int) -> tuple[str, str]:
-        job = self.machine.jobs[id]
-        return job.tube.name, job.state.name.lower()
-
-    def restarted(self) -> None:
-        """Replace the state machine by one that is restored from its snapshot."""
-        before = self.machine.digest()
-        listener = self.machine.on_job_event
-        self.machine = load(dump(self.machine))
-        self.machine.on_job_event = listener
-        assert self.machine.digest() == before
-
+from tests.jobs.harness import Measured, Policies, put
 
 # -- attempts, backoff, dead letters ------------------------------------------------------------
 

@@ -8,7 +8,7 @@ from raftd.schema import commands as c
 from raftd.schema import operations as o
 from raftd.schema import replies as r
 from raftd.schema.policy import Policy
-from tests.jobs.policies.test_enforcement import Policies
+from tests.jobs.harness import Policies
 
 TEMPORARY = o.Declare("mail", temporary=True)
 

@@ -6,7 +6,7 @@ from raftd.limits import TICK_MS
 from raftd.raft.messages import AppendEntriesReply
 from raftd.schema import replies as r
 from raftd.wire.peer import Forward
-from tests.node.test_node import Client, bodies, follower, started
+from tests.node.harness import Client, bodies, follower, started
 
 
 def test_batches_received_during_replication_are_proposed_together():

@@ -11,7 +11,7 @@ from raftd.schema import commands as c
 from raftd.schema import operations
 from raftd.schema.levels import FEATURE_LEVEL, SCHEDULES_LEVEL
 from raftd.sim.cluster import SimCluster
-from tests.node.test_node import Client, follower, started
+from tests.node.harness import Client, follower, started
 
 JOB = operations.NewJob(1, 0, 60_000, b"tick")
 HOUR_MS = 3_600_000

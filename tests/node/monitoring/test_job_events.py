@@ -7,7 +7,7 @@ import pytest
 from raftd.jobs.model import JobEventKind
 from raftd.node.monitoring.job_events import JobEventBuffer
 from raftd.schema import commands as c
-from tests.jobs.test_machine import Queue, put
+from tests.jobs.harness import Queue, put
 
 
 def remembered(recent: JobEventBuffer) -> list[tuple[JobEventKind, int]]:

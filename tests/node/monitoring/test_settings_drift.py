@@ -7,7 +7,7 @@ import msgspec
 from raftd.limits import MAX_JOB_BYTES, SESSION_TIMEOUT_MS
 from raftd.raft.messages import TransferLeadership
 from raftd.schema.commands import Settings
-from tests.node.test_node import follower, started
+from tests.node.harness import follower, started
 
 
 def test_different_settings_are_logged_with_both_values():

@@ -16,20 +16,13 @@ from raftd.schema.commands import Features, encode_payload
 from raftd.schema.levels import FEATURE_LEVEL
 from raftd.sim.cluster import SimCluster
 from raftd.wire.peer import RefusalCode
-from tests.node.test_node import follower, started
+from tests.node.harness import follower, restart, started
 
 NEWER = FEATURE_LEVEL + 1
 
 
 def levels(cluster: SimCluster) -> set[int]:
     return {process.node.machine.level for process in cluster.processes.values()}
-
-
-def restart(cluster: SimCluster, node: int, level: int) -> None:
-    cluster.crash(node)
-    old, cluster.config = cluster.config, msgspec.structs.replace(cluster.config, level=level)
-    cluster.start(node)
-    cluster.config = old
 
 
 def test_new_cluster_has_feature_level_of_its_nodes():

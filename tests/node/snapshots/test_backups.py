@@ -3,41 +3,14 @@
 from __future__ import annotations
 
 from raftd.jobs.snapshot.read import load
-from raftd.limits import LIMITS, Limits
-from raftd.raft.messages import Snapshot
+from raftd.limits import Limits
 from raftd.sim.cluster import SimCluster
 from raftd.storage.snapshots import SnapshotReader
-from tests.node.test_node import Client, started
-
-
-class Asked:
-    def __init__(self, cluster: SimCluster, node: int) -> None:
-        self.answers: list[tuple[Snapshot | None, str]] = []
-        cluster[node].backup(lambda snapshot, why_not: self.answers.append((snapshot, why_not)))
-
+from tests.node.harness import Client
+from tests.node.snapshots.harness import Asked, filled, read
 
 #: Backups are kept for three seconds, and one is written for each request.
 SHORT = Limits(backup_hold_ticks=300, backup_ticks=1)
-
-
-def filled(jobs: int = 20, limits: Limits = LIMITS) -> SimCluster:
-    cluster = started(limits=limits)
-    client = Client(cluster, 1)
-    for number in range(jobs):
-        client.put(b"job %d" % number)
-    assert cluster.run(3_000, lambda: len(client.results) == jobs)
-    cluster.run(100)
-    return cluster
-
-
-def read(cluster: SimCluster, node: int, snapshot: Snapshot) -> bytes:
-    data = b""
-    while len(data) < snapshot.size_bytes:
-        got: list[bytes] = []
-        assert cluster[node].read_backup_chunk(snapshot.index, len(data), got.append)
-        cluster.run(50, lambda got=got: bool(got))
-        data += got[0]
-    return data
 
 
 def test_backup_contains_all_entries_applied_before_request():

@@ -12,7 +12,7 @@ from raftd.raft.messages import EntryKind, Snapshot, TransferLeadership
 from raftd.schema import commands as c
 from raftd.schema import replies as r
 from raftd.sim.cluster import SimCluster
-from tests.node.test_node import Client, follower, started
+from tests.node.harness import Client, follower, started
 
 
 def scarce(cluster: SimCluster) -> set[bool]:

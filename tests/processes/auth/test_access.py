@@ -38,7 +38,7 @@ from raftd.schema.users import Grant, Right
 from raftd.server.membership.manual_join import join
 from raftd.testing.local_cluster import free_ports, wait_for
 from raftd.wire import client as w
-from tests.processes.auth.test_tls import TWISTED
+from tests.processes.auth.harness import TWISTED
 from tests.processes.harness import LineClient, ProcessCluster
 from tests.processes.secure import CLUSTER, SecureCluster
 

@@ -16,7 +16,7 @@ import yaml
 from raftd.client import Client
 from raftd.client.tls import TlsFiles
 from raftd.testing.local_cluster import LocalCluster, wait_for
-from tests.cli.test_commands import run
+from tests.cli.harness import run
 from tests.paths import ROOT
 
 pytestmark = pytest.mark.load

@@ -25,26 +25,8 @@ from raftd.errors import LocalError
 from raftd.pki.authority import create_revocation_list, new_authority, new_client, save, write
 from raftd.testing.local_cluster import wait_for
 from tests import forks
+from tests.processes.auth.harness import TWISTED
 from tests.processes.secure import CLUSTER, SecureCluster
-
-#: A program that uses the client for Twisted.
-TWISTED = """
-import sys
-from twisted.internet import defer, task
-from raftd.client.deferred import TwistedClient
-
-async def main(reactor, url):
-    client = TwistedClient(url, timeout=5)
-    client.startService()
-    id = await client.put("twisted", "x" * 60_000)
-    job = await client.reserve("twisted", timeout=5)
-    assert (job.id, len(job.body)) == (id, 60_000)
-    await job.delete()
-    await client.stopService()
-    print("done")
-
-task.react(lambda reactor, url: defer.ensureDeferred(main(reactor, url)), sys.argv[1:])
-"""
 
 
 @pytest.fixture(scope="module")

@@ -8,8 +8,7 @@ import re
 import shlex
 import signal
 import socket
-from contextlib import ExitStack, closing, contextmanager
-from http.client import HTTPConnection
+from contextlib import ExitStack
 
 import pytest
 import yaml
@@ -18,47 +17,9 @@ from raftd import config
 from raftd.cli.support.cluster_options import find_listeners
 from raftd.errors import ConfigError
 from raftd.server.health import MAX_PROBES
-from raftd.testing.local_cluster import free_ports, wait_for
+from raftd.testing.local_cluster import wait_for
 from tests import forks
-
-TLS = {"ca": "tls/ca.pem", "certificate": "tls/node-{node}.pem", "key": "tls/node-{node}.key"}
-
-
-def configure(directory, count, **settings):
-    """Write raftd.yaml and certificates. Return the nodes."""
-    nodes = {
-        node: dict(zip(("peer", "client", "health"), free_ports(3), strict=True), host="127.0.0.1")
-        for node in range(1, count + 1)
-    }
-    values = {"cluster": "t", "data": "data", "nodes": nodes, "tls": TLS, **settings}
-    (directory / "raftd.yaml").write_text(yaml.safe_dump(values))
-    assert forks.run("raftd", "tls", "init", "-c", "raftd.yaml", cwd=directory).returncode == 0
-    return nodes
-
-
-@contextmanager
-def serve(directory, node, *options, **variables):
-    """Run a node that appends its output to NODE.log."""
-    arguments = ["raftd", "serve", "-c", "raftd.yaml", "-n", str(node), *options]
-    with open(os.devnull) as nothing, (directory / f"{node}.log").open("a") as log:
-        process = forks.ForkedProcess(
-            arguments, (nothing, log, log), directory, os.environ | variables
-        )
-    try:
-        yield process
-    finally:
-        process.kill()
-        process.wait()
-
-
-def probe(address, path, method="GET"):
-    """Return the status of a health check, or None if the node does not reply."""
-    try:
-        with closing(HTTPConnection(address["host"], address["health"], timeout=10)) as connection:
-            connection.request(method, path)
-            return connection.getresponse().status
-    except OSError:
-        return None
+from tests.processes.daemon.harness import configure, probe, serve
 
 
 def check(directory):

@@ -20,24 +20,10 @@ from raftd.tap import Options, port_conflict_hint
 from raftd.testing.local_cluster import LocalNode, free_ports, wait_for
 from tests import forks
 from tests.paths import ROOT
-from tests.processes.harness import TWISTD, Closed, LineClient, ProcessCluster
+from tests.processes.daemon.harness import run_twistd, try_connect, write_config
+from tests.processes.harness import TWISTD, Closed, ProcessCluster
 
 DEFAULT_DATA = "raftd-data"
-
-
-def run_twistd(*arguments: str, cwd: Path) -> subprocess.CompletedProcess:
-    return forks.run("twistd", *arguments, cwd=cwd)
-
-
-def write_config(path: Path, **changes: object) -> Path:
-    line, client, peer = free_ports(3)
-    raw = {
-        "cluster": "t",
-        "data": "data",
-        "nodes": {1: {"host": "127.0.0.1", "line": line, "client": client, "peer": peer}},
-    }
-    path.write_text(yaml.safe_dump({**raw, **changes}))
-    return path
 
 
 def list_files(path: Path) -> list[str]:
@@ -92,13 +78,6 @@ def test_daemon_starts_serves_and_stops(tmp_path):
         os.kill(pid, signal.SIGTERM)
     wait_for(lambda: not (tmp_path / "twistd.pid").exists(), description="the daemon ending")
     assert "Traceback" not in (tmp_path / "node.log").read_text()
-
-
-def try_connect(port: int) -> LineClient | None:
-    try:
-        return LineClient(port)
-    except Closed:
-        return None
 
 
 def test_example_configuration_files_are_valid():

@@ -17,7 +17,7 @@ import subprocess
 import pytest
 
 from raftd.testing.local_cluster import free_ports, wait_for
-from tests.processes.daemon.test_twistd import try_connect
+from tests.processes.daemon.harness import try_connect
 from tests.processes.harness import LineClient, ProcessCluster
 
 BEANSTALKD = shutil.which("beanstalkd")

@@ -15,7 +15,7 @@ import yaml
 
 from raftd.testing.local_cluster import wait_for
 from tests.paths import ROOT
-from tests.processes.daemon.test_serve import probe
+from tests.processes.daemon.harness import probe
 from tests.processes.membership.cluster_dns import DOMAIN, ClusterDns, format_search_list
 
 #: Prefix for a command whose processes, mounts and interfaces all end with it.

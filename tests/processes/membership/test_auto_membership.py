@@ -8,7 +8,7 @@ from contextlib import ExitStack
 
 from raftd.testing.local_cluster import wait_for
 from tests import forks
-from tests.processes.daemon.test_serve import configure, probe, serve
+from tests.processes.daemon.harness import configure, probe, serve
 
 
 def test_empty_nodes_wait_for_cluster_and_replace_lost_members(tmp_path):

@@ -14,7 +14,7 @@ import pytest
 
 from raftd.testing.local_cluster import free_ports, wait_for
 from tests import forks
-from tests.cli.test_commands import run
+from tests.cli.harness import run
 from tests.processes.harness import LineClient, ProcessCluster
 
 

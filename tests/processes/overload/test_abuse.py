@@ -24,8 +24,8 @@ from raftd.server.limiter import RESERVED_DESCRIPTORS
 from raftd.testing.local_cluster import LocalNode, free_ports, wait_for
 from tests.paths import ROOT
 from tests.processes.harness import Closed, LineClient, ProcessCluster
+from tests.processes.overload.harness import ATTEMPTS, get_role_and_term, print_result
 
-ATTEMPTS = 3
 #: For each kind of abuse: connections, seconds, and the maximum memory growth of the leader in MB.
 #: Acknowledged puts stay in memory, so they have no limit.
 ABUSES = {
@@ -60,17 +60,6 @@ def memory_mb(node: LocalNode, field: str = "VmRSS") -> float:
     """Return a size of the process: VmRSS is the current size, VmHWM the peak size."""
     status = Path(f"/proc/{node.process.pid}/status").read_text()
     return int(status.split(f"{field}:")[1].split()[0]) / 1024
-
-
-def get_role_and_term(cluster: ProcessCluster, node: int) -> tuple[str, str]:
-    stats = cluster.stats(node)
-    assert stats is not None
-    return stats["role"], stats["term"]
-
-
-def print_result(capsys, text: str) -> None:
-    with capsys.disabled():
-        print(f"\n  {text}")
 
 
 def put_with_retries(client: LineClient, body: bytes) -> int:

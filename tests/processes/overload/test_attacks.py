@@ -24,7 +24,7 @@ from raftd.testing.local_cluster import LocalNode, wait_for
 from raftd.wire.client import StatusRequest
 from tests.paths import ROOT
 from tests.processes.harness import LineClient, ProcessCluster
-from tests.processes.overload.test_abuse import ATTEMPTS, get_role_and_term, print_result
+from tests.processes.overload.harness import ATTEMPTS, get_role_and_term, print_result
 from tests.processes.speed import slowness
 
 #: Maximum work between two ticks, on the reference machine of `tests/processes/speed.py`.

@@ -14,7 +14,7 @@ from raftd.cli.main import main
 from raftd.testing import local_cluster
 from raftd.testing.local_cluster import LocalNode, wait_for
 from tests.processes.harness import ProcessCluster
-from tests.processes.storage.test_full_disk import MEBI, get_free_bytes
+from tests.processes.storage.harness import MEBI, get_free_bytes
 
 RESERVE = 8 * MEBI
 TWISTD = """

@@ -3,7 +3,6 @@ becomes full."""
 
 from __future__ import annotations
 
-import os
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -12,8 +11,8 @@ import pytest
 
 from raftd.testing.local_cluster import wait_for
 from tests.processes.harness import Closed, LineClient, ProcessCluster
+from tests.processes.storage.harness import MEBI, get_free_bytes
 
-MEBI = 1 << 20
 BODY = b"x" * 20_000
 #: Number of jobs that remain when the others are deleted.
 KEPT = 50
@@ -54,11 +53,6 @@ def fill(client: LineClient, max_jobs: int) -> tuple[list[int], bytes]:
             assert set(errors) == {b"OUT_OF_MEMORY"}
             return ids, errors[0]
     return ids, b""
-
-
-def get_free_bytes(directory: Path) -> int:
-    disk = os.statvfs(directory)
-    return disk.f_bavail * disk.f_frsize
 
 
 def are_all_puts_rejected(clients: list[LineClient], ids: list[int]) -> bool:

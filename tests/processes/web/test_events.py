@@ -12,7 +12,7 @@ import pytest
 
 from raftd.testing.local_cluster import free_ports, wait_for
 from tests import forks
-from tests.processes.daemon.test_twistd import run_twistd, try_connect, write_config
+from tests.processes.daemon.harness import run_twistd, try_connect, write_config
 from tests.processes.harness import ProcessCluster
 
 

@@ -17,7 +17,7 @@ import yaml
 from raftd.testing.local_cluster import free_ports, wait_for
 from tests.paths import ROOT
 from tests.processes.harness import ProcessCluster
-from tests.processes.web.test_http import get, get_metrics
+from tests.processes.web.harness import get, get_metrics
 
 MONITORING = ROOT / "conf/monitoring"
 needs_prometheus = pytest.mark.skipif(

@@ -16,7 +16,7 @@ from raftd.limits import MAX_HTTP_BODY_BYTES
 from raftd.testing.local_cluster import wait_for
 from raftd.web.http.site import MAX_BUFFERED_BODY_BYTES
 from tests.processes.harness import ProcessCluster
-from tests.processes.web.test_http import get_metrics
+from tests.processes.web.harness import get_metrics
 
 JSON = {"Content-Type": "application/json"}
 

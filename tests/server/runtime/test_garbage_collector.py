@@ -11,7 +11,7 @@ import pytest
 from raftd.server.runtime.garbage_collector import CycleCollector
 from raftd.web.http.exchange import Exchange
 from tests.server.harness import Listeners
-from tests.web.test_v1 import PUT, create_listener
+from tests.web.harness import PUT, create_listener
 
 
 class Collected:

@@ -1,0 +1,10 @@
+"""Helpers for the tests of benchmarks."""
+
+from __future__ import annotations
+
+from raftd.bench.loaders.raftd import RaftdConnection
+
+
+def receive_until(connection: RaftdConnection, name: str, count: int) -> None:
+    while getattr(connection, name) < count:
+        connection.receive()

@@ -1,0 +1,63 @@
+"""The core of a client, connected in memory to a node that the test controls."""
+
+from __future__ import annotations
+
+from random import Random
+from typing import Any
+
+from raftd.client.core.core import Core
+from raftd.client.retry import Retry
+from raftd.schema import operations
+from raftd.schema import replies as r
+from raftd.wire import client as w
+from raftd.wire.frames import FrameDecoder
+
+PUT = operations.Put("t", [operations.NewJob(1, 0, 1_000, b"x")])
+
+
+class Peer:
+    """A client core and its simulated node."""
+
+    def __init__(self) -> None:
+        self.core = Core([("node", 1)], "", Random(1), Retry())
+        self.now_s = 0.0
+        self.results: list[Any] = []
+
+    def attach(
+        self, epoch: int = 1, last_id: int = 0, session: int = 1, level: int = 7
+    ) -> list[Any]:
+        self.core.connected(self.now_s)
+        self.core.output()
+        self.core.received(
+            w.encode_hello(
+                w.AttachedHello("c", 1, 65_535, session, epoch, last_id, 5_000, 15_000, level)
+            ),
+            self.now_s,
+        )
+        return self.sent()
+
+    def sent(self) -> list[Any]:
+        """Return the operations that the core has sent since the last call."""
+        decoder = FrameDecoder()
+        decoder.raise_size_limit()
+        decoder.feed(self.core.output())
+        found = []
+        while (body := decoder.next_frame()) is not None:
+            request = w.decode_request(body)
+            if isinstance(request, w.OperationRequest):
+                found.append(request)
+        return found
+
+    def reply(self, id: int, reply: Any) -> None:
+        assert self.core.received(w.encode_response(w.Answer(id, 9, reply)), self.now_s)
+
+    def submit(self, what: operations.Operation, within_s: float = 10.0, done: Any = None) -> None:
+        self.core.submit(what, self.now_s, self.now_s + within_s, done or self.results.append)
+
+    def later(self, seconds: float) -> bool:
+        self.now_s += seconds
+        return self.core.tick(self.now_s)
+
+
+def job(id: int, body: bytes = b"x", ttr_ms: int = 60_000) -> r.Job:
+    return r.Job(id, id, "t", body, 1, ttr_ms, 0)

@@ -1,0 +1,39 @@
+"""A state machine with time series."""
+
+from __future__ import annotations
+
+from raftd.common.histogram import LATENCIES, Histogram
+from raftd.jobs.machine import StateMachine
+from raftd.node.monitoring.job_events import JobEventBuffer
+from raftd.node.monitoring.series import NodeHistory
+from raftd.schema import commands as c
+from raftd.schema import operations
+
+
+class Queue:
+    """A state machine whose history is sampled."""
+
+    def __init__(self) -> None:
+        self.machine = StateMachine()
+        self.events = JobEventBuffer(self.machine)
+        self.commit_s, self.fsync_s = Histogram(LATENCIES), Histogram(LATENCIES)
+        self.history = NodeHistory(lambda: self.machine, self.events, self.commit_s, self.fsync_s)
+        self.entry(c.OpenGateway(1, 1))
+        self.seq = 0
+
+    def entry(self, payload: object) -> None:
+        self.machine.apply(
+            self.machine.applied_index + 1, self.machine.now_ms + 1, c.encode_payload(payload)
+        )
+
+    def run(self, *commands: object) -> None:
+        self.seq += 1
+        self.entry(c.Batch(1, 1, self.seq, list(commands)))
+
+    def put(self, tube: str, count: int) -> None:
+        self.run(c.PutMany(7, tube, [operations.NewJob(1, 0, 60_000, b"x")] * count))
+
+    def sample(self, times: int = 1) -> None:
+        for _ in range(times):
+            for _ in self.history.sample():
+                pass
