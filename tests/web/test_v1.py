@@ -498,8 +498,16 @@ def test_tubes_are_sorted_filtered_and_paged():
         tube["name"]
         for tube in listener.request("GET", "/v1/tubes?having=ready&contains=c")[1]["tubes"]
     ] == ["c"]
-    assert found["tubes"][0]["oldest_s"] >= 0
     assert rest["tubes"][1]["oldest_s"] is None
+
+
+def test_tube_reports_the_age_of_its_oldest_ready_job():
+    cluster, listener = create_listener()
+    for wait_ms in (5_000, 3_000):
+        listener.request("POST", PUT, {"body": "x"})
+        cluster.run(wait_ms)
+    (tube,) = listener.request("GET", "/v1/tubes?having=ready")[1]["tubes"]
+    assert tube["oldest_s"] == pytest.approx(8, abs=0.2)
 
 
 def test_reserved_job_names_node_of_its_client():
