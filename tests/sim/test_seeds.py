@@ -8,7 +8,9 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
+from importlib import import_module
 from pathlib import Path
 from random import Random
 
@@ -20,17 +22,7 @@ from raftd.sim import mutants
 from raftd.sim.minimise import minimise
 from raftd.sim.plan import draw, plan
 from raftd.sim.seed import SeedRun
-from tests.client.core import test_core as client_core
-from tests.jobs import test_budget as budget
-from tests.jobs import test_schedules as schedules
-from tests.jobs.policies import test_attempts as attempts
-from tests.jobs.policies import test_enforcement as policies
-from tests.node import test_node as node
-from tests.raft import test_elections as elections
-from tests.raft import test_membership as membership
-from tests.raft import test_replication as replication
-from tests.raft import test_snapshots as raft
-from tests.storage import test_crash_states as crash_states
+from tests.storage.crashes import check_all, crash_points, snapshot_received
 
 START = int(os.environ.get("SIM_START", "1"))
 SEEDS = int(os.environ.get("SIM_SEEDS", "5"))
@@ -62,57 +54,85 @@ def test_seeds_detect_sample_of_mutants(name):
     assert outcome is not None
 
 
+def find_test(path: str, name: str, *arguments: object) -> Callable[[], None]:
+    """Return a function that runs a test of another file in this process, which has the mutant."""
+    module = path.removesuffix(".py").replace("/", ".")
+    return lambda: getattr(import_module(module), name)(*arguments)
+
+
+#: For each mutant that seeds do not detect: a check that does.
 CAUGHT_BY = {
-    "job delivered to a detached session": (
-        attempts.test_session_without_a_connection_receives_no_jobs
+    "received snapshot without a directory fsync": lambda: check_all(
+        crash_points(snapshot_received), Random(1)
     ),
-    "occurrence put by each leader": (
-        schedules.test_each_occurrence_is_put_once_despite_leader_changes
+    "job delivered to a detached session": find_test(
+        "tests/jobs/policies/test_attempts.py", "test_session_without_a_connection_receives_no_jobs"
     ),
-    "cycle of dead letter tubes accepted": policies.test_cycles_of_dead_letter_tubes_are_rejected,
-    "size limit of dead letter tubes ignored": (
-        policies.test_a_dead_job_is_buried_if_the_dead_letter_tube_is_full
+    "occurrence put by each leader": find_test(
+        "tests/jobs/test_schedules.py", "test_each_occurrence_is_put_once_despite_leader_changes"
     ),
-    "snapshot removes a matching log tail": (
-        raft.test_r29_log_with_the_last_entry_of_the_snapshot_stays
+    "cycle of dead letter tubes accepted": find_test(
+        "tests/jobs/policies/test_enforcement.py", "test_cycles_of_dead_letter_tubes_are_rejected"
     ),
-    "received snapshot without a directory fsync": lambda: crash_states.check_all(
-        crash_states.crash_points(crash_states.snapshot_received), Random(1)
+    "size limit of dead letter tubes ignored": find_test(
+        "tests/jobs/policies/test_enforcement.py",
+        "test_a_dead_job_is_buried_if_the_dead_letter_tube_is_full",
     ),
-    "whole durable log acknowledged": (
-        replication.test_r10_identical_entries_do_not_truncate_the_log
+    "snapshot removes a matching log tail": find_test(
+        "tests/raft/test_snapshots.py", "test_r29_log_with_the_last_entry_of_the_snapshot_stays"
     ),
-    "truncated configuration stays in effect": membership.test_r24_truncated_change_is_undone,
-    "log time estimate decreases": (
-        elections.test_log_time_estimate_follows_a_slower_leader_without_decreasing
+    "replaced entries sent from the disk": find_test(
+        "tests/raft/test_snapshots.py", "test_replaced_entries_from_the_disk_are_not_sent"
     ),
-    "leader does not wait for a log time estimate": lambda: (
-        elections.test_log_time_estimate_takes_precedence_over_wall_clocks(True)
+    "whole durable log acknowledged": find_test(
+        "tests/raft/test_replication.py", "test_r10_identical_entries_do_not_truncate_the_log"
     ),
-    "wiped disk accepted": node.test_r28_wiped_disk_is_refused_by_member_that_never_connected,
-    "directory ids not replicated": (
-        node.test_r28_wiped_disk_is_refused_by_member_that_never_connected
+    "truncated configuration stays in effect": find_test(
+        "tests/raft/test_membership.py", "test_r24_truncated_change_is_undone"
     ),
-    "kick without a step limit": budget.test_kicks_of_an_entry_share_its_steps_and_each_kicks_a_job,
-    "unlimited loop iteration": node.test_loop_iteration_ends_when_entry_budget_is_exhausted,
-    "incarnation used before it is durable": (
-        node.test_new_incarnation_is_not_used_before_it_is_durable
+    "log time estimate decreases": find_test(
+        "tests/raft/test_elections.py",
+        "test_log_time_estimate_follows_a_slower_leader_without_decreasing",
     ),
-    "clients not notified after a snapshot": node.test_clients_of_node_that_installs_snapshot,
-    "tubes to dispatch missing from the snapshot": (
-        budget.test_remaining_tubes_are_dispatched_in_order_after_a_restore
+    "leader does not wait for a log time estimate": find_test(
+        "tests/raft/test_elections.py",
+        "test_log_time_estimate_takes_precedence_over_wall_clocks",
+        True,
     ),
-    "remaining tubes dispatched in the wrong order": (
-        budget.test_remaining_tubes_are_dispatched_in_order
+    "wiped disk accepted": find_test(
+        "tests/node/test_node.py", "test_r28_wiped_disk_is_refused_by_member_that_never_connected"
     ),
-    "closed gateway accepts commands": (
-        node.test_clients_of_closed_gateway_are_notified_over_several_iterations
+    "directory ids not replicated": find_test(
+        "tests/node/test_node.py", "test_r28_wiped_disk_is_refused_by_member_that_never_connected"
     ),
-    "new session mistaken for the old one": (
-        client_core.test_new_session_is_recognized_by_its_number
+    "unlimited loop iteration": find_test(
+        "tests/node/test_node.py", "test_loop_iteration_ends_when_entry_budget_is_exhausted"
     ),
-    "read one entry too early": node.test_read_waits_until_read_index_is_applied,
-    "replaced entries sent from the disk": raft.test_replaced_entries_from_the_disk_are_not_sent,
+    "incarnation used before it is durable": find_test(
+        "tests/node/test_node.py", "test_new_incarnation_is_not_used_before_it_is_durable"
+    ),
+    "clients not notified after a snapshot": find_test(
+        "tests/node/test_node.py", "test_clients_of_node_that_installs_snapshot"
+    ),
+    "closed gateway accepts commands": find_test(
+        "tests/node/test_node.py",
+        "test_clients_of_closed_gateway_are_notified_over_several_iterations",
+    ),
+    "read one entry too early": find_test(
+        "tests/node/test_node.py", "test_read_waits_until_read_index_is_applied"
+    ),
+    "kick without a step limit": find_test(
+        "tests/jobs/test_budget.py", "test_kicks_of_an_entry_share_its_steps_and_each_kicks_a_job"
+    ),
+    "tubes to dispatch missing from the snapshot": find_test(
+        "tests/jobs/test_budget.py", "test_remaining_tubes_are_dispatched_in_order_after_a_restore"
+    ),
+    "remaining tubes dispatched in the wrong order": find_test(
+        "tests/jobs/test_budget.py", "test_remaining_tubes_are_dispatched_in_order"
+    ),
+    "new session mistaken for the old one": find_test(
+        "tests/client/core/test_core.py", "test_new_session_is_recognized_by_its_number"
+    ),
 }
 
 
