@@ -25,7 +25,8 @@ from tests import forks
 _SLOW = (
     *("bench", "chaos", "client", "frameworks", "processes", "sim", "work"),
     *("common/test_addresses.py", "deployment/test_container.py"),
-    *("cli/test_commands.py", "cli/test_files.py", "cli/test_jobs.py", "cli/test_line_console.py"),
+    *("cli/test_commands.py", "cli/offline/test_data_directories.py"),
+    *("cli/queue/test_console.py", "cli/queue/test_jobs.py"),
 )
 #: An in-memory file system, and the free space in bytes that is required to use it.
 _MEMORY = Path("/dev/shm")
