@@ -70,7 +70,8 @@ def test_demo_stops_its_nodes_when_interrupted_during_the_start(tmp_path):
 def test_signal_during_a_destructor_ends_the_process():
     """Python ignores exceptions in destructors, including those of signal handlers."""
     script = (
-        "import signal, time\nfrom raftd import signals\nsignals.exit_on_signals()\n"
+        "import signal, time\nfrom raftd.common import exit_signals\n"
+        "exit_signals.exit_on_signals()\n"
         "class Signaling:\n    def __del__(self):\n        signal.raise_signal(signal.SIGINT)\n"
         "value = Signaling()\ndel value\ntime.sleep(20)\n"
     )
