@@ -55,7 +55,7 @@ class Machine:
         #: Whether the machine exists. A machine that was scaled down has no DNS name.
         self.is_deployed = False
         self.process: Process | None = None
-        #: A copy of the volume from the last time that the machine waited for an id.
+        #: A copy of the volume from the last time that the machine waited for an id, without data.
         self.waiting_image: Disk | None = None
         self._site = site
         self._newcomer: Newcomer | None = None
@@ -82,7 +82,8 @@ class Machine:
             self._newcomer = Newcomer(
                 self.config, self._directories, self, self._site.random, self._log
             )
-            self.waiting_image = self.disk.copy()
+            if not self._directories.find_data(self.config.cluster):
+                self.waiting_image = self.disk.copy()
             self._repeat(RETRY_S, self._poll_newcomer)
 
     def stop(self, power: bool, restart_ms: int = RESTART_MS) -> None:
