@@ -19,6 +19,16 @@ from raftd.common.addresses import SLOTS, format_address, is_loopback, parse_ip
 from raftd.common.yamlfile import convert_scalars, read_yaml
 from raftd.errors import ConfigError, describe_value
 
+#: Bounds of the configurable timings, in milliseconds. With lower values a busy Python process
+#: would miss its own heartbeats.
+ELECTION_TIMEOUT_MIN_MS = 50
+ELECTION_TIMEOUT_MAX_MS = 60_000
+HEARTBEAT_MIN_MS = 10
+SESSION_TIMEOUT_MIN_MS = 100
+SESSION_TIMEOUT_MAX_MS = 3_600_000
+#: Minimum for `snapshot_log_bytes`, in bytes.
+SNAPSHOT_LOG_MIN_BYTES = 1 << 20
+
 _T = TypeVar("_T")
 
 #: The largest integer that MessagePack can encode.
@@ -141,16 +151,16 @@ class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     data: Annotated[str, msgspec.Meta(min_length=1)]
     nodes: dict[int, Any]
     election_timeout_ms: Annotated[
-        int, msgspec.Meta(ge=limits.ELECTION_TIMEOUT_MIN_MS, le=limits.ELECTION_TIMEOUT_MAX_MS)
+        int, msgspec.Meta(ge=ELECTION_TIMEOUT_MIN_MS, le=ELECTION_TIMEOUT_MAX_MS)
     ] = limits.ELECTION_TIMEOUT_MS
-    heartbeat_ms: Annotated[int, msgspec.Meta(ge=limits.HEARTBEAT_MIN_MS)] = limits.HEARTBEAT_MS
+    heartbeat_ms: Annotated[int, msgspec.Meta(ge=HEARTBEAT_MIN_MS)] = limits.HEARTBEAT_MS
     session_timeout_ms: Annotated[
-        int, msgspec.Meta(ge=limits.SESSION_TIMEOUT_MIN_MS, le=limits.SESSION_TIMEOUT_MAX_MS)
+        int, msgspec.Meta(ge=SESSION_TIMEOUT_MIN_MS, le=SESSION_TIMEOUT_MAX_MS)
     ] = limits.SESSION_TIMEOUT_MS
     max_job_size: Annotated[int, msgspec.Meta(ge=1, le=limits.MAX_JOB_BYTES_CEILING)] = (
         limits.MAX_JOB_BYTES
     )
-    snapshot_log_bytes: Annotated[int, msgspec.Meta(ge=limits.SNAPSHOT_LOG_MIN_BYTES)] = (
+    snapshot_log_bytes: Annotated[int, msgspec.Meta(ge=SNAPSHOT_LOG_MIN_BYTES)] = (
         limits.SNAPSHOT_LOG_BYTES
     )
     min_free_disk_bytes: Annotated[int, msgspec.Meta(ge=0)] = limits.MIN_FREE_DISK_BYTES

@@ -21,19 +21,8 @@ HEARTBEAT_MS = 50
 #: How long the cluster keeps the sessions of an inactive node, in milliseconds.
 SESSION_TIMEOUT_MS = 5_000
 
-#: Bounds of the configurable timings, in milliseconds. With lower values a busy Python process
-#: would miss its own heartbeats.
-ELECTION_TIMEOUT_MIN_MS = 50
-ELECTION_TIMEOUT_MAX_MS = 60_000
-HEARTBEAT_MIN_MS = 10
-SESSION_TIMEOUT_MIN_MS = 100
-SESSION_TIMEOUT_MAX_MS = 3_600_000
-
 #: Seconds to wait for a hello before closing the connection.
 HELLO_TIMEOUT_S = 5.0
-
-#: Seconds after which a closing connection to another node is aborted.
-CLOSE_TIMEOUT_S = 1.0
 
 #: HTTP reply timeout in seconds, in addition to any reserve timeout. It allows for an election.
 HTTP_REPLY_TIMEOUT_S = 5.0
@@ -47,11 +36,9 @@ CERTIFICATE_CHECK_S = 5.0
 CERTIFICATE_WARNING_DAYS = 21
 
 #: Interval in seconds at which a node compares its wall clock with the leader's, and the skew in
-#: milliseconds above which it logs a warning. Replies that take longer than
-#: `CLOCK_REPLY_TIMEOUT_MS` are ignored, because the measurement error is half the round-trip time.
+#: milliseconds above which it logs a warning.
 CLOCK_CHECK_S = 5.0
 MAX_CLOCK_SKEW_MS = 1_000
-CLOCK_REPLY_TIMEOUT_MS = 500
 
 #: Time in milliseconds after which the kernel closes a peer connection with unacknowledged data.
 #: After a partition, reconnecting is faster than waiting for TCP retransmission.
@@ -59,12 +46,6 @@ PEER_TCP_TIMEOUT_MS = 5_000
 #: Range in seconds of the silence limit that a client can choose. Clients ping every 1.5 s.
 MIN_SILENCE_S = 5
 MAX_SILENCE_S = 2**32 - 1
-
-#: Maximum number of unfinished TLS handshakes per listener. If there are more, the oldest
-#: connection is closed. Client connections also count toward the client limit. The peer listener
-#: can temporarily have twice as many, while connections are closing.
-MAX_HANDSHAKES = 256
-MAX_PEER_HANDSHAKES = 32
 
 # -- sizes --------------------------------------------------------------------------------------
 
@@ -79,9 +60,8 @@ MAX_HELLO_FRAME_BYTES = 8 << 10
 #: Maximum size of a frame, in bytes: the largest job plus all other fields.
 MAX_FRAME_BYTES = MAX_JOB_BYTES_CEILING + (1 << 20)
 
-#: Default and minimum for `snapshot_log_bytes`, in bytes. It limits disk usage and startup time.
+#: Default for `snapshot_log_bytes`, in bytes. It limits disk usage and startup time.
 SNAPSHOT_LOG_BYTES = 256 << 20
-SNAPSHOT_LOG_MIN_BYTES = 1 << 20
 
 #: Default for `min_free_disk_bytes`. Disk space is low when free space falls below this value plus
 #: the size of the next snapshot. Values below the size of two segments have no effect.
@@ -102,12 +82,6 @@ MAX_DESCRIPTORS = 1 << 16
 
 #: Maximum number of unauthenticated peer connections. If there are more, the oldest is closed.
 MAX_UNKNOWN_PEERS = 64
-
-#: Rate limit for logging refused clients: lines per source address per period, the period in
-#: seconds, and the number of addresses tracked separately. All other addresses share one limit.
-MAX_REFUSAL_LINES = 10
-REFUSAL_LOG_PERIOD_S = 10.0
-MAX_REFUSAL_SOURCES = 100
 
 #: Maximum number of characters of unauthenticated input to include in a log line.
 UNTRUSTED_TEXT_CHARACTERS = 200
@@ -134,12 +108,10 @@ MAX_WATCHED_TUBES = 1_024
 MAX_JOBS_PER_OPERATION = 400
 MAX_JOBS_PER_RESERVE = 100
 
-#: Per-session limits: unconfirmed replies, waiting reserves, subscriptions, jobs that can be pushed
-#: to a subscription, and tubes watched across all subscriptions and waiting reserves. Every node
-#: stores these items, and a single log entry can require scanning all of them.
-MAX_UNCONFIRMED_REPLIES = 1_024
+#: Per-session limits: waiting reserves, jobs that can be pushed to a subscription, and tubes
+#: watched across all subscriptions and waiting reserves. Every node stores these items, and a
+#: single log entry can require scanning all of them.
 MAX_WAITING_RESERVES = 128
-MAX_SUBSCRIPTIONS = 16
 MAX_CREDIT = 1_000
 MAX_SESSION_TUBES = 256
 
@@ -168,12 +140,6 @@ MAX_KICKED_JOBS = 4_096
 #: Maximum number of tubes with a policy.
 MAX_POLICIES = 10_000
 
-#: Limits on stored job results: the number per node, their total size in bytes, and the size of
-#: each.
-MAX_FINISHED_JOBS = 100_000
-MAX_FINISHED_BYTES = 16 << 20
-MAX_RESULT_BYTES = 4_096
-
 #: Maximum number of jobs scanned per replay step, changed per replay step, and scanned per count
 #: step.
 MAX_REPLAY_SCAN = 4_000
@@ -190,51 +156,18 @@ MAX_SCHEDULE_NAME_LENGTH = 200
 #: Maximum length of a unique key in characters.
 MAX_UNIQUE_KEY_LENGTH = 255
 
-#: Access control limits: the number of users, grants per user, tokens per user and changes per
-#: command, and the length in characters of user names, token names and tube patterns.
-MAX_USERS = 10_000
-MAX_GRANTS_PER_USER = 100
-MAX_TOKENS_PER_USER = 100
-MAX_CHANGES_PER_OPERATION = 100
+#: Maximum length of user names and token names in characters.
 MAX_USER_NAME_LENGTH = 64
-MAX_PATTERN_LENGTH = 200
-
-#: Maximum number of records in each of the two audit logs: one for users and members, and one for
-#: tubes. Each log uses about 3 MB of memory on each node.
-MAX_AUDIT_RECORDS = 10_000
 
 #: Sizes of the salt and of the hash of a password or token, in bytes.
 SALT_BYTES = 16
 DIGEST_BYTES = 32
 
-#: Burst allowance of a quota, in seconds at the full rate.
-QUOTA_BURST_S = 5
-
-#: Login throttling: the number of failures allowed per address, or per user and address, before
-#: replies are delayed; the maximum delay in seconds (less than `HELLO_TIMEOUT_S`); the time in
-#: seconds without a failure after which the count is reset; and the maximum number of addresses and
-#: users tracked.
-MAX_LOGIN_FAILURES = 3
-LOGIN_MAX_DELAY_S = 4.0
-LOGIN_FAILURE_RESET_S = 60.0
+#: Maximum number of addresses and users whose logins are tracked.
 MAX_LOGIN_RECORDS = 10_000
 
-#: Seconds after which a client that has not logged in is disconnected, if authentication is
-#: required. This is long enough to enter a token manually.
-LOGIN_TIMEOUT_S = 30.0
-
-#: Limits on the password hashing queue, which processes one password at a time: the maximum number
-#: of passwords per address, the maximum number of addresses, and the maximum waiting time in
-#: seconds.
-MAX_PASSWORDS_PER_ADDRESS = 4
-MAX_QUEUED_ADDRESSES = 256
+#: Maximum time in seconds that a password waits to be hashed.
 PASSWORD_TIMEOUT_S = 10.0
-
-#: Maximum length of a token in characters.
-MAX_TOKEN_LENGTH = 128
-
-#: Maximum number of policies that one command sets atomically.
-MAX_POLICIES_PER_OPERATION = 1_000
 
 #: Maximum size in bytes of the committed entries applied in one round. A single entry may exceed
 #: the limit. A loop iteration runs up to four rounds, stopping once their total reaches this size.

@@ -11,11 +11,15 @@ from math import inf
 from typing import NamedTuple
 
 from raftd.common.note import Note
-from raftd.limits import CLOCK_REPLY_TIMEOUT_MS, MAX_CLOCK_SKEW_MS
+from raftd.limits import MAX_CLOCK_SKEW_MS
 from raftd.raft.core import Raft
 from raftd.schema.levels import POLICIES_LEVEL
 from raftd.storage.vote import ClockReadings
 from raftd.wire.peer import ClockReply, ClockRequest
+
+#: Milliseconds after which a clock reply is ignored, because the measurement error is half the
+#: round-trip time.
+CLOCK_REPLY_TIMEOUT_MS = 500
 
 #: Maximum age of the stored clock readings, in milliseconds. After a restart, log time continues
 #: from the stored value or later. If the wall clock is behind at startup, at most this much log

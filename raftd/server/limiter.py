@@ -15,15 +15,18 @@ from typing import Any, Protocol
 from twisted.logger import Logger
 
 from raftd.common.addresses import is_loopback
-from raftd.limits import (
-    LOGIN_TIMEOUT_S,
-    MAX_DESCRIPTORS,
-    MAX_REFUSAL_LINES,
-    MAX_REFUSAL_SOURCES,
-    REFUSAL_LOG_PERIOD_S,
-)
+from raftd.limits import MAX_DESCRIPTORS
 from raftd.server.runtime.reactor import find_call_soon
 from raftd.server.runtime.sockets import source_key
+
+#: Rate limit for logging refused clients: lines per source address per period, the period in
+#: seconds, and the number of addresses tracked separately. All other addresses share one limit.
+MAX_REFUSAL_LINES = 10
+REFUSAL_LOG_PERIOD_S = 10.0
+MAX_REFUSAL_SOURCES = 100
+#: Seconds after which a client that has not logged in is disconnected, if authentication is
+#: required. This is long enough to enter a token manually.
+LOGIN_TIMEOUT_S = 30.0
 
 #: Milliseconds of each reactor iteration that can be spent on client requests.
 CLIENT_BUDGET_MS = 10

@@ -19,10 +19,16 @@ from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from raftd.config import TlsMode
-from raftd.limits import HELLO_TIMEOUT_S, MAX_HANDSHAKES, MAX_PEER_HANDSHAKES
+from raftd.limits import HELLO_TIMEOUT_S
 from raftd.pki.certificates import find_common_name, find_uris
 from raftd.server.limiter import ConnectionLimiter
 from raftd.server.runtime.sockets import is_tls_handshake
+
+#: Maximum number of unfinished TLS handshakes per listener. If there are more, the oldest
+#: connection is closed. Client connections also count toward the client limit. The peer listener
+#: can temporarily have twice as many, while connections are closing.
+MAX_HANDSHAKES = 256
+MAX_PEER_HANDSHAKES = 32
 
 
 def find_remote_uris(transport: Any) -> frozenset[str] | None:

@@ -15,7 +15,6 @@ import msgspec
 
 from raftd.limits import (
     DIGEST_BYTES,
-    MAX_CHANGES_PER_OPERATION,
     MAX_COPIED_BYTES,
     MAX_CREDIT,
     MAX_ERROR_LENGTH,
@@ -24,9 +23,6 @@ from raftd.limits import (
     MAX_JOBS_PER_RESERVE,
     MAX_KEY_LENGTH,
     MAX_KICKED_JOBS,
-    MAX_PATTERN_LENGTH,
-    MAX_POLICIES_PER_OPERATION,
-    MAX_RESULT_BYTES,
     MAX_SCHEDULE_NAME_LENGTH,
     MAX_SEARCH_LENGTH,
     MAX_UNIQUE_KEY_LENGTH,
@@ -38,6 +34,15 @@ from raftd.schema.policy import PolicyChange
 from raftd.wire.line import is_tube_name
 from raftd.wire.policy_document import TUBE_NAME, find_policy_problem
 from raftd.wire.schedule_document import SCHEDULE_NAME, is_schedule_name
+
+#: Maximum size of a job result in bytes.
+MAX_RESULT_BYTES = 4_096
+#: Maximum number of changes to users in one command.
+MAX_CHANGES_PER_OPERATION = 100
+#: Maximum length of a tube pattern in characters.
+MAX_PATTERN_LENGTH = 200
+#: Maximum number of policies that one command sets atomically.
+MAX_POLICIES_PER_OPERATION = 1_000
 
 #: Maximum number of tubes in a reserve or a subscription, and of additional tubes in a put.
 MAX_TUBES_PER_REQUEST = 100

@@ -18,10 +18,10 @@ from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase
 
 from raftd.config import Config, Tls, TlsMode
-from raftd.limits import CLOSE_TIMEOUT_S, HELLO_TIMEOUT_S, MAX_UNKNOWN_PEERS
+from raftd.limits import HELLO_TIMEOUT_S, MAX_UNKNOWN_PEERS
 from raftd.raft.messages import PreVote, PreVoteReply
 from raftd.server.network import is_authenticated_peer
-from raftd.server.peer.protocol import PeerProtocol, PeerTransport, dial
+from raftd.server.peer.protocol import CLOSE_TIMEOUT_S, PeerProtocol, PeerTransport, dial
 from raftd.wire.frames import FrameDecoder, frame
 from raftd.wire.peer import Hello, Refusal, RefusalCode, decode, decode_hello, encode, encode_hello
 from tests.server.harness import MemoryTransport

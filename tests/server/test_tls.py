@@ -22,7 +22,7 @@ from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase
 
 from raftd.config import Tls, TlsMode
-from raftd.limits import HELLO_TIMEOUT_S, MAX_HANDSHAKES, MAX_PEER_HANDSHAKES
+from raftd.limits import HELLO_TIMEOUT_S
 from raftd.pki.authority import (
     create_revocation_list,
     new_authority,
@@ -34,7 +34,7 @@ from raftd.pki.authority import (
 )
 from raftd.pki.certificates import Certificates
 from raftd.server.limiter import ConnectionLimiter
-from raftd.server.tls import SecureListener, find_remote_uris
+from raftd.server.tls import MAX_HANDSHAKES, MAX_PEER_HANDSHAKES, SecureListener, find_remote_uris
 from tests.server.harness import MemoryTransport
 
 # TLS would fail with a later version of pyOpenSSL or cryptography that removes a deprecated

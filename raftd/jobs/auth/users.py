@@ -12,16 +12,19 @@ from itertools import chain
 
 import msgspec
 
-from raftd.limits import (
-    MAX_AUDIT_RECORDS,
-    MAX_GRANTS_PER_USER,
-    MAX_TOKENS_PER_USER,
-    MAX_USERS,
-    QUOTA_BURST_S,
-)
 from raftd.schema import replies as r
 from raftd.schema import users as g
 from raftd.schema.users import ALL_TUBES, Grant, Login, Quota, Record, Right, Tubes
+
+#: Maximum number of users, and of grants and tokens per user.
+MAX_USERS = 10_000
+MAX_GRANTS_PER_USER = 100
+MAX_TOKENS_PER_USER = 100
+#: Maximum number of records in each of the two audit logs: one for users and members, and one for
+#: tubes. Each log uses about 3 MB of memory on each node.
+MAX_AUDIT_RECORDS = 10_000
+#: Burst allowance of a quota, in seconds at the full rate.
+QUOTA_BURST_S = 5
 
 _US = 1_000_000
 _ALL = Tubes([Grant(Right.READ, ALL_TUBES)], Right.READ)

@@ -13,11 +13,13 @@ from raftd.jobs.model import ClientSession, GatewayState
 from raftd.jobs.sessions import subscriptions
 from raftd.jobs.sessions.waits import find_reserved_jobs, join_queues, send_reply
 from raftd.jobs.state import Queue
-from raftd.limits import MAX_UNCONFIRMED_REPLIES
 from raftd.schema import operations as o
 from raftd.schema import replies as r
 from raftd.schema.commands import SessionRequest
 from raftd.schema.levels import VERSION_0_3_LEVEL
+
+#: Maximum number of unconfirmed replies per session. Every node stores them.
+MAX_UNCONFIRMED_REPLIES = 1_024
 
 
 def apply_request(queue: Queue, gateway: GatewayState, command: SessionRequest) -> None:

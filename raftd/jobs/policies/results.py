@@ -8,7 +8,10 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import NamedTuple
 
-from raftd.limits import MAX_FINISHED_BYTES, MAX_FINISHED_JOBS
+#: Maximum number and total size in bytes of the job results that a node stores.
+MAX_FINISHED_JOBS = 100_000
+MAX_FINISHED_BYTES = 16 << 20
+
 
 #: Maximum number of results evicted per insertion, to bound the work per entry.
 MAX_EVICTIONS = 16

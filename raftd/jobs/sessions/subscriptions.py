@@ -13,10 +13,13 @@ from raftd.jobs.model import ClientSession, Wait
 from raftd.jobs.policies import tube_expiry
 from raftd.jobs.sessions import waits
 from raftd.jobs.state import Queue
-from raftd.limits import MAX_CREDIT, MAX_DELIVERED_BYTES, MAX_SUBSCRIPTIONS, MAX_WAITING_RESERVES
+from raftd.limits import MAX_CREDIT, MAX_DELIVERED_BYTES, MAX_WAITING_RESERVES
 from raftd.schema import operations as o
 from raftd.schema import replies as r
 from raftd.schema.levels import ATTEMPTS_LEVEL
+
+#: Maximum number of subscriptions per session. A single log entry can scan all of them.
+MAX_SUBSCRIPTIONS = 16
 
 
 def reserve(queue: Queue, session: ClientSession, reserve: o.Reserve) -> r.Jobs | r.TooMany | None:

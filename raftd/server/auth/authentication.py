@@ -11,9 +11,6 @@ from typing import Any, Protocol
 
 from raftd.common.addresses import is_loopback
 from raftd.common.passwords import hash_token
-from raftd.limits import (
-    MAX_TOKEN_LENGTH,
-)
 from raftd.node.node import Node
 from raftd.pki.uris import find_node, find_user
 from raftd.schema.users import Login
@@ -22,6 +19,9 @@ from raftd.server.auth.password_queue import PasswordQueue
 from raftd.server.auth.permissions import Permissions
 from raftd.server.runtime.sockets import is_secure, source_key
 from raftd.wire.checks import is_user_name
+
+#: Maximum length of a token in characters.
+MAX_TOKEN_LENGTH = 128
 
 #: Maximum delay in seconds before rejecting a token. Python clients wait two seconds for a reply.
 #: After that they would assume that the node cannot reach a quorum, and retry indefinitely.

@@ -5,12 +5,14 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import Any
 
-from raftd.limits import (
-    LOGIN_FAILURE_RESET_S,
-    LOGIN_MAX_DELAY_S,
-    MAX_LOGIN_FAILURES,
-    MAX_LOGIN_RECORDS,
-)
+from raftd.limits import MAX_LOGIN_RECORDS
+
+#: Login throttling: the number of failures allowed per address, or per user and address, before
+#: replies are delayed; the maximum delay in seconds (less than `HELLO_TIMEOUT_S`); and the time in
+#: seconds without a failure after which the count is reset.
+MAX_LOGIN_FAILURES = 3
+LOGIN_MAX_DELAY_S = 4.0
+LOGIN_FAILURE_RESET_S = 60.0
 
 #: Delay in seconds after the first failure above MAX_LOGIN_FAILURES. It doubles with each further
 #: failure.

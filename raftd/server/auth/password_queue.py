@@ -15,17 +15,15 @@ from twisted.python.threadpool import ThreadPool
 
 from raftd.common.passwords import MAX_PASSWORD_BYTES, hash_password
 from raftd.jobs.machine import StateMachine
-from raftd.limits import (
-    MAX_LOGIN_RECORDS,
-    MAX_PASSWORDS_PER_ADDRESS,
-    MAX_QUEUED_ADDRESSES,
-    PASSWORD_TIMEOUT_S,
-    SALT_BYTES,
-)
+from raftd.limits import MAX_LOGIN_RECORDS, PASSWORD_TIMEOUT_S, SALT_BYTES
 from raftd.schema.users import Login
 from raftd.server.auth.login_failures import Failures, failure_keys
 from raftd.server.runtime.sockets import source_key
 from raftd.wire.checks import is_user_name
+
+#: Maximum number of queued passwords per address, and of addresses.
+MAX_PASSWORDS_PER_ADDRESS = 4
+MAX_QUEUED_ADDRESSES = 256
 
 _NO_SALT = bytes(SALT_BYTES)  # for users without a password, and for unknown users
 

@@ -20,12 +20,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from raftd.errors import FrameError
-from raftd.limits import (
-    CLOSE_TIMEOUT_S,
-    HELLO_TIMEOUT_S,
-    MAX_UNKNOWN_PEERS,
-    UNTRUSTED_TEXT_CHARACTERS,
-)
+from raftd.limits import HELLO_TIMEOUT_S, MAX_UNKNOWN_PEERS, UNTRUSTED_TEXT_CHARACTERS
 from raftd.node.node import Node
 from raftd.server.limiter import RefusalLog
 from raftd.server.runtime.sockets import is_secure, tune_peer, write_immediately
@@ -40,6 +35,9 @@ from raftd.wire.peer import (
     encode,
     encode_hello,
 )
+
+#: Seconds after which a closing connection to another node is aborted.
+CLOSE_TIMEOUT_S = 1.0
 
 _RETRY_FIRST_S = 0.05
 _RETRY_LAST_S = 1.0

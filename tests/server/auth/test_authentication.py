@@ -10,18 +10,20 @@ from twisted.internet.task import Clock
 from raftd.client.core.link import _HELLO_TIMEOUT_S as HELLO_S
 from raftd.common.passwords import TOKEN_PREFIX, hash_password, hash_token, new_token
 from raftd.jobs.machine import StateMachine
-from raftd.limits import (
+from raftd.limits import PASSWORD_TIMEOUT_S
+from raftd.schema.users import Login
+from raftd.server.auth.authentication import Authentication
+from raftd.server.auth.login_failures import (
     LOGIN_FAILURE_RESET_S,
     LOGIN_MAX_DELAY_S,
     MAX_LOGIN_FAILURES,
+    Failures,
+)
+from raftd.server.auth.password_queue import (
     MAX_PASSWORDS_PER_ADDRESS,
     MAX_QUEUED_ADDRESSES,
-    PASSWORD_TIMEOUT_S,
+    PasswordQueue,
 )
-from raftd.schema.users import Login
-from raftd.server.auth.authentication import Authentication
-from raftd.server.auth.login_failures import Failures
-from raftd.server.auth.password_queue import PasswordQueue
 
 
 def test_delay_after_failed_logins_doubles():

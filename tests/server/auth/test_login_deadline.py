@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftd.limits import LOGIN_TIMEOUT_S
-from raftd.server.limiter import ConnectionLimiter
+from raftd.server.limiter import LOGIN_TIMEOUT_S, ConnectionLimiter
 from tests.server.harness import Listener, Listeners, make_users
 
 TOKEN = "raftd-of-root"

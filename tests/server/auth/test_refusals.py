@@ -12,18 +12,18 @@ from twisted.logger import LogLevel, capturedLogs, formatEvent
 
 from raftd.common.passwords import hash_token
 from raftd.jobs.handlers import transitions
-from raftd.limits import (
-    HELLO_TIMEOUT_S,
-    LOGIN_TIMEOUT_S,
-    MAX_REFUSAL_LINES,
-    MAX_REFUSAL_SOURCES,
-    REFUSAL_LOG_PERIOD_S,
-)
+from raftd.limits import HELLO_TIMEOUT_S
 from raftd.schema import operations
 from raftd.schema import replies as r
 from raftd.schema import users as g
 from raftd.schema.users import Grant, Right
-from raftd.server.limiter import RefusalLog
+from raftd.server.limiter import (
+    LOGIN_TIMEOUT_S,
+    MAX_REFUSAL_LINES,
+    MAX_REFUSAL_SOURCES,
+    REFUSAL_LOG_PERIOD_S,
+    RefusalLog,
+)
 from raftd.server.peer.protocol import PeerTransport
 from raftd.wire import client as w
 from tests.server.harness import Listeners, change_access, decode_responses, make_users

@@ -6,9 +6,10 @@ from typing import Any
 
 import pytest
 
-from raftd.limits import HELLO_TIMEOUT_S, MAX_LOGIN_FAILURES
+from raftd.limits import HELLO_TIMEOUT_S
 from raftd.node.node import Node
 from raftd.raft.admin_results import AdminOutcome
+from raftd.server.auth.login_failures import MAX_LOGIN_FAILURES
 from raftd.wire import client as w
 from raftd.wire.frames import FrameDecoder
 from tests.server.harness import Listener, Listeners, decode_responses, make_users
