@@ -17,6 +17,7 @@ from typing import Any
 from twisted.internet.protocol import ClientFactory, Factory, Protocol, connectionDone
 from twisted.python.failure import Failure
 
+from raftd.common.clock import Reactor
 from raftd.wire.frames import FrameDecoder, frame
 
 Pair = tuple[int, int]
@@ -232,7 +233,7 @@ class Proxy:
 
     def __init__(
         self,
-        reactor: Any,
+        reactor: Reactor,
         random: Random,
         host: str,
         addresses: dict[int, tuple[str, int]],

@@ -17,6 +17,7 @@ from twisted.internet.protocol import ClientFactory, Protocol, connectionDone
 from twisted.python.failure import Failure
 
 from raftd.client.url import HostPort
+from raftd.common.clock import Reactor
 from raftd.errors import FrameError
 from raftd.limits import SESSION_TOKEN_BYTES
 from raftd.schema import operations
@@ -112,7 +113,7 @@ class RecordedClient:
 
     def __init__(
         self,
-        reactor: Any,
+        reactor: Reactor,
         random: Random,
         number: int,
         addresses: list[HostPort],
@@ -364,7 +365,7 @@ class SinglePutClient(RecordedClient):
 class StatusMonitor:
     """A client that polls one node's status, even when there is no leader."""
 
-    def __init__(self, reactor: Any, address: HostPort, interval_s: float) -> None:
+    def __init__(self, reactor: Reactor, address: HostPort, interval_s: float) -> None:
         #: The node's latest status, or None if it is unreachable.
         self.status: w.Status | None = None
         self._reactor = reactor

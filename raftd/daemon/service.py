@@ -13,7 +13,6 @@ import time
 from contextlib import suppress
 from functools import partial
 from random import SystemRandom
-from typing import Any
 
 import msgspec
 from twisted.application import service
@@ -22,6 +21,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from raftd.common.addresses import format_address
+from raftd.common.clock import Reactor
 from raftd.config import LISTENERS, Config
 from raftd.errors import Retired, TooOld
 from raftd.limits import CLOCK_CHECK_S, LIMITS, TICK_MS, Limits
@@ -88,7 +88,7 @@ class RaftdService(service.MultiService):
         self,
         config: Config,
         node: int,
-        reactor: Any,
+        reactor: Reactor,
         voters: tuple[int, ...] | None = None,
         limits: Limits = LIMITS,
     ) -> None:

@@ -6,11 +6,11 @@ from collections.abc import Callable
 from random import Random
 from typing import NamedTuple, Protocol
 
+from raftd.common.clock import Clock
 from raftd.common.note import Note
 from raftd.node.wall_clock import NO_BOOT_CLOCK, BootClock
 from raftd.raft.messages import Configuration
 from raftd.raft.ready import RoleChange
-from raftd.storage.store import Clock
 from raftd.wire.peer import PeerMessage
 
 

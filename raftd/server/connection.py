@@ -18,6 +18,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
+from raftd.common.clock import Clock
 from raftd.limits import MAX_REPLY_BYTES
 from raftd.node.gateway.ordered_channel import OrderedChannel
 from raftd.node.node import Node
@@ -107,7 +108,7 @@ class ClientConnection(Protocol, ABC):
     listener: str
     _log = Logger("raftd")
 
-    def __init__(self, node: Node, clock: Any, limiter: ConnectionLimiter) -> None:
+    def __init__(self, node: Node, clock: Clock, limiter: ConnectionLimiter) -> None:
         """`limiter` must have admitted the connection."""
         self.node = node
         self.host: str | None = None
@@ -499,7 +500,7 @@ class ConnectionFactory(Factory):
 
     def __init__(
         self,
-        clock: Any,
+        clock: Clock,
         limiter: ConnectionLimiter,
         counters: Counters,
         authentication: Authentication | None = None,

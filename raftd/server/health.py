@@ -14,6 +14,7 @@ from typing import Any
 from twisted.internet.protocol import Factory, Protocol, connectionDone
 from twisted.python.failure import Failure
 
+from raftd.common.clock import Clock
 from raftd.limits import HELLO_TIMEOUT_S, MAX_HELLO_FRAME_BYTES
 from raftd.node.node import Node
 
@@ -82,7 +83,7 @@ class HealthFactory(Factory):
     protocol: Any = _Probe
     noisy = False
 
-    def __init__(self, clock: Any, find_reason: Callable[[bool], str]) -> None:
+    def __init__(self, clock: Clock, find_reason: Callable[[bool], str]) -> None:
         self.clock = clock
         self.probes: list[_Probe] = []
         self._find_reason = find_reason

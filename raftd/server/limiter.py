@@ -15,6 +15,7 @@ from typing import Any, Protocol
 from twisted.logger import Logger
 
 from raftd.common.addresses import is_loopback
+from raftd.common.clock import Clock
 from raftd.limits import MAX_DESCRIPTORS
 from raftd.server.runtime.reactor import find_call_soon
 from raftd.server.runtime.sockets import source_key
@@ -52,7 +53,7 @@ class RefusalLog:
 
     _log = Logger("raftd")
 
-    def __init__(self, clock: Any) -> None:
+    def __init__(self, clock: Clock) -> None:
         self._clock = clock
         #: Period start and message count for each source address, oldest period first.
         self._periods: OrderedDict[str, tuple[float, int]] = OrderedDict()
@@ -128,7 +129,7 @@ class ConnectionLimiter:
 
     _log = Logger("raftd")
 
-    def __init__(self, clock: Any, max_connections: int) -> None:
+    def __init__(self, clock: Clock, max_connections: int) -> None:
         self.max_connections = max_connections
         self._clock = clock
         self._call_soon = find_call_soon(clock)

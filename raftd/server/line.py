@@ -10,6 +10,7 @@ from typing import Any
 from twisted.internet.protocol import connectionDone
 from twisted.python.failure import Failure
 
+from raftd.common.clock import Clock
 from raftd.jobs import queries as q
 from raftd.jobs.budget import LONG_REPLY_STEPS
 from raftd.jobs.machine import StateMachine
@@ -94,7 +95,7 @@ class LineProtocol(ClientConnection):
     listener = "line"
 
     def __init__(
-        self, node: Node, clock: Any, limiter: ConnectionLimiter, counters: Counters
+        self, node: Node, clock: Clock, limiter: ConnectionLimiter, counters: Counters
     ) -> None:
         super().__init__(node, clock, limiter)
         self._counters = counters

@@ -9,6 +9,7 @@ from twisted.application import internet, service
 from twisted.internet.endpoints import HostnameEndpoint
 
 from raftd.common.addresses import is_loopback
+from raftd.common.clock import Reactor
 from raftd.config import Config, TlsMode
 from raftd.errors import ConfigError
 from raftd.limits import CERTIFICATE_CHECK_S, HANGUP_CHECK_S
@@ -22,7 +23,7 @@ if TYPE_CHECKING:
     from raftd.pki.certificates import Certificates
 
 
-def listen_tcp(reactor: Any, interface: str, port: int, factory: Any) -> service.Service:
+def listen_tcp(reactor: Reactor, interface: str, port: int, factory: Any) -> service.Service:
     """Return a service that listens on a TCP port. Starting it can raise CannotListenError."""
     return internet.TCPServer(port, factory, 1024, interface, reactor=reactor)
 
@@ -59,7 +60,7 @@ class Network(service.MultiService):
     """A service for a node's listeners and certificates. Raises ConfigError on creation or startup
     if they cannot be set up."""
 
-    def __init__(self, config: Config, node: int, reactor: Any) -> None:
+    def __init__(self, config: Config, node: int, reactor: Reactor) -> None:
         super().__init__()
         self.limiter = ConnectionLimiter(reactor, max_client_connections())
         self.certificates = load_certificates(config, node)

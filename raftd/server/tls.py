@@ -18,6 +18,7 @@ from twisted.protocols.tls import TLSMemoryBIOFactory, TLSMemoryBIOProtocol
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
+from raftd.common.clock import Clock
 from raftd.config import TlsMode
 from raftd.limits import HELLO_TIMEOUT_S
 from raftd.pki.certificates import find_common_name, find_uris
@@ -211,7 +212,7 @@ class SecureListener(Factory):
         factory: Any,
         context: Callable[[], SSL.Context],
         mode: TlsMode,
-        clock: Any,
+        clock: Clock,
         limiter: ConnectionLimiter,
     ) -> None:
         """`limiter` counts refusals, and limits connections unless `name` is "peer"."""

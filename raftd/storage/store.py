@@ -10,10 +10,11 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from random import Random
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
+from raftd.common.clock import Clock
 from raftd.common.histogram import LATENCIES, Histogram
 from raftd.common.note import Note
 from raftd.errors import ADVICE, CorruptionError
@@ -45,14 +46,6 @@ _MEASUREMENTS_PER_SEGMENT = 16
 SEAL_IDLE_MS = 50
 
 Done = Callable[[], None]
-
-
-class Clock(Protocol):
-    """The part of Twisted's IReactorTime that raftd uses."""
-
-    def seconds(self) -> float: ...
-
-    def callLater(self, delay: float, callable: Callable[..., object], *args: object) -> Any: ...
 
 
 class Opened(NamedTuple):

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any
 
 from twisted.application import service
 
 from raftd.common.addresses import format_address
+from raftd.common.clock import Clock
 from raftd.config import Config
 from raftd.errors import ConfigError
 from raftd.node.monitoring.series import SAMPLE_INTERVAL_S, NodeHistory
@@ -47,7 +47,7 @@ class WebApplication(service.MultiService):
     def __init__(
         self,
         config: Config,
-        clock: Any,
+        clock: Clock,
         limiter: ConnectionLimiter,
         counters: Counters,
         authentication: Authentication,

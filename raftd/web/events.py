@@ -13,6 +13,7 @@ from typing import Any, Literal
 import msgspec
 from twisted.internet import task
 
+from raftd.common.clock import Clock
 from raftd.node.monitoring.job_events import JobEvent
 from raftd.node.node import Node
 from raftd.server.reporter import EventReporter
@@ -100,7 +101,7 @@ class GapEvent(msgspec.Struct):
 class Events:
     """All event streams of this node."""
 
-    def __init__(self, node: Node, clock: Any, reporter: EventReporter) -> None:
+    def __init__(self, node: Node, clock: Clock, reporter: EventReporter) -> None:
         self._node = node
         self._clock = clock
         self._listeners: dict[EventListener, None] = {}

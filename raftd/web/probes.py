@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
 
+from raftd.common.clock import Clock
 from raftd.node.node import Node
 from raftd.server.auth.permissions import can_read_everything
 from raftd.server.health import find_unready_reason
@@ -19,7 +19,7 @@ METRICS_CACHE_S = 0.2
 class Operations:
     """The monitoring endpoints."""
 
-    def __init__(self, node: Node, clock: Any, counters: Counters) -> None:
+    def __init__(self, node: Node, clock: Clock, counters: Counters) -> None:
         self._node = node
         self._counters = counters
         self._metrics = Metrics(node, counters)

@@ -15,6 +15,7 @@ from typing import Annotated, Any, Literal, TypeVar
 
 import msgspec
 
+from raftd.common.clock import Clock
 from raftd.errors import UNDECODABLE
 from raftd.jobs import queries
 from raftd.jobs.machine import StateMachine
@@ -126,7 +127,7 @@ class Topics:
     def __init__(
         self,
         node: Node,
-        clock: Any,
+        clock: Clock,
         counters: Counters,
         leader_only: bool,
         leader_address: Callable[[int], str | None],

@@ -8,10 +8,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from raftd.common.clock import Clock
 from raftd.jobs.machine import StateMachine
 from raftd.node.leader.proposals import can_propose, try_propose
 from raftd.raft.core import Raft
-from raftd.storage.store import Clock
 
 #: Minimum time in milliseconds between an entry and a following empty entry. This limits timers to
 #: 100 entries per second.

@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from math import inf
 
+from raftd.common.clock import Clock
 from raftd.common.note import Note
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.snapshot.read import Loader
@@ -29,7 +30,6 @@ from raftd.node.state import NodeState
 from raftd.raft.messages import Entry, InstallSnapshot, Snapshot
 from raftd.raft.ready import ChunkFetch, EntriesFetch
 from raftd.storage.snapshots import Meta
-from raftd.storage.store import Clock
 
 #: Maximum number of consecutive purges that a snapshot transfer can delay. After that, the log is
 #: purged anyway and the transfer restarts.

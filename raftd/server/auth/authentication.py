@@ -10,6 +10,7 @@ from collections import Counter
 from typing import Any, Protocol
 
 from raftd.common.addresses import is_loopback
+from raftd.common.clock import Reactor
 from raftd.common.passwords import hash_token
 from raftd.node.node import Node
 from raftd.pki.uris import find_node, find_user
@@ -45,7 +46,7 @@ class Authentication:
     `local_user` is the user assigned to local line protocol connections that do not log in.
     """
 
-    def __init__(self, clock: Any, cluster: str = "", local_user: str | None = None) -> None:
+    def __init__(self, clock: Reactor, cluster: str = "", local_user: str | None = None) -> None:
         self._failures = Failures(clock)
         self._clock = clock
         self._cluster = cluster

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections import OrderedDict
-from typing import Any
 
+from raftd.common.clock import Clock
 from raftd.limits import MAX_LOGIN_RECORDS
 
 #: Login throttling: the number of failures allowed per address, or per user and address, before
@@ -23,7 +23,7 @@ class Failures:
     """Recent failed logins by source address, and by user and source address. Each failure
     increases the delay before the next attempt."""
 
-    def __init__(self, clock: Any) -> None:
+    def __init__(self, clock: Clock) -> None:
         self._clock = clock
         #: The number of failures and the time of the last failure, ordered by that time.
         self._counts: OrderedDict[str, tuple[int, float]] = OrderedDict()

@@ -13,6 +13,7 @@ from twisted.internet.threads import deferToThreadPool
 from twisted.logger import Logger
 from twisted.python.threadpool import ThreadPool
 
+from raftd.common.clock import Reactor
 from raftd.common.passwords import MAX_PASSWORD_BYTES, hash_password
 from raftd.jobs.machine import StateMachine
 from raftd.limits import MAX_LOGIN_RECORDS, PASSWORD_TIMEOUT_S, SALT_BYTES
@@ -51,7 +52,7 @@ class PasswordQueue:
 
     _log = Logger("raftd")
 
-    def __init__(self, clock: Any, failures: Failures) -> None:
+    def __init__(self, clock: Reactor, failures: Failures) -> None:
         self._clock = clock
         self._failures = failures
         #: Waiting attempts by source address. New addresses are appended and a served address moves

@@ -9,6 +9,7 @@ from twisted.application.service import MultiService
 from twisted.internet.threads import deferToThreadPool
 from twisted.logger import Logger
 
+from raftd.common.clock import Reactor
 from raftd.config import Config
 from raftd.node.auto_membership.manager import POLL_S, OnReply, SlotManager, supersedes_predecessors
 from raftd.node.auto_membership.scale_down import ScaleDown
@@ -35,7 +36,7 @@ class MemberService(MultiService):
     _log = Logger("raftd")
 
     def __init__(
-        self, config: Config, peers: PeerTransport, network: Network, reactor: Any
+        self, config: Config, peers: PeerTransport, network: Network, reactor: Reactor
     ) -> None:
         super().__init__()
         node = peers.node

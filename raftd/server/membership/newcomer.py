@@ -8,6 +8,7 @@ from typing import Any
 
 from twisted.application.service import MultiService
 
+from raftd.common.clock import Reactor
 from raftd.config import Config
 from raftd.node.auto_membership.newcomer import RETRY_S, Newcomer
 from raftd.server.membership.requests import (
@@ -35,7 +36,7 @@ class JoiningNode(MultiService):
         config: Config,
         slot: int,
         directories: SlotDirectories,
-        reactor: Any,
+        reactor: Reactor,
         on_admitted: Callable[[Identity], Awaitable[None]],
     ) -> None:
         super().__init__()

@@ -13,6 +13,7 @@ from twisted.internet.threads import deferToThreadPool
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
+from raftd.common.clock import Clock, Reactor
 from raftd.common.note import Note
 from raftd.config import Config
 from raftd.errors import FrameError
@@ -70,7 +71,7 @@ class JoinProtocol(Protocol):
     transport: Any
 
     def __init__(
-        self, clock: Any, on_message: Callable[[Any, JoinRequest | JoinReply | None], None]
+        self, clock: Clock, on_message: Callable[[Any, JoinRequest | JoinReply | None], None]
     ) -> None:
         #: Fires with the reason when the connection is closed.
         self.closed: Deferred[str] = Deferred()
@@ -115,7 +116,7 @@ class JoinFactory(Factory):
 class Requester:
     """The `SlotNetwork` of a real node."""
 
-    def __init__(self, config: Config, network: Network, reactor: Any) -> None:
+    def __init__(self, config: Config, network: Network, reactor: Reactor) -> None:
         self._config = config
         self._network = network
         self._reactor = reactor

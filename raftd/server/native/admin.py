@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any
 
 from twisted.internet.defer import Deferred, TimeoutError
 
+from raftd.common.clock import Clock
 from raftd.limits import (
     HELLO_TIMEOUT_S,
 )
@@ -70,7 +70,7 @@ async def execute_audited(
     return result
 
 
-async def administer(connection: ClientConnection, clock: Any, request: ClusterRequest) -> object:
+async def administer(connection: ClientConnection, clock: Clock, request: ClusterRequest) -> object:
     """Authorize and execute an admin request. Return the reply."""
     joining = request.node if isinstance(request, w.AddMemberRequest) else 0
     try:

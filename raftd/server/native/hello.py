@@ -12,6 +12,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from raftd.common.addresses import format_address
+from raftd.common.clock import Clock
 from raftd.errors import FrameError
 from raftd.limits import (
     HELLO_TIMEOUT_S,
@@ -41,7 +42,7 @@ class HelloProtocol(ClientConnection):
     listener = "client"
     _log = Logger("raftd.client")
 
-    def __init__(self, node: Node, clock: Any, limiter: ConnectionLimiter) -> None:
+    def __init__(self, node: Node, clock: Clock, limiter: ConnectionLimiter) -> None:
         super().__init__(node, clock, limiter)
         self._decoder = FrameDecoder()
         self._greeted = False

@@ -11,6 +11,7 @@ from twisted.internet.protocol import connectionDone
 from twisted.python.failure import Failure
 
 from raftd.common.addresses import is_loopback
+from raftd.common.clock import Clock
 from raftd.errors import FrameError
 from raftd.jobs.budget import CRON_STEPS, LONG_REPLY_STEPS
 from raftd.limits import (
@@ -88,7 +89,7 @@ class ClientProtocol(HelloProtocol):
     """A client protocol connection."""
 
     def __init__(
-        self, node: Node, clock: Any, limiter: ConnectionLimiter, counters: Counters
+        self, node: Node, clock: Clock, limiter: ConnectionLimiter, counters: Counters
     ) -> None:
         super().__init__(node, clock, limiter)
         self._counters = counters

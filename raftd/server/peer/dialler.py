@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 from functools import partial
-from typing import Any
 
 from twisted.application import service
 from twisted.internet import defer
 from twisted.logger import Logger
 
 from raftd.common.addresses import format_address
+from raftd.common.clock import Reactor
 from raftd.node.config import NodeConfig
 from raftd.node.peers.dialling import find_peers_to_dial
 from raftd.raft.messages import Configuration, MemberAddress
@@ -35,7 +35,7 @@ class Links(service.MultiService):
     _log = Logger("raftd")
 
     def __init__(
-        self, config: NodeConfig, peers: PeerTransport, network: Network, reactor: Any
+        self, config: NodeConfig, peers: PeerTransport, network: Network, reactor: Reactor
     ) -> None:
         super().__init__()
         self._node_id = config.node

@@ -19,6 +19,7 @@ from twisted.internet.protocol import Factory, Protocol, connectionDone
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
+from raftd.common.clock import Clock
 from raftd.errors import FrameError
 from raftd.limits import HELLO_TIMEOUT_S, MAX_UNKNOWN_PEERS, UNTRUSTED_TEXT_CHARACTERS
 from raftd.node.node import Node
@@ -240,7 +241,7 @@ class PeerTransport:
 
     def __init__(
         self,
-        clock: Any,
+        clock: Clock,
         random: Random,
         is_authenticated_peer: Callable[[Any, int], bool] = lambda transport, peer: True,
     ) -> None:
@@ -398,7 +399,7 @@ class PeerTransport:
             connection.transport.abortConnection()
 
 
-def dial(peers: PeerTransport, peer: int, endpoint: Any, clock: Any) -> PeerService:
+def dial(peers: PeerTransport, peer: int, endpoint: Any, clock: Clock) -> PeerService:
     """Return a service that maintains a connection to `peer`."""
     reporting = _Endpoint(endpoint, partial(peers.connection_failed, peer))
     return PeerService(

@@ -6,8 +6,8 @@ from collections.abc import Callable
 from queue import SimpleQueue
 from threading import Thread
 from time import perf_counter
-from typing import Any
 
+from raftd.common.clock import Reactor
 from raftd.server.runtime.reactor import find_call_soon
 
 _Job = tuple[Callable[[], None], Callable[[BaseException | None], None]]
@@ -29,7 +29,7 @@ class DiskThread:
     daemon thread, so that the process can exit even if the disk does not respond.
     """
 
-    def __init__(self, reactor: Any, name: str) -> None:
+    def __init__(self, reactor: Reactor, name: str) -> None:
         self._name = name
         self._reactor = reactor
         self._call_last = getattr(reactor, "call_last", None) or find_call_soon(reactor)

@@ -15,9 +15,10 @@ from __future__ import annotations
 
 import gc
 from collections.abc import Callable
-from typing import Any
 
 from twisted.application import internet
+
+from raftd.common.clock import Reactor
 
 #: Seconds between collections.
 _INTERVAL_S = 60.0
@@ -33,7 +34,7 @@ _DISABLED_THRESHOLD = 1 << 30
 class CycleCollector(internet.TimerService):
     """A service that collects garbage once a minute. `items` returns the size of the queue."""
 
-    def __init__(self, reactor: Any, items: Callable[[], int]) -> None:
+    def __init__(self, reactor: Reactor, items: Callable[[], int]) -> None:
         super().__init__(_INTERVAL_S, self.collect)
         self.clock = reactor
         self._items = items

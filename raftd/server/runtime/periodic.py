@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Any
 
 from twisted.application.internet import TimerService
 from twisted.application.service import Service
@@ -11,9 +10,11 @@ from twisted.internet.defer import Deferred
 from twisted.internet.task import LoopingCall
 from twisted.logger import Logger
 
+from raftd.common.clock import Clock
+
 
 def repeat(
-    clock: Any, interval_s: float, call: Callable[..., object], *args: object
+    clock: Clock, interval_s: float, call: Callable[..., object], *args: object
 ) -> TimerService:
     """Return a service that calls a function at startup and then periodically."""
     timer = TimerService(interval_s, call, *args)
@@ -30,7 +31,9 @@ class PollingService(Service):
 
     _log = Logger("raftd")
 
-    def __init__(self, clock: Any, interval_s: float, poll: Callable[[], Awaitable[None]]) -> None:
+    def __init__(
+        self, clock: Clock, interval_s: float, poll: Callable[[], Awaitable[None]]
+    ) -> None:
         self._interval_s = interval_s
         self._poll = poll
         self._loop = LoopingCall(lambda: Deferred.fromCoroutine(self._run()))

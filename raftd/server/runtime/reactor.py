@@ -11,11 +11,12 @@ import sys
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from typing import Any
 
 from twisted.internet.epollreactor import EPollReactor
 from twisted.internet.main import installReactor
 from twisted.logger import Logger
+
+from raftd.common.clock import Clock
 
 #: The maximum number of polls, and their maximum total duration in seconds, before pending calls
 #: run. Otherwise a flood of connects or disconnects could delay Raft ticks.
@@ -121,7 +122,7 @@ def install() -> None:
         installReactor(IterationReactor())
 
 
-def find_call_soon(reactor: Any) -> Callable[..., object]:
+def find_call_soon(reactor: Clock) -> Callable[..., object]:
     """Return `reactor.call_soon`, or an equivalent function for other reactors."""
     return (
         reactor.call_soon

@@ -21,6 +21,7 @@ from twisted.internet.main import CONNECTION_DONE
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
+from raftd.common.clock import Reactor
 from raftd.limits import MAX_DESCRIPTORS
 from raftd.storage.snapshots import Done
 
@@ -37,7 +38,7 @@ _REPORT_BYTES = 4_096
 class _ChildPipe(FileDescriptor):
     """The read end of the pipe from the child, used to detect when the child exits."""
 
-    def __init__(self, reactor: Any, descriptor: int, on_exit: Callable[[bytes], None]) -> None:
+    def __init__(self, reactor: Reactor, descriptor: int, on_exit: Callable[[bytes], None]) -> None:
         super().__init__(reactor)
         self._descriptor = descriptor
         self._on_exit = on_exit
@@ -65,7 +66,7 @@ class ForkSnapshotWriter:
 
     _log = Logger("raftd.snapshot")
 
-    def __init__(self, reactor: Any, stall_s: float = SNAPSHOT_STALL_S) -> None:
+    def __init__(self, reactor: Reactor, stall_s: float = SNAPSHOT_STALL_S) -> None:
         """Abort a snapshot after `stall_s` seconds without progress."""
         self._reactor = reactor
         self._stall_s = stall_s

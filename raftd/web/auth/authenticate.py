@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import base64
-from typing import Any
 
 from twisted.internet.defer import CancelledError
 
+from raftd.common.clock import Clock
 from raftd.common.passwords import TOKEN_PREFIX
 from raftd.node.node import Node
 from raftd.schema.users import Login
@@ -33,7 +33,7 @@ class RequestAuthenticator:
     """Authenticates each request before it is routed."""
 
     def __init__(
-        self, node: Node, clock: Any, authentication: Authentication, sessions: BrowserSessions
+        self, node: Node, clock: Clock, authentication: Authentication, sessions: BrowserSessions
     ) -> None:
         self._node = node
         self._sessions = sessions

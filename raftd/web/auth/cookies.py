@@ -13,8 +13,8 @@ import re
 import secrets
 from collections import OrderedDict
 from hashlib import sha256
-from typing import Any
 
+from raftd.common.clock import Clock
 from raftd.node.node import Node
 from raftd.schema.users import Login
 from raftd.server.auth.permissions import Permissions
@@ -38,7 +38,7 @@ class BrowserSession:
     """A session. `identity` distinguishes users who had the same name at different times. A
     read-only session rejects changes."""
 
-    def __init__(self, clock: Any, login: Login, identity: str, is_read_only: bool) -> None:
+    def __init__(self, clock: Clock, login: Login, identity: str, is_read_only: bool) -> None:
         self.id = secrets.token_urlsafe(32)
         self.secret = secrets.token_urlsafe(32)
         self.login = login
@@ -71,7 +71,7 @@ class BrowserSession:
 class BrowserSessions:
     """The browser sessions of this node."""
 
-    def __init__(self, clock: Any, cluster: str, node: int) -> None:
+    def __init__(self, clock: Clock, cluster: str, node: int) -> None:
         self._clock = clock
         # The cookie name must be unique, because all servers on a host receive the same cookies.
         self._name = f"raftd-{sha256(cluster.encode()).hexdigest()[:8]}-{node}"

@@ -17,6 +17,7 @@ from typing import Annotated, Any
 import msgspec
 from twisted.internet import task
 
+from raftd.common.clock import Clock
 from raftd.jobs.model import Tube
 from raftd.node.monitoring.series import SAMPLE_INTERVAL_S
 from raftd.node.node import Node
@@ -142,7 +143,7 @@ class Summary:
     def __init__(
         self,
         node: Node,
-        clock: Any,
+        clock: Clock,
         table: TubeTable,
         reporter: EventReporter,
         http_address: Callable[[int], str | None],

@@ -7,6 +7,7 @@ from typing import Any, Self, TypeVar
 
 from twisted.internet.defer import CancelledError, Deferred
 
+from raftd.common.clock import Clock
 from raftd.jobs import queries
 from raftd.jobs.machine import StateMachine
 from raftd.limits import HTTP_REPLY_TIMEOUT_S
@@ -33,7 +34,7 @@ class SessionPool:
     request.
     """
 
-    def __init__(self, node: Node, clock: Any) -> None:
+    def __init__(self, node: Node, clock: Clock) -> None:
         self._node = node
         self._clock = clock
         self._idle: dict[Login | None, list[OrderedChannel]] = {}
@@ -77,7 +78,7 @@ class Exchange:
     def __init__(
         self,
         node: Node,
-        clock: Any,
+        clock: Clock,
         call: HttpRequest,
         within_s: float = HTTP_REPLY_TIMEOUT_S,
         no_effect_on_timeout: bool = False,

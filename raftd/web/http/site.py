@@ -21,6 +21,7 @@ from twisted.web import http
 from twisted.web.http import NO_BODY_CODES
 from twisted.web.http_headers import Headers
 
+from raftd.common.clock import Clock
 from raftd.limits import MAX_HTTP_BODY_BYTES
 from raftd.node.node import Node
 from raftd.schema.users import Login
@@ -527,7 +528,7 @@ class Site(ServerFactory):
 
     def __init__(
         self,
-        clock: Any,
+        clock: Clock,
         limiter: ConnectionLimiter,
         counters: Counters,
         authentication: Authentication,

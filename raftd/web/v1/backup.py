@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from twisted.internet.interfaces import IPushProducer
 from zope.interface import implementer
 
+from raftd.common.clock import Clock
 from raftd.node.node import Node
 from raftd.raft.messages import Snapshot
 from raftd.server.auth.permissions import check_operator
@@ -55,7 +54,7 @@ class BackupApi(QueueApi):
 class _Download:
     """A producer that sends a snapshot in chunks, as fast as the client reads it."""
 
-    def __init__(self, node: Node, clock: Any, snapshot: Snapshot) -> None:
+    def __init__(self, node: Node, clock: Clock, snapshot: Snapshot) -> None:
         self._node = node
         self._clock = clock
         self._snapshot = snapshot

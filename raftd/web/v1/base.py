@@ -7,6 +7,7 @@ from typing import Any
 
 import msgspec
 
+from raftd.common.clock import Clock
 from raftd.jobs.machine import StateMachine
 from raftd.limits import HTTP_REPLY_TIMEOUT_S
 from raftd.node.gateway.ordered_channel import scan_nothing
@@ -46,7 +47,7 @@ class Version(s.Input):
 class QueueApi:
     """Endpoints that run a command or a query."""
 
-    def __init__(self, node: Node, clock: Any, counters: Counters) -> None:
+    def __init__(self, node: Node, clock: Clock, counters: Counters) -> None:
         self._node = node
         self._clock = clock
         self._counters = counters

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any, Literal
+from typing import Annotated, Literal
 
 from msgspec import Meta, Struct
 
+from raftd.common.clock import Clock
 from raftd.limits import HTTP_REPLY_TIMEOUT_S
 from raftd.node.monitoring.series import FIELDS, NodeHistory
 from raftd.node.node import Node
@@ -126,7 +127,7 @@ _SPANS = ("15m", "3h", "1d")
 class ClusterApi(QueueApi):
     """Cluster endpoints."""
 
-    def __init__(self, node: Node, clock: Any, counters: Counters, history: NodeHistory) -> None:
+    def __init__(self, node: Node, clock: Clock, counters: Counters, history: NodeHistory) -> None:
         super().__init__(node, clock, counters)
         self._history = history
 

@@ -6,6 +6,7 @@ from typing import Any
 
 import msgspec
 
+from raftd.common.clock import Clock
 from raftd.config import Dashboard
 from raftd.node.node import Node
 from raftd.server.stats import Counters
@@ -62,7 +63,7 @@ class _About:
 
 def v1(
     node: Node,
-    clock: Any,
+    clock: Clock,
     counters: Counters,
     table: TubeTable,
     sessions: BrowserSessions,

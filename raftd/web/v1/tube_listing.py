@@ -13,10 +13,11 @@ from bisect import bisect_right
 from collections.abc import Callable, Container, Iterable, Iterator
 from heapq import merge, nsmallest
 from itertools import islice
-from typing import Annotated, Any, Literal, NamedTuple
+from typing import Annotated, Literal, NamedTuple
 
 import msgspec
 
+from raftd.common.clock import Clock
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import Job, Tube
 from raftd.node.monitoring.series import NodeHistory
@@ -90,7 +91,7 @@ TUBE_VALUES: dict[str, Callable[[Tube], float]] = {
 class TubeTable:
     """A cache of sorted tube lists. `history` contains the node's recent measurements."""
 
-    def __init__(self, clock: Any, history: NodeHistory) -> None:
+    def __init__(self, clock: Clock, history: NodeHistory) -> None:
         self.history = history
         self._clock = clock
         self._orders: dict[str, tuple[float, _Order]] = {}  # each with its expiry time

@@ -7,6 +7,7 @@ from typing import Annotated, Any, Literal
 
 from msgspec import Meta, Struct
 
+from raftd.common.clock import Clock
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import JobState, Tube
 from raftd.limits import (
@@ -147,7 +148,7 @@ def _select_jobs(machine: StateMachine, tube: Tube, page: _JobPage) -> tuple[lis
 class TubeApi(QueueApi):
     """Tube endpoints."""
 
-    def __init__(self, node: Node, clock: Any, counters: Counters, table: TubeTable) -> None:
+    def __init__(self, node: Node, clock: Clock, counters: Counters, table: TubeTable) -> None:
         super().__init__(node, clock, counters)
         self._table = table
 
