@@ -31,6 +31,7 @@ from raftd.node.node import Node
 from raftd.node.wall_clock import NO_BOOT_CLOCK, BootClock
 from raftd.schema.commands import Settings
 from raftd.server.auth.authentication import Authentication
+from raftd.server.context import ServerContext
 from raftd.server.health import find_unready_reason
 from raftd.server.line import LineServerFactory
 from raftd.server.membership.member import MemberService
@@ -45,7 +46,6 @@ from raftd.server.runtime.garbage_collector import CycleCollector
 from raftd.server.runtime.periodic import repeat
 from raftd.server.runtime.reactor import IterationReactor, Pauses, find_call_soon
 from raftd.server.runtime.snapshot_fork import ForkSnapshotWriter
-from raftd.server.stats import Counters
 from raftd.storage.filesystem import RealFileSystem
 from raftd.storage.recovery import REPLACE_ADVICE
 from raftd.storage.slot_directories import mark_removed
@@ -138,19 +138,19 @@ class RaftdService(service.MultiService):
         self._peers = PeerTransport(reactor, self._random, partial(is_authenticated_peer, config))
         self._peers.refusal_log = limiter.refusal_log
         self._links = Links(self._node_config, self._peers, network, reactor)
-        counters = self._counters = Counters()
+        context = self._context = ServerContext()
         self._peers.refusals = limiter.refusals
-        counters.limiter, counters.peers = limiter, self._peers
-        counters.certificates = network.certificates
-        counters.is_insecure = network.is_insecure
-        counters.find_peer_problems = self._links.find_problems
-        counters.needs_users = config.tls is not None and not config.tls.verify_clients
-        self._reporter = EventReporter(node, counters, self._links.dial_members, self._was_removed)
+        context.limiter, context.peers = limiter, self._peers
+        context.certificates = network.certificates
+        context.is_insecure = network.is_insecure
+        context.find_peer_problems = self._links.find_problems
+        context.needs_users = config.tls is not None and not config.tls.verify_clients
+        self._reporter = EventReporter(node, context, self._links.dial_members, self._was_removed)
         authentication = Authentication(reactor, config.cluster, config.local_user)
-        self._lines = LineServerFactory(reactor, limiter, counters, authentication)
-        self._clients = ClientServerFactory(reactor, limiter, counters, authentication)
+        self._lines = LineServerFactory(reactor, limiter, context, authentication)
+        self._clients = ClientServerFactory(reactor, limiter, context, authentication)
         self._web = WebApplication(
-            config, reactor, limiter, counters, authentication, self._reporter
+            config, reactor, limiter, context, authentication, self._reporter
         )
         self._ticks: task.LoopingCall | None = None
         network.listen("peer", PeerFactory(self._peers))
@@ -168,7 +168,7 @@ class RaftdService(service.MultiService):
         self.node = self._peers.node = self._lines.node = self._clients.node = node
         self._web.attach(node)
         self._log.info("{line}", line=self._startup_message())
-        if self._counters.is_insecure:
+        if self._context.is_insecure:
             self._log.warn(
                 "this node accepts connections without TLS: every client has full access "
                 "(docs/security.md)"
@@ -188,7 +188,7 @@ class RaftdService(service.MultiService):
         repeat(self._reactor, CLOCK_CHECK_S, node.compare_clocks).setServiceParent(self)
         CycleCollector(self._reactor, lambda: node.machine.items).setServiceParent(self)
         if isinstance(self._reactor, IterationReactor):
-            self._reactor.pauses = self._counters.pauses = Pauses(
+            self._reactor.pauses = self._context.pauses = Pauses(
                 lambda: self._reactor.seconds() - self._snapshot_writer.forked_s,
                 lambda: time.thread_time() - self._snapshot_writer.fork_cpu_s,
             )
@@ -258,12 +258,12 @@ class RaftdService(service.MultiService):
     def find_unready_reason(self, needs_leader: bool) -> str:
         """Return why clients should not use this node, or "" if it is ready."""
         assert self.node is not None
-        return find_unready_reason(self.node, self._counters.draining, needs_leader)
+        return find_unready_reason(self.node, self._context.draining, needs_leader)
 
     def toggle_drain(self) -> None:
         """Toggle drain mode, which rejects new jobs. As in beanstalkd, SIGUSR1 triggers it."""
-        self._counters.draining = not self._counters.draining
-        if self._counters.draining:
+        self._context.draining = not self._context.draining
+        if self._context.draining:
             self._log.info("draining: this node rejects new jobs until it receives SIGUSR1 again")
         else:
             self._log.info("no longer draining: this node accepts new jobs")

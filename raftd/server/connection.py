@@ -18,16 +18,16 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
-from raftd.common.clock import Clock
+from raftd.common.clock import Clock, Reactor
 from raftd.limits import MAX_REPLY_BYTES
 from raftd.node.gateway.ordered_channel import OrderedChannel
 from raftd.node.node import Node
 from raftd.schema.users import Login
 from raftd.server.auth.authentication import Authentication
 from raftd.server.auth.permissions import Permissions, is_login_valid
+from raftd.server.context import ServerContext
 from raftd.server.limiter import ConnectionLimiter
 from raftd.server.runtime.sockets import is_secure, tune, unsent, write_immediately
-from raftd.server.stats import Counters
 
 #: The maximum time in milliseconds spent on one connection per reactor iteration, so that one
 #: client cannot delay the others for long. It counts toward `limiter.CLIENT_BUDGET_MS`.
@@ -494,20 +494,20 @@ class ConnectionFactory(Factory):
 
     noisy = False
     node: Node
-    protocol: Callable[[Node, Any, ConnectionLimiter, Counters], ClientConnection]
+    protocol: Callable[[Node, Any, ConnectionLimiter, ServerContext], ClientConnection]
     #: The listener's name.
     listener: str
 
     def __init__(
         self,
-        clock: Clock,
+        clock: Reactor,
         limiter: ConnectionLimiter,
-        counters: Counters,
+        context: ServerContext,
         authentication: Authentication | None = None,
     ) -> None:
         self._clock = clock
         self._limiter = limiter
-        self._counters = counters
+        self._context = context
         self._authentication = authentication or Authentication(clock)
 
     def buildProtocol(self, addr: object) -> ClientConnection | None:
@@ -515,7 +515,7 @@ class ConnectionFactory(Factory):
         if not self._limiter.admit(host):
             self._limiter.refusals[self.listener, "too-many-connections"] += 1
             return None
-        connection = type(self).protocol(self.node, self._clock, self._limiter, self._counters)
+        connection = type(self).protocol(self.node, self._clock, self._limiter, self._context)
         connection.host = host
         connection.authentication = self._authentication
         return connection

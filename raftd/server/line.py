@@ -32,8 +32,9 @@ from raftd.server.auth.permissions import (
     submit_login,
 )
 from raftd.server.connection import ClientConnection, ConnectionFactory
+from raftd.server.context import ServerContext
 from raftd.server.limiter import ConnectionLimiter
-from raftd.server.stats import Counters, stats
+from raftd.server.stats import stats
 from raftd.wire.line import (
     AUTHORIZED,
     COMMANDS,
@@ -95,10 +96,10 @@ class LineProtocol(ClientConnection):
     listener = "line"
 
     def __init__(
-        self, node: Node, clock: Clock, limiter: ConnectionLimiter, counters: Counters
+        self, node: Node, clock: Clock, limiter: ConnectionLimiter, context: ServerContext
     ) -> None:
         super().__init__(node, clock, limiter)
-        self._counters = counters
+        self._context = context
         self._parser = LineParser(node.max_job_size)
         self._is_producer = False
         self._is_worker = False
@@ -113,14 +114,14 @@ class LineProtocol(ClientConnection):
         if local is not None:
             self.log_in(local)
         self._has_unsent_login = self.session.login is not None
-        self._counters.connections += 1
-        self._counters.total_connections += 1
+        self._context.counters.connections += 1
+        self._context.counters.total_connections += 1
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         super().connectionLost(reason)
-        self._counters.connections -= 1
-        self._counters.producers -= self._is_producer
-        self._counters.workers -= self._is_worker
+        self._context.counters.connections -= 1
+        self._context.counters.producers -= self._is_producer
+        self._context.counters.workers -= self._is_worker
 
     def _feed(self, data: bytes) -> None:
         # Do not buffer job bodies of unauthenticated clients.
@@ -147,11 +148,11 @@ class LineProtocol(ClientConnection):
                 verb, args = "error", (NOT_AUTHORIZED,)
                 self.refused(request.verb)
         if verb in COMMANDS:
-            self._counters.commands[verb] += 1
+            self._context.counters.commands[verb] += 1
             done = partial(self._replied_to, verb, args) if has_users else self._replied
             self._handle_command(COMMANDS[verb](self.session.number, *args), done)
         elif verb in _READS:
-            self._counters.commands[verb] += 1
+            self._context.counters.commands[verb] += 1
             create_query, encode = _READS[verb]
             self._handle_read(verb, create_query(self.permissions, *args), encode)
         else:
@@ -230,14 +231,14 @@ class LineProtocol(ClientConnection):
             if not self._is_producer:
                 self._count_producer()
             size += len(command.body)
-            if self._counters.draining:
+            if self._context.draining:
                 self._handle_locally("error", (DRAINING,))
                 return
         elif type(command) is c.Reserve or type(command) is c.ReserveJob:
             size += self.node.max_job_size  # the maximum size of the reply
             if not self._is_worker:
                 self._is_worker = True
-                self._counters.workers += 1
+                self._context.counters.workers += 1
         elif type(command) is c.Perform and self.node.machine.level < required_level(command):
             self._handle_locally("error", (UNKNOWN_COMMAND,))  # reply as an older node would
             return
@@ -269,11 +270,11 @@ class LineProtocol(ClientConnection):
             self.stop_reading()
             self.session.local(lambda: None, lambda result, index: self.finish())
         elif verb == "stats":
-            self._counters.commands[verb] += 1
+            self._context.counters.commands[verb] += 1
             self.session.local(self._stats, send, LONG_REPLY_STEPS)
         else:
             if verb in ("big-put", "open-put"):
-                self._counters.commands["put"] += 1
+                self._context.counters.commands["put"] += 1
             if verb == "open-put":
                 self._count_producer()
             self.session.local(lambda: args[0], send)
@@ -283,12 +284,12 @@ class LineProtocol(ClientConnection):
         if not self.permissions().can_read_all:
             self.refused("stats")
             return NOT_AUTHORIZED
-        return encode_stats(stats(self.node, self._counters))
+        return encode_stats(stats(self.node, self._context))
 
     def _count_producer(self) -> None:
         if not self._is_producer:
             self._is_producer = True
-            self._counters.producers += 1
+            self._context.counters.producers += 1
 
     def _replied(self, reply: object, index: int) -> None:
         line = encode_reply(reply)  # type: ignore[arg-type]  # always a Reply

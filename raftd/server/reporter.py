@@ -9,7 +9,7 @@ from twisted.logger import Logger
 from raftd.common.note import Note
 from raftd.raft.messages import Configuration
 from raftd.raft.ready import Role, RoleChange
-from raftd.server.stats import Counters
+from raftd.server.context import ServerContext
 
 #: Receives the name of an event and its fields.
 Listener = Callable[[str, dict[str, object]], None]
@@ -27,13 +27,13 @@ class EventReporter:
     def __init__(
         self,
         node: int,
-        counters: Counters,
+        context: ServerContext,
         on_members_changed: Callable[[Configuration], None],
         on_removed: Callable[[], None],
     ) -> None:
         self.listeners: list[Listener] = []
         self._node = node
-        self._counters = counters
+        self._context = context
         self._on_members_changed = on_members_changed
         self.was_removed = on_removed
 
@@ -46,8 +46,8 @@ class EventReporter:
 
     def role_changed(self, change: RoleChange) -> None:
         term, reason = change.term, change.reason
-        self._counters.elections += change.role is Role.CANDIDATE
-        self._counters.leader_changes += change.leader != 0
+        self._context.counters.elections += change.role is Role.CANDIDATE
+        self._context.counters.leader_changes += change.leader != 0
         if change.role is Role.LEADER:
             text = f"this node ({self._node}) became leader in term {term}: {reason}"
         elif change.role is Role.CANDIDATE:

@@ -5,22 +5,17 @@ from __future__ import annotations
 import os
 import platform
 import resource
-import time
-from collections import Counter
-from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 import raftd
 from raftd.jobs.queries import Stats, job_counts
 from raftd.node.node import Node
-from raftd.server.runtime.reactor import Pauses
+from raftd.server.context import ServerContext
 from raftd.wire.client import Status
 from raftd.wire.peer import PeerStatusReply
 
 if TYPE_CHECKING:
-    from raftd.pki.certificates import Certificates
-    from raftd.server.limiter import ConnectionLimiter
-    from raftd.server.peer.protocol import PeerTransport
+    pass
 
 _COMMANDS = (
     "put",
@@ -48,44 +43,7 @@ _COMMANDS = (
 )
 
 
-class Counters:
-    """Per-process counters and state for `stats`, status replies and metrics."""
-
-    def __init__(self) -> None:
-        self.commands: Counter[str] = Counter()
-        self.connections = 0
-        self.producers = 0
-        self.workers = 0
-        self.total_connections = 0
-        self.started_s = time.monotonic()
-        self.draining = False
-        #: This node's certificates, or None without TLS.
-        self.certificates: Certificates | None = None
-        #: Whether other machines can reach this node without TLS.
-        self.is_insecure = False
-        #: Whether TLS is enabled but client certificates are optional. If so, access is
-        #: unrestricted until a user is created.
-        self.needs_users = False
-        #: Statistics on reactor pauses, excluding those caused by forks. None if another reactor
-        #: was selected with `twistd --reactor`.
-        self.pauses: Pauses | None = None
-        #: Returns the connection error for each unreachable peer while no leader is known.
-        self.find_peer_problems: Callable[[], dict[int, str]] = dict
-        self.elections = 0
-        self.leader_changes = 0
-        self.http_replies: Counter[int] = Counter()
-        #: The client and peer connections. The service sets both.
-        self.limiter: ConnectionLimiter | None = None
-        self.peers: PeerTransport | None = None
-        self.id = os.urandom(8).hex()
-        self.version = raftd.__version__
-
-    @property
-    def uptime_s(self) -> int:
-        return int(time.monotonic() - self.started_s)
-
-
-def stats(node: Node, counters: Counters) -> Stats:
+def stats(node: Node, context: ServerContext) -> Stats:
     """Return statistics for this node's copy of the queue and for its connections."""
     machine = node.machine
     usage = resource.getrusage(resource.RUSAGE_SELF)
@@ -94,28 +52,28 @@ def stats(node: Node, counters: Counters) -> Stats:
     waiting = gateway.waiting if gateway else 0
     return [
         *job_counts(machine),
-        *((f"cmd-{name}", counters.commands[name]) for name in _COMMANDS),
+        *((f"cmd-{name}", context.counters.commands[name]) for name in _COMMANDS),
         ("job-timeouts", machine.job_timeouts),
         ("total-jobs", machine.total_jobs),
         ("max-job-size", node.max_job_size),
         ("current-tubes", len(machine.tubes)),
-        ("current-connections", counters.connections),
-        ("current-producers", counters.producers),
-        ("current-workers", counters.workers),
+        ("current-connections", context.counters.connections),
+        ("current-producers", context.counters.producers),
+        ("current-workers", context.counters.workers),
         ("current-waiting", waiting),
-        ("total-connections", counters.total_connections),
+        ("total-connections", context.counters.total_connections),
         ("pid", os.getpid()),
-        ("version", _quoted(counters.version)),
+        ("version", _quoted(context.version)),
         ("rusage-utime", f"{usage.ru_utime:.6f}"),
         ("rusage-stime", f"{usage.ru_stime:.6f}"),
-        ("uptime", counters.uptime_s),
+        ("uptime", context.uptime_s),
         ("binlog-oldest-index", 0),
         ("binlog-current-index", 0),
         ("binlog-records-migrated", 0),
         ("binlog-records-written", 0),
         ("binlog-max-size", 0),
-        ("draining", "true" if counters.draining else "false"),
-        ("id", counters.id),
+        ("draining", "true" if context.draining else "false"),
+        ("id", context.id),
         ("hostname", _quoted(system.node)),
         ("os", _quoted(system.version)),
         ("platform", _quoted(system.machine)),
@@ -123,12 +81,12 @@ def stats(node: Node, counters: Counters) -> Stats:
     ]
 
 
-def overview(node: Node, counters: Counters) -> Status:
+def overview(node: Node, context: ServerContext) -> Status:
     """Return the node's Raft, storage and queue status, for operators."""
     machine, raft = node.machine, node.raft
     counts = machine.counts
     snapshot = raft.snapshot
-    pauses = counters.pauses
+    pauses = context.pauses
     return Status(
         node=node.config.node,
         role=str(node.status()["role"]),
@@ -151,7 +109,7 @@ def overview(node: Node, counters: Counters) -> Status:
         free_bytes=node.free_bytes,
         is_low_on_disk=raft.is_low_on_disk,
         space_is_scarce=machine.is_disk_space_low,
-        is_draining=counters.draining,
+        is_draining=context.draining,
         gateways=[
             (row.node, row.incarnation, row.is_open, row.clients)
             for _, row in sorted(machine.gateways.items())
@@ -160,11 +118,11 @@ def overview(node: Node, counters: Counters) -> Status:
         longest_pause_ms=round(pauses.longest_s * 1000, 1) if pauses is not None else 0.0,
         longest_work_ms=round(pauses.longest_work_s * 1000, 1) if pauses is not None else 0.0,
         clock_ahead_ms=node.wall_clock.ahead_ms,
-        is_insecure=counters.is_insecure or (counters.needs_users and not node.has_users),
+        is_insecure=context.is_insecure or (context.needs_users and not node.has_users),
     )
 
 
-def own_status(node: Node, counters: Counters, http: str) -> PeerStatusReply:
+def own_status(node: Node, context: ServerContext, http: str) -> PeerStatusReply:
     """Return the status to send to other members. `http` is this node's HTTP address."""
     raft, snapshot = node.raft, node.raft.snapshot
     gateway = node.machine.gateways.get(node.config.node)
@@ -181,10 +139,10 @@ def own_status(node: Node, counters: Counters, http: str) -> PeerStatusReply:
         snapshot_bytes=snapshot.size_bytes if snapshot is not None else 0,
         free_bytes=node.free_bytes,
         is_low_on_disk=raft.is_low_on_disk,
-        is_draining=counters.draining,
+        is_draining=context.draining,
         clients=gateway.clients if gateway is not None else 0,
-        uptime_s=counters.uptime_s,
-        version=counters.version,
+        uptime_s=context.uptime_s,
+        version=context.version,
         http=http,
     )
 

@@ -14,10 +14,11 @@ from raftd.errors import ConfigError
 from raftd.node.monitoring.series import SAMPLE_INTERVAL_S, NodeHistory
 from raftd.node.node import Node
 from raftd.server.auth.authentication import Authentication
+from raftd.server.context import ServerContext
 from raftd.server.limiter import ConnectionLimiter
 from raftd.server.reporter import EventReporter
 from raftd.server.runtime.periodic import repeat
-from raftd.server.stats import Counters, own_status
+from raftd.server.stats import own_status
 from raftd.web.auth.authenticate import RequestAuthenticator
 from raftd.web.auth.cookies import BrowserSessions
 from raftd.web.auth.csrf import host_name
@@ -49,17 +50,17 @@ class WebApplication(service.MultiService):
         config: Config,
         clock: Clock,
         limiter: ConnectionLimiter,
-        counters: Counters,
+        context: ServerContext,
         authentication: Authentication,
         reporter: EventReporter,
     ) -> None:
         super().__init__()
         self.site = Site(
-            clock, limiter, counters, authentication, self._serve, find_host_names(config)
+            clock, limiter, context, authentication, self._serve, find_host_names(config)
         )
         self._config = config
         self._clock = clock
-        self._counters = counters
+        self._context = context
         self._reporter = reporter
         self._callers: RequestAuthenticator | None = None
         self._apis: tuple[Callable[[HttpRequest], Awaitable[bool]], ...] = ()
@@ -69,9 +70,9 @@ class WebApplication(service.MultiService):
     def attach(self, node: Node) -> None:
         """Create the handlers for `node`. Requests are rejected until this has been called."""
         self.site.node = node
-        clock, counters, dashboard = self._clock, self._counters, self._config.dashboard
+        clock, context, dashboard = self._clock, self._context, self._config.dashboard
         node.statuses.get_local_status = partial(
-            own_status, node, counters, self._http_address(node.config.node) or ""
+            own_status, node, context, self._http_address(node.config.node) or ""
         )
         history = NodeHistory(
             lambda: node.machine, node.job_events, node.gateway.commit_s, node.write_s
@@ -81,14 +82,14 @@ class WebApplication(service.MultiService):
         sessions = BrowserSessions(clock, self._config.cluster, node.config.node)
         self._callers = RequestAuthenticator(node, clock, self.site.authentication, sessions)
         self._apis = (
-            v1(node, clock, counters, table, sessions, dashboard).handles,
+            v1(node, clock, context, table, sessions, dashboard).handles,
             Topics(
-                node, clock, counters, self._config.topics_leader_only, self._http_address
+                node, clock, context, self._config.topics_leader_only, self._http_address
             ).handles,
         )
         self._handlers = (
             DashboardFiles(dashboard, find_dashboard_origins(self._config)).handles,
-            Operations(node, clock, counters).handles,
+            Operations(node, clock, context).handles,
             Events(node, clock, self._reporter).handles,
             Summary(node, clock, table, self._reporter, self._http_address).handles,
         )

@@ -25,7 +25,7 @@ from raftd.common.histogram import Histogram
 from raftd.jobs.model import Job
 from raftd.node.monitoring.job_counts import MAX_METRIC_TUBES
 from raftd.node.node import Node
-from raftd.server.stats import Counters
+from raftd.server.context import ServerContext
 from raftd.web.v1.tube_listing import TUBE_VALUES, find_oldest_ready
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
@@ -34,9 +34,9 @@ _STATES = ("ready", "delayed", "reserved", "buried")
 
 
 class NodeCollector(Collector):
-    def __init__(self, node: Node, counters: Counters) -> None:
+    def __init__(self, node: Node, context: ServerContext) -> None:
         self._node = node
-        self._counters = counters
+        self._context = context
 
     def collect(self) -> Iterable[Metric]:
         yield from self._consensus()
@@ -65,7 +65,7 @@ class NodeCollector(Collector):
         lag = {peer: raft.log.last_index - row.match_index for peer, row in raft.progress.items()}
         text = "Number of log entries by which a member trails the leader (leader only)."
         yield _gauge("raftd_peer_lag_entries", text, lag, "peer")
-        if (peers := self._counters.peers) is not None:
+        if (peers := self._context.peers) is not None:
             links = {
                 peer: peer in peers.reachable
                 for peer in raft.membership.members
@@ -76,9 +76,9 @@ class NodeCollector(Collector):
             text = "Peer connections refused by other nodes."
             yield _counter("raftd_refused_by_peers", text, peers.refusals_received)
         text = "Elections started by this node."
-        yield _counter("raftd_elections", text, self._counters.elections)
+        yield _counter("raftd_elections", text, self._context.counters.elections)
         text = "Leader changes seen by this node."
-        yield _counter("raftd_leader_changes", text, self._counters.leader_changes)
+        yield _counter("raftd_leader_changes", text, self._context.counters.leader_changes)
         text = "Commit latency: time until a batch from this node is applied locally."
         yield _histogram("raftd_commit_seconds", text, node.gateway.commit_s)
         text = "Commands per batch submitted by this node."
@@ -86,12 +86,12 @@ class NodeCollector(Collector):
         if (ahead_ms := node.wall_clock.ahead_ms) is not None:
             text = "Offset of this node's wall clock from the leader's."
             yield _gauge("raftd_clock_ahead_seconds", text, ahead_ms / 1000)
-        if (certificates := self._counters.certificates) is not None:
+        if (certificates := self._context.certificates) is not None:
             text = "Time until this node's earliest certificate expiry."
             yield _gauge("raftd_certificate_expiry_seconds", text, certificates.remaining_s)
         text = "Event loop lag: how late timers fire."
         yield _histogram("raftd_event_loop_lag_seconds", text, node.ticks.delay_s)
-        if (pauses := self._counters.pauses) is not None:
+        if (pauses := self._context.pauses) is not None:
             text = "Longest reactor pause, excluding forks."
             yield _gauge("raftd_longest_pause_seconds", text, pauses.longest_s)
 
@@ -176,31 +176,33 @@ class NodeCollector(Collector):
         return max(0, now_ms - job.created_ms) / 1000 if job is not None else 0
 
     def _clients(self) -> Iterable[Metric]:
-        node, counters = self._node, self._counters
-        yield _gauge("raftd_draining", "1 while this node is draining.", counters.draining)
-        if (limiter := counters.limiter) is not None:
+        node, context = self._node, self._context
+        yield _gauge("raftd_draining", "1 while this node is draining.", context.draining)
+        if (limiter := context.limiter) is not None:
             text = "Open connections to the line, client and HTTP listeners."
             yield _gauge("raftd_client_connections", text, limiter.connections)
             text = "Maximum number of client connections."
             yield _gauge("raftd_client_connections_limit", text, limiter.max_connections)
         text = "Open connections to the line listener."
-        yield _gauge("raftd_connections", text, counters.connections)
+        yield _gauge("raftd_connections", text, context.counters.connections)
         text = "Connections accepted by the line listener."
-        yield _counter("raftd_connections_made", text, counters.total_connections)
+        yield _counter("raftd_connections_made", text, context.counters.total_connections)
         text = "Client sessions on this node, across all listeners."
         yield _gauge("raftd_sessions", text, len(node.gateway.sessions))
         text = "Total size of client commands awaiting a reply."
         yield _gauge("raftd_held_bytes", text, node.gateway.pending_bytes)
         text = "Line protocol commands received."
-        yield _counter("raftd_commands", text, counters.commands, "command")
-        yield _counter("raftd_http_answers", "HTTP replies.", counters.http_replies, "status")
+        yield _counter("raftd_commands", text, context.counters.commands, "command")
+        yield _counter(
+            "raftd_http_answers", "HTTP replies.", context.counters.http_replies, "status"
+        )
         text = "Failed logins, unauthorized requests and refused connections."
         # Start these series at 0, or `increase` would miss the first burst of failures.
         refusals = {(listener, "failed-login"): 0 for listener in ("line", "client", "http")}
         refusals |= limiter.refusals if limiter is not None else {}
         yield _counter("raftd_refusals", text, refusals, "listener", "reason")
         text = "Uptime of this process."
-        yield _gauge("raftd_uptime_seconds", text, time.monotonic() - counters.started_s)
+        yield _gauge("raftd_uptime_seconds", text, time.monotonic() - context.started_s)
 
 
 def _family(
@@ -230,9 +232,9 @@ def _histogram(name: str, documentation: str, histogram: Histogram) -> Histogram
 class Metrics:
     """The metrics of the node, its process and the Python interpreter."""
 
-    def __init__(self, node: Node, counters: Counters) -> None:
+    def __init__(self, node: Node, context: ServerContext) -> None:
         self._registry = CollectorRegistry(auto_describe=False)
-        self._registry.register(NodeCollector(node, counters))
+        self._registry.register(NodeCollector(node, context))
         ProcessCollector(registry=self._registry)
         PlatformCollector(registry=self._registry)
         GCCollector(registry=self._registry)

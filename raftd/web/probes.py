@@ -7,8 +7,8 @@ from collections.abc import Callable
 from raftd.common.clock import Clock
 from raftd.node.node import Node
 from raftd.server.auth.permissions import can_read_everything
+from raftd.server.context import ServerContext
 from raftd.server.health import find_unready_reason
-from raftd.server.stats import Counters
 from raftd.web.http.site import HttpRequest
 from raftd.web.metrics import CONTENT_TYPE, Metrics
 
@@ -19,10 +19,10 @@ METRICS_CACHE_S = 0.2
 class Operations:
     """The monitoring endpoints."""
 
-    def __init__(self, node: Node, clock: Clock, counters: Counters) -> None:
+    def __init__(self, node: Node, clock: Clock, context: ServerContext) -> None:
         self._node = node
-        self._counters = counters
-        self._metrics = Metrics(node, counters)
+        self._context = context
+        self._metrics = Metrics(node, context)
         self._clock = clock
         self._cached_metrics = b""
         self._cached_at_s = -METRICS_CACHE_S
@@ -52,11 +52,11 @@ class Operations:
     def _serve_readiness(self, call: HttpRequest) -> None:
         """Report whether clients should use this node."""
         needs_leader = "exclude=leader" not in call.query.split("&")
-        reason = find_unready_reason(self._node, self._counters.draining, needs_leader)
+        reason = find_unready_reason(self._node, self._context.draining, needs_leader)
         fields: dict[str, object] = {"ready": not reason, "reason": reason}
         if not self._node.has_users:
             fields |= {"leader": self._node.raft.leader, "lag": self._node.catch_up.lag_entries}
-        problems = self._counters.find_peer_problems()
+        problems = self._context.find_peer_problems()
         if problems and can_read_everything(self._node, call.login) and not call.has_unknown_host:
             fields["peer_problems"] = problems
         call.reply_json(503 if reason else 200, fields)

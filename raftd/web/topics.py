@@ -30,7 +30,7 @@ from raftd.server.auth.permissions import (
     filter_unreadable,
     require_tube_right,
 )
-from raftd.server.stats import Counters
+from raftd.server.context import ServerContext
 from raftd.web.http.exchange import Exchange, SessionPool
 from raftd.web.http.problems import Rejected
 from raftd.web.http.routing import (
@@ -128,12 +128,12 @@ class Topics:
         self,
         node: Node,
         clock: Clock,
-        counters: Counters,
+        context: ServerContext,
         leader_only: bool,
         leader_address: Callable[[int], str | None],
     ) -> None:
         self._node = node
-        self._counters = counters
+        self._context = context
         self._pool = SessionPool(node, clock)
         self._clock = clock
         self._leader_only = leader_only
@@ -195,7 +195,7 @@ class Topics:
         body = new_message.message.encode()
         if len(body) > self._node.max_job_size:
             raise _Failed(400, _TOO_LARGE)
-        if self._counters.draining:
+        if self._context.draining:
             raise _Failed(503)
         jobs = [operations.NewJob(DEFAULT_PRIORITY, 0, DEFAULT_TTR_MS, body)]
         with self._begin(call, self._pool) as exchange:

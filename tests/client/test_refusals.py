@@ -12,7 +12,7 @@ from raftd.schema import operations
 from raftd.schema import replies as r
 from raftd.schema import users as g
 from raftd.schema.users import ALL_TUBES, Grant, Login, Right
-from raftd.server.stats import Counters
+from raftd.server.context import ServerContext
 from raftd.wire import client as w
 from tests.server.harness import Listeners, decode_responses
 from tests.web.calls import FakeCall, begin, router_of
@@ -74,7 +74,7 @@ def test_client_protocol_hides_unreadable_jobs(listeners):
 def test_http_hides_unreadable_jobs(listeners):
     node = listeners.cluster[1]
     clock: Any = listeners.cluster.scheduler
-    router = router_of(node, clock, Counters())
+    router = router_of(node, clock, ServerContext())
     responses = []
     for id in (1, 2):
         for method, path in (("DELETE", f"/v1/jobs/{id}"), ("POST", f"/v1/jobs/{id}/kick")):

@@ -8,8 +8,8 @@ import pytest
 from raftd.common.note import Note
 from raftd.raft.messages import Configuration
 from raftd.raft.ready import Role, RoleChange
+from raftd.server.context import ServerContext
 from raftd.server.reporter import EventReporter
-from raftd.server.stats import Counters
 from raftd.web.v1.router import OTHER_ROUTES
 
 (EVENTS,) = (route.events for route in OTHER_ROUTES if route.path == "/events")
@@ -26,7 +26,7 @@ from raftd.web.v1.router import OTHER_ROUTES
     ],
 )
 def test_specification_has_all_fields_of_node_events(name, report):
-    reporter = EventReporter(1, Counters(), lambda configuration: None, lambda: None)
+    reporter = EventReporter(1, ServerContext(), lambda configuration: None, lambda: None)
     events = []
     reporter.listeners.append(lambda event, fields: events.append((event, fields)))
     report(reporter)

@@ -192,7 +192,7 @@ async def test_metrics_report_failed_snapshots(tmp_path, monkeypatch):
     service.privilegedStartService()
     service.startService()
     node = service.node
-    metrics = Metrics(node, service._counters)
+    metrics = Metrics(node, service._context)
 
     async def take() -> bytes:
         node.compaction.take(node.machine, is_due=True)

@@ -64,17 +64,17 @@ class FuzzedNode:
         self._prepare()
         clock: Any = self.cluster.scheduler
         self.authentication = Authentication(clock)
-        counters = self.listeners.counters[1]
+        context = self.listeners.context[1]
         sessions = BrowserSessions(clock, "sim", 1)
         self._callers = RequestAuthenticator(self.node, clock, self.authentication, sessions)
-        self._router = router_of(self.node, clock, counters, sessions)
+        self._router = router_of(self.node, clock, context, sessions)
         limiter = self.listeners.limiter[1]
         # twisted.web resets its timers, which the scheduler of the simulation does not support.
         self._http_clock = Clock()
         self._site = Site(
             self._http_clock,
             limiter,
-            counters,
+            context,
             self.authentication,
             self._respond,
             frozenset("a"),

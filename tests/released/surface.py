@@ -383,12 +383,15 @@ def _node() -> Any:
     return cluster[cluster.leader]
 
 
+def _server_context() -> Any:
+    module = _module("raftd.server.context", "raftd.server.stats")
+    return getattr(module, "ServerContext", module.Counters)()
+
+
 def metrics() -> Iterator[str]:
     """Yield the metrics of raftd with their labels."""
-    from raftd.server.stats import Counters
-
     collector = _module("raftd.web.metrics", "raftd.server.http.metrics").NodeCollector
-    node, counters = _node(), Counters()
+    node, counters = _node(), _server_context()
     if hasattr(node, "wall_clock"):  # their metrics exist only if they are known
         node.wall_clock.ahead_ms = 0
         counters.certificates = mock.MagicMock()
@@ -404,7 +407,7 @@ def statistics() -> Iterator[str]:
     """Yield the keys of `stats`, `stats-job` and `stats-tube` of the line protocol."""
     from raftd.jobs.machine import StateMachine
     from raftd.jobs.queries import stats_job, stats_tube
-    from raftd.server.stats import Counters, stats
+    from raftd.server.stats import stats
 
     c = _module("raftd.schema.commands", "raftd.jobs.commands")
     machine = StateMachine()
@@ -412,7 +415,7 @@ def statistics() -> Iterator[str]:
     for index, payload in enumerate((c.OpenGateway(1, 1), batch), 1):
         machine.apply(index, 0, c.encode_payload(payload))
     found: dict[str, Any] = {
-        "stats": stats(_node(), Counters()),
+        "stats": stats(_node(), _server_context()),
         "stats-job": stats_job(1)(machine, 0, 1, 1),
         "stats-tube": stats_tube("default")(machine, 0, 1, 1),
     }

@@ -69,7 +69,7 @@ def test_a_failure_contains_only_a_message(client, listeners):
     for tag, text in client.send(*wrong):
         assert (tag, "must be" in text) == (41, True)
     assert client.send([1, 5, b"x" * (MAX_JOB_BYTES + 1)]) == [[15]]
-    listeners.counters[1].draining = True
+    listeners.context[1].draining = True
     assert client.send([1, 6, b"x"]) == [
         [41, "this node is draining and rejects new jobs; use another node"]
     ]

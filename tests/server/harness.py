@@ -15,11 +15,11 @@ from raftd.schema import replies as r
 from raftd.schema import users as g
 from raftd.schema.users import ALL_TUBES, Grant, Login, Right
 from raftd.server.auth.authentication import Authentication
+from raftd.server.context import ServerContext
 from raftd.server.limiter import ConnectionLimiter
 from raftd.server.line import LineServerFactory
 from raftd.server.native.protocol import ClientServerFactory
 from raftd.server.reporter import EventReporter
-from raftd.server.stats import Counters
 from raftd.sim.cluster import SimCluster
 from raftd.web.auth.authenticate import RequestAuthenticator
 from raftd.web.auth.cookies import BrowserSessions
@@ -89,7 +89,7 @@ class Listeners:
         if has_leader:
             assert self.cluster.run(5_000, lambda: self.cluster.leader != 0)
             self.cluster.run(100)
-        self.counters = {node: Counters() for node in self.cluster.config.voters}
+        self.context = {node: ServerContext() for node in self.cluster.config.voters}
         clock: Any = self.cluster.scheduler
         self.limiter = {
             node: ConnectionLimiter(clock, 1_000) for node in self.cluster.config.voters
@@ -104,7 +104,7 @@ class Listeners:
     ) -> Listener:
         clock: Any = self.cluster.scheduler
         factory = factory_type(
-            clock, self.limiter[node], self.counters[node], self.authentication[node]
+            clock, self.limiter[node], self.context[node], self.authentication[node]
         )
         factory.node = self.cluster[node]
         address = IPv4Address("TCP", host, 1) if host is not None else None
@@ -128,13 +128,13 @@ class HttpListener:
     def __init__(self, listeners: Listeners, node: int) -> None:
         self._cluster = listeners.cluster
         target, clock = listeners.cluster[node], cast(Any, listeners.cluster.scheduler)
-        counters = listeners.counters[node]
+        context = listeners.context[node]
         sessions = BrowserSessions(clock, "sim", node)
         callers = RequestAuthenticator(target, clock, listeners.authentication[node], sessions)
-        reporter = EventReporter(node, counters, lambda configuration: None, lambda: None)
+        reporter = EventReporter(node, context, lambda configuration: None, lambda: None)
         self.events = Events(target, clock, reporter)
-        router = router_of(target, clock, counters, sessions)
-        operations = Operations(target, clock, counters)
+        router = router_of(target, clock, context, sessions)
+        operations = Operations(target, clock, context)
 
         async def handle(call: HttpRequest) -> None:
             await callers.authenticate(call)
@@ -146,7 +146,7 @@ class HttpListener:
         self.site = Site(
             self._clock,
             listeners.limiter[node],
-            counters,
+            context,
             listeners.authentication[node],
             handle,
             frozenset("a"),

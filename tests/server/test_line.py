@@ -468,7 +468,7 @@ class LineListenerTests(SynchronousTestCase):
 
     def test_draining_node_rejects_only_puts(self) -> None:
         self.listener.send(b"put 0 0 9 1\r\na\r\n")
-        self.listeners.counters[self.node].draining = True
+        self.listeners.context[self.node].draining = True
         self.expect(
             b"put 0 0 9 1\r\nb\r\n",
             b"DRAINING\r\n",
@@ -480,16 +480,19 @@ class LineListenerTests(SynchronousTestCase):
         self.assertIn(b"\ndraining: true\n", self.listener.send(b"stats\r\n"))
 
     def test_connection_counters(self) -> None:
-        counters = self.listeners.counters[self.node]
+        context = self.listeners.context[self.node]
         self.listener.send(b"put 0 0 9 1\r\na\r\nreserve\r\n")
-        self.assertEqual((counters.connections, counters.producers, counters.workers), (1, 1, 1))
+        self.assertEqual(
+            (context.counters.connections, context.counters.producers, context.counters.workers),
+            (1, 1, 1),
+        )
         self.listener.hang_up()
         self.assertEqual(
             (
-                counters.connections,
-                counters.producers,
-                counters.workers,
-                counters.total_connections,
+                context.counters.connections,
+                context.counters.producers,
+                context.counters.workers,
+                context.counters.total_connections,
             ),
             (0, 0, 0, 1),
         )
@@ -505,9 +508,9 @@ class FollowerLineListenerTests(LineListenerTests):
         leader = self.listeners.cluster.leader
         self.node = next(node for node in self.listeners.cluster.config.voters if node != leader)
         self.listener.hang_up()
-        self.listeners.counters[self.node].total_connections = 0
-        for node in self.listeners.counters:
-            self.listeners.counters[node] = type(self.listeners.counters[node])()
+        self.listeners.context[self.node].counters.total_connections = 0
+        for node in self.listeners.context:
+            self.listeners.context[node] = type(self.listeners.context[node])()
         self.listener = self.listeners.line(self.node)
 
     def test_without_quorum_puts_wait_and_stats_reply(self) -> None:

@@ -375,7 +375,7 @@ class ClientListenerTests(SynchronousTestCase):
         client = self.client()
         client.submit(put(b"a"))
         client.listener.hang_up()
-        self.listeners.counters[self.other].draining = True
+        self.listeners.context[self.other].draining = True
         again = self.client(self.other)
         self.assertEqual(
             again.send(w.OperationRequest(1, 0, [], put(b"a"))), [(1, InsertedMany(1, 1, False))]

@@ -11,7 +11,7 @@ from twisted.internet.defer import Deferred
 from raftd.config import Dashboard
 from raftd.node.monitoring.series import NodeHistory
 from raftd.node.node import Node
-from raftd.server.stats import Counters
+from raftd.server.context import ServerContext
 from raftd.web.auth.cookies import BrowserSessions
 from raftd.web.auth.csrf import is_cross_site
 from raftd.web.http import problems
@@ -24,14 +24,14 @@ JSON = {"Content-Type": "application/json"}
 
 
 def router_of(
-    node: Node, clock: Any, counters: Counters, sessions: BrowserSessions | None = None
+    node: Node, clock: Any, context: ServerContext, sessions: BrowserSessions | None = None
 ) -> Router:
     """Return a router with all routes of `/v1` for this node."""
     history = NodeHistory(
         lambda: node.machine, node.job_events, node.gateway.commit_s, node.write_s
     )
     own = sessions if sessions is not None else BrowserSessions(clock, "sim", node.config.node)
-    return v1(node, clock, counters, TubeTable(clock, history), own, Dashboard.FULL)
+    return v1(node, clock, context, TubeTable(clock, history), own, Dashboard.FULL)
 
 
 def begin(call: FakeCall, handler: Any) -> None:

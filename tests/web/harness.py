@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftd.server.stats import Counters
+from raftd.server.context import ServerContext
 from raftd.sim.cluster import SimCluster
 from tests.node.harness import follower, started
 from tests.web.calls import FakeCall, begin, router_of
@@ -12,8 +12,8 @@ PUT = "/v1/tubes/t/jobs"
 
 class Listener:
     def __init__(self, cluster: SimCluster, node: int) -> None:
-        self.cluster, self.node, self.counters = cluster, cluster[node], Counters()
-        self.router = router_of(self.node, cluster.processes[node].store._clock, self.counters)
+        self.cluster, self.node, self.context = cluster, cluster[node], ServerContext()
+        self.router = router_of(self.node, cluster.processes[node].store._clock, self.context)
 
     def begin(
         self, method: str, path: str, body: object = None, headers: dict[str, str] | None = None

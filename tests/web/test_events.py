@@ -8,8 +8,8 @@ from raftd.common.note import Note
 from raftd.raft.messages import AppendEntries
 from raftd.schema import commands as c
 from raftd.schema import operations
+from raftd.server.context import ServerContext
 from raftd.server.reporter import EventReporter
-from raftd.server.stats import Counters
 from raftd.sim.cluster import SimCluster
 from raftd.web.events import (
     EVENT_HEARTBEAT_S,
@@ -25,7 +25,9 @@ from tests.web.calls import FakeCall, FakeStream, begin
 class Listener:
     def __init__(self, cluster: SimCluster, node: int) -> None:
         self.node = cluster[node]
-        self.reporter = EventReporter(node, Counters(), lambda configuration: None, lambda: None)
+        self.reporter = EventReporter(
+            node, ServerContext(), lambda configuration: None, lambda: None
+        )
         self.events = Events(self.node, cluster.processes[node].store._clock, self.reporter)
 
     def request(self, path: str = "/events", method: str = "GET", **headers: str) -> FakeCall:

@@ -136,7 +136,7 @@ def test_draining_node_replays_the_put_of_an_authenticated_user():
         "Content-Type: application/octet-stream",
     )
     assert send(http, *request, "Idempotency-Key: a")[0] == 201
-    listeners.counters[1].draining = True
+    listeners.context[1].draining = True
     status, headers, _ = send(http, *request, "Idempotency-Key: a")
     assert (status, headers.get("Idempotency-Replayed")) == (201, "true")
     assert send(http, *request, "Idempotency-Key: b")[0] == 503

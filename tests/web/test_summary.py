@@ -15,8 +15,9 @@ from raftd.schema import commands as c
 from raftd.schema import operations
 from raftd.schema import users as g
 from raftd.schema.users import Login, Right
+from raftd.server.context import ServerContext
 from raftd.server.reporter import EventReporter
-from raftd.server.stats import Counters, own_status
+from raftd.server.stats import own_status
 from raftd.sim.cluster import SimCluster
 from raftd.web.auth.cookies import (
     MAX_BROWSER_SESSIONS,
@@ -49,7 +50,9 @@ class Page:
             self.node.gateway.commit_s,
             self.node.write_s,
         )
-        self.reporter = EventReporter(node, Counters(), lambda configuration: None, lambda: None)
+        self.reporter = EventReporter(
+            node, ServerContext(), lambda configuration: None, lambda: None
+        )
         self.summary = Summary(
             self.node,
             clock,
@@ -85,7 +88,7 @@ def open_page() -> tuple[SimCluster, Page]:
     cluster = started()
     for node in cluster.config.voters:
         cluster[node].statuses.get_local_status = lambda node=node: own_status(
-            cluster[node], Counters(), f"host:{node}"
+            cluster[node], ServerContext(), f"host:{node}"
         )
     return cluster, Page(cluster, follower(cluster))
 

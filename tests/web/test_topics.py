@@ -7,7 +7,7 @@ import pytest
 from raftd.raft.messages import AppendEntries
 from raftd.schema import commands as c
 from raftd.schema import operations
-from raftd.server.stats import Counters
+from raftd.server.context import ServerContext
 from raftd.sim.cluster import SimCluster
 from raftd.web.topics import Topics
 from raftd.wire.peer import Forward
@@ -21,7 +21,11 @@ class Listener:
     def __init__(self, cluster: SimCluster, node: int) -> None:
         self.cluster, self.node = cluster, cluster[node]
         self.topics = Topics(
-            self.node, cluster.processes[node].store._clock, Counters(), False, lambda leader: None
+            self.node,
+            cluster.processes[node].store._clock,
+            ServerContext(),
+            False,
+            lambda leader: None,
         )
 
     def begin(self, method: str, path: str, body: object = None) -> FakeCall:

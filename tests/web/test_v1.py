@@ -722,7 +722,7 @@ def test_draining_node_and_full_disk_reject_puts():
     assert listener.problem("POST", PUT, {"body": "x"}) == (503, "overloaded")
     assert listener.request("POST", PUT, {"body": "x"})[1]["aliases"] == ["/v1/problems#no-room"]
     listener.node.gateway.is_disk_space_low = False
-    listener.counters.draining = True
+    listener.context.draining = True
     assert listener.problem("POST", PUT, {"body": "x"}) == (503, "draining")
 
 
@@ -732,7 +732,7 @@ def test_repeated_put_succeeds_on_node_that_rejects_new_jobs():
     assert listener.request("POST", PUT, {"body": "x"}, headers) == (201, {"ids": [1]})
     for reason in ("space", "draining"):
         listener.node.gateway.is_disk_space_low = reason == "space"
-        listener.counters.draining = reason == "draining"
+        listener.context.draining = reason == "draining"
         assert listener.request("POST", PUT, {"body": "x"}, headers) == (201, {"ids": [1]})
         assert listener.problem("POST", PUT, {"body": "y"}, headers) == (422, "key-reused")
     assert listener.problem("POST", PUT, {"body": "y"}, {**JSON, "Idempotency-Key": "new"}) == (

@@ -42,6 +42,7 @@ from raftd.server.auth.permissions import (
     submit_login,
 )
 from raftd.server.connection import MAX_PENDING_REQUESTS, ConnectionFactory
+from raftd.server.context import ServerContext
 from raftd.server.limiter import ConnectionLimiter
 from raftd.server.native.admin import ClusterRequest, administer, create_backup, describe_members
 from raftd.server.native.hello import LOGIN_FAILED, HelloProtocol
@@ -49,7 +50,7 @@ from raftd.server.native.operations import DRAINING, describe, find_rejection, m
 from raftd.server.native.reads import READS, make_query
 from raftd.server.runtime.deferreds import wait_for
 from raftd.server.runtime.sockets import is_host_unresponsive, is_secure, shorten_keepalive
-from raftd.server.stats import Counters, overview
+from raftd.server.stats import overview
 from raftd.wire import client as w
 from raftd.wire.checks import find_access_problem, find_problem
 from raftd.wire.legacy import LegacyFailed, LegacyRequest, to_command
@@ -89,10 +90,10 @@ class ClientProtocol(HelloProtocol):
     """A client protocol connection."""
 
     def __init__(
-        self, node: Node, clock: Clock, limiter: ConnectionLimiter, counters: Counters
+        self, node: Node, clock: Clock, limiter: ConnectionLimiter, context: ServerContext
     ) -> None:
         super().__init__(node, clock, limiter)
-        self._counters = counters
+        self._context = context
         self._client: SessionChannel | None = None
         self._name = ""  # the name that the client has sent, for log messages
         #: Requests up to this id are already applied; a retry only fetches the reply.
@@ -179,13 +180,13 @@ class ClientProtocol(HelloProtocol):
             case w.Unknown(text=text):
                 self._reply_now(id, w.Failed(AdminOutcome.INVALID, text))
             case w.StatusRequest():
-                status = partial(overview, node, self._counters)
+                status = partial(overview, node, self._context)
                 self.session.local(status, self._start_request(id), LONG_REPLY_STEPS)
             case w.SnapshotsRequest():
                 failures = w.SnapshotFailures(
                     node.compaction.failures,
                     int(node.compaction.failing_s * 1_000),
-                    self._counters.find_peer_problems(),
+                    self._context.find_peer_problems(),
                 )
                 self._reply_now(id, failures)
             case w.MembersRequest():
@@ -249,7 +250,7 @@ class ClientProtocol(HelloProtocol):
             self.session.local(lambda: w.Failed(AdminOutcome.INVALID, text), answered)
         elif isinstance(command, c.Put) and len(command.body) > self.node.max_job_size:
             self.session.local(r.JobTooBig, answered)
-        elif isinstance(command, c.Put) and self._counters.draining:
+        elif isinstance(command, c.Put) and self._context.draining:
             self.session.local(lambda: DRAINING, answered)
         else:
             submit_login(self.session, self.permissions, self._reject_unauthenticated)
@@ -326,7 +327,7 @@ class ClientProtocol(HelloProtocol):
             self._reply_now(id, w.Failed(AdminOutcome.INVALID, text))
         elif id <= self._applied_id:
             self._submit(request)
-        elif isinstance(operation, operations.Put) and self._counters.draining:
+        elif isinstance(operation, operations.Put) and self._context.draining:
             self._drained_id = id
             self._reply_now(id, DRAINING)
         elif isinstance(operation, operations.Put) and self._would_overtake(request):

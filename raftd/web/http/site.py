@@ -27,9 +27,9 @@ from raftd.node.node import Node
 from raftd.schema.users import Login
 from raftd.server.auth.authentication import Authentication
 from raftd.server.auth.permissions import Permissions
+from raftd.server.context import ServerContext
 from raftd.server.limiter import ConnectionLimiter
 from raftd.server.runtime.sockets import unsent, write_immediately
-from raftd.server.stats import Counters
 from raftd.web.auth.cookies import BrowserSession
 from raftd.web.auth.csrf import BROWSER_HEADERS, has_unknown_host, is_cross_site
 from raftd.web.http import problems
@@ -355,7 +355,7 @@ class SiteConnection(http.HTTPChannel):
         self, status: int, kind: str, length: int | None, headers: Mapping[str, str]
     ) -> bytes:
         """Return the status line and headers, which the caller must send. See `encode_head`."""
-        self.site.counters.http_replies[status] += 1
+        self.site.context.counters.http_replies[status] += 1
         if not self.persistent:
             headers = {**headers, "Connection": "close"}
         return encode_head(self.version, status, kind, length, headers)
@@ -530,14 +530,14 @@ class Site(ServerFactory):
         self,
         clock: Clock,
         limiter: ConnectionLimiter,
-        counters: Counters,
+        context: ServerContext,
         authentication: Authentication,
         handler: Handler,
         names: frozenset[str],
     ) -> None:
         """`names` are the cluster's host names, normalized by `origin.host_name`."""
         self.clock = clock
-        self.counters = counters
+        self.context = context
         self.limiter = limiter
         self.authentication = authentication
         self.handler = handler

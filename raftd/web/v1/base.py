@@ -15,9 +15,9 @@ from raftd.node.node import Node
 from raftd.schema import commands as c
 from raftd.schema import replies as r
 from raftd.schema.levels import FEATURE_LEVEL, required_level
+from raftd.server.context import ServerContext
 from raftd.server.native.reads import select_page
 from raftd.server.runtime.deferreds import wait_for
-from raftd.server.stats import Counters
 from raftd.web.http.exchange import Exchange, SessionPool
 from raftd.web.http.problems import Rejected
 from raftd.web.http.routing import RequiredPermission, RoutedRequest
@@ -47,10 +47,10 @@ class Version(s.Input):
 class QueueApi:
     """Endpoints that run a command or a query."""
 
-    def __init__(self, node: Node, clock: Clock, counters: Counters) -> None:
+    def __init__(self, node: Node, clock: Clock, context: ServerContext) -> None:
         self._node = node
         self._clock = clock
-        self._counters = counters
+        self._context = context
         self._pool = SessionPool(node, clock)
 
     def _exchange(self, request: RoutedRequest, within_s: float = HTTP_REPLY_TIMEOUT_S) -> Exchange:

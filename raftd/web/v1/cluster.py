@@ -21,8 +21,8 @@ from raftd.raft.messages import (
 )
 from raftd.schema import commands as c
 from raftd.server.auth.permissions import check_operator
+from raftd.server.context import ServerContext
 from raftd.server.native.admin import describe_members, execute_audited
-from raftd.server.stats import Counters
 from raftd.web.http.problems import Rejected
 from raftd.web.http.routing import RequiredPermission, RoutedRequest, route
 from raftd.web.v1 import types as s
@@ -127,8 +127,10 @@ _SPANS = ("15m", "3h", "1d")
 class ClusterApi(QueueApi):
     """Cluster endpoints."""
 
-    def __init__(self, node: Node, clock: Clock, counters: Counters, history: NodeHistory) -> None:
-        super().__init__(node, clock, counters)
+    def __init__(
+        self, node: Node, clock: Clock, context: ServerContext, history: NodeHistory
+    ) -> None:
+        super().__init__(node, clock, context)
         self._history = history
 
     @route("GET", "/v1/cluster")

@@ -138,7 +138,7 @@ class PutApi(QueueApi):
         put = self._parse_put(request, given)
         if put.key:
             put = msgspec.structs.replace(put, fingerprint=_fingerprint(put, given))
-        if self._counters.draining:
+        if self._context.draining:
             reply = await self._find_repeated(request, put)
         else:
             reply = await self._command(request, _to_command, put)

@@ -9,7 +9,7 @@ import msgspec
 from raftd.common.clock import Clock
 from raftd.config import Dashboard
 from raftd.node.node import Node
-from raftd.server.stats import Counters
+from raftd.server.context import ServerContext
 from raftd.web.auth.cookies import BrowserSessions
 from raftd.web.dashboard.summary import Summary
 from raftd.web.events import Events
@@ -64,7 +64,7 @@ class _About:
 def v1(
     node: Node,
     clock: Clock,
-    counters: Counters,
+    context: ServerContext,
     table: TubeTable,
     sessions: BrowserSessions,
     dashboard: Dashboard,
@@ -72,14 +72,14 @@ def v1(
     """Return the router for all `/v1` endpoints."""
     about = _About()
     parts = [
-        TubeApi(node, clock, counters, table),
-        PutApi(node, clock, counters),
-        JobApi(node, clock, counters),
-        PolicyApi(node, clock, counters),
-        ScheduleApi(node, clock, counters),
-        ClusterApi(node, clock, counters, table.history),
-        BackupApi(node, clock, counters),
-        UsersApi(node, clock, counters),
+        TubeApi(node, clock, context, table),
+        PutApi(node, clock, context),
+        JobApi(node, clock, context),
+        PolicyApi(node, clock, context),
+        ScheduleApi(node, clock, context),
+        ClusterApi(node, clock, context, table.history),
+        BackupApi(node, clock, context),
+        UsersApi(node, clock, context),
         SessionApi(node, sessions, dashboard),
         about,
     ]

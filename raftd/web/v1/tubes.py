@@ -21,8 +21,8 @@ from raftd.schema import operations
 from raftd.schema import replies as r
 from raftd.schema.users import Right
 from raftd.server.auth.permissions import estimate_scan_steps
+from raftd.server.context import ServerContext
 from raftd.server.runtime.deferreds import wait_for
-from raftd.server.stats import Counters
 from raftd.web.http.exchange import Exchange
 from raftd.web.http.problems import Rejected
 from raftd.web.http.routing import RequiredPermission, RoutedRequest, route
@@ -148,8 +148,8 @@ def _select_jobs(machine: StateMachine, tube: Tube, page: _JobPage) -> tuple[lis
 class TubeApi(QueueApi):
     """Tube endpoints."""
 
-    def __init__(self, node: Node, clock: Clock, counters: Counters, table: TubeTable) -> None:
-        super().__init__(node, clock, counters)
+    def __init__(self, node: Node, clock: Clock, context: ServerContext, table: TubeTable) -> None:
+        super().__init__(node, clock, context)
         self._table = table
 
     @route("GET", "/v1/tubes", query=TubePage, problems=("bad-place",))
@@ -291,7 +291,7 @@ class TubeApi(QueueApi):
     @route("GET", "/v1/stats", RequiredPermission.OVERVIEW)
     async def _stats(self, request: RoutedRequest) -> QueueStats:
         """Show queue and node statistics."""
-        node, machine, counters = self._node, self._node.machine, self._counters
+        node, machine, context = self._node, self._node.machine, self._context
         counts = machine.counts
         status = node.status()
         return QueueStats(
@@ -299,5 +299,5 @@ class TubeApi(QueueApi):
             *(machine.total_jobs, machine.job_timeouts, len(machine.tubes), node.max_job_size),
             *(len(machine.keys.used), node.config.node, str(status["role"]), node.raft.term),
             *(node.raft.leader, node.raft.log.commit_index, machine.applied_index),
-            *(counters.uptime_s, counters.version, counters.draining),
+            *(context.uptime_s, context.version, context.draining),
         )

@@ -44,8 +44,8 @@ class World:
         return self.core.address[1]
 
     def drain(self, *nodes):
-        for node, counters in self.listeners.counters.items():
-            counters.draining = node in nodes
+        for node, context in self.listeners.context.items():
+            context.draining = node in nodes
 
     def submit(self, *submitted):
         for operation in submitted:
