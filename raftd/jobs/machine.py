@@ -71,6 +71,10 @@ class StateMachine(Queue):
         if data:
             self._apply_payload(c.decode_payload(data), effects)
             connections.close_sessions(self)
+        counts = self.counts
+        assert counts.ready + counts.delayed + counts.reserved + counts.buried == len(self.jobs), (
+            "each job is in exactly one state (I17, I24)"
+        )
         return effects
 
     def _apply_payload(self, payload: c.Payload | None, effects: Effects) -> None:

@@ -119,6 +119,7 @@ def insert(
 
 def restore(queue: Queue, put: c.PutBack, session: SessionKey) -> None:
     """Recreate a deleted job with its original id."""
+    assert put.id not in queue.jobs, "job ids are unique (I18)"
     tube = queue.tube(put.tube)
     ttr_ms = max(put.ttr_ms, _MIN_TTR_MS)
     job = Job(put.id, tube, put.pri, 0, ttr_ms, put.body, queue.now_ms)

@@ -218,6 +218,7 @@ def dequeue(queue: Queue, job: Job) -> None:
         queue.counts.delayed -= 1
         queue.timers.remove((job.deadline_ms, Kind.DELAY, job.id))
     else:
+        assert state is JobState.BURIED, "a reserved job is not in any queue (I19)"
         tube.buried.remove((job.deadline_ms, job.id))
         queue.counts.buried -= 1
 

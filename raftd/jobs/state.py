@@ -197,6 +197,7 @@ class Queue:
     def drop_if_unused(self, tube: Tube) -> None:
         if tube.is_referenced or tube is self.default or tube.name not in self.tubes:
             return
+        assert not tube.reserved, "an empty tube has no reservations (I24)"
         del self.tubes[tube.name]
         self.undispatched.pop(tube.name, None)
         if tube.pause_until_ms:

@@ -406,6 +406,7 @@ class Node(NodeState):
     # -- loop iteration -----------------------------------------------------------------------
 
     def _run_iteration(self) -> None:
+        assert not self._in_iteration, "loop iterations do not nest"
         self._is_scheduled = False
         self._in_iteration = True
         self.iterations += 1
@@ -458,6 +459,7 @@ class Node(NodeState):
             for to, message in ready.send_after_persist:
                 self._transport.send(to, message)
         if ready.persist is not None:
+            assert ready.after == ready.persist.number, "messages wait for the last write (I8)"
             self.store.persist(ready.persist, partial(self._persisted, ready.persist.number))
         for fetch in ready.fetches:
             self.compaction.fetch(fetch)

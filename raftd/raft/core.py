@@ -288,6 +288,7 @@ class Raft(RaftState):
 
     def installed(self, snapshot: Snapshot, base: Base, configuration: Configuration) -> None:
         """Replace the log after the snapshot has been installed durably (R29)."""
+        assert self.is_installing, "`begin_installation` has suspended the log (R30)"
         self.is_installing = False
         self.snapshot = snapshot
         self.log = Log((), base, memory_bytes=self.config.limits.log_memory_bytes)
@@ -352,6 +353,7 @@ class Raft(RaftState):
 
         Entries from earlier terms are committed only together with an entry from this term (R9).
         """
+        assert self.voted_for == self.node, "a leader has voted for itself (I1)"
         self._leader = Leader(self)
         if self.log.last_index:
             self._leader.append([(EntryKind.NOOP, b"")])

@@ -54,6 +54,7 @@ class Leader:
     def append(self, proposals: Sequence[tuple[EntryKind, bytes]]) -> None:
         """Append entries to the log, stamped with log time."""
         raft, log = self._raft, self._raft.log
+        assert raft.is_leader, "only the leader creates entries (I4)"
         stamp = max(log.last_time_ms, raft.clock_ms() or 0)
         entries = [
             Entry(raft.term, index, stamp, kind, data)
@@ -149,6 +150,7 @@ class Leader:
         log.commit_to(index)
         committed = log.slice(max(before + 1, raft.first_index_in_term), index)
         self.uncommitted_bytes -= total_bytes(committed)
+        assert self.uncommitted_bytes >= 0, "only entries of this term are counted (R19)"
         raft.clear_uncertain_tail()
         self.leadership.commit_advanced()
 

@@ -188,6 +188,7 @@ class Log:
         If the first index was already submitted, the entries overwrite the log from that index
         onward.
         """
+        assert self.durable_index <= self.submitted_index, "only written entries are durable (R14)"
         entries = self.slice(self.submitted_index + 1, self.last_index)
         self.submitted_index = self.last_index
         self._writes.append([number, self.last_index])

@@ -180,8 +180,10 @@ class Leadership:
         return self._append(configuration)
 
     def _append(self, configuration: Configuration) -> int:
+        raft = self._raft
+        assert raft.membership.index <= raft.log.commit_index, "one change at a time (R24)"
         self._append_entries([(EntryKind.CONFIG, encode(configuration))])
-        return self._raft.log.last_index
+        return raft.log.last_index
 
     def is_caught_up(self, peer: int) -> bool:
         """Return whether `peer` has all entries that were committed at the previous heartbeat."""

@@ -139,6 +139,7 @@ class RaftState:
 
     def set_vote(self, term: int, voted_for: int) -> None:
         """Start `term` with a vote for `voted_for`, or without a vote if it is 0."""
+        assert term > self.term, "terms only increase (I9)"
         self.term, self.voted_for = term, voted_for
         self.writes.is_hard_state_new = True
         self.tail_certain_index = self.leader_index = 0

@@ -253,6 +253,7 @@ class Store:
         # loss.
         newest = self.snapshots.newest
         assert newest is not None
+        assert last <= newest.index, "a snapshot contains all purged entries (I7)"
         self.update_identity(
             lambda: self._run_exclusively(lambda: remove, lambda: None),
             first_segment=first,
@@ -265,6 +266,7 @@ class Store:
 
         `done` is called only after the change is durable.
         """
+        assert meta.index >= self.identity.snapshot_index, "snapshots only advance (I9)"
 
         def prepare() -> Callable[[], None]:
             # All earlier entries are in segments that are about to be deleted.
@@ -300,6 +302,11 @@ class Store:
         """Write `persist` durably after all earlier data, then call `done`."""
         state = persist.hard_state
         if state is not None:
+            before = self.identity
+            assert state.term >= before.term, "the stored term never decreases (I9)"
+            assert state.term > before.term or before.voted_for in (0, state.voted_for), (
+                "a vote does not change within its term (I2)"
+            )
             self._change(term=state.term, voted_for=state.voted_for, uncertain=state.uncertain)
         if persist.entries:
             first = persist.entries[0].index
@@ -371,6 +378,7 @@ class Store:
 
     def _run(self, operation: Callable[[], None], on_success: Done, is_small: bool = False) -> None:
         """Run `operation` in the idle writer thread, then start the next queued operation."""
+        assert not self._is_busy, "a write starts only after the previous write is durable"
 
         def done(error: BaseException | None) -> None:
             self._is_busy = False

@@ -409,6 +409,8 @@ class Gateway:
 
         Sessions opened while the gateway was closed are preserved.
         """
+        assert self.is_closed, "an open gateway keeps its incarnation"
+        assert incarnation > self.incarnation, "batch numbers restart in a new incarnation (I15)"
         self.incarnation = incarnation
         self.is_closed = False
         self._open()

@@ -201,7 +201,9 @@ class Compaction:
 
         If `is_due` is true, the log before the previous snapshot can be purged afterwards.
         """
+        assert not self.is_taking, "one snapshot is written at a time"
         index = machine.applied_index
+        assert index <= self._raft.log.commit_index, "a snapshot has only committed entries (I11)"
         term = self._raft.log.term_at(index)
         assert term is not None
         self.is_taking = True
