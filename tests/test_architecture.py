@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import ast
 import re
+from collections import defaultdict
 from functools import cache
 from pathlib import Path
 
@@ -223,22 +224,63 @@ def test_code_does_not_compare_messages(module):
     assert module in MAY_COMPARE_TEXTS or not find_compared_texts(MODULES[module])
 
 
-@pytest.mark.parametrize("number", range(1, 37))
+RULES_PAGE = (ROOT / "docs/rules.md").read_text()
+RULES, INVARIANTS = (
+    sorted(map(int, re.findall(rf"^- \*\*{letter}(\d+)\*\*: ", RULES_PAGE, re.MULTILINE)))
+    for letter in "RI"
+)
+
+
+@pytest.mark.parametrize("number", RULES)
 def test_each_rule_has_a_test(number):
     pattern = re.compile(rf"def test_r{number:02d}_\w+|^# R{number}\b", re.MULTILINE)
     assert any(pattern.search(path.read_text()) for path in (ROOT / "tests").rglob("*.py"))
 
 
-@pytest.mark.parametrize(
-    "name", [*(f"R{number}" for number in range(1, 37)), *(f"I{number}" for number in range(1, 42))]
-)
-def test_each_rule_and_invariant_is_documented(name):
-    assert f"\n- **{name}**: " in (ROOT / "docs" / "rules.md").read_text()
+@pytest.mark.parametrize(("letter", "numbers"), [("R", RULES), ("I", INVARIANTS)])
+def test_all_cited_rules_and_invariants_are_documented(letter, numbers):
+    source = "".join(path.read_text() for path in MODULES.values())
+    highest = max(map(int, re.findall(rf"\b{letter}(\d\d?)\b", source)))
+    assert numbers == list(range(1, highest + 1))
+
+
+def test_each_invariant_has_a_checker():
+    checked = set()
+    for path, ranges in re.findall(r"^\| `(raftd/sim/\S+)` \| (.*) \|$", RULES_PAGE, re.MULTILINE):
+        assert (ROOT / path).exists(), path
+        for first, last in re.findall(r"I(\d+)(?:–I(\d+))?", ranges):
+            checked.update(range(int(first), int(last or first) + 1))
+    assert sorted(checked) == INVARIANTS
 
 
 def test_documents_refer_only_to_files_that_exist():
-    text = "\n".join(
-        path.read_text() for path in [*(ROOT / "docs").glob("*.md"), ROOT / "README.md"]
-    )
+    pages = [*(ROOT / "docs").glob("*.md"), *ROOT.glob("*.md")]
+    text = "\n".join(path.read_text() for path in pages)
     for path in re.findall(r"`((?:raftd|tests|docs|conf)/[\w/.-]+\.\w+)`", text):
         assert (ROOT / path).exists(), path
+
+
+def test_packages_have_few_entries_with_distinct_names():
+    for directory in {path.parent for path in MODULES.values()} - {ROOT / "raftd"}:
+        names = {path.stem for path in directory.iterdir() if not path.name.startswith("__")}
+        assert len(names) <= 17, f"{directory} needs subpackages"
+        plurals = {f"{name}s" for name in names} | {f"{name[:-1]}ies" for name in names}
+        assert not names & plurals, f"{directory}: {names & plurals}"
+
+
+#: Modules whose class names are fixed: they appear in protocols, in output or in public APIs.
+FIXED_NAMES = (
+    *("schema.commands", "schema.operations", "schema.replies", "wire.client", "web.v1"),
+    *("client.blocking", "client.errors", "client.results", "client.retry"),
+    *("dramatiq", "kombu", "taskiq"),
+)
+
+
+def test_class_names_are_unique():
+    modules = defaultdict(list)
+    for module, path in MODULES.items():
+        if not any(is_in(module, f"raftd.{fixed}") for fixed in FIXED_NAMES):
+            for node in parse(path).body:
+                if isinstance(node, ast.ClassDef) and not node.name.startswith("_"):
+                    modules[node.name].append(module)
+    assert {name: found for name, found in modules.items() if len(found) > 1} == {}

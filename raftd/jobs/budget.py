@@ -59,8 +59,8 @@ class Costs(msgspec.Struct, frozen=True):
             case c.ReserveJob():
                 steps = self.reservation
             case c.Touch(id=0):
-                # `Session.stop_waiting` sends this command to end a blocked reserve, which must be
-                # removed from each watched tube.
+                # `OrderedChannel.stop_waiting` sends this command to end a blocked reserve, which
+                # must be removed from each watched tube.
                 steps = watched * self.tube
             case c.PutUnique():
                 steps = self.job

@@ -66,7 +66,7 @@ def _select(replies: list[Any], tag: int) -> list[Any]:
 
 
 def _describe(user: User) -> dict[str, Any]:
-    """Describe a user in the format of `access_model.py`."""
+    """Describe a user in the format of `model/users.py`."""
     return {
         "since": user.since,
         "password": user.password and user.password.digest,

@@ -109,7 +109,7 @@ class Exchange:
             self.session.close()
             self._node.wake()
         # Break the reference cycle between the exchange, request and connection, because it may
-        # never be collected (`collector.py`).
+        # never be collected (`garbage_collector.py`).
         self._waiting = None
         self._call.on_disconnect = self._call.on_login_ended = do_nothing
 

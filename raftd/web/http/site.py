@@ -509,7 +509,7 @@ class SiteConnection(http.HTTPChannel):
         self.site.channels.discard(self)
         super().connectionLost(reason)
         self.stopProducing()
-        # Break the reference cycles, because they may never be collected (`collector.py`).
+        # Break the reference cycles, because they may never be collected (`garbage_collector.py`).
         self.unregisterProducer()
         self.requests.clear()
         call, self.call = self.call, None
