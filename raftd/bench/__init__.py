@@ -6,7 +6,7 @@
 | `measurement.py` | one round against one server |
 | `host.py` | the Python build and the disk |
 | `processes.py` | server processes and their resource usage |
-| `load.py`, `loaders/` | load generators |
+| `loaders/generator.py`, `loaders/` | load generators |
 | `background.py` | background load during a measurement |
 | `rounds.py`, `report.py` | results |
 | `layers.py` | CPU time of each layer |

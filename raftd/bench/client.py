@@ -15,7 +15,7 @@ from rich.console import Console
 from rich.table import Table
 
 from raftd.bench.host import show_python
-from raftd.bench.load import Protocol
+from raftd.bench.loaders.generator import Protocol
 from raftd.bench.loaders.raftd import BATCH
 from raftd.bench.measurement import LoadOptions, measure
 from raftd.bench.rounds import Row, ServerResults

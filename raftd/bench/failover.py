@@ -27,8 +27,8 @@ from rich.table import Table
 from twisted.internet import reactor as _reactor
 from twisted.internet.threads import blockingCallFromThread
 
-from raftd.bench.load import CONNECTIONS
 from raftd.bench.loaders.connection import LoadConnection
+from raftd.bench.loaders.generator import CONNECTIONS
 from raftd.bench.servers import COMPARISON_SERVERS
 from raftd.bench.servers.base import NotInstalled, Server
 from raftd.bench.servers.raftd import RaftdServer

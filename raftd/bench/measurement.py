@@ -12,7 +12,7 @@ from typing import Literal
 
 import msgspec
 
-from raftd.bench.load import LoadResult, Spec
+from raftd.bench.loaders.generator import LoadResult, Spec
 from raftd.bench.processes import cpu_time_s
 from raftd.bench.rounds import Round, Row
 from raftd.bench.servers.base import Server
@@ -129,7 +129,12 @@ class _Generator:
     """A load generator process, killed when `stack` closes. `load.main` describes its output."""
 
     def __init__(self, spec: Spec, stack: ExitStack) -> None:
-        command = [sys.executable, "-m", "raftd.bench.load", msgspec.json.encode(spec).decode()]
+        command = [
+            sys.executable,
+            "-m",
+            "raftd.bench.loaders.generator",
+            msgspec.json.encode(spec).decode(),
+        ]
         pipe = subprocess.PIPE
         with exit_signals.delay_signals():
             self._process = subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=pipe)

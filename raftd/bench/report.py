@@ -13,7 +13,7 @@ from rich.console import Console
 from rich.table import Table
 
 from raftd.bench.host import describe_python
-from raftd.bench.load import Work
+from raftd.bench.loaders.generator import Work
 from raftd.bench.rounds import Row, ServerResults
 from raftd.errors import LocalError
 

@@ -7,7 +7,7 @@ from collections import Counter
 
 import msgspec
 
-from raftd.bench.load import LATENCY_UNIT_S, Work
+from raftd.bench.loaders.generator import LATENCY_UNIT_S, Work
 
 
 class ProcessCounts(msgspec.Struct, frozen=True):

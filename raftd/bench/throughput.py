@@ -17,7 +17,7 @@ from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn
 
 from raftd.bench import host, report
 from raftd.bench.background import BackgroundLoad
-from raftd.bench.load import Work
+from raftd.bench.loaders.generator import Work
 from raftd.bench.measurement import LoadOptions, measure
 from raftd.bench.rounds import Row, ServerResults
 from raftd.bench.servers import COMPARISON_SERVERS

@@ -16,7 +16,7 @@ from collections.abc import Callable
 import pytest
 from rich.console import Console
 
-from raftd.bench.load import LoadResult, Spec, run
+from raftd.bench.loaders.generator import LoadResult, Spec, run
 from raftd.bench.processes import cpu_time_s
 from raftd.bench.rounds import Round, ServerResults
 from raftd.cli.testing.demo_runner import Demo

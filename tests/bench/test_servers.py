@@ -10,7 +10,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftd.bench import load, measurement
+from raftd.bench import measurement
+from raftd.bench.loaders import generator
 from raftd.bench.loaders.amqp import AmqpConnection
 from raftd.bench.rounds import Row
 from raftd.bench.servers import COMPARISON_SERVERS
@@ -44,7 +45,7 @@ def run_load(server, work, **changes):
         "seconds": 0.5,
         **changes,
     }
-    spec = load.Spec(
+    spec = generator.Spec(
         server.addresses,
         work=work,
         tubes=(f"tube-{work}",),
@@ -55,7 +56,7 @@ def run_load(server, work, **changes):
     moments = itertools.count(step=1_000_000)
     # Except for open loops, the clock advances by one millisecond at each call.
     clock = {} if spec.rate else {"now_ns": lambda: next(moments)}
-    return load.run(
+    return generator.run(
         spec,
         on_finished=lambda result: measurement.check_job_count(server, spec, [result]),
         **clock,
@@ -82,7 +83,9 @@ def test_each_server_supports_every_workload(server):
 )
 def test_put_is_not_counted_without_the_replica(server, stop_signal):
     server.prepare("t")
-    with closing(load.CONNECTIONS[server.protocol](server.addresses[0], "t", b"x")) as connection:
+    with closing(
+        generator.CONNECTIONS[server.protocol](server.addresses[0], "t", b"x")
+    ) as connection:
         os.kill(server.processes()[1], stop_signal)
         with pytest.raises(LocalError, match="exited"):
             wait_for(server.check)
@@ -111,8 +114,8 @@ def test_command_offers_every_server():
 def test_wrong_job_count_fails_the_round(work, count, monkeypatch):
     monkeypatch.setattr(measurement, "_COUNT_TIMEOUT_S", 0)
     server = SimpleNamespace(count_jobs=lambda tube: count)
-    spec = load.Spec([], 4, 1, 20, work, 0, 1)
-    result = load.LoadResult(1, {}, 0, unanswered=4, completed=100)
+    spec = generator.Spec([], 4, 1, 20, work, 0, 1)
+    result = generator.LoadResult(1, {}, 0, unanswered=4, completed=100)
     with pytest.raises(LocalError, match=f"found {count} jobs"):
         measurement.check_job_count(server, spec, [result])
 

@@ -24,7 +24,7 @@ from typing import Any
 import click
 import msgspec
 
-from raftd.bench.load import LoadResult, Spec
+from raftd.bench.loaders.generator import LoadResult, Spec
 from raftd.client import Client
 from raftd.testing.local_cluster import wait_for
 from tests.processes.harness import ProcessCluster
@@ -163,7 +163,12 @@ def measure_updates(cluster: ProcessCluster, node: int) -> None:
 def measure_put_rate(cluster: ProcessCluster, node: int) -> float:
     """Return the puts per second of the load generator of `raftd bench`."""
     spec = Spec([cluster.line_address(node)], 64, 1, 200, "put", 2.0, ROUND_S)
-    command = [sys.executable, "-m", "raftd.bench.load", msgspec.json.encode(spec).decode()]
+    command = [
+        sys.executable,
+        "-m",
+        "raftd.bench.loaders.generator",
+        msgspec.json.encode(spec).decode(),
+    ]
     load = subprocess.run(command, input=b"\n", stdout=subprocess.PIPE, check=True)
     result = msgspec.json.decode(load.stdout.strip(), type=LoadResult)
     return sum(result.latencies.values()) / result.seconds

@@ -13,7 +13,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, Self, TypeVar
 
-from raftd.bench.load import Protocol
+from raftd.bench.loaders.generator import Protocol
 from raftd.bench.processes import ProcessGroup, written_bytes
 from raftd.bench.rounds import ProcessCounts
 from raftd.client.tls import TlsFiles

@@ -9,8 +9,8 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 from urllib.request import HTTPSHandler, ProxyHandler, build_opener
 
-from raftd.bench.load import Protocol
 from raftd.bench.loaders.beanstalkd import BeanstalkdConnection
+from raftd.bench.loaders.generator import Protocol
 from raftd.bench.rounds import ProcessCounts
 from raftd.bench.servers.base import Server
 from raftd.common.addresses import format_address

@@ -18,7 +18,7 @@ import pytest
 import yaml
 from click.testing import CliRunner
 
-from raftd.bench.load import LoadResult, Spec
+from raftd.bench.loaders.generator import LoadResult, Spec
 from raftd.cli.main import main
 from raftd.server.limiter import RESERVED_DESCRIPTORS
 from raftd.testing.local_cluster import LocalNode, free_ports, wait_for
@@ -138,7 +138,12 @@ def test_leader_serves_64_busy_and_2000_idle_connections(tmp_path, capsys):
             with_idle = memory_mb(cluster.running[leader])
             spec = Spec([cluster.line_address(leader)], busy, 1, 200, "cycle", 0.5, 5.0)
             load = subprocess.run(
-                [sys.executable, "-m", "raftd.bench.load", msgspec.json.encode(spec).decode()],
+                [
+                    sys.executable,
+                    "-m",
+                    "raftd.bench.loaders.generator",
+                    msgspec.json.encode(spec).decode(),
+                ],
                 stdout=subprocess.PIPE,
                 check=True,
                 timeout=60,
