@@ -23,7 +23,7 @@ import { button, dialog, errorText, link, mark } from "./parts.js";
 import { schedulesView } from "./schedules.js";
 import { signInView } from "./signin.js";
 import { tubeView } from "./tube.js";
-import { tubesView } from "./tubes.js";
+import { tubesView } from "./tube_list.js";
 import { usersView } from "./users.js";
 
 const VIEWS = {
