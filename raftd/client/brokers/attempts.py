@@ -1,7 +1,7 @@
 """Messages that a task publishes, such as its retry, its callbacks or the next step of its chain.
 
 The frameworks acknowledge a task even if such a message was not stored. The brokers therefore track
-each execution of a task as an `TaskAttempt`. Its publishes wait for the cluster, and if a publish
+each execution of a task as a `TaskAttempt`. Its publishes wait for the cluster, and if a publish
 fails nevertheless, the broker keeps the task's job instead of deleting it.
 """
 

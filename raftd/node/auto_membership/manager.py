@@ -154,7 +154,7 @@ class SlotManager:
 
         slots = config.other_slots
         if node.is_connected(node.raft.leader):
-            # Tell an empty node in the lowest slot that a cluster exists, in case its DNS fails.
+            # A request stops an empty node in the lowest slot from bootstrapping if its DNS fails.
             members = node.raft.membership.members
             connected = {member % SLOTS for member in members if node.is_connected(member)}
             slots = sorted({config.initial_voters[0]} - connected - {config.slot})

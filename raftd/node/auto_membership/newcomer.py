@@ -91,7 +91,7 @@ class Newcomer:
         if declined := check_request(self._config, request):
             return declined
         if request.node:
-            self._quiet_rounds = 0  # the sender is a member, whatever DNS says about its slot
+            self._quiet_rounds = 0  # the sender is a member, even if its name is missing in DNS
         return self._own_reply
 
     def poll(self, done: Callable[[Identity | None], None]) -> None:

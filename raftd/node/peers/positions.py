@@ -1,7 +1,7 @@
 """Detect peers that run on an outdated copy of their data directory (R36).
 
-A node cannot tell that its disk was rolled back or cloned, but its peers can. Each node reports its
-*position* to all peers: its process, its incarnation, and the committed entries that it has on
+A node cannot detect that its disk was rolled back or cloned, but its peers can. Each node reports
+its *position* to all peers: its process, its incarnation, and the committed entries that it has on
 disk. The peers store the position, and compare it with the hello of the node's next process.
 
 A peer detects a copy only if it was connected to the node after the copy was made.
@@ -122,7 +122,7 @@ class Positions:
 
 
 def _describe_loss(hello: Hello, known: Position) -> str:
-    """Describe what a new process lacks of the node's known position, or return ""."""
+    """Return why a new process is behind the node's known position, or "" if it is not."""
     if not hello.started_us or hello.incarnation <= known.incarnation:
         return f"it has no record of its incarnation {known.incarnation}"
     if hello.last_index < known.index and not hello.uncertain:
