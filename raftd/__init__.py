@@ -1,3 +1,12 @@
-"""raftd: a replicated job queue that is compatible with beanstalkd."""
+"""raftd: a replicated job queue that is compatible with beanstalkd.
+
+Every change to the queue is an entry in a log that Raft replicates. Each node applies the same
+entries to its own copy of the queue, so a client can use any node.
+
+Read `schema/` for the contents of the log, `jobs/` for their effects, `raft/` and `storage/` for
+replication and durability, and `node/` for the loop that combines them. `wire/`, `server/`, `web/`
+and `daemon/` make a node into a server. Programs use `client/`, `work/` or one of the brokers
+(`kombu.py`, `dramatiq.py`, `taskiq.py`).
+"""
 
 __version__ = "0.3.0"

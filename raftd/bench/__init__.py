@@ -1,22 +1,22 @@
-"""Benchmarks and failure tests with real raftd processes on loopback.
+"""Benchmarks with real server processes on loopback, and of single layers in isolation.
 
-| module | contents |
-|---|---|
-| `throughput.py` | throughput of the servers in `servers/` |
-| `measurement.py` | one round against one server |
-| `host.py` | the Python build and the disk |
-| `processes.py` | server processes and their resource usage |
-| `loaders/generator.py`, `loaders/` | load generators |
-| `background.py` | background load during a measurement |
-| `rounds.py`, `report.py` | results |
-| `layers.py` | CPU time of each layer |
-| `failover.py` | outage after a leader failure |
-| `evaluation.py` | sequential requests for several cluster sizes |
-| `capacity.py` | cost of large queues |
-| `entries.py` | log entries that are slowest to apply |
-| `client.py` | comparison of the client protocol with the line protocol |
-| `worker.py` | throughput of one Python worker |
-| `chaos/run.py`, `chaos/proxy.py` | faults, and the proxy that injects them |
-| `chaos/raw_clients.py`, `*workload.py` | clients whose results are recorded and checked |
-| `testing/local_cluster.py` | nodes on this machine |
+The main benchmark starts a server, drives it with load generators in separate processes, and
+measures throughput, latency and CPU time. Results depend on the machine and vary over time, so they
+are meaningful mainly in comparison with other results of the same run.
+
+To keep comparisons fair:
+
+- Servers are measured alternately, on the same disk, and each result row uses fresh servers.
+- All load generators use raw sockets instead of client libraries.
+- A result is the median of several rounds.
+
+Read the files of the main benchmark in this order:
+
+1. `throughput.py` and `measurement.py`: the whole run, and one round against one server.
+2. `servers/`, `processes.py` and `host.py`: the systems under test, and the machine.
+3. `loaders/` and `background.py`: the load.
+4. `rounds.py` and `report.py`: the results.
+
+Each other benchmark is in the module that is named after its subcommand: `capacity.py`,
+`client.py`, `entries.py`, `evaluation.py`, `failover.py`, `layers.py` and `worker.py`.
 """

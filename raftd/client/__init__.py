@@ -1,7 +1,25 @@
 """Python clients for raftd: `Client` (blocking), `AsyncClient` (asyncio) and `TwistedClient`.
 
-The clients do not import server code. Classes are imported lazily, so a program loads only the
-client that it needs.
+The three clients share one implementation. A method builds a request, a core without I/O tracks the
+request until it is answered, and a driver moves the bytes. A client has a session in the cluster
+that outlives its connections. After a failure, the client connects to another node, resumes the
+session and resends its unanswered requests.
+
+Invariants:
+
+- A resent request keeps its id, so it takes effect at most once in its session.
+- Each request ends with one reply or one exception. The type of the exception indicates whether the
+  request took effect, did not take effect, or has an unknown outcome.
+- The clients do not import server code. Classes are imported lazily, so a program loads only the
+  client that it needs.
+
+Read the files in this order:
+
+1. `asynchronous.py`, `results.py` and `errors.py`: the API. `blocking.py` and `deferred.py` are
+   generated from the first of these.
+2. `calls/`, `core/` and `drivers/`: the three layers below the API.
+3. `url.py`, `url_parameters.py`, `credentials.py`, `tls.py` and `retry.py`: connection settings.
+4. `admin_connection.py` and `brokers/`: support for the `raftd` command and for task frameworks.
 """
 
 from __future__ import annotations

@@ -1,6 +1,27 @@
-"""The queue's replicated state machine. It is deterministic and performs no I/O.
+"""The queue as a deterministic state machine.
 
-The same log entries produce the same state and the same replies on every node, byte for byte.
-`schema/commands.py` defines the input, `schema/replies.py` the output, `handlers/transitions.py`
-the transitions, `model.py` the data structures, and `queries.py` the reads.
+The state is a function of the committed log. Applying an entry changes the state and returns
+replies, each addressed to a session on some node. All nodes compute all replies, and each node
+delivers its own. Anything that can affect a reply is therefore replicated, including sessions,
+waiting reserves, timers, users and settings. Time is the timestamp of the current entry: a timer
+fires when an entry at or after its deadline is applied.
+
+Invariants (`docs/rules.md` has the full list):
+
+- The same entries produce the same state and replies on every node, including a node that started
+  from a snapshot (I11, I12). A change to the effect of an entry needs a feature level.
+- Between entries, each job is ready, delayed, reserved or buried, and the counters match the jobs
+  (I17, I24). A transition removes a job from one state before it adds the job to the next.
+- A job has at most one reservation, and each reservation has a new, higher token (I19).
+- A gateway's batches take effect once each, in order (I15).
+- The work per entry is bounded. The remainder is part of the state, and later entries resume it.
+- An invalid command is rejected with a reply. An exception would stop every node at the same entry.
+
+Read the files in this order:
+
+1. `model.py` and `state.py`: the data.
+2. `machine.py` and `budget.py`: how an entry is applied, and how its work is limited.
+3. `handlers/`, `placement.py` and `reservations.py`: the transitions of a job.
+4. `sessions/`, `policies/`, `auth/`, `schedule_table.py` and `idempotency_keys.py`: the features.
+5. `queries.py`, `snapshot/` and `containers/`: reads, snapshots and data structures.
 """

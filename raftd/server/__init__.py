@@ -1,1 +1,28 @@
-"""Twisted protocols, factories and services around a `Node`."""
+"""The listeners and connections of a node, and its adapters for the operating system.
+
+This package connects `raftd/node/` to sockets, threads and processes, using Twisted. A listener
+decodes and validates requests, submits commands and reads to the node, and encodes the replies. It
+never changes the queue itself, so all protocols share the same semantics.
+
+Clients and Raft share one reactor thread. Much of this package therefore exists to keep slow,
+numerous or misbehaving clients from delaying heartbeats.
+
+Invariants:
+
+- The node is called only from the reactor thread. Slow work, such as hashing a password or writing
+  a snapshot, runs in another thread or process.
+- Each client connection has limits on its pending requests and unsent replies. At a limit, the node
+  stops reading from it.
+- All clients share a time budget per reactor iteration. Peer connections are exempt.
+- With TLS, no data reaches a protocol before the handshake is complete.
+- A peer's messages reach the node only after its hello has been accepted.
+
+Read the files in this order:
+
+1. `context.py`, `connection.py` and `limiter.py`: the state and behavior that the client listeners
+   share.
+2. `line.py`, `native/` and `peer/`: the line, client and peer listeners.
+3. `network.py`, `tls.py` and `auth/`: ports, encryption and authentication.
+4. `stats.py`, `health.py` and `reporter.py`: information for operators.
+5. `membership/` and `runtime/`: joining a cluster, and the operating system.
+"""

@@ -1,6 +1,26 @@
 """Durable storage for a node: the log, the vote file and snapshots.
 
-`filesystem.py` defines the interface to disks, and `records.py` the format of log segments, without
-I/O. `log.py`, `vote.py` and `snapshots.py` read and write the files. `store.py` manages the whole
-data directory, with its lock, repairs and group commit. `recovery.py` checks it at startup.
+The newest snapshot and the log entries that follow it are enough to rebuild a node's state. The
+vote file identifies the node, holds its term and vote, and records which segments and snapshot must
+exist. Recovery can therefore distinguish a file that was deleted on purpose from a file that was
+lost.
+
+A crash can occur between any two system calls. Writes are ordered so that every intermediate state
+is recoverable, and recovery repairs only the end of the log and the copies of the vote file.
+
+Invariants:
+
+- Log writes run one at a time, in order. A callback runs only after its data is durable.
+- A term is durable before any entry of that term is written.
+- The log is append-only. A later entry with the same index supersedes an earlier one.
+- A segment is purged only after a durable snapshot has replaced it and the vote file no longer
+  requires it.
+- Recovery checks all files before it changes any. Damage to data that is known to have been durable
+  prevents startup.
+- A failed write to the log or the vote file is never retried: the process exits (R17).
+
+Read `filesystem.py` and `worker.py` for the interfaces to disks and threads. Continue with the
+three kinds of files: `records.py` and `log.py`, `vote.py`, and `snapshots.py`. `store.py` orders
+the writes, and `recovery.py` checks the files against each other. `inspect.py` serves the offline
+tools, and `slot_directories.py` serves automatic membership.
 """

@@ -1,1 +1,22 @@
-"""Encoding and decoding of all protocols, and the formats of policies and schedules."""
+"""Encoding and decoding of the line, client and peer protocols, and of policies and schedules.
+
+This package converts between bytes and structs, and performs no I/O. The caller feeds received
+bytes to a decoder in chunks of any size, and requests one message at a time. A caller that stops
+requesting messages thereby throttles the connection. The line protocol is beanstalkd's text
+protocol. The client and peer protocols exchange MessagePack structs in frames.
+
+Invariants:
+
+- Received bytes are untrusted. Invalid input results in a protocol error that the caller handles.
+- A declared length is checked against its limit before the data is accumulated.
+- The decoded messages do not depend on how the bytes were divided into chunks.
+- Released messages remain decodable, because nodes and clients are upgraded separately.
+
+Read the files in this order:
+
+1. `buffer.py` and `line.py`: the line protocol.
+2. `frames.py`, `client.py` and `checks.py`: the client protocol and its validation. `legacy.py`
+   supports older clients, and `tolerant.py` supports newer nodes.
+3. `peer.py` and `join.py`: the messages between nodes.
+4. `policy_document.py` and `schedule_document.py`: the formats that users write.
+"""

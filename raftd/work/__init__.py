@@ -1,4 +1,4 @@
-"""Exceptions that a worker function (`raftd work module:function`) raises to control its job.
+"""Workers (`raftd work`), and the exceptions that a worker function raises to control its job.
 
 If the function returns, its job is completed. An exception that is not defined in this module
 counts as a failed attempt.
@@ -8,6 +8,20 @@ counts as a failed attempt.
     ...     if job.attempts > 5:
     ...         raise Dead("no such address")
     ...     raise Retry(60)
+
+A worker is an ordinary client: it subscribes to tubes, calls the function for each job, and reports
+the outcome. Attempts and delays are stored in the cluster, so a worker has no state to recover.
+
+Invariants:
+
+- A job is deleted only after its function has returned, unless the function deletes it. If the
+  outcome cannot be reported, the job may run again.
+- An unexpected exception in the function fails the job, but does not stop the worker.
+- A stopping worker releases unfinished jobs without counting a failed attempt.
+
+Read `options.py` and `outcome.py`, then `threads.py` or `tasks.py`, which run ordinary and
+`async def` functions. `command.py` runs a program for each job, `processes.py` supervises several
+workers, and `signals.py` stops them.
 """
 
 from __future__ import annotations

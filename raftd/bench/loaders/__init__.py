@@ -1,4 +1,7 @@
-"""Load generator clients, one module per protocol.
+"""The load generator and its clients, one module per protocol.
 
-They all use raw sockets and similar code, so results reflect the servers, not client libraries.
+All clients use raw sockets and similar code, so results reflect the servers, not client libraries.
+Read `generator.py` for the process, `connection.py` for the base class, and then `beanstalkd.py`
+for a simple example. The modules for other systems state how they map a put, a reserve and a delete
+to their protocols.
 """

@@ -1,1 +1,6 @@
-"""Code that the brokers for Celery, Dramatiq and Taskiq share."""
+"""Code that the brokers for Celery, Dramatiq and Taskiq share.
+
+Each broker maps a queue to a tube and a message to a job, and deletes the job when the task is
+acknowledged. Read `support.py` for the common helpers, then `attempts.py`, which keeps a task's job
+if a message that the task published was not stored.
+"""

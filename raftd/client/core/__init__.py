@@ -1,1 +1,9 @@
-"""The logic that all clients share, without I/O."""
+"""The logic that all clients share, without I/O.
+
+The core receives bytes and the current time, and returns the bytes to send. The simulator can
+therefore run it unchanged under faults.
+
+Read from the bottom up: `nodes.py` selects a node, `link.py` maintains a connection to it, and
+`requests.py` carries requests across connections. `core.py` adds reserved jobs and subscriptions,
+using `reservations.py` and `deletes.py`.
+"""

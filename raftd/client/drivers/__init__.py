@@ -1,1 +1,8 @@
-"""The I/O of the blocking, asyncio and Twisted clients."""
+"""The I/O of the blocking, asyncio and Twisted clients.
+
+A driver provides the core with a connection and a timer. Decisions about retries and timeouts of
+requests remain in the core, so the three clients behave alike.
+
+Read `base.py` first. Continue with `thread.py` and `polling.py` for the blocking client, or with
+`loop.py` and then `asyncio.py` or `twisted.py`. `resolver.py` looks up host names.
+"""

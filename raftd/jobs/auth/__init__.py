@@ -1,1 +1,6 @@
-"""Replicated users, permission checks and the audit log."""
+"""Replicated users, permission checks and the audit log.
+
+Users are part of the state, so all nodes accept or reject a command identically, according to the
+permissions at its log index (I34). Read `users.py` for the state, `permissions.py` for the checks
+that handlers call, and then `audit.py`.
+"""

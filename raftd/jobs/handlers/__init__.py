@@ -1,1 +1,9 @@
-"""The functions that apply commands and operations to the queue."""
+"""The functions that apply commands and operations to the queue.
+
+A handler receives the queue, the session and the request. It changes the state and returns a reply,
+unless the request has to wait for a job.
+
+Start with `transitions.py`, which maps each request to its handler and permission. `requests.py`
+ensures that a client session's request is applied only once. The handlers are in
+`job_operations.py`, `tube_operations.py`, `replay.py` and `schedules.py`.
+"""

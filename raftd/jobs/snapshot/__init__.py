@@ -1,1 +1,9 @@
-"""Snapshots of the queue: their format, and how they are written and read."""
+"""The encoding of the queue's state as a sequence of pieces.
+
+A loaded state must behave exactly like the original (I11), so a snapshot preserves every order that
+can affect a reply, such as the order of waiting sessions. Files and checksums are the concern of
+`raftd/storage/snapshots.py`.
+
+Read `format.py`, `write.py` and `read.py`, in that order. New state needs a change in all three.
+`disposal.py` frees a state that a snapshot has replaced.
+"""

@@ -1,1 +1,9 @@
-"""The path of local clients' commands to the log."""
+"""The path of local clients' commands to the log.
+
+Each connection queues its commands in a channel. The gateway drains the channels into batches,
+which are identified by node, incarnation and sequence number. The state machine accepts only the
+next batch in the sequence, so resending a batch is always safe (I15).
+
+Read `batches.py` first. `ordered_channel.py` serves connections that expect replies in order, and
+`session_channel.py` serves connections that are attached to a client session.
+"""

@@ -1,5 +1,10 @@
-"""How a node joins a cluster.
+"""The procedures by which a node joins a cluster.
 
-`manual_join.py` implements `--join`. The other modules provide the connections, DNS lookups and
-timers for automatic membership, whose decisions are in `raftd/node/auto_membership`.
+A node needs an id and a list of members before it can start. `manual_join.py` implements `--join`,
+where the operator chooses the id.
+
+With automatic membership, the cluster chooses the id. The decisions are in
+`raftd/node/auto_membership/`, and this package provides their I/O. Read `requests.py` for
+connections and DNS lookups, then `newcomer.py` and `member.py`, which run before and after the node
+has an id.
 """

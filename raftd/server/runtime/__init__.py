@@ -1,1 +1,8 @@
-"""Adapters for the reactor and the operating system."""
+"""Adapters for the reactor and the operating system.
+
+These modules keep the reactor thread responsive, and know nothing about the protocols.
+
+Read `reactor.py` first. `disk_thread.py` and `snapshot_fork.py` implement the interfaces through
+which `raftd/storage/` runs blocking work, and `garbage_collector.py` prevents long pauses. The
+remaining modules are independent helpers.
+"""

@@ -3,6 +3,10 @@
 The checker independently tracks each node's durable data, the committed entries, and their effects
 according to the model. Most checks run after every process step. Full state comparisons are
 expensive, so they run less often.
+
+Read `records.py` and `steps.py` first. `leaders.py`, `logs.py`, `durability.py` and `log_time.py`
+check consensus, and `states.py`, `compare.py` and `access.py` check the queue. `convergence.py` and
+`history.py` run at the end.
 """
 
 from __future__ import annotations

@@ -1,4 +1,10 @@
-"""Inject the faults in a plan."""
+"""Inject the faults in a plan.
+
+A plan contains only the kind of each fault and some random numbers. An injector selects its target
+from the state of the simulation at that moment, so a plan remains valid when events are removed.
+
+Read `fault.py`, then the table below, which names the module for each kind of fault.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +15,7 @@ from raftd.sim.faults.fault import Fault
 from raftd.sim.plan import Event
 from raftd.sim.simulation import Simulation
 
-#: The injector for each kind of fault in `swarm.py`. Each returns whether it had an effect.
+#: The injector for each kind of fault in `sim/plan.py`. Each returns whether it had an effect.
 _INJECTORS: dict[str, Callable[[Simulation, Fault], bool]] = {
     "power loss": processes.power_off,
     "kill": processes.kill,

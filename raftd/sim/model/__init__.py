@@ -1,1 +1,9 @@
-"""The reference model of the queue."""
+"""The reference model of the queue.
+
+The model is a second implementation of `raftd/jobs/` that favors simplicity over speed. Both apply
+the same entries, and any difference in their replies or states is a violation. A change to the
+behavior of the queue must therefore be made in both.
+
+Read `queue.py` first. It uses `sessions.py`, `policies.py`, `schedules.py`, `tube_expiry.py`,
+`users.py` and `required_rights.py`.
+"""

@@ -1,7 +1,11 @@
 """Deliberate bugs in production code, which the simulator or a test must detect.
 
 A mutant replaces attributes of classes or modules while a simulation runs. If the simulator does
-not detect a mutant, its checks are incomplete.
+not detect a mutant, its checks are incomplete. A failed assertion in production code also counts as
+detection.
+
+Read `registry.py` first. Each other module contains the mutants for the subject that it is named
+after.
 """
 
 from raftd.sim.mutants import (

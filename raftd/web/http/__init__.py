@@ -1,1 +1,8 @@
-"""The HTTP server, its routing and its errors."""
+"""The HTTP server, its routing and its errors.
+
+twisted.web parses the requests, but its resource tree is not used. An endpoint is a typed function
+in a route table, and it rejects a request by raising an exception that becomes a problem document.
+
+Read `site.py`, `routing.py` and `problems.py`, then `exchange.py`, through which endpoints reach
+the node. `openapi.py`, `sse.py` and `response_head.py` produce specific kinds of output.
+"""
