@@ -64,7 +64,7 @@ class LockedCluster(LocalCluster):
     def run_documented(self, procedure: str, block: int = 0) -> str:
         """Run a block of commands from the procedure with this title, and return their output."""
         text = DOCUMENT.read_text().split("### Regain access")[1].split(f"**{procedure}**")[1]
-        script = re.findall(r"\n\n((?:    .*\n)+)", text)[block].replace("a:11301", self.host(1))
+        script = re.findall(r"```sh\n(.*?)```", text, re.S)[block].replace("a:11301", self.host(1))
         path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
         result = subprocess.run(
             ["sh", "-ec", script],
