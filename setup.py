@@ -32,13 +32,14 @@ setup(
         "Typing :: Typed",
     ],
     python_requires=">=3.11",
-    packages=[*find_packages(include=["raftd", "raftd.*"]), "twisted.plugins"],
+    packages=[*find_packages(include=["raftd", "raftd.*"]), "raftd.docs", "twisted.plugins"],
     package_data={
         "raftd": ["py.typed"],
         "raftd.bench": ["layers.json"],
+        "raftd.docs": ["*.md", "reference/*.md"],
         "raftd.web": ["page/*"],
     },
-    package_dir={"twisted.plugins": "twisted_plugins"},
+    package_dir={"raftd.docs": "docs", "twisted.plugins": "twisted_plugins"},
     # Without strict mode, an editable install silently omits the plugin.
     options={"editable_wheel": {"mode": "strict"}},
     install_requires=[
@@ -60,6 +61,7 @@ setup(
         "dramatiq": ["dramatiq>=2.2"],
         "taskiq": ["taskiq>=0.13"],
         "api": ["schemathesis>=4.32"],
+        "docs": ["sphinx>=8", "myst-parser>=4", "furo>=2024.8"],
         "test": [
             "pytest>=8",
             "greenstalk>=2.1",

@@ -13,6 +13,7 @@ from raftd.cli.cluster.leader import leader
 from raftd.cli.cluster.member import member
 from raftd.cli.cluster.serve import serve
 from raftd.cli.cluster.status import status
+from raftd.cli.docs import docs
 from raftd.cli.offline.job import job
 from raftd.cli.offline.log import log
 from raftd.cli.offline.recover import recover
@@ -87,6 +88,7 @@ class _Main(click.Group):
         grant,
         revoke,
         audit,
+        docs,
         bench,
         chaos,
         demo,
@@ -98,7 +100,7 @@ class _Main(click.Group):
 def main(context: click.Context) -> None:
     """Use and manage raftd, a replicated job queue.
 
-    To start a node, run `raftd serve`.
+    To start a node, run `raftd serve`. To read the manual, run `raftd docs`.
     """
     if context.invoked_subcommand != "serve":  # a node installs its own signal handlers
         exit_signals.exit_on_signals()

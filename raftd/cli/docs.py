@@ -1,0 +1,70 @@
+"""`raftd docs`: the manual, which is installed with the package."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import click
+
+import raftd
+
+#: A heading, or a code block, in which `#` starts a comment.
+_HEADING = re.compile(r"^```.*?^```|^(#+) ([^\n]+)", re.MULTILINE | re.DOTALL)
+
+
+def find_pages() -> dict[str, Path]:
+    """Return the files of the manual by page name."""
+    package = Path(raftd.__file__).parent
+    # In a checkout, the manual is next to the package.
+    directory = package / "docs" if (package / "docs").is_dir() else package.parent / "docs"
+    return {path.stem: path for path in sorted(directory.rglob("*.md"), key=lambda path: path.stem)}
+
+
+def make_anchor(title: str) -> str:
+    """Return the name of a section as it appears in links."""
+    return re.sub(r"[^\w -]", "", title.lower()).replace(" ", "-")
+
+
+def split_sections(text: str) -> dict[str, str]:
+    """Return the sections of a page by anchor. Each section includes its subsections."""
+    headings = [match for match in _HEADING.finditer(text) if match[1]]
+    sections: dict[str, str] = {}
+    for number, heading in enumerate(headings, 1):
+        ends = (later.start() for later in headings[number:] if len(later[1]) <= len(heading[1]))
+        sections.setdefault(make_anchor(heading[2]), text[heading.start() : next(ends, None)])
+    return sections
+
+
+def read_section(text: str, name: str) -> str:
+    """Return the section with this name, or else the first whose name starts with it.
+
+    Raises UsageError.
+    """
+    sections, anchor = split_sections(text), make_anchor(name)
+    for candidate in (anchor, *sections):
+        if candidate in sections and candidate.startswith(anchor):
+            return sections[candidate]
+    raise click.UsageError(f"no section {name!r}; available: {', '.join(sections)}")
+
+
+@click.command(short_help="Show the manual.")
+@click.argument("page", required=False)
+@click.argument("section", nargs=-1, metavar="[SECTION]")
+def docs(page: str | None, section: tuple[str, ...]) -> None:
+    """Show a page of the manual, or one of its sections. Without PAGE, list the pages.
+
+    SECTION is the beginning of a title, as in `raftd docs operations backup`. PAGE can also be the
+    target of a link, such as `operations.md#disk`.
+    """
+    pages = find_pages()
+    if page is None:
+        for name, path in pages.items():
+            title = path.read_text(encoding="utf-8").partition("\n")[0].removeprefix("# ")
+            click.echo(f"{name:16}{title}")
+        return
+    target, _, anchor = page.partition("#")
+    if (name := Path(target).stem) not in pages:
+        raise click.UsageError(f"no page {target!r}; available: {', '.join(pages)}")
+    text = pages[name].read_text(encoding="utf-8")
+    click.echo_via_pager(read_section(text, " ".join(section) or anchor).rstrip())
