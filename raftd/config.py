@@ -42,9 +42,14 @@ LISTENERS = ("line", "client", "peer", "http", "health")
 class NodeAddress(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The address of a node, and the ports of its listeners.
 
-    Other nodes and clients connect to `host`. The listeners bind to `listen`, which defaults to
-    `host`. All listeners except `peer` are optional. `line_socket` is the path of a Unix socket for
-    the line protocol. `health` serves only /healthz and /readyz, and never uses TLS.
+    - `host`: host name or IP address to which other nodes and clients connect.
+    - `peer`: port for the other nodes.
+    - `line`: port for beanstalkd clients.
+    - `client`: port for the Python clients and the `raftd` command.
+    - `http`: port for the HTTP API, the dashboard and the metrics.
+    - `listen`: address to which the listeners bind, if it differs from `host`.
+    - `line_socket`: path of a Unix socket for beanstalkd clients.
+    - `health`: port for /healthz and /readyz only, which never uses TLS.
     """
 
     host: Annotated[str, msgspec.Meta(min_length=1)]
@@ -89,6 +94,7 @@ class Tls(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     - `certificate`: certificate of the node, followed by intermediate certificates.
     - `key`: private key of `certificate`.
     - `crl`: revocation lists of the authorities.
+    - `mode`: `accept` also allows plaintext, for switching a running cluster; `off` disables TLS.
     - `verify_clients`: whether clients need a certificate.
     """
 
@@ -140,11 +146,25 @@ class AutoMembership(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The configuration of a cluster, usually the same on all nodes.
 
+    - `cluster`: name of the cluster. Nodes refuse connections from other clusters.
+    - `data`: parent of the data directories. Node 2 uses its subdirectory `2`.
+    - `nodes`: addresses by node id, or by slot with `auto_membership`.
+    - `election_timeout_ms`: time to detect a failed leader, randomized up to twice this value.
+    - `heartbeat_ms`: interval of the leader's heartbeats; at most half of `election_timeout_ms`.
+    - `session_timeout_ms`: how long reservations survive the failure of a client or node; at least
+      twice `election_timeout_ms`.
+    - `max_job_size`: maximum size of a job body in bytes.
+    - `snapshot_log_bytes`: maximum growth of the log between two snapshots.
+    - `min_free_disk_bytes`: free space required in addition to room for the next snapshot.
+    - `topics_leader_only`: whether only the leader serves /topic and /message.
+    - `tls`: certificates for all listeners. Without them, connections use plaintext.
     - `insecure`: whether nodes may listen on non-loopback addresses without TLS.
     - `local_user`: default user for local line protocol connections (loopback or the Unix
       socket) that do not log in.
     - `http_names`: host names that browsers can use in addition to those of the nodes, such as the
       name of an ingress.
+    - `dashboard`: access mode of the dashboard, for all users.
+    - `auto_membership`: settings of automatic membership; `{}` enables it with the defaults.
     """
 
     cluster: Annotated[str, msgspec.Meta(min_length=1, max_length=200)]

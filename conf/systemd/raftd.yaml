@@ -1,4 +1,4 @@
-# /etc/raftd/raftd.yaml on three servers. conf/cluster.yaml documents all settings.
+# /etc/raftd/raftd.yaml on three servers. `raftd docs settings` lists all settings.
 cluster: raftd
 data: /var/lib/raftd
 auto_membership: {}

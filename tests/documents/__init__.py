@@ -1,0 +1,1 @@
+"""The documents: generated reference pages, and examples that run as tests."""

@@ -1,0 +1,30 @@
+"""The reference pages agree with the code, and the README lists every page."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from tests.documents import generate
+from tests.documents.shell import ROOT
+
+
+@pytest.mark.parametrize("page", generate.PAGES)
+def test_generated_page_is_current(page):
+    is_current = (generate.DIRECTORY / f"{page}.md").read_text() == generate.render(page)
+    assert is_current, "run `python -m tests.documents.generate`"
+
+
+def test_metrics_page_lists_each_metric_of_the_alerts_and_documents():
+    files = [*(ROOT / "conf/monitoring").iterdir(), *(ROOT / "docs").glob("*.md")]
+    used = {
+        name for file in files for name in re.findall(r"\braftd_\w+\b(?!\.py)", file.read_text())
+    }
+    listed = set(re.findall(r"`(raftd_\w+)`", generate.render("metrics")))
+    assert {re.sub("_(bucket|sum|count)$", "", name) for name in used} <= listed
+
+
+def test_readme_lists_each_page_once():
+    listed = re.findall(r"\| \[[\w-]+\]\((docs/.*?)\)", (ROOT / "README.md").read_text())
+    assert sorted(listed) == sorted(str(p.relative_to(ROOT)) for p in ROOT.glob("docs/**/*.md"))
