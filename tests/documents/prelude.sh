@@ -1,0 +1,59 @@
+# The machine on which the examples run, and functions for the steps in `steps.py`.
+set -e -o pipefail
+trap '[[ $? == 0 ]] || tail -n 20 $OUTPUT ~/*.log' EXIT
+
+# This machine is the host `a`, and also answers as `b`, `c` and 10.0.0.x.
+hostname a
+ip link set lo up
+ip address add 10.0.0.1/24 dev lo
+printf '%s\n' '127.0.0.1 localhost a' '127.0.0.2 b' '127.0.0.3 c' >~/hosts
+mount --bind ~/hosts /etc/hosts
+echo no-progress-meter >~/.curlrc
+
+# `set -e` ignores a failure on the left of `&&`.
+check() { [[ $1 == 0 ]] || exit "$1"; }
+
+retry() {
+  local deadline=$((SECONDS + 60))
+  until "$@" >~/retry.log 2>&1; do
+    ((SECONDS < deadline)) || { echo "timed out: $*"; exit 1; }
+    sleep 0.1
+  done
+}
+
+is_ready() { curl --fail "http://$1/readyz"; }
+
+serve() { raftd serve "$@" >>~/nodes.log 2>&1 & }
+
+stop_all() { kill $(jobs -p) && wait; }
+
+start_node() {
+  serve
+  retry is_ready localhost:11303
+}
+
+# Write cluster.yaml for three hosts.
+configure() {
+  local node=0 host
+  printf '%s\n' 'cluster: demo' 'data: data' 'nodes:' >cluster.yaml
+  for host in "$@"; do
+    echo "  $((++node)): {host: $host, client: 11301, peer: 11302, http: 11303, health: 11304}"
+  done >>cluster.yaml
+}
+
+# Append the settings that `raftd tls init` has printed.
+enable_tls() { sed -n '/^tls:/,$p' >>cluster.yaml; }
+
+start_cluster() {
+  local node
+  for node in 1 2 3; do serve --config "$1" --node $node; done
+  retry is_ready "$2:11304"
+}
+
+start_secure_cluster() {
+  configure a b c
+  raftd tls init --config cluster.yaml | enable_tls
+  start_cluster cluster.yaml a
+  retry raftd init operator --config cluster.yaml --out operator.token
+  export RAFTD_URL='raftds://a?ca=tls/ca.pem&certificate=tls/operator.pem&key=tls/operator.key'
+}

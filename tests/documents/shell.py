@@ -1,0 +1,116 @@
+"""Find the shell examples of a document, and run them in order in an isolated shell."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+import textwrap
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+
+ROOT = Path(__file__).parents[2]
+#: Private namespaces: the examples have their own ports and host names, cannot reach any other
+#: host, and leave no process behind.
+ISOLATED = "unshare --map-root-user --net --uts --pid --mount-proc --kill-child".split()  # noqa: SIM905
+_BLOCK = re.compile(r"^( *)```(\w*)\n(?s:(.*?))^\1```|(?<=\n\n)((?:    .*\n)+)", re.MULTILINE)
+#: The beginning of a block that has no language but contains commands.
+_PROGRAM = re.compile(r"\$ |(raftd|pip|python3?|pytest|ruff|git|curl|twistd|\.ci/run)\s")
+_TIMESTAMP = re.compile(r"\d{4}-\d\d-\d\dT[\d:.]+Z")
+
+
+@dataclass
+class Example:
+    """A command, and the output that the document shows, in which `…` stands for any text."""
+
+    command: str
+    output: str = ""
+
+    def matches(self, output: str) -> bool:
+        """Return whether the output is as shown, apart from whitespace and timestamps."""
+        parts = "".join(_TIMESTAMP.sub("…", self.output or "…").split()).split("…")
+        return re.fullmatch(".*".join(map(re.escape, parts)), "".join(output.split())) is not None
+
+
+@dataclass(frozen=True)
+class Step:
+    """What the reader does to run an example, according to the surrounding text."""
+
+    #: Shell commands that run before and after the example.
+    before: str = ""
+    after: str = ""
+    #: The values of placeholders, such as FILE.
+    replace: Mapping[str, str] = field(default_factory=dict)
+    #: For a command that runs until it is stopped: a condition that shows that it works.
+    until: str = ""
+    #: The reason why the example does not run.
+    skip: str = ""
+
+
+def _is_complete(command: str) -> bool:
+    try:
+        shlex.split(command, comments=True)
+    except ValueError:  # an open quotation, or a backslash at the end
+        return False
+    return not command.endswith("|")
+
+
+def find_examples(text: str) -> Iterator[Example]:
+    for _, language, fenced, indented in _BLOCK.findall(text):
+        block = textwrap.dedent(fenced or indented)
+        if language not in ("sh", "console") and (language or not _PROGRAM.match(block)):
+            continue
+        has_prompts = block.startswith("$ ")
+        examples: list[Example] = []
+        for line in filter(None, block.splitlines()):
+            if examples and not _is_complete(examples[-1].command):
+                examples[-1].command += f"\n{line}"
+            elif has_prompts and not line.startswith("$ "):
+                examples[-1].output += f"{line}\n"
+            else:
+                examples.append(Example(line.removeprefix("$ ")))
+        yield from examples
+
+
+def run_examples(steps: list[tuple[Example, Step]], directory: Path) -> None:
+    """Run the examples in one shell, and check their exit statuses and their output."""
+    outputs, checkout = directory / "outputs", directory / "checkout"
+    outputs.mkdir()
+    shutil.copytree(ROOT / "conf", checkout / "conf", ignore=shutil.ignore_patterns("*data", "tls"))
+    shutil.copy(ROOT / "README.md", checkout)
+    script = [(Path(__file__).parent / "prelude.sh").read_text()]
+    for number, (example, step) in enumerate(steps):
+        command = example.command
+        for placeholder, value in step.replace.items():
+            assert placeholder in command
+            command = command.replace(placeholder, value)
+        script += [step.before, f"echo {shlex.quote(f'$ {command}')}", f"OUTPUT={outputs}/{number}"]
+        if step.until:
+            script += [f"{{ exec {command}\n}} >$OUTPUT 2>&1 &", "PID=$!", f"retry {step.until}"]
+        else:
+            script.append(f"{{ {command}\n}} >$OUTPUT 2>&1; check $?")
+        script.append(step.after)
+    environment = {name: value for name, value in os.environ.items() if "RAFTD_" not in name}
+    result = subprocess.run(
+        [*ISOLATED, "bash", "-c", "\n".join(script)],
+        cwd=checkout,
+        env=environment
+        | {
+            "HOME": str(directory),
+            "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}:/usr/sbin",
+            "no_proxy": "*",
+        },
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        timeout=240,
+    )
+    assert result.returncode == 0, result.stdout
+    for number, (example, _) in enumerate(steps):
+        output = (outputs / str(number)).read_text()
+        assert example.matches(output), f"$ {example.command}\n{output}"

@@ -1,0 +1,132 @@
+"""What the shell examples of each document need in order to run, or why they cannot run.
+
+A key is the beginning of one or more commands; the longest matching key applies. A command without
+a key runs as it is. `prelude.sh` defines the shell functions.
+"""
+
+from __future__ import annotations
+
+from tests.documents.shell import Step
+
+_NODE = Step(before="start_node")
+_INSTALL = Step(skip="it needs a package index; .ci/run installs raftd and its extras")
+_TESTS = Step(skip="it runs tests or checks, which .ci/run runs")
+_SERVER = Step(skip="it needs a server with SSH and systemd; tests/test_deployment.py checks units")
+_DOCKER = Step(skip="it needs Docker; .ci/image builds and runs the image with buildah")
+_KUBERNETES = Step(skip="it needs Kubernetes; tests/processes/test_statefulset.py runs the pods")
+_REGAIN = Step(skip="tests/processes/test_regain_access.py runs it")
+_BENCHMARK = Step(skip="it takes minutes; tests/bench runs shorter benchmarks")
+_FAILURE = Step(skip="it needs a seed that fails")
+_FILE = {"FILE": "cluster.yaml"}
+
+STEPS: dict[str, dict[str, Step]] = {
+    "README.md": {
+        "pip install . && raftd serve": Step(
+            replace={"pip install . && ": ""}, until="is_ready localhost:11303"
+        ),
+        "pip install": _INSTALL,
+    },
+    "CONTRIBUTING.md": {
+        "python3 -m venv": _INSTALL,
+        "pip install": _INSTALL,
+        "pytest": _TESTS,
+        "ruff": _TESTS,
+        ".ci/run": _TESTS,
+    },
+    "docs/client.md": {
+        "raftd work": Step(
+            before="""start_node; raftd put mail '{"to": "nobody"}'
+                raftd docs client workers | sed -n '/^# tasks.py/,/^```/p' | sed '$d' >tasks.py""",
+            until="grep 'no such address' $OUTPUT",
+        ),
+    },
+    "docs/console.md": {"printf": _NODE},
+    "docs/dashboard.md": {
+        "raftd tls client": Step(before="configure a b c; raftd tls init --config cluster.yaml"),
+        # Without a terminal, the password must be an option.
+        "openssl": Step(replace={"-export": "-export -passout pass:secret"}),
+    },
+    "docs/deployment.md": {
+        "$EDITOR": Step(
+            before=r"""edit() { sed -i 's/ listen: 0.0.0.0,//; s|/var/lib/raftd|data|' "$1"; }
+                EDITOR=edit"""
+        ),
+        "tar c": _SERVER,
+        **dict.fromkeys(("useradd", "ln -s", "chown", "cp conf/systemd", "systemctl"), _SERVER),
+        "python3 -m venv": _INSTALL,
+        "rm -rf build": _INSTALL,
+        "runuser": Step(
+            replace={"runuser -u raftd -- ": "", "/etc/raftd": "."},
+            after="start_cluster raftd.yaml a",
+        ),
+        "raftd init": Step(replace={"/etc/raftd": "."}),
+        "docker": _DOCKER,
+        "raftd tls init --config conf/kubernetes": Step(before="cd ~/checkout"),
+        "kubectl": _KUBERNETES,
+        "conf/kubernetes/rollout.sh": _KUBERNETES,
+    },
+    "docs/frameworks.md": {
+        "pip install": _INSTALL,
+        "python docs/celery_example.py": Step(skip="tests/frameworks/test_celery.py runs it"),
+        "raftd tube set": _NODE,
+        "RAFTD_FRAMEWORKS": _TESTS,
+    },
+    "docs/http.md": {
+        "curl http://127.0.0.1:11303/v1/tubes/emails/jobs": _NODE,
+        "curl -N": Step(
+            until="grep role $OUTPUT",
+            after="raftd put emails again; retry grep '\"put\"' $OUTPUT; kill $PID",
+        ),
+    },
+    "docs/monitoring.md": {"raftd tls client": Step(before="start_secure_cluster")},
+    "docs/operations.md": {
+        "twistd": Step(
+            before="configure 10.0.0.{1,2,3}; echo 'insecure: true' >>cluster.yaml",
+            replace={"PIDFILE": "1.pid", "LOG": "1.log", "ID": "1", **_FILE},
+            after="""for node in 2 3; do serve --config cluster.yaml --node $node; done
+                retry is_ready 10.0.0.1:11304; export RAFTD_URL=raftd://10.0.0.1:11301""",
+        ),
+        "raftd serve --join": Step(until="eval \"raftd member list | grep '10.0.0.4.*voter'\""),
+        "raftd member replace": Step(
+            before="""sed 's/2: {host: 10.0.0.2/5: {host: 10.0.0.5/' cluster.yaml >5.yaml
+                serve --config 5.yaml --node 5"""
+        ),
+        "raftd backup": Step(
+            before="raftd init operator --config cluster.yaml --out operator.token\n"
+            "export RAFTD_TOKEN=$(<operator.token)",
+            replace=_FILE,
+        ),
+        "raftd restore jobs": Step(
+            before="kill -9 $(<1.pid); stop_all; unset RAFTD_URL RAFTD_TOKEN; mv data/1 old",
+            replace=_FILE,
+        ),
+        "raftd restore BACKUP": Step(
+            before="mkdir empty; cd empty", replace={"BACKUP": "../jobs-2026-11-21.raftd"}
+        ),
+        "timeout 60": Step(after="retry is_ready localhost:11303"),
+        "raftd recover": Step(before="cd ..", replace={**_FILE, "--node 2": "--node 3"}),
+    },
+    "docs/performance.md": {"raftd bench": _BENCHMARK},
+    "docs/queues.md": {
+        "raftd tube set": _NODE,
+        "raftd put": Step(before="echo report >body"),
+    },
+    "docs/security.md": {
+        "raftd tls init --config cluster.yaml": Step(
+            before="configure a b c",
+            after="enable_tls <$OUTPUT; start_cluster cluster.yaml a",
+        ),
+        "curl": Step(before="raftd tls client me --config cluster.yaml"),
+        "raftd tls init --config cluster.yaml --directory rescue": _REGAIN,
+        **dict.fromkeys(("raftd user list", "raftd token create operator", "URL="), _REGAIN),
+        **dict.fromkeys(("raftd backup rescue", "mv data/1", "raftd restore rescue"), _REGAIN),
+    },
+    "docs/testing.md": {"raftd sim --seed 42 --minimise": _FAILURE, "raftd sim --plan": _FAILURE},
+    "docs/tutorial.md": {
+        "export RAFTD_URL": Step(
+            after="for n in 1 2 3; do retry is_ready localhost:113${n}4; done"
+        ),
+        "kill -9": Step(after="wait $NODE1 || true"),
+        "raftd work": Step(until="raftd peek --tube mail.dead", after="kill $PID; wait $PID"),
+    },
+}
