@@ -11,6 +11,8 @@ contains no rules of the queue. The packages group the commands by topic:
 - `testing`: benchmarks, the simulator, fault tests and the demo
 - `support`: shared options, argument types, output and errors, but no commands
 
+`docs.py` shows the manual.
+
 The rules:
 
 - A command and its options are declared in the file that has its name or the name of its group:

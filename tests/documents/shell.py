@@ -13,7 +13,8 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
-ROOT = Path(__file__).parents[2]
+from tests.paths import ROOT
+
 #: Private namespaces: the examples have their own ports and host names, cannot reach any other
 #: host, and leave no process behind.
 ISOLATED = "unshare --map-root-user --net --uts --pid --mount-proc --kill-child".split()  # noqa: SIM905

@@ -86,7 +86,7 @@ STEPS: dict[str, dict[str, Step]] = {
             after="""for node in 2 3; do serve --config cluster.yaml --node $node; done
                 retry is_ready 10.0.0.1:11304; export RAFTD_URL=raftd://10.0.0.1:11301""",
         ),
-        "raftd serve --join": Step(until="eval \"raftd member list | grep '10.0.0.4.*voter'\""),
+        "raftd serve --join": Step(until="grep 'voters 1, 2, 3, 4$' $OUTPUT"),
         "raftd member replace": Step(
             before="""sed 's/2: {host: 10.0.0.2/5: {host: 10.0.0.5/' cluster.yaml >5.yaml
                 serve --config 5.yaml --node 5"""

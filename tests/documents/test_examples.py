@@ -11,8 +11,9 @@ import click
 import pytest
 
 from raftd.cli.main import main
-from tests.documents.shell import ISOLATED, ROOT, Example, Step, find_examples, run_examples
+from tests.documents.shell import ISOLATED, Example, Step, find_examples, run_examples
 from tests.documents.steps import STEPS
+from tests.paths import ROOT
 
 TEXTS = {
     str(path.relative_to(ROOT)): path.read_text()

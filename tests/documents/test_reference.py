@@ -7,7 +7,7 @@ import re
 import pytest
 
 from tests.documents import generate
-from tests.documents.shell import ROOT
+from tests.paths import ROOT
 
 
 @pytest.mark.parametrize("page", generate.PAGES)
