@@ -109,7 +109,7 @@ def run_examples(steps: list[tuple[Example, Step]], directory: Path) -> None:
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,
-        timeout=240,
+        timeout=150,
     )
     assert result.returncode == 0, result.stdout
     for number, (example, _) in enumerate(steps):

@@ -88,8 +88,8 @@ STEPS: dict[str, dict[str, Step]] = {
         ),
         "raftd serve --join": Step(until="grep 'voters 1, 2, 3, 4$' $OUTPUT"),
         "raftd member replace": Step(
-            before="""sed 's/2: {host: 10.0.0.2/5: {host: 10.0.0.5/' cluster.yaml >5.yaml
-                serve --config 5.yaml --node 5"""
+            before="""configure 10.0.0.{1..5}; echo 'insecure: true' >>cluster.yaml
+                serve --config cluster.yaml --node 5"""
         ),
         "raftd backup": Step(
             before="raftd init operator --config cluster.yaml --out operator.token\n"
