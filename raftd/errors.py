@@ -11,7 +11,9 @@ import msgspec
 UNDECODABLE = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
 
 #: Advice shown when a damaged data directory prevents startup.
-ADVICE = "Do not restore an older copy of the directory; see docs/operations.md, Troubleshooting"
+ADVICE = (
+    "Do not restore an older copy of the directory; see `raftd docs operations troubleshooting`"
+)
 
 
 class RaftdError(Exception):

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import ast
 import re
-from pathlib import Path
 
-ROOT = Path(__file__).parent.parent
+from raftd.cli.docs import find_pages, read_section
+from tests.paths import ROOT
+from tests.released.versions import RELEASED
+
 TREES = ("raftd", "docs", "conf", "twisted_plugins")
 #: The path of a document, then the title of a section in it: "docs/http.md: Errors".
 _SECTION = re.compile(r"(docs/[a-z-]+\.md)(?:: |, )([A-Z][\w ,-]*?)(?=[).;:\"'`]|$)", re.M)
@@ -40,3 +43,43 @@ def test_links_between_documents_are_valid():
         if not ((ROOT / name).parent / target).exists()
     ]
     assert not wrong
+
+
+def test_messages_do_not_refer_to_files_of_the_checkout():
+    """A user who has installed the package has `raftd docs`, but no directory `docs`."""
+    wrong = []
+    for name, text in texts().items():
+        if name.startswith("raftd/") and name.endswith(".py") and "docs/" in text:
+            nodes = list(ast.walk(ast.parse(text)))
+            docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
+            constants = {node for node in nodes if isinstance(node, ast.Constant)} - docstrings
+            wrong += [f"{name}:{node.lineno}" for node in constants if "docs/" in str(node.value)]
+        elif name.endswith((".js", "alerts.yml")):
+            wrong += re.findall(r"(?m)^(?! *(?:#|//)).*docs/.*", text)
+    assert not wrong
+
+
+def test_references_to_the_installed_manual_are_valid():
+    pages = find_pages()
+    references = re.findall(r"`raftd docs ([a-z-]+) ?([a-z -]*)`", "".join(texts().values()))
+    assert len(references) > 10
+    for page, section in references:
+        assert read_section(pages[page].read_text(), section)
+
+
+def test_pages_for_users_cite_feature_levels_only_for_upgrades():
+    internal = ("protocol", "architecture", "decisions", "rules", "testing")
+    wrong = []
+    for name, path in find_pages().items():
+        text = path.read_text()
+        if name == "operations":
+            text = text.replace(read_section(text, "upgrade"), "")
+        if name not in internal:
+            wrong += [f"{name}: {found}" for found in re.findall(r"level(?:\]\S+)?\s+\d", text)]
+    assert not wrong
+
+
+def test_upgrade_table_lists_each_released_version():
+    text = read_section(find_pages()["operations"].read_text(), "upgrade")
+    rows = re.findall(r"^\| [\d.]+ \| (\w+) \| (\d+) \|", text, re.MULTILINE)
+    assert {int(level): commit for commit, level in rows} == RELEASED

@@ -32,7 +32,7 @@ groups:
         annotations:
           summary: "Another failure would cause loss of quorum"
           description: >-
-            Restart or replace the failed nodes (docs/operations.md: Add, replace and remove nodes).
+            Restart or replace the failed nodes (see `raftd docs operations add-replace`).
       - alert: RaftdPeerDisconnected
         expr: >-
           min by (job, cluster, peer) (raftd_peer_connected) == 0
@@ -48,7 +48,8 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Other nodes refuse {{ $labels.instance }}"
-          description: "The node's log states the reason (docs/operations.md: Troubleshooting)."
+          description: >-
+            The node's log states the reason (see `raftd docs operations troubleshooting`).
       - alert: RaftdNodeDraining
         expr: raftd_draining == 1
         for: 1h
@@ -79,14 +80,14 @@ groups:
           summary: "{{ $labels.instance }} is low on disk space"
           description: >-
             Puts are rejected unless a majority of nodes have enough space
-            (docs/operations.md: Disk).
+            (see `raftd docs operations disk`).
       - alert: RaftdDiskFillsUp
         expr: predict_linear(raftd_disk_free_bytes[1h], 6 * 3600) < 0
         for: 30m
         labels: {severity: warning}
         annotations:
           summary: "The disk of {{ $labels.instance }} will be full within six hours"
-          description: "Delete jobs or free disk space (docs/operations.md: Disk)."
+          description: "Delete jobs or free disk space (see `raftd docs operations disk`)."
       - alert: RaftdSnapshotsFail
         expr: raftd_snapshot_failing_seconds > 60
         labels: {severity: warning}
@@ -94,7 +95,8 @@ groups:
           summary: >-
             {{ $labels.instance }} has been unable to write snapshots for
             {{ $value | humanizeDuration }}
-          description: "The Raft log will eventually fill the disk (docs/operations.md: Disk)."
+          description: >-
+            The Raft log will eventually fill the disk (see `raftd docs operations disk`).
       - alert: RaftdPutsRefused
         expr: max by (job, cluster) (raftd_puts_refused) == 1
         labels: {severity: critical}
@@ -132,7 +134,7 @@ groups:
         annotations:
           summary: "A certificate on {{ $labels.instance }} expires within two weeks"
           description: >-
-            Renew the certificate (docs/security.md: Renew and revoke certificates). The node loads
+            Renew the certificate (see `raftd docs security renew`). The node loads
             it automatically.
       - alert: RaftdClockDiffers
         expr: abs(raftd_clock_ahead_seconds) > 1
@@ -157,7 +159,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The p99 commit latency is {{ $value | humanizeDuration }}"
-          description: "See docs/slow-puts.md."
+          description: "See `raftd docs slow-puts`."
       - alert: RaftdQueueGrows
         expr: >-
           max by (job, cluster) (deriv(raftd_jobs{state="ready"}[30m])) > 0
@@ -199,4 +201,4 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "More than 20 jobs were declared dead in 15 minutes"
-          description: "Fix the cause, then replay the jobs (docs/queues.md)."
+          description: "Fix the cause, then replay the jobs (see `raftd docs queues retries`)."

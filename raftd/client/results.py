@@ -89,8 +89,8 @@ class JobInfo(_Body, msgspec.Struct, frozen=True):
     `rejected`. `origin` is its source tube, `death_attempts` the number of failed attempts when it
     was declared dead, and `dead_for` the time since then. For other jobs `death` is "".
 
-    `buried_for` is the time since the job was buried. It is None for other jobs, and for jobs that
-    were buried before feature level 6.
+    `buried_for` is the time since the job was buried. It is None for other jobs, and if the version
+    of raftd that buried the job did not record the time.
     """
 
     id: int

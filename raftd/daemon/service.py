@@ -171,7 +171,7 @@ class RaftdService(service.MultiService):
         if self._context.is_insecure:
             self._log.warn(
                 "this node accepts connections without TLS: every client has full access "
-                "(docs/security.md)"
+                "(see `raftd docs security set-up-tls`)"
             )
         for note in opened.notes:
             log = self._log.warn if note.is_warning else self._log.info

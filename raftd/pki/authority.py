@@ -157,7 +157,7 @@ def _sign(
     if expires <= now:
         raise RaftdError(
             f"the CA certificate expired at {expires:%Y-%m-%d %H:%M} UTC: create a new one "
-            "(docs/security.md)"
+            "(see `raftd docs security renew`)"
         )
     end = min(now + timedelta(days=days), expires)
     builder = (

@@ -79,11 +79,11 @@ class Certificates:
         if self.is_revoked:
             self._log.warn(
                 "this node's certificate is revoked, so other nodes refuse it; renew it "
-                "(docs/security.md)"
+                "(see `raftd docs security renew`)"
             )
         else:
             self._log.warn(
-                "{file} expires at {expires}; renew it (docs/security.md)",
+                "{file} expires at {expires}; renew it (see `raftd docs security renew`)",
                 file=self.expires_first,
                 expires=f"{self.expires:%Y-%m-%d %H:%M} UTC",
             )

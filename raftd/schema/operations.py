@@ -228,7 +228,7 @@ class Selection(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_u
 
     `error` matches a substring of the last error. `origin` is the tube in which the job died.
     `from_ms` and `before_ms` bound the log time at which the job died or was buried (or was put, if
-    it was buried before feature level 6). `up_to` is the maximum job id. "" and 0 match all jobs.
+    an old version did not record that). `up_to` is the maximum job id. "" and 0 match all jobs.
     """
 
     tube: str

@@ -117,7 +117,7 @@ _DATA = click.option(
 @click.option(
     "--comparison",
     is_flag=True,
-    help="Measure all workloads compared in docs/performance.md, instead of --work, --connections "
+    help="Measure the workloads of `raftd docs performance`, instead of --work, --connections "
     "and --in-flight.",
 )
 @click.option("--json", type=_FILE, help="JSON file to write all results to.")

@@ -13,7 +13,7 @@ from raftd.wire.peer import Hello, Refusal, RefusalCode
 
 _REMOVED = (
     "node {} was removed from this cluster; its id cannot be reused "
-    "(docs/operations.md: Add, replace and remove nodes)"
+    "(see `raftd docs operations add-replace`)"
 )
 
 
@@ -91,7 +91,7 @@ class Admission:
                 f"node {node} reconnected with a different data directory "
                 f"({hello.directory_id.hex()}, not {known.hex()}): its disk was wiped or replaced, "
                 "so its votes and log entries are lost "
-                "(docs/operations.md: Troubleshooting)",
+                "(see `raftd docs operations troubleshooting`)",
             )
         return None
 

@@ -43,8 +43,8 @@ function setPolicy(view) {
   openDialog({
     title: `Policy of ${view.name}`,
     text: [
-      "A JSON document (",
-      h("code", {}, "docs/queues.md"),
+      "A JSON document (see ",
+      h("code", {}, "raftd docs queues"),
       "), such as ",
       h("code", {}, JSON.stringify(EXAMPLE)),
     ],

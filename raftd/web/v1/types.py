@@ -109,7 +109,7 @@ class JobView(Struct):
     `left_s`: the remaining delay or time to run. `held_by`: the session that has reserved the job;
     `node` is 0 for sessions of the client protocol. `attempts`: the number of failed attempts.
     `error`: the reason for the last failure, if known. `buried_at`: null unless the job was buried
-    at feature level 6 or later. `dead_reason`, `source_tube`, `attempts_at_death` and `dead_for_s`
+    and the time was recorded. `dead_reason`, `source_tube`, `attempts_at_death` and `dead_for_s`
     duplicate the fields of `death` under the names that the Python clients and the command line
     use.
     """
