@@ -18,6 +18,7 @@ extensions = ["myst_parser"]
 root_doc = "README"
 include_patterns = ["README.md", "CONTRIBUTING.md", "docs/*.md", "docs/reference/*.md"]
 nitpicky = True
+smartquotes = False  # it would turn the hyphens of --option into a dash
 myst_heading_anchors = 4
 highlight_language = "text"
 html_theme = "furo"

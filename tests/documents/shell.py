@@ -17,7 +17,7 @@ from tests.paths import ROOT
 
 #: Private namespaces: the examples have their own ports and host names, cannot reach any other
 #: host, and leave no process behind.
-ISOLATED = "unshare --map-root-user --net --uts --pid --mount-proc --kill-child".split()  # noqa: SIM905
+ISOLATED = ["unshare", "--map-root-user", "--net", "--uts", "--pid", "--mount-proc", "--kill-child"]
 _BLOCK = re.compile(r"^( *)```(\w*)\n(?s:(.*?))^\1```|(?<=\n\n)((?:    .*\n)+)", re.MULTILINE)
 #: The beginning of a block that has no language but contains commands.
 _PROGRAM = re.compile(r"\$ |(raftd|pip|python3?|pytest|ruff|git|curl|twistd|\.ci/run)\s")
@@ -39,7 +39,7 @@ class Example:
 
 @dataclass(frozen=True)
 class Step:
-    """What the reader does to run an example, according to the surrounding text."""
+    """The preparation of an example, which the document describes in prose."""
 
     #: Shell commands that run before and after the example.
     before: str = ""

@@ -1,4 +1,4 @@
-"""What the shell examples of each document need in order to run, or why they cannot run.
+"""The preparation of each document's shell examples, and the reasons for skipping some.
 
 A key is the beginning of one or more commands; the longest matching key applies. A command without
 a key runs as it is. `prelude.sh` defines the shell functions.
