@@ -11,10 +11,10 @@ from tests.documents.shell import Step
 _NODE = Step(before="start_node")
 _INSTALL = Step(skip="it needs a package index; .ci/run installs raftd and its extras")
 _TESTS = Step(skip="it runs tests or checks, which .ci/run runs")
-_SERVER = Step(skip="it needs a server with SSH and systemd; tests/test_deployment.py checks units")
+_SERVER = Step(skip="it needs a server with SSH and systemd; tests/deployment checks the units")
 _DOCKER = Step(skip="it needs Docker; .ci/image builds and runs the image with buildah")
-_KUBERNETES = Step(skip="it needs Kubernetes; tests/processes/test_statefulset.py runs the pods")
-_REGAIN = Step(skip="tests/processes/test_regain_access.py runs it")
+_KUBERNETES = Step(skip="it needs Kubernetes; tests/processes/membership runs the pods")
+_REGAIN = Step(skip="tests/processes/auth/test_regain_access.py runs it")
 _BENCHMARK = Step(skip="it takes minutes; tests/bench runs shorter benchmarks")
 _FAILURE = Step(skip="it needs a seed that fails")
 _FILE = {"FILE": "cluster.yaml"}

@@ -68,6 +68,12 @@ def test_examples_that_cannot_run_have_valid_syntax(reason):
     pytest.skip(f"{len(skipped)} not run in {pages}: {reason}")
 
 
+def test_reasons_refer_to_tests_that_exist():
+    for _, _, step in SKIPPED:
+        for path in re.findall(r"(?:tests|\.ci)/[\w/.]+", step.skip):
+            assert (ROOT / path).exists(), step.skip
+
+
 def test_each_step_belongs_to_an_example():
     for page, steps in STEPS.items():
         used = {find_key(page, example) for example in find_examples(TEXTS[page])}
