@@ -13,6 +13,7 @@ from raftd.jobs import placement
 from raftd.jobs.auth import audit, permissions
 from raftd.jobs.model import AnySession, JobState
 from raftd.jobs.policies import enforcement
+from raftd.jobs.policies.defaults import apply_defaults
 from raftd.jobs.schedule_table import Schedule
 from raftd.jobs.state import Queue
 from raftd.schema import operations as o
@@ -110,12 +111,6 @@ def _put(queue: Queue, schedule: Schedule) -> bool:
 
 def with_defaults(queue: Queue, schedule: Schedule) -> Schedule:
     """Return the schedule with the tube's current defaults for the values that its job omits."""
-    plan, job = schedule.plan, schedule.plan.job
-    tube = queue.policies.tubes.get(plan.tube)
-    if tube is None or tube.policy is None:
-        return schedule
-    if plan.takes_default_pri and tube.policy.default_pri is not None:
-        job = replace(job, pri=tube.policy.default_pri)
-    if plan.takes_default_ttr and tube.policy.default_ttr_ms:
-        job = replace(job, ttr_ms=tube.policy.default_ttr_ms)
-    return replace(schedule, plan=replace(plan, job=job))
+    plan = schedule.plan
+    job = apply_defaults(queue, plan.tube, plan.job, plan.takes_default_pri, plan.takes_default_ttr)
+    return schedule if job is plan.job else replace(schedule, plan=replace(plan, job=job))

@@ -5,6 +5,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from raftd.jobs.machine import StateMachine
+from raftd.jobs.policies.defaults import apply_defaults
 from raftd.limits import (
     MAX_DELIVERED_BYTES,
     MAX_PUT_BYTES,
@@ -60,15 +61,12 @@ def prepare(
 
 def _with_defaults(put: operations.Put, machine: StateMachine) -> operations.Put:
     """Replace a missing priority or time to run with the tube's default, as known to this node."""
-    tube = machine.policies.tubes.get(put.tube)
-    if tube is None or tube.policy is None:
+    if put.tube not in machine.policies.tubes:
         return put
-    defaults: dict[str, int] = {}
-    if put.takes_default_pri and tube.policy.default_pri is not None:
-        defaults["pri"] = tube.policy.default_pri
-    if put.takes_default_ttr and tube.policy.default_ttr_ms:
-        defaults["ttr_ms"] = tube.policy.default_ttr_ms
-    return replace(put, jobs=[replace(job, **defaults) for job in put.jobs]) if defaults else put
+    selected = put.takes_default_pri, put.takes_default_ttr
+    return replace(
+        put, jobs=[apply_defaults(machine, put.tube, job, *selected) for job in put.jobs]
+    )
 
 
 def describe(operation: operations.Operation) -> str:

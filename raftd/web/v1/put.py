@@ -11,6 +11,7 @@ import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType, field
 
 from raftd.jobs.machine import StateMachine
+from raftd.jobs.policies.defaults import apply_defaults
 from raftd.limits import (
     MAX_HTTP_BODY_BYTES,
     MAX_JOBS_PER_PUT,
@@ -20,7 +21,6 @@ from raftd.limits import (
 from raftd.schema import commands as c
 from raftd.schema import operations
 from raftd.schema import replies as r
-from raftd.schema.policy import NO_POLICY, Policy
 from raftd.schema.users import Right
 from raftd.web.http.problems import RETRY_SOON, Rejected
 from raftd.web.http.routing import RAW, BadRequest, RoutedRequest, convert, route
@@ -185,9 +185,7 @@ class PutApi(QueueApi):
         tube: str = request.parts["tube"]
         raw_key = request.call.header("Idempotency-Key")
         key = convert(raw_key, Key, "Idempotency-Key") if raw_key is not None else ""
-        known_tube = self._node.machine.policies.tubes.get(tube)
-        policy = known_tube.policy if known_tube is not None else None
-        jobs = [_new_job(job, policy or NO_POLICY) for job in given]
+        jobs = [_new_job(self._node.machine, tube, job) for job in given]
         if len(given) > 1:
             _check_list(given)
         _check_sizes(jobs, self._node.max_job_size)
@@ -216,16 +214,15 @@ def _read_jobs(request: RoutedRequest) -> list[NewJob]:
     return [NewJob(base64=request.body, **msgspec.structs.asdict(options))]
 
 
-def _new_job(job: NewJob, policy: Policy) -> operations.NewJob:
-    """Return the job with the policy's defaults applied. Raises BadRequest."""
-    priority = policy.default_pri if job.priority is UNSET else job.priority
-    ttr_ms = policy.default_ttr_ms if job.ttr_s is UNSET else s.ms(job.ttr_s)
-    return operations.NewJob(
-        s.DEFAULT_PRIORITY if priority is None else priority,
+def _new_job(machine: StateMachine, tube: str, job: NewJob) -> operations.NewJob:
+    """Return the job with the tube's defaults applied. Raises BadRequest."""
+    new = operations.NewJob(
+        s.DEFAULT_PRIORITY if job.priority is UNSET else job.priority,
         _delay_ms(job),
-        ttr_ms or s.DEFAULT_TTR_MS,
+        s.DEFAULT_TTR_MS if job.ttr_s is UNSET else s.ms(job.ttr_s),
         _body(job),
     )
+    return apply_defaults(machine, tube, new, job.priority is UNSET, job.ttr_s is UNSET)
 
 
 def _to_command(session: int, put: operations.Put) -> c.Command:
