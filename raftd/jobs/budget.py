@@ -51,10 +51,15 @@ class Costs(msgspec.Struct, frozen=True):
 
     def command_cost(self, command: c.Command, watched: int) -> int:
         """Return the cost of `command` in a session that watches up to `watched` tubes."""
+        if type(command) is c.Perform:
+            steps = self.operation_cost(command.what)
+            if type(command.what) is o.Reserve:  # it may replace the watch list and wait
+                steps += (watched + 2 * len(command.what.tubes)) * self.tube
+            return self.command + steps
         match command:
             case c.Reserve():
                 steps = self.reservation + 2 * watched * self.tube
-            case c.SessionRequest() | c.Replay() | c.Perform():
+            case c.SessionRequest() | c.Replay():
                 steps = self.operation_cost(command.what)
             case c.ReserveJob():
                 steps = self.reservation

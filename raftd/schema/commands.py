@@ -2,6 +2,11 @@
 
 Times are durations in milliseconds of log time. A command identifies its session (the connection)
 by a per-gateway number. A session is opened by its first command.
+
+The list of commands is frozen: a new feature is an operation (`operations.py`), which a connection
+submits in `Perform` and a client session in `SessionRequest`. The other commands are the short ones
+of the line protocol, those for sessions and users, and those that operations have replaced. The
+last group still decodes, and is sent only where `fallback.py` needs it.
 """
 
 from __future__ import annotations
@@ -287,7 +292,11 @@ class ReleaseSessions(_Command, frozen=True, tag=31):
 
 
 class Perform(_Command, frozen=True, tag=32):
-    """Perform an operation that has no command of its own."""
+    """Perform an operation in a connection session.
+
+    A reserve requires feature level 8. If it has to wait, its tubes replace the session's watch
+    list, and it continues as the command `Reserve`, with that command's replies.
+    """
 
     since = 7
 

@@ -341,7 +341,7 @@ ScheduleOperation = SetSchedule | PauseSchedule | RunSchedule
 TubeOperation = Kick | Pause | Declare | Undeclare | SetPolicies | Replay | Clear
 
 #: Operations that a connection can submit through `commands.Perform`.
-ConnectionOperation = Put | JobsOperation | TubeOperation | ScheduleOperation
+ConnectionOperation = Put | Reserve | JobsOperation | TubeOperation | ScheduleOperation
 
 #: Client protocol operations.
-Operation = ConnectionOperation | Reserve | Subscribe | Flow | Cancel | End
+Operation = ConnectionOperation | Subscribe | Flow | Cancel | End

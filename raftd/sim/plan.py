@@ -108,6 +108,11 @@ class SimOptions(msgspec.Struct, frozen=True):
     #: Whether the run simulates automatic membership (`slots/`).
     has_slots: bool = False
 
+    @property
+    def uses_operations(self) -> bool:
+        """Whether every other connection reserves jobs as HTTP does."""
+        return self.seed % 15 == 7
+
 
 class SimPlan(msgspec.Struct, frozen=True):
     """A complete run: its options and events.

@@ -68,6 +68,8 @@ class Simulation(TracedWorld):
             SimClient(self, number, options.pipeline, options.tubes, self.jobs)
             for number in range(options.clients)
         ]
+        for client in self.clients[::2]:
+            client.uses_operations = options.uses_operations
         #: The client that changes users. It is in `clients` only if the run has users.
         self.administrator = SimClient(
             self, options.clients, _ADMINISTRATOR_PIPELINE, options.tubes, self.jobs

@@ -31,7 +31,7 @@ from raftd.server.auth.permissions import (
     require_tube_right,
 )
 from raftd.server.context import ServerContext
-from raftd.web.http.exchange import Exchange, SessionPool
+from raftd.web.http.exchange import Exchange, SessionPool, has_missed
 from raftd.web.http.problems import Rejected
 from raftd.web.http.routing import (
     RequiredPermission,
@@ -176,7 +176,7 @@ class Topics:
         """Create a topic."""
         name = _decode(NewTopic, call).topic
         with self._begin(call) as exchange:
-            reply: r.Declared = await exchange.submit(c.Declare(exchange.number, name))
+            reply: r.Declared = await exchange.perform(operations.Declare(name))
         if not reply.is_new:
             raise _Failed(400, "the topic already exists")
         return _SUCCESS_BODY
@@ -199,6 +199,7 @@ class Topics:
             raise _Failed(503)
         jobs = [operations.NewJob(DEFAULT_PRIORITY, 0, DEFAULT_TTR_MS, body)]
         with self._begin(call, self._pool) as exchange:
+            # Only this command can require that the tube is declared.
             reply = await exchange.submit(
                 c.PutMany(exchange.number, new_message.topic, jobs, only_topic=True)
             )
@@ -224,25 +225,23 @@ class Topics:
                 )
                 if not await exchange.read(query):
                     raise _Failed(404)
-            number = exchange.number
-            commands: list[c.Command] = []
-            if name != "default":
-                commands = [c.Watch(number, name), c.Ignore(number, "default")]
-            reply = await exchange.submit(*commands, c.Reserve(number, 0))
-            if not isinstance(reply, r.Reserved):
+            jobs = await exchange.reserve(operations.Reserve([name]))
+            if not jobs:
                 raise _Failed(404)
             machine = self._node.machine
-            job = machine.jobs.get(reply.id)
+            job = machine.jobs.get(jobs[0].id)
             if job is None:  # another client deleted it in the same log entry
                 raise _Failed(503)
             expiry = machine.policies.ttls.get(job.id, 0), machine.policy_record(job).expires_ms
-            restore = c.PutBack(number, job.id, name, job.pri, job.ttr_ms, job.body, *expiry)
+            restore = c.PutBack(
+                exchange.number, job.id, name, job.pri, job.ttr_ms, job.body, *expiry
+            )
             exchange.is_deleting = True
-            if not isinstance(await exchange.submit(c.Delete(number, reply.id)), r.Deleted):
+            if has_missed(await exchange.perform(operations.Delete([(job.id, 0)]))):
                 raise _Failed(503)  # the reservation has expired
             if not call.is_open:  # the client has not received the message
                 await exchange.submit(restore)
-            return _as_message(reply.body)
+            return _as_message(jobs[0].body)
 
     def _begin(self, call: HttpRequest, pool: SessionPool | None = None) -> _TopicExchange:
         return _TopicExchange(self._node, self._clock, call, TOPIC_TIMEOUT_S, pool=pool)

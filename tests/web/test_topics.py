@@ -51,11 +51,10 @@ def create_listener(*messages: str) -> tuple[SimCluster, Listener]:
     return cluster, listener
 
 
-def command_types(forward: object) -> set[type]:
+def operation_types(forward: object) -> set[type]:
     payload = c.decode_payload(forward.payload) if isinstance(forward, Forward) else None
-    return (
-        {type(command) for command in payload.commands} if isinstance(payload, c.Batch) else set()
-    )
+    commands = payload.commands if isinstance(payload, c.Batch) else []
+    return {type(command.what) for command in commands if isinstance(command, c.Perform)}
 
 
 def time_out_deletion(cluster: SimCluster, listener: Listener) -> None:
@@ -64,7 +63,7 @@ def time_out_deletion(cluster: SimCluster, listener: Listener) -> None:
     deleted = []
 
     def count_copies(sender: int, to: int, message: object) -> int:
-        if sender == node and c.Delete in command_types(message):
+        if sender == node and operations.Delete in operation_types(message):
             deleted.append(message)
         # The command is sent, but the node does not see it applied.
         return 0 if deleted and to == node and isinstance(message, AppendEntries) else 1

@@ -17,6 +17,7 @@ from raftd.jobs.sessions import clients
 from raftd.jobs.state import Queue
 from raftd.limits import MAX_WATCHED_TUBES
 from raftd.schema import commands as c
+from raftd.schema import operations as o
 from raftd.schema import replies as r
 from raftd.schema.users import Right
 
@@ -107,6 +108,22 @@ def reserve(queue: Queue, session: ConnectionSession, reserve: c.Reserve) -> r.R
         queue.timers.add((session.wait_until_ms, Kind.WAIT, session.id))
     _schedule_deadline_soon(queue, session, deadline_soon_ms)
     return None
+
+
+def wait_for_job(queue: Queue, session: ConnectionSession, operation: o.Reserve) -> r.Reply | None:
+    """Replace the watch list with the operation's tubes, and wait for one job."""
+    previous = session.watched
+    session.watched = {name: queue.tube(name) for name in operation.tubes}
+    session.permitted_tubes = None
+    queue.charge_to_batch(len(previous) * queue.costs.tube)
+    queue.watches += len(session.watched) - len(previous)
+    for tube in session.watched.values():
+        tube.watching += 1
+    for tube in previous.values():
+        tube.watching -= 1
+        queue.drop_if_unused(tube)
+    tube_expiry.renew(queue, previous.values())
+    return reserve(queue, session, c.Reserve(session.key[1], operation.timeout_ms))
 
 
 def reserve_job(queue: Queue, session: ConnectionSession, reserve: c.ReserveJob) -> r.Reply:

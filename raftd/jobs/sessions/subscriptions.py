@@ -1,4 +1,4 @@
-"""Reserves and subscriptions in client sessions.
+"""The reserve operation, and subscriptions in client sessions.
 
 A wait takes the id of the request that created it, which is the session's `last_id` at that time.
 """
@@ -9,9 +9,9 @@ from collections import deque
 
 from raftd.jobs import reservations
 from raftd.jobs.containers.timers import Kind
-from raftd.jobs.model import ClientSession, Wait
+from raftd.jobs.model import ClientSession, ConnectionSession, Wait
 from raftd.jobs.policies import tube_expiry
-from raftd.jobs.sessions import waits
+from raftd.jobs.sessions import connections, waits
 from raftd.jobs.state import Queue
 from raftd.limits import MAX_CREDIT, MAX_DELIVERED_BYTES, MAX_WAITING_RESERVES
 from raftd.schema import operations as o
@@ -22,7 +22,9 @@ from raftd.schema.levels import ATTEMPTS_LEVEL
 MAX_SUBSCRIPTIONS = 16
 
 
-def reserve(queue: Queue, session: ClientSession, reserve: o.Reserve) -> r.Jobs | r.TooMany | None:
+def reserve(
+    queue: Queue, session: ConnectionSession | ClientSession, reserve: o.Reserve
+) -> r.Reply | None:
     tubes = [queue.tubes[name] for name in reserve.tubes if name in queue.tubes]
     tube_expiry.renew(queue, tubes)
     reserved: list[r.Job] = []
@@ -36,6 +38,8 @@ def reserve(queue: Queue, session: ClientSession, reserve: o.Reserve) -> r.Jobs 
         size_bytes += len(job.body)
     if reserved or reserve.timeout_ms == 0:
         return r.Jobs(reserved)
+    if isinstance(session, ConnectionSession):
+        return connections.wait_for_job(queue, session, reserve) if reserve.tubes else r.Jobs([])
     if sum(not wait.is_subscription for wait in session.waits.values()) >= MAX_WAITING_RESERVES:
         return r.TooMany()
     wait = waits.open_wait(queue, session, reserve.tubes, 1, is_subscription=False)

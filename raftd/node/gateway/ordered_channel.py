@@ -24,6 +24,7 @@ from raftd.schema.commands import (
     Command,
     Detach,
     Leave,
+    Perform,
     Put,
     PutMany,
     Reserve,
@@ -51,7 +52,9 @@ def size_of(command: Command) -> int:
         return _COMMAND_BYTES + len(command.body)
     if type(command) in BASE_COST_COMMANDS:
         return _COMMAND_BYTES
-    operation = command.what if type(command) is SessionRequest else command
+    operation = (
+        command.what if type(command) is SessionRequest or type(command) is Perform else command
+    )
     if type(operation) is PutMany or type(operation) is operations.Put:
         return _COMMAND_BYTES + sum(_COMMAND_BYTES + len(job.body) for job in operation.jobs)
     jobs = len(operation.jobs) if isinstance(operation, operations.JobsOperation) else 0
@@ -350,6 +353,10 @@ class OrderedChannel(CommandQueue):
                 self._is_blocked = True
         elif type(command) is Watch:
             self.watched = min(self.watched + 1, MAX_WATCHED_TUBES)
+        elif type(command) is Perform and type(command.what) is operations.Reserve:
+            assert not self._is_input_closed, "only the line protocol supports a half-close"
+            self._is_blocked = command.what.timeout_ms != 0
+            self.watched = max(self.watched, len(command.what.tubes))
         self._awaiting_reply.append((done, size))
         self.queued.append(command)
         self._gateway.enqueue(self)

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from raftd.sim.model import sessions
 from raftd.sim.model.queue import (
     ATTACH,
     ATTACH_AS,
@@ -22,6 +23,7 @@ from raftd.sim.model.queue import (
     JOB_TOO_BIG,
     LEAVE,
     OUT_OF_MEMORY,
+    PERFORM,
     PUT,
     PUT_MANY,
     RELEASE_SESSIONS,
@@ -374,6 +376,13 @@ def _check_order(calls: list[RecordedCall], problems: list[str]) -> dict[int, in
     return acknowledged
 
 
+def _can_wait(command: list[Any]) -> bool:
+    """Return whether a command is a blocking reserve."""
+    if command[0] == PERFORM and command[1][0] == sessions.RESERVE:
+        return bool(command[1][-1] != 0)
+    return bool(command[0] == RESERVE and command[1] != 0)
+
+
 class _UnmatchedCalls:
     """Calls with identical commands that have not yet been matched to the log."""
 
@@ -390,7 +399,7 @@ class _UnmatchedCalls:
         """
         while self.answered and self.answered[0].index < command.entry:
             self.answered.popleft()
-        can_wait = command.command[0] == RESERVE and command.command[1] != 0
+        can_wait = _can_wait(command.command)
         return self._take(
             self.answered, None if can_wait else command.entry, command, is_known, acknowledged
         )

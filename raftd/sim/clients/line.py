@@ -100,6 +100,8 @@ class SimClient:
         With `fixed_node`, the client connects only to that node.
         """
         self._fixed_node = fixed_node
+        #: Whether the client reserves with the operation and never half-closes, like HTTP.
+        self.uses_operations = False
         self.calls: list[RecordedCall] = []
         #: Unanswered requests on the current connection, in order.
         self.pending: list[RecordedCall] = []
@@ -123,7 +125,7 @@ class SimClient:
 
     def do(self, verb: str, numbers: tuple[int, ...]) -> None:
         """Execute a planned event: send a request, or close the connection."""
-        if verb == "disconnect":
+        if verb == "disconnect" or (verb == "half close" and self.uses_operations):
             self.disconnect()
             return
         if verb == "leave":
@@ -150,6 +152,8 @@ class SimClient:
             self._read(connection, self._choose_query(numbers))
         elif verb == "flood":
             connection.send_request(_flood)
+        elif verb == "reserve" and self.uses_operations and connection.has_level:
+            self._submit(connection, c.Perform(connection.session.number, self._reserve(numbers)))
         elif verb == "expensive":
             for command in self._expensive_commands(connection.session.number, numbers):
                 self._submit(connection, command)
@@ -293,6 +297,11 @@ class SimClient:
                     session, ("default", tube)[variant % 2], (0, 500, 2_000)[detail % 3]
                 )
         raise AssertionError(f"unknown client verb {verb!r}")
+
+    def _reserve(self, numbers: tuple[int, ...]) -> operations.Reserve:
+        _, target, variant, detail = numbers
+        tubes = [f"tube{variant % self._tubes}", "default", "tube0"][: 1 + detail % 3]
+        return operations.Reserve(tubes, 1 + variant % 3, _WAITS_MS[target % len(_WAITS_MS)])
 
     def _put(self, session: int, numbers: tuple[int, ...], delay_ms: int) -> c.Put:
         _, target, variant, detail = numbers
@@ -471,6 +480,8 @@ class SimClient:
                 self._known_jobs.extend(range(reply.first, reply.first + reply.count))
             elif isinstance(reply, r.Reserved):
                 self._reservations.append((reply.id, reply.token))
+            elif isinstance(reply, r.Jobs):
+                self._reservations += [(job.id, job.token) for job in reply.jobs]
             elif isinstance(reply, r.NotAuthorized) and self._request_count % 2:
                 connection.is_logged_in = False  # try other credentials
             self.on_reply()
@@ -491,7 +502,7 @@ class _Connection:
 
     @property
     def has_level(self) -> bool:
-        """Whether the feature level supports all commands for users."""
+        """Whether the feature level supports all commands and operations."""
         return self.process.node.machine.level >= VERSION_0_3_LEVEL
 
     def send_request(self, request: Callable[[OrderedChannel], object]) -> None:

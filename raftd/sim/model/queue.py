@@ -905,6 +905,16 @@ class Model:
         session |= {"warn": warn_ms, "permitted": permitted}
         return None
 
+    def wait_for_job(self, session: dict[str, Any], operation: list[Any]) -> list[Any] | None:
+        """Continue a connection's reserve operation as a reserve command on its tubes."""
+        _, tubes, _, timeout_ms = operation
+        self.steps += len(session["watched"]) * self.cost["tube"]
+        session["watched"] = list(dict.fromkeys(tubes))
+        reply = self._reserve(session["key"], session, timeout_ms)
+        if reply is None:
+            session["wait"] = (*session["wait"][:2], [PERFORM, operation])
+        return reply
+
     def _reserve_job(self, key: Key, session: dict[str, Any], id: int) -> list[Any]:
         job = self.jobs.get(id)
         return [NOT_FOUND] if job is None or job["state"] == "reserved" else self.reserve(key, job)

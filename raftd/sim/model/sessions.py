@@ -306,6 +306,11 @@ def _reserve(
         reserved.append(_describe_job(job))
     if reserved or timeout_ms == 0:
         return [JOBS, reserved]
+    if "watched" in session:  # a connection
+        reply: list[Any] | None = [JOBS, []]
+        if tubes:
+            reply = model.wait_for_job(session, [RESERVE, tubes, count, timeout_ms])
+        return reply
     if sum(not wait["subscription"] for wait in session["waits"]) >= _MAX_WAITING:
         return [TOO_MANY]
     until = None if timeout_ms is None else model.now_ms + timeout_ms

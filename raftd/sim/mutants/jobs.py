@@ -268,3 +268,12 @@ def _puts_accepted_while_the_disk_space_is_low(original: Any) -> Any:
             queue.is_disk_space_low = before
 
     return replace_transition(original, put, c.Put)
+
+
+@mutant("reserve operation waits on the old watch list", connections, "wait_for_job", seed=52)
+def _reserve_operation_waits_on_the_old_watch_list(original: Any) -> Any:
+    def wait(queue: Queue, session: Any, operation: o.Reserve) -> Any:
+        tubes = [*session.watched, *operation.tubes]
+        return original(queue, session, msgspec.structs.replace(operation, tubes=tubes))
+
+    return wait

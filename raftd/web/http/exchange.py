@@ -14,7 +14,9 @@ from raftd.limits import HTTP_REPLY_TIMEOUT_S
 from raftd.node.gateway.ordered_channel import ChannelState, OrderedChannel, scan_nothing
 from raftd.node.node import Node
 from raftd.schema import commands as c
+from raftd.schema import operations as o
 from raftd.schema import replies as r
+from raftd.schema.fallback import to_commands
 from raftd.schema.users import Login
 from raftd.server.auth.permissions import Permissions, submit_login
 from raftd.web.http.problems import RETRY_SOON, Rejected
@@ -25,6 +27,11 @@ IDLE_SESSION_S = 0.05
 
 _T = TypeVar("_T")
 _REFUSALS = (r.NotAuthorized, r.OverQuota)
+
+
+def has_missed(reply: object) -> bool:
+    """Return whether the reply to an operation on jobs reports a job that was not changed."""
+    return bool(reply.jobs) if isinstance(reply, r.UnchangedJobs) else isinstance(reply, r.NotFound)
 
 
 class SessionPool:
@@ -91,7 +98,7 @@ class Exchange:
         self._deadline: Any = clock.callLater(within_s, self._deadline_passed)
         self._waiting: Deferred[Any] | None = None
         #: The replies to all commands of the latest `submit`.
-        self.replies: list[Any] = []
+        self._replies: list[Any] = []
         self.session = pool.take(call.login, self._lost) if pool else node.open_session(self._lost)
         self.session.login = call.login
         self._is_login_submitted = call.login is None
@@ -132,12 +139,23 @@ class Exchange:
         """Return the caller's current permissions."""
         return Permissions(self._node, self.session.login)
 
+    def perform(self, operation: o.ConnectionOperation) -> Deferred[Any]:
+        """Run an operation that the cluster supports. Return the reply. Raises Rejected."""
+        return self.submit(*to_commands(self.session.number, operation, self._node.machine.level))
+
+    async def reserve(self, operation: o.Reserve) -> list[r.Job | r.Reserved]:
+        """Reserve jobs. The list is empty after a timeout. Raises Rejected."""
+        reply = await self.perform(operation)
+        if isinstance(reply, r.Jobs):
+            return list(reply.jobs)
+        return [reply for reply in self._replies if isinstance(reply, r.Reserved)]
+
     def submit(self, *commands: c.Command) -> Deferred[Any]:
         """Run the commands. Return the reply to the last one. Raises Rejected."""
         if not self._is_login_submitted and self._node.supports_users:
             self._is_login_submitted = True
             submit_login(self.session, self.permissions, self._login_refused)
-        replies = self.replies = []
+        replies = self._replies = []
         done = self._start_wait()
 
         def replied(reply: Any, index: int) -> None:

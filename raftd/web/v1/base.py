@@ -12,9 +12,10 @@ from raftd.jobs.machine import StateMachine
 from raftd.limits import HTTP_REPLY_TIMEOUT_S
 from raftd.node.gateway.ordered_channel import scan_nothing
 from raftd.node.node import Node
-from raftd.schema import commands as c
 from raftd.schema import replies as r
+from raftd.schema.fallback import to_commands
 from raftd.schema.levels import FEATURE_LEVEL, required_level
+from raftd.schema.operations import ConnectionOperation
 from raftd.server.context import ServerContext
 from raftd.server.native.reads import select_page
 from raftd.server.runtime.deferreds import wait_for
@@ -45,7 +46,7 @@ class Version(s.Input):
 
 
 class QueueApi:
-    """Endpoints that run a command or a query."""
+    """Endpoints that run an operation or a query."""
 
     def __init__(self, node: Node, clock: Clock, context: ServerContext) -> None:
         self._node = node
@@ -69,17 +70,15 @@ class QueueApi:
             if self._node.machine.level < level:
                 raise Rejected("older-node")
 
-    async def _command(
-        self, request: RoutedRequest, command: Callable[..., c.Command], *args: Any
-    ) -> Any:
-        """Create a command with the session number and `args`, and run it. Return the reply.
+    async def _perform(self, request: RoutedRequest, operation: ConnectionOperation) -> Any:
+        """Run an operation and return the reply. Raises Rejected.
 
-        The command must not reserve jobs or select tubes, because the session is reused.
+        The operation must not be a reserve or a kick of a tube, because the session is reused.
         """
-        if self._node.machine.level < FEATURE_LEVEL:
-            await self._require(required_level(command(0, *args)))
+        if (level := self._node.machine.level) < FEATURE_LEVEL:
+            await self._require(required_level(to_commands(0, operation, level)))
         with Exchange(self._node, self._clock, request.call, pool=self._pool) as exchange:
-            return await exchange.submit(command(exchange.number, *args))
+            return await exchange.perform(operation)
 
     async def _read(
         self,

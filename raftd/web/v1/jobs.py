@@ -7,7 +7,6 @@ any connection.
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from itertools import islice
 from typing import Annotated, Any
 
@@ -15,21 +14,22 @@ from msgspec import UNSET, Meta, Struct, UnsetType, field
 
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import Job, JobState
-from raftd.jobs.state import DEFAULT_TUBE
 from raftd.limits import (
     HTTP_REPLY_TIMEOUT_S,
+    MAX_DELIVERED_BYTES,
     MAX_ERROR_LENGTH,
+    MAX_JOBS_PER_RESERVE,
     MAX_REPLY_BYTES,
 )
-from raftd.schema import commands as c
 from raftd.schema import operations
-from raftd.schema import replies as r
 from raftd.schema.users import Right
 from raftd.server.runtime.deferreds import wait_for
+from raftd.web.http.exchange import has_missed
 from raftd.web.http.problems import Rejected
 from raftd.web.http.routing import RoutedRequest, route
 from raftd.web.v1 import types as s
 from raftd.web.v1.base import QueueApi
+from raftd.wire.checks import MAX_TUBES_PER_REQUEST
 from raftd.wire.policy_document import TubeName
 from raftd.wire.schedule_document import Base64
 
@@ -38,8 +38,6 @@ MAX_HISTORY_EVENTS = 1_000
 #: The maximum time in seconds that a request waits for jobs. Proxies and clients often give up
 #: after a minute.
 MAX_RESERVE_WAIT_S = 55
-#: The maximum number of tubes in a reserve request. Each tube requires a command.
-MAX_RESERVE_TUBES = 100
 
 
 _RESERVATION_PROBLEMS = ("no-such-job", "stale-token", "outcome-unknown")
@@ -88,7 +86,7 @@ class Reserve(s.Input):
     """The tubes to reserve jobs from, the maximum number of jobs, and how long to wait for the
     first. The job with the highest priority in any of the tubes comes first."""
 
-    tubes: Annotated[list[TubeName], Meta(min_length=1, max_length=MAX_RESERVE_TUBES)] = field(
+    tubes: Annotated[list[TubeName], Meta(min_length=1, max_length=MAX_TUBES_PER_REQUEST)] = field(
         default_factory=lambda: ["default"]
     )
     count: Annotated[
@@ -171,6 +169,11 @@ def _reservation_view(job: Job) -> Reservation:
     )
 
 
+def _held(request: RoutedRequest) -> list[operations.JobAndToken]:
+    """Return the job in the path with the token in the body."""
+    return [(request.parts["id"], request.body.token)]
+
+
 class JobApi(QueueApi):
     """Job endpoints."""
 
@@ -180,26 +183,24 @@ class JobApi(QueueApi):
         options: Reserve = request.body
         with self._exchange(request, options.timeout_s + HTTP_REPLY_TIMEOUT_S) as exchange:
             exchange.cancel_on_logout()
-            number = exchange.number
-            commands: list[c.Command] = [c.Watch(number, tube) for tube in options.tubes]
-            if DEFAULT_TUBE not in options.tubes:
-                commands.append(c.Ignore(number, DEFAULT_TUBE))
             found: list[Reservation] = []
             size, timeout_ms, has_more = 0, s.ms(options.timeout_s), True
             while has_more and len(found) < options.count and size < MAX_REPLY_BYTES:
                 # When waiting, reserve one job. Otherwise reserve as many as are certain to fit.
                 # The size of the reply is limited, because it may be buffered for a slow client.
                 fitting = max(1, (MAX_REPLY_BYTES - size) // self._node.max_job_size)
-                count = 1 if timeout_ms else min(options.count - len(found), fitting)
-                commands += [c.Reserve(number, timeout_ms)] * count
-                await exchange.submit(*commands)
-                for reply in exchange.replies[-count:]:
-                    has_more = has_more and isinstance(reply, r.Reserved)
-                    job = self._node.machine.jobs.get(getattr(reply, "id", 0))
-                    if job is not None and job.token == reply.token:
+                wanted = min(options.count - len(found), fitting, MAX_JOBS_PER_RESERVE)
+                operation = operations.Reserve(
+                    options.tubes, 1 if timeout_ms else wanted, timeout_ms
+                )
+                batch = await exchange.reserve(operation)
+                for reserved in batch:
+                    job = self._node.machine.jobs.get(reserved.id)
+                    if job is not None and job.token == reserved.token:
                         found.append(_reservation_view(job))
                         size += len(job.body)
-                commands, timeout_ms = [], 0
+                is_cut_short = sum(len(reserved.body) for reserved in batch) >= MAX_DELIVERED_BYTES
+                timeout_ms, has_more = 0, is_cut_short or len(batch) == operation.count
             exchange.cancel_deadline()
             sent = wait_for(request.call.when_sent)
             request.call.reply_json(200, Reservations(found))
@@ -236,27 +237,13 @@ class JobApi(QueueApi):
     async def _change_job(
         self,
         request: RoutedRequest,
-        command: Callable[..., c.Command],
-        *args: Any,
-        otherwise: str = "stale-token",
-        rights: tuple[Right, ...] = (Right.WORK,),
-    ) -> None:
-        """Run a command for the job in the path. Raises Rejected if the job is not changed."""
-        reply = await self._command(request, command, request.parts["id"], *args)
-        if isinstance(reply, r.NotFound):
-            raise self._explain(request, otherwise, *rights)
-
-    async def _perform(
-        self,
-        request: RoutedRequest,
         operation: operations.JobsOperation,
         otherwise: str = "stale-token",
-        rights: tuple[Right, ...] = (Right.WORK,),
+        right: Right = Right.WORK,
     ) -> None:
         """Run an operation on the job in the path. Raises Rejected if the job is not changed."""
-        reply = await self._command(request, c.Perform, operation)
-        if isinstance(reply, r.NotFound) or (isinstance(reply, r.UnchangedJobs) and reply.jobs):
-            raise self._explain(request, otherwise, *rights)
+        if has_missed(await self._perform(request, operation)):
+            raise self._explain(request, otherwise, right)
 
     def _explain(self, request: RoutedRequest, otherwise: str, *rights: Right) -> Rejected:
         """Return the error for a request that did not change the job in the path.
@@ -280,8 +267,8 @@ class JobApi(QueueApi):
     async def _delete(self, request: RoutedRequest) -> None:
         """Delete a job. This requires its token if the job is reserved."""
         token = request.query.token or 0  # UNSET is false
-        reply = await self._command(request, c.Delete, request.parts["id"], token)
-        if isinstance(reply, r.NotFound):
+        operation = operations.Delete([(request.parts["id"], token)])
+        if has_missed(await self._perform(request, operation)):
             job = self._node.machine.jobs.get(request.parts["id"])
             is_reserved = job is not None and job.state == JobState.RESERVED
             rights = [Right.WORK] if token or is_reserved else []
@@ -292,41 +279,45 @@ class JobApi(QueueApi):
     async def _release(self, request: RoutedRequest) -> None:
         """Release a job, making it ready immediately or after a delay."""
         options: Release = request.body
-        await self._change_job(
-            request, c.Release, options.priority, s.ms(options.delay_s), options.token
-        )
+        operation = operations.Release(_held(request), s.ms(options.delay_s), options.priority)
+        await self._change_job(request, operation)
 
     @route("POST", "/v1/jobs/{id}/fail", body=Retry, problems=_PERFORM_PROBLEMS)
     async def _fail(self, request: RoutedRequest) -> None:
         """Record a failed attempt. The job is retried unless it has no attempts left."""
         retry: Retry = request.body
         operation = operations.Fail(
-            [(request.parts["id"], retry.token)],
+            _held(request),
             delay_ms=s.ms(retry.delay_s or 0),
             error=retry.error[:MAX_ERROR_LENGTH],
             default_backoff=retry.delay_s is None,
         )
-        await self._perform(request, operation)
+        await self._change_job(request, operation)
 
     @route("POST", "/v1/jobs/{id}/dead-letter", body=Failure, problems=_PERFORM_PROBLEMS)
     async def _dead_letter(self, request: RoutedRequest) -> None:
         """Move a job to the dead letter tube now, or bury it if the policy does not name one."""
         error = request.body.error[:MAX_ERROR_LENGTH]
-        reservation = request.parts["id"], request.body.token
-        await self._perform(request, operations.DeadLetter([reservation], error=error))
+        await self._change_job(request, operations.DeadLetter(_held(request), error))
 
     @route("POST", "/v1/jobs/{id}/bury", body=Bury, problems=_RESERVATION_PROBLEMS)
     async def _bury(self, request: RoutedRequest) -> None:
         """Bury a job until it is kicked."""
-        await self._change_job(request, c.Bury, request.body.priority, request.body.token)
+        await self._change_job(request, operations.Bury(_held(request), request.body.priority))
 
     @route("POST", "/v1/jobs/{id}/touch", body=Held, problems=_RESERVATION_PROBLEMS)
     async def _touch(self, request: RoutedRequest) -> Touched:
         """Touch a job to restart its time to run."""
-        await self._change_job(request, c.Touch, request.body.token)
+        is_missed = has_missed(await self._perform(request, operations.Touch(_held(request))))
         job = self._node.machine.jobs.get(request.parts["id"])
-        if job is None:  # deleted concurrently
+        if job is None:  # it can also have been deleted after the touch
             raise Rejected("no-such-job")
+        if is_missed:
+            # A touch does not report refusals. A valid token is refused if it is another user's.
+            is_refused = job.state is JobState.RESERVED and job.token == request.body.token
+            if is_refused and request.permissions.can_read(job.tube.name):
+                raise Rejected("not-authorized")
+            raise self._explain(request, "stale-token", Right.WORK)
         return Touched(s.format_time(job.deadline_ms))
 
     @route(
@@ -334,7 +325,8 @@ class JobApi(QueueApi):
     )
     async def _kick_job(self, request: RoutedRequest) -> None:
         """Kick a buried or delayed job."""
-        await self._change_job(request, c.KickJob, otherwise="not-kickable", rights=(Right.MANAGE,))
+        operation = operations.KickJobs([request.parts["id"]])
+        await self._change_job(request, operation, "not-kickable", Right.MANAGE)
 
     @route("GET", "/v1/jobs/{id}/history", problems=("no-such-job",))
     async def _history(self, request: RoutedRequest) -> History:

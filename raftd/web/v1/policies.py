@@ -13,7 +13,6 @@ from raftd.jobs.handlers import replay
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import Tube
 from raftd.limits import MAX_COUNTED_JOBS, MAX_POLICIES, MAX_SEARCH_LENGTH
-from raftd.schema import commands as c
 from raftd.schema import operations
 from raftd.schema import replies as r
 from raftd.schema.policy import Policy, PolicyChange
@@ -179,7 +178,7 @@ class PolicyApi(QueueApi):
         """Set or remove the policy. Return its version. Raises Rejected."""
         change = PolicyChange(request.parts["tube"], policy, request.query.expected)
         change = keep_hidden_dead_letter(request.permissions, change)
-        match await self._command(request, c.SetPolicies, [change]):
+        match await self._perform(request, operations.SetPolicies([change])):
             case r.PoliciesSet(version=version):
                 return version
             case r.PolicyRefused(reason="conflict", version=version):
@@ -232,7 +231,7 @@ class PolicyApi(QueueApi):
             request.permissions,
             operations.Replay(selection, filters.action, filters.to or "", filters.after),
         )
-        reply = await self._command(request, c.Replay, operation)
+        reply = await self._perform(request, operation)
         return Replayed(reply.done, reply.skipped, reply.after, not reply.is_done)
 
     @route(
@@ -245,7 +244,7 @@ class PolicyApi(QueueApi):
         """Delete one batch of a tube's jobs in a given state."""
         body: Clear = request.body
         operation = operations.Clear(request.parts["tube"], body.state, after=body.after)
-        reply = await self._command(request, c.Perform, operation)
+        reply = await self._perform(request, operation)
         return Replayed(reply.done, reply.skipped, reply.after, not reply.is_done)
 
 

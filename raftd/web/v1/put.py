@@ -18,7 +18,6 @@ from raftd.limits import (
     MAX_KEY_LENGTH,
     MAX_UNIQUE_KEY_LENGTH,
 )
-from raftd.schema import commands as c
 from raftd.schema import operations
 from raftd.schema import replies as r
 from raftd.schema.users import Right
@@ -141,7 +140,7 @@ class PutApi(QueueApi):
         if self._context.draining:
             reply = await self._find_repeated(request, put)
         else:
-            reply = await self._command(request, _to_command, put)
+            reply = await self._perform(request, put)
         match reply:
             case r.Inserted():
                 return s.Stored([reply.id])
@@ -223,18 +222,6 @@ def _new_job(machine: StateMachine, tube: str, job: NewJob) -> operations.NewJob
         _body(job),
     )
     return apply_defaults(machine, tube, new, job.priority is UNSET, job.ttr_s is UNSET)
-
-
-def _to_command(session: int, put: operations.Put) -> c.Command:
-    """Return the simplest command for a put: it is the cheapest, and older nodes support it."""
-    job = put.jobs[0]
-    if put.ttl_ms or put.copy_to:
-        return c.Perform(session, put)
-    if put.unique is not None:
-        return c.PutUnique(session, put.tube, job, put.unique, put.key, put.fingerprint)
-    if put.key or len(put.jobs) > 1:
-        return c.PutMany(session, put.tube, put.jobs, put.key, put.fingerprint)
-    return c.Put(session, job.pri, job.delay_ms, job.ttr_ms, job.body, put.tube)
 
 
 def _check_list(jobs: list[NewJob]) -> None:

@@ -13,7 +13,6 @@ from raftd.jobs.machine import StateMachine
 from raftd.jobs.schedule_table import Schedule, without_body
 from raftd.limits import MAX_SCHEDULES
 from raftd.node.leader.calendar import find_time_problem
-from raftd.schema import commands as c
 from raftd.schema import operations
 from raftd.schema import replies as r
 from raftd.server.auth.permissions import estimate_scan_steps
@@ -156,7 +155,7 @@ class ScheduleApi(QueueApi):
 
     async def _submit(self, request: RoutedRequest, operation: operations.ScheduleOperation) -> Any:
         """Run an operation and return the reply. Raises Rejected."""
-        reply: r.ScheduleReply = await self._command(request, c.ChangeSchedule, operation)
+        reply: r.ScheduleReply = await self._perform(request, operation)
         match reply:
             case r.NotFound():
                 raise Rejected("no-schedule")

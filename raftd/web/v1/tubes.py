@@ -178,7 +178,7 @@ class TubeApi(QueueApi):
     )
     async def _declare(self, request: RoutedRequest) -> s.TubeView:
         """Declare a tube, so that it persists even when empty."""
-        await self._command(request, c.Declare, request.parts["tube"])
+        await self._perform(request, operations.Declare(request.parts["tube"]))
         return self._view(self._node.machine, request.parts["tube"])
 
     def _view(self, machine: StateMachine, name: str, now_ms: int = 0) -> s.TubeView:
@@ -199,7 +199,7 @@ class TubeApi(QueueApi):
     )
     async def _undeclare(self, request: RoutedRequest) -> None:
         """Delete an empty declared tube."""
-        reply = await self._command(request, c.Undeclare, request.parts["tube"])
+        reply = await self._perform(request, operations.Undeclare(request.parts["tube"]))
         if isinstance(reply, r.NotEmpty):
             raise Rejected("tube-not-empty", f"The tube has {reply.count} jobs. Delete them first.")
         if not isinstance(reply, r.Deleted):
@@ -212,7 +212,7 @@ class TubeApi(QueueApi):
     async def _pause(self, request: RoutedRequest) -> s.TubeView:
         """Pause a tube, so that its jobs cannot be reserved."""
         name = request.parts["tube"]
-        reply = await self._command(request, c.PauseTube, name, s.ms(request.body.seconds))
+        reply = await self._perform(request, operations.Pause(name, s.ms(request.body.seconds)))
         if not isinstance(reply, r.Paused):
             raise Rejected("no-such-tube")
         return self._view(self._node.machine, name)
@@ -239,11 +239,10 @@ class TubeApi(QueueApi):
             await self._require(c.Perform.since)
         with Exchange(self._node, self._clock, request.call) as exchange:
             ids = await exchange.read(find)
-            number = exchange.number
             if state:
-                missed = await exchange.submit(c.Perform(number, operations.KickJobs(ids)))
+                missed = await exchange.perform(operations.KickJobs(ids))
                 return Kicked(len(ids) - len(missed.jobs))
-            reply = await exchange.submit(c.Use(number, name), c.Kick(number, request.body.count))
+            reply = await exchange.perform(operations.Kick(name, request.body.count))
         return Kicked(reply.count or 0)
 
     @route(

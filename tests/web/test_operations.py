@@ -1,0 +1,100 @@
+"""`/v1` submits operations, or older commands with the same effect at lower feature levels."""
+
+from __future__ import annotations
+
+import msgspec
+import pytest
+
+from raftd.common.passwords import hash_token
+from raftd.limits import MAX_DELIVERED_BYTES
+from raftd.schema import commands as c
+from raftd.schema import users as g
+from raftd.schema.levels import FEATURE_LEVEL
+from raftd.sim.cluster import SimCluster
+from tests.server.harness import Listeners, change_access, make_users
+from tests.web.harness import PUT, Listener
+
+
+def start(level: int = FEATURE_LEVEL) -> tuple[Listener, set[type]]:
+    """Return a listener in a cluster at this level, and the types of the commands it submits."""
+    cluster = SimCluster(1)
+    cluster.config = msgspec.structs.replace(cluster.config, level=level)
+    cluster.start()
+    assert cluster.run(5_000, lambda: cluster[1].machine.level == level)
+    submitted: set[type] = set()
+    gateway = cluster[1].gateway
+    enqueue = gateway.enqueue
+
+    def record(channel) -> None:
+        submitted.update(map(type, channel.queued))
+        enqueue(channel)
+
+    gateway.enqueue = record
+    return Listener(cluster, 1), submitted
+
+
+@pytest.mark.parametrize("level", [6, 7, FEATURE_LEVEL])
+def test_requests_have_the_same_effect_at_each_level(level):
+    listener, submitted = start(level)
+    request, key = listener.request, {"Content-Type": "application/json", "Idempotency-Key": "k"}
+    assert request("PUT", "/v1/tubes/t")[1]["is_topic"]
+    assert request("PUT", "/v1/tubes/t/policy", {"default_priority": 7})[0] == 200
+    assert request("POST", PUT, {"body": "a"}) == (201, {"ids": [1]})
+    for _ in range(2):
+        assert request("POST", PUT, [{"body": "b"}, {"body": "c"}], key) == (201, {"ids": [2, 3]})
+    unique = {"body": "d", "unique": {"key": "u"}}
+    assert [request("POST", PUT, unique)[0] for _ in range(2)] == [201, 200]
+    request("POST", "/v1/tubes/default/jobs", {"body": "other tube", "priority": 0})
+
+    jobs = listener.reserve(count=9)
+    assert [(job["id"], job["priority"]) for job in jobs] == [(1, 7), (2, 7), (3, 7), (4, 7)]
+    a, b, d, e = ({"token": job["token"]} for job in jobs)
+    assert listener.problem("POST", "/v1/jobs/1/touch", b) == (409, "stale-token")
+    assert request("POST", "/v1/jobs/1/touch", a)[0] == 200
+    assert listener.problem("DELETE", "/v1/jobs/1") == (409, "reserved")
+    assert request("DELETE", f"/v1/jobs/1?token={a['token']}")[0] == 204
+    assert request("POST", "/v1/jobs/2/release", b | {"priority": 3, "delay_s": 900})[0] == 204
+    assert request("POST", "/v1/jobs/3/bury", d | {"priority": 4})[0] == 204
+    assert request("POST", "/v1/jobs/4/bury", e)[0] == 204
+    assert request("POST", "/v1/tubes/t/pause", {"seconds": 1})[1]["pause_left_s"] > 0
+    assert request("POST", "/v1/tubes/t/kick") == (200, {"kicked": 1})
+    assert request("POST", "/v1/jobs/2/kick")[0] == 204
+    assert listener.problem("POST", "/v1/jobs/2/kick") == (409, "not-kickable")
+    assert listener.reserve() == []
+    waited = listener.reserve(count=9, timeout_s=5)
+    assert [(job["id"], job["priority"]) for job in waited] == [(2, 3), (3, 4)]
+    assert listener.reserve(timeout_s=0.1) == []
+    assert request("POST", "/v1/tubes/t/replay", {"action": "delete"})[1]["done"] == 1
+    assert listener.problem("DELETE", "/v1/tubes/t") == (409, "tube-not-empty")
+    assert request("PUT", "/v1/schedules/s", {"tube": "t", "every_s": 900})[0] == 200
+
+    submitted -= {c.Put, c.CloseSession, c.Leave}
+    if level == FEATURE_LEVEL:
+        assert submitted == {c.Perform}
+    elif level == c.Perform.since:
+        assert submitted == {c.Perform, c.Watch, c.Ignore, c.Reserve}
+    else:
+        assert c.Perform not in submitted
+
+
+def test_reserve_returns_more_bytes_than_one_operation_delivers():
+    listener, _ = start()
+    count = MAX_DELIVERED_BYTES // 60_000 + 3
+    for _ in range(count):
+        listener.request("POST", PUT, {"body": "x" * 60_000})
+    assert len(listener.reserve(count=1_000)) == count
+
+
+def test_touch_of_another_users_reservation_is_not_authorized():
+    listeners = Listeners()
+    make_users(listeners, "root-token")
+    grants = [g.AddGrant("ann", g.Grant(right, "t")) for right in (g.Right.WORK, g.Right.READ)]
+    token = g.AddToken("ann", "t", hash_token("ann-token"))
+    change_access(listeners, "root-token", g.AddUser("ann"), token, *grants)
+    line = listeners.line()
+    line.send(b"auth root root-token\r\n", 200)
+    request = listeners.http().request
+    request("POST", PUT, "root-token", {"body": "a"})
+    assert b"RESERVED" in line.send(b"reserve-job 1\r\n", 200)
+    assert request("POST", "/v1/jobs/1/touch", "ann-token", {"token": 1})[0] == 403
+    assert request("POST", "/v1/jobs/1/touch", "ann-token", {"token": 2})[0] == 409
