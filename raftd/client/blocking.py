@@ -361,12 +361,14 @@ class Client(ThreadDriver):
         return Jobs(self, self._subscribe(valid.tubes, valid.credit, valid.concurrency))
 
     @arguments.accepts_job
-    def delete(self, id: int, token: int = 0) -> None:
+    def delete(self, id: int, token: int = 0, result: Body = b"") -> None:
         """Delete a job that is not reserved, or the job that was reserved with `token`.
 
+        The `result` of a reserved job is stored if the tube's policy retains finished jobs.
         If no job matches, raises NotFound, or LostReservation if `token` was given."""
         problem = "" if token else "does not exist or is reserved by another client"
-        self._call(job_calls.change(o.Delete(arguments.job(id, token)), problem))
+        operation = o.Delete(arguments.job(id, token), arguments.body("result", result))
+        self._call(job_calls.change(operation, problem))
 
     @arguments.accepts_job
     def release(self, id: int, token: int, delay: float = 0, priority: int | None = None) -> None:

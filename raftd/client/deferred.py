@@ -391,12 +391,14 @@ class TwistedClient(TwistedDriver):
         return TwistedJobs(self, self._subscribe(valid.tubes, valid.credit, valid.concurrency))
 
     @arguments.accepts_job
-    def delete(self, id: int, token: int = 0) -> Deferred[None]:
+    def delete(self, id: int, token: int = 0, result: Body = b"") -> Deferred[None]:
         """Delete a job that is not reserved, or the job that was reserved with `token`.
 
+        The `result` of a reserved job is stored if the tube's policy retains finished jobs.
         If no job matches, raises NotFound, or LostReservation if `token` was given."""
         problem = "" if token else "does not exist or is reserved by another client"
-        return self._call(job_calls.change(o.Delete(arguments.job(id, token)), problem))
+        operation = o.Delete(arguments.job(id, token), arguments.body("result", result))
+        return self._call(job_calls.change(operation, problem))
 
     @arguments.accepts_job
     def release(

@@ -19,5 +19,5 @@ Invariants:
 
 Read `operations.py`, `replies.py` and `commands.py`, then `policy.py` and `users.py` for the
 structs that they contain. `levels.py` determines the level that a value requires, and converts
-values for older readers.
+values for older readers. `fallback.py` chooses the commands that carry a connection's operation.
 """

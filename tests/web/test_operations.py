@@ -12,6 +12,7 @@ from raftd.schema import users as g
 from raftd.schema.levels import FEATURE_LEVEL
 from raftd.sim.cluster import SimCluster
 from tests.server.harness import Listeners, change_access, make_users
+from tests.web.calls import JSON
 from tests.web.harness import PUT, Listener
 
 
@@ -98,3 +99,57 @@ def test_touch_of_another_users_reservation_is_not_authorized():
     assert b"RESERVED" in line.send(b"reserve-job 1\r\n", 200)
     assert request("POST", "/v1/jobs/1/touch", "ann-token", {"token": 1})[0] == 403
     assert request("POST", "/v1/jobs/1/touch", "ann-token", {"token": 2})[0] == 409
+
+
+@pytest.mark.parametrize(
+    ("body", "stored"),
+    [({"result": "é"}, {"body": "é"}), ({"result_base64": "/w=="}, {"base64": "/w=="})],
+)
+def test_delete_stores_a_result(body, stored):
+    listener, _ = start()
+    listener.request("PUT", "/v1/tubes/t/policy", {"retain_s": 60})
+    listener.request("POST", PUT, {"body": "a"})
+    path = f"/v1/jobs/1?token={listener.reserve()[0]['token']}"
+    assert listener.problem("DELETE", path, {"result": "é" * 2_049}) == (413, "too-large")
+    both = {"result": "a", "result_base64": "/w=="}
+    assert listener.problem("DELETE", path, both) == (400, "bad-request")
+    assert listener.request("DELETE", path, body)[0] == 204
+    assert listener.request("GET", "/v1/jobs/1/result")[1].items() >= stored.items()
+
+
+def test_delete_without_a_body_can_have_a_content_type():
+    listener, _ = start()
+    listener.request("POST", PUT, {"body": "a"})
+    assert listener.request("DELETE", "/v1/jobs/1", None, JSON)[0] == 204
+
+
+def test_bury_stores_an_error():
+    listener, _ = start()
+    listener.request("POST", PUT, {"body": "a"})
+    body = {"token": listener.reserve()[0]["token"], "error": "no route"}
+    assert listener.request("POST", "/v1/jobs/1/bury", body)[0] == 204
+    assert listener.request("GET", "/v1/jobs/1")[1]["error"] == "no route"
+
+
+def test_backoff_of_the_tube_can_override_the_delay_of_a_failure():
+    listener, _ = start()
+    listener.request("PUT", "/v1/tubes/t/policy", {"backoff": [900]})
+    listener.request("POST", PUT, {"body": "a"})
+    body = {"token": listener.reserve()[0]["token"], "delay_s": 1, "unless_backoff": True}
+    listener.request("POST", "/v1/jobs/1/fail", body)
+    assert listener.request("GET", "/v1/jobs/1")[1]["left_s"] > 100
+
+
+def test_put_can_skip_tubes_that_do_not_exist():
+    listener, _ = start()
+    path = f"{PUT}?only_existing=true"
+    assert listener.problem("POST", path, {"body": "a"}) == (404, "no-such-tube")
+    assert listener.request("POST", f"{path}&copy_to=default", {"body": "a"}) == (201, {"ids": [1]})
+
+
+def test_fields_that_older_commands_lack_are_rejected_instead_of_dropped():
+    listener, _ = start(6)
+    older = 409, "older-node"
+    assert listener.problem("DELETE", "/v1/jobs/1?token=1", {"result": "a"}) == older
+    assert listener.problem("POST", "/v1/jobs/1/bury", {"token": 1, "error": "a"}) == older
+    assert listener.problem("POST", f"{PUT}?only_existing=true", {"body": "a"}) == older

@@ -69,6 +69,11 @@ _LINE_BYTES_PER_PUT = 256 << 10
     help="Additional tube that atomically receives a copy of each job. Can be repeated.",
 )
 @click.option(
+    "--only-existing",
+    is_flag=True,
+    help="Skip tubes that do not exist, and fail if none exists.",
+)
+@click.option(
     "--priority",
     type=PRIORITY,
     help="Priority; 0 is the most urgent.  [default: set by the tube, or 65536]",
@@ -104,6 +109,7 @@ def put(
     skip_blank: bool,
     run_at: datetime | None,
     copy_to: tuple[str, ...],
+    only_existing: bool,
     key: str | None,
     unique: str | None,
     until: Literal["deleted", "reserved"],
@@ -124,6 +130,8 @@ def put(
         raise click.UsageError("--lines cannot be combined with BODY, --file or --key")
     if copy_to and (lines is not None or unique is not None):
         raise click.UsageError("--copy-to cannot be combined with --lines or --unique")
+    if only_existing and unique is not None:
+        raise click.UsageError("--only-existing cannot be combined with --unique")
     if skip_blank and lines is None:
         raise click.UsageError("--skip-blank requires --lines")
     if unique is None and (unique_for is not None or until != "deleted"):
@@ -135,6 +143,8 @@ def put(
         raise click.UsageError(
             "no job to put: specify BODY, --file or --lines, or pipe the body to standard input"
         )
+    if only_existing:
+        options["only_existing"] = True
     if lines is not None:
         _put_lines(cluster.client, tube, lines, skip_blank, options)
         return

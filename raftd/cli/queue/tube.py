@@ -18,7 +18,7 @@ from raftd.cli.support.output import (
     print_table,
     progress_bar,
 )
-from raftd.cli.support.values import Number, version_option
+from raftd.cli.support.values import SECONDS, Number, version_option
 from raftd.errors import CommandRefused, RaftdError
 from raftd.schema.policy import forms_cycle
 from raftd.wire.line import is_tube_name
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
 @click.group()
 def tube() -> None:
-    """Manage tube policies and replay dead letters."""
+    """Manage tubes and their policies, and replay dead letters."""
 
 
 @tube.command("set", short_help="Set a tube's policy.")
@@ -256,6 +256,31 @@ def clear(tube: str, state: Literal["ready", "delayed", "buried"], cluster: Clus
     Jobs that are put while the command runs may also be deleted. Reserved jobs are not affected.
     """
     click.echo(cluster.client.clear(tube, state))
+
+
+@tube.command("declare", short_help="Keep a tube even when it is empty.")
+@click.argument("tube")
+@cluster_options()
+def declare(tube: str, cluster: ClusterClient) -> None:
+    """Declare TUBE, so that it exists even when it is empty and unused."""
+    cluster.client.declare(tube)
+
+
+@tube.command("undeclare", short_help="Remove the declaration of an empty tube.")
+@click.argument("tube")
+@cluster_options()
+def undeclare(tube: str, cluster: ClusterClient) -> None:
+    """Remove the declaration of TUBE. The tube must be empty."""
+    cluster.client.undeclare(tube)
+
+
+@tube.command("pause", short_help="Pause or resume a tube.")
+@click.argument("tube")
+@click.argument("seconds", type=SECONDS)
+@cluster_options()
+def pause(tube: str, seconds: float, cluster: ClusterClient) -> None:
+    """Prevent reservations from TUBE for SECONDS. A value of 0 resumes the tube."""
+    cluster.client.pause(tube, seconds)
 
 
 def _find_policy(cluster: ClusterClient, tube: str) -> TubePolicy:

@@ -249,7 +249,8 @@ def _read_body(call: HttpRequest, route: Route) -> Any:
     kind = (call.header("Content-Type") or "").partition(";")[0].strip().lower()
     if route.raw is not None and kind == RAW:
         return call.body
-    if not call.body and not kind and route.body_is_optional:
+    # Many clients send a Content-Type with every request, including a DELETE without a body.
+    if not call.body and route.body_is_optional and (not kind or route.method == "DELETE"):
         return route.decoder.decode(b"{}")
     if kind != JSON:
         supported = f"{JSON} or {RAW}" if route.raw is not None else JSON

@@ -26,10 +26,10 @@ from raftd.schema.users import Right
 from raftd.server.runtime.deferreds import wait_for
 from raftd.web.http.exchange import has_missed
 from raftd.web.http.problems import Rejected
-from raftd.web.http.routing import RoutedRequest, route
+from raftd.web.http.routing import BadRequest, RoutedRequest, route
 from raftd.web.v1 import types as s
 from raftd.web.v1.base import QueueApi
-from raftd.wire.checks import MAX_TUBES_PER_REQUEST
+from raftd.wire.checks import MAX_RESULT_BYTES, MAX_TUBES_PER_REQUEST
 from raftd.wire.policy_document import TubeName
 from raftd.wire.schedule_document import Base64
 
@@ -67,7 +67,18 @@ class Release(Held):
 
 
 class Bury(Held):
+    """`error` is stored with the job, and truncated if it is too long."""
+
     priority: s.Priority | None = None
+    error: str = ""
+
+
+class Completion(s.Input):
+    """The result of a reserved job, as `result` or `result_base64`, of up to 4,096 bytes. It is
+    stored if the tube policy retains finished jobs."""
+
+    result: str = ""
+    result_base64: Base64 = b""
 
 
 class Failure(Held):
@@ -77,9 +88,11 @@ class Failure(Held):
 
 
 class Retry(Failure):
-    """A failed attempt. Without `delay_s`, the tube's backoff or the default backoff applies."""
+    """A failed attempt. Without `delay_s`, the tube's backoff or the default backoff applies.
+    With `unless_backoff`, the tube's backoff overrides `delay_s`."""
 
     delay_s: s.Delay | None = None
+    unless_backoff: bool = False
 
 
 class Reserve(s.Input):
@@ -174,6 +187,16 @@ def _held(request: RoutedRequest) -> list[operations.JobAndToken]:
     return [(request.parts["id"], request.body.token)]
 
 
+def _encode_result(completion: Completion) -> bytes:
+    """Return the result in a delete request. Raises BadRequest."""
+    if completion.result and completion.result_base64:
+        raise BadRequest("body: specify either `result` or `result_base64`")
+    result = completion.result.encode() or completion.result_base64
+    if len(result) > MAX_RESULT_BYTES:
+        raise BadRequest(f"result: must be at most {MAX_RESULT_BYTES:,} bytes", "too-large")
+    return result
+
+
 class JobApi(QueueApi):
     """Job endpoints."""
 
@@ -262,12 +285,14 @@ class JobApi(QueueApi):
         "DELETE",
         "/v1/jobs/{id}",
         query=_WithToken,
-        problems=("no-such-job", "stale-token", "reserved", "outcome-unknown"),
+        body=Completion,
+        body_is_optional=True,
+        problems=(*_PERFORM_PROBLEMS, "reserved"),
     )
     async def _delete(self, request: RoutedRequest) -> None:
         """Delete a job. This requires its token if the job is reserved."""
         token = request.query.token or 0  # UNSET is false
-        operation = operations.Delete([(request.parts["id"], token)])
+        operation = operations.Delete([(request.parts["id"], token)], _encode_result(request.body))
         if has_missed(await self._perform(request, operation)):
             job = self._node.machine.jobs.get(request.parts["id"])
             is_reserved = job is not None and job.state == JobState.RESERVED
@@ -290,6 +315,7 @@ class JobApi(QueueApi):
             _held(request),
             delay_ms=s.ms(retry.delay_s or 0),
             error=retry.error[:MAX_ERROR_LENGTH],
+            unless_backoff=retry.unless_backoff,
             default_backoff=retry.delay_s is None,
         )
         await self._change_job(request, operation)
@@ -300,10 +326,13 @@ class JobApi(QueueApi):
         error = request.body.error[:MAX_ERROR_LENGTH]
         await self._change_job(request, operations.DeadLetter(_held(request), error))
 
-    @route("POST", "/v1/jobs/{id}/bury", body=Bury, problems=_RESERVATION_PROBLEMS)
+    @route("POST", "/v1/jobs/{id}/bury", body=Bury, problems=_PERFORM_PROBLEMS)
     async def _bury(self, request: RoutedRequest) -> None:
         """Bury a job until it is kicked."""
-        await self._change_job(request, operations.Bury(_held(request), request.body.priority))
+        error = request.body.error[:MAX_ERROR_LENGTH]
+        await self._change_job(
+            request, operations.Bury(_held(request), request.body.priority, error)
+        )
 
     @route("POST", "/v1/jobs/{id}/touch", body=Held, problems=_RESERVATION_PROBLEMS)
     async def _touch(self, request: RoutedRequest) -> Touched:

@@ -33,6 +33,7 @@ Key = Annotated[str, Meta(min_length=1, max_length=MAX_KEY_LENGTH, pattern=r"^[!
 _PUT_PROBLEMS = (
     "bad-job",
     "older-node",
+    "no-such-tube",
     "job-too-large",
     "tube-full",
     "key-reused",
@@ -108,8 +109,9 @@ class _RawJob(Struct, kw_only=True):
     ttl_s: s.TimeToLive | UnsetType = field(default=UNSET, name="Raftd-TTL")
 
 
-class _Copies(s.Input):
+class _Targets(s.Input):
     copy_to: list[TubeName] = field(default_factory=list)
+    only_existing: bool = False
 
 
 _RAW_HEADERS = [item.encode_name for item in msgspec.structs.fields(_RawJob)]
@@ -125,7 +127,7 @@ class PutApi(QueueApi):
         status=201,
         also=(200,),
         body=NewJobs,
-        query=_Copies,
+        query=_Targets,
         raw=_RawJob,
         key=Key,
         problems=_PUT_PROBLEMS,
@@ -153,6 +155,8 @@ class PutApi(QueueApi):
                 else:
                     request.call.reply_json(201, s.Stored(ids), {"Idempotency-Replayed": "true"})
                 return None
+            case r.NotFound():
+                raise Rejected("no-such-tube")
             case r.KeyReused():
                 raise Rejected("key-reused")
             case r.TubeFull():
@@ -196,6 +200,7 @@ class PutApi(QueueApi):
             unique=_unique(given[0]),
             ttl_ms=s.ms(given[0].ttl_s or 0),
             copy_to=copy_to,
+            only_existing=request.query.only_existing,
         )
         if copy_to and (problem := find_problem(put)):
             raise BadRequest(problem, "bad-job")

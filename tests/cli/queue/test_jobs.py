@@ -342,6 +342,27 @@ def test_tube_clear_deletes_jobs_in_one_state(raftd, queue, tube):
     assert (queue.stats(tube).ready, queue.stats(tube).delayed) == (0, 1)
 
 
+def test_tube_can_be_declared_paused_and_undeclared(raftd, queue, tube):
+    raftd("tube", "declare", tube)
+    raftd("tube", "pause", tube, 900)
+    assert queue.stats(tube).pause_left > 0
+    raftd("tube", "pause", tube, 0)
+    (id,) = raftd("put", f"{tube}.absent", "a", "--copy-to", tube, "--only-existing").split()
+    assert queue.peek(int(id)).tube == tube
+    queue.delete(int(id))
+    raftd("tube", "undeclare", tube)
+    assert queue.stats(tube) is None
+
+
+def test_delete_stores_a_result(raftd, queue, tube):
+    queue.set_policy(tube, {"retain_s": 60})
+    queue.put(tube, "a")
+    job = json.loads(raftd("reserve", tube, "--json"))
+    raftd("delete", job["id"], "--token", job["token"], "--result", "done")
+    assert queue.result(job["id"]).body == b"done"
+    queue.set_policy(tube, None)
+
+
 def test_schedule_uses_and_shows_the_defaults_of_its_tube(raftd, queue, tube):
     queue.set_policy(tube, {"default_ttr_s": 90, "default_priority": 5})
     raftd("schedule", "add", tube, tube, "--every", 3_600, "--priority", 65_536)
