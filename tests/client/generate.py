@@ -59,7 +59,7 @@ SystemExit: 0
 BLOCKING_NAMES = {
     "AsyncSubscription": "ThreadSubscription",
     "AsyncDriver": "ThreadDriver",
-    "asyncio_driver": "thread_driver",
+    "drivers.asyncio": "drivers.thread",
     "AsyncIterator": "Iterator",
     "AsyncClient": "Client",
     "AsyncJobs": "Jobs",
@@ -76,7 +76,7 @@ BLOCKING_NAMES = {
 TWISTED_NAMES = {
     "AsyncSubscription": "TwistedSubscription",
     "AsyncDriver": "TwistedDriver",
-    "asyncio_driver": "twisted_driver",
+    "drivers.asyncio": "drivers.twisted",
     "AsyncClient": "TwistedClient",
     "AsyncJobs": "TwistedJobs",
     "AsyncJob": "TwistedJob",
