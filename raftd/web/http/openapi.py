@@ -52,7 +52,10 @@ _FAILURE = {
     "additionalProperties": False,
 }
 #: Additional JSON Schema for some types, by name.
-_EXTRA_SCHEMAS = {"NewJob": {"oneOf": [{"required": ["body"]}, {"required": ["base64"]}]}}
+_EXTRA_SCHEMAS = {
+    "NewJob": {"oneOf": [{"required": ["body"]}, {"required": ["base64"]}]},
+    "Completion": {"not": {"required": ["result", "result_base64"]}},
+}
 _NOT_LEADER = 400
 _LEADER_HEADER = {
     "description": "The leader's HTTP address, if `topics_leader_only` is set.",

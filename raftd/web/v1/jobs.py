@@ -77,8 +77,8 @@ class Completion(s.Input):
     """The result of a reserved job, as `result` or `result_base64`, of up to 4,096 bytes. It is
     stored if the tube policy retains finished jobs."""
 
-    result: str = ""
-    result_base64: Base64 = b""
+    result: str | UnsetType = UNSET
+    result_base64: Base64 | UnsetType = UNSET
 
 
 class Failure(Held):
@@ -189,9 +189,9 @@ def _held(request: RoutedRequest) -> list[operations.JobAndToken]:
 
 def _encode_result(completion: Completion) -> bytes:
     """Return the result in a delete request. Raises BadRequest."""
-    if completion.result and completion.result_base64:
+    if completion.result is not UNSET and completion.result_base64 is not UNSET:
         raise BadRequest("body: specify either `result` or `result_base64`")
-    result = completion.result.encode() or completion.result_base64
+    result = (completion.result or "").encode() or completion.result_base64 or b""
     if len(result) > MAX_RESULT_BYTES:
         raise BadRequest(f"result: must be at most {MAX_RESULT_BYTES:,} bytes", "too-large")
     return result
