@@ -38,7 +38,7 @@ def _expired_token_accepted(original: Any) -> Any:
     return lambda self, login, now_ms: original(self, login, 0)
 
 
-@mutant("waiting worker keeps a revoked right", reservations, "deliver_job")
+@mutant("waiting worker keeps a revoked right", reservations, "deliver_job", seed=317)
 def _waiting_worker_keeps_a_revoked_right(original: Any) -> Any:
     def deliver_job(queue: Queue, *args: Any) -> None:
         has_right, permissions.has_right = permissions.has_right, lambda *args, **names: True
@@ -58,7 +58,7 @@ def _put_rate_not_limited(original: Any) -> Any:
     return lambda *args: True
 
 
-@mutant("declared tubes not limited", Access, "can_declare_tube", seed=29)
+@mutant("declared tubes not limited", Access, "can_declare_tube", seed=773)
 def _declared_tubes_not_limited(original: Any) -> Any:
     return lambda *args: True
 

@@ -82,7 +82,7 @@ def _uncertain_votes_count_in_full(original: Any) -> Any:
     )
 
 
-@mutant("leader with a stalled disk stays", RaftState, "is_disk_stalled", seed=2438)
+@mutant("leader with a stalled disk stays", RaftState, "is_disk_stalled", seed=3137)
 def _leader_with_a_stalled_disk_stays(original: Any) -> Any:
     return property(lambda self: False)
 
@@ -357,7 +357,7 @@ def _joint_configuration_left_early(original: Any) -> Any:
     return commit_advanced
 
 
-@mutant("concurrent membership changes", Leadership, "change", seed=2090)
+@mutant("concurrent membership changes", Leadership, "change", seed=572)
 def _concurrent_changes(original: Any) -> Any:
     def change(self: Leadership, make: Any) -> int:
         return self._append(make(self._raft.membership.latest))
@@ -370,7 +370,7 @@ def _never_campaigns(original: Any) -> Any:
     return property(lambda self: self._raft.node in self._raft.voters)
 
 
-@mutant("removal effective with the joint configuration", Membership, "is_removed")
+@mutant("removal effective with the joint configuration", Membership, "is_removed", seed=25)
 def _removed_while_joint(original: Any) -> Any:
     def is_removed(self: Membership, node: int, commit_index: int) -> bool:
         removed = self.configuration_at(commit_index).removed

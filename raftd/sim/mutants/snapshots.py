@@ -25,7 +25,7 @@ def _watch_lists_missing_from_the_snapshot(original: Any) -> Any:
     return load_session
 
 
-@mutant("closing sessions missing from the snapshot", Loader, "_add_closing_session", seed=1202)
+@mutant("closing sessions missing from the snapshot", Loader, "_add_closing_session", seed=20)
 def _closing_sessions_missing_from_the_snapshot(original: Any) -> Any:
     def closing_session(self: Loader, *args: Any) -> Any:
         session = original(self, *args)
