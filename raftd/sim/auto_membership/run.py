@@ -84,7 +84,9 @@ def _find_problem(world: SlotWorld) -> str:
         if machine.process is None:
             return f"slot {machine.slot} has no node"
         node = machine.process.node
-        if not node.raft.leader or node.catch_up.is_behind() or not node.is_gateway_open:
+        is_current = node.machine.applied_index >= world.checks.commit_index
+        is_ready = node.raft.leader and not node.catch_up.is_behind()
+        if not (is_current and is_ready and node.is_gateway_open):
             return f"node {node.config.node} has not caught up with a leader"
         nodes.append(node.config.node)
     states = world.checks.configuration.states
