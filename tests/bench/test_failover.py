@@ -30,7 +30,8 @@ _CLOSE_PROXY = """
 import sys
 from pathlib import Path
 from twisted.python.threadable import isInIOThread
-from raftd.bench import failover, proxy
+from raftd.bench import failover
+from raftd.chaos import proxy
 
 close = proxy.Proxy.close
 proxy.Proxy.close = lambda self: (print("in the reactor's thread:", isInIOThread()), close(self))

@@ -109,7 +109,7 @@ def test_import_installs_no_reactor():
 @pytest.mark.parametrize(
     "module",
     [
-        "client.address",
+        "client.url_parameters",
         "client.credentials",
         "client.retry",
         "client.tls",

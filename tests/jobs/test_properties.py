@@ -415,7 +415,7 @@ class QueueLife(Life):
         for place in range(data.draw(st.integers(1, 3))):
             next_id = session.last_id + 1 + place
             id = data.draw(
-                st.sampled_from([next_id] * 5 + sorted(session.waits) + list(session.answers))
+                st.sampled_from([next_id] * 5 + sorted(session.waits) + list(session.replies))
             )
             what = data.draw(any_operation)
             known = sorted(session.waits)

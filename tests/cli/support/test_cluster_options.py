@@ -24,6 +24,7 @@ nodes:
 TLS = "tls: {ca: ca.pem, certificate: 'node {node}.pem', key: '{node}.key'}\n"
 #: Commands that read only files, or start their own nodes.
 LOCAL = {
+    "docs",
     "log",
     "job",
     "restore",
