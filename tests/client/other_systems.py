@@ -22,9 +22,9 @@ import click
 from click.testing import CliRunner
 
 #: Libraries that choose their implementation on import. They keep the one for Linux.
-LIBRARIES = """asyncio concurrent.futures.process getpass rich.console rich.live rich.progress ssl
-    tempfile twisted.application.service twisted.internet.epollreactor twisted.internet.ssl
-    twisted.logger twisted.protocols.tls uuid zoneinfo"""
+LIBRARIES = """asyncio click._termui_impl concurrent.futures.process getpass rich.console rich.live
+    rich.progress ssl tempfile twisted.application.service twisted.internet.epollreactor
+    twisted.internet.ssl twisted.logger twisted.protocols.tls uuid zoneinfo"""
 ONLY_LINUX = {
     os: """fdatasync posix_fadvise posix_fallocate pipe2 sched_getaffinity sched_setaffinity
         pidfd_open eventfd memfd_create O_DIRECT O_TMPFILE O_PATH""",
