@@ -56,11 +56,13 @@ def assert_duration(
 ) -> None:
     """Assert that `act` takes this long, with the result of `prepare` as its argument."""
     for _ in range(ATTEMPTS):
+        earliest_s = time.monotonic()  # a timer can start during the preparation
         prepared = prepare()
         started_s = time.monotonic()
         act(prepared)
         took_s = time.monotonic() - started_s
-        assert took_s >= seconds - 0.001, f"{took_s:.3f} s instead of {seconds:g}: too early"
+        total_s = time.monotonic() - earliest_s
+        assert total_s >= seconds - 0.002, f"{total_s:.3f} s instead of {seconds:g}: too early"
         if took_s <= seconds + LATE_S:
             return
     raise AssertionError(
