@@ -47,7 +47,12 @@ def test_a_command_accepts_its_old_name(alias, command):
     earlier, current = (
         CliRunner().invoke(main, [*name.split(), "--help"]).output for name in (alias, command)
     )
-    assert earlier.partition("\n")[2] == current.partition("\n")[2] != ""
+    # Click caches a command's help option, so its names depend on the tests that ran before.
+    earlier, current = (
+        [line for line in text.splitlines()[1:] if "--help" not in line]
+        for text in (earlier, current)
+    )
+    assert earlier == current != []
     assert f"  {alias} " not in CliRunner().invoke(main, ["--help"]).output
 
 

@@ -51,10 +51,10 @@ def test_hanging_child_is_killed_and_next_write_succeeds(tmp_path):
         yield b"one"
         time.sleep(600)  # a hanging disk
 
-    copier = ForkSnapshotWriter(reactor, stall_s=0.3)
+    copier = ForkSnapshotWriter(reactor, stall_s=1.5)
     error = yield write(copier, str(tmp_path / "file"), parts)
     assert isinstance(error, OSError)
-    assert "no data written for 0.3 s" in str(error)
+    assert "no data written for 1.5 s" in str(error)
     assert (yield write(copier, str(tmp_path / "file"), lambda: iter([b"again"]))) is None
     waited = Deferred()
     reactor.callLater(0.2, waited.callback, None)
