@@ -53,6 +53,10 @@ MAX_SILENCE_S = 2**32 - 1
 MAX_JOB_BYTES = 65_535
 MAX_JOB_BYTES_CEILING = 16 << 20
 
+#: Size in bytes from which a body is moved to a body file. For a smaller body, its location would
+#: take nearly as much memory.
+MIN_STORED_BODY_BYTES = 512
+
 #: Maximum frame size in bytes until the hello has been received. It limits the memory that an
 #: unauthenticated client can use.
 MAX_HELLO_FRAME_BYTES = 8 << 10

@@ -23,5 +23,6 @@ Read the files in this order:
 2. `machine.py` and `budget.py`: how an entry is applied, and how its work is limited.
 3. `handlers/`, `placement.py` and `reservations.py`: the transitions of a job.
 4. `sessions/`, `policies/`, `auth/`, `schedule_table.py` and `idempotency_keys.py`: the features.
-5. `queries.py`, `snapshot/` and `containers/`: reads, snapshots and data structures.
+5. `queries.py`, `snapshot/`, `bodies.py` and `containers/`: reads, snapshots, the locations of
+   bodies, and data structures.
 """

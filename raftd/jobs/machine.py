@@ -212,7 +212,7 @@ class StateMachine(Queue):
             for tube in self.tubes.values()
         ]
         waiting = sorted((gateway.node, gateway.waiting) for gateway in self.gateways.values())
-        state = [list(dump(self)), list(self.timers), derived, waiting]
+        state = [list(dump(self, omit_locations=True)), list(self.timers), derived, waiting]
         return sha256(msgspec.msgpack.encode(state)).hexdigest()
 
 

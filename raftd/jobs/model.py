@@ -59,13 +59,28 @@ class JobState(IntEnum):
 BURIALS_PER_MS = 100_000
 
 
+class StoredBody(Struct, array_like=True, gc=False, forbid_unknown_fields=True):
+    """The location and checksum of a body in one of this node's body files."""
+
+    since = 8
+
+    file: int
+    offset: int
+    size_bytes: int
+    crc: int
+
+    def __len__(self) -> int:
+        return self.size_bytes
+
+
 class Job(Struct, gc=False):
     """A job.
 
     `deadline_ms` is the log time at which the delay or the time to run expires. For a buried job it
     is the job's position in burial order. Since feature level 6 this position also encodes the
     burial time: each millisecond of log time has `BURIALS_PER_MS` positions. `holder` and `token`
-    identify the last reservation.
+    identify the last reservation. Replies contain `body` as it is, and the client's node replaces
+    a `StoredBody` with its content.
     """
 
     id: int
@@ -73,7 +88,7 @@ class Job(Struct, gc=False):
     pri: int
     delay_ms: int
     ttr_ms: int
-    body: bytes
+    body: bytes | StoredBody
     created_ms: int
     state: JobState = JobState.READY
     deadline_ms: int = 0

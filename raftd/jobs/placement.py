@@ -15,6 +15,7 @@ from raftd.jobs.model import (
 )
 from raftd.jobs.policies import records
 from raftd.jobs.state import Queue
+from raftd.limits import MIN_STORED_BODY_BYTES
 from raftd.schema import commands as c
 from raftd.schema.levels import REPLAYS_LEVEL
 from raftd.schema.operations import NewJob, Unique
@@ -72,6 +73,17 @@ def enqueue(
         make_ready(queue, job, event, session)
 
 
+def add(queue: Queue, job: Job) -> None:
+    """Add a job with an unused id to the job table and the totals, but not to a queue."""
+    tube, size_bytes = job.tube, len(job.body)
+    queue.jobs.add(job.id, job)
+    tube.jobs += 1
+    tube.bytes += size_bytes
+    queue.bodies.total_bytes += size_bytes
+    if size_bytes >= MIN_STORED_BODY_BYTES:
+        queue.bodies.add(job)
+
+
 def remove(queue: Queue, job: Job) -> None:
     """Remove a dequeued job. The caller must call `drop_if_unused` on its tube."""
     id, tube = job.id, job.tube
@@ -80,8 +92,12 @@ def remove(queue: Queue, job: Job) -> None:
         queue.clients.errors.pop(id, None)
     if id in queue.policies.policy_records:
         records.job_removed(queue, job)
+    size_bytes = len(job.body)
     tube.jobs -= 1
-    tube.bytes -= len(job.body)
+    tube.bytes -= size_bytes
+    queue.bodies.total_bytes -= size_bytes
+    if size_bytes >= MIN_STORED_BODY_BYTES:
+        queue.bodies.remove(job)
 
 
 # -- new jobs -----------------------------------------------------------------------------------
@@ -99,11 +115,9 @@ def insert(
     id = queue.last_id = queue.last_id + 1
     ttr_ms = put.ttr_ms if put.ttr_ms > _MIN_TTR_MS else _MIN_TTR_MS
     job = Job(id, tube, put.pri, put.delay_ms, ttr_ms, put.body, queue.now_ms)
-    queue.jobs.add(id, job)
+    add(queue, job)
     queue.total_jobs += 1
     tube.total_jobs += 1
-    tube.jobs += 1
-    tube.bytes += len(put.body)
     if ttl_ms:
         queue.policies.ttls[id] = ttl_ms
     if ttl_ms or tube.policy is not None:
@@ -123,9 +137,7 @@ def restore(queue: Queue, put: c.PutBack, session: SessionKey) -> None:
     tube = queue.tube(put.tube)
     ttr_ms = max(put.ttr_ms, _MIN_TTR_MS)
     job = Job(put.id, tube, put.pri, 0, ttr_ms, put.body, queue.now_ms)
-    queue.jobs[put.id] = job
-    tube.jobs += 1
-    tube.bytes += len(put.body)
+    add(queue, job)
     if put.ttl_ms:
         queue.policies.ttls[job.id] = put.ttl_ms
     records.start_ttl(queue, job, put.expires_ms)
@@ -155,7 +167,11 @@ def insert_ready(queue: Queue, tube: Tube, puts: list[NewJob], session: SessionK
     queue.total_jobs += count
     tube.total_jobs += count
     tube.jobs += count
-    tube.bytes += sum([len(put.body) for put in puts])
+    size_bytes = sum([len(put.body) for put in puts])
+    tube.bytes += size_bytes
+    queue.bodies.total_bytes += size_bytes
+    for job in [job for job in jobs if len(job.body) >= MIN_STORED_BODY_BYTES]:
+        queue.bodies.add(job)
     items = [(put.pri, id) for id, put in enumerate(puts, first)]
     tube.ready.add_all(items)
     queue.counts.ready += count

@@ -8,6 +8,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import asdict
 
+from msgspec.structs import replace
+
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import Counts, Job, JobIndex, Tube
 from raftd.jobs.state import DEFAULT_TUBE
@@ -19,16 +21,21 @@ Stats = list[tuple[str, int | str]]
 
 
 def peek(id: int) -> Query:
-    """Build a query that returns the job, regardless of its state or tube, or None."""
-    return lambda machine, now_ms, node, session: machine.jobs.get(id)
+    """Build a query that returns a copy of the job, regardless of its state or tube, or None."""
+
+    def query(machine: StateMachine, now_ms: int, node: int, session: int) -> Job | None:
+        job = machine.jobs.get(id)
+        return replace(job) if job is not None else None
+
+    return query
 
 
 def _peek_first(select: Callable[[Tube], JobIndex]) -> Query:
-    """Build a query that returns the first job in one of the current tube's queues, or None."""
+    """Build a query that returns a copy of the first job in a queue of the used tube, or None."""
 
     def query(machine: StateMachine, now_ms: int, node: int, session: int) -> Job | None:
         first = select(_used(machine, node, session)).min()
-        return machine.jobs[first[1]] if first else None
+        return replace(machine.jobs[first[1]]) if first else None
 
     return query
 

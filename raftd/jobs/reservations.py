@@ -163,7 +163,7 @@ def reserve_and_reply(queue: Queue, session: ConnectionSession, job: Job) -> r.R
     if session.waiting:
         end_wait(queue, session)
     reserve(queue, session, job)
-    return r.Reserved(job.id, job.body, job.token)
+    return r.Reserved(job.id, job.body, job.token)  # type: ignore[arg-type]  # see `Job`
 
 
 def reserve(queue: Queue, session: AnySession, job: Job) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import OrderedDict, deque
 
 from raftd.jobs.auth.users import Access
+from raftd.jobs.bodies import Bodies
 from raftd.jobs.budget import COSTS, COSTS_BEFORE_LEVEL_2, Costs
 from raftd.jobs.containers.job_table import JobTable
 from raftd.jobs.containers.timers import Kind, Timers
@@ -105,6 +106,8 @@ class Queue:
         #: Feature level of the cluster. 0 until all nodes have been connected at the same time.
         self.level = 0
         self.jobs = JobTable()
+        #: The locations of the bodies on this node. Not part of the state.
+        self.bodies = Bodies()
         self.tubes: dict[str, Tube] = {}
         self.gateways: dict[int, GatewayState] = {}
         #: Each node's data directory id. A node that presents a different id has lost acknowledged

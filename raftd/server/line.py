@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 from twisted.internet.protocol import connectionDone
 from twisted.python.failure import Failure
@@ -54,7 +54,7 @@ _REQUEST_BYTES = 64
 
 
 def _found(job: Job) -> bytes:
-    return encode_found(job.id, job.body)
+    return encode_found(job.id, cast(bytes, job.body))  # the node has loaded the body
 
 
 def _using(tube: str) -> bytes:

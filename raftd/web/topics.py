@@ -234,7 +234,7 @@ class Topics:
                 raise _Failed(503)
             expiry = machine.policies.ttls.get(job.id, 0), machine.policy_record(job).expires_ms
             restore = c.PutBack(
-                exchange.number, job.id, name, job.pri, job.ttr_ms, job.body, *expiry
+                exchange.number, job.id, name, job.pri, job.ttr_ms, jobs[0].body, *expiry
             )
             exchange.is_deleting = True
             if has_missed(await exchange.perform(operations.Delete([(job.id, 0)]))):

@@ -25,7 +25,7 @@ def describe_job(queue: Queue, job: Job) -> r.Job:
         job.id,
         job.token,
         job.tube.name,
-        job.body,
+        job.body,  # type: ignore[arg-type]  # see `Job`
         job.pri,
         job.ttr_ms,
         queue.attempts(job),

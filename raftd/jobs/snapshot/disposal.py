@@ -35,6 +35,8 @@ def clear_in_steps(queue: Queue) -> Iterator[None]:
     tables: list[MutableMapping[Any, Any]] = [
         *(gateway.sessions for gateway in queue.gateways.values()),
         closing,
+        queue.bodies.resident,
+        queue.bodies.files,
         policies.policy_records,
         policies.unique,
         policies.ttls,

@@ -12,7 +12,7 @@ import msgspec
 
 from raftd.jobs.auth.users import Token
 from raftd.jobs.idempotency_keys import KeyUse
-from raftd.jobs.model import JobState, Lease
+from raftd.jobs.model import JobState, Lease, StoredBody
 from raftd.jobs.policies.results import FinishedJob
 from raftd.schema.commands import Settings
 from raftd.schema.levels import Since
@@ -54,7 +54,7 @@ JobRow = tuple[
     int,
     int,
     int,
-    bytes,
+    bytes | StoredBody,
     int,
     JobState,
     int,

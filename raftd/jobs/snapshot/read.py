@@ -1,7 +1,8 @@
 """Snapshots of the queue: its whole state as a sequence of pieces.
 
 `dump` yields pieces of limited size, in an order that depends only on the state: nodes that applied
-the same entries yield the same bytes. `Loader` reads them in the same order, incrementally.
+the same entries yield the same bytes, apart from the locations of large bodies. `Loader` reads them
+in the same order, incrementally.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from raftd.errors import UNDECODABLE, CorruptionError, TooOld
+from raftd.jobs import placement
 from raftd.jobs.auth.users import User
 from raftd.jobs.containers.timers import Kind
 from raftd.jobs.machine import StateMachine
@@ -189,9 +191,8 @@ class Loader:
     def _load_job(self, row: p.JobRow) -> None:
         machine = self._machine
         id, tube = row[0], self._tubes[row[1]]
-        job = machine.jobs[id] = Job(id, tube, *row[2:])
-        tube.jobs += 1
-        tube.bytes += len(job.body)
+        job = Job(id, tube, *row[2:])
+        placement.add(machine, job)
         counts = machine.counts
         if job.state is JobState.READY:
             tube.ready.add((job.pri, id))

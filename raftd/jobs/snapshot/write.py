@@ -9,32 +9,40 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import Any, TypeVar
+from zlib import crc32
 
 import msgspec
 
 from raftd.jobs.containers.timers import Kind
-from raftd.jobs.model import AnySession, ConnectionSession, Job, JobState, Tube, Wait
+from raftd.jobs.model import AnySession, ConnectionSession, Job, JobState, StoredBody, Tube, Wait
 from raftd.jobs.snapshot import format as p
 from raftd.jobs.state import Clients, Policies, Queue
-from raftd.limits import LIMITS, MAX_ERROR_LENGTH, MAX_KEY_LENGTH
+from raftd.limits import LIMITS, MAX_ERROR_LENGTH, MAX_KEY_LENGTH, MIN_STORED_BODY_BYTES
 from raftd.schema.levels import downgrade
 
 _T = TypeVar("_T")
 _ITEM_BYTES = 64  # per-item overhead
 
-#: Index of `deadline_ms` in a row, after the id and the tube.
+#: Indexes of `body` and `deadline_ms` in a row, after the id and the tube.
+_BODY = Job.__struct_fields__.index("body") - 2
 _DEADLINE = Job.__struct_fields__.index("deadline_ms") - 2
 
 
-def dump(queue: Queue, piece_bytes: int = LIMITS.snapshot_piece_bytes) -> Iterator[bytes]:
+def dump(
+    queue: Queue, piece_bytes: int = LIMITS.snapshot_piece_bytes, *, omit_locations: bool = False
+) -> Iterator[bytes]:
     """Yield the encoded snapshot pieces of `queue`, which must not change during the iteration.
 
     `piece_bytes` is the approximate size limit for a piece. Items are never split across pieces.
+    With `omit_locations`, large bodies are reduced to their size and checksum, so that all nodes
+    yield the same bytes.
     """
-    return (p.encode(downgrade(piece, queue.level)) for piece in _dump(queue, piece_bytes))
+    for piece in _dump(queue, piece_bytes, omit_locations):
+        # Jobs have no field to omit, and visiting each of them would be slow.
+        yield p.encode(piece if type(piece) is p.JobsPiece else downgrade(piece, queue.level))
 
 
-def _dump(queue: Queue, piece_bytes: int) -> Iterator[p.Piece]:
+def _dump(queue: Queue, piece_bytes: int, omit_locations: bool) -> Iterator[p.Piece]:
     max_items = max(1, piece_bytes // _ITEM_BYTES)
     max_named_items = max(1, piece_bytes // (_ITEM_BYTES + MAX_KEY_LENGTH))
     yield p.HeadPiece(*(getattr(queue, name) for name in p.HeadPiece.__struct_fields__))
@@ -51,7 +59,7 @@ def _dump(queue: Queue, piece_bytes: int) -> Iterator[p.Piece]:
         for tube in tubes
     )
     yield from map(p.TubesPiece, _batches(rows, max_named_items))
-    yield from _dump_jobs(queue, piece_bytes)
+    yield from _dump_jobs(queue, piece_bytes, omit_locations)
     yield from _dump_policies(queue.policies, max_named_items)
     for tube in tubes:
         for items in _batches(tube.buried, max_items):
@@ -97,7 +105,7 @@ def _batches(items: Iterable[_T], max_items: int) -> Iterator[list[_T]]:
 # -- jobs and policies --------------------------------------------------------------------------
 
 
-def _dump_jobs(queue: Queue, piece_bytes: int) -> Iterator[p.Piece]:
+def _dump_jobs(queue: Queue, piece_bytes: int, omit_locations: bool) -> Iterator[p.Piece]:
     numbers = {name: number for number, name in enumerate(queue.tubes)}
     rows: list[Any] = []
     size_bytes = 0
@@ -107,8 +115,12 @@ def _dump_jobs(queue: Queue, piece_bytes: int) -> Iterator[p.Piece]:
         # Normalize `deadline_ms`: unused values and old burial positions can differ between nodes.
         if not job.has_deadline:
             row[_DEADLINE] = job.burial_position if job.state is JobState.BURIED else 0
+        body = job.body
+        if omit_locations and len(body) >= MIN_STORED_BODY_BYTES:
+            crc = body.crc if isinstance(body, StoredBody) else crc32(body)
+            body = row[_BODY] = StoredBody(0, 0, len(body), crc)
         rows.append((id, numbers[tube.name], *row))
-        size_bytes += len(job.body) + _ITEM_BYTES
+        size_bytes += _ITEM_BYTES + (len(body) if type(body) is bytes else _ITEM_BYTES)
         if size_bytes >= piece_bytes:
             yield p.JobsPiece(rows)
             rows, size_bytes = [], 0

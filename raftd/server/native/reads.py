@@ -134,7 +134,7 @@ def describe_job(
         job.kicks,
         machine.attempts(job),
         machine.clients.errors.get(job.id, ""),
-        job.body,
+        job.body,  # type: ignore[arg-type]  # see `Job`
         record.dead_reason,
         record.origin if record.origin in readable else "",
         record.attempts,

@@ -8,9 +8,10 @@ any connection.
 from __future__ import annotations
 
 from itertools import islice
-from typing import Annotated, Any
+from typing import Annotated, Any, cast
 
 from msgspec import UNSET, Meta, Struct, UnsetType, field
+from msgspec.structs import replace
 
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import Job, JobState
@@ -168,9 +169,15 @@ class History(Struct):
     now: s.JobView | None
 
 
-def _reservation_view(job: Job) -> Reservation:
+class _PeekedJob(Struct):
+    """The result of a query for a job. The node loads the body of `job`, which is a copy."""
+
+    job: Job
+    view: s.JobView
+
+
+def _reservation_view(job: Job, body: bytes) -> Reservation:
     """Serialize a reserved job."""
-    rest = s.body_fields(job.body)
     return Reservation(
         job.id,
         job.tube.name,
@@ -178,7 +185,7 @@ def _reservation_view(job: Job) -> Reservation:
         job.ttr_ms / 1000,
         job.token,
         s.format_time(job.deadline_ms),
-        **rest,
+        **s.body_fields(body),
     )
 
 
@@ -220,8 +227,8 @@ class JobApi(QueueApi):
                 for reserved in batch:
                     job = self._node.machine.jobs.get(reserved.id)
                     if job is not None and job.token == reserved.token:
-                        found.append(_reservation_view(job))
-                        size += len(job.body)
+                        found.append(_reservation_view(job, reserved.body))
+                        size += len(reserved.body)
                 is_cut_short = sum(len(reserved.body) for reserved in batch) >= MAX_DELIVERED_BYTES
                 timeout_ms, has_more = 0, is_cut_short or len(batch) == operation.count
             exchange.cancel_deadline()
@@ -234,13 +241,15 @@ class JobApi(QueueApi):
     async def _show_job(self, request: RoutedRequest) -> s.JobView:
         """Show a job."""
 
-        def query(machine: StateMachine, now_ms: int) -> s.JobView:
+        def query(machine: StateMachine, now_ms: int) -> _PeekedJob:
             job = machine.jobs.get(request.parts["id"])
             if job is None or not request.permissions.can_read(job.tube.name):
                 raise Rejected("no-such-job")
-            return s.job_view(machine, job, now_ms, request.permissions.readable)
+            view = s.job_view(machine, job, now_ms, request.permissions.readable)
+            return _PeekedJob(replace(job), view)
 
-        return await self._read(request, query)
+        peeked: _PeekedJob = await self._read(request, query)
+        return replace(peeked.view, **s.body_fields(cast(bytes, peeked.job.body)))
 
     @route("GET", "/v1/jobs/{id}/result", problems=("no-result",))
     async def _result(self, request: RoutedRequest) -> Result:
@@ -383,11 +392,7 @@ class JobApi(QueueApi):
                     f"This node has no events for the job since log entry {known_from}.",
                 )
             events = [s.job_event(event) for event in reversed(newest)]
-            now = (
-                s.job_view(machine, job, now_ms, readable, with_body=False)
-                if job is not None
-                else None
-            )
+            now = s.job_view(machine, job, now_ms, readable) if job is not None else None
             return History(id, known_from, events, now)
 
         # Skipping another job's event costs a quarter of a work budget step.

@@ -278,10 +278,7 @@ class TubeApi(QueueApi):
         def query(machine: StateMachine, now_ms: int) -> JobList:
             ids, after = _select_jobs(machine, _find_tube(machine, request.parts["tube"]), page)
             readable = request.permissions.readable
-            views = [
-                s.job_view(machine, machine.jobs[id], now_ms, readable, with_body=False)
-                for id in ids
-            ]
+            views = [s.job_view(machine, machine.jobs[id], now_ms, readable) for id in ids]
             return JobList(views, after, bool(after))
 
         scanned = MAX_COUNTED_JOBS if page.state == "reserved" else page.limit

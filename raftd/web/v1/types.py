@@ -227,14 +227,8 @@ def body_fields(body: bytes) -> dict[str, Any]:
         return {"base64": body}
 
 
-def job_view(
-    machine: StateMachine,
-    job: Job,
-    now_ms: int,
-    readable: Container[str],
-    with_body: bool = True,
-) -> JobView:
-    """Serialize a job. `readable` contains the tubes that the caller can read."""
+def job_view(machine: StateMachine, job: Job, now_ms: int, readable: Container[str]) -> JobView:
+    """Serialize a job without its body. `readable` contains the tubes that the caller can read."""
     info, record = describe_job(machine, job, now_ms, readable), machine.policy_record(job)
     return JobView(
         id=job.id,
@@ -262,7 +256,6 @@ def job_view(
         attempts_at_death=info.attempts,
         dead_for_s=info.dead_ms / 1000,
         buried_for_s=info.buried_ms / 1000 if info.buried_ms is not None else None,
-        **(body_fields(job.body) if with_body else {}),
     )
 
 
