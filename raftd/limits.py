@@ -194,8 +194,8 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True):
     #: Distance in bytes between the indexed positions of a log segment. Reading entries for a
     #: follower starts at such a position.
     log_mark_bytes: int = 64 << 10
-    #: Target size in bytes of the applied entry cache, which can grow to twice this size. Followers
-    #: that keep up with the leader do not cause disk reads.
+    #: Target size in bytes of the committed entries in memory, which can grow to twice this size.
+    #: Followers that keep up with the leader do not cause disk reads. A restart loads this much.
     log_memory_bytes: int = 16 << 20
     #: Size in bytes of a snapshot piece, the unit loaded in one loop iteration. A single job may
     #: exceed this size.

@@ -457,11 +457,8 @@ class Chaos:
             raise LocalError(
                 "cannot check the history: the log has been compacted; use a shorter run"
             )
-        return (
-            SegmentedLog(RealFileSystem(), str(directory / "log"), bytes)
-            .recover()
-            .entries[:commit_index]
-        )
+        log = SegmentedLog(RealFileSystem(), str(directory / "log"), bytes)
+        return list(log.read_recovered(log.recover()))[:commit_index]
 
     def _show(
         self, verdict: history.Verdict, problems: list[str], entries: int, log_hash: str

@@ -47,12 +47,13 @@ class NodeState:
             Log(
                 opened.entries,
                 opened.base,
-                opened.retained_term_starts,
+                opened.term_starts,
                 config.limits.log_memory_bytes,
             ),
             HardState(identity.term, identity.voted_for, identity.uncertain),
             identity.incarnation,
             random,
+            opened.config_entries,
         )
         #: Work budgets for the current loop iteration, in steps.
         self.budgets = LoopBudgets(config.limits)

@@ -34,6 +34,7 @@ from raftd.raft.messages import (
     AppendEntries,
     AppendEntriesReply,
     Configuration,
+    Entry,
     EntryKind,
     InstallSnapshot,
     InstallSnapshotReply,
@@ -48,7 +49,7 @@ from raftd.raft.messages import (
     TimeoutNow,
 )
 from raftd.raft.progress import Progress
-from raftd.raft.ready import Base, HardState, Persist, ReadState, Ready, Role
+from raftd.raft.ready import Base, EntriesFetch, HardState, Persist, ReadState, Ready, Role
 from raftd.raft.reconfigure import Leadership
 from raftd.raft.replication import Replication
 from raftd.raft.state import RaftConfig, RaftState
@@ -65,8 +66,9 @@ class Raft(RaftState):
         hard_state: HardState,
         incarnation: int,
         random: Random,
+        config_entries: Sequence[Entry] = (),
     ) -> None:
-        super().__init__(config, configuration, log, hard_state, incarnation)
+        super().__init__(config, configuration, log, hard_state, incarnation, config_entries)
         self._random = random
         self.election = Election(self, random, self._elected)
         self._follower = Follower(self)
@@ -265,6 +267,13 @@ class Raft(RaftState):
         if purged_index > self.log.offset:
             self.log.purge(purged_index)
 
+    def entries_fetched(self, fetch: EntriesFetch, entries: Sequence[Entry]) -> None:
+        """Handle entries that were read from disk."""
+        if fetch.peer == self.node:
+            self.log.entries_fetched(fetch, entries)
+        elif self._leader is not None:
+            self._leader.replication.entries_fetched(fetch, entries)
+
     def chunk_stored(self, sender: int, snapshot: Snapshot, stored_bytes: int) -> None:
         """Acknowledge that the first `stored_bytes` of the leader's snapshot are on disk."""
         if sender == self.leader:
@@ -321,7 +330,7 @@ class Raft(RaftState):
             or output.chunks
             or self.writes.is_hard_state_new
             or log.submitted_index < log.last_index
-            or (log.applied_index < log.commit_index and not self.is_installing)
+            or (log.applied_index < log.commit_index and not (self.is_installing or log.fetching))
             or (self._leader is not None and self._leader.has_work)
         )
 
@@ -334,8 +343,11 @@ class Raft(RaftState):
         if writes.is_hard_state_new or log.submitted_index < log.last_index:
             ready.persist = self._collect_persist()
         ready.after = writes.last_in_flight
-        if log.applied_index < log.commit_index and not self.is_installing:
+        if log.applied_index < log.commit_index and not (self.is_installing or log.fetching):
             ready.apply = log.next_to_apply(self.config.limits.apply_entries, MAX_APPLY_BYTES)
+            if not ready.apply:
+                log.fetching = EntriesFetch(self.node, log.applied_index + 1)
+                ready.fetches.append(log.fetching)
         return ready
 
     def _collect_persist(self) -> Persist:

@@ -8,9 +8,11 @@ form a majority.
     1 ……… offset ……… evicted_index ……… applied_index ……… commit_index ……… last_index
     in a snapshot │ only on disk         │ in memory
 
-Applied entries are evicted from memory when they exceed a size limit; a follower that still needs
-them is served from disk. Terms never decrease in the log, so one pair of numbers per term is enough
-to store the terms of all entries.
+Committed, durable entries are evicted from memory when they exceed a size limit, and a restart
+loads only the newest entries. `evicted_index` can therefore be above `applied_index`, and after a
+restart also above `commit_index`. Evicted entries are fetched from disk to be applied or sent to a
+follower. Terms never decrease in the log, so one pair of numbers per term is enough to store the
+terms of all entries.
 """
 
 from __future__ import annotations
@@ -18,11 +20,12 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Sequence
+from itertools import pairwise
 from typing import NamedTuple
 
 from raftd.limits import LIMITS
 from raftd.raft.messages import Entry, total_bytes
-from raftd.raft.ready import NO_BASE, Base
+from raftd.raft.ready import NO_BASE, Base, EntriesFetch
 
 #: Maximum number of entries that `bounded_slice` returns. This limits the cost of copying the list.
 _MAX_SLICE_ENTRIES = 4096
@@ -35,6 +38,16 @@ class _Run(NamedTuple):
     term: int
 
 
+def _limit_size(entries: list[Entry], size_bytes: int) -> list[Entry]:
+    """Return the first entry, and as many of the following entries as fit in `size_bytes`."""
+    if len(entries) > 1:
+        for count, entry in enumerate(entries):
+            size_bytes -= entry.size_bytes
+            if count and size_bytes < 0:
+                return entries[:count]
+    return entries
+
+
 class Log:
     """The entries from offset + 1 to last_index, in order and without gaps."""
 
@@ -42,39 +55,42 @@ class Log:
         self,
         entries: Sequence[Entry] = (),
         base: Base = NO_BASE,
-        retained_term_starts: Sequence[tuple[int, int]] = (),
+        term_starts: Sequence[tuple[int, int]] = (),
         memory_bytes: int = LIMITS.log_memory_bytes,
     ) -> None:
-        """`base` is the last entry of the snapshot. `entries` follow it and are already durable.
+        """`base` is the last entry of the snapshot. `entries` are the newest entries after it.
 
-        `retained_term_starts` describes the entries up to `base` that are still on disk, with one
-        (first index, term) pair per term. `memory_bytes` is described in `Limits`.
+        The entries are already durable, and may be empty only if the log ends with `base`.
+        `term_starts` describes the entries on disk, with one (first index, term) pair per term; it
+        need not cover `entries`. `memory_bytes` is described in `Limits`.
         """
         self._memory_bytes = memory_bytes
-        # Treat the first retained entry as purged, because its predecessor's term is unknown.
-        self.offset, self.offset_term = (
-            retained_term_starts[0] if retained_term_starts else (base.index, base.term)
-        )
+        self.offset, self.offset_term = base.index, base.term
+        if term_starts and term_starts[0][0] <= base.index:
+            # Treat the first retained entry as purged, because its predecessor's term is unknown.
+            self.offset, self.offset_term = term_starts[0]
         #: All entries up to this index have been evicted from memory.
-        self.evicted_index = base.index
-        self._runs: list[_Run] = []
-        for position, (first, term) in enumerate(retained_term_starts):
-            last = (
-                retained_term_starts[position + 1][0] - 1
-                if position + 1 < len(retained_term_starts)
-                else base.index
-            )
-            if last > self.offset:
-                self._runs.append(_Run(max(first, self.offset + 1), term))
+        self.evicted_index = entries[0].index - 1 if entries else base.index
+        starts = [
+            _Run(max(first, self.offset + 1), term)
+            for first, term in term_starts
+            if first <= self.evicted_index
+        ]
+        starts.append(_Run(self.evicted_index + 1, 0))
+        self._runs = [run for run, following in pairwise(starts) if run.first < following.first]
         self._base_time_ms = base.time_ms
         self._entries: list[Entry] = []
-        self.last_index = base.index
+        self.last_index = self.evicted_index
         self.append(entries)
         self.submitted_index = self.durable_index = self.last_index
         self.commit_index = base.index
         self.applied_index = base.index
-        # Size of the applied entries in memory.
-        self._applied_bytes = 0
+        # Size of the committed entries in memory.
+        self._committed_bytes = 0
+        #: The pending read of evicted entries that must be applied.
+        self.fetching: EntriesFetch | None = None
+        # Evicted entries that have been read from disk. They directly follow `applied_index`.
+        self._fetched: list[Entry] = []
         # [write number, last index that the write makes durable]
         self._writes: deque[list[int]] = deque()
 
@@ -120,12 +136,18 @@ class Log:
         memory.
         """
         entries = self.slice(first, min(last, first + _MAX_SLICE_ENTRIES - 1))
-        if len(entries) > 1:
-            for count, entry in enumerate(entries):
-                size_bytes -= entry.size_bytes
-                if count and size_bytes < 0:
-                    return entries[:count]
-        return entries
+        return _limit_size(entries, size_bytes)
+
+    def select_current(self, first: int, entries: Sequence[Entry]) -> list[Entry]:
+        """Return the consecutive entries, starting at `first`, from entries that were fetched.
+
+        Entries that have since been overwritten are identified by their terms and skipped.
+        """
+        found: list[Entry] = []
+        for entry in entries:
+            if entry.index == first + len(found) and entry.term == self.term_at(entry.index):
+                found.append(entry)
+        return found
 
     def is_up_to_date(self, last_log_index: int, last_log_term: int) -> bool:
         """Return whether a candidate's log is at least as up to date as this log (§5.4.1)."""
@@ -173,6 +195,7 @@ class Log:
             raise AssertionError(
                 f"cannot truncate committed entry {index} (commit index {self.commit_index})"
             )
+        self.evicted_index = min(self.evicted_index, index - 1)
         del self._entries[index - self.evicted_index - 1 :]
         while self._runs and self._runs[-1].first >= index:
             self._runs.pop()
@@ -209,13 +232,31 @@ class Log:
             return False
         if index > self.last_index:
             raise AssertionError(f"commit index {index} is after the last entry {self.last_index}")
+        if index > self.evicted_index:
+            first = max(self.commit_index, self.evicted_index) + 1
+            self._committed_bytes += total_bytes(self.slice(first, index))
         self.commit_index = index
         return True
 
     def next_to_apply(self, count: int, size_bytes: int) -> list[Entry]:
-        """Return the next committed entries to apply, limited by count and total size."""
+        """Return the next committed entries to apply, limited by count and total size.
+
+        The result is empty if the next entry must first be fetched from disk.
+        """
+        if self.applied_index < self.evicted_index:
+            return _limit_size(self._fetched[:count], size_bytes)
         last = min(self.commit_index, self.applied_index + count)
         return self.bounded_slice(self.applied_index + 1, last, size_bytes)
+
+    def entries_fetched(self, fetch: EntriesFetch, entries: Sequence[Entry]) -> None:
+        """Keep the entries that `fetch` has read until they are applied.
+
+        Uncommitted entries are not kept, because they can still be replaced.
+        """
+        if fetch is self.fetching:
+            self.fetching = None
+            count = min(self.commit_index, self.evicted_index) - self.applied_index
+            self._fetched = self.select_current(fetch.first, entries)[:count]
 
     def applied(self, index: int) -> None:
         """Record that all entries up to `index`, which must be committed, have been applied."""
@@ -224,20 +265,20 @@ class Log:
                 f"cannot apply entry {index}: "
                 f"applied index {self.applied_index}, commit index {self.commit_index}"
             )
-        self._applied_bytes += total_bytes(self.slice(self.applied_index + 1, index))
+        del self._fetched[: index - self.applied_index]
         self.applied_index = index
-        if self._applied_bytes > 2 * self._memory_bytes:
+        if self._committed_bytes > 2 * self._memory_bytes:
             self._evict()
 
     def _evict(self) -> None:
-        """Remove the oldest applied entries from memory, if they are on disk.
+        """Remove the oldest committed entries from memory, if they are on disk.
 
         The newest entries stay in memory, because followers need them.
         """
-        max_count = min(self.applied_index, self.durable_index) - self.evicted_index
+        max_count = min(self.commit_index, self.durable_index) - self.evicted_index
         count = 0
-        while count < max_count and self._applied_bytes > self._memory_bytes:
-            self._applied_bytes -= self._entries[count].size_bytes
+        while count < max_count and self._committed_bytes > self._memory_bytes:
+            self._committed_bytes -= self._entries[count].size_bytes
             count += 1
         self._drop(count)
 
@@ -259,7 +300,7 @@ class Log:
                 f"offset {self.offset}, applied index {self.applied_index}"
             )
         count = max(0, index - self.evicted_index)
-        self._applied_bytes -= total_bytes(self._entries[:count])
+        self._committed_bytes -= total_bytes(self._entries[:count])
         self._drop(count)
         self.offset_term = self.term_at(index) or 0
         next_run = bisect_right(self._runs, index, key=lambda run: run.first)

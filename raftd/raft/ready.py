@@ -59,9 +59,10 @@ NO_BASE = Base()
 
 
 class EntriesFetch(msgspec.Struct, frozen=True):
-    """A request to read entries from disk for a follower, starting at `first`.
+    """A request to read entries from disk, starting at `first`.
 
-    The caller passes the result to `raft.replication.entries_fetched`.
+    `peer` is the follower that needs them, or this node if it must apply them. The caller passes
+    the result to `raft.entries_fetched`.
     """
 
     peer: int

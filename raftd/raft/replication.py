@@ -214,20 +214,12 @@ class Replication:
     # -- data from the disk -------------------------------------------------------------------
 
     def entries_fetched(self, fetch: EntriesFetch, entries: Sequence[Entry]) -> None:
-        """Handle entries that were read from disk for a follower.
-
-        Entries that have since been overwritten are identified by their terms and skipped.
-        """
+        """Handle entries that were read from disk for a follower."""
         progress = self.progress.get(fetch.peer)
         if progress is None or progress.fetching is not fetch:
             return
         progress.fetching = None
-        found: list[Entry] = []
-        for entry in entries:
-            index = fetch.first + len(found)
-            if entry.index == index and entry.term == self._log.term_at(index):
-                found.append(entry)
-        progress.fetched = tuple(found)
+        progress.fetched = tuple(self._log.select_current(fetch.first, entries))
 
     def chunk_fetched(self, fetch: ChunkFetch, data: bytes) -> None:
         """Send a chunk of a snapshot that was read for a follower."""

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import msgspec
 
 from raftd.limits import LIMITS, Limits
 from raftd.raft.log import Log
 from raftd.raft.logtime import LogClock
 from raftd.raft.membership import Membership
-from raftd.raft.messages import AppendEntriesReply, Configuration, Message, Snapshot
+from raftd.raft.messages import AppendEntriesReply, Configuration, Entry, Message, Snapshot
 from raftd.raft.ready import HardState, Ready, Role, RoleChange
 from raftd.raft.writes import Writes
 
@@ -31,7 +33,8 @@ class RaftState:
 
     `incarnation` counts the processes that have used the data directory; the first is 1.
     `hard_state.uncertain` is never set on a sole voter, which would then be unable to win an
-    election.
+    election. `config_entries` must include the CONFIG entries after the snapshot that `log` does
+    not have in memory.
     """
 
     def __init__(
@@ -41,13 +44,14 @@ class RaftState:
         log: Log,
         hard_state: HardState,
         incarnation: int,
+        config_entries: Sequence[Entry],
     ) -> None:
         self.config = config
         self.node = config.node
         self.log = log
-        self.membership = Membership(
-            configuration, log.evicted_index, log.slice(log.evicted_index + 1, log.last_index)
-        )
+        evicted = [entry for entry in config_entries if entry.index <= log.evicted_index]
+        in_memory = log.slice(log.evicted_index + 1, log.last_index)
+        self.membership = Membership(configuration, log.applied_index, evicted + in_memory)
         self.term = hard_state.term
         self.voted_for = hard_state.voted_for
         self.uncertain = hard_state.uncertain

@@ -95,6 +95,30 @@ def write_and_sync(fs: FileSystem, path: str, offset: int, data: bytes) -> None:
         file.sync()
 
 
+class FileView:
+    """The bytes of a file, up to its current size. Slices are read at least a block at a time."""
+
+    def __init__(self, fs: FileSystem, path: str, block_bytes: int = 64 << 10) -> None:
+        self._fs = fs
+        self._path = path
+        self._block_bytes = block_bytes
+        self._size = fs.size(path)
+        self._block = b""
+        self._start = 0
+
+    def __len__(self) -> int:
+        return self._size
+
+    def __getitem__(self, part: slice, /) -> bytes:
+        start, stop, _ = part.indices(self._size)
+        if start >= stop:
+            return b""
+        if start < self._start or stop > self._start + len(self._block):
+            self._block = self._fs.read_at(self._path, start, max(stop - start, self._block_bytes))
+            self._start = start
+        return self._block[start - self._start : stop - self._start]
+
+
 class RealFile:
     """An operating system file."""
 

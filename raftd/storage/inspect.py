@@ -12,7 +12,7 @@ from typing import NamedTuple, TypeVar
 from raftd.errors import ADVICE, CorruptionError
 from raftd.raft.messages import Entry, Snapshot
 from raftd.raft.ready import NO_BASE
-from raftd.storage.filesystem import FileSystem
+from raftd.storage.filesystem import FileSystem, FileView
 from raftd.storage.log import SegmentedLog, Tail, parse_name
 from raftd.storage.records import Damage, Scan, scan_segment
 from raftd.storage.recovery import recover_log
@@ -76,7 +76,8 @@ def find_segments(
     expected = first_number if first_number is not None or not names else names[0][0][0]
     for position, ((number, id), name) in enumerate(names):
         is_last = position == len(names) - 1
-        data, scan = _read_segment(fs, f"{directory}/log/{name}", number, id, chain, is_last)
+        path = f"{directory}/log/{name}"
+        data, scan, entries = _read_segment(fs, path, number, id, chain, is_last)
         missing = f"segment {expected} is missing before this one" if number != expected else ""
         problem = missing or _describe_damage(scan, is_last)
         is_intact = not missing and (
@@ -84,14 +85,14 @@ def find_segments(
         )
         # The preallocated space is not included.
         size = scan.end if scan.damage is Damage.NONE else len(data)
-        yield SegmentReport(name, size, scan.entries, problem, is_intact)
+        yield SegmentReport(name, size, entries, problem, is_intact)
         chain = scan.chain if scan.end else None
         expected = number + 1
 
 
 def _read_segment(
     fs: FileSystem, path: str, number: int, id: bytes, chain: int | None, is_last: bool
-) -> tuple[bytes, Scan]:
+) -> tuple[FileView, Scan, list[Entry]]:
     """Read a segment.
 
     A running node may be writing to the last segment, and a read may return part of that write.
@@ -99,16 +100,17 @@ def _read_segment(
     """
     previous: Scan | None = None
     for _ in range(_MAX_READS):
-        data = fs.read(path)
-        scan = scan_segment(data, number, id, chain, is_last)
+        data = FileView(fs, path)
+        entries: list[Entry] = []
+        scan = scan_segment(data, number, id, chain, is_last, entries.extend)
         if (
             not is_last
             or scan.damage is Damage.NONE
-            or (previous is not None and scan[2:6] == previous[2:6])
+            or (previous is not None and scan[1:5] == previous[1:5])
         ):
             break
         previous = scan
-    return data, scan
+    return data, scan, entries
 
 
 def _describe_damage(scan: Scan, is_last: bool) -> str:
@@ -171,16 +173,10 @@ def read_log(fs: FileSystem, directory: str) -> StoredLog:
             raise CorruptionError(found.problem)
         meta = found.meta
     base = meta.base if meta is not None else NO_BASE
-    recovered = recover_log(
-        fs, directory, identity, base, SegmentedLog(fs, f"{directory}/log", bytes)
-    )
-    entries: list[Entry] = []
-    if recovered.contains_base:  # otherwise the snapshot replaces the log (R29)
-        for segment in find_segments(fs, directory, identity.first_segment):
-            for entry in segment.entries:
-                if entries and entry.index <= entries[-1].index:
-                    del entries[max(0, entry.index - entries[0].index) :]
-                entries.append(entry)
+    log = SegmentedLog(fs, f"{directory}/log", bytes)
+    recovered = recover_log(fs, directory, identity, base, log)
+    # The snapshot replaces a log that does not contain its last entry (R29).
+    entries = list(log.read_recovered(recovered)) if recovered.contains_base else []
     return StoredLog(identity, entries, meta, recovered.tail)
 
 

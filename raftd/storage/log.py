@@ -12,15 +12,18 @@ zeros.
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Callable, Sequence
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing
 from dataclasses import dataclass
+from functools import partial
 from typing import NamedTuple
 
 from raftd.errors import ADVICE, CorruptionError
 from raftd.limits import LIMITS, SECTOR_BYTES, Limits
-from raftd.raft.messages import Entry, total_bytes
+from raftd.raft.messages import Entry, EntryKind, total_bytes
 from raftd.raft.ready import NO_BASE, Base
-from raftd.storage.filesystem import File, FileSystem, write_and_sync
+from raftd.storage.filesystem import File, FileSystem, FileView, write_and_sync
 from raftd.storage.records import (
     ID_BYTES,
     SEGMENT_HEADER_BYTES,
@@ -38,6 +41,8 @@ _SUFFIX = ".log"
 #: small log stays small. Nothing is preallocated for a batch that reaches the preallocation size.
 _MIN_PREALLOCATED_BYTES = 4 << 10
 _MAX_PREALLOCATED_BYTES = 256 << 10
+#: Number of bytes of an unreadable tail that are copied at a time.
+_COPY_BYTES = 1 << 20
 
 
 class Tail(NamedTuple):
@@ -53,19 +58,27 @@ class Tail(NamedTuple):
 class RecoveredLog:
     """The log as read from the disk, before any repair.
 
-    `base` is the last entry of the snapshot.
+    `base` is the last entry of the snapshot. At most `memory_bytes` of entries are kept.
     """
 
-    def __init__(self, base: Base) -> None:
+    def __init__(self, base: Base, memory_bytes: int) -> None:
         self.base = base
-        #: Entries after `base`.
-        self.entries: list[Entry] = []
-        #: (first index, term) for each run of retained entries at or before `base`.
-        self.retained_term_starts: list[tuple[int, int]] = []
+        #: The newest entries after `base`. The last entry is kept regardless of its size.
+        self.newest_entries: deque[Entry] = deque()
+        #: All CONFIG entries after `base`.
+        self.config_entries: list[Entry] = []
+        #: (first index, term) for each run of entries, including the entries up to `base`.
+        self.term_starts: list[tuple[int, int]] = []
         self.last_index = 0
         self.segments = 0
         self.size_bytes = 0
         self.tail: Tail | None = None
+        self._remaining_bytes = memory_bytes
+
+    @property
+    def first_index(self) -> int:
+        """The index of the first entry, or in an empty log the index after `base`."""
+        return self.term_starts[0][0] if self.term_starts else self.base.index + 1
 
     @property
     def contains_base(self) -> bool:
@@ -73,12 +86,13 @@ class RecoveredLog:
 
         Otherwise the snapshot replaces the whole log (R29).
         """
-        if self.retained_term_starts:
-            return (
-                self.last_index >= self.base.index
-                and self.retained_term_starts[-1][1] == self.base.term
-            )
-        return not self.entries or self.entries[0].index == self.base.index + 1
+        base = self.base
+        return self.first_index == base.index + 1 or self.term_at(base.index) == base.term
+
+    def term_at(self, index: int) -> int | None:
+        """Return the term of entry `index`, or None if the log does not contain it."""
+        run = bisect_right(self.term_starts, index, key=lambda start: start[0]) - 1
+        return self.term_starts[run][1] if run >= 0 and index <= self.last_index else None
 
     def add(self, entry: Entry, name: str) -> None:
         """Add the next entry from file `name`, overwriting the log from its index onward."""
@@ -87,17 +101,27 @@ class RecoveredLog:
             raise CorruptionError(
                 f"log/{name}: entries between {self.last_index} and {index} are missing"
             )
+        if index <= self.last_index:
+            self._truncate(index)
         self.last_index = index
+        if not self.term_starts or self.term_starts[-1][1] != entry.term:
+            self.term_starts.append((index, entry.term))
         if index > self.base.index:
-            if self.entries and index <= self.entries[-1].index:
-                del self.entries[max(0, index - self.entries[0].index) :]
-            self.entries.append(entry)
-        else:
-            self.entries.clear()
-            while self.retained_term_starts and self.retained_term_starts[-1][0] >= index:
-                self.retained_term_starts.pop()
-            if not self.retained_term_starts or self.retained_term_starts[-1][1] != entry.term:
-                self.retained_term_starts.append((index, entry.term))
+            if entry.kind is EntryKind.CONFIG:
+                self.config_entries.append(entry)
+            self.newest_entries.append(entry)
+            self._remaining_bytes -= entry.size_bytes
+            while self._remaining_bytes < 0 and len(self.newest_entries) > 1:
+                self._remaining_bytes += self.newest_entries.popleft().size_bytes
+
+    def _truncate(self, index: int) -> None:
+        """Remove entry `index` and all later ones."""
+        while self.newest_entries and self.newest_entries[-1].index >= index:
+            self._remaining_bytes += self.newest_entries.pop().size_bytes
+        while self.config_entries and self.config_entries[-1].index >= index:
+            self.config_entries.pop()
+        while self.term_starts and self.term_starts[-1][0] >= index:
+            self.term_starts.pop()
 
 
 def parse_name(name: str) -> tuple[int, bytes] | None:
@@ -130,23 +154,6 @@ class _SparseIndexEntry(NamedTuple):
     offset: int
 
 
-class _BlockReader:
-    """Reads a file sequentially, in blocks."""
-
-    def __init__(self, fs: FileSystem, path: str, block_bytes: int) -> None:
-        self._fs = fs
-        self._block_bytes = block_bytes
-        self._path = path
-        self._block = b""
-        self._start = 0
-
-    def read(self, offset: int, size: int) -> bytes:
-        if not self._start <= offset <= offset + size <= self._start + len(self._block):
-            self._block = self._fs.read_at(self._path, offset, max(size, self._block_bytes))
-            self._start = offset
-        return self._block[offset - self._start : offset - self._start + size]
-
-
 class SegmentedLog:
     """The directory `log/`.
 
@@ -163,6 +170,7 @@ class SegmentedLog:
         """
         self.segment_bytes = limits.segment_bytes
         self._mark_bytes = limits.log_mark_bytes
+        self._memory_bytes = limits.log_memory_bytes
         self._fs = fs
         self._directory = directory
         self._new_id = new_id
@@ -192,7 +200,13 @@ class SegmentedLog:
         Raises CorruptionError if the log is corrupt. No file is modified.
         """
         self.number = first_number - 1
-        found = RecoveredLog(base)
+        found = RecoveredLog(base, self._memory_bytes)
+
+        def add(segment: _Segment, name: str, batch: list[Entry]) -> None:
+            for entry in batch:
+                found.add(entry, name)
+                segment.last_index = max(segment.last_index, entry.index)
+
         chain: int | None = None
         segments = []
         for name in self._fs.names(self._directory):
@@ -211,17 +225,19 @@ class SegmentedLog:
                     f"Nothing was changed. {ADVICE}"
                 )
             path = f"{self._directory}/{name}"
-            data = self._fs.read(path)
+            data = FileView(self._fs, path, self._mark_bytes)
+            segment = _Segment(number, segment_id, path)
+            on_batch = partial(add, segment, name)
             is_last = position == len(segments) - 1
-            scan = scan_segment(data, number, segment_id, chain, is_last, self._mark_bytes)
+            scan = scan_segment(
+                data, number, segment_id, chain, is_last, on_batch, self._mark_bytes
+            )
             if scan.damage is Damage.FOREIGN:
                 raise CorruptionError(f"{path}: {scan.reason}. Nothing was changed")
             if scan.damage is not Damage.NONE:
-                found.tail = self._tail(name, data, scan, is_last)
-            for entry in scan.entries:
-                found.add(entry, name)
-            last_index = max((entry.index for entry in scan.entries), default=0)
-            self._segments.append(_Segment(number, segment_id, path, last_index, scan.end))
+                found.tail = self._tail(name, len(data), scan, is_last)
+            segment.size_bytes = scan.end
+            self._segments.append(segment)
             for index, offset in scan.marks:
                 self._mark(index, number, offset)
             if scan.end or chain is None:
@@ -233,7 +249,7 @@ class SegmentedLog:
         found.segments = len(segments)
         return found
 
-    def _tail(self, name: str, data: bytes, scan: Scan, is_last: bool) -> Tail:
+    def _tail(self, name: str, size_bytes: int, scan: Scan, is_last: bool) -> Tail:
         """Return the unreadable end of a segment.
 
         Raises CorruptionError if a later write proves that the damaged data had been synced.
@@ -245,7 +261,7 @@ class SegmentedLog:
                 f"and {proof} shows that this write had been synced to disk. "
                 f"Nothing was changed. {ADVICE}"
             )
-        return Tail(name, scan.end, len(data) - scan.end, scan.damage, scan.reason)
+        return Tail(name, scan.end, size_bytes - scan.end, scan.damage, scan.reason)
 
     def truncate_tail(self, tail: Tail) -> str:
         """Truncate the unreadable tail after saving a copy. Return the copy's file name.
@@ -254,7 +270,10 @@ class SegmentedLog:
         """
         path = f"{self._directory}/{tail.name}"
         copy = f"{tail.name}.{tail.damage.value}-at-{tail.offset}"
-        write_and_sync(self._fs, f"{self._directory}/{copy}", 0, self._fs.read(path)[tail.offset :])
+        with closing(self._fs.open(f"{self._directory}/{copy}")) as file:
+            for start in range(0, tail.size, _COPY_BYTES):
+                file.write(start, self._fs.read_at(path, tail.offset + start, _COPY_BYTES))
+            file.sync()
         self._fs.sync_directory(self._directory)
         if tail.offset:
             self._fs.truncate(path, tail.offset)
@@ -276,13 +295,33 @@ class SegmentedLog:
         if self._last_name:
             path = f"{self._directory}/{self._last_name}"
             end = self._segments[-1].size_bytes
-            data = self._fs.read(path)
-            write_and_sync(self._fs, path, self._last_batch, data[self._last_batch : end])
-            if len(data) > end:
+            batch = self._fs.read_at(path, self._last_batch, end - self._last_batch)
+            write_and_sync(self._fs, path, self._last_batch, batch)
+            if self._fs.size(path) > end:
                 self._fs.truncate(path, end)
         self._fs.sync_directory(self._directory)
 
-    # -- reading for followers ----------------------------------------------------------------
+    def read_recovered(self, recovered: RecoveredLog) -> Iterator[Entry]:
+        """Read the entries that `recover` has found again, and yield those that were not replaced.
+
+        Raises CorruptionError if they are no longer readable.
+        """
+        index = recovered.first_index
+        for segment in self._segments:
+            for batch in read_batches(FileView(self._fs, segment.path), segment.id):
+                for entry in batch:
+                    if entry.index == index and entry.term == recovered.term_at(index):
+                        yield entry
+                        index += 1
+        if index <= recovered.last_index:
+            raise self._unreadable(index)
+
+    def _unreadable(self, index: int) -> CorruptionError:
+        return CorruptionError(
+            f"{self._directory}: cannot read entry {index}: the log is damaged. {ADVICE}"
+        )
+
+    # -- reading evicted entries --------------------------------------------------------------
 
     def _mark(self, index: int, number: int, offset: int) -> None:
         """Add an entry to the sparse index."""
@@ -320,11 +359,11 @@ class SegmentedLog:
             size = 0
             offset = mark.offset
             for segment in segments:
-                if not self._fs.exists(segment.path):
-                    return []
-                blocks = _BlockReader(self._fs, segment.path, self._mark_bytes)
+                if not self._fs.exists(segment.path):  # purged, or not created yet
+                    return found
                 try:
-                    for batch in read_batches(blocks.read, segment.id, offset):
+                    data = FileView(self._fs, segment.path, self._mark_bytes)
+                    for batch in read_batches(data, segment.id, offset):
                         new_entries = [entry for entry in batch if entry.index >= first]
                         found += new_entries
                         size += total_bytes(new_entries)
@@ -337,9 +376,7 @@ class SegmentedLog:
                 offset = SEGMENT_HEADER_BYTES
             # After a damaged batch, reading continues with the next segment and skips entries.
             if not any(entry.index == first for entry in found):
-                raise CorruptionError(
-                    f"{self._directory}: cannot read entry {first}: the log is damaged. {ADVICE}"
-                )
+                raise self._unreadable(first)
             return found
 
         return read

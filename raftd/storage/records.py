@@ -33,7 +33,7 @@ import struct
 from collections.abc import Callable, Iterator, Sequence
 from enum import Enum
 from random import Random
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 from zlib import crc32
 
 from raftd.limits import LIMITS, SECTOR_BYTES
@@ -54,6 +54,16 @@ _ENTRY = 1
 _MASKED = 1
 _ZEROS = bytes(64)  # a fast test before searching a batch for sectors of zeros
 _END_MARK = b"\x01"  # at least one byte, so that no batch ends with zeros
+#: Number of bytes that are searched or masked at a time. It is a multiple of `ID_BYTES`.
+_BLOCK_BYTES = 64 << 10
+
+
+class SegmentData(Protocol):
+    """The contents of a segment: `bytes`, or an object that reads each slice from a file."""
+
+    def __len__(self) -> int: ...
+
+    def __getitem__(self, part: slice, /) -> bytes: ...
 
 
 class Damage(Enum):
@@ -67,15 +77,13 @@ class Damage(Enum):
 
 
 class Scan(NamedTuple):
-    """The contents of a segment.
+    """The result of reading a segment.
 
-    `entries` are the valid entries. `chain` and `end` are the running CRC and the offset at the end
-    of the valid data. `last_batch` is the offset of the last valid batch. `marks` is the sparse
-    index: (first index, offset) of a batch every `mark_bytes`, and of each batch that replaces
-    entries.
+    `chain` and `end` are the running CRC and the offset at the end of the valid data. `last_batch`
+    is the offset of the last valid batch. `marks` is the sparse index: (first index, offset) of a
+    batch every `mark_bytes`, and of each batch that replaces entries.
     """
 
-    entries: list[Entry]
     chain: int
     end: int
     damage: Damage
@@ -156,6 +164,9 @@ def encode_batch(
 
 def _mask(data: bytes, segment_id: bytes) -> bytes:
     """XOR `data` with the repeated segment id. Masking twice restores the original data."""
+    if len(data) > _BLOCK_BYTES:  # the integers below take several times the size of the data
+        starts = range(0, len(data), _BLOCK_BYTES)
+        return b"".join([_mask(data[start : start + _BLOCK_BYTES], segment_id) for start in starts])
     key = (segment_id * (len(data) // ID_BYTES + 1))[: len(data)]
     return (int.from_bytes(data) ^ int.from_bytes(key)).to_bytes(len(data))
 
@@ -176,22 +187,22 @@ def _zero_sectors(data: bytes, base: int, first: int, last: int) -> list[tuple[i
 
 
 def scan_segment(
-    data: bytes,
+    data: SegmentData,
     number: int,
     segment_id: bytes,
     chain: int | None,
     is_newest: bool,
+    on_batch: Callable[[list[Entry]], None] = lambda batch: None,
     mark_bytes: int = LIMITS.log_mark_bytes,
 ) -> Scan:
-    """Read a segment.
+    """Read a segment, and pass the entries of each valid batch that has any to `on_batch`.
 
     `chain` is the last CRC of the previous segment, or None for the oldest segment. Damage is
     classified as if this were the last segment. In earlier segments, the caller treats all damage
     as corruption.
     """
     is_preallocated = is_newest and len(data) % SECTOR_BYTES == 0
-    entries: list[Entry] = []
-    offset = last_batch = 0
+    offset = last_batch = last_index = 0
     marks: list[tuple[int, int]] = []
     try:
         chain = _read_segment_header(data, number, segment_id, chain)
@@ -201,12 +212,11 @@ def scan_segment(
             if batch:
                 # In logs from older versions, a batch can replace its own first entries.
                 min_index = min(entry.index for entry in batch)
-                replaces = min_index < batch[0].index or (
-                    bool(entries) and min_index <= entries[-1].index
-                )
+                replaces = min_index < batch[0].index or min_index <= last_index
                 if not marks or offset - marks[-1][1] >= mark_bytes or replaces:
                     marks.append((min_index, offset))
-            entries += batch
+                last_index = batch[-1].index
+                on_batch(batch)
             last_batch, offset = offset, end
     except _ScanError as error:
         damage = (
@@ -214,47 +224,44 @@ def scan_segment(
             if isinstance(error, _ForeignSegment)
             else _classify_damage(data, segment_id, offset, error, is_preallocated)
         )
-        return Scan(
-            entries, chain or 0, offset, damage, error.first, error.reason, last_batch, marks
-        )
-    return Scan(entries, chain, offset, Damage.NONE, offset, "", last_batch, marks)
+        return Scan(chain or 0, offset, damage, error.first, error.reason, last_batch, marks)
+    return Scan(chain, offset, Damage.NONE, offset, "", last_batch, marks)
 
 
-def _is_end(data: bytes, offset: int, is_preallocated: bool) -> bool:
+def _is_end(data: SegmentData, offset: int, is_preallocated: bool) -> bool:
     """Return whether the written data ends at `offset`."""
     if not is_preallocated:
         return offset >= len(data)
-    header = data[offset : offset + _BATCH_HEADER_BYTES]
-    return not any(header) and not data[offset:].strip(b"\0")
+    return not any(data[offset : offset + _BATCH_HEADER_BYTES]) and _is_zero_from(data, offset)
+
+
+def _is_zero_from(data: SegmentData, offset: int) -> bool:
+    """Return whether only zeros follow `offset`."""
+    starts = range(offset, len(data), _BLOCK_BYTES)
+    return not any(data[start : start + _BLOCK_BYTES].strip(b"\0") for start in starts)
 
 
 def read_batches(
-    read: Callable[[int, int], bytes], segment_id: bytes, offset: int
+    data: SegmentData, segment_id: bytes, offset: int = SEGMENT_HEADER_BYTES
 ) -> Iterator[list[Entry]]:
-    """Yield the entries of each valid batch starting at `offset`.
-
-    `read(offset, size)` returns bytes from the segment.
-    """
-    while True:
-        data = read(offset, _BATCH_HEADER_BYTES)
-        header = _batch_header(data, segment_id, offset, offset)
-        if header is None:
-            return
+    """Yield the entries of each valid batch starting at `offset`."""
+    while (header := _batch_header(data, segment_id, offset)) is not None:
+        _, _, chain, _, _ = header
         try:
-            end, _, chain, _, _ = header
-            data += read(offset + len(data), end - offset - len(data))
-            batch, _, _ = _read_batch(data, segment_id, offset, chain, offset)
+            batch, _, offset = _read_batch(data, segment_id, offset, chain)
         except _ScanError:
             return
         yield batch
-        offset = end
 
 
-def _read_segment_header(data: bytes, number: int, segment_id: bytes, chain: int | None) -> int:
-    if len(data) < SEGMENT_HEADER_BYTES:
+def _read_segment_header(
+    data: SegmentData, number: int, segment_id: bytes, chain: int | None
+) -> int:
+    header = data[:SEGMENT_HEADER_BYTES]
+    if len(header) < SEGMENT_HEADER_BYTES:
         raise _ScanError("the segment header is incomplete", 0, SEGMENT_HEADER_BYTES)
-    head = data[: _SEGMENT.size]
-    (crc,) = _CRC.unpack_from(data, _SEGMENT.size)
+    head = header[: _SEGMENT.size]
+    (crc,) = _CRC.unpack_from(header, _SEGMENT.size)
     if crc != crc32(head):
         raise _ScanError("the segment header is damaged", 0, SEGMENT_HEADER_BYTES)
     magic, version, stored_number, stored_id, stored_chain = _SEGMENT.unpack(head)
@@ -268,17 +275,14 @@ def _read_segment_header(data: bytes, number: int, segment_id: bytes, chain: int
 
 
 def _batch_header(
-    data: bytes, segment_id: bytes, offset: int, base: int = 0
+    data: SegmentData, segment_id: bytes, offset: int
 ) -> tuple[int, int, int, int, int] | None:
-    """Return (end, count, chain, flags, crc) of the batch header at `offset`, or None.
-
-    `data` begins at offset `base` of the segment.
-    """
-    start = offset - base
-    if start + _BATCH_HEADER_BYTES > len(data):
+    """Return (end, count, chain, flags, crc) of the batch header at `offset`, or None."""
+    header = data[offset : offset + _BATCH_HEADER_BYTES]
+    if len(header) < _BATCH_HEADER_BYTES:
         return None
-    head = data[start : start + _BATCH.size]
-    (crc,) = _CRC.unpack_from(data, start + _BATCH.size)
+    head = header[: _BATCH.size]
+    (crc,) = _CRC.unpack_from(header, _BATCH.size)
     stored_id, stored_offset, end, count, chain, flags = _BATCH.unpack(head)
     if stored_id != segment_id or stored_offset != offset or crc != crc32(head):
         return None
@@ -286,16 +290,16 @@ def _batch_header(
 
 
 def _read_batch(
-    data: bytes, segment_id: bytes, offset: int, chain: int, base: int = 0
+    data: SegmentData, segment_id: bytes, offset: int, chain: int
 ) -> tuple[list[Entry], int, int]:
-    header = _batch_header(data, segment_id, offset, base)
+    header = _batch_header(data, segment_id, offset)
     body_offset = offset + _BATCH_HEADER_BYTES
     if header is None:
         raise _ScanError("the batch header is damaged", offset, body_offset)
     end, count, stored_chain, flags, crc = header
     if stored_chain != chain:
         raise _ScanError("the batch does not follow the previous one", offset, body_offset)
-    body = data[body_offset - base : end - base]
+    body = data[body_offset:end]
     records = _mask(body, segment_id) if flags & _MASKED else body
     entries: list[Entry] = []
     position = 0  # in `records`, which begin at `body_offset`
@@ -329,21 +333,30 @@ def _read_batch(
     return entries, crc, end
 
 
+def _has_batch_header(data: SegmentData, segment_id: bytes, offset: int) -> bool:
+    """Return whether a valid batch header begins at or after `offset`."""
+    for start in range(offset, len(data), _BLOCK_BYTES):
+        block = data[start : start + _BLOCK_BYTES + ID_BYTES - 1]
+        found = block.find(segment_id)
+        while found != -1:
+            if _batch_header(data, segment_id, start + found) is not None:
+                return True
+            found = block.find(segment_id, found + 1)
+    return False
+
+
 def _classify_damage(
-    data: bytes, segment_id: bytes, offset: int, error: _ScanError, is_preallocated: bool
+    data: SegmentData, segment_id: bytes, offset: int, error: _ScanError, is_preallocated: bool
 ) -> Damage:
     """Classify the damage in the batch at `offset` as CORRUPT, TORN or UNCERTAIN."""
-    found = data.find(segment_id, offset + 1)
-    while found != -1:
-        if _batch_header(data, segment_id, found) is not None:
-            return Damage.CORRUPT
-        found = data.find(segment_id, found + 1)
+    if _has_batch_header(data, segment_id, offset + 1):
+        return Damage.CORRUPT
     header = _batch_header(data, segment_id, offset) if offset else None
     if header is not None:
         end = header[0]
         if end > len(data):
             return Damage.TORN  # the file ends within the batch
-        if data[end:].strip(b"\0") or (end < len(data) and not is_preallocated):
+        if not _is_zero_from(data, end) or (end < len(data) and not is_preallocated):
             return Damage.UNCERTAIN  # a later batch was started, so this one was durable
         last = end
     elif not offset and len(data) > SEGMENT_HEADER_BYTES:
@@ -355,7 +368,8 @@ def _classify_damage(
             # A header fits in one sector, so it is written atomically.
             return Damage.UNCERTAIN
         last = len(data)
-    zeros = _zero_sectors(data, 0, offset, last)
+    last = min(last, error.last + SECTOR_BYTES)
+    zeros = _zero_sectors(data[offset:last], offset, offset, last)
     # The damaged bytes must overlap a sector that was never written.
     return (
         Damage.TORN

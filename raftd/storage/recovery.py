@@ -74,16 +74,16 @@ def recover_log(
             f"{directory}/log: segment {identity.segment}, referenced by the vote file, is "
             f"missing. The last segment is {log.number}. Nothing was changed. {ADVICE}"
         )
-    last_term = recovered.entries[-1].term if recovered.entries else base.term
+    last_term = recovered.newest_entries[-1].term if recovered.newest_entries else base.term
     if last_term > identity.term:
         raise CorruptionError(
             f"{directory}: the vote file is stale: it has term {identity.term}, "
             f"and the log has entries of term {last_term}. Nothing was changed. {ADVICE}"
         )
-    if recovered.entries and recovered.entries[0].index > base.index + 1:
+    if recovered.first_index > base.index + 1:
         raise CorruptionError(
             f"{directory}/log: entries between the newest snapshot ({base.index}) and the log "
-            f"({recovered.entries[0].index}) are missing. Nothing was changed. {ADVICE}"
+            f"({recovered.first_index}) are missing. Nothing was changed. {ADVICE}"
         )
     return recovered
 

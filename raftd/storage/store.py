@@ -22,7 +22,7 @@ from raftd.limits import LIMITS, Limits
 from raftd.raft.messages import Entry, Snapshot, total_bytes
 from raftd.raft.ready import NO_BASE, Base, Persist
 from raftd.storage.filesystem import FileSystem
-from raftd.storage.log import SegmentedLog
+from raftd.storage.log import RecoveredLog, SegmentedLog
 from raftd.storage.records import Damage, new_id
 from raftd.storage.recovery import (
     check_owner,
@@ -51,16 +51,18 @@ Done = Callable[[], None]
 class Opened(NamedTuple):
     """An opened data directory.
 
-    `base` is the last entry of the snapshot, and `entries` follow it. `retained_term_starts`
-    describes the entries up to `base` that are still on disk, with one (first index, term) pair per
-    term. `notes` are log messages about the recovery.
+    `base` is the last entry of the snapshot. `entries` are the newest entries after it, about
+    `limits.log_memory_bytes`; `fetch_entries` reads the others. `notes` are log messages about the
+    recovery. `term_starts` describes all entries on disk, with one (first index, term) pair per
+    term. `config_entries` are all CONFIG entries after `base`.
     """
 
     identity: Identity
     base: Base
     entries: list[Entry]
     notes: list[Note]
-    retained_term_starts: list[tuple[int, int]]
+    term_starts: list[tuple[int, int]]
+    config_entries: list[Entry]
 
 
 class Store:
@@ -162,7 +164,7 @@ class Store:
         self.snapshots.clean()
         self._fs.make_directory(f"{self.directory}/log")
         note = Note(f"created data directory {self.directory}")
-        return Opened(self.identity, NO_BASE, [], [note], [])
+        return Opened(self.identity, NO_BASE, [], [note], [], [])
 
     def _recover(self, identity: Identity) -> Opened:
         check_owner(self.directory, identity, self.identity)
@@ -171,9 +173,9 @@ class Store:
             check_snapshot(self.directory, meta, identity)
         base = meta.base if meta is not None else NO_BASE
         recovered = recover_log(self._fs, self.directory, identity, base, self._log)
-        is_only_voter = find_voters(identity, meta, recovered.entries) == {identity.node}
+        is_only_voter = find_voters(identity, meta, recovered.config_entries) == {identity.node}
         text = (
-            f"read {len(recovered.entries)} log entries "
+            f"read {max(0, recovered.last_index - base.index)} log entries "
             f"({recovered.size_bytes} bytes in {recovered.segments} segments), "
             f"term {identity.term}, from {self.directory}"
         )
@@ -194,10 +196,9 @@ class Store:
             notes.append(describe_removed_tail(tail, copy_name, is_only_voter))
         self._log.sync_recovered()
         first = identity.first_segment
-        entries, retained_term_starts = recovered.entries, recovered.retained_term_starts
         if not recovered.contains_base:
             first = self._log.end_segment()  # R29: the snapshot replaces the log
-            entries, retained_term_starts = [], []
+            recovered = RecoveredLog(base, 0)
         self.identity = replace(
             identity,
             incarnation=identity.incarnation + 1,
@@ -206,7 +207,10 @@ class Store:
         )
         self._vote.write(self.identity)
         self._log.drop(first)()
-        return Opened(self.identity, base, entries, notes, retained_term_starts)
+        entries = list(recovered.newest_entries)
+        return Opened(
+            self.identity, base, entries, notes, recovered.term_starts, recovered.config_entries
+        )
 
     # -- disk space ---------------------------------------------------------------------------
 
@@ -233,7 +237,7 @@ class Store:
     # -- compaction ---------------------------------------------------------------------------
 
     def fetch_entries(self, first: int, done: Callable[[list[Entry]], None]) -> None:
-        """Read entries for a follower, starting at `first`. Replaced entries may be included."""
+        """Read entries from disk, starting at `first`. Replaced entries may be included."""
         run_operation(self._reader, self._log.reader(first, self._append_bytes), done, self._fail)
 
     def end_segment(self) -> None:

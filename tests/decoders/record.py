@@ -180,7 +180,8 @@ def _keep_files(directory: Path, examples: _Examples) -> None:
     """Store examples of log segments, entries, snapshots and votes."""
     machine = StateMachine()
     fs = RealFileSystem()
-    entries = SegmentedLog(fs, str(directory / "log"), bytes).recover().entries
+    segments = SegmentedLog(fs, str(directory / "log"), bytes)
+    entries = list(segments.read_recovered(segments.recover()))
     for entry in entries:
         data = entry.data if entry.kind is EntryKind.BATCH else b""
         machine.apply(entry.index, entry.time_ms, data)

@@ -135,7 +135,7 @@ class Peer:
                 self.raft.applied(ready.apply[-1].index)
             for fetch in ready.fetches:
                 if type(fetch) is EntriesFetch:
-                    self.raft.replication.entries_fetched(
+                    self.raft.entries_fetched(
                         fetch, [entry for entry in self.disk.entries if entry.index >= fetch.first]
                     )
                 elif type(fetch) is ChunkFetch:

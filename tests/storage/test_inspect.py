@@ -23,8 +23,8 @@ class ConcurrentlyWrittenDisk:
     def __getattr__(self, name: str) -> Callable[..., object]:
         return getattr(self._disk, name)
 
-    def read(self, path: str) -> bytes:
-        data = self._disk.read(path)
+    def read_at(self, path: str, offset: int, size: int) -> bytes:
+        data = self._disk.read_at(path, offset, size)
         if not path.endswith(".log") or self._times == 0:
             return data
         self._times -= 1

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from types import SimpleNamespace
 from zlib import crc32
 
 import pytest
@@ -59,7 +60,10 @@ def entries_before(offset: int) -> list[int]:
 
 
 def scan(data: bytes, is_newest: bool = True):
-    return scan_segment(data, 1, ID, 7, is_newest)
+    """Return the fields of the `Scan`, and the valid `entries`."""
+    entries = []
+    result = scan_segment(data, 1, ID, 7, is_newest, entries.extend)
+    return SimpleNamespace(**result._asdict(), entries=entries)
 
 
 def test_written_segment_is_read_back():

@@ -100,7 +100,7 @@ def test_node_starts_from_its_snapshot_and_later_entries():
     opened = machine.power_cycle()
     assert (opened.base.index, opened.base.term) == (8, 1)
     assert [item.index for item in opened.entries] == [9, 10]
-    assert opened.retained_term_starts == [(5, 1)]
+    assert opened.term_starts == [(5, 1)]
     assert list(machine.store.snapshots.pieces()) == PIECES
     assert "found a snapshot" in opened.notes[1].text
     assert machine.disk.names(f"{DATA}/snap") == ["0000000000000008-1.snap"]
@@ -273,7 +273,9 @@ def scanned(machine: Machine) -> list[Entry]:
     path = machine.segment()
     parsed = parse_name(path.rpartition("/")[2])
     assert parsed is not None
-    return scan_segment(machine.disk.read(path), *parsed, None, is_newest=True).entries
+    entries: list[Entry] = []
+    scan_segment(machine.disk.read(path), *parsed, None, True, entries.extend)
+    return entries
 
 
 def test_entries_for_a_follower_have_a_size_limit():

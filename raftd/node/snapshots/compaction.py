@@ -333,17 +333,13 @@ class Compaction:
     # -- reads for followers ------------------------------------------------------------------
 
     def fetch(self, fetch: EntriesFetch | ChunkFetch) -> None:
-        """Read entries or a snapshot chunk for a follower."""
+        """Read evicted entries, or a snapshot chunk for a follower."""
         if isinstance(fetch, EntriesFetch):
-            on_read = partial(self._run_guarded, self._entries_read, fetch)
+            on_read = partial(self._run_guarded, self._raft.entries_fetched, fetch)
             self._store.fetch_entries(fetch.first, on_read)
         else:
             on_read = partial(self._run_guarded, self._chunk_read, fetch)
             self._snapshots.fetch(fetch.snapshot, fetch.offset, on_read)
-
-    def _entries_read(self, fetch: EntriesFetch, entries: list[Entry]) -> None:
-        if self._raft.replication is not None:
-            self._raft.replication.entries_fetched(fetch, entries)
 
     def _chunk_read(self, fetch: ChunkFetch, data: bytes) -> None:
         if self._raft.replication is not None:

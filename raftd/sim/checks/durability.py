@@ -5,6 +5,7 @@ from __future__ import annotations
 from raftd.errors import CorruptionError
 from raftd.raft.messages import (
     AppendEntriesReply,
+    Entry,
     RequestVote,
     RequestVoteReply,
 )
@@ -40,6 +41,11 @@ def check_recovery(run: RunRecord, process: Process, record: ProcessRecord) -> N
         "I9",
         f"node {process.node_id} has lost term {node.durable_term}",
     )
+    evicted_index = process.node.raft.log.evicted_index
+    if evicted_index > opened.base.index:
+        for entry in _read_durable_entries(run, process.node_id)[1]:
+            if entry.index <= evicted_index:
+                entry_appended(run, record, entry)
     for entry in opened.entries:
         entry_appended(run, record, entry)
     voted = node.voted.get(opened.identity.term, 0)
@@ -188,9 +194,8 @@ def _check_vote_file(run: RunRecord, voter: int, term: int, candidate: int) -> N
     )
 
 
-def _check_log_file(run: RunRecord, process: Process, index: int) -> None:
-    """Inspect the simulated disk to verify that an entry would survive a power failure."""
-    node, record = process.node_id, run.processes[process]
+def _read_durable_entries(run: RunRecord, node: int) -> tuple[int, list[Entry]]:
+    """Return the snapshot index and the later entries that would survive a power failure."""
     disk, directory = run.disks[node].after_power_loss(), f"data/{node}"
     identity = VoteFile(disk, directory).read() or Identity()
     base = NO_BASE
@@ -201,21 +206,22 @@ def _check_log_file(run: RunRecord, process: Process, index: int) -> None:
     try:
         log = SegmentedLog(disk, f"{directory}/log", bytes)
         on_disk = recover_log(disk, directory, identity, base, log)
+        entries = log.read_recovered(on_disk) if on_disk.contains_base else ()
+        return base.index, [entry for entry in entries if entry.index > base.index]
     except CorruptionError as error:
-        raise Violation(
-            f"I8: node {node} acknowledged entry {index}, "
-            f"but could not start after a power failure: {error}"
-        ) from None
-    position = index - on_disk.base.index - 1
-    is_durable = position < 0 or (
-        on_disk.contains_base
-        and on_disk.entries[position : position + 1] == record.entries[index - 1 : index]
-    )
+        raise Violation(f"I8: node {node} could not start after a power failure: {error}") from None
+
+
+def _check_log_file(run: RunRecord, process: Process, index: int) -> None:
+    """Inspect the simulated disk to verify that an entry would survive a power failure."""
+    node, record = process.node_id, run.processes[process]
+    base_index, entries = _read_durable_entries(run, node)
+    position = index - base_index - 1
     require(
-        is_durable,
+        position < 0 or entries[position : position + 1] == record.entries[index - 1 : index],
         "I8",
         f"node {node} acknowledged entry {index}, "
-        f"but only {on_disk.last_index} entries are on disk",
+        f"but only {base_index + len(entries)} entries are on disk",
     )
 
 

@@ -57,7 +57,9 @@ def watch_apply(run: RunRecord, process: Process) -> None:
         )
         require(
             index <= len(run.committed)
-            and record.prefix_hashes[index - 1] == run.committed_hashes[index - 1],
+            and record.prefix_hashes[index - 1] == run.committed_hashes[index - 1]
+            and time_ms == run.committed[index - 1].time_ms
+            and data in (b"", run.committed[index - 1].data),
             "I6",
             f"node {process.node_id} applied an uncommitted version of entry {index}",
         )

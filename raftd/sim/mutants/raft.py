@@ -284,22 +284,24 @@ def _snapshot_removes_a_matching_tail(original: Any) -> Any:
     return install_snapshot_received
 
 
-@mutant(
-    "replaced entries sent from the disk",
-    Replication,
-    "entries_fetched",
-    detected_by_simulator=False,
-)
+@mutant("replaced entries sent from the disk", Log, "select_current", detected_by_simulator=False)
 def _replaced_entries_sent(original: Any) -> Any:
-    def entries_fetched(self: Replication, fetch: Any, entries: Any) -> None:
-        progress: Any = self.progress.get(fetch.peer)
-        if progress is not None and progress.fetching is fetch:
-            progress.fetching = None
-            found: list[Entry] = []
-            for entry in entries:
-                if entry.index == fetch.first + len(found):
-                    found.append(entry)
-            progress.fetched = tuple(found)
+    def select_current(self: Log, first: int, entries: Any) -> list[Entry]:
+        found: list[Entry] = []
+        for entry in entries:
+            if entry.index == first + len(found):
+                found.append(entry)
+        return found
+
+    return select_current
+
+
+@mutant("replaced entries applied from the disk", Log, "entries_fetched", seed=121)
+def _replaced_entries_applied(original: Any) -> Any:
+    def entries_fetched(self: Log, fetch: Any, entries: Any) -> None:
+        original(self, fetch, entries)
+        oldest = {entry.index: entry for entry in reversed(entries)}
+        self._fetched = [oldest.get(entry.index, entry) for entry in self._fetched]
 
     return entries_fetched
 

@@ -75,12 +75,12 @@ def _fsync_error_ignored(original: Any) -> Any:
 
 @mutant("truncate on any CRC error", SegmentedLog, "_tail", seed=1504)
 def _truncate_on_any_crc_error(original: Any) -> Any:
-    def tail(self: SegmentedLog, name: str, data: bytes, scan: Scan, is_last: bool) -> Tail:
+    def tail(self: SegmentedLog, name: str, size_bytes: int, scan: Scan, is_last: bool) -> Tail:
         try:
-            found: Tail = original(self, name, data, scan, is_last)
+            found: Tail = original(self, name, size_bytes, scan, is_last)
             return found._replace(damage=Damage.TORN)
         except CorruptionError:
-            return Tail(name, scan.end, len(data) - scan.end, Damage.TORN, scan.reason)
+            return Tail(name, scan.end, size_bytes - scan.end, Damage.TORN, scan.reason)
 
     return tail
 
