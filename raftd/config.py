@@ -153,7 +153,8 @@ class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     - `heartbeat_ms`: interval of the leader's heartbeats; at most half of `election_timeout_ms`.
     - `session_timeout_ms`: how long reservations survive the failure of a client or node; at least
       twice `election_timeout_ms`.
-    - `max_job_size`: maximum size of a job body in bytes.
+    - `max_job_size`: maximum size of a job body in bytes. If it is not set, the limit is 1 MiB, and
+      65,535 bytes for puts over the line protocol.
     - `snapshot_log_bytes`: maximum growth of the log between two snapshots.
     - `min_free_disk_bytes`: free space required in addition to room for the next snapshot.
     - `topics_leader_only`: whether only the leader serves /topic and /message.
@@ -177,9 +178,7 @@ class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     session_timeout_ms: Annotated[
         int, msgspec.Meta(ge=SESSION_TIMEOUT_MIN_MS, le=SESSION_TIMEOUT_MAX_MS)
     ] = limits.SESSION_TIMEOUT_MS
-    max_job_size: Annotated[int, msgspec.Meta(ge=1, le=limits.MAX_JOB_BYTES_CEILING)] = (
-        limits.MAX_JOB_BYTES
-    )
+    max_job_size: Annotated[int, msgspec.Meta(ge=1, le=limits.MAX_JOB_BYTES_CEILING)] | None = None
     snapshot_log_bytes: Annotated[int, msgspec.Meta(ge=SNAPSHOT_LOG_MIN_BYTES)] = (
         limits.SNAPSHOT_LOG_BYTES
     )

@@ -50,12 +50,16 @@ MAX_SILENCE_S = 2**32 - 1
 # -- sizes --------------------------------------------------------------------------------------
 
 #: Default and maximum for `max_job_size`, in bytes. A job must fit in one frame.
-MAX_JOB_BYTES = 65_535
+DEFAULT_JOB_BYTES = 1 << 20
 MAX_JOB_BYTES_CEILING = 16 << 20
 
 #: Size in bytes from which a body is moved to a body file. For a smaller body, its location would
 #: take nearly as much memory.
 MIN_STORED_BODY_BYTES = 512
+
+#: beanstalkd's maximum job size in bytes. Unless `max_job_size` is set, it applies to the line
+#: protocol, and to clusters with older nodes.
+MAX_JOB_BYTES = 65_535
 
 #: Maximum frame size in bytes until the hello has been received. It limits the memory that an
 #: unauthenticated client can use.
@@ -178,9 +182,13 @@ PASSWORD_TIMEOUT_S = 10.0
 #: This lets a node keep sending heartbeats while it replays a long log.
 MAX_APPLY_BYTES = 64 << 10
 
-#: Maximum size in bytes of unsent replies before a connection is closed. A single job may exceed
-#: the limit. The node stops reading earlier, when the transport's buffer (64 KiB) is full.
+#: Size in bytes of the bodies at which an HTTP reserve stops adding jobs to its reply.
 MAX_REPLY_BYTES = 4 << 20
+
+#: Maximum size in bytes of unsent replies before a connection is closed. A single job may exceed
+#: the limit. The node stops reading earlier, when the transport's buffer (64 KiB) is full, but the
+#: jobs for pending reserves and for the 16 subscriptions of a session can still follow.
+MAX_UNSENT_BYTES = 32 << 20
 
 # -- limits that tests can lower ----------------------------------------------------------------
 

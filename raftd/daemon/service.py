@@ -24,7 +24,7 @@ from raftd.common.addresses import format_address
 from raftd.common.clock import Reactor
 from raftd.config import LISTENERS, Config
 from raftd.errors import Retired, TooOld
-from raftd.limits import CLOCK_CHECK_S, LIMITS, TICK_MS, Limits
+from raftd.limits import CLOCK_CHECK_S, DEFAULT_JOB_BYTES, LIMITS, TICK_MS, Limits
 from raftd.node.config import NodeConfig
 from raftd.node.environment import Environment
 from raftd.node.node import Node
@@ -111,12 +111,13 @@ class RaftdService(service.MultiService):
             config.cluster,
             config.election_timeout_ms,
             config.heartbeat_ms,
-            Settings(config.max_job_size, config.session_timeout_ms),
+            Settings(config.max_job_size or DEFAULT_JOB_BYTES, config.session_timeout_ms),
             config.snapshot_log_bytes,
             {id: find_address(config, id) for id in known if config.find_slot(id) in config.nodes},
             config.min_free_disk_bytes,
             limits=limits,
             has_slots=config.auto_membership is not None,
+            has_default_job_size=config.max_job_size is None,
         )
         owner = Identity(node, config.cluster, voters)
         directory = f"{config.data}/{node}"

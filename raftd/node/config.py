@@ -5,11 +5,12 @@ from __future__ import annotations
 import msgspec
 
 from raftd.jobs.budget import COSTS, Costs
-from raftd.limits import LIMITS, MIN_FREE_DISK_BYTES, TICK_MS, Limits
+from raftd.jobs.machine import StateMachine
+from raftd.limits import LIMITS, MAX_JOB_BYTES, MIN_FREE_DISK_BYTES, TICK_MS, Limits
 from raftd.raft.messages import Configuration, MemberAddress
 from raftd.raft.state import RaftConfig
 from raftd.schema.commands import Settings
-from raftd.schema.levels import FEATURE_LEVEL
+from raftd.schema.levels import FEATURE_LEVEL, VERSION_0_3_LEVEL
 
 
 class NodeConfig(msgspec.Struct, frozen=True):
@@ -18,7 +19,8 @@ class NodeConfig(msgspec.Struct, frozen=True):
     `snapshot_log_bytes` is the maximum size of the log between two snapshots. With less than
     `min_free_disk_bytes` of free space, the node reports that disk space is low. `level` is the
     highest supported feature level. `costs` must be the same on all nodes. `has_slots` means that
-    the cluster assigns node ids (`auto_membership`).
+    the cluster assigns node ids (`auto_membership`). `has_default_job_size` means that
+    `max_job_size` is not set in the configuration file.
     """
 
     node: int
@@ -34,6 +36,22 @@ class NodeConfig(msgspec.Struct, frozen=True):
     limits: Limits = LIMITS
     costs: Costs = COSTS
     has_slots: bool = False
+    has_default_job_size: bool = False
+
+    def choose_settings(self, machine: StateMachine) -> Settings:
+        """Return the settings that this node proposes as the leader of a cluster in this state.
+
+        The default job size of older nodes is kept until all nodes are upgraded. Otherwise, the
+        limit would change with each leader.
+        """
+        if (
+            self.has_default_job_size
+            and machine.level < VERSION_0_3_LEVEL
+            and machine.settings_index
+            and machine.settings.max_job_size == MAX_JOB_BYTES
+        ):
+            return msgspec.structs.replace(self.settings, max_job_size=MAX_JOB_BYTES)
+        return self.settings
 
     @property
     def raft(self) -> RaftConfig:

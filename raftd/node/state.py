@@ -10,6 +10,7 @@ from raftd.errors import CorruptionError
 from raftd.jobs.budget import LoopBudgets
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.snapshot.read import check_level, load
+from raftd.limits import DEFAULT_JOB_BYTES, MAX_JOB_BYTES
 from raftd.node.config import NodeConfig
 from raftd.node.gateway.batches import Gateway
 from raftd.node.gateway.ordered_channel import OrderedChannel
@@ -82,10 +83,26 @@ class NodeState:
     def max_job_size(self) -> int:
         """The maximum size of a job in bytes.
 
-        The setting is replicated, so it is the same on every listener in a running cluster.
+        The setting is replicated, so it is the same on every node of a running cluster.
         """
         settings = self.machine.settings if self.machine.settings_index else self.config.settings
         return settings.max_job_size
+
+    @property
+    def max_line_job_size(self) -> int:
+        """The maximum size in bytes of a job that is put over the line protocol."""
+        size = self.max_job_size
+        is_default = self.config.has_default_job_size and size == DEFAULT_JOB_BYTES
+        return MAX_JOB_BYTES if is_default else size
+
+    @property
+    def expected_job_size(self) -> int:
+        """The size in bytes to allow for a job in a reply that is still pending.
+
+        Larger jobs can be put before the reply is made. The lower bound limits the number of
+        replies that are pending on a connection in that case.
+        """
+        return max(self.machine.bodies.largest_bytes, min(self.max_job_size, MAX_JOB_BYTES))
 
     def open_session(self, on_lost: Callable[[], None]) -> OrderedChannel:
         """Open a session for a client connection.

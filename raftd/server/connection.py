@@ -19,7 +19,7 @@ from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from raftd.common.clock import Clock, Reactor
-from raftd.limits import MAX_REPLY_BYTES
+from raftd.limits import MAX_UNSENT_BYTES
 from raftd.node.gateway.ordered_channel import OrderedChannel
 from raftd.node.node import Node
 from raftd.schema.users import Login
@@ -35,8 +35,8 @@ CLIENT_SHARE_MS = 1
 #: The number of requests between checks of the clock.
 _REQUESTS_PER_CLOCK_CHECK = 8
 #: The maximum number and total size of pending requests. Above these limits, the connection stops
-#: reading. The size of a reserve request is taken to be the maximum job size. A single request is
-#: always allowed.
+#: reading. A reserve or a read counts as `Node.expected_job_size`. A single request is always
+#: allowed.
 MAX_PENDING_REQUESTS = 128
 MAX_PENDING_BYTES = 1 << 20
 
@@ -480,7 +480,7 @@ class ClientConnection(Protocol, ABC):
         data = b"".join(self._out)
         self._out.clear()
         # The limit leaves room for one reply of the maximum size.
-        if self._output_full and unsent(self.transport) > MAX_REPLY_BYTES + self.node.max_job_size:
+        if self._output_full and unsent(self.transport) > MAX_UNSENT_BYTES + self.node.max_job_size:
             self._log.info("closed a connection: the client is not reading its replies")
             self.abort()
             return

@@ -100,7 +100,7 @@ class LineProtocol(ClientConnection):
     ) -> None:
         super().__init__(node, clock, limiter)
         self._context = context
-        self._parser = LineParser(node.max_job_size)
+        self._parser = LineParser(node.max_line_job_size)
         self._is_producer = False
         self._is_worker = False
         self._has_unsent_login = False  # the login must be submitted before the first command
@@ -125,7 +125,7 @@ class LineProtocol(ClientConnection):
 
     def _feed(self, data: bytes) -> None:
         # Do not buffer job bodies of unauthenticated clients.
-        self._parser.max_job_size = 0 if self.is_unauthenticated() else self.node.max_job_size
+        self._parser.max_job_size = 0 if self.is_unauthenticated() else self.node.max_line_job_size
         self._parser.feed(data)
 
     def _handle_next(self) -> bool:
@@ -235,7 +235,7 @@ class LineProtocol(ClientConnection):
                 self._handle_locally("error", (DRAINING,))
                 return
         elif type(command) is c.Reserve or type(command) is c.ReserveJob:
-            size += self.node.max_job_size  # the maximum size of the reply
+            size += self.node.expected_job_size
             if not self._is_worker:
                 self._is_worker = True
                 self._context.counters.workers += 1
@@ -247,7 +247,7 @@ class LineProtocol(ClientConnection):
         self.node.wake()
 
     def _handle_read(self, verb: str, query: q.Query, encode: Callable[[Any], bytes]) -> None:
-        size = _REQUEST_BYTES + self.node.max_job_size
+        size = _REQUEST_BYTES + self.node.expected_job_size
 
         count_scanned = _estimate_tube_scan if verb == "list-tubes" else scan_nothing
 

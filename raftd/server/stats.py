@@ -55,7 +55,7 @@ def stats(node: Node, context: ServerContext) -> Stats:
         *((f"cmd-{name}", context.counters.commands[name]) for name in _COMMANDS),
         ("job-timeouts", machine.job_timeouts),
         ("total-jobs", machine.total_jobs),
-        ("max-job-size", node.max_job_size),
+        ("max-job-size", node.max_line_job_size),
         ("current-tubes", len(machine.tubes)),
         ("current-connections", context.counters.connections),
         ("current-producers", context.counters.producers),

@@ -233,7 +233,7 @@ def test_invalid_arguments_are_rejected(queue, tube):
         with pytest.raises(Refused, match=r"must be|expected"):
             call()
     with pytest.raises(TooLarge):
-        queue.put(tube, bytes(100_000))
+        queue.put(tube, bytes(1_100_000))
 
 
 def test_unambiguous_arguments_of_other_types_are_accepted(queue, tube):
@@ -749,7 +749,7 @@ def test_too_large_job_does_not_affect_other_calls(queue, tube):
     """The node closed the connection, and the client repeated the put with all other calls."""
     id = queue.put(tube, "held", ttr=1)
     job = queue.reserve(tube, timeout=5)
-    with pytest.raises(TooLarge, match="65,535 bytes"):
+    with pytest.raises(TooLarge, match="1,048,576 bytes"):
         queue.put(tube, bytes(3_000_000))
     assert queue.peek(id).state == "reserved"
     job.delete()

@@ -75,9 +75,9 @@ def test_configuration_accepts_common_notations(line, value):
 @pytest.mark.parametrize(
     ("line", "problem"),
     [
-        ("max_job_size: 1:30", "max_job_size: must be an integer, not a string '1:30'"),
-        ("max_job_size: '9'", "max_job_size: must be an integer, not a string '9'"),
-        ("max_job_size: null", "max_job_size: must be an integer, not null"),
+        ("heartbeat_ms: 1:30", "heartbeat_ms: must be an integer, not a string '1:30'"),
+        ("heartbeat_ms: '9'", "heartbeat_ms: must be an integer, not a string '9'"),
+        ("heartbeat_ms: null", "heartbeat_ms: must be an integer, not null"),
         ("insecure: maybe", "insecure: must be a boolean, not a string 'maybe'"),
         ("cluster: d", "c.yaml: invalid YAML: duplicate key 'cluster', near line 5"),
         (r'local_user: "a\01"', r"invalid character '\x00', near line 5"),

@@ -39,7 +39,7 @@ def kill_worker():
 
 @app.task(bind=True)
 def publish_too_much(self, how, text=""):
-    large = "x" * 100_000
+    large = "x" * 1_100_000
     if how == "retry":
         raise self.retry(args=[how, large])
     if how in ("body", "handled"):

@@ -127,7 +127,7 @@ def test_retry_omits_a_traceback_that_does_not_fit(broker, worker, raftd):
         raise ValueError("x" * 10_000)
 
     options = {"queue_name": "traceback", "max_retries": 1, "min_backoff": 1}
-    dramatiq.actor(work, broker=broker, **options).send("x" * 60_000)
+    dramatiq.actor(work, broker=broker, **options).send("x" * 1_043_000)
     broker.join("traceback", timeout=WAIT_MS)
     assert len(calls) == 2
     assert raftd.peek_next("traceback", "buried").error.startswith("ValueError: xxx")
@@ -165,7 +165,7 @@ def test_message_is_buried_if_its_callback_is_invalid(broker, worker, raftd, cal
 def test_actor_can_handle_a_publish_error(broker, worker, raftd):
     def work(text):
         with pytest.raises(TooLarge):
-            actor.send("x" * 100_000)
+            actor.send("x" * 1_100_000)
 
     actor = dramatiq.actor(work, broker=broker, queue_name="handled", max_retries=0)
     actor.send("")

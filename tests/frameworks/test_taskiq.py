@@ -123,7 +123,7 @@ def test_task_is_buried_if_middleware_cannot_publish(node_url, raftd):
 
     class Pipeline(TaskiqMiddleware):
         async def post_save(self, message, result):
-            await work.kiq("x" * 100_000)
+            await work.kiq("x" * 1_100_000)
 
     broker = RaftdBroker(node_url, tube="taskiq-pipeline").with_middlewares(Pipeline())
 
@@ -145,7 +145,7 @@ def test_handled_publish_error_does_not_keep_the_task(node_url, raftd, handler):
         calls.append(text)
         with pytest.raises(SendTaskError) if handler == "task" else nullcontext():
             if len(calls) == 1:
-                await work.kiq("x" * 100_000)
+                await work.kiq("x" * 1_100_000)
 
     def is_empty():
         stats = raftd.stats(tube)

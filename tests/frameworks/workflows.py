@@ -44,7 +44,7 @@ def work(name):
         ctypes.PyDLL(None).sleep(STALL_S)  # does not release the GIL
     if step == "flaky" and Path("started").read_text().split().count(name) == 1:
         raise Flaky
-    return "x" * 100_000 if step == "large" else f"{name}+"
+    return "x" * 1_100_000 if step == "large" else f"{name}+"
 
 
 def is_chain(name):

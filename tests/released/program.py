@@ -93,7 +93,7 @@ async def use_jobs(queue: Any) -> None:
     show("put", await get(queue.put("mail", "hello", delay=0, ttr=60, key="order-17")))
     show("repeated put", await get(queue.put("mail", "hello", delay=0, ttr=60, key="order-17")))
     await show_error("put with a used key", lambda: queue.put("mail", "other", key="order-17"))
-    await show_error("put of a large job", lambda: queue.put("mail", b"x" * 70_000))
+    await show_error("put of a large job", lambda: queue.put("mail", b"x" * 1_100_000))
     await show_error("put without a body", lambda: queue.put("mail", None))
     await show_error("put with a negative delay", lambda: queue.put("mail", "", delay=-1))
     job = await get(queue.reserve("mail", timeout=10))

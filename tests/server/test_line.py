@@ -7,7 +7,7 @@ import itertools
 from twisted.trial.unittest import SynchronousTestCase
 
 from raftd.jobs.budget import COSTS, LINE_STEPS, READ_ITEM_STEPS, READ_STEPS
-from raftd.limits import LIMITS, MAX_JOB_BYTES_CEILING, MAX_REPLY_BYTES
+from raftd.limits import LIMITS, MAX_JOB_BYTES_CEILING, MAX_UNSENT_BYTES
 from raftd.node.gateway.batches import Gateway
 from raftd.schema.commands import Perform, SetPolicies, Settings
 from raftd.schema.levels import FEATURE_LEVEL
@@ -255,7 +255,7 @@ class LineListenerTests(SynchronousTestCase):
         self.patch(
             connection,
             "unsent",
-            lambda transport: MAX_REPLY_BYTES + self.listener.protocol.node.max_job_size + 1,
+            lambda transport: MAX_UNSENT_BYTES + self.listener.protocol.node.max_job_size + 1,
         )
         self.listener.protocol.pauseProducing()
         self.listener.protocol.send(b"x")

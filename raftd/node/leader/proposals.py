@@ -92,8 +92,9 @@ class LeaderProposals:
         raft = self._raft
         if not can_propose(raft, machine):
             return
-        if machine.settings != self._config.settings or not machine.settings_index:
-            self._propose_once(self._config.settings)
+        settings = self._config.choose_settings(machine)
+        if machine.settings != settings or not machine.settings_index:
+            self._propose_once(settings)
         self._propose_gateway_closes(machine)
         self._check_disk_space(machine)
         self._propose_level(machine)

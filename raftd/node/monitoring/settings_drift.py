@@ -23,7 +23,7 @@ class SettingsCheck:
 
     def poll(self) -> None:
         """Log each mismatched setting once, after this node has caught up with the log."""
-        machine, raft, own = self._node.machine, self._node.raft, self._node.config.settings
+        machine, raft = self._node.machine, self._node.raft
         checked = (machine.settings, raft.is_leader)
         current = raft.first_index_in_term if raft.is_leader else raft.log.commit_index
         if (
@@ -33,6 +33,7 @@ class SettingsCheck:
         ):
             return
         self._checked = checked
+        own = self._node.config.choose_settings(machine)
         for name in Settings.__struct_fields__:
             used, configured = getattr(machine.settings, name), getattr(own, name)
             if used == configured:

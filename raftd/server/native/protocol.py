@@ -219,7 +219,7 @@ class ClientProtocol(HelloProtocol):
         return done
 
     def _handle_read(self, request: w.Read) -> None:
-        done = self._start_request(request.id, _REQUEST_BYTES + self.node.max_job_size)
+        done = self._start_request(request.id, _REQUEST_BYTES + self.node.expected_job_size)
 
         def answered(reply: object, index: int) -> None:
             if isinstance(reply, r.NotAuthorized):
@@ -238,7 +238,7 @@ class ClientProtocol(HelloProtocol):
         command, arguments = to_command(request, self.session.number)
         size = size_of(command)
         if isinstance(command, c.Reserve):
-            size += self.node.max_job_size  # the maximum size of the reply
+            size += self.node.expected_job_size
         done = self._start_request(request.id, size)
 
         def answered(reply: object, index: int) -> None:

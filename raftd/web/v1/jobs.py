@@ -216,9 +216,9 @@ class JobApi(QueueApi):
             found: list[Reservation] = []
             size, timeout_ms, has_more = 0, s.ms(options.timeout_s), True
             while has_more and len(found) < options.count and size < MAX_REPLY_BYTES:
-                # When waiting, reserve one job. Otherwise reserve as many as are certain to fit.
+                # When waiting, reserve one job. Otherwise reserve as many as are expected to fit.
                 # The size of the reply is limited, because it may be buffered for a slow client.
-                fitting = max(1, (MAX_REPLY_BYTES - size) // self._node.max_job_size)
+                fitting = max(1, (MAX_REPLY_BYTES - size) // self._node.expected_job_size)
                 wanted = min(options.count - len(found), fitting, MAX_JOBS_PER_RESERVE)
                 operation = operations.Reserve(
                     options.tubes, 1 if timeout_ms else wanted, timeout_ms

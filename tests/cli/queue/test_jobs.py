@@ -96,17 +96,17 @@ def test_put_lines_creates_a_job_for_each_line(raftd, queue, tube, tmp_path):
     assert queue.stats(tube).ready == 1_201
     assert len(raftd("put", tube, "--lines", "-", input="x\ny\n").split()) == 2
     assert raftd("put", tube, "--lines", "-", input="") == ""
-    lines = b"fine\n" * 700 + b"x" * 70_000 + b"\n"
+    lines = b"fine\n" * 700 + b"x" * 1_100_000 + b"\n"
     result = forks.run_bytes("raftd", "put", tube, "--lines", "-", input=lines)
-    assert (result.returncode, len(result.stdout.split())) == (1, 500)
-    assert b"lines 1 to 500 were put; the remaining lines were not put" in result.stderr
+    assert (result.returncode, len(result.stdout.split())) == (1, 700)
+    assert b"lines 1 to 700 were put; the remaining lines were not put" in result.stderr
 
 
 def test_put_lines_names_the_line_that_is_too_large(raftd, tube):
-    lines = "a\n\n" + "x" * 70_000 + "\nb\n"
+    lines = "\n\n" + "x" * 1_100_000 + "\nb\n"
     assert get_error("put", tube, "--lines", "-", "--skip-blank", input=lines) == (
-        "raftd: standard input: line 3 has 70,000 bytes: a job exceeds the cluster's limit of "
-        "65,535 bytes; no line was put\n"
+        "raftd: standard input: line 3 has 1,100,000 bytes: a job exceeds the cluster's limit of "
+        "1,048,576 bytes; no line was put\n"
     )
 
 
@@ -127,7 +127,7 @@ def test_put_lines_can_skip_blank_lines(raftd, queue, tube):
     put = ("put", tube, "--lines", "-", "--skip-blank")
     ids = raftd(*put, input="\na \n\t\nb\r\n\r\n").split()
     assert [queue.peek(int(id)).text for id in ids] == ["a ", "b"]
-    assert "lines 1 to 1000 were put" in run(*put, input="\na\n" * 500 + "x" * 70_000).stderr
+    assert "lines 1 to 1000 were put" in run(*put, input="\na\n" * 500 + "x" * 1_100_000).stderr
     assert "requires --lines" in get_error("put", tube, "a", "--skip-blank", status=2)
 
 

@@ -86,7 +86,7 @@ def test_example_configuration_files_are_valid():
         assert loaded.data == str(
             ROOT / "conf" / {"single.yaml": "single-data", "cluster.yaml": "data"}[name]
         )
-        assert loaded.max_job_size == 65_535
+        assert loaded.max_job_size is None
 
 
 def test_startup_message_names_all_listeners(tmp_path):

@@ -135,8 +135,8 @@ def test_message_with_an_invalid_body_is_rejected(client, body):
 
 def test_too_large_message_is_rejected(client):
     client.put_topic("large")
-    assert client.put("large", "x" * 65_536) == (400, NO)
-    assert client.put("large", "x" * 65_535) == (200, YES)
+    assert client.put("large", "x" * 1_048_577) == (400, NO)
+    assert client.put("large", "x" * 1_048_576) == (200, YES)
     assert client.get("large")[0] == 200
 
 

@@ -12,9 +12,9 @@ from contextlib import suppress
 
 import pytest
 
-from raftd.limits import MAX_HTTP_BODY_BYTES
+from raftd.limits import DEFAULT_JOB_BYTES, MAX_HTTP_BODY_BYTES
 from raftd.testing.local_cluster import wait_for
-from raftd.web.http.site import MAX_BUFFERED_BODY_BYTES
+from raftd.web.http.site import HTTP_BODY_SLACK, MAX_BUFFERED_BODY_BYTES
 from tests.processes.harness import ProcessCluster
 from tests.processes.web.harness import get_metrics
 
@@ -216,7 +216,7 @@ def test_too_large_request_is_rejected_before_its_body_is_read(tmp_path):
         cluster.leader()
         connection = http.client.HTTPConnection(*cluster.address(1, "http"), timeout=5)
         connection.putrequest("POST", "/v1/tubes/t/jobs")
-        connection.putheader("Content-Length", str(MAX_HTTP_BODY_BYTES + 1))
+        connection.putheader("Content-Length", str(2 * DEFAULT_JOB_BYTES + HTTP_BODY_SLACK + 1))
         connection.endheaders()
         response = connection.getresponse()
         assert (response.status, response.getheader("Content-Type")) == (
