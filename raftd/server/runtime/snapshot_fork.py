@@ -14,6 +14,7 @@ import resource
 import signal
 import time
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from typing import Any, NoReturn
 
 from twisted.internet.abstract import FileDescriptor
@@ -32,6 +33,8 @@ SNAPSHOT_STALL_S = 120.0
 _PR_SET_PDEATHSIG = 1
 _PR_SET_DUMPABLE = 4
 _NICE = 5  # give priority to serving clients
+#: If memory runs out, the kernel kills the child instead of the node, which retries the snapshot.
+_OOM_SCORE_ADJ = b"1000"
 _REPORT_BYTES = 4_096
 
 
@@ -174,6 +177,8 @@ class ForkSnapshotWriter:
             self._prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
             if os.getppid() != parent:
                 os._exit(1)  # the parent has already exited
+            with suppress(OSError), open("/proc/self/oom_score_adj", "wb", buffering=0) as score:
+                score.write(_OOM_SCORE_ADJ)
             gc.disable()
             null = os.open(os.devnull, os.O_RDWR)
             for descriptor in range(3):

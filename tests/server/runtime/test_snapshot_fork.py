@@ -8,6 +8,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 import pytest_twisted
@@ -104,3 +105,12 @@ def test_child_works_in_sandbox_that_forbids_priority_changes(tmp_path, action):
     )
     assert done.stdout == "None\n", done
     assert file.read_bytes() == b"written"
+
+
+@pytest_twisted.inlineCallbacks
+def test_child_is_first_to_be_killed_when_memory_runs_out(tmp_path):
+    score = Path("/proc/self/oom_score_adj")
+    before = score.read_bytes()
+    yield write(ForkSnapshotWriter(reactor), str(tmp_path / "file"), lambda: [score.read_bytes()])
+    assert (tmp_path / "file").read_bytes() == b"1000\n"
+    assert score.read_bytes() == before
