@@ -40,3 +40,4 @@ session_timeout_ms: 5000        # how long reservations survive a client or node
 snapshot_log_bytes: 268435456   # maximum log growth between snapshots; at least 1048576
 min_free_disk_bytes: 268435456  # free space required in addition to room for the next snapshot
 topics_leader_only: false       # if true, only the leader serves /topic and /message
+# max_memory_bytes: 1073741824  # the default is derived from the available memory

@@ -157,6 +157,8 @@ class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
       65,535 bytes for puts over the line protocol.
     - `snapshot_log_bytes`: maximum growth of the log between two snapshots.
     - `min_free_disk_bytes`: free space required in addition to room for the next snapshot.
+    - `max_memory_bytes`: size of the queue in memory at which puts are rejected. The default is
+      derived from the memory available to the node.
     - `topics_leader_only`: whether only the leader serves /topic and /message.
     - `tls`: certificates for all listeners. Without them, connections use plaintext.
     - `insecure`: whether nodes may listen on non-loopback addresses without TLS.
@@ -192,6 +194,7 @@ class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     http_names: tuple[Annotated[str, msgspec.Meta(min_length=1)], ...] = ()
     dashboard: Dashboard = Dashboard.FULL
     auto_membership: AutoMembership | None = None
+    max_memory_bytes: Annotated[int, msgspec.Meta(ge=1 << 20, le=1 << 60)] | None = None
 
     @property
     def initial_voters(self) -> tuple[int, ...]:

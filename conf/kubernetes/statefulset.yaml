@@ -61,7 +61,7 @@ spec:
             httpGet: {path: /readyz, port: health}
             periodSeconds: 2
             timeoutSeconds: 2
-          # A snapshot can double the memory usage. A CPU limit would delay heartbeats.
+          # The memory limit determines max_memory_bytes. A CPU limit would delay heartbeats.
           resources:
             requests: {cpu: 500m, memory: 2Gi}
             limits: {memory: 2Gi}

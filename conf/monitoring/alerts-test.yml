@@ -50,6 +50,8 @@ tests:
       - {series: 'raftd_draining{instance="1"}', values: '1x30 0x39 1x70'}
       - {series: 'raftd_disk_low{instance="1"}', values: '0x70 1x70'}
       - {series: 'raftd_disk_free_bytes{instance="1"}', values: '1000x70 1000-10x70'}
+      - {series: 'raftd_memory_bytes{instance="1"}', values: '70x70 90x70'}
+      - {series: 'raftd_memory_limit_bytes{instance="1"}', values: '100x140'}
       - {series: 'raftd_snapshot_failing_seconds{instance="1"}', values: '0x70 0+60x70'}
       - {series: 'raftd_client_connections{instance="1"}', values: '70x70 90x70'}
       - {series: 'raftd_client_connections_limit{instance="1"}', values: '100x140'}
@@ -69,6 +71,7 @@ tests:
           - {labels: '{alertname="RaftdNodeDraining", instance="1"}', value: 1}
           - {labels: '{alertname="RaftdDiskLow", instance="1"}', value: 1}
           - {labels: '{alertname="RaftdDiskFillsUp", instance="1"}', value: 1}
+          - {labels: '{alertname="RaftdMemoryNearLimit", instance="1"}', value: 1}
           - {labels: '{alertname="RaftdSnapshotsFail", instance="1"}', value: 1}
           - {labels: '{alertname="RaftdConnectionsNearLimit", instance="1"}', value: 1}
           - {labels: '{alertname="RaftdCertificateExpires", instance="1"}', value: 1}

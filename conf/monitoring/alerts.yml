@@ -88,6 +88,17 @@ groups:
         annotations:
           summary: "The disk of {{ $labels.instance }} will be full within six hours"
           description: "Delete jobs or free disk space (see `raftd docs operations disk`)."
+      - alert: RaftdMemoryNearLimit
+        expr: raftd_memory_bytes / raftd_memory_limit_bytes > 0.8
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            The queue uses {{ $value | humanizePercentage }} of the memory limit of
+            {{ $labels.instance }}
+          description: >-
+            Puts are rejected at the limit. Add workers or memory
+            (see `raftd docs operations memory`).
       - alert: RaftdSnapshotsFail
         expr: raftd_snapshot_failing_seconds > 60
         labels: {severity: warning}
@@ -101,9 +112,10 @@ groups:
         expr: max by (job, cluster) (raftd_puts_refused) == 1
         labels: {severity: critical}
         annotations:
-          summary: "Puts are rejected: too few nodes have free disk space"
+          summary: "Puts are rejected for lack of disk space or memory"
           description: >-
-            All other commands work. Delete jobs, free disk space, or add a node with a larger disk.
+            Workers are not affected. `raftd status` shows the cause. Delete jobs, or add disk space
+            or memory.
       - alert: RaftdBackupTooOld
         expr: >-
           time() - max by (job, cluster) (max_over_time(raftd_last_backup_timestamp_seconds[26h]))

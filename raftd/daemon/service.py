@@ -43,6 +43,11 @@ from raftd.server.reporter import EventReporter
 from raftd.server.runtime.deferreds import wait_for
 from raftd.server.runtime.disk_thread import DiskThread
 from raftd.server.runtime.garbage_collector import CycleCollector
+from raftd.server.runtime.memory_limit import (
+    conserve_address_space,
+    find_memory_limit,
+    scale_buffers,
+)
 from raftd.server.runtime.periodic import repeat
 from raftd.server.runtime.reactor import IterationReactor, Pauses, find_call_soon
 from raftd.server.runtime.snapshot_fork import ForkSnapshotWriter
@@ -101,6 +106,9 @@ class RaftdService(service.MultiService):
             limits.segment_bytes, config.snapshot_log_bytes // SEGMENTS_PER_SNAPSHOT
         )
         limits = msgspec.structs.replace(limits, segment_bytes=segment_bytes)
+        conserve_address_space()
+        self._memory_limit = find_memory_limit(config.max_memory_bytes)
+        limits = scale_buffers(limits, self._memory_limit.size_bytes)
         self._reactor = reactor
         self._random = SystemRandom()
         voters = config.initial_voters if voters is None else voters
@@ -118,6 +126,7 @@ class RaftdService(service.MultiService):
             limits=limits,
             has_slots=config.auto_membership is not None,
             has_default_job_size=config.max_job_size is None,
+            max_memory_bytes=self._memory_limit.size_bytes,
         )
         owner = Identity(node, config.cluster, voters)
         directory = f"{config.data}/{node}"
@@ -169,6 +178,11 @@ class RaftdService(service.MultiService):
         self.node = self._peers.node = self._lines.node = self._clients.node = node
         self._web.attach(node)
         self._log.info("{line}", line=self._startup_message())
+        self._log.info(
+            "the memory limit of the queue is {size} MiB, {source}",
+            size=self._memory_limit.size_bytes >> 20,
+            source=self._memory_limit.source,
+        )
         if self._context.is_insecure:
             self._log.warn(
                 "this node accepts connections without TLS: every client has full access "

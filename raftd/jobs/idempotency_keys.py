@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import NamedTuple
 
+from raftd.jobs.containers.text_size import text_bytes
 from raftd.limits import MAX_IDEMPOTENCY_KEYS
 from raftd.schema.replies import InsertedMany, KeyReused
 
@@ -37,6 +38,7 @@ class IdempotencyKeys:
     def __init__(self, max_keys: int = MAX_IDEMPOTENCY_KEYS) -> None:
         self._max_keys = max_keys
         self.used: OrderedDict[str, KeyUse] = OrderedDict()
+        self.bytes = 0  # total size of the keys and their fingerprints
 
     def find(self, key: str, now_ms: int) -> KeyUse | None:
         """Return the record for `key` if it has not expired."""
@@ -56,10 +58,24 @@ class IdempotencyKeys:
 
     def remember(self, key: str, used: KeyUse) -> None:
         """Add a key, and evict old keys that have expired or exceed the limit."""
-        self.used.pop(key, None)  # a reused key moves to the end
-        self.used[key] = used
+        if key in self.used:
+            self._forget(key)  # a reused key moves to the end
+        self.add(key, used)
         for _ in range(MAX_EVICTIONS):
             oldest = next(iter(self.used.values()))
             if len(self.used) <= self._max_keys and used.time_ms - oldest.time_ms < KEY_WINDOW_MS:
                 return
-            self.used.popitem(last=False)
+            self.evict(1)
+
+    def add(self, key: str, used: KeyUse) -> None:
+        """Append a new key without evicting older ones."""
+        self.used[key] = used
+        self.bytes += text_bytes(key) + len(used.fingerprint)
+
+    def evict(self, count: int) -> None:
+        """Remove up to `count` of the oldest keys."""
+        for _ in range(min(count, len(self.used))):
+            self._forget(next(iter(self.used)))
+
+    def _forget(self, key: str) -> None:
+        self.bytes -= text_bytes(key) + len(self.used.pop(key).fingerprint)

@@ -93,6 +93,11 @@ class StateMachine(Queue):
                 self.settings, self.settings_index = settings, self.applied_index
             case c.DiskSpace(is_scarce):
                 self.is_disk_space_low = is_scarce
+            case c.LowMemory() as low_memory:
+                self.low_memory = low_memory
+            case c.Evict(keys, results):
+                self.keys.evict(keys)
+                self.policies.finished.evict(results)
             case c.Features(level):
                 self.level = max(self.level, level)
             case c.Tick() as tick:
@@ -193,6 +198,7 @@ class StateMachine(Queue):
         self.gateways.clear()
         self.directories.clear()
         self.is_disk_space_low = False
+        self.low_memory = c.LowMemory(False)
 
     def clear_in_steps(self) -> Iterator[None]:
         """Clear the state incrementally after it has been replaced."""

@@ -89,7 +89,7 @@ def remove(queue: Queue, job: Job) -> None:
     id, tube = job.id, job.tube
     del queue.jobs[id]
     if queue.clients.errors:
-        queue.clients.errors.pop(id, None)
+        queue.clients.remove_error(id)
     if id in queue.policies.policy_records:
         records.job_removed(queue, job)
     size_bytes = len(job.body)

@@ -44,16 +44,19 @@ class Schedules:
     def __init__(self) -> None:
         self.by_name: dict[str, Schedule] = {}  # least recently changed first
         self.last_version = 0
+        self.body_bytes = 0  # total size of the job bodies
         #: (next_ms, name) of the schedules that are not paused.
         self.due: SortedPages[tuple[int, str]] = SortedPages()
 
     def add(self, schedule: Schedule) -> None:
         self.by_name[schedule.name] = schedule
+        self.body_bytes += len(schedule.plan.job.body)
         if not schedule.is_paused:
             self.due.add((schedule.next_ms, schedule.name))
 
     def drop(self, schedule: Schedule) -> None:
         del self.by_name[schedule.name]
+        self.body_bytes -= len(schedule.plan.job.body)
         if not schedule.is_paused:
             self.due.remove((schedule.next_ms, schedule.name))
 

@@ -8,6 +8,7 @@ from raftd.jobs.auth.users import Access
 from raftd.jobs.bodies import Bodies
 from raftd.jobs.budget import COSTS, COSTS_BEFORE_LEVEL_2, Costs
 from raftd.jobs.containers.job_table import JobTable
+from raftd.jobs.containers.text_size import text_bytes
 from raftd.jobs.containers.timers import Kind, Timers
 from raftd.jobs.idempotency_keys import IdempotencyKeys
 from raftd.jobs.model import (
@@ -29,9 +30,12 @@ from raftd.jobs.policies.results import FinishedJobs
 from raftd.jobs.schedule_table import Schedules
 from raftd.limits import MAX_JOB_BYTES, SESSION_TIMEOUT_MS
 from raftd.schema import replies as r
-from raftd.schema.commands import Settings
+from raftd.schema.commands import LowMemory, Settings
 
 DEFAULT_TUBE = "default"
+
+#: Memory for an error in addition to its text, in bytes. Changing it requires a feature level.
+_ERROR_BYTES = 160
 
 AddressedReply = tuple[int, int, r.Reply]  # node, session, reply
 
@@ -51,12 +55,23 @@ class Clients:
         self.last_number = 0
         #: Error from the last failed attempt, by job id.
         self.errors: dict[int, str] = {}
+        self.error_bytes = 0  # memory that `errors` uses
         #: Tokens of reserved jobs that the client had not started when the subscription ended.
         self.prefetched: set[int] = set()
 
     def add(self, session: ClientSession) -> None:
         self.sessions[session.number] = session
         self.by_token[session.token] = session
+
+    def set_error(self, id: int, error: str) -> None:
+        self.remove_error(id)
+        self.errors[id] = error
+        self.error_bytes += _ERROR_BYTES + text_bytes(error)
+
+    def remove_error(self, id: int) -> None:
+        error = self.errors.pop(id, None)
+        if error is not None:
+            self.error_bytes -= _ERROR_BYTES + text_bytes(error)
 
 
 class Policies:
@@ -72,6 +87,7 @@ class Policies:
         self.ttls: dict[int, int] = {}
         #: Jobs with a unique key, by tube and key.
         self.unique: dict[tuple[str, str], Job] = {}
+        self.unique_key_bytes = 0  # total size of the keys in `policy_records`
         self.finished = FinishedJobs()
         #: Job totals since the cluster was created.
         self.died = self.expired = self.dropped = 0
@@ -93,6 +109,7 @@ class Queue:
         self.settings = Settings(MAX_JOB_BYTES, SESSION_TIMEOUT_MS)
         self.settings_index = 0  # index of the entry that set `settings`, or 0
         self.is_disk_space_low = False
+        self.low_memory = LowMemory(False)
         #: Declared tubes in order of declaration, and the users that declared them
         #: (`Access.identity`, "" without authentication).
         self.declarations: dict[str, str] = {}
@@ -150,6 +167,17 @@ class Queue:
         )
         tables = len(self.tubes) + self.watches + len(self.clients.sessions)
         return len(self.jobs) + records + 12 * tables
+
+    @property
+    def is_memory_low(self) -> bool:
+        """Whether the state has reached a member's memory limit."""
+        return self.low_memory.is_low
+
+    def has_memory_for_tubes(self, count: int) -> bool:
+        """Return whether `count` more tubes can be declared, watched or given a policy."""
+        return not (count and self.is_memory_low) or (
+            len(self.tubes) + count <= self.low_memory.max_tubes
+        )
 
     def select_costs(self) -> None:
         """Select the costs for the current feature level."""

@@ -20,7 +20,8 @@ class NodeConfig(msgspec.Struct, frozen=True):
     `min_free_disk_bytes` of free space, the node reports that disk space is low. `level` is the
     highest supported feature level. `costs` must be the same on all nodes. `has_slots` means that
     the cluster assigns node ids (`auto_membership`). `has_default_job_size` means that
-    `max_job_size` is not set in the configuration file.
+    `max_job_size` is not set in the configuration file. `max_memory_bytes` limits the estimated
+    size of the state; 0 means no limit.
     """
 
     node: int
@@ -37,6 +38,7 @@ class NodeConfig(msgspec.Struct, frozen=True):
     costs: Costs = COSTS
     has_slots: bool = False
     has_default_job_size: bool = False
+    max_memory_bytes: int = 0
 
     def choose_settings(self, machine: StateMachine) -> Settings:
         """Return the settings that this node proposes as the leader of a cluster in this state.

@@ -25,6 +25,7 @@ from raftd.node.leader.schedules import ScheduleProposals
 from raftd.node.leader.timers import TimerProposals
 from raftd.node.monitoring.catch_up import CatchUp
 from raftd.node.monitoring.member_events import MemberEvents
+from raftd.node.monitoring.memory import MemoryMonitor
 from raftd.node.monitoring.peer_status import Statuses
 from raftd.node.monitoring.settings_drift import SettingsCheck
 from raftd.node.peers.admission import Admission
@@ -135,7 +136,12 @@ class Node(NodeState):
         )
         self._forwards = ForwardProposals(self.raft, self._refuse)
         self._proposals = LeaderProposals(
-            config, self.raft, observer.gateway_timed_out, self._admission, self.levels
+            config,
+            self.raft,
+            observer.gateway_timed_out,
+            self._admission,
+            self.levels,
+            self.positions,
         )
         self._schedules = ScheduleProposals(self.raft, self._clocks)
         self._timers = TimerProposals(self.raft, environment.clock, self.wake)
@@ -153,6 +159,7 @@ class Node(NodeState):
         self.statuses = Statuses(self.raft, transport.send)
         self._members = MemberEvents(self.raft, self._admission, observer, self.wake)
         self._settings = SettingsCheck(self, observer.message_logged)
+        self.memory = MemoryMonitor(self, observer.message_logged)
         #: Number of loop iterations since startup.
         self.iterations = 0
 
@@ -353,6 +360,7 @@ class Node(NodeState):
             self.catch_up.poll()
             self.positions.poll(now_ms)
             self._settings.poll()
+            self.memory.poll()
             self._proposals.poll(self.machine)
             self._schedules.poll(self.machine)
         if is_poll or self._has_work(now_ms):
@@ -471,6 +479,7 @@ class Node(NodeState):
             # Send first, so that peers work in parallel with this node.
             self._transport.flush()
             self.compaction.applied(self._replica.apply(ready.apply))
+            self.memory.update_gateway()
         if self._reads.pending:
             self._reads.run(self.machine, self.is_gateway_open)
 

@@ -11,6 +11,7 @@ from raftd.node.environment import Observer
 from raftd.node.state import NodeState
 from raftd.raft.membership import decode
 from raftd.raft.messages import Entry, EntryKind
+from raftd.schema.levels import VERSION_0_3_LEVEL
 
 
 class Replica:
@@ -98,10 +99,13 @@ class Replica:
         is_low = machine.is_disk_space_low
         if is_low != gateway.is_disk_space_low:
             gateway.is_disk_space_low = is_low
+            resource = (
+                "disk space" if machine.level >= VERSION_0_3_LEVEL else "disk space or memory"
+            )
             text = (
-                "rejecting puts: too few nodes have free disk space"
+                f"rejecting puts: too few nodes have free {resource}"
                 if is_low
-                else "accepting puts again: enough nodes have free disk space"
+                else f"no longer rejecting puts for lack of {resource}"
             )
             self._observer.message_logged(Note(text, is_low))
         if machine.access.is_enabled and not store.identity.has_users:

@@ -9,6 +9,7 @@ from raftd.common.histogram import Histogram
 from raftd.errors import CorruptionError
 from raftd.jobs.budget import LoopBudgets
 from raftd.jobs.machine import StateMachine
+from raftd.jobs.policies.memory import estimate_bytes
 from raftd.jobs.snapshot.read import check_level, load
 from raftd.limits import DEFAULT_JOB_BYTES, MAX_JOB_BYTES
 from raftd.node.config import NodeConfig
@@ -159,6 +160,11 @@ class NodeState:
     def write_s(self) -> Histogram:
         """Duration of writes to the log, in seconds."""
         return self.store.write_s
+
+    @property
+    def memory_bytes(self) -> int:
+        """The estimated memory that the replicated state uses on this node."""
+        return estimate_bytes(self.machine)
 
     @property
     def free_bytes(self) -> int:

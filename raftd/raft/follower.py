@@ -103,7 +103,7 @@ class Follower:
             read_round,
             raft.incarnation,
             raft.uncertain,
-            raft.is_low_on_disk,
+            raft.is_low_on_disk or raft.is_low_on_memory,
         )
 
     def install_snapshot_received(self, sender: int, message: InstallSnapshot) -> None:

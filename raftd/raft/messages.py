@@ -158,7 +158,7 @@ class AppendEntriesReply(_Message, frozen=True, tag=6):
     On success, the follower's log is durable and matches the leader's up to `index`. Otherwise
     `index` is the refused `prev_log_index`, and (`hint_index`, `hint_term`) is the last position at
     which the logs may match (R13). `uncertain` indicates whether the follower has an uncertain log
-    tail, and `is_low_on_disk` whether its disk space is low.
+    tail, and `is_low_on_disk` whether its disk space is low or, below feature level 8, its memory.
     """
 
     success: bool
@@ -275,11 +275,12 @@ class AdminReply(msgspec.Struct, frozen=True, array_like=True, tag=25, gc=False)
     text: str
 
 
-class Position(msgspec.Struct, frozen=True, array_like=True, tag=35, gc=False):
+class Position(msgspec.Struct, frozen=True, array_like=True, tag=35, gc=False, omit_defaults=True):
     """Report what the sender's data directory contains, so that a rollback can be detected (R36).
 
     `started_us` is the wall clock time at which the sender's process started, and identifies that
     process. All entries up to `index` are committed, and durable on the sender.
+    `max_memory_bytes` is the sender's memory limit, or 0 if it is unknown.
     """
 
     since = 8
@@ -287,6 +288,7 @@ class Position(msgspec.Struct, frozen=True, array_like=True, tag=35, gc=False):
     started_us: int
     incarnation: int
     index: int
+    max_memory_bytes: int = 0
 
 
 Message = (

@@ -81,6 +81,8 @@ class RaftState:
         self.is_installing = False
         #: Whether disk space is low. Set by the caller and reported to the leader.
         self.is_low_on_disk = False
+        #: Whether to report low disk space because memory is low. Set by the caller.
+        self.is_low_on_memory = False
         #: Effects that `Raft.ready` has not returned yet.
         self.output = Ready()
         self.writes = Writes()

@@ -414,8 +414,42 @@ class Tick(_Payload, frozen=True, tag=8):
     puts: bool
 
 
+class LowMemory(_Payload, frozen=True, tag=9):
+    """Whether puts are rejected because the state has reached a member's memory limit.
+
+    While `is_low`, tubes can be added only up to a total of `max_tubes`, and errors of jobs are
+    stored only up to a total of `max_error_bytes`.
+    """
+
+    since = 8
+
+    is_low: bool
+    max_tubes: int = 0
+    max_error_bytes: int = 0
+
+
+class Evict(_Payload, frozen=True, tag=10):
+    """Evict this many of the oldest idempotency keys and results, because memory is low."""
+
+    since = 8
+
+    keys: int
+    results: int
+
+
 #: The data of an entry. An entry without data only advances log time.
-Payload = Batch | OpenGateway | CloseGateway | Settings | DiskSpace | Features | Directory | Tick
+Payload = (
+    Batch
+    | OpenGateway
+    | CloseGateway
+    | Settings
+    | DiskSpace
+    | Features
+    | Directory
+    | Tick
+    | LowMemory
+    | Evict
+)
 
 _payload_encoder = msgspec.msgpack.Encoder()
 _payload_decoder: msgspec.msgpack.Decoder[Payload] = msgspec.msgpack.Decoder(Payload)

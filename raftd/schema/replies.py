@@ -334,5 +334,12 @@ Reply = (
 
 #: Replies to operations on schedules.
 ScheduleReply = (
-    ScheduleSet | ScheduleRefused | Paused | NotFound | InsertedMany | TubeFull | OverQuota
+    ScheduleSet
+    | ScheduleRefused
+    | Paused
+    | NotFound
+    | InsertedMany
+    | TubeFull
+    | OverQuota
+    | OutOfMemory
 )

@@ -144,6 +144,8 @@ def own_status(node: Node, context: ServerContext, http: str) -> PeerStatusReply
         uptime_s=context.uptime_s,
         version=context.version,
         http=http,
+        memory_bytes=node.memory_bytes,
+        max_memory_bytes=node.config.max_memory_bytes,
     )
 
 

@@ -107,6 +107,11 @@ class SimOptions(msgspec.Struct, frozen=True):
     users: Literal["none", "plaintext", "tls"] = "none"
     #: Whether the run simulates automatic membership (`slots/`).
     has_slots: bool = False
+    #: The memory limit of nodes with an odd id, or 0. The other nodes have a higher limit.
+    max_memory_bytes: int = 0
+
+    def find_memory_limit(self, node: int) -> int:
+        return self.max_memory_bytes if node % 2 else self.max_memory_bytes * 3 // 2
 
     @property
     def uses_operations(self) -> bool:
@@ -274,10 +279,16 @@ def draw(seed: int) -> SimOptions:
         broken_at_the_end=random.randrange((nodes - 1) // 2 + 1) if random.random() < 0.5 else 0,
         budget=random.choice((0, 0, 1, 2)),
         sessions=random.choice((0, 0, 2, 5)),
+        max_memory_bytes=_draw_memory_limit(seed),
     )
     if options.sessions and seed % 4 == 1:
         return msgspec.structs.replace(options, users="plaintext" if seed % 8 == 1 else "tls")
     return options
+
+
+def _draw_memory_limit(seed: int) -> int:
+    random = Random(f"memory {seed}")
+    return random.choice((20_000, 40_000, 80_000)) if random.random() < 0.1 else 0
 
 
 def plan(options: SimOptions) -> list[Event]:

@@ -215,6 +215,7 @@ class Simulation(TracedWorld):
             level=self.levels.setdefault(node, max(self.levels.values())),
             limits=self._limits,
             costs=self.costs,
+            max_memory_bytes=options.find_memory_limit(node),
         )
         try:
             process = Process(

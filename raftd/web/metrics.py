@@ -118,8 +118,13 @@ class NodeCollector(Collector):
         yield _gauge("raftd_disk_free_bytes", text, node.free_bytes)
         text = "1 if the free disk space is below the limit."
         yield _gauge("raftd_disk_low", text, raft.is_low_on_disk)
-        text = "1 while new jobs are rejected because too few nodes have free disk space."
-        yield _gauge("raftd_puts_refused", text, node.machine.is_disk_space_low)
+        text = "Estimated memory that the queue uses on this node."
+        yield _gauge("raftd_memory_bytes", text, node.memory_bytes)
+        text = "Value of raftd_memory_bytes at which new jobs are rejected (max_memory_bytes)."
+        yield _gauge("raftd_memory_limit_bytes", text, node.config.max_memory_bytes)
+        text = "1 while new jobs are rejected for lack of disk space or memory."
+        is_refused = node.machine.is_disk_space_low or node.gateway.is_memory_low
+        yield _gauge("raftd_puts_refused", text, is_refused)
 
     def _queue(self) -> Iterable[Metric]:
         machine = self._node.machine

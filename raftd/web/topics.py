@@ -176,7 +176,9 @@ class Topics:
         """Create a topic."""
         name = _decode(NewTopic, call).topic
         with self._begin(call) as exchange:
-            reply: r.Declared = await exchange.perform(operations.Declare(name))
+            reply: r.Declared | r.OutOfMemory = await exchange.perform(operations.Declare(name))
+        if isinstance(reply, r.OutOfMemory):
+            raise _Failed(503)
         if not reply.is_new:
             raise _Failed(400, "the topic already exists")
         return _SUCCESS_BODY
@@ -210,7 +212,7 @@ class Topics:
                 raise _Failed(404)
             case r.JobTooBig():
                 raise _Failed(400, _TOO_LARGE)
-        raise _Failed(503)  # for example, the tube is full or disk space is low
+        raise _Failed(503)  # for example, the tube is full, or memory or disk space is low
 
     @route("GET", "/message/{topic}", failures=(400, 403, 404, 503))
     async def _take_message(self, call: HttpRequest, name: str) -> Message:

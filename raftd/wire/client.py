@@ -7,13 +7,14 @@ request, and the log index at which the node applied the request.
 from __future__ import annotations
 
 from functools import cache
-from typing import TypeVar
+from typing import Annotated, TypeVar
 
 import msgspec
 
 from raftd.errors import UNDECODABLE, FrameError, HelloRefused, UnknownUser
 from raftd.raft.admin_results import AdminOutcome
 from raftd.raft.messages import Configuration
+from raftd.schema.levels import Since
 from raftd.schema.operations import Operation, Plan, Selection
 from raftd.schema.policy import Policy
 from raftd.schema.replies import AccessChanged, AccessRefused, OperationReply, TakenOver
@@ -370,15 +371,21 @@ class Status(_Message, frozen=True, tag=40):
 
 
 class SnapshotFailures(_Message, frozen=True, tag=59):
-    """Number of snapshots that this process failed to write, and problems with other nodes.
+    """Number of snapshots that this process failed to write, peer problems, and memory use.
 
     `failing_ms` is the time since the first failure after the last success, or 0. A node with no
     known leader lists its peer connection errors, such as refused connections, in `peer_problems`.
+
+    `memory_bytes` is the estimated size of the queue and `max_memory_bytes` the node's limit; older
+    nodes report neither. `is_memory_low` means that puts are rejected for lack of memory.
     """
 
     count: int
     failing_ms: int
     peer_problems: dict[int, str] = {}
+    memory_bytes: Annotated[int | None, Since(8)] = None
+    max_memory_bytes: Annotated[int | None, Since(8)] = None
+    is_memory_low: Annotated[bool, Since(8)] = False
 
 
 class Members(_Message, frozen=True, tag=43):

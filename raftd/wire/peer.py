@@ -97,7 +97,8 @@ class PeerStatusReply(msgspec.Struct, frozen=True, array_like=True, tag=34):
 
     `leader` is 0 if it is unknown. `match` is reported only by a leader: the match index of each
     other member. `snapshot_index` is 0 if there is no snapshot. `http` is the address of the HTTP
-    listener as HOST:PORT, or "". `clients` is the number of sessions.
+    listener as HOST:PORT, or "". `clients` is the number of sessions. `memory_bytes` is the
+    estimated size of the queue and `max_memory_bytes` its limit; older nodes report neither.
     """
 
     role: str
@@ -117,6 +118,8 @@ class PeerStatusReply(msgspec.Struct, frozen=True, array_like=True, tag=34):
     uptime_s: int
     version: str
     http: str
+    memory_bytes: Annotated[int | None, Since(8)] = None
+    max_memory_bytes: Annotated[int | None, Since(8)] = None
 
 
 class _ToLeader(msgspec.Struct, frozen=True, array_like=True, tag=True, gc=False):

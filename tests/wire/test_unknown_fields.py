@@ -48,9 +48,9 @@ def test_a_node_ignores_new_fields_of_messages(kind, decode):
 
 @replies
 def test_a_client_ignores_new_fields_of_replies(kind):
-    reply = recorded(kind)
-    known = client.decode_response(encode([1, 2, reply]))
+    known = client.decode_response(encode([1, 2, recorded(kind)]))
     assert type(known.reply) is kind
+    reply = msgspec.msgpack.decode(encode(known.reply))  # with the fields added since the recording
     assert client.decode_response(encode([1, 2, [*reply, "new", {}], "new"])) == known
 
 

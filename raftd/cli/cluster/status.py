@@ -27,6 +27,7 @@ from raftd.client.url import DEFAULT_PORT, HostPort
 from raftd.common.addresses import format_address
 from raftd.errors import RaftdError
 from raftd.limits import MAX_CLOCK_SKEW_MS
+from raftd.schema.levels import VERSION_0_3_LEVEL
 from raftd.wire.client import (
     Members,
     MembersRequest,
@@ -49,6 +50,7 @@ _OPTIONAL_COLUMNS = (
     "reserved",
     "clients",
     "free",
+    "memory",
     "snapshot",
     "match",
     "applied",
@@ -66,11 +68,14 @@ _STRICT_LEVEL = 1
 
 
 class DetailedStatus(Status, frozen=True, array_like=True, tag=40):
-    """A status with failure details. The snapshot fields are None for older nodes."""
+    """A status with more details. The snapshot and memory fields are None for older nodes."""
 
     snapshot_failures: int | None = None
     snapshot_failing_s: float | None = None
     peer_problems: dict[int, str] = msgspec.field(default_factory=dict)
+    memory_bytes: int | None = None
+    max_memory_bytes: int | None = None
+    is_memory_low: bool = False
 
 
 #: The status of each node, or the reason why it is not available.
@@ -85,7 +90,7 @@ Results = dict[HostPort, DetailedStatus | RaftdError]
 def status(
     addresses: tuple[str, ...], cluster: ClusterClient, form: JsonFormat | None, watch: bool
 ) -> None:
-    """Show the role, log, disk space, clients and jobs of each node.
+    """Show the role, log, disk space, memory, clients and jobs of each node.
 
     HOST:PORT is the client listener of a node. By default, show the nodes in --url. With --config,
     show all nodes in the file and all other members of their cluster.
@@ -191,10 +196,19 @@ def _with_failures(status: Status, failures: object) -> DetailedStatus:
         snapshot_failures=failures.count,
         snapshot_failing_s=failures.failing_ms / 1_000,
         peer_problems=failures.peer_problems,
+        memory_bytes=failures.memory_bytes,
+        max_memory_bytes=failures.max_memory_bytes,
+        is_memory_low=failures.is_memory_low,
     )
 
 
-def _row(address: HostPort, status: Status, leader: Status | None) -> dict[str, object]:
+def _format_memory(status: DetailedStatus) -> str:
+    if status.memory_bytes is None or not status.max_memory_bytes:
+        return "–"
+    return f"{format_size(status.memory_bytes)}/{format_size(status.max_memory_bytes)}"
+
+
+def _row(address: HostPort, status: DetailedStatus, leader: Status | None) -> dict[str, object]:
     """Return a node's table row, keyed by column heading."""
     match = lag = gateway = clients = "–"
     if leader is not None:
@@ -216,6 +230,7 @@ def _row(address: HostPort, status: Status, leader: Status | None) -> dict[str, 
         "log": format_size(status.log_bytes),
         "snapshot": status.snapshot_index or "–",
         "free": format_size(status.free_bytes),
+        "memory": _format_memory(status),
         "gateway": gateway,
         "clients": clients,
         **dict(zip(_JOB_STATES, status.jobs, strict=False)),
@@ -247,9 +262,14 @@ def render(results: Results, width: int) -> RenderableType:
     if len({status.cluster_id for status in replies if status.cluster_id}) > 1:
         warnings.append("these nodes belong to different clusters, each with its own jobs")
     if any(status.space_is_scarce for status in replies):
+        is_upgraded = all(status.feature_level >= VERSION_0_3_LEVEL for status in replies)
         warnings.append(
-            "new jobs are rejected: too few nodes have free disk space. Delete jobs or free up "
-            "space"
+            "new jobs are rejected: too few nodes have free disk space"
+            f"{'' if is_upgraded else ' or memory'}. Delete jobs or free up space"
+        )
+    if any(status.is_memory_low for status in replies):
+        warnings.append(
+            "new jobs are rejected: a node has reached its memory limit. Delete jobs or add memory"
         )
     if replies and not any(status.leader for status in replies):
         warnings.append(

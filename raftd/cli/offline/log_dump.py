@@ -126,6 +126,8 @@ _PAYLOADS: dict[type, str] = {
     c.Features: "features",
     c.Directory: "directory",
     c.Tick: "tick",
+    c.LowMemory: "low-memory",
+    c.Evict: "evict",
 }
 KINDS = ("noop", "config", "time", *_PAYLOADS.values(), "unreadable")
 

@@ -54,6 +54,8 @@ class Call(msgspec.Struct, Generic[T], frozen=True):
         self.reject(reply)
         if isinstance(reply, r.JobTooBig):
             raise TooLarge("a job exceeds the cluster's size limit (max_job_size)")
+        if isinstance(reply, r.OutOfMemory):
+            raise Refused("the cluster is low on memory; nothing was changed")
         if isinstance(reply, r.TooMany):
             raise Refused(
                 "the session has too many waiting reserves, subscriptions, tubes or "

@@ -58,7 +58,7 @@ def _reject(name: str, reply: object) -> None:
         case r.TubeFull():
             raise TubeFull(
                 f"no job was put: the tube of schedule {name!r} is full, or the cluster is low on "
-                "disk space"
+                "memory or disk space"
             )
 
 

@@ -86,6 +86,7 @@ class Access:
         #: Whether authentication is required.
         self.is_enabled = False
         self.users: dict[str, User] = {}
+        self.grants_and_tokens = 0  # total number for all users
         #: The audit log. User and membership changes are kept apart from tube changes, so that
         #: frequent tube changes cannot evict those records.
         self.records: deque[Record] = deque(maxlen=MAX_AUDIT_RECORDS)
@@ -106,6 +107,7 @@ class Access:
         """Add or replace the user `name`, or remove that user if `user` is None."""
         old = self.users.get(name)
         if old is not None:
+            self.grants_and_tokens -= len(old.grants) + len(old.tokens)
             for token in old.tokens.values():
                 del self._by_digest[token.digest]
         self._operators.discard(name)
@@ -116,6 +118,7 @@ class Access:
             self.users.pop(name, None)
         else:
             self.users[name] = user
+            self.grants_and_tokens += len(user.grants) + len(user.tokens)
             self._by_digest.update((token.digest, (name, token)) for token in user.tokens.values())
             if user.is_allowed_everywhere(Right.OPERATE):
                 self._operators.add(name)

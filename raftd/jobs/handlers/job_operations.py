@@ -27,7 +27,7 @@ def put_job(queue: Queue, session: ConnectionSession, put: c.Put) -> r.Reply:
     size_bytes = len(put.body)
     if size_bytes > queue.settings.max_job_size:
         return r.JobTooBig()
-    if queue.is_disk_space_low:
+    if queue.is_disk_space_low or queue.low_memory.is_low:
         return r.OutOfMemory()
     if queue.access.is_enabled and not permissions.admit_put(queue, session, 1, size_bytes):
         return r.OverQuota()
@@ -54,7 +54,7 @@ def put_jobs(queue: Queue, session: AnySession, put: o.Put | c.PutMany) -> r.Ope
     sizes = [len(job.body) for job in put.jobs]
     if sizes and max(sizes) > queue.settings.max_job_size:
         return r.JobTooBig()
-    if queue.is_disk_space_low:
+    if queue.is_disk_space_low or queue.low_memory.is_low:
         return r.OutOfMemory()
     count, size_bytes = len(put.jobs) * len(names), sum(sizes)
     queue.charge_to_batch(count * queue.costs.job)
@@ -225,8 +225,12 @@ def bury(
 
 
 def _store_error(queue: Queue, id: int, error: str) -> None:
+    """Replace the job's last error, or remove it if memory is too low for the new error."""
     if error:
-        queue.clients.errors[id] = error[:MAX_ERROR_LENGTH]
+        clients = queue.clients
+        clients.set_error(id, error[:MAX_ERROR_LENGTH])
+        if queue.is_memory_low and clients.error_bytes > queue.low_memory.max_error_bytes:
+            clients.remove_error(id)
 
 
 def touch(queue: Queue, session: AnySession, id: int, token: int) -> r.Touched | Refusal:

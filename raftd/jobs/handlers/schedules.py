@@ -68,7 +68,14 @@ def _is_unfinished(queue: Queue, id: int) -> bool:
 
 def set_schedule(queue: Queue, session: AnySession, operation: o.SetSchedule) -> r.ScheduleReply:
     name, plan = operation.name, operation.plan
-    exists = name in queue.schedules.by_name
+    existing = queue.schedules.by_name.get(name)
+    exists = existing is not None
+    if (
+        queue.is_memory_low
+        and plan is not None
+        and (existing is None or len(plan.job.body) > len(existing.plan.job.body))
+    ):
+        return r.OutOfMemory()
     reply = queue.schedules.set(name, plan, operation.version)
     if type(reply) is r.ScheduleSet and (exists or plan is not None):
         action = "set-schedule" if plan is not None else "remove-schedule"
@@ -100,9 +107,10 @@ def run(queue: Queue, session: AnySession, operation: o.RunSchedule) -> r.Schedu
 
 
 def _put(queue: Queue, schedule: Schedule) -> bool:
-    """Put a schedule's job. Return False if the tube is full or disk space is low."""
+    """Put a schedule's job. Return False if the tube is full or puts are rejected."""
     plan, tube = schedule.plan, queue.tube(schedule.plan.tube)
-    if queue.is_disk_space_low or not enforcement.make_room(queue, tube, 1, len(plan.job.body)):
+    is_rejected = queue.is_disk_space_low or queue.is_memory_low
+    if is_rejected or not enforcement.make_room(queue, tube, 1, len(plan.job.body)):
         queue.drop_if_unused(tube)
         return False
     schedule.last_job = placement.insert(queue, tube, with_defaults(queue, schedule).plan.job, None)

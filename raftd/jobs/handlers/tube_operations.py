@@ -33,9 +33,11 @@ def pause(queue: Queue, session: AnySession, pause: o.Pause) -> r.Paused | r.Not
 
 def declare(
     queue: Queue, session: AnySession, declare: o.Declare
-) -> r.Declared | r.OverQuota | r.TooMany:
+) -> r.Declared | r.OverQuota | r.TooMany | r.OutOfMemory:
     name, access = declare.tube, queue.access
     is_new = name not in queue.declarations
+    if not queue.has_memory_for_tubes(is_new):
+        return r.OutOfMemory()
     is_temporary = declare.temporary if is_new else queue.tubes[name].is_temporary
     client = session if isinstance(session, ClientSession) and is_temporary else None
     if client and name not in client.declared and len(client.declared) >= MAX_SESSION_TUBES:
@@ -83,7 +85,13 @@ def _remove_declaration(queue: Queue, tube: Tube) -> None:
 
 def set_policies(
     queue: Queue, session: AnySession, operation: o.SetPolicies
-) -> r.PoliciesSet | r.PolicyRefused:
+) -> r.PoliciesSet | r.PolicyRefused | r.OutOfMemory:
+    added = sum(
+        change.policy is not None and change.tube not in queue.policies.tubes
+        for change in operation.changes
+    )
+    if not queue.has_memory_for_tubes(added):
+        return r.OutOfMemory()
     reply = enforcement.apply_changes(queue, operation.changes)
     if type(reply) is r.PoliciesSet:
         for change in operation.changes:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from raftd.jobs.containers.text_size import text_bytes
 from raftd.jobs.containers.timers import Kind
 from raftd.jobs.model import Job, PolicyRecord, Tube
 from raftd.jobs.policies.results import FinishedJob
@@ -41,6 +42,7 @@ def set_unique_key(queue: Queue, job: Job, unique: Unique) -> None:
     record.unique, record.until_reserved = unique.key, unique.until_reserved
     record.unique_until_ms = queue.now_ms + unique.for_ms if unique.for_ms else 0
     queue.policies.unique[job.tube.name, unique.key] = job
+    queue.policies.unique_key_bytes += text_bytes(unique.key)
 
 
 def free_unique_key(queue: Queue, job: Job, *, keep_key: bool = False) -> None:
@@ -56,6 +58,7 @@ def free_unique_key(queue: Queue, job: Job, *, keep_key: bool = False) -> None:
     if queue.policies.unique.get(key) is job:
         del queue.policies.unique[key]
     if not keep_key or queue.level < UNIQUE_LEVEL:
+        queue.policies.unique_key_bytes -= text_bytes(record.unique)
         record.unique = ""
         record.unique_until_ms = 0
         record.until_reserved = False

@@ -64,6 +64,11 @@ class FinishedJobs:
         self.jobs[id] = job
         self.bytes += len(job.result)
 
+    def evict(self, count: int) -> None:
+        """Remove up to `count` of the oldest jobs."""
+        for _ in range(min(count, len(self.jobs))):
+            self.forget(next(iter(self.jobs)))
+
     def forget(self, id: int) -> None:
         job = self.jobs.pop(id, None)
         if job is not None:

@@ -14,7 +14,7 @@ from raftd.jobs.auth.users import Token
 from raftd.jobs.idempotency_keys import KeyUse
 from raftd.jobs.model import JobState, Lease, StoredBody
 from raftd.jobs.policies.results import FinishedJob
-from raftd.schema.commands import Settings
+from raftd.schema.commands import LowMemory, Settings
 from raftd.schema.levels import Since
 from raftd.schema.operations import Plan
 from raftd.schema.policy import DeadReason, Policy
@@ -27,7 +27,7 @@ class Piece(
 ):
     """Base class of pieces.
 
-    Tags up to 37 are used; the next is 38. `dump` yields a piece after the pieces it refers to, and
+    Tags up to 38 are used; the next is 39. `dump` yields a piece after the pieces it refers to, and
     `EndPiece` last.
     """
 
@@ -353,6 +353,14 @@ class DirectoriesPiece(Piece, frozen=True, tag=16):
     rows: list[tuple[int, bytes]]
 
 
+class LowMemoryPiece(Piece, frozen=True, tag=38):
+    """The restrictions while memory is low. Omitted at other times."""
+
+    since = 8
+
+    low_memory: LowMemory
+
+
 #: Pieces that hold session state.
 SessionStatePiece = (
     SessionPiece
@@ -394,6 +402,7 @@ AnyPiece = (
     | DirectoriesPiece
     | TopicsPiece
     | KeysPiece
+    | LowMemoryPiece
     | EndPiece
 )
 encode = msgspec.msgpack.Encoder().encode

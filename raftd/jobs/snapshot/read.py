@@ -12,6 +12,7 @@ from collections.abc import Iterable
 from raftd.errors import UNDECODABLE, CorruptionError, TooOld
 from raftd.jobs import placement
 from raftd.jobs.auth.users import User
+from raftd.jobs.containers.text_size import text_bytes
 from raftd.jobs.containers.timers import Kind
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import (
@@ -149,7 +150,10 @@ class Loader:
                     if lease.timer_ms:
                         machine.timers.add((lease.timer_ms, Kind.UNUSED, name))
             case p.KeysPiece():
-                machine.keys.used.update(piece.rows)
+                for key, used in piece.rows:
+                    machine.keys.add(key, used)
+            case p.LowMemoryPiece():
+                machine.low_memory = piece.low_memory
             case p.EndPiece():
                 machine.clients.detaching.update(
                     (number, machine.clients.sessions[number]) for number in self._detaching
@@ -182,6 +186,7 @@ class Loader:
 
     def _load_policy_record(self, job: Job, record: PolicyRecord) -> None:
         self._machine.policies.policy_records[job.id] = record
+        self._machine.policies.unique_key_bytes += text_bytes(record.unique)
         records.add_to_dead_count(self._machine, job.tube, record.dead_reason != "")
         if record.unique and not record.dead_reason:
             self._machine.policies.unique[job.tube.name, record.unique] = job
@@ -276,7 +281,8 @@ class Loader:
                 )
                 self._client.late_replies.update(piece.late)
             case p.ErrorsPiece():
-                clients.errors.update(piece.rows)
+                for id, error in piece.rows:
+                    clients.set_error(id, error)
 
     @property
     def _client(self) -> ClientSession:

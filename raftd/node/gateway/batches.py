@@ -93,6 +93,8 @@ class Gateway:
         #: Whether puts are rejected for lack of disk space. The state machine would also reject
         #: them, but only after they have taken space in the log.
         self.is_disk_space_low = False
+        #: Whether puts are rejected because a node has reached its memory limit.
+        self.is_memory_low = False
         #: Time from the creation of a batch until it is applied here, in seconds.
         self.commit_s = Histogram(LATENCIES)
         #: Number of commands in a batch.
@@ -174,11 +176,11 @@ class Gateway:
     def rejects(self, command: Command) -> bool:
         """Return whether `command` is a put that must be rejected for lack of memory or disk space.
 
-        A put with an idempotency key is not rejected for lack of disk space: it may be a retry of a
-        put that already succeeded. Only the state machine can determine that.
+        A put with an idempotency key is rejected only if the gateway is full: it may be a retry of
+        a put that already succeeded. Only the state machine can determine that.
         """
         is_full = self.pending_bytes >= self._limits.gateway_bytes
-        if not (is_full or self.is_disk_space_low):
+        if not (is_full or self.is_disk_space_low or self.is_memory_low):
             return False
         put = getattr(command, "what", command)
         if not isinstance(put, Put | PutMany | PutUnique | operations.Put):

@@ -1,7 +1,7 @@
 """Proposals that the leader initiates itself.
 
-They change the cluster settings, close inactive gateways, report low disk space, raise the feature
-level and record data directory ids. See also `schedules.py` and `timers.py`.
+They change the cluster settings, close inactive gateways, report low disk space and low memory,
+raise the feature level and record data directory ids. See also `schedules.py` and `timers.py`.
 """
 
 from __future__ import annotations
@@ -12,8 +12,10 @@ from raftd.errors import Overloaded
 from raftd.jobs.machine import StateMachine
 from raftd.limits import TICK_MS
 from raftd.node.config import NodeConfig
+from raftd.node.leader.memory import find_memory_change
 from raftd.node.peers.admission import Admission
 from raftd.node.peers.levels import FeatureLevels
+from raftd.node.peers.positions import Positions
 from raftd.raft.core import Raft
 from raftd.raft.messages import Configuration, EntryKind
 from raftd.schema.commands import (
@@ -24,6 +26,7 @@ from raftd.schema.commands import (
     Settings,
     encode_payload,
 )
+from raftd.schema.levels import VERSION_0_3_LEVEL
 
 
 def can_propose(raft: Raft, machine: StateMachine) -> bool:
@@ -44,7 +47,7 @@ class LeaderProposals:
     """The proposals a node initiates while it is the leader.
 
     `on_gateway_timeout` is called with the node and incarnation of a gateway that the leader
-    closes. `admission` provides the data directories of peers.
+    closes. `admission` provides the data directories of peers, and `positions` their memory limits.
     """
 
     def __init__(
@@ -54,12 +57,16 @@ class LeaderProposals:
         on_gateway_timeout: Callable[[int, int], None],
         admission: Admission,
         levels: FeatureLevels,
+        positions: Positions,
     ) -> None:
         self._config = config
         self._raft = raft
         self._on_gateway_timeout = on_gateway_timeout
         self._admission = admission
         self._levels = levels
+        self._positions = positions
+        #: Index of the last entry about memory that was proposed in this term.
+        self._memory_index = 0
         #: The newest configuration whose members all have a known data directory.
         self._configuration_with_directories: Configuration | None = None
         #: Tick at which each gateway (node, incarnation) was last active.
@@ -78,6 +85,7 @@ class LeaderProposals:
     def leader_changed(self, machine: StateMachine) -> None:
         """Discard state from the previous term."""
         self._proposed.clear()
+        self._memory_index = 0
         self._leader_since_tick = None
         if self._raft.is_leader and not machine.settings_index:
             # In a new cluster, propose the settings before the first put, which would otherwise use
@@ -96,6 +104,7 @@ class LeaderProposals:
         if machine.settings != settings or not machine.settings_index:
             self._propose_once(settings)
         self._propose_gateway_closes(machine)
+        self._check_memory(machine)
         self._check_disk_space(machine)
         self._propose_level(machine)
         if (
@@ -139,6 +148,14 @@ class LeaderProposals:
             ):
                 self._on_gateway_timeout(*key)
 
+    def _check_memory(self, machine: StateMachine) -> None:
+        """Propose the next change that the memory limit requires, once the last one is applied."""
+        if machine.level < VERSION_0_3_LEVEL or machine.applied_index < self._memory_index:
+            return
+        change = find_memory_change(machine, self._positions.find_min_memory_bytes())
+        if change is not None and try_propose(self._raft, encode_payload(change)):
+            self._memory_index = self._raft.log.last_index
+
     def _check_disk_space(self, machine: StateMachine) -> None:
         """Propose rejecting puts when disk space is low, or accepting them again.
 
@@ -146,7 +163,7 @@ class LeaderProposals:
         """
         # The last change has been applied, so another can be proposed.
         self._proposed.discard(DiskSpace(machine.is_disk_space_low))
-        has_space = self._raft.leadership.has_space
+        has_space = not self._raft.is_low_on_memory and self._raft.leadership.has_space
         if has_space is not None and has_space == machine.is_disk_space_low:
             self._propose_once(DiskSpace(not has_space))
 

@@ -5,6 +5,8 @@ its *position* to all peers: its process, its incarnation, and the committed ent
 disk. The peers store the position, and compare it with the hello of the node's next process.
 
 A peer detects a copy only if it was connected to the node after the copy was made.
+
+A position also contains the node's memory limit, which peers must know even while the node is down.
 """
 
 from __future__ import annotations
@@ -82,7 +84,17 @@ class Positions:
         known = self.known.get(node, position)
         if node in self._node.raft.membership.members and position.incarnation >= known.incarnation:
             # The commit index starts low after a restart, but the entries are still on disk.
-            self.known[node] = replace(position, index=max(position.index, known.index))
+            self.known[node] = replace(
+                position,
+                index=max(position.index, known.index),
+                max_memory_bytes=position.max_memory_bytes or known.max_memory_bytes,
+            )
+
+    def find_min_memory_bytes(self) -> int:
+        """Return the smallest known memory limit of a member, or 0 for no limit."""
+        members = self._node.raft.membership.members
+        limits = [known.max_memory_bytes for node, known in self.known.items() if node in members]
+        return min(filter(None, [self._node.config.max_memory_bytes, *limits]), default=0)
 
     def poll(self, now_ms: int) -> None:
         """Report and store positions if that is due. Call this several times per second."""
@@ -104,7 +116,9 @@ class Positions:
     def _report(self) -> None:
         raft = self._node.raft
         index = min(raft.log.commit_index, raft.log.durable_index)
-        position = Position(self._started_us, raft.incarnation, index)
+        position = Position(
+            self._started_us, raft.incarnation, index, self._node.config.max_memory_bytes
+        )
         for peer in raft.peers:
             if self._levels.find(peer) >= VERSION_0_3_LEVEL:
                 self._transport.send(peer, position)

@@ -187,6 +187,9 @@ class ClientProtocol(HelloProtocol):
                     node.compaction.failures,
                     int(node.compaction.failing_s * 1_000),
                     self._context.find_peer_problems(),
+                    node.memory_bytes,
+                    node.config.max_memory_bytes,
+                    node.gateway.is_memory_low,
                 )
                 self._reply_now(id, failures)
             case w.MembersRequest():

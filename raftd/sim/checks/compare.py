@@ -138,6 +138,7 @@ def describe_machine(machine: StateMachine) -> list[Description]:
     counts = machine.counts
     global_values = {
         "disk space is low, level": [machine.is_disk_space_low, machine.level],
+        "memory is low": machine.is_memory_low,
         "temporary": {tube.name for tube in machine.tubes.values() if tube.is_temporary},
         "topics": list(machine.declarations.items()),
         "directories": machine.directories,
@@ -237,6 +238,7 @@ def describe_model(model: Model) -> list[Description]:
     gateways = dict(model.gateways)
     global_values = {
         "disk space is low, level": [model.is_disk_space_low, model.level],
+        "memory is low": model.is_memory_low,
         "temporary": model.temporary,
         "topics": [(name, model.owners[name]) for name in model.topics],
         "directories": model.directories,

@@ -17,10 +17,11 @@ from typing import Any
 import msgspec
 
 from raftd.node.leader.schedules import MISSED_AFTER_MS
+from raftd.node.monitoring.memory import SUFFICIENT_FRACTION
 from raftd.raft.messages import EntryKind, TransferLeadership
 from raftd.raft.progress import ReplicationState
 from raftd.raft.quorum import has_majority
-from raftd.schema.levels import CLIENTS_LEVEL
+from raftd.schema.levels import CLIENTS_LEVEL, VERSION_0_3_LEVEL
 from raftd.sim.checks import Violation, history
 from raftd.sim.checks.states import compare_states
 from raftd.sim.environment.process import Process
@@ -419,12 +420,17 @@ class ConvergenceCheck:
             unfinished["closed sessions, or tubes with jobs for waiting sessions"] = (
                 machine.closing or machine.undispatched
             )
-            unfinished["low disk space"] = machine.is_disk_space_low
+            unfinished["low disk space"] = machine.is_disk_space_low and not any(
+                other.node.raft.is_low_on_memory for other in self._alive.values()
+            )
             if self._alive.keys() == sim.checks.members:
                 unfinished["an outdated feature level"] = machine.level != min(
                     sim.levels[member] for member in self._alive
                 )
             if raft.is_leader:
+                unfinished["not enforced the memory limit (I42)"] = not self._is_memory_limited(
+                    process
+                )
                 unfinished["uncommitted bytes"] = raft.uncommitted_bytes
                 for peer in self._alive.keys() - {node}:
                     progress = raft.progress[peer]
@@ -436,6 +442,20 @@ class ConvergenceCheck:
                     )
             problems += [f"node {node} has {name}" for name, value in unfinished.items() if value]
         return problems
+
+    def _is_memory_limited(self, leader: Process) -> bool:
+        """Return whether puts are rejected above the memory limit, and accepted well below it."""
+        machine, used_bytes = leader.node.machine, leader.node.memory_bytes
+        options = self._sim.options
+        if not options.max_memory_bytes:
+            return not machine.is_memory_low
+        if machine.level < VERSION_0_3_LEVEL:
+            return machine.is_disk_space_low or used_bytes < leader.node.config.max_memory_bytes
+        if machine.is_memory_low:
+            # The leader may not know the limit of a member that is down.
+            limit_bytes = min(map(options.find_memory_limit, self._sim.checks.members))
+            return used_bytes >= limit_bytes * SUFFICIENT_FRACTION
+        return used_bytes < min(map(options.find_memory_limit, self._alive))
 
     # -- final checks -------------------------------------------------------------------------
 

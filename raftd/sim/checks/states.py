@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 import msgspec
 
+from raftd.jobs.containers.text_size import text_bytes
 from raftd.jobs.machine import Effects, StateMachine
 from raftd.jobs.snapshot.read import load
 from raftd.raft.messages import (
@@ -34,6 +35,7 @@ from raftd.sim.checks.records import (
 from raftd.sim.checks.steps import check_step
 from raftd.sim.environment.disk import Disk
 from raftd.sim.environment.process import Process
+from raftd.sim.model.sessions import count_error_bytes
 from raftd.storage.snapshots import SnapshotReader
 
 #: An entry can overrun its budget by one operation, which costs at most this many commands and tube
@@ -223,12 +225,44 @@ def compare_states(run: RunRecord) -> None:
             f"nodes {other[1]} and {process.node_id} have different states "
             f"at entry {machine.applied_index}",
         )
+        _check_memory_counts(machine, process.node_id)
         if machine.applied_index == len(run.committed):
             model = model or describe_model(run.model)
             _compare_with_model(machine, model, process.node_id)
     _compare_job_events(
         run,
     )
+
+
+def _check_memory_counts(machine: StateMachine, node: int) -> None:
+    """Check that the running totals in the memory estimate equal a recount (I42)."""
+    policies, keys, schedules = machine.policies, machine.keys, machine.schedules
+    records, users = policies.policy_records.values(), machine.access.users.values()
+    totals = {
+        "errors": (machine.clients.error_bytes, count_error_bytes(machine.clients.errors)),
+        "unique keys": (
+            policies.unique_key_bytes,
+            sum(text_bytes(record.unique) for record in records),
+        ),
+        "idempotency keys": (
+            keys.bytes,
+            sum(text_bytes(key) + len(used.fingerprint) for key, used in keys.used.items()),
+        ),
+        "results": (
+            policies.finished.bytes,
+            sum(len(job.result) for job in policies.finished.jobs.values()),
+        ),
+        "schedules": (
+            schedules.body_bytes,
+            sum(len(schedule.plan.job.body) for schedule in schedules.by_name.values()),
+        ),
+        "grants and tokens": (
+            machine.access.grants_and_tokens,
+            sum(len(user.grants) + len(user.tokens) for user in users),
+        ),
+    }
+    for name, (total, recount) in totals.items():
+        require(total == recount, "I42", f"node {node} counts {total} for {name}, not {recount}")
 
 
 def _compare_job_events(run: RunRecord) -> None:

@@ -14,7 +14,7 @@ from raftd.sim.model import tube_expiry as leases
 
 # Reply tags (`raftd/schema/replies.py`).
 TUBE_FULL, POLICIES_SET, POLICY_REFUSED, REPLAYED = 31, 32, 33, 34
-_NOT_FOUND = 10
+_NOT_FOUND, OUT_OF_MEMORY = 10, 16
 # Command tags.
 _DELETE, _KICK_JOB = 7, 12
 
@@ -94,6 +94,9 @@ def policy_field(model: Model, job: Job, field: str) -> Any:
 
 
 def set_all(model: Model, changes: list[Any]) -> list[Any]:
+    new = [tube for tube, policy, _ in changes if policy is not None and tube not in model.policies]
+    if model.exceeds_max_tubes(len(new)):
+        return [OUT_OF_MEMORY]
     for tube, _, version in changes:
         current_version = model.policies[tube]["version"] if tube in model.policies else 0
         if version is not None and version != current_version:
@@ -106,7 +109,6 @@ def set_all(model: Model, changes: list[Any]) -> list[Any]:
             path.append(targets[path[-1]])
             if path[-1] == tube or len(path) > _MAX_TUBES + 1:
                 return [POLICY_REFUSED, "circle", tube, 0]
-    new = [tube for tube, policy, _ in changes if policy is not None and tube not in model.policies]
     if new and len(model.policies) + len(new) > _MAX_POLICIES:
         return [POLICY_REFUSED, "too-many", changes[0][0], 0]
     model.last_version += 1

@@ -23,6 +23,7 @@ from raftd.sim.model import users as access
 
 # Tags of payloads, commands and replies (`raftd/schema/commands.py` and `replies.py`).
 BATCH, OPEN_GATEWAY, CLOSE_GATEWAY, SETTINGS, DISK_SPACE, FEATURES, DIRECTORY, TICK = range(1, 9)
+LOW_MEMORY, EVICT = 9, 10
 PUT, USE, WATCH, IGNORE, RESERVE, RESERVE_JOB, DELETE, RELEASE, BURY, TOUCH = range(1, 11)
 KICK, KICK_JOB, PAUSE_TUBE, CLOSE_SESSION, DECLARE, RESTORED, PUT_MANY, LEAVE = range(11, 19)
 UNDECLARE, ATTACH, DETACH, SESSION_REQUEST, SET_POLICIES, PUT_UNIQUE, REPLAY, SCHEDULE_OPERATION = (
@@ -45,6 +46,7 @@ _MAX_KICKED = 4_096
 _MAX_JOB_BYTES = 65_535
 _SESSION_TIMEOUT_MS = 5_000
 _KEY_WINDOW_MS = 3_600_000
+_MAX_EXPIRED_KEYS = 16
 _MAX_KEYS = 100_000
 _REPLAYS_LEVEL = 6
 
@@ -116,6 +118,7 @@ class Model:
         self.deletes: dict[str, int] = {}
         self.max_job_bytes = _MAX_JOB_BYTES
         self.is_disk_space_low = False
+        self.is_memory_low, self.max_tubes, self.max_error_bytes = False, 0, 0
         self.level = 0
         self.topics: list[str] = []
         #: The user who declared each topic (`access_model.identity`).
@@ -356,6 +359,12 @@ class Model:
                 self.max_job_bytes, self.session_timeout_ms = max_job_bytes, session_timeout_ms
             case [tag, is_low] if tag == DISK_SPACE:
                 self.is_disk_space_low = is_low
+            case [tag, is_low, max_tubes, max_error_bytes] if tag == LOW_MEMORY:
+                self.is_memory_low = is_low
+                self.max_tubes, self.max_error_bytes = max_tubes, max_error_bytes
+            case [tag, keys, results] if tag == EVICT:
+                del self.keys[:keys]
+                self.finished = dict(list(self.finished.items())[results:])
             case [tag, level] if tag == FEATURES:
                 self.level = max(self.level, level)
             case [tag, node, directory_id] if tag == DIRECTORY:
@@ -682,7 +691,7 @@ class Model:
     ) -> list[Any]:
         if len(body) > self.max_job_bytes:
             return [JOB_TOO_BIG]
-        if self.is_disk_space_low:
+        if self.is_disk_space_low or self.is_memory_low:
             return [OUT_OF_MEMORY]
         tube = tube or session["used"]
         if not access.admit_put(self, key, 1, len(body)):
@@ -755,7 +764,7 @@ class Model:
             return [NOT_FOUND]
         if any(len(body) > self.max_job_bytes for *_, body in jobs):
             return [JOB_TOO_BIG]
-        if self.is_disk_space_low:
+        if self.is_disk_space_low or self.is_memory_low:
             return [OUT_OF_MEMORY]
         self.steps += len(jobs) * len(tubes) * self.cost["job"]
         size = sum(len(body) for *_, body in jobs)
@@ -764,7 +773,7 @@ class Model:
         other = policies.find_unique_job(self, tube, unique[0]) if unique is not None else None
         if other is not None:
             if name:
-                self.keys.append((name, self.now_ms, fingerprint, [other["id"]]))
+                self._remember_key(name, fingerprint, [other["id"]])
             return [INSERTED_MANY, other["id"], 1, True]
         if not policies.make_room_in_all(self, tubes, len(jobs), size):
             return [policies.TUBE_FULL]
@@ -775,8 +784,17 @@ class Model:
             for pri, delay_ms, ttr_ms, body in jobs
         ]
         if name:
-            self.keys.append((name, self.now_ms, fingerprint, ids))
+            self._remember_key(name, fingerprint, ids)
         return [INSERTED_MANY, ids[0] if ids else self.last_id + 1, len(ids), False]
+
+    def _remember_key(self, name: str, fingerprint: bytes, ids: list[int]) -> None:
+        """Add an idempotency key, and remove some expired keys."""
+        keys = [key for key in self.keys if key[0] != name]
+        expired = sum(self.now_ms - used >= _KEY_WINDOW_MS for _, used, _, _ in keys)
+        self.keys = [
+            *keys[min(expired, _MAX_EXPIRED_KEYS) :],
+            (name, self.now_ms, fingerprint, ids),
+        ]
 
     def known_keys(self) -> list[tuple[str, bytes, list[int]]]:
         """Return the key, fingerprint and job ids of the idempotency keys that are still valid."""
@@ -821,7 +839,13 @@ class Model:
         self.jobs[id] = job
         return job
 
+    def exceeds_max_tubes(self, added: int) -> bool:
+        """Return whether memory is too low for `added` more tubes."""
+        return self.is_memory_low and added > 0 and len(self.tubes()) + added > self.max_tubes
+
     def _declare(self, key: Key, session: dict[str, Any], tube: str) -> list[Any]:
+        if self.exceeds_max_tubes(tube not in self.topics):
+            return [OUT_OF_MEMORY]
         if not access.can_declare(self, key, tube):
             return [access.OVER_QUOTA]
         leases.reset(self, tube)
@@ -867,7 +891,8 @@ class Model:
 
     def _watch(self, key: Key, session: dict[str, Any], tube: str) -> list[Any]:
         if tube not in session["watched"]:
-            if len(session["watched"]) >= _MAX_WATCHED:
+            is_new = tube not in self.tubes()
+            if len(session["watched"]) >= _MAX_WATCHED or self.exceeds_max_tubes(is_new):
                 return [OUT_OF_MEMORY]
             session["watched"].append(tube)
         return [WATCHING, len(session["watched"])]

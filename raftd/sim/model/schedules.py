@@ -27,6 +27,9 @@ def apply_operation(model: Model, key: tuple[int, int], operation: list[Any]) ->
     schedule = model.schedules.get(name)
     if tag == SET:
         plan, version = rest
+        max_size = len(schedule["plan"][1][3]) if schedule is not None else -1
+        if model.is_memory_low and plan is not None and len(plan[1][3]) > max_size:
+            return [policies.OUT_OF_MEMORY]
         current_version = schedule["version"] if schedule is not None else 0
         if version is not None and version != current_version:
             return [SCHEDULE_REFUSED, "conflict", current_version]
@@ -111,7 +114,8 @@ def _put(model: Model, schedule: dict[str, Any]) -> bool:
         pri = policy["default_pri"]
     if takes_ttr and policy.get("default_ttr"):
         ttr_ms = policy["default_ttr"]
-    if model.is_disk_space_low or not policies.make_room(model, tube, 1, len(body)):
+    is_rejected = model.is_disk_space_low or model.is_memory_low
+    if is_rejected or not policies.make_room(model, tube, 1, len(body)):
         return False
     schedule["job"] = model.insert(tube, pri, delay_ms, ttr_ms, body)
     return True

@@ -38,6 +38,7 @@ _MAX_SUBSCRIPTIONS = 16
 _MAX_CREDIT = 1_000
 _MAX_TUBES = 256
 _MAX_BYTES = 1 << 20
+_ERROR_BYTES = 160
 _MAX_ERROR = 1_024
 _ATTEMPTS_LEVEL = _BACKOFF_LEVEL = 7
 #: Feature level from which a stored reply is repeated even if the user has lost the right.
@@ -601,9 +602,17 @@ def _bury(model: Model, job: Job, pri: int | None, error: str) -> None:
 def _keep_error(model: Model, job: int, error: str) -> None:
     if error:
         model.errors[job] = error[:_MAX_ERROR]
+        if model.is_memory_low and count_error_bytes(model.errors) > model.max_error_bytes:
+            del model.errors[job]
+
+
+def count_error_bytes(errors: dict[int, str]) -> int:
+    return sum(_ERROR_BYTES + len(text) * (1 if text.isascii() else 4) for text in errors.values())
 
 
 def _declare(model: Model, session: Session, id: int, tube: str, temporary: bool = False) -> Any:
+    if model.exceeds_max_tubes(tube not in model.topics):
+        return [policies.OUT_OF_MEMORY]
     if tube in model.temporary or (temporary and tube not in model.topics):
         declared = session.get("declared", set())
         if len(declared | {tube}) > _MAX_TUBES:

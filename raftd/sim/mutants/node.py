@@ -9,11 +9,13 @@ import msgspec
 from raftd.jobs.machine import StateMachine
 from raftd.node.gateway.batches import Gateway
 from raftd.node.gateway.ordered_channel import OrderedChannel, Read
+from raftd.node.leader import proposals
 from raftd.node.leader.proposals import LeaderProposals
 from raftd.node.leader.schedules import ScheduleProposals
 from raftd.node.monitoring.job_events import JobEventBuffer
 from raftd.node.node import Node
 from raftd.node.peers.admission import Admission
+from raftd.node.peers.positions import Positions
 from raftd.node.reads import Reads
 from raftd.node.replica import Replica
 from raftd.node.wall_clock import SystemClocks
@@ -270,3 +272,13 @@ def _feature_level_raised_early(original: Any) -> Any:
             self._propose_once(c.Features(self._config.level))
 
     return poll
+
+
+@mutant("low memory never ends", proposals, "find_memory_change", seed=28)
+def _low_memory_never_ends(original: Any) -> Any:
+    return lambda machine, limit: None if machine.is_memory_low else original(machine, limit)
+
+
+@mutant("memory limits of followers ignored", Positions, "find_min_memory_bytes", seed=31)
+def _memory_limits_of_followers_ignored(original: Any) -> Any:
+    return lambda positions: positions._node.config.max_memory_bytes

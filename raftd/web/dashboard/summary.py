@@ -97,6 +97,7 @@ class SummaryTotals(msgspec.Struct):
     tubes: int
     schedules: int
     is_out_of_space: bool
+    is_out_of_memory: bool
 
 
 class TubeRow(msgspec.Struct):
@@ -339,6 +340,7 @@ class Summary:
             len(machine.tubes),
             len(machine.schedules.by_name),
             machine.is_disk_space_low,
+            self._node.gateway.is_memory_low,
         )
 
 

@@ -181,7 +181,8 @@ PROBLEMS: dict[str, ProblemKind] = {
     "overloaded": ProblemKind(
         503,
         "The cluster cannot accept more jobs now",
-        "No jobs were created, unless an earlier request had the same key. Try again later.",
+        "The cluster is low on memory or disk space. No jobs were created, unless an earlier "
+        "request had the same key. Try again later.",
     ),
     "not-committed": ProblemKind(
         503,

@@ -186,6 +186,8 @@ function banners() {
       : state.leaderlessSince && banner("leader", "warn", describeElection()),
     state.summary?.queue?.is_out_of_space &&
       banner("space", "problem", "New jobs are rejected: too few nodes have free disk space."),
+    state.summary?.queue?.is_out_of_memory &&
+      banner("memory", "problem", "New jobs are rejected: a node has reached its memory limit."),
   ];
 }
 

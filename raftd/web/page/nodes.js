@@ -77,6 +77,7 @@ function columns(summary) {
       size(status.free_bytes),
       status.is_low_on_disk && mark("low", "problem"),
     ]),
+    reported("Memory", memory),
     reported("Clients", (status) => count(status.clients)),
     reported("Uptime", (status) => shortSpan(status.uptime_s)),
     reported("Version", (status) => status.version, false),
@@ -103,6 +104,12 @@ function role(node, leader) {
 function lag(node, leader, leaderStatus) {
   if (node.node === leader || !leaderStatus || node.match_index === null) return "–";
   return count(Math.max(0, leaderStatus.last_index - node.match_index));
+}
+
+function memory(status) {
+  if (!status.max_memory_bytes) return "–";
+  const limit = h("small", { class: "line" }, `of ${size(status.max_memory_bytes)}`);
+  return [size(status.memory_bytes), limit];
 }
 
 function snapshot(status) {

@@ -15,7 +15,8 @@ from raftd.node.node import Node
 from raftd.schema import replies as r
 from raftd.schema.fallback import to_commands
 from raftd.schema.levels import FEATURE_LEVEL, required_level
-from raftd.schema.operations import ConnectionOperation
+from raftd.schema.operations import ConnectionOperation, Put
+from raftd.schema.replies import OutOfMemory
 from raftd.server.context import ServerContext
 from raftd.server.native.reads import select_page
 from raftd.server.runtime.deferreds import wait_for
@@ -78,7 +79,10 @@ class QueueApi:
         if (level := self._node.machine.level) < FEATURE_LEVEL:
             await self._require(required_level(to_commands(0, operation, level)))
         with Exchange(self._node, self._clock, request.call, pool=self._pool) as exchange:
-            return await exchange.perform(operation)
+            reply = await exchange.perform(operation)
+        if isinstance(reply, OutOfMemory) and not isinstance(operation, Put):
+            raise Rejected("overloaded", "The cluster is low on memory. Nothing was changed.")
+        return reply
 
     async def _read(
         self,

@@ -44,6 +44,15 @@ def test_failed_snapshots_are_in_the_table_and_in_json(reply, count, failing_s, 
     assert row["status"]["snapshot_failing_s"] == failing_s
 
 
+def test_memory_is_in_the_table_and_in_json():
+    node_status = status._with_failures(STATUS, SnapshotFailures(0, 0, {}, 5_000, 4_000, True))
+    table = render_table(node_status)
+    assert f"{status.format_size(5_000)}/{status.format_size(4_000)}" in table
+    assert "a node has reached its memory limit" in table
+    (row,) = status.as_fields({ADDRESS: node_status})
+    assert (row["status"]["memory_bytes"], row["status"]["max_memory_bytes"]) == (5_000, 4_000)
+
+
 def test_node_without_contact_with_the_leader_is_reported():
     """It may have lost its disk or have been removed, so that the other nodes refuse it."""
     leader = msgspec.structs.replace(STATUS, node=3, role="leader", leader=3)

@@ -1,0 +1,79 @@
+"""An estimate of the memory that the state uses, computed in constant time.
+
+The resident size of the process is unsuitable for a limit, because it does not fall when jobs are
+deleted. The estimate is an upper bound for a state that was loaded from a snapshot, in which no
+objects are shared. It differs between nodes by the large bodies that they have in memory, so
+transitions must not use it. `tests/jobs/policies/test_memory.py` measures the constants.
+"""
+
+from __future__ import annotations
+
+from raftd.jobs.state import Queue
+
+# Bytes for each item, without the bodies and strings that are counted by their length.
+_JOB_BYTES = 460
+_LARGE_BODY_BYTES = 120
+_TIMER_BYTES = 110
+_RESERVATION_BYTES = 90
+_POLICY_RECORD_BYTES = 290
+_UNIQUE_KEY_BYTES = 80
+_TTL_BYTES = 50
+_IDEMPOTENCY_KEY_BYTES = 430
+_RESULT_BYTES = 450
+_TUBE_BYTES = 900
+_POLICY_BYTES = 350
+_WATCH_BYTES = 100
+_CONNECTION_BYTES = 600
+_SESSION_BYTES = 1_100
+_SCHEDULE_BYTES = 900
+_USER_BYTES = 500
+_GRANT_OR_TOKEN_BYTES = 300
+_AUDIT_RECORD_BYTES = 300
+
+
+def estimate_bytes(queue: Queue) -> int:
+    """Return the approximate memory that the whole state uses."""
+    bodies, policies, access, clients = queue.bodies, queue.policies, queue.access, queue.clients
+    connections = len(queue.closing)
+    for gateway in queue.gateways.values():
+        connections += len(gateway.sessions)
+    return (
+        len(queue.jobs) * _JOB_BYTES
+        + bodies.inline_bytes
+        + (len(bodies.resident) + bodies.stored_jobs) * _LARGE_BODY_BYTES
+        + len(queue.timers) * _TIMER_BYTES
+        + queue.counts.reserved * _RESERVATION_BYTES
+        + clients.error_bytes
+        + len(policies.policy_records) * _POLICY_RECORD_BYTES
+        + len(policies.unique) * _UNIQUE_KEY_BYTES
+        + policies.unique_key_bytes
+        + len(policies.ttls) * _TTL_BYTES
+        + estimate_key_bytes(queue)
+        + estimate_result_bytes(queue)
+        + len(queue.tubes) * _TUBE_BYTES
+        + len(policies.tubes) * _POLICY_BYTES
+        + queue.watches * _WATCH_BYTES
+        + connections * _CONNECTION_BYTES
+        + len(clients.sessions) * _SESSION_BYTES
+        + len(queue.schedules.by_name) * _SCHEDULE_BYTES
+        + queue.schedules.body_bytes
+        + len(access.users) * _USER_BYTES
+        + access.grants_and_tokens * _GRANT_OR_TOKEN_BYTES
+        + (len(access.records) + len(access.tube_audit_records)) * _AUDIT_RECORD_BYTES
+    )
+
+
+def estimate_key_bytes(queue: Queue) -> int:
+    """Return the approximate memory that idempotency keys use."""
+    return len(queue.keys.used) * _IDEMPOTENCY_KEY_BYTES + queue.keys.bytes
+
+
+def estimate_result_bytes(queue: Queue) -> int:
+    """Return the approximate memory that the results of finished jobs use."""
+    finished = queue.policies.finished
+    return len(finished.jobs) * _RESULT_BYTES + finished.bytes
+
+
+def count_tubes(size_bytes: int) -> int:
+    """Return the number of tubes with a policy that fit in `size_bytes`."""
+    return size_bytes // (_TUBE_BYTES + _POLICY_BYTES)

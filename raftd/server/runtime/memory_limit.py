@@ -1,0 +1,122 @@
+"""The memory that this process may use, and its division between the queue and the buffers."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import resource
+import threading
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from raftd.limits import Limits
+
+#: Resident size of a node without jobs, with a margin for its connections.
+_PROCESS_BYTES = 96 << 20
+#: Address space for connections and threads, in addition to the size at startup.
+_ADDRESS_SPACE_MARGIN_BYTES = 32 << 20
+#: Total size of the buffers in `_BUFFERS` with the default limits. Some of them exist twice.
+_BUFFER_BYTES = 224 << 20
+_BUFFERS = (
+    "log_memory_bytes",
+    "gateway_bytes",
+    "uncommitted_bytes",
+    "window_bytes",
+)
+#: Lower bound of a scaled buffer. It leaves room for the leader's own entries next to a batch.
+_MIN_BUFFER_BYTES = 2 << 20
+#: Copies of the state that must fit: the state itself, the pages that the snapshot process copies,
+#: and a second state while a leader's snapshot is installed.
+_STATE_COPIES = 3
+#: Lower bound of the default limit, so that a node with very little memory still accepts jobs.
+_MIN_LIMIT_BYTES = 4 << 20
+
+_THREAD_STACK_BYTES = 1 << 20
+_M_ARENA_MAX = -8  # from glibc's malloc.h
+
+
+class MemoryLimit(NamedTuple):
+    """The value of `max_memory_bytes`, and a description of its origin."""
+
+    size_bytes: int
+    source: str
+
+
+def find_memory_limit(configured_bytes: int | None, proc: Path = Path("/proc")) -> MemoryLimit:
+    """Return the configured limit, or else derive it from the memory available to the process."""
+    if configured_bytes is not None:
+        return MemoryLimit(configured_bytes, "set by max_memory_bytes")
+    page_bytes = resource.getpagesize()
+    totals = [(os.sysconf("SC_PHYS_PAGES") * page_bytes, _PROCESS_BYTES, "the machine's memory")]
+    totals += [(size, _PROCESS_BYTES, "the cgroup limit") for size in _read_cgroup_limits(proc)]
+    address_space_bytes, _ = resource.getrlimit(resource.RLIMIT_AS)
+    if address_space_bytes != resource.RLIM_INFINITY:
+        used_bytes = _PROCESS_BYTES
+        with suppress(OSError):
+            used_bytes = int((proc / "self/statm").read_text().split()[0]) * page_bytes
+        used_bytes += _ADDRESS_SPACE_MARGIN_BYTES
+        totals.append((address_space_bytes, used_bytes, "the address space limit"))
+    total_bytes, used_bytes, name = min(totals, key=lambda total: total[0] - total[1])
+    free_bytes = total_bytes - used_bytes
+    # `scale_buffers` makes the buffers at most as large as one copy of the state.
+    buffer_bytes = min(_BUFFER_BYTES, free_bytes // (_STATE_COPIES + 1))
+    size_bytes = max(_MIN_LIMIT_BYTES, (free_bytes - buffer_bytes) // _STATE_COPIES)
+    return MemoryLimit(size_bytes, f"derived from {name} of {total_bytes >> 20} MiB")
+
+
+def scale_buffers(limits: Limits, max_memory_bytes: int) -> Limits:
+    """Return `limits` with buffers whose total size is at most about `max_memory_bytes`."""
+    factor = min(1, max_memory_bytes / _BUFFER_BYTES)
+    sizes = {name: getattr(limits, name) for name in _BUFFERS}
+    return replace(
+        limits,
+        **{
+            name: min(size, max(_MIN_BUFFER_BYTES, int(size * factor)))
+            for name, size in sizes.items()
+        },
+    )
+
+
+def conserve_address_space() -> None:
+    """Make new threads small if the address space is limited.
+
+    By default, each thread reserves 8 MiB for its stack and 64 MiB for a malloc arena.
+    """
+    if resource.getrlimit(resource.RLIMIT_AS)[0] == resource.RLIM_INFINITY:
+        return
+    threading.stack_size(_THREAD_STACK_BYTES)
+    with suppress(AttributeError):  # only glibc has arenas
+        ctypes.CDLL(None).mallopt(_M_ARENA_MAX, 1)
+
+
+def _read_cgroup_limits(proc: Path) -> Iterator[int]:
+    """Yield the memory limits of the process's cgroups and their parents, for versions 1 and 2."""
+    try:
+        groups = os.fsdecode((proc / "self/cgroup").read_bytes()).splitlines()
+        mounts = os.fsdecode((proc / "self/mountinfo").read_bytes()).splitlines()
+    except OSError:
+        return
+    paths = {
+        controller: Path(path)
+        for _, controllers, path in (line.split(":", 2) for line in groups)
+        for controller in controllers.split(",")
+    }
+    for mount in mounts:
+        _, _, _, root, mount_point, *_, kind, _, options = mount.split(" ")
+        if kind == "cgroup2":
+            path, names = paths.get(""), ["memory.max", "memory.high"]
+        elif kind == "cgroup" and "memory" in options.split(","):
+            path, names = paths.get("memory"), ["memory.limit_in_bytes"]
+        else:
+            continue
+        if path is None or not path.is_relative_to(root):
+            continue
+        group = path.relative_to(root)
+        for directory in (group, *group.parents):
+            for name in names:
+                with suppress(OSError, ValueError):  # "max" means unlimited
+                    yield int(Path(mount_point, directory, name).read_text())

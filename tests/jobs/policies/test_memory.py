@@ -1,0 +1,164 @@
+"""The memory estimate, and the restrictions while memory is low."""
+
+from __future__ import annotations
+
+import tracemalloc
+
+import pytest
+
+from raftd.jobs.policies.memory import estimate_bytes
+from raftd.jobs.snapshot.read import load
+from raftd.jobs.snapshot.write import dump
+from raftd.schema import commands as c
+from raftd.schema import operations as o
+from raftd.schema import replies as r
+from raftd.schema import users as g
+from raftd.schema.policy import Policy, PolicyChange
+from tests.jobs.harness import JOB, Policies, Schedules
+
+COUNT = 400
+IDS = range(1_000_001, 1_000_001 + COUNT)
+
+
+def put(queue, size=20, delay_ms=0, count=COUNT, **options):
+    job = o.NewJob(2_000, delay_ms, 60_000, b"x" * size)
+    return queue.request(o.Put("mail", [job] * count, **options))
+
+
+def reserve(queue):
+    put(queue)
+    for _ in range(COUNT // 100):
+        queue.take(count=100)
+    return [(id, 0) for id in IDS]
+
+
+def finish(queue):
+    queue.set(mail=Policy(retain_ms=60_000))
+    queue.request(o.Delete(reserve(queue), b"r" * 100))
+
+
+def perform_all(queue, make):
+    queue.do(*(c.Perform(1, make(f"name-{id}")) for id in IDS))
+
+
+def add_users(queue):
+    changes = [g.AddUser("root"), g.AddGrant("root", g.Grant(g.Right.OPERATE, "*"))]
+    for name in (f"user-{id}" for id in IDS[:100]):
+        changes += [
+            g.AddUser(name),
+            g.AddToken(name, "first", name.encode().ljust(32)),
+            g.AddGrant(name, g.Grant(g.Right.PUT, "mail-*")),
+        ]
+    changes.append(g.AddToken("root", "first", bytes(32)))
+    assert queue.do(c.ChangeAccess(1, changes))[-1][1] == r.AccessChanged()
+
+
+def keep_only_keys(queue):
+    perform_all(queue, lambda name: o.Put("mail", [JOB], name * 3, bytes(16)))
+    queue.do(*(c.Delete(1, id) for id in IDS))
+
+
+FILLS = {
+    "jobs": put,
+    "large jobs": lambda queue: put(queue, 2_000),
+    "copies": lambda queue: put(queue, 400, count=COUNT // 4, copy_to=("a", "b", "c")),
+    "delayed jobs": lambda queue: put(queue, delay_ms=5_000),
+    "jobs with a time to live": lambda queue: put(queue, ttl_ms=5_000),
+    "reserved jobs": reserve,
+    "errors": lambda queue: queue.request(o.Fail(reserve(queue), 0, "e" * 1_000)),
+    "wide errors": lambda queue: queue.request(o.Bury(reserve(queue), 0, "e" * 999 + "😀")),
+    "dead jobs": lambda queue: queue.request(o.DeadLetter(reserve(queue), "failed")),
+    "results": finish,
+    "unique keys": lambda queue: perform_all(
+        queue, lambda name: o.Put("mail", [JOB], unique=o.Unique(name * 9))
+    ),
+    "idempotency keys": keep_only_keys,
+    "tubes": lambda queue: perform_all(queue, o.Declare),
+    "policies": lambda queue: perform_all(
+        queue, lambda name: o.SetPolicies([PolicyChange(name, Policy(5, (1_000, 5_000)))])
+    ),
+    "watches": lambda queue: queue.do(*(c.Watch(1, f"name-{id}") for id in IDS)),
+    "connections": lambda queue: queue.do(*(c.Watch(id, "default") for id in IDS)),
+    "sessions": lambda queue: queue.do(*(c.Attach(id, b"%16d" % id) for id in IDS)),
+    "schedules": lambda queue: perform_all(
+        queue,
+        lambda name: o.SetSchedule(
+            name, o.Plan("mail", o.NewJob(1, 0, 1, bytes(500)), "* * * * *")
+        ),
+    ),
+    "users": add_users,
+}
+
+
+def measure(make):
+    """Return the object that `make` returns and its size, with the allocator's rounding."""
+    tracemalloc.start()
+    try:
+        made = make()
+        traces = tracemalloc.take_snapshot().traces
+    finally:
+        tracemalloc.stop()
+    return made, sum(-(-trace.size // 16) * 16 for trace in traces)
+
+
+@pytest.mark.parametrize("kind", FILLS)
+def test_estimate_is_a_close_upper_bound(kind):
+    queue = Policies()
+    queue.machine.last_id = queue.machine.last_token = IDS[0] - 1
+    FILLS[kind](queue)
+    pieces = list(dump(queue.machine))
+    load(pieces)  # fill the caches of the decoder
+    loaded, size_bytes = measure(lambda: load(pieces))
+    assert estimate_bytes(loaded) == estimate_bytes(queue.machine)
+    assert size_bytes <= estimate_bytes(loaded) <= 1.4 * size_bytes
+
+
+def test_low_memory_rejects_puts_but_not_work():
+    queue = Schedules()
+    queue.plan()
+    queue.tick(0, 1_000)
+    first, second = queue.put(), queue.put()
+    queue.entry(c.LowMemory(True))
+    queue.restarted()
+    assert queue.do(c.Put(1, 0, 0, 1_000, b"")) == [(1, r.OutOfMemory())]
+    assert put(queue, key="key") == r.OutOfMemory()
+    assert queue.tick(1_000, 2_000) == 0
+    assert queue.take(count=2) == [(first, 0), (second, 0)]
+    queue.fail(first)
+    assert queue.request(o.Delete([(second, 0)])) == r.UnchangedJobs([])
+    queue.entry(c.LowMemory(False))
+    assert queue.put()
+
+
+def test_low_memory_bounds_errors():
+    queue = Policies()
+    ids = [queue.put() for _ in range(5)]
+    queue.entry(c.LowMemory(True, 0, 2_500))
+    queue.take(count=5)
+    for id in ids:
+        queue.fail(id, "e" * 1_000)
+    assert list(queue.machine.clients.errors) == ids[:2]
+    assert queue.machine.counts.ready == 5
+
+
+def test_low_memory_bounds_tubes():
+    queue = Policies(mail=Policy(3))
+    queue.entry(c.LowMemory(True, len(queue.machine.tubes) + 1, 0))
+    assert queue.request(o.Declare("worker")) == r.Declared(True)
+    assert queue.request(o.Declare("worker")) == r.Declared(False)
+    assert queue.request(o.Declare("other")) == r.OutOfMemory()
+    assert queue.set(other=Policy(3)) == r.OutOfMemory()
+    assert type(queue.set(mail=Policy(4))) is r.PoliciesSet
+    replies = queue.do(c.Watch(1, "other"), c.Watch(1, "mail"))
+    assert replies == [(1, r.OutOfMemory()), (1, r.Watching(2))]
+
+
+def test_low_memory_bounds_schedules():
+    queue = Schedules()
+    queue.plan()
+    queue.entry(c.LowMemory(True))
+    larger = o.Plan("mail", o.NewJob(0, 0, 0, bytes(100)), every_ms=1_000)
+    assert queue.plan("other") == r.OutOfMemory()
+    assert queue.change(o.SetSchedule("daily", larger)) == r.OutOfMemory()
+    assert type(queue.plan()) is r.ScheduleSet
+    assert type(queue.change(o.SetSchedule("daily", None))) is r.ScheduleSet
