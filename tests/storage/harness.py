@@ -6,6 +6,7 @@ import errno
 from collections import deque
 from collections.abc import Callable, Iterable
 from random import Random
+from types import SimpleNamespace
 
 from twisted.internet.task import Clock
 
@@ -15,10 +16,13 @@ from raftd.raft.messages import Entry, EntryKind
 from raftd.raft.ready import HardState, Persist
 from raftd.sim.environment.disk import MemoryFileSystem
 from raftd.storage.filesystem import FileSystem
+from raftd.storage.records import encode_batch, scan_segment, segment_header
 from raftd.storage.store import Opened, Store
 from raftd.storage.vote import Identity
 
 DATA = "data/1"
+#: The id of the segments that `encode_segment` returns.
+ID = bytes(range(1, 17))
 
 
 class ManualWorker:
@@ -163,3 +167,21 @@ def new_store(
 
 def entry(index: int, term: int = 1, data: bytes = b"x") -> Entry:
     return Entry(term, index, 1_000 + index, EntryKind.BATCH, data)
+
+
+def encode_segment(batches):
+    """Return a segment with these batches, and the end offset of its header and of each batch."""
+    data = segment_header(1, ID, 7)
+    chain, ends = 7, [len(data)]
+    for batch in batches:
+        more, chain = encode_batch(ID, len(data), chain, batch)
+        data += more
+        ends.append(len(data))
+    return data, ends
+
+
+def scan(data: bytes, is_newest: bool = True):
+    """Return the fields of the `Scan`, and the valid `entries`."""
+    entries = []
+    result = scan_segment(data, 1, ID, 7, is_newest, entries.extend)
+    return SimpleNamespace(**result._asdict(), entries=entries)

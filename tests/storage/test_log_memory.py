@@ -14,8 +14,7 @@ from raftd.raft.messages import Configuration, Entry, EntryKind
 from raftd.storage.filesystem import RealFileSystem
 from raftd.storage.records import ID_BYTES, Damage
 from raftd.storage.vote import Identity
-from tests.storage.harness import Machine, entry, new_store
-from tests.storage.test_recovery import encode_segment, scan
+from tests.storage.harness import Machine, encode_segment, entry, new_store, scan
 
 OWNER = Identity(1, "t", (1, 2, 3))
 BODY = b"x" * 20_000

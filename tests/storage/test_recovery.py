@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-from types import SimpleNamespace
 from zlib import crc32
 
 import pytest
@@ -21,24 +20,22 @@ from raftd.storage.records import (
     Damage,
     encode_batch,
     scan_segment,
-    segment_header,
 )
 from raftd.storage.vote import Identity
-from tests.storage.harness import DATA, Machine, PowerFailure, entry, failing, new_store, working
+from tests.storage.harness import (
+    DATA,
+    ID,
+    Machine,
+    PowerFailure,
+    encode_segment,
+    entry,
+    failing,
+    new_store,
+    scan,
+    working,
+)
 
-ID = bytes(range(1, 17))
 OWNER = Identity(1, "t", (1, 2, 3))
-
-
-def encode_segment(batches):
-    """Return a segment with these batches, and the end offset of its header and of each batch."""
-    data = segment_header(1, ID, 7)
-    chain, ends = 7, [len(data)]
-    for batch in batches:
-        more, chain = encode_batch(ID, len(data), chain, batch)
-        data += more
-        ends.append(len(data))
-    return data, ends
 
 
 BATCHES = [
@@ -57,13 +54,6 @@ def entries_before(offset: int) -> list[int]:
         if end <= offset
         for item in batch
     ]
-
-
-def scan(data: bytes, is_newest: bool = True):
-    """Return the fields of the `Scan`, and the valid `entries`."""
-    entries = []
-    result = scan_segment(data, 1, ID, 7, is_newest, entries.extend)
-    return SimpleNamespace(**result._asdict(), entries=entries)
 
 
 def test_written_segment_is_read_back():
