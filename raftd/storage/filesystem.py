@@ -9,6 +9,7 @@ import errno
 import fcntl
 import os
 import shutil
+import weakref
 from contextlib import closing
 from typing import Protocol
 
@@ -235,3 +236,31 @@ class RealFileSystem:
             os.fsync(descriptor)
         finally:
             os.close(descriptor)
+
+
+class PinningFileSystem(RealFileSystem):
+    """A file system that keeps files with one of `suffixes` open once they have been read.
+
+    A tool can therefore read such a file again after a running node has removed it.
+    """
+
+    def __init__(self, *suffixes: str) -> None:
+        super().__init__()
+        self._suffixes = suffixes
+        self._descriptors: dict[str, int] = {}
+
+    def _pin(self, path: str) -> int:
+        if path not in self._descriptors:
+            self._descriptors[path] = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+            weakref.finalize(self, os.close, self._descriptors[path])
+        return self._descriptors[path]
+
+    def read_at(self, path: str, offset: int, size: int) -> bytes:
+        if not path.endswith(self._suffixes):
+            return super().read_at(path, offset, size)
+        return os.pread(self._pin(path), size, offset)
+
+    def size(self, path: str) -> int:
+        if not path.endswith(self._suffixes):
+            return super().size(path)
+        return os.fstat(self._pin(path)).st_size

@@ -6,15 +6,20 @@ The node may be running, in which case its latest write can look incomplete, and
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from functools import partial
 from typing import NamedTuple, TypeVar
 
 from raftd.errors import ADVICE, CorruptionError
-from raftd.raft.messages import Entry, Snapshot
+from raftd.limits import Limits
+from raftd.raft.membership import decode
+from raftd.raft.messages import Configuration, Entry, Snapshot
 from raftd.raft.ready import NO_BASE
 from raftd.storage.filesystem import FileSystem, FileView
-from raftd.storage.log import SegmentedLog, Tail, parse_name
-from raftd.storage.records import Damage, Scan, scan_segment
+from raftd.storage.log import RecoveredLog, SegmentedLog, Tail, parse_name
+from raftd.storage.records import Damage, Scan, read_batches, scan_segment
 from raftd.storage.recovery import recover_log
 from raftd.storage.snapshots import SUFFIX, Meta, SnapshotReader
 from raftd.storage.vote import VOTE_FILES, Identity, VoteFile, decode_slot
@@ -23,8 +28,17 @@ _T = TypeVar("_T")
 _MAX_READS = 5
 
 
+@dataclass
+class EntryRun:
+    """Entries of one term with consecutive indexes, which follow each other in a segment."""
+
+    first: int
+    last: int
+    term: int
+
+
 class SegmentReport(NamedTuple):
-    """A segment of the log.
+    """A segment of the log. `runs` describe its valid entries, including replaced ones.
 
     `problem` describes any damage and its offset. The last segment may end with a torn write, which
     is normal after a crash: `problem` is set, but `is_intact` is true.
@@ -32,9 +46,20 @@ class SegmentReport(NamedTuple):
 
     name: str
     size_bytes: int
-    entries: list[Entry]
+    runs: list[EntryRun]
     problem: str
     is_intact: bool
+
+    @property
+    def entry_count(self) -> int:
+        return sum(run.last - run.first + 1 for run in self.runs)
+
+    def read_entries(self, fs: FileSystem, directory: str) -> Iterator[Entry]:
+        """Yield the entries that `runs` describe."""
+        parsed = parse_name(self.name)
+        assert parsed is not None
+        batches = read_batches(FileView(fs, f"{directory}/log/{self.name}"), parsed[1])
+        return itertools.islice(itertools.chain.from_iterable(batches), self.entry_count)
 
 
 class SnapshotReport(NamedTuple):
@@ -77,7 +102,7 @@ def find_segments(
     for position, ((number, id), name) in enumerate(names):
         is_last = position == len(names) - 1
         path = f"{directory}/log/{name}"
-        data, scan, entries = _read_segment(fs, path, number, id, chain, is_last)
+        data, scan, runs = _read_segment(fs, path, number, id, chain, is_last)
         missing = f"segment {expected} is missing before this one" if number != expected else ""
         problem = missing or _describe_damage(scan, is_last)
         is_intact = not missing and (
@@ -85,14 +110,14 @@ def find_segments(
         )
         # The preallocated space is not included.
         size = scan.end if scan.damage is Damage.NONE else len(data)
-        yield SegmentReport(name, size, entries, problem, is_intact)
+        yield SegmentReport(name, size, runs, problem, is_intact)
         chain = scan.chain if scan.end else None
         expected = number + 1
 
 
 def _read_segment(
     fs: FileSystem, path: str, number: int, id: bytes, chain: int | None, is_last: bool
-) -> tuple[FileView, Scan, list[Entry]]:
+) -> tuple[FileView, Scan, list[EntryRun]]:
     """Read a segment.
 
     A running node may be writing to the last segment, and a read may return part of that write.
@@ -101,8 +126,8 @@ def _read_segment(
     previous: Scan | None = None
     for _ in range(_MAX_READS):
         data = FileView(fs, path)
-        entries: list[Entry] = []
-        scan = scan_segment(data, number, id, chain, is_last, entries.extend)
+        runs: list[EntryRun] = []
+        scan = scan_segment(data, number, id, chain, is_last, partial(_extend_runs, runs))
         if (
             not is_last
             or scan.damage is Damage.NONE
@@ -110,7 +135,15 @@ def _read_segment(
         ):
             break
         previous = scan
-    return data, scan, entries
+    return data, scan, runs
+
+
+def _extend_runs(runs: list[EntryRun], entries: list[Entry]) -> None:
+    for entry in entries:
+        if runs and (runs[-1].last + 1, runs[-1].term) == (entry.index, entry.term):
+            runs[-1].last = entry.index
+        else:
+            runs.append(EntryRun(entry.index, entry.index, entry.term))
 
 
 def _describe_damage(scan: Scan, is_last: bool) -> str:
@@ -148,15 +181,20 @@ def find_snapshots(fs: FileSystem, directory: str, verify: bool) -> Iterator[Sna
 class StoredLog(NamedTuple):
     """The log in a data directory.
 
-    `entries` has no gaps and no replaced entries, `meta` describes the newest snapshot, and `tail`
-    is the unreadable end of the log, if any. The last entries may be uncommitted; commit status is
-    not stored.
+    `meta` describes the newest snapshot, and `tail` is the unreadable end of the log, if any.
+    `configuration` is the newest one. `read_entries()` yields the entries from `first_index` to
+    `last_index`, without replaced entries. The last entries may be uncommitted; commit status is
+    not stored. If the log is empty, `last_index` and `last_term` are those of the snapshot.
     """
 
     identity: Identity
-    entries: list[Entry]
     meta: Meta | None
     tail: Tail | None
+    configuration: Configuration
+    first_index: int
+    last_index: int
+    last_term: int
+    read_entries: Callable[[], Iterator[Entry]]
 
 
 def read_log(fs: FileSystem, directory: str) -> StoredLog:
@@ -173,11 +211,25 @@ def read_log(fs: FileSystem, directory: str) -> StoredLog:
             raise CorruptionError(found.problem)
         meta = found.meta
     base = meta.base if meta is not None else NO_BASE
-    log = SegmentedLog(fs, f"{directory}/log", bytes)
+    log = SegmentedLog(fs, f"{directory}/log", bytes, Limits(log_memory_bytes=0))
     recovered = recover_log(fs, directory, identity, base, log)
-    # The snapshot replaces a log that does not contain its last entry (R29).
-    entries = list(log.read_recovered(recovered)) if recovered.contains_base else []
-    return StoredLog(identity, entries, meta, recovered.tail)
+    tail = recovered.tail
+    if not recovered.contains_base:  # the snapshot replaces the log (R29)
+        recovered = RecoveredLog(base, 0)
+    configuration = meta.configuration if meta else Configuration(b"", identity.voters)
+    if recovered.config_entries:
+        configuration = decode(recovered.config_entries[-1].data)
+    last = recovered.newest_entries[-1] if recovered.newest_entries else base
+    return StoredLog(
+        identity,
+        meta,
+        tail,
+        configuration,
+        recovered.first_index,
+        last.index,
+        last.term,
+        partial(log.read_recovered, recovered),
+    )
 
 
 def read_consistently(

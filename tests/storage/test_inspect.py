@@ -43,13 +43,13 @@ def disk() -> MemoryFileSystem:
 def test_concurrent_write_is_not_reported_as_damage(disk):
     (segment,) = find_segments(ConcurrentlyWrittenDisk(disk, 1), DATA, None)
     assert (segment.problem, segment.is_intact) == ("", True)
-    assert [item.index for item in segment.entries] == [1, 2, 3]
+    assert [item.index for item in segment.read_entries(disk, DATA)] == [1, 2, 3]
 
 
 def test_read_that_fails_once_is_repeated(disk):
     looked_at = ConcurrentlyWrittenDisk(disk, 1)
     found = read_consistently(looked_at, DATA, lambda: read_log(looked_at, DATA), bool)
-    assert [item.index for item in found.entries] == [1, 2, 3]
+    assert [item.index for item in found.read_entries()] == [1, 2, 3]
 
 
 def test_permanent_damage_is_reported(disk):

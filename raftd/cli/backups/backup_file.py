@@ -18,6 +18,7 @@ import msgspec
 
 from raftd.cli.backups.disk_space import BackupSpace
 from raftd.cli.backups.encryption import EncryptedFiles, encrypt, is_encrypted
+from raftd.cli.backups.replay import apply_entries, load_snapshot
 from raftd.cli.support.cluster_options import ClusterClient, check_node_is_stopped
 from raftd.cli.support.directory_options import list_nodes
 from raftd.cli.support.output import Progress
@@ -26,14 +27,13 @@ from raftd.common.passwords import hash_token, new_token
 from raftd.errors import CommandRefused, CorruptionError, TooOld
 from raftd.jobs.auth.users import Token
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.snapshot.read import Loader, load
+from raftd.jobs.snapshot.read import Loader
 from raftd.jobs.snapshot.write import dump
-from raftd.raft.membership import decode
-from raftd.raft.messages import Configuration, EntryKind, MemberAddress
+from raftd.raft.messages import Configuration, MemberAddress
 from raftd.schema.levels import FEATURE_LEVEL
 from raftd.schema.users import Right
 from raftd.storage.filesystem import RealFileSystem
-from raftd.storage.inspect import StoredLog, read_log
+from raftd.storage.inspect import read_log
 from raftd.storage.records import ID_BYTES, Damage, new_id
 from raftd.storage.snapshots import Meta, SnapshotReader, encode, snapshot_path
 from raftd.storage.vote import VOTE_FILES, Identity, VoteFile
@@ -96,35 +96,21 @@ def back_up_directory(
                 f"the last {log.tail.size} bytes of the log are damaged ({log.tail.reason}): any "
                 "entries they contain are missing from the backup, even if they were acknowledged"
             )
-        machine, term = StateMachine(), 0
+        machine = StateMachine()
         if log.meta is not None:
-            reader = SnapshotReader(fs, snapshot_path(f"{directory}/snap", log.meta))
-            machine, term = load(reader.pieces()), log.meta.term
-        for entry in log.entries:
-            if entry.index > machine.applied_index:
-                machine.apply(
-                    entry.index, entry.time_ms, entry.data if entry.kind is EntryKind.BATCH else b""
-                )
-                term = entry.term
+            load_snapshot(fs, directory, log.meta, machine, lambda machine: None)
+        apply_entries(machine, log.read_entries(), lambda machine: None)
         if not machine.applied_index:
             raise CommandRefused(f"{directory} has no log entries: there is nothing to back up")
         _check_feature_level(machine)
         meta = Meta(
             log.identity.cluster,
-            find_configuration(log),
+            log.configuration,
             machine.applied_index,
-            term,
+            log.last_term,
             machine.now_ms,
         )
         return _write(path, encode(meta, dump(machine)), passphrase)
-
-
-def find_configuration(log: StoredLog) -> Configuration:
-    """Return the newest configuration in a log or its snapshot, or else the initial voters."""
-    for entry in reversed(log.entries):
-        if entry.kind is EntryKind.CONFIG:
-            return decode(entry.data)
-    return log.meta.configuration if log.meta else Configuration(b"", log.identity.voters)
 
 
 @contextmanager

@@ -7,16 +7,15 @@ before the snapshot, only the commands are available, not their results.
 
 from __future__ import annotations
 
+from itertools import islice
 from typing import NamedTuple
 
+from raftd.cli.backups.replay import apply_entries, discard_bodies, load_snapshot
 from raftd.cli.offline.log_dump import decode_commands, describe, find_jobs, format_time
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import NO_NODE, Job, JobEventKind, JobState, SessionKey
-from raftd.jobs.snapshot.read import Loader
-from raftd.raft.messages import EntryKind
 from raftd.storage.filesystem import FileSystem
 from raftd.storage.inspect import read_consistently, read_log
-from raftd.storage.snapshots import SnapshotReader, snapshot_path
 
 
 class HistoryEvent(NamedTuple):
@@ -127,32 +126,24 @@ def _history(fs: FileSystem, directory: str, id: int) -> tuple[list[HistoryEvent
     machine = StateMachine()
     recorder = _Recorder(machine, id)
     commands: list[HistoryEvent] = []
-    entries = log.entries
+    entries = log.read_entries()
     coverage = "the log starts with the first entry of the cluster"
-    if log.meta is not None and (not entries or entries[0].index > 1):
-        loader = Loader(machine)
-        for piece in SnapshotReader(fs, snapshot_path(f"{directory}/snap", log.meta)).pieces():
-            loader.feed(piece)
-        loader.finish()
+    if log.meta is not None and log.first_index > 1:
+        load_snapshot(fs, directory, log.meta, machine, discard_bodies)
         recorder.record_snapshot()
         index = log.meta.index
-        older = [entry for entry in entries if entry.index <= index]
-        entries = [entry for entry in entries if entry.index > index]
         commands = [
             HistoryEvent(
                 entry.index,
                 format_time(entry.time_ms),
                 f"command: {describe(command)}; its result is no longer in the log",
             )
-            for entry in older
+            for entry in islice(entries, index + 1 - log.first_index)
             for command in decode_commands(entry)
             if id in find_jobs(command)
         ]
         coverage = f"events are available from entry {index}"
-        if older:
-            coverage += f", and commands from entry {older[0].index}"
-    for entry in entries:
-        machine.apply(
-            entry.index, entry.time_ms, entry.data if entry.kind is EntryKind.BATCH else b""
-        )
+        if log.first_index <= index:
+            coverage += f", and commands from entry {log.first_index}"
+    apply_entries(machine, entries, discard_bodies)
     return commands + recorder.events, f"{coverage}; the newest entries may not be committed"

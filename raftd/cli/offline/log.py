@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 
 from raftd.cli.support.directory_options import data_directory, open_file_system
-from raftd.cli.support.output import JsonFormat, json_rows, print_rows
+from raftd.cli.support.output import JsonFormat, json_rows, stream_rows
 
 
 @click.group(short_help="Inspect a node's data directory.")
@@ -80,7 +80,7 @@ def log_dump(
     selection = log_reader.Filter(first, last, kind, job, tube)
     entries = log_reader.dump(open_file_system(), directory, selection)
     if form is not None:
-        print_rows(map(log_reader.as_fields, entries), form)
+        stream_rows(map(log_reader.as_fields, entries), form)
         return
     for entry in entries:
         click.echo(log_reader.as_text(entry, selection))

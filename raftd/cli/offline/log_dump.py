@@ -5,6 +5,8 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from datetime import UTC, datetime
+from itertools import accumulate, islice
+from math import inf
 from typing import Any, NamedTuple
 
 import msgspec
@@ -223,25 +225,23 @@ def dump(fs: FileSystem, directory: str, selection: Filter) -> Iterator[DumpedEn
     Raises CorruptionError after the last readable entry if a file is damaged.
     """
     identity, problems = find_identity(fs, directory)
-    entries: list[tuple[str, Entry]] = []
-    current: list[int] = []  # positions in `entries` of the entries that were not replaced
     damage = f"{directory}: {'; '.join(problems)}" if identity is None else ""
-    for segment in find_segments(
-        fs, directory, identity.first_segment if identity is not None else None
-    ):
+    first_number = identity.first_segment if identity is not None else None
+    segments = list(find_segments(fs, directory, first_number))
+    # For each run, the lowest index in all later runs. The last element belongs to the first run.
+    firsts = [run.first for segment in segments for run in segment.runs]
+    replaced_from = list(accumulate(firsts[:0:-1], min, initial=inf))
+    used_tubes = _UsedTubes()
+    for segment in segments:
         if not segment.is_intact:
             damage = damage or f"{directory}/log/{segment.name}: {segment.problem}"
-        for entry in segment.entries:
-            while current and entries[current[-1]][1].index >= entry.index:
-                current.pop()
-            current.append(len(entries))
-            entries.append((segment.name, entry))
-    not_replaced = set(current)
-    used_tubes = _UsedTubes()
-    for position, (name, entry) in enumerate(entries):
-        tubes = used_tubes.find_tubes(entry)
-        if selection.matches(entry, tubes):
-            yield DumpedEntry(name, entry, position not in not_replaced, tubes)
+        entries = segment.read_entries(fs, directory)
+        for run in segment.runs:
+            first_replaced = replaced_from.pop()
+            for entry in islice(entries, run.last - run.first + 1):
+                tubes = used_tubes.find_tubes(entry)
+                if selection.matches(entry, tubes):
+                    yield DumpedEntry(segment.name, entry, entry.index >= first_replaced, tubes)
     if damage:
         raise CorruptionError(damage)
 

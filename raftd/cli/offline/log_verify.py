@@ -76,13 +76,13 @@ def _snapshot_row(snapshot: SnapshotReport) -> list[object]:
 
 
 def _segment_row(segment: SegmentReport) -> list[object]:
-    entries = segment.entries
-    terms = sorted({entry.term for entry in entries})
+    runs = segment.runs
+    terms = sorted({run.term for run in runs})
     span = "–" if not terms else str(terms[0]) if len(terms) == 1 else f"{terms[0]}–{terms[-1]}"
-    first, last = (entries[0].index, entries[-1].index) if entries else ("–", "–")
+    first, last = (runs[0].first, runs[-1].last) if runs else ("–", "–")
     size = format_size(segment.size_bytes)
     problem = Text(segment.problem, style="" if segment.is_intact else "red")
-    return [f"log/{segment.name}", size, len(entries), first, last, span, problem]
+    return [f"log/{segment.name}", size, segment.entry_count, first, last, span, problem]
 
 
 def verify(fs: FileSystem, directory: str) -> bool:
@@ -119,6 +119,6 @@ def _verify(fs: FileSystem, directory: str) -> tuple[list[str], list[str]]:
             note = f"; {segment.problem}" if segment.problem else ""
             results.append(
                 f"log/{segment.name}: OK, {segment.size_bytes} bytes, "
-                f"{len(segment.entries)} entries{note}"
+                f"{segment.entry_count} entries{note}"
             )
     return results, problems or _find_start_problems(fs, directory)

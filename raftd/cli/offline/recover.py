@@ -46,7 +46,7 @@ def recover(
 
 
 def _create_new_cluster(config: str | None, node: str | None, data: str | None) -> None:
-    from raftd.cli.backups.backup_file import check_directory, find_configuration
+    from raftd.cli.backups.backup_file import check_directory
     from raftd.cli.offline import recover_directory as recovery
     from raftd.config import load
     from raftd.storage.filesystem import RealFileSystem
@@ -59,7 +59,7 @@ def _create_new_cluster(config: str | None, node: str | None, data: str | None) 
         target = f"{loaded.data}/{node}"
     check_directory(target)
     log = read_log(RealFileSystem(), target)
-    id, configuration = log.identity.node, find_configuration(log)
+    id, configuration = log.identity.node, log.configuration
     if loaded.find_slot(id) in loaded.nodes:
         address = member_address(loaded, id)
     elif id in configuration.addresses:

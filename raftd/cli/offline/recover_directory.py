@@ -11,7 +11,6 @@ import msgspec
 from raftd.cli.backups.backup_file import (
     back_up_directory,
     check_directory,
-    find_configuration,
     lock_directory,
     restore,
 )
@@ -49,7 +48,7 @@ def create_new_cluster(
     fs = RealFileSystem()
     check_directory(directory)
     log = read_log(fs, directory)
-    identity, configuration = log.identity, find_configuration(log)
+    identity, configuration = log.identity, log.configuration
     if identity.node in configuration.removed:
         warn(
             f"node {identity.node} has been removed from its cluster: if possible, use the "
@@ -87,7 +86,7 @@ def create_new_cluster(
 
 def _recover(fs: RealFileSystem, directory: str, accept_tail: bool) -> Iterator[str]:
     log = read_log(fs, directory)
-    identity, configuration = log.identity, find_configuration(log)
+    identity, configuration = log.identity, log.configuration
     is_removed = identity.node in configuration.removed
     if is_removed and not configuration.outgoing:
         yield (
@@ -95,11 +94,9 @@ def _recover(fs: RealFileSystem, directory: str, accept_tail: bool) -> Iterator[
             "no longer needed"
         )
         return
-    newest = log.entries[-1] if log.entries else log.meta
-    last, term = (newest.index, newest.term) if newest is not None else (0, 0)
     yield (
-        f"node {identity.node} of cluster {identity.cluster!r}: log is intact up to entry {last} "
-        f"(term {term})"
+        f"node {identity.node} of cluster {identity.cluster!r}: log is intact up to entry "
+        f"{log.last_index} (term {log.last_term})"
     )
     if is_removed:
         yield (

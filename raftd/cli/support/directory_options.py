@@ -73,6 +73,7 @@ def list_nodes(parent: str) -> list[str]:
 
 
 def open_file_system() -> FileSystem:
-    from raftd.storage.filesystem import RealFileSystem  # cannot be imported on Windows
+    """Return a file system for reading the directory of a node that may be running."""
+    from raftd.storage.filesystem import PinningFileSystem  # cannot be imported on Windows
 
-    return RealFileSystem()
+    return PinningFileSystem(".log", ".snap")

@@ -56,10 +56,13 @@ def json_rows(default: JsonFormat) -> Decorator:
 
 def print_json(value: object, is_indented: bool = False) -> None:
     """Print a value as JSON in UTF-8, with escape sequences for unprintable characters."""
-    text = msgspec.json.encode(value).decode()
-    if not text.isprintable():
-        text = _BEYOND_PRINTABLE_ASCII.sub(_escape_in_json, text)
+    text = _encode_json(value)
     click.echo((msgspec.json.format(text) if is_indented else text).encode())
+
+
+def _encode_json(value: object) -> str:
+    text = msgspec.json.encode(value).decode()
+    return text if text.isprintable() else _BEYOND_PRINTABLE_ASCII.sub(_escape_in_json, text)
 
 
 def _escape_in_json(match: re.Match[str]) -> str:
@@ -73,6 +76,19 @@ def print_rows(rows: Iterable[object], form: JsonFormat, is_indented: bool = Fal
         return
     for row in rows:
         print_json(row)
+
+
+def stream_rows(rows: Iterable[object], form: JsonFormat) -> None:
+    """Print objects without collecting them first. An array is closed even if `rows` raises."""
+    if form != "array":
+        print_rows(rows, form)
+        return
+    click.echo(b"[", nl=False)
+    try:
+        for position, row in enumerate(rows):
+            click.echo(f"{',' if position else ''}{_encode_json(row)}".encode(), nl=False)
+    finally:
+        click.echo(b"]")
 
 
 def with_aliases(fields: Mapping[str, Any], aliases: Mapping[str, str]) -> dict[str, Any]:

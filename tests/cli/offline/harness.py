@@ -1,0 +1,67 @@
+"""Data directories that are written without a node, and commands that run in this process."""
+
+from __future__ import annotations
+
+import tracemalloc
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from random import Random
+
+from click.testing import CliRunner, Result
+
+from raftd.cli.main import main
+from raftd.limits import Limits
+from raftd.raft.membership import encode
+from raftd.raft.messages import Configuration, Entry, EntryKind
+from raftd.schema import commands as c
+from raftd.schema.levels import FEATURE_LEVEL
+from raftd.storage.filesystem import RealFileSystem
+from raftd.storage.vote import Identity
+from tests.jobs.harness import NOW, put
+from tests.storage.harness import Machine, new_store
+
+BODY_BYTES = 20_000
+
+
+def body(id: int) -> bytes:
+    return Random(id).randbytes(BODY_BYTES)
+
+
+def write_entries(directory: Path, batches: list[list[Entry]]) -> None:
+    """Create the data directory of node 1 with these batches, in segments of 1 MB."""
+    machine = Machine(limits=Limits(segment_bytes=1_000_000))
+    machine.store = new_store(machine, RealFileSystem(), str(directory), Identity(1, "t", (1,)), 1)
+    machine.store.open()
+    for batch in batches:
+        machine.write(batch)
+    machine.store.close(lambda: None)
+
+
+def write_jobs(directory: Path, count: int, level: int = FEATURE_LEVEL) -> None:
+    """Create a data directory whose log puts the jobs from 1 to `count`."""
+    payloads = [
+        c.Features(level),
+        c.OpenGateway(1, 1),
+        *(c.Batch(1, 1, id, [put(body=body(id))]) for id in range(1, count + 1)),
+    ]
+    entries = [Entry(1, 1, NOW, EntryKind.CONFIG, encode(Configuration(b"i" * 16, (1,))))]
+    for index, payload in enumerate(payloads, 2):
+        entries.append(Entry(1, index, NOW, EntryKind.BATCH, c.encode_payload(payload)))
+    write_entries(directory, [entries[first : first + 5] for first in range(0, len(entries), 5)])
+
+
+def invoke(*arguments: object) -> Result:
+    """Run a `raftd` command in this process."""
+    return CliRunner().invoke(main, [*map(str, arguments)], catch_exceptions=False)
+
+
+@contextmanager
+def memory_below(max_bytes: int) -> Iterator[None]:
+    """Expect that the body never has `max_bytes` allocated."""
+    tracemalloc.start()
+    try:
+        yield
+        assert tracemalloc.get_traced_memory()[1] < max_bytes
+    finally:
+        tracemalloc.stop()
