@@ -223,7 +223,7 @@ if __name__ == "__main__":
         SHORT_INTERVAL_S
     )
     ticks = int(SHORT_INTERVAL_S * 1000) // TICK_MS
-    compaction.SNAPSHOT_RETRY_TICKS = compaction.LOW_DISK_SNAPSHOT_TICKS = ticks
+    compaction.SNAPSHOT_RETRY_TICKS = compaction.RECLAIM_TICKS = ticks
     gc.freeze()
     sys.argv = _serve(socket.socket(fileno=int(sys.argv[1])))
     _run(twistd.run if sys.argv[0] == "twistd" else partial(main, prog_name="raftd"))

@@ -26,7 +26,7 @@ _RULES: dict[str, tuple[str, bool]] = {
     "pki.certificates": ("config pki", True),
     "jobs": ("schema", False),
     "wire": ("schema raft.messages raft.admin_results", False),
-    "storage": ("raft.messages raft.membership raft.ready", False),
+    "storage": ("raft.messages raft.membership raft.ready schema.levels", False),
     "node": (_NODE, False),
     "client": (_CLIENT, False),
     **dict.fromkeys(("client.deferred", "client.drivers.twisted"), (f"client {_CLIENT}", True)),

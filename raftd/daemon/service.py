@@ -142,6 +142,7 @@ class RaftdService(service.MultiService):
             reactor,
             self._fatal,
             limits,
+            DiskThread(reactor, "raftd-bodies"),
         )
         network = self.network = Network(config, node, reactor)
         limiter = network.limiter

@@ -17,6 +17,9 @@ from typing import TypeVar, cast
 from raftd.errors import Retired
 from raftd.limits import MAX_APPLY_BYTES
 from raftd.node.admin import Administration, OnResult
+from raftd.node.bodies.copies import BodyCopies
+from raftd.node.bodies.reader import BodyReader
+from raftd.node.bodies.replies import HeldReplies
 from raftd.node.config import NodeConfig
 from raftd.node.environment import Environment, Observer, Transport
 from raftd.node.leader.forwards import ForwardProposals
@@ -52,6 +55,8 @@ from raftd.raft.ready import Ready
 from raftd.schema.levels import ATTEMPTS_LEVEL
 from raftd.storage.store import Opened, Store
 from raftd.wire.peer import (
+    BodyReply,
+    BodyRequest,
     ClockReply,
     ClockRequest,
     Forward,
@@ -108,9 +113,11 @@ class Node(NodeState):
         self._environment = environment
         self._transport = transport
         self._observer = observer
-        self._replica = Replica(
-            self, observer, self.wake, partial(environment.clock.callLater, 0, self._call_or_abort)
-        )
+        reader = BodyReader(store.bodies, config.limits.read_ahead_bytes, self._run_disk_callback)
+        self.body_copies = BodyCopies(self, reader, transport, observer.message_logged)
+        self._held_replies = HeldReplies(self.gateway, self.body_copies)
+        run_later = partial(environment.clock.callLater, 0, self._call_or_abort)
+        self._replica = Replica(self, self._held_replies, observer, self.wake, run_later)
         self._clocks = SystemClocks(
             environment.boot_clock,
             opened.identity.clocks,
@@ -128,7 +135,7 @@ class Node(NodeState):
         self._iteration_callbacks: list[Callable[[], None]] = []
         #: Leader and term to which commands are forwarded.
         self._known_leader: tuple[int, int] | None = None
-        self._reads = Reads(self, self.wake)
+        self._reads = Reads(self, self._held_replies, self.wake)
         self._admission = Admission(config, self.raft, store)
         self.levels = FeatureLevels(self, environment.call_soon)
         self.positions = Positions(
@@ -147,8 +154,9 @@ class Node(NodeState):
         self._timers = TimerProposals(self.raft, environment.clock, self.wake)
         self.compaction = Compaction(
             self,
+            self.body_copies,
             environment.clock,
-            self._run_compaction_callback,
+            self._run_disk_callback,
             self._replica.replace,
             observer.message_logged,
         )
@@ -252,6 +260,7 @@ class Node(NodeState):
         return {
             **self.gateway.pending,
             "reads in progress": self._reads.pending,
+            "sessions waiting for bodies": len(self._held_replies.waiting),
             "messages waiting for the disk": len(self._sends_after_persist),
             "unfinished snapshots": int(self.compaction.is_taking or self.raft.is_installing),
         }
@@ -358,6 +367,7 @@ class Node(NodeState):
             self._next_poll_tick = self.raft.tick_count + POLL_TICKS
             self._clocks.follow(self.raft.clock_ms())
             self.catch_up.poll()
+            self.body_copies.tick()
             self.positions.poll(now_ms)
             self._settings.poll()
             self.memory.poll()
@@ -407,6 +417,8 @@ class Node(NodeState):
                 self.wall_clock.receive(sender, message)
             case PeerStatusRequest() | PeerStatusReply():
                 self.statuses.receive(sender, message)
+            case BodyRequest() | BodyReply():
+                self.body_copies.receive(sender, message)
             case _:
                 self.raft.step(sender, message)
         self.wake()
@@ -495,7 +507,7 @@ class Node(NodeState):
         else:
             self._transport.flush()
 
-    def _run_compaction_callback(self, function: Callable[..., None], *args: object) -> None:
+    def _run_disk_callback(self, function: Callable[..., None], *args: object) -> None:
         """Run a disk operation's callback with `_call_or_abort`, then schedule an iteration."""
         self.ticks.set_time()
         self._call_or_abort(function, *args)

@@ -7,10 +7,12 @@ the leader returns.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from heapq import heappop, heappush
 from typing import NamedTuple
 
 from raftd.jobs.machine import StateMachine
+from raftd.node.bodies.replies import HeldReplies
 from raftd.node.gateway.ordered_channel import Read
 from raftd.node.state import NodeState
 from raftd.raft.ready import ReadState
@@ -28,11 +30,14 @@ class Reads:
     iteration.
     """
 
-    def __init__(self, node: NodeState, wake: Callable[[], None]) -> None:
+    def __init__(
+        self, node: NodeState, held_replies: HeldReplies, wake: Callable[[], None]
+    ) -> None:
         self._raft = node.raft
         self._gateway = node.gateway
         self._timeout_ms = 2 * node.config.election_timeout_ms
         self._budget = node.budgets.reads
+        self._held_replies = held_replies
         self._wake = wake
         #: Pending ReadIndex requests, by number.
         self._rounds: dict[int, _Round] = {}
@@ -93,4 +98,5 @@ class Reads:
                     machine, now_ms, self._raft.node, read.session.number if is_open else 0
                 )
                 self._budget.spend(read.steps(machine, result))
-                read.session.read_completed(read, result, at_index)
+                send = partial(read.session.read_completed, read, result, at_index)
+                self._held_replies.deliver(read.session, result, send)

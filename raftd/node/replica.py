@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from functools import partial
 
 from raftd.common.note import Note
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.snapshot.read import check_level
+from raftd.node.bodies.replies import HeldReplies
 from raftd.node.environment import Observer
 from raftd.node.state import NodeState
 from raftd.raft.membership import decode
@@ -24,11 +26,13 @@ class Replica:
     def __init__(
         self,
         node: NodeState,
+        held_replies: HeldReplies,
         observer: Observer,
         wake: Callable[[], None],
         run_later: Callable[..., object],
     ) -> None:
         self._node = node
+        self._held_replies = held_replies
         self._observer = observer
         self._wake = wake
         self._run_later = run_later
@@ -50,6 +54,7 @@ class Replica:
             is_own = node.is_gateway_open
             if entry.kind is EntryKind.CONFIG and not store.identity.cluster_id:
                 store.update_identity(self._wake, cluster_id=decode(entry.data).cluster_id)
+            can_hold = bool(machine.bodies.files or self._held_replies.waiting)
             effects = machine.apply(
                 entry.index, entry.time_ms, entry.data if entry.kind is EntryKind.BATCH else b""
             )
@@ -61,7 +66,11 @@ class Replica:
                 if owner != number:
                     affected.add(owner)
                 elif is_own and (session := gateway.sessions.get(session_number)) is not None:
-                    session.reply_received(reply, entry.index)
+                    if can_hold:
+                        send = partial(session.reply_received, reply, entry.index)
+                        self._held_replies.deliver(session, reply, send)
+                    else:
+                        session.reply_received(reply, entry.index)
             if number in effects.gaps:
                 gateway.resend()
         budget.spend(machine.steps - steps_before)

@@ -172,7 +172,7 @@ class AppendEntriesReply(_Message, frozen=True, tag=6):
 
 
 class Snapshot(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Snapshot metadata: the last included entry, the file size and the trailing CRC."""
+    """Snapshot metadata: the last included entry, the size of its files and the trailing CRC."""
 
     index: int
     term: int

@@ -222,13 +222,17 @@ class Replication:
         progress.fetched = tuple(self._log.select_current(fetch.first, entries))
 
     def chunk_fetched(self, fetch: ChunkFetch, data: bytes) -> None:
-        """Send a chunk of a snapshot that was read for a follower."""
-        progress = self.progress.get(fetch.peer)
-        if (
-            progress is not None
-            and progress.transfer is not None
-            and progress.transfer.fetched(fetch, len(data))
-        ):
+        """Send a chunk of a snapshot that was read for a follower.
+
+        If `data` is empty, the snapshot is damaged, and the transfer waits for a newer one.
+        """
+        progress, newest = self.progress.get(fetch.peer), self._raft.snapshot
+        if progress is None or progress.transfer is None:
+            return
+        if not data:
+            if newest is not None and progress.transfer.snapshot == fetch.snapshot != newest:
+                progress.send_snapshot(newest)
+        elif progress.transfer.fetched(fetch, len(data)):
             self._raft.send(
                 fetch.peer, InstallSnapshot(self._term, fetch.snapshot, fetch.offset, data)
             )

@@ -11,6 +11,8 @@ class DamageRecord:
         self.node: int | None = None
         #: The kinds of damage since that node last started.
         self.kinds: list[str] = []
+        #: The damage to its body files, as (path, offset). It does not prevent startup.
+        self.flipped_bits: list[tuple[str, int]] = []
 
     def add(self, node: int, kind: str) -> None:
         self.node = node

@@ -62,6 +62,7 @@ SEPARATELY_SEEDED_FAULTS: dict[str, float] = {
     "interrupted removal": 0.2,  # a leader fails between the two configurations of a removal
     "clock at a restart": 0.1,  # all nodes restart with temporarily wrong clocks
     "clock of the leader": 0.2,  # the leader's wall clock is wrong for a while
+    "damaged body file": 0.5,  # a bit flips in a body file; always on the same voter
 }
 SHAPES = ("isolation", "halves", "majorities ring", "bridge")
 
@@ -117,6 +118,11 @@ class SimOptions(msgspec.Struct, frozen=True):
     def uses_operations(self) -> bool:
         """Whether every other connection reserves jobs as HTTP does."""
         return self.seed % 15 == 7
+
+    @property
+    def has_large_bodies(self) -> bool:
+        """Whether most bodies are large enough for body files."""
+        return "resident_body_bytes" in self.limits
 
 
 class SimPlan(msgspec.Struct, frozen=True):
@@ -200,6 +206,12 @@ SMALL_LIMITS: dict[str, tuple[int, ...]] = {
     "gateway_in_flight": (1, 2),
     "gateway_bytes": (1_000,),
 }
+#: Values for the limits of body files, in the runs with large bodies.
+BODY_LIMITS: dict[str, tuple[int, ...]] = {
+    "resident_body_bytes": (1, 1, 3_000, 1 << 20),
+    "body_file_bytes": (2_000, 10_000, 50_000),
+    "read_ahead_bytes": (1, 3_000),
+}
 
 
 def draw(seed: int) -> SimOptions:
@@ -242,6 +254,9 @@ def draw(seed: int) -> SimOptions:
         limits.setdefault("segment_bytes", 1_000)  # only whole segments are removed
         if "interrupted transfer" in fault_rates:
             limits.setdefault("snapshot_chunk_bytes", 1_000)
+    if seed % 5 == 2:
+        body_random = Random(f"bodies {seed}")
+        limits |= {name: body_random.choice(values) for name, values in BODY_LIMITS.items()}
     options = SimOptions(
         seed=seed,
         nodes=nodes,

@@ -1,4 +1,4 @@
-"""Durable storage for a node: the log, the vote file and snapshots.
+"""Durable storage for a node: the log, the vote file, snapshots and body files.
 
 The newest snapshot and the log entries that follow it are enough to rebuild a node's state. The
 vote file identifies the node, holds its term and vote, and records which segments and snapshot must
@@ -16,11 +16,12 @@ Invariants:
 - A segment is purged only after a durable snapshot has replaced it and the vote file no longer
   requires it.
 - Recovery checks all files before it changes any. Damage to data that is known to have been durable
-  prevents startup.
+  prevents startup. Body files are the exception: their content is checked when it is read.
 - A failed write to the log or the vote file is never retried: the process exits (R17).
 
 Read `filesystem.py` and `worker.py` for the interfaces to disks and threads. Continue with the
-three kinds of files: `records.py` and `log.py`, `vote.py`, and `snapshots.py`. `store.py` orders
-the writes, and `recovery.py` checks the files against each other. `inspect.py` serves the offline
-tools, and `slot_directories.py` serves automatic membership.
+four kinds of files: `records.py` and `log.py`, `vote.py`, `snapshots.py` and `bodies.py`.
+`incoming.py` receives the leader's snapshot. `store.py` orders the writes, and `recovery.py` checks
+the files against each other. `inspect.py` serves the offline tools, and `slot_directories.py`
+serves automatic membership.
 """

@@ -120,6 +120,12 @@ class FileView:
         return self._block[start - self._start : stop - self._start]
 
 
+def remove_if_exists(fs: FileSystem, path: str) -> None:
+    """Remove a file unless it is already missing."""
+    if fs.exists(path):
+        fs.remove(path)
+
+
 class RealFile:
     """An operating system file."""
 

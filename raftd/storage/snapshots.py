@@ -1,4 +1,4 @@
-"""Storage and transfer of snapshot files, each of which replaces a prefix of the log.
+"""Snapshot files, each of which replaces a prefix of the log.
 
     file  = header, meta, piece, piece, …, end
     piece = length, crc, payload            end = a piece of length 0
@@ -7,31 +7,39 @@ Every CRC includes the previous one, so each piece can be verified separately, a
 covers the whole file. A file is renamed to `*.snap` only after it is durable and has been verified.
 Damage in such a file is therefore never the result of an interrupted write.
 
-A forked child process writes new snapshots (`SnapshotWriter`). Snapshots from the leader are
-written from received chunks. Reads for followers and verification run in a separate thread.
+A snapshot consists of its file and of the body files that `meta` lists (`bodies.py`). Followers and
+backups receive the concatenation of these files, in that order.
+
+A forked child process writes new snapshots (`SnapshotWriter`). Reads for followers and verification
+run in a separate thread.
 """
 
 from __future__ import annotations
 
 import errno
 import struct
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import closing, suppress
-from typing import NoReturn, Protocol, TypeVar
+from bisect import bisect_right
+from collections.abc import Callable, Collection, Iterable, Iterator
+from itertools import accumulate, chain
+from typing import Annotated, NoReturn, Protocol, TypeVar
 from zlib import crc32
 
 import msgspec
 
 from raftd.errors import ADVICE, UNDECODABLE, CorruptionError
-from raftd.limits import LIMITS, MAX_FRAME_BYTES, SNAPSHOT_CHUNKS_IN_FLIGHT
+from raftd.limits import LIMITS, MAX_FRAME_BYTES
 from raftd.raft.messages import Configuration, Snapshot
 from raftd.raft.ready import Base
-from raftd.storage.filesystem import FileSystem
+from raftd.schema.levels import Since
+from raftd.storage.bodies import BodyFile, BodyFiles, body_path, check_present, is_intact
+from raftd.storage.filesystem import FileSystem, remove_if_exists
 from raftd.storage.worker import Worker, run_operation
 
 _T = TypeVar("_T")
 
 FORMAT = 1
+#: The format of a snapshot that has body files. Older versions must not mistake it for complete.
+FORMAT_WITH_BODIES = 2
 
 _MAGIC = b"raftdsnp"
 _HEADER = struct.Struct("<8sII")  # magic, format, metadata length; then the metadata and a crc
@@ -39,10 +47,9 @@ _CRC = struct.Struct("<I")
 _PIECE = struct.Struct("<II")  # length, crc
 SUFFIX = ".snap"
 _TAKEN = "taken.part"
-_RECEIVED = "received.part"
 
 
-class Meta(msgspec.Struct, frozen=True):
+class Meta(msgspec.Struct, frozen=True, omit_defaults=True):
     """Snapshot metadata: cluster, members and last entry. `time_ms` is log time."""
 
     cluster: str
@@ -50,11 +57,35 @@ class Meta(msgspec.Struct, frozen=True):
     index: int
     term: int
     time_ms: int
+    body_files: Annotated[tuple[BodyFile, ...], Since(8)] = ()
 
     @property
     def base(self) -> Base:
         """The snapshot's last entry, in the form that `Raft` expects."""
         return Base(self.index, self.term, self.time_ms)
+
+    @property
+    def body_bytes(self) -> int:
+        """The total size of the body files."""
+        return sum(file.size_bytes for file in self.body_files)
+
+
+class SnapshotParts:
+    """The positions of a snapshot's files in their concatenation."""
+
+    def __init__(self, snapshot: Snapshot, meta: Meta) -> None:
+        self.body_files = meta.body_files
+        #: The size of the snapshot file.
+        self.state_bytes = snapshot.size_bytes - meta.body_bytes
+        sizes = (file.size_bytes for file in meta.body_files)
+        self._starts = list(accumulate(sizes, initial=self.state_bytes))
+
+    def find(self, offset: int) -> tuple[BodyFile | None, int]:
+        """Return the body file that contains `offset` and its position, or (None, 0)."""
+        number = bisect_right(self._starts, offset) - 1
+        if 0 <= number < len(self.body_files):
+            return self.body_files[number], self._starts[number]
+        return None, 0
 
 
 _encode_meta = msgspec.msgpack.Encoder().encode
@@ -64,7 +95,8 @@ _meta_decoder = msgspec.msgpack.Decoder(Meta)
 def encode(meta: Meta, pieces: Iterable[bytes]) -> Iterator[bytes]:
     """Yield the bytes of a snapshot file."""
     encoded = _encode_meta(meta)
-    head = _HEADER.pack(_MAGIC, FORMAT, len(encoded)) + encoded
+    version = FORMAT_WITH_BODIES if meta.body_files else FORMAT
+    head = _HEADER.pack(_MAGIC, version, len(encoded)) + encoded
     crc = crc32(head)
     yield head + _CRC.pack(crc)
     for piece in pieces:
@@ -96,9 +128,10 @@ class SnapshotReader:
         if len(head) < _HEADER.size:
             self._raise_damaged(0)
         magic, version, length = _HEADER.unpack(head)
-        if magic == _MAGIC and version != FORMAT:
+        if magic == _MAGIC and version not in (FORMAT, FORMAT_WITH_BODIES):
             raise CorruptionError(
-                f"{path}: unsupported snapshot format {version} (supported: {FORMAT})",
+                f"{path}: unsupported snapshot format {version} "
+                f"(supported: {FORMAT} and {FORMAT_WITH_BODIES})",
                 "Nothing was changed",
             )
         rest = fs.read_at(path, len(head), min(length, MAX_FRAME_BYTES) + _CRC.size)
@@ -138,12 +171,13 @@ class SnapshotReader:
             yield piece
 
     def verify(self) -> Snapshot:
-        """Read and verify the whole file."""
+        """Read and verify the whole file, but not its body files."""
         for _ in self.pieces():
             pass
         if self._offset != self._fs.size(self._path):
             self._raise_damaged(self._offset)
-        return Snapshot(self.meta.index, self.meta.term, self._offset, self._crc)
+        size_bytes = self._offset + self.meta.body_bytes
+        return Snapshot(self.meta.index, self.meta.term, size_bytes, self._crc)
 
 
 def snapshot_path(directory: str, snapshot: Snapshot | Meta) -> str:
@@ -175,6 +209,7 @@ class Snapshots:
         self,
         fs: FileSystem,
         directory: str,
+        bodies: BodyFiles,
         snapshot_writer: SnapshotWriter,
         worker: Worker,
         fail: Callable[[BaseException], None],
@@ -189,14 +224,15 @@ class Snapshots:
         self._worker = worker
         self._fail = fail
         self._chunk_bytes = chunk_bytes
-        self._receiving: Snapshot | None = None
-        self._received_path = f"{directory}/{_RECEIVED}"
-        self._received_bytes = 0
+        self._bodies = bodies
+        # All snapshots on disk.
+        self._parts: dict[Snapshot, SnapshotParts] = {}
+        # The body files of the snapshot that is being written.
+        self._taken_files: tuple[BodyFile, ...] = ()
+        # The numbers of the body files that have been verified and are being sent.
+        self._verified: set[int] = set()
         # Number of operations in progress on the snapshot writer and the worker.
         self._pending_operations = 0
-        self._is_writing_chunk = False
-        # Chunks received while another chunk was being written.
-        self._queued_chunks: list[tuple[Snapshot, int, bytes, Callable[[int], None]]] = []
 
     def _path(self, snapshot: Snapshot) -> str:
         return snapshot_path(self.directory, snapshot)
@@ -204,7 +240,10 @@ class Snapshots:
     # -- opening ------------------------------------------------------------------------------
 
     def recover(self) -> Meta | None:
-        """Find and verify the newest snapshot. Raises CorruptionError. No file is changed."""
+        """Find and verify the newest snapshot. Raises CorruptionError. No file is changed.
+
+        Body files are only checked for their size, because reading them could take hours.
+        """
         names = [name for name in self._fs.names(self.directory) if name.endswith(SUFFIX)]
         if not names:
             return None
@@ -215,7 +254,8 @@ class Snapshots:
                 f"{path}: wrong file name for the snapshot of entry {reader.meta.index}",
                 "Nothing was changed",
             )
-        self.newest, self.meta = reader.verify(), reader.meta
+        self.add(reader.verify(), reader.meta)
+        check_present(self._fs, self._bodies.directory, reader.meta.body_files)
         return self.meta
 
     def clean(self) -> None:
@@ -246,7 +286,9 @@ class Snapshots:
         `done` is called with the snapshot once the file is durable and verified, or with None and
         an error message. After an error, the log still has all entries.
         """
+        assert self.newest is None or meta.index > self.newest.index, "a file is never replaced"
         path = f"{self.directory}/{_TAKEN}"
+        self._taken_files = meta.body_files
 
         def verify() -> Snapshot:
             snapshot = SnapshotReader(self._fs, path).verify()
@@ -255,16 +297,18 @@ class Snapshots:
             return snapshot
 
         def verified(snapshot: Snapshot) -> None:
-            # A newer snapshot from the leader may have been installed in the meantime.
-            if self.newest is None or self.newest.index < meta.index:
-                self.newest, self.meta = snapshot, meta
+            self._taken_files = ()
+            self.add(snapshot, meta)
             done(snapshot, "")
 
         def written(error: BaseException | None) -> None:
             self._pending_operations -= 1
             if error is not None:
                 # The partial snapshot would use space that the log needs.
-                self._run(lambda: self._remove_if_exists(path), lambda _: done(None, str(error)))
+                self._taken_files = ()
+                self._run(
+                    lambda: remove_if_exists(self._fs, path), lambda _: done(None, str(error))
+                )
             else:
                 self._run(verify, verified)
 
@@ -273,29 +317,48 @@ class Snapshots:
             path, lambda: _limit_size(max_bytes, encode(meta, pieces())), written
         )
 
-    def _remove_if_exists(self, path: str) -> None:
-        if self._fs.exists(path):
-            self._fs.remove(path)
+    def add(self, snapshot: Snapshot, meta: Meta) -> None:
+        """Record that the files of a snapshot are durable."""
+        self._parts[snapshot] = SnapshotParts(snapshot, meta)
+        # A newer snapshot from the leader may have been installed while this one was written.
+        if self.newest is None or self.newest.index < meta.index:
+            self.newest, self.meta = snapshot, meta
 
-    def remove_older(self, in_use: Iterable[Snapshot], done: Callable[[], None]) -> None:
-        """Remove all snapshots except the newest and those in use, then call `done`."""
+    @property
+    def state_bytes(self) -> int:
+        """The size of the newest snapshot without its body files, or 0."""
+        return self._parts[self.newest].state_bytes if self.newest is not None else 0
+
+    def remove_older(
+        self, in_use: Collection[Snapshot], files_in_use: Iterable[int], done: Callable[[], None]
+    ) -> None:
+        """Remove all snapshots except the newest and those in use, then call `done`.
+
+        Also remove the body files that no remaining snapshot needs, except `files_in_use`.
+        """
         assert self.newest is not None
-        newest = self._path(self.newest)
-        keep = {self._path(snapshot) for snapshot in in_use}
+        older = [
+            snapshot
+            for snapshot in self._parts
+            if snapshot.index < self.newest.index and snapshot not in in_use
+        ]
+        for snapshot in older:
+            del self._parts[snapshot]
+        needed = chain(self._taken_files, *(parts.body_files for parts in self._parts.values()))
+        remove_bodies = self._bodies.drop_unused({*files_in_use, *(file.number for file in needed)})
 
         def remove() -> None:
-            for name in self._fs.names(self.directory):
-                path = f"{self.directory}/{name}"
-                if name.endswith(SUFFIX) and path < newest and path not in keep:
-                    self._fs.remove(path)
+            for snapshot in older:
+                remove_if_exists(self._fs, self._path(snapshot))
             self._fs.sync_directory(self.directory)
+            remove_bodies()
 
         self._run(remove, lambda _: done())
 
     @property
     def is_busy(self) -> bool:
-        """Whether a snapshot is being written, verified, received or removed."""
-        return self._pending_operations > 0 or self._receiving is not None
+        """Whether a snapshot is being written, verified, read or removed."""
+        return self._pending_operations > 0
 
     def _run(self, operation: Callable[[], _T], on_result: Callable[[_T], None]) -> None:
         def finished(result: _T) -> None:
@@ -305,129 +368,35 @@ class Snapshots:
         self._pending_operations += 1
         run_operation(self._worker, operation, finished, self._fail)
 
-    # -- sending to followers -----------------------------------------------------------------
+    # -- reads for followers and backups ------------------------------------------------------
 
     def fetch(self, snapshot: Snapshot, offset: int, done: Callable[[bytes], None]) -> None:
-        """Read a chunk and call `done` with it.
+        """Read a chunk and call `done` with it. A chunk does not extend beyond its file.
 
-        If the file has been removed, `done` is not called: no follower needs the chunk.
+        The chunk is empty if the snapshot has been removed, or if its body file is damaged. Each
+        body file is verified before it is sent, because only this node can repair it.
         """
-        path = self._path(snapshot)
+        parts = self._parts.get(snapshot)
+        file, start = parts.find(offset) if parts is not None else (None, 0)
+        path = body_path(self._bodies.directory, file.number) if file else self._path(snapshot)
+        is_damaged = file is not None and file.number in self._bodies.damaged
+        unverified = file if file is not None and file.number not in self._verified else None
 
-        def read() -> bytes | None:
-            return (
-                self._fs.read_at(path, offset, self._chunk_bytes) if self._fs.exists(path) else None
-            )
+        def read() -> bytes:
+            if parts is None or is_damaged or not self._fs.exists(path):
+                return b""
+            if unverified is not None and not is_intact(self._fs, path, unverified):
+                return b""
+            return self._fs.read_at(path, offset - start, self._chunk_bytes)
 
-        def finished(chunk: bytes | None) -> None:
-            if chunk is not None:
-                done(chunk)
+        def finished(chunk: bytes) -> None:
+            if file is not None and file.number in self._bodies.sealed:
+                if not chunk:
+                    self._bodies.damaged.add(file.number)
+                elif offset + len(chunk) < start + file.size_bytes:
+                    self._verified.add(file.number)
+                else:
+                    self._verified.discard(file.number)
+            done(chunk)
 
         self._run(read, finished)
-
-    # -- receiving from the leader ------------------------------------------------------------
-
-    def store_chunk(
-        self, snapshot: Snapshot, offset: int, data: bytes, done: Callable[[int], None]
-    ) -> None:
-        """Store a chunk of the leader's snapshot. Call `done` with the total bytes stored."""
-        # Queue as many chunks as can be in flight. The leader resends any others.
-        if self._is_writing_chunk:
-            if len(self._queued_chunks) < SNAPSHOT_CHUNKS_IN_FLIGHT:
-                self._queued_chunks.append((snapshot, offset, data, done))
-            return
-        if snapshot != self._receiving:
-            self._receiving, self._received_bytes = snapshot, 0
-        if offset != self._received_bytes or not data or offset + len(data) > snapshot.size_bytes:
-            done(self._received_bytes)
-            return
-        self._is_writing_chunk = True
-
-        def write() -> None:
-            if offset == 0:
-                self._remove_if_exists(self._received_path)
-            with closing(self._fs.open(self._received_path)) as file:
-                file.write(offset, data)
-
-        def written(_: None) -> None:
-            self._is_writing_chunk = False
-            self._received_bytes += len(data)
-            done(self._received_bytes)
-            queued, self._queued_chunks = self._queued_chunks, []
-            for chunk in queued:
-                self.store_chunk(*chunk)
-
-        self._run(write, written)
-
-    @property
-    def is_receiving(self) -> bool:
-        """Whether an incoming snapshot exists, either partial or complete."""
-        return self._receiving is not None
-
-    @property
-    def is_incomplete(self) -> bool:
-        """Whether a snapshot has been only partially received."""
-        return self._receiving is not None and 0 < self._received_bytes < self._receiving.size_bytes
-
-    def discard_received(self, index: int) -> None:
-        """Remove the received snapshot if it contains no entries after `index`."""
-        if (
-            self._receiving is not None
-            and self._receiving.index <= index
-            and not self._is_writing_chunk
-        ):
-            self._receiving, self._received_bytes = None, 0
-            self._run(lambda: self._remove_if_exists(self._received_path), lambda _: None)
-
-    def is_complete(self, snapshot: Snapshot) -> bool:
-        """Return whether `snapshot` has been received completely."""
-        return (
-            snapshot == self._receiving
-            and self._received_bytes >= snapshot.size_bytes > 0
-            and not self._is_writing_chunk
-        )
-
-    def verify_received(self, done: Callable[[Meta | None], None]) -> None:
-        """Make the received snapshot durable and verify it, then call `done` with its metadata.
-
-        If the snapshot is corrupt, discard it so that the leader resends it, and call `done` with
-        None.
-        """
-        received = self._receiving
-        assert received is not None
-        self._is_writing_chunk = True
-
-        def verify() -> Meta | None:
-            with closing(self._fs.open(self._received_path)) as file:
-                file.sync()
-            with suppress(CorruptionError):
-                reader = SnapshotReader(self._fs, self._received_path)
-                if reader.verify() == received:
-                    return reader.meta
-            return None
-
-        def verified(meta: Meta | None) -> None:
-            self._is_writing_chunk = False
-            self._queued_chunks.clear()
-            if meta is None:
-                self._receiving = None
-            done(meta)
-
-        self._run(verify, verified)
-
-    def received_pieces(self) -> Iterator[bytes]:
-        """Return the pieces of the received snapshot. Raises CorruptionError."""
-        return SnapshotReader(self._fs, self._received_path).pieces()
-
-    def rename_received(self, snapshot: Snapshot) -> None:
-        """Give the received file its final name, durably.
-
-        This blocks: call it in the writer thread.
-        """
-        self._fs.rename(self._received_path, self._path(snapshot))
-        self._fs.sync_directory(self.directory)
-
-    def received_installed(self, snapshot: Snapshot, meta: Meta) -> None:
-        """Record that the received snapshot is now the newest."""
-        self.newest, self.meta = snapshot, meta
-        self._receiving = None

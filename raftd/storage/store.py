@@ -21,7 +21,9 @@ from raftd.errors import ADVICE, CorruptionError
 from raftd.limits import LIMITS, Limits
 from raftd.raft.messages import Entry, Snapshot, total_bytes
 from raftd.raft.ready import NO_BASE, Base, Persist
+from raftd.storage.bodies import BodyFiles
 from raftd.storage.filesystem import FileSystem
+from raftd.storage.incoming import IncomingSnapshot
 from raftd.storage.log import RecoveredLog, SegmentedLog
 from raftd.storage.records import Damage, new_id
 from raftd.storage.recovery import (
@@ -84,16 +86,20 @@ class Store:
         clock: Clock,
         fail: Callable[[BaseException], None],
         limits: Limits = LIMITS,
+        body_reader: Worker | None = None,
     ) -> None:
         """Create a store for the data directory `directory`.
 
         `worker` writes the log. `reader` runs background disk operations, such as reading
-        snapshots, so that they do not delay replies.
+        snapshots, so that they do not delay replies. `body_reader` reads the bodies for replies;
+        the default is `reader`.
         """
         self.directory = directory
-        self.snapshots = Snapshots(
-            fs, f"{directory}/snap", snapshot_writer, reader, fail, limits.snapshot_chunk_bytes
-        )
+        snap, chunk_bytes = f"{directory}/snap", limits.snapshot_chunk_bytes
+        bodies = BodyFiles(fs, f"{directory}/bodies", random, reader, body_reader or reader, fail)
+        self.bodies = bodies
+        self.snapshots = Snapshots(fs, snap, bodies, snapshot_writer, reader, fail, chunk_bytes)
+        self.incoming = IncomingSnapshot(fs, snap, bodies, reader, fail)
         #: The latest identity, possibly not yet written. Holds the expected owner until `open`.
         self.identity = owner
         #: Number of batches since startup. Each is one write and one fdatasync.
@@ -186,7 +192,9 @@ class Store:
         # `log/` is missing if the first startup was interrupted. It must not be created until the
         # vote file is durable.
         self._fs.make_directory(f"{self.directory}/log")
+        self.incoming.recover()
         self.snapshots.clean()
+        self.bodies.clean([*(meta.body_files if meta else ()), *self.incoming.body_files])
         tail = recovered.tail
         if tail is not None:
             if tail.damage is Damage.UNCERTAIN and not is_only_voter:
@@ -282,7 +290,7 @@ class Store:
             )
 
             def install_files() -> None:
-                self.snapshots.rename_received(snapshot)
+                self.incoming.rename(snapshot)
                 self._vote.write(identity)
                 remove()
 
@@ -290,7 +298,8 @@ class Store:
 
         def installed() -> None:
             self._is_last_batch_sealed = True
-            self.snapshots.received_installed(snapshot, meta)
+            self.snapshots.add(snapshot, meta)
+            self.incoming.forget()
             done()
 
         self._run_exclusively(prepare, installed)
@@ -378,7 +387,8 @@ class Store:
 
         is_small = size_bytes <= SMALL_WRITE_BYTES and not (is_identity_changed or next_identity)
         # Even a small write can block behind snapshot I/O.
-        self._run(write_all, written, is_small and not self.snapshots.is_busy)
+        is_shared = self.snapshots.is_busy or self.incoming.is_receiving or self.bodies.is_writing
+        self._run(write_all, written, is_small and not is_shared)
 
     def _run(self, operation: Callable[[], None], on_success: Done, is_small: bool = False) -> None:
         """Run `operation` in the idle writer thread, then start the next queued operation."""

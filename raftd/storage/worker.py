@@ -9,7 +9,7 @@ _T = TypeVar("_T")
 
 
 class Worker(Protocol):
-    """Runs blocking functions in a thread."""
+    """Runs blocking functions in a thread, one at a time and in order."""
 
     def run(
         self,

@@ -1,7 +1,7 @@
 """Messages between nodes.
 
 A connection starts with a hello from each node. It then carries Raft messages, gateway messages,
-and clock and status requests.
+and requests for clocks, statuses and bodies.
 """
 
 from __future__ import annotations
@@ -122,6 +122,23 @@ class PeerStatusReply(msgspec.Struct, frozen=True, array_like=True, tag=34):
     max_memory_bytes: Annotated[int | None, Since(8)] = None
 
 
+class BodyRequest(msgspec.Struct, frozen=True, array_like=True, tag=40, gc=False):
+    """Request the body of job `id`, because the sender's copy is damaged."""
+
+    since = 8
+
+    id: int
+
+
+class BodyReply(msgspec.Struct, frozen=True, array_like=True, tag=41, gc=False):
+    """The body of job `id`. It is empty if the sender has no intact copy."""
+
+    since = 8
+
+    id: int
+    body: bytes
+
+
 class _ToLeader(msgspec.Struct, frozen=True, array_like=True, tag=True, gc=False):
     pass
 
@@ -161,6 +178,8 @@ PeerMessage = (
     | ClockReply
     | PeerStatusRequest
     | PeerStatusReply
+    | BodyRequest
+    | BodyReply
 )
 
 _encoder = msgspec.msgpack.Encoder()

@@ -195,7 +195,7 @@ async def test_metrics_report_failed_snapshots(tmp_path, monkeypatch):
     metrics = Metrics(node, service._context)
 
     async def take() -> bytes:
-        node.compaction.take(node.machine, is_due=True)
+        node.compaction.take(node.machine, is_due=True, body_files=())
         assert await until(lambda: not node.compaction.is_taking)
         return metrics.text()
 

@@ -51,7 +51,7 @@ class TrackingMachine(Machine):
             assert snapshot is not None, error
             if before is not None:
                 self.store.purge(before.index)
-            self.store.snapshots.remove_older((), lambda: None)
+            self.store.snapshots.remove_older((), (), lambda: None)
 
         self.store.snapshots.take(
             Meta("t", Configuration(b"", (1, 2, 3)), index, last.term, last.time_ms),
@@ -70,10 +70,10 @@ class TrackingMachine(Machine):
         )
         snapshot = Snapshot(len(log), log[-1].term, len(data), int.from_bytes(data[-4:], "little"))
         half = len(data) // 2
-        self.store.snapshots.store_chunk(snapshot, 0, data[:half], lambda stored_bytes: None)
-        self.store.snapshots.store_chunk(snapshot, half, data[half:], lambda stored_bytes: None)
+        self.store.incoming.store_chunk(snapshot, 0, data[:half], lambda stored_bytes: None)
+        self.store.incoming.store_chunk(snapshot, half, data[half:], lambda stored_bytes: None)
         found: list[Meta | None] = []
-        self.store.snapshots.verify_received(found.append)
+        self.store.incoming.verify(found.append)
         assert found[0] is not None
         self.logs.append(log)
         self.states.append(self.states[-1])

@@ -56,7 +56,7 @@ def taken(machine: Machine, index: int) -> Snapshot:
     )
     if before is not None:
         store.purge(before.index)
-    store.snapshots.remove_older((), lambda: None)
+    store.snapshots.remove_older((), (), lambda: None)
     return found[0]
 
 
@@ -317,12 +317,12 @@ def test_snapshot_for_a_follower_is_read_in_chunks():
     assert [len(chunk) for chunk in chunks[:2]] == [LIMITS.snapshot_chunk_bytes] * 2
 
 
-def test_chunk_of_a_removed_snapshot_is_not_sent():
+def test_chunk_of_a_removed_snapshot_is_empty():
     """A former leader may remove a snapshot before it has read it for a follower (seed 1113)."""
     machine = compacted()
     read: list[bytes] = []
     machine.store.snapshots.fetch(Snapshot(4, 1, 100, 1), 0, read.append)
-    assert read == []
+    assert read == [b""]
     assert machine.failures == []
 
 
@@ -335,13 +335,13 @@ def receive(
     have = 0
     for offset in range(0, len(data), sizes):
         progress: list[int] = []
-        machine.store.snapshots.store_chunk(
+        machine.store.incoming.store_chunk(
             snapshot, offset, data[offset : offset + sizes], progress.append
         )
         (have,) = progress
     assert have == len(data)
     found: list[Meta | None] = []
-    machine.store.snapshots.verify_received(found.append)
+    machine.store.incoming.verify(found.append)
     return found
 
 
@@ -355,7 +355,7 @@ def test_snapshot_from_the_leader_replaces_the_log():
     machine.write([entry(1), entry(2)])
     data = b"".join(encode(META, PIECES))
     (meta,) = receive(machine, data, of(data))
-    assert list(machine.store.snapshots.received_pieces()) == PIECES
+    assert list(machine.store.incoming.pieces()) == PIECES
     installed: list[bool] = []
     machine.store.install(of(data), meta, lambda: installed.append(True))
     assert installed
@@ -370,7 +370,7 @@ def test_chunk_with_a_wrong_offset_is_not_stored():
     machine.start()
     data = b"".join(encode(META, PIECES))
     progress: list[int] = []
-    store_chunk = machine.store.snapshots.store_chunk
+    store_chunk = machine.store.incoming.store_chunk
     for offset in (100, 0, 0, 500):
         store_chunk(of(data), offset, data[offset : offset + 100], progress.append)
     assert progress == [0, 100, 100, 100]
@@ -389,7 +389,7 @@ def test_chunks_received_during_a_write_are_stored_after_it():
     data = b"".join(encode(META, PIECES))
     progress: list[int] = []
     for offset in range(0, 400, 100):
-        machine.store.snapshots.store_chunk(
+        machine.store.incoming.store_chunk(
             of(data), offset, data[offset : offset + 100], progress.append
         )
     assert progress == []
@@ -405,7 +405,7 @@ def test_damaged_received_snapshot_is_discarded():
     for place in (0, 40, len(whole) - 1):
         data = whole[:place] + bytes([whole[place] ^ 1]) + whole[place + 1 :]
         assert receive(machine, data, of(whole)) == [None]
-        assert not machine.store.snapshots.is_complete(of(whole))
+        assert not machine.store.incoming.is_complete(of(whole))
     assert receive(machine, whole, of(whole)) == [META]
     assert machine.failures == []
 
@@ -414,7 +414,7 @@ def test_partial_snapshot_of_an_earlier_process_is_removed():
     machine = Machine()
     machine.start()
     data = b"".join(encode(META, PIECES))
-    machine.store.snapshots.store_chunk(of(data), 0, data[:100], lambda have: None)
+    machine.store.incoming.store_chunk(of(data), 0, data[:100], lambda have: None)
     machine.disk.sync_directory(f"{DATA}/snap")
     assert machine.disk.names(f"{DATA}/snap") == ["received.part"]
     machine.power_cycle()

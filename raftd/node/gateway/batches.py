@@ -33,6 +33,7 @@ from raftd.node.gateway.session_channel import OnReply, SessionChannel
 from raftd.schema import operations
 from raftd.schema.commands import (
     Batch,
+    CloseSession,
     Command,
     OpenGateway,
     Put,
@@ -242,6 +243,10 @@ class Gateway:
         if close_command is not None:
             self._close_commands.append(close_command)
 
+    def request_entry(self) -> None:
+        """Submit a command without effect, so that the log gets another entry."""
+        self._close_commands.append(CloseSession(0))
+
     # -- sending batches ----------------------------------------------------------------------
 
     def has_work(self, now_ms: int) -> bool:
@@ -386,12 +391,15 @@ class Gateway:
                 unapplied[session.number],
                 replicated_session is not None and replicated_session.waiting,
             ):
-                self.forget(
-                    session,
-                    session.close_command if session.state is ChannelState.REPLICATED else None,
-                )
-                self._abandoned.append(session)
+                self.abandon(session)
         self.resend()
+
+    def abandon(self, session: CommandQueue) -> None:
+        """Close a session whose replies cannot be delivered, and then its connection."""
+        if session.number in self.sessions:
+            is_replicated = session.state is ChannelState.REPLICATED
+            self.forget(session, session.close_command if is_replicated else None)
+            self._abandoned.append(session)
 
     def await_read_index(self, reads: Iterable[Read]) -> None:
         """Queue reads to wait for a read index. Reads from closed sessions are dropped."""

@@ -1,7 +1,7 @@
 """Take snapshots, install the leader's snapshots, and read snapshots and entries for followers.
 
-    own snapshot:     enough entries applied ──▶ written by a forked process ──▶ verified
-                      ──▶ log purged
+    own snapshot:     enough entries applied ──▶ body files sealed ──▶ written by a forked process
+                      ──▶ verified ──▶ log purged, unused body files removed
     leader snapshot:  chunks received ──▶ complete, durable, verified ──▶ loaded in parts
                       ──▶ installed, log removed ──▶ state replaced
 
@@ -22,13 +22,16 @@ from raftd.common.note import Note
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.snapshot.read import Loader
 from raftd.jobs.snapshot.write import dump
-from raftd.limits import TICK_MS
+from raftd.limits import SNAPSHOT_LOG_BYTES, TICK_MS
+from raftd.node.bodies.copies import BodyCopies
+from raftd.node.bodies.writer import BodyWriter
 from raftd.node.snapshots.backups import Backups, OnBackup
 from raftd.node.snapshots.disk_space import DiskSpaceMonitor
 from raftd.node.snapshots.idle import IdleCheck
 from raftd.node.state import NodeState
 from raftd.raft.messages import Entry, InstallSnapshot, Snapshot
 from raftd.raft.ready import ChunkFetch, EntriesFetch
+from raftd.storage.bodies import BodyFile
 from raftd.storage.snapshots import Meta
 
 #: Maximum number of consecutive purges that a snapshot transfer can delay. After that, the log is
@@ -36,8 +39,8 @@ from raftd.storage.snapshots import Meta
 MAX_DEFERRED_PURGES = 4
 #: Ticks between a failed snapshot and the next attempt (10 s).
 SNAPSHOT_RETRY_TICKS = 1_000
-#: Ticks between snapshots while disk space is low, if any entry was applied (10 s).
-LOW_DISK_SNAPSHOT_TICKS = 1_000
+#: Minimum ticks between snapshots that free the space of deleted jobs, not of the log (10 s).
+RECLAIM_TICKS = 1_000
 
 #: Ticks between measurements of free disk space on an idle node (0.5 s). Writes also trigger a
 #: measurement.
@@ -55,16 +58,20 @@ class Compaction:
     def __init__(
         self,
         node: NodeState,
+        copies: BodyCopies,
         clock: Clock,
         run_guarded: Guarded,
         replace_state: Callable[[StateMachine], None],
         on_note: Callable[[Note], None],
     ) -> None:
+        self._node = node
+        self._copies = copies
         self._config = config = node.config
         self._limits = config.limits
         self._raft = raft = node.raft
         self._store = store = node.store
         self._snapshots = store.snapshots
+        self._incoming = store.incoming
         self._clock = clock
         self._run_guarded = run_guarded
         #: Called to replace this node's state with the state from a leader's snapshot.
@@ -72,6 +79,9 @@ class Compaction:
         self._on_note = on_note
         self._space = DiskSpaceMonitor(
             config.min_free_disk_bytes, store.segment_bytes, node.machine.is_disk_space_low, on_note
+        )
+        self._bodies = BodyWriter(
+            node, copies, self._space.reserved_bytes // 2, run_guarded, on_note
         )
         self._idle = IdleCheck(node.machine, config.limits.snapshot_min_bytes)
         self._backups = Backups(config.limits)
@@ -83,6 +93,12 @@ class Compaction:
         self._backed_up_s: float | None = None
         self._is_removing = False
         self._taken_tick = 0
+        #: Whether the next snapshot has been requested by the idle check.
+        self._is_useful = False
+        #: Whether an entry has been requested, because the newest snapshot has the applied index.
+        self._is_entry_requested = False
+        #: The space in body files that a snapshot would free now, and when the last one was taken.
+        self._reclaimable_bytes = self._reclaimable_bytes_when_taken = 0
         #: Tick at which to retry after a scheduled snapshot failed.
         self._retry_tick: int | None = None
         #: Number of consecutive purges limited by a snapshot transfer.
@@ -109,6 +125,7 @@ class Compaction:
             self._next_measure_tick = tick + FREE_SPACE_TICKS
             self._is_measuring = True
             self._store.measure_free_space(self._measured)
+            self._reclaimable_bytes = self._bodies.count_reclaimable_bytes(self._newest_body_files)
         self.check_disk_space()
 
     def _measured(self) -> None:
@@ -117,12 +134,12 @@ class Compaction:
     def check_disk_space(self) -> None:
         """Check whether disk space is low, and reclaim space if so."""
         newest = self._snapshots.newest
-        next_bytes = (newest.size_bytes if newest is not None else 0) + self._log_bytes
+        next_bytes = self._snapshots.state_bytes + self._log_bytes
         is_idle = not (
             self.is_taking
             or self._is_removing
             or self._raft.is_installing
-            or self._snapshots.is_receiving
+            or self._incoming.is_receiving
         )
         was_low = self._space.is_low
         self._space.update(self._store.free_bytes, next_bytes, is_idle)
@@ -152,52 +169,81 @@ class Compaction:
         self._idle.applied(size)
 
     def poll(self, machine: StateMachine) -> None:
-        """Take a snapshot if one is due or a backup requires it. Called in each iteration."""
+        """Take a snapshot or write bodies if either is due. Called in each iteration."""
         if not self._raft.is_installing:
-            self._snapshots.discard_received(self._raft.log.commit_index)
+            self._incoming.discard(self._raft.log.commit_index)
+            self._poll_snapshot(machine)
+            self._bodies.poll()
+
+    def _poll_snapshot(self, machine: StateMachine) -> None:
         # Wait until the hard state is durable. Otherwise the snapshot could contain a term that is
         # newer than the vote file, and the vote file would be rejected as stale on the next
         # startup.
-        can_start = (
-            not (self.is_taking or self._is_removing or self._raft.is_installing)
-            and self._raft.writes.is_hard_state_durable
-        )
-        if not can_start or not machine.applied_index:
+        is_blocked = self.is_taking or self._is_removing or self._bodies.is_busy
+        if is_blocked or not self._raft.writes.is_hard_state_durable or not machine.applied_index:
             return
-        tick = self._raft.tick_count
-        is_useful = self._idle.is_snapshot_useful(machine, tick, self._store)
-        is_due = is_useful or self._is_due
-        if is_due or self._backups.is_due(tick):
-            # This snapshot may start right after the previous one, before a tick has checked the
-            # disk space.
-            self.check_disk_space()
-            self._purge_to_latest_snapshot = is_useful or self._space.is_low
-            if self._purge_to_latest_snapshot:
-                self._store.end_segment()
-            self.take(machine, is_due)
+        tick, newest = self._raft.tick_count, self._snapshots.newest
+        if self._idle.is_snapshot_useful(machine, tick, self._store, self._reclaimable_bytes):
+            self._is_useful = True
+        is_due = self._is_useful or self._is_due
+        if not is_due and not self._backups.is_due(tick):
+            return
+        if newest is not None and newest.index == machine.applied_index:
+            # File names and transfers identify a snapshot by its index.
+            if not self._is_entry_requested:
+                self._is_entry_requested = True
+                self._node.gateway.request_entry()
+            return
+        body_files = self._bodies.prepare_snapshot()
+        if body_files is None:
+            return
+        # This snapshot may start right after the previous one, before a tick has checked the disk
+        # space.
+        self.check_disk_space()
+        self._purge_to_latest_snapshot = self._is_useful or self._space.is_low
+        if self._purge_to_latest_snapshot:
+            self._store.end_segment()
+        self.take(machine, is_due, body_files)
+
+    @property
+    def _newest_body_files(self) -> tuple[BodyFile, ...]:
+        meta = self._snapshots.meta
+        return meta.body_files if meta is not None else ()
 
     @property
     def _is_due(self) -> bool:
         if self._retry_tick is not None:
             return self._raft.tick_count >= self._retry_tick
-        newest = self._snapshots.newest
-        min_bytes = max(
-            self._limits.snapshot_min_bytes,
-            self._limits.snapshot_factor * newest.size_bytes if newest is not None else 0,
-        )
-        if self._space.is_low:
-            # A few small delete commands can free a lot of space.
-            min_bytes = (
-                1
-                if self._raft.tick_count - self._taken_tick >= LOW_DISK_SNAPSHOT_TICKS
-                else self._store.segment_bytes
-            )
-        return self._bytes_since_regular_snapshot >= max(
-            1, min(min_bytes, self._config.snapshot_log_bytes)
-        )
+        # A snapshot with a damaged file cannot be sent, so replace it once its jobs have moved.
+        damaged = self._store.bodies.damaged
+        if damaged and any(
+            file.number in damaged and file.number not in self._node.machine.bodies.files
+            for file in self._newest_body_files
+        ):
+            return True
+        freed_bytes, min_bytes = self._bytes_since_regular_snapshot, self._interval_bytes
+        if self._raft.tick_count - self._taken_tick >= RECLAIM_TICKS:
+            if self._reclaimable_bytes != self._reclaimable_bytes_when_taken:
+                freed_bytes += self._reclaimable_bytes
+            if self._space.is_low:
+                min_bytes = 1  # a few small delete commands can free a lot of space
+        return freed_bytes >= max(1, min_bytes)
 
-    def take(self, machine: StateMachine, is_due: bool) -> None:
-        """Write a snapshot of `machine`.
+    @property
+    def _interval_bytes(self) -> int:
+        """The growth of the log after which a snapshot is due."""
+        limits, newest = self._limits, self._snapshots.newest
+        max_bytes, state_bytes = self._config.snapshot_log_bytes, self._snapshots.state_bytes
+        if self._space.is_low:
+            return min(self._store.segment_bytes, max_bytes)
+        if state_bytes > SNAPSHOT_LOG_BYTES:
+            # With a fixed interval, the total size of all snapshots would grow quadratically.
+            max_bytes = max(max_bytes, state_bytes // 2)
+        size_bytes = newest.size_bytes if newest is not None else 0
+        return min(max(limits.snapshot_min_bytes, limits.snapshot_factor * size_bytes), max_bytes)
+
+    def take(self, machine: StateMachine, is_due: bool, body_files: tuple[BodyFile, ...]) -> None:
+        """Write a snapshot of `machine`, whose stored bodies are in `body_files`.
 
         If `is_due` is true, the log before the previous snapshot can be purged afterwards.
         """
@@ -209,12 +255,14 @@ class Compaction:
         self.is_taking = True
         self._taken_tick = self._raft.tick_count
         self._log_bytes = 0
+        self._is_useful = self._is_entry_requested = False
+        self._reclaimable_bytes_when_taken = self._reclaimable_bytes
         self._idle.snapshot_taken(machine)
         if is_due:
             self._bytes_since_regular_snapshot = 0
             self._retry_tick = None
         configuration = self._raft.membership.configuration_at(index)
-        meta = Meta(self._config.cluster, configuration, index, term, machine.now_ms)
+        meta = Meta(self._config.cluster, configuration, index, term, machine.now_ms, body_files)
         # Leave room for the log to grow while the snapshot is being written.
         free_bytes = self._store.free_bytes
         max_bytes = max(free_bytes // 2, free_bytes - self._space.reserved_bytes // 2)
@@ -286,8 +334,15 @@ class Compaction:
             for snapshot in self._raft.snapshots_in_use
             if snapshot.index >= self._raft.log.offset
         }
+        files_in_use = {
+            *self._node.machine.bodies.files,
+            *self._copies.files_in_use,
+            *(file.number for file in self._incoming.body_files),
+        }
         self._snapshots.remove_older(
-            {*in_use, *self._backups.snapshots}, partial(self._run_guarded, self._older_removed)
+            {*in_use, *self._backups.snapshots},
+            files_in_use,
+            partial(self._run_guarded, self._older_removed),
         )
 
     def _older_removed(self) -> None:
@@ -311,7 +366,8 @@ class Compaction:
     def read_backup_chunk(self, index: int, offset: int, done: Callable[[bytes], None]) -> bool:
         """Read a chunk of a snapshot returned by `backup`.
 
-        Return False if the snapshot is no longer kept, or `offset` is beyond its end.
+        Return False if the snapshot is no longer kept, or `offset` is beyond its end. The chunk is
+        empty if the snapshot is damaged.
         """
         snapshot = self._backups.find(index, self._raft.tick_count)
         if snapshot is None or not 0 <= offset < snapshot.size_bytes:
@@ -350,12 +406,12 @@ class Compaction:
     def receive(self, sender: int, chunk: InstallSnapshot) -> None:
         """Store a chunk of the leader's snapshot."""
         on_stored = partial(self._run_guarded, self._chunk_stored, sender, chunk.snapshot)
-        self._snapshots.store_chunk(chunk.snapshot, chunk.offset, chunk.data, on_stored)
+        self._incoming.store_chunk(chunk.snapshot, chunk.offset, chunk.data, on_stored)
 
     def _chunk_stored(self, sender: int, snapshot: Snapshot, stored_bytes: int) -> None:
         self._raft.chunk_stored(sender, snapshot, stored_bytes)
-        if self._snapshots.is_complete(snapshot):
-            self._snapshots.verify_received(
+        if self._incoming.is_complete(snapshot):
+            self._incoming.verify(
                 partial(self._run_guarded, self._snapshot_verified, sender, snapshot)
             )
 
@@ -374,7 +430,7 @@ class Compaction:
         elif self._raft.begin_installation(snapshot):
             self._on_note(Note(f"loading snapshot at index {snapshot.index} from node {sender}"))
             loader = Loader(StateMachine(self._config.costs), self._config.level)
-            self._load(snapshot, meta, loader, self._snapshots.received_pieces())
+            self._load(snapshot, meta, loader, self._incoming.pieces())
 
     def _load(
         self, snapshot: Snapshot, meta: Meta, loader: Loader, pieces: Iterator[bytes]
@@ -400,5 +456,5 @@ class Compaction:
         self._raft.installed(snapshot, meta.base, meta.configuration)
         self._purge_index = snapshot.index
         self._backups.taken(snapshot, "", self._raft.tick_count)
-        self._remove_older()
         self.replace_state(machine)
+        self._remove_older()

@@ -11,10 +11,6 @@ IDLE_TICKS = 6_000
 IDLE_BYTES = 64 << 10
 
 
-def _get_job_bytes(machine: StateMachine) -> int:
-    return sum(tube.bytes for tube in machine.tubes.values())
-
-
 class IdleCheck:
     """Estimates the space that deleted jobs still occupy in the log and the latest snapshot.
 
@@ -22,7 +18,7 @@ class IdleCheck:
     """
 
     def __init__(self, machine: StateMachine, min_bytes: int) -> None:
-        self._job_bytes = _get_job_bytes(machine)
+        self._inline_bytes = machine.bodies.inline_bytes
         self._min_bytes = min_bytes
         self._next_tick = IDLE_TICKS
         self._applied_bytes = 0
@@ -32,18 +28,23 @@ class IdleCheck:
         self._applied_bytes += size_bytes
 
     def snapshot_taken(self, machine: StateMachine) -> None:
-        """Record the total size of the jobs in a new snapshot of `machine`."""
-        self._job_bytes = _get_job_bytes(machine)
+        """Record the total size of the bodies in a new snapshot file of `machine`."""
+        self._inline_bytes = machine.bodies.inline_bytes
 
-    def is_snapshot_useful(self, machine: StateMachine, tick: int, store: Store) -> bool:
-        """Return whether the node is idle and a snapshot would free at least its own size."""
+    def is_snapshot_useful(
+        self, machine: StateMachine, tick: int, store: Store, reclaimable_bytes: int
+    ) -> bool:
+        """Return whether the node is idle and a snapshot would free at least its own size.
+
+        `reclaimable_bytes` is the space that the snapshot would free in body files.
+        """
         if tick < self._next_tick:
             return False
         self._next_tick = tick + IDLE_TICKS
         applied_bytes, self._applied_bytes = self._applied_bytes, 0
         if applied_bytes > IDLE_BYTES:
             return False
-        newest = store.snapshots.newest
-        grown_bytes = _get_job_bytes(machine) - self._job_bytes
-        next_bytes = grown_bytes + (newest.size_bytes if newest is not None else 0)
-        return store.log_bytes - grown_bytes >= max(self._min_bytes, next_bytes)
+        grown_bytes = machine.bodies.inline_bytes - self._inline_bytes
+        next_bytes = grown_bytes + store.snapshots.state_bytes
+        freed_bytes = store.log_bytes + reclaimable_bytes - grown_bytes
+        return freed_bytes >= max(self._min_bytes, next_bytes)

@@ -5,12 +5,13 @@ according to the model. Most checks run after every process step. Full state com
 expensive, so they run less often.
 
 Read `records.py` and `steps.py` first. `leaders.py`, `logs.py`, `durability.py` and `log_time.py`
-check consensus, and `states.py`, `compare.py` and `access.py` check the queue. `convergence.py` and
-`history.py` run at the end.
+check consensus, and `states.py`, `compare.py`, `bodies.py` and `access.py` check the queue.
+`convergence.py` and `history.py` run at the end.
 """
 
 from __future__ import annotations
 
+from raftd.sim.checks.bodies import watch_bodies
 from raftd.sim.checks.durability import check_recovery
 from raftd.sim.checks.leaders import watch_messages
 from raftd.sim.checks.logs import init_from_snapshot
@@ -35,6 +36,7 @@ class Checks(RunRecord):
         watch_apply(self, process)
         watch_messages(self, process)
         watch_snapshots(self, process)
+        watch_bodies(self, process)
 
     def ended(self, process: Process) -> None:
         record = self.processes.pop(process, None)

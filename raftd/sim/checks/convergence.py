@@ -101,6 +101,10 @@ class ConvergenceCheck:
         sim.network.heal()
         sim.network.count_copies = self._count_copies
         sim.slow_until_us.clear()
+        if sim.damage.node is not None and sim.checks.configuration.voters == (sim.damage.node,):
+            # The nodes with intact copies have been removed, so an operator must restore the files.
+            for path, offset in sim.damage.flipped_bits:
+                sim.disks[sim.damage.node].flip_bit(path, offset)
         for disk in sim.disks.values():
             disk.clear_faults()
             disk.clear_disk_full()

@@ -13,6 +13,7 @@ from zlib import crc32
 import msgspec
 
 from raftd.jobs.budget import Costs
+from raftd.jobs.model import StoredBody
 from raftd.raft.messages import (
     Configuration,
     Entry,
@@ -147,6 +148,14 @@ class RunRecord:
         self.new_reads = 0
         #: Digest of the state in each snapshot, by index.
         self.digests: dict[int, str] = {}
+        #: The content of each body in a file, by file number and offset.
+        self.stored_bodies: dict[tuple[int, int], bytes] = {}
+        #: The node and number of each body file that a fault has damaged.
+        self.damaged_files: set[tuple[int, int]] = set()
+
+    def find_body(self, body: bytes | StoredBody) -> bytes:
+        """Return the content of a body, wherever it is."""
+        return self.stored_bodies[body.file, body.offset] if isinstance(body, StoredBody) else body
 
     @property
     def configuration(self) -> Configuration:

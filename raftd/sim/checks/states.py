@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from zlib import crc32
 
 import msgspec
 
@@ -25,6 +26,7 @@ from raftd.schema.commands import (
     decode_payload,
 )
 from raftd.sim.checks.access import check_access
+from raftd.sim.checks.bodies import encode_reply, watch_moves
 from raftd.sim.checks.compare import Description, describe_machine, describe_model, difference
 from raftd.sim.checks.logs import init_from_snapshot
 from raftd.sim.checks.records import (
@@ -36,6 +38,7 @@ from raftd.sim.checks.steps import check_step
 from raftd.sim.environment.disk import Disk
 from raftd.sim.environment.process import Process
 from raftd.sim.model.sessions import count_error_bytes
+from raftd.storage.bodies import BodyFile
 from raftd.storage.snapshots import SnapshotReader
 
 #: An entry can overrun its budget by one operation, which costs at most this many commands and tube
@@ -49,6 +52,7 @@ def watch_apply(run: RunRecord, process: Process) -> None:
     machine = process.node.machine
     apply: Callable[[int, int, bytes], Effects] = machine.apply
     record = run.processes[process]
+    watch_moves(run, machine)
 
     def checked(index: int, time_ms: int, data: bytes) -> Effects:
         check_step(run, process)
@@ -90,7 +94,7 @@ def watch_apply(run: RunRecord, process: Process) -> None:
             "cost",
             f"entry {index} took {steps} steps on node {process.node_id}, not {expected_steps}",
         )
-        replies = [msgspec.msgpack.encode(reply) for reply in effects.replies]
+        replies = [encode_reply(run, reply) for reply in effects.replies]
         if replies != run.expected_replies[index - 1]:
             actual = [msgspec.msgpack.decode(reply) for reply in replies]
             expected = [msgspec.msgpack.decode(reply) for reply in run.expected_replies[index - 1]]
@@ -135,7 +139,7 @@ def watch_snapshots(run: RunRecord, process: Process) -> None:
     node, record = process.node_id, run.processes[process]
     take, replace, installed = compaction.take, compaction.replace_state, raft.installed
 
-    def checked_take(machine: StateMachine, is_due: bool) -> None:
+    def checked_take(machine: StateMachine, is_due: bool, body_files: tuple[BodyFile, ...]) -> None:
         digest = machine.digest()
         require(
             run.digests.setdefault(machine.applied_index, digest) == digest,
@@ -143,7 +147,7 @@ def watch_snapshots(run: RunRecord, process: Process) -> None:
             f"node {node} took a snapshot that does not match the expected state",
         )
         process.world.count_event("(snapshot written)")
-        take(machine, is_due)
+        take(machine, is_due, body_files)
 
     def checked_installed(snapshot: Snapshot, base: Base, configuration: Configuration) -> None:
         require(
@@ -204,6 +208,11 @@ def check_backup(run: RunRecord, index: int, data: bytes) -> None:
         machine.digest(),
     )
     require(is_valid, "I11", f"a backup of entry {index} contains an incorrect state")
+    offset = len(data) - reader.meta.body_bytes
+    for file in reader.meta.body_files:
+        is_intact = crc32(data[offset : offset + file.size_bytes]) == file.crc
+        require(is_intact, "I43", f"a backup of entry {index} contains a damaged body file")
+        offset += file.size_bytes
 
 
 def compare_states(run: RunRecord) -> None:
@@ -228,7 +237,7 @@ def compare_states(run: RunRecord) -> None:
         _check_memory_counts(machine, process.node_id)
         if machine.applied_index == len(run.committed):
             model = model or describe_model(run.model)
-            _compare_with_model(machine, model, process.node_id)
+            _compare_with_model(run, machine, model, process.node_id)
     _compare_job_events(
         run,
     )
@@ -291,8 +300,13 @@ def _compare_job_events(run: RunRecord) -> None:
         )
 
 
-def _compare_with_model(machine: StateMachine, model: list[Description], node: int) -> None:
-    for machine_part, model_part in zip(describe_machine(machine), model, strict=True):
+def _compare_with_model(
+    run: RunRecord, machine: StateMachine, model: list[Description], node: int
+) -> None:
+    described = describe_machine(machine)
+    for job in described[0].values():
+        job["body"] = run.find_body(job["body"])
+    for machine_part, model_part in zip(described, model, strict=True):
         if machine_part != model_part:
             difference_at, actual, expected = difference(machine_part, model_part)
             raise Violation(

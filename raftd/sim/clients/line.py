@@ -16,6 +16,7 @@ from raftd.jobs import queries
 from raftd.jobs.budget import LONG_REPLY_STEPS
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import Job
+from raftd.limits import MIN_STORED_BODY_BYTES
 from raftd.node.gateway.ordered_channel import OrderedChannel
 from raftd.schema import commands as c
 from raftd.schema import operations
@@ -25,6 +26,7 @@ from raftd.sim.checks import Checks, Violation
 from raftd.sim.checks.history import RecordedCall
 from raftd.sim.clients.users import Users
 from raftd.sim.environment.process import Process
+from raftd.sim.plan import SimOptions
 
 _DELAYS_MS = (1, 200, 1_000, 3_000)
 _TTRS_MS = (1, 1_500, 4_000, 60_000)
@@ -65,6 +67,7 @@ def _convert_result(result: object) -> Any:
 class ClientWorld(Protocol):
     """The part of a simulation that clients use."""
 
+    options: SimOptions
     checks: Checks
     users: Users | None
 
@@ -308,6 +311,8 @@ class SimClient:
         body = b"client %d job %d" % (self._number, self._request_count)
         if target % 20 == 0:
             body += bytes(700 + variant % 3_000)  # include whole sectors of zeros
+        elif self._world.options.has_large_bodies and target % 3:
+            body = body.ljust(MIN_STORED_BODY_BYTES, b".")
         return c.Put(session, variant % 3 * 1_000, delay_ms, _TTRS_MS[detail % len(_TTRS_MS)], body)
 
     def _put_with_key(self, session: int, number: int, conflict: int) -> c.PutMany:

@@ -16,6 +16,7 @@ import msgspec
 
 from raftd.client.core.core import Core, Reservation, Subscription
 from raftd.client.retry import Retry
+from raftd.limits import MIN_STORED_BODY_BYTES
 from raftd.node.gateway.session_channel import SessionChannel
 from raftd.raft.admin_results import AdminOutcome
 from raftd.schema import operations
@@ -30,6 +31,7 @@ from raftd.sim.environment.process import Process
 from raftd.sim.environment.scheduler import Scheduler
 from raftd.sim.model.policies import EXAMPLES
 from raftd.sim.model.sessions import REQUEST_REPLY, SESSION_REQUEST
+from raftd.sim.plan import SimOptions
 from raftd.wire import client as w
 from raftd.wire.frames import FrameDecoder
 
@@ -64,6 +66,7 @@ _DEAD_LETTER_POLICIES = [policy for policy in POLICIES if policy is None or not 
 class SessionWorld(Protocol):
     """The part of a simulation that session clients use."""
 
+    options: SimOptions
     checks: Checks
     scheduler: Scheduler
     users: Users | None
@@ -129,6 +132,8 @@ class SimSession:
             case "put":
                 self._puts += 1
                 body = b"session %d job %d" % (self._number, self._puts)
+                if self._world.options.has_large_bodies and x % 3:
+                    body = body.ljust(MIN_STORED_BODY_BYTES, b".")
                 new = [
                     operations.NewJob(y % 3 * 1_000, _DELAYS_MS[z % 4], _TTRS_MS[y % 4], body)
                 ] * (1 + z % 3)

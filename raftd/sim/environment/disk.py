@@ -393,6 +393,13 @@ class Disk(MemoryFileSystem):
         image.cached[random.randrange(len(image.cached))] ^= 1 << random.randrange(8)
         return True
 
+    def flip_bit(self, path: str, offset: int) -> None:
+        """Flip a bit in the cache and on the disk, if the file has a byte at `offset`."""
+        image = self.files.get(path)
+        for content in (image.cached, image.durable) if image is not None else ():
+            if offset < len(content):
+                content[offset] ^= 1
+
     def _damaged(self, path: str, description: str) -> str:
         image = self.files[path]
         image.cached[:] = image.durable

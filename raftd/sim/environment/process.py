@@ -96,7 +96,7 @@ class World(ABC):
 
 
 class SimWorker:
-    """The disk thread. Each of its jobs takes as long as a disk write.
+    """The disk thread. Its jobs end in order, and each takes as long as a disk write.
 
     While the disk is `stalled`, jobs wait.
     """
@@ -105,6 +105,7 @@ class SimWorker:
         self.stalled = False
         self._process = process
         self._waiting: list[Callable[[], None]] = []
+        self._last_due_us = 0
 
     def run(
         self,
@@ -131,7 +132,10 @@ class SimWorker:
             process.call_soon(done, error)
 
         # Use the scheduler directly, because disk I/O continues while the process is suspended.
-        process.world.scheduler.after(process.world.disk_us(process.node_id), execute)
+        scheduler = process.world.scheduler
+        due_us = scheduler.now_us + process.world.disk_us(process.node_id)
+        self._last_due_us = max(due_us, self._last_due_us)
+        scheduler.after(self._last_due_us - scheduler.now_us, execute)
 
     def stall(self) -> None:
         self.stalled = True
@@ -227,6 +231,7 @@ class Process:
             clock,
             self._fail,
             config.limits,
+            SimWorker(self),
         )
         self.store.process = self
         self.opened = self.store.open()

@@ -37,6 +37,7 @@ _INJECTORS: dict[str, Callable[[Simulation, Fault], bool]] = {
     "full disk": disks.fill,
     "low disk": disks.limit_space,
     "damaged disk": disks.corrupt,
+    "damaged body file": disks.corrupt_body_file,
     "power loss after a reply": elections.power_off_after_reply,
     "fork": elections.diverge_logs,
     "transfer": membership.transfer_leadership,

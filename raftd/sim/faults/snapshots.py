@@ -81,10 +81,9 @@ def corrupt_transfer(sim: Simulation, fault: Fault) -> bool:
 
     def corrupt() -> bool:
         receiving = sim.running.get(fault.node)
-        snapshots = receiving.store.snapshots if receiving is not None else None
         if (
-            snapshots is None
-            or not snapshots.is_incomplete
+            receiving is None
+            or not receiving.store.incoming.is_incomplete
             or not sim.disks[fault.node].corrupt_received_snapshot(sim.random)
         ):
             return False
@@ -107,17 +106,23 @@ def take_backup(sim: Simulation, fault: Fault) -> bool:
             sim.count_event("backup: no snapshot")
             return
 
-        def copy(data: bytes) -> None:
-            copied.extend(data)
-            if len(copied) >= snapshot.size_bytes:
-                check_backup(sim.checks, snapshot.index, bytes(copied))
-                sim.count_event("backup: copied")
-            elif not contacted.alive or not contacted.node.read_backup_chunk(
+        def read() -> None:
+            if not contacted.alive or not contacted.node.read_backup_chunk(
                 snapshot.index, len(copied), copy
             ):
                 sim.count_event("backup: deleted before it was copied")
 
-        copy(b"")
+        def copy(data: bytes) -> None:
+            copied.extend(data)
+            if not data:
+                sim.count_event("backup: damaged")
+            elif len(copied) < snapshot.size_bytes:
+                read()
+            else:
+                check_backup(sim.checks, snapshot.index, bytes(copied))
+                sim.count_event("backup: copied")
+
+        read()
 
     contacted.call_soon(contacted.node.backup, taken)
     return True

@@ -11,6 +11,7 @@ after.
 from raftd.sim.mutants import (
     access,
     auto_membership,
+    bodies,
     clients,
     jobs,
     node,
@@ -29,6 +30,7 @@ __all__ = [
     "access",
     "applied",
     "auto_membership",
+    "bodies",
     "clients",
     "jobs",
     "node",

@@ -12,9 +12,10 @@ from raftd.raft.messages import Snapshot
 from raftd.raft.ready import HardState, Persist
 from raftd.sim.environment.disk import MemoryFile, MemoryFileSystem
 from raftd.sim.mutants.registry import mutant
+from raftd.storage.incoming import IncomingSnapshot
 from raftd.storage.log import SegmentedLog, Tail
 from raftd.storage.records import Damage, Scan
-from raftd.storage.snapshots import Snapshots
+from raftd.storage.snapshots import Snapshots, snapshot_path
 from raftd.storage.store import Store
 from raftd.storage.vote import Identity, VoteFile
 
@@ -114,7 +115,7 @@ def _purged_too_early(original: Any) -> Any:
         if self.newest is None:
             original(self, meta, pieces, max_bytes, done)
         else:
-            self.newest, self.meta = queued, meta
+            Snapshots.add(self, queued, meta)
             done(queued, "")
 
     return take
@@ -122,12 +123,12 @@ def _purged_too_early(original: Any) -> Any:
 
 @mutant(
     "received snapshot without a directory fsync",
-    Snapshots,
-    "rename_received",
+    IncomingSnapshot,
+    "rename",
     detected_by_simulator=False,
 )
 def _renamed_without_fsync(original: Any) -> Any:
-    def rename_received(self: Snapshots, snapshot: Snapshot) -> None:
-        self._fs.rename(self._received_path, self._path(snapshot))
+    def rename(self: IncomingSnapshot, snapshot: Snapshot) -> None:
+        self._fs.rename(self._path, snapshot_path(self._directory, snapshot))
 
-    return rename_received
+    return rename

@@ -81,7 +81,9 @@ class _Download:
 
     def _chunk_read(self, data: bytes) -> None:
         self._is_reading = False
-        if self._stream is not None:
+        if not data:  # the snapshot is damaged
+            self.abort()
+        elif self._stream is not None:
             self._sent_bytes += len(data)
             self._stream.write(data)
             self._clock.callLater(0, self._read)

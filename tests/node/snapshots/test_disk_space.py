@@ -140,7 +140,7 @@ def used_bytes(cluster: SimCluster, node: int) -> int:
     disk = cluster.disks[node]
     return sum(
         disk.size(f"data/{node}/{directory}/{name}")
-        for directory in ("log", "snap")
+        for directory in ("log", "snap", "bodies")
         for name in disk.names(f"data/{node}/{directory}")
     )
 

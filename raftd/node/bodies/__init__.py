@@ -1,0 +1,15 @@
+"""Large job bodies on disk, so that the disk limits a backlog and not the memory.
+
+A put needs no additional write to be durable: its body is in the log, and at first in memory. If
+large bodies accumulate, the node appends them to a body file and keeps only their locations. The
+state machine uses only the length of a body, so each node does this on its own.
+
+Invariants (`docs/rules.md`):
+
+- A snapshot refers only to durable body files. A file is removed only if no snapshot, job or
+  pending read refers to it (I42).
+- A client receives only a body whose checksum matches, and its replies stay in order (I43).
+
+Read `writer.py` for the way to the disk, and `reader.py` and `replies.py` for the way back.
+`copies.py` replaces a damaged body with the copy of another node.
+"""

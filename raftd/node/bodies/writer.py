@@ -1,0 +1,217 @@
+"""Move large bodies from memory to body files, and rewrite the files that are mostly unused.
+
+A file is rewritten by loading its bodies into memory, from where they are written like new bodies.
+The next snapshot then no longer needs the file. A damaged file is rewritten in the same way.
+
+One task runs at a time. It is a generator that yields each disk operation and receives its result,
+and the node keeps applying entries in between.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator, Iterable
+from functools import partial
+from typing import Any, TypeVar
+from zlib import crc32
+
+from raftd.common.note import Note
+from raftd.jobs.machine import StateMachine
+from raftd.jobs.model import Job, StoredBody
+from raftd.node.bodies.copies import BodyCopies
+from raftd.node.state import NodeState
+from raftd.schema.levels import VERSION_0_3_LEVEL
+from raftd.storage.bodies import BodyFile, body_path
+
+_T = TypeVar("_T")
+#: A task with a result. Each operation that it yields is called with a callback for its result.
+_Task = Generator[Callable[[Callable[[Any], None]], None], Any, _T]
+
+#: Maximum number of jobs and approximate size in bytes of one write. They bound a step of a task.
+_WRITE_JOBS = 2_048
+_WRITE_BYTES = 4 << 20
+#: A file below this fraction of the full size is merged into the next file. Otherwise each snapshot
+#: could leave another small file.
+_SMALL_FILE_FRACTION = 1 / 32
+#: Maximum ticks by which rewriting delays a snapshot (10 s). The next snapshot does the rest.
+_REWRITE_TICKS = 1_000
+#: Ticks between attempts while disk space or an intact copy of a body is missing (1 s).
+_RETRY_TICKS = 100
+
+
+class BodyWriter:
+    """The tasks that write a node's body files. They leave `min_free_bytes` of the disk to the log.
+
+    `run_guarded(f, *args)` calls f and stops the node if f raises.
+    """
+
+    def __init__(
+        self,
+        node: NodeState,
+        copies: BodyCopies,
+        min_free_bytes: int,
+        run_guarded: Callable[..., None],
+        on_note: Callable[[Note], None],
+    ) -> None:
+        self.is_busy = False
+        self._node = node
+        self._files = node.store.bodies
+        self._limits = node.config.limits
+        self._copies = copies
+        self._min_free_bytes = min_free_bytes
+        self._run_guarded = run_guarded
+        self._on_note = on_note
+        #: Whether the last task has prepared a snapshot that has not been taken yet.
+        self._is_prepared = False
+        self._write_tick = self._repair_tick = 0
+        #: The damaged files that have been logged.
+        self._reported: set[int] = set()
+
+    def poll(self) -> None:
+        """Start a task if one is due. Called in each loop iteration."""
+        machine, tick = self._node.machine, self._node.raft.tick_count
+        if self.is_busy or machine.level < VERSION_0_3_LEVEL:
+            return
+        if self._files.damaged and tick >= self._repair_tick:
+            self._repair_tick = tick + _RETRY_TICKS
+            self._start(self._repair(machine))
+        elif (
+            machine.bodies.resident_bytes >= self._limits.resident_body_bytes
+            and tick >= self._write_tick
+        ):
+            self._start(self._write_resident(machine))
+
+    def prepare_snapshot(self) -> tuple[BodyFile, ...] | None:
+        """Return the body files for a snapshot that is taken now, or None if it has to wait."""
+        machine = self._node.machine
+        if not self.is_busy and not self._is_prepared:
+            self._start(self._prepare(machine))
+        if self.is_busy:
+            return None
+        self._is_prepared = False
+        return tuple(self._files.sealed[number] for number in machine.bodies.files)
+
+    def count_reclaimable_bytes(self, files: Iterable[BodyFile]) -> int:
+        """Return the disk space in `files` that a new snapshot would free."""
+        unused = ((file, file.size_bytes - self._count_live_bytes(file)) for file in files)
+        return sum(size for file, size in unused if 2 * size > file.size_bytes)
+
+    def _count_live_bytes(self, file: BodyFile) -> int:
+        use = self._node.machine.bodies.files.get(file.number)
+        return use.live_bytes if use is not None else 0
+
+    def _has_room(self, size_bytes: int) -> bool:
+        return self._node.store.free_bytes - size_bytes >= self._min_free_bytes
+
+    def _start(self, task: _Task[object]) -> None:
+        self.is_busy, self._is_prepared = True, False
+        self._resume(task, self._node.machine, None)
+
+    def _resume(self, task: _Task[object], machine: StateMachine, result: object) -> None:
+        # A task ends if the leader's snapshot has replaced its state.
+        try:
+            operation = task.send(result) if machine is self._node.machine else None
+        except StopIteration:
+            operation = None
+        if operation is None:
+            self.is_busy = False
+        else:
+            operation(partial(self._run_guarded, self._resume, task, machine))
+
+    # -- tasks --------------------------------------------------------------------------------
+
+    def _prepare(self, machine: StateMachine) -> _Task[None]:
+        """Write and seal all large bodies. Those that arrive meanwhile stay in the snapshot."""
+        # Nodes below this level could not load a snapshot with body files.
+        has_room = machine.level >= VERSION_0_3_LEVEL and (yield from self._write_resident(machine))
+        until_tick = self._node.raft.tick_count + _REWRITE_TICKS
+        small_bytes = self._limits.body_file_bytes * _SMALL_FILE_FRACTION
+        for file in list(self._files.sealed.values()):
+            if not has_room or self._node.raft.tick_count >= until_tick:
+                break
+            live_bytes = self._count_live_bytes(file)
+            is_wasteful = 2 * live_bytes < file.size_bytes or file.size_bytes < small_bytes
+            if live_bytes and is_wasteful and self._has_room(live_bytes):
+                yield from self._load_file(machine, file.number)
+                has_room = yield from self._write_resident(machine)
+        if self._files.open_file is not None:
+            yield self._files.seal
+        self._is_prepared = True
+
+    def _repair(self, machine: StateMachine) -> _Task[None]:
+        """Rewrite the damaged files."""
+        self._reported &= self._files.damaged
+        for number in sorted(self._files.damaged):
+            if number not in self._reported:
+                self._reported.add(number)
+                path = body_path(self._files.directory, number)
+                text = f"{path} is damaged; replacing its jobs with the copies of other nodes"
+                self._on_note(Note(text, is_warning=True))
+            if self._files.open_file is not None and self._files.open_file.number == number:
+                yield self._files.seal
+            if number in machine.bodies.files and (yield from self._write_resident(machine)):
+                yield from self._load_file(machine, number)
+
+    def _load_file(self, machine: StateMachine, number: int) -> _Task[None]:
+        """Move the bodies of a sealed file into memory, up to the first that is unavailable."""
+        use = machine.bodies.files.get(number)
+        loaded: dict[int, bytes] = {}  # by offset, so that copies of a job keep sharing their body
+        for id in use.ids if use is not None else ():
+            job = machine.jobs.get(id)
+            if job is None or not isinstance(body := job.body, StoredBody) or body.file != number:
+                continue
+            data = loaded.get(body.offset) or (yield partial(self._copies.load, id, body))
+            if machine.jobs.get(id) is job:
+                if data is None:
+                    return
+                machine.bodies.move(job, loaded.setdefault(body.offset, data))
+
+    def _write_resident(self, machine: StateMachine) -> _Task[bool]:
+        """Write the large bodies that are in memory now. Return whether the disk had room."""
+        jobs = list(machine.bodies.resident.values())
+        for start in range(0, len(jobs), _WRITE_JOBS):
+            for block in _arrange(jobs[start : start + _WRITE_JOBS]):
+                if not (yield from self._write_block(machine, block)):
+                    self._write_tick = self._node.raft.tick_count + _RETRY_TICKS
+                    return False
+        return True
+
+    def _write_block(self, machine: StateMachine, block: list[list[Job]]) -> _Task[bool]:
+        resident = machine.bodies.resident
+        groups = [jobs for jobs in block if any(job.id in resident for job in jobs)]
+        if not groups:
+            return True
+        bodies: list[Any] = [jobs[0].body for jobs in groups]
+        if not self._has_room(sum(map(len, bodies))):
+            return False
+        # The checksums are computed here: the disk thread would wait for the GIL after each.
+        crcs = [crc32(body) for body in bodies]
+        number, offset = yield partial(self._files.append, b"".join(bodies))
+        for jobs, body, crc in zip(groups, bodies, crcs, strict=True):
+            stored = StoredBody(number, offset, len(body), crc)
+            offset += len(body)
+            for job in jobs:
+                if resident.get(job.id) is job:
+                    machine.bodies.move(job, stored)
+        if offset >= self._limits.body_file_bytes:
+            yield self._files.seal
+        yield lambda done: self._node.store.measure_free_space(partial(done, None))
+        return True
+
+
+def _arrange(jobs: list[Job]) -> Iterable[list[list[Job]]]:
+    """Yield the jobs for each write, in about the order in which they will be reserved.
+
+    The jobs that share a body form a group.
+    """
+    groups: dict[int, list[Job]] = {}
+    for job in sorted(jobs, key=lambda job: (job.tube.name, job.pri, job.id)):
+        groups.setdefault(id(job.body), []).append(job)
+    block: list[list[Job]] = []
+    size_bytes = 0
+    for group in groups.values():
+        block.append(group)
+        size_bytes += len(group[0].body)
+        if size_bytes >= _WRITE_BYTES:
+            yield block
+            block, size_bytes = [], 0
+    yield block

@@ -1,0 +1,107 @@
+"""Checks that body files are durable while they are needed, and return what was put (I42, I43)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Any
+
+import msgspec
+from msgspec.structs import force_setattr
+
+from raftd.jobs.machine import StateMachine
+from raftd.jobs.model import Job, StoredBody
+from raftd.jobs.state import AddressedReply
+from raftd.node.bodies.reader import OnBody
+from raftd.node.bodies.replies import find_jobs_without_body
+from raftd.raft.messages import Snapshot
+from raftd.sim.checks.records import RunRecord, require
+from raftd.sim.environment.process import Process
+from raftd.storage.bodies import BodyFile, body_path, is_intact
+from raftd.storage.filesystem import FileSystem
+from raftd.storage.inspect import find_snapshots
+from raftd.storage.snapshots import Meta
+
+
+def watch_moves(run: RunRecord, machine: StateMachine) -> None:
+    """Record the content of each body that is moved to a file, and check it when it moves back."""
+    move = machine.bodies.move
+
+    def checked(job: Job, body: bytes | StoredBody) -> None:
+        content = run.find_body(job.body)
+        if isinstance(body, StoredBody):
+            run.stored_bodies.setdefault((body.file, body.offset), content)
+        require(run.find_body(body) == content, "I43", f"the body of job {job.id} has changed")
+        move(job, body)
+
+    machine.bodies.move = checked  # type: ignore[method-assign]
+
+
+def encode_reply(run: RunRecord, reply: AddressedReply) -> bytes:
+    """Encode a reply with the content of its stored bodies."""
+    jobs = [(job, job.body) for job in find_jobs_without_body(reply[2])]
+    for job, body in jobs:
+        force_setattr(job, "body", run.find_body(body))
+    encoded = msgspec.msgpack.encode(reply)
+    for job, body in jobs:
+        force_setattr(job, "body", body)
+    return encoded
+
+
+def watch_bodies(run: RunRecord, process: Process) -> None:
+    """Check each body that the process loads, and its files after each change of its snapshots."""
+    node, copies, snapshots = process.node_id, process.node.body_copies, process.store.snapshots
+    load, add, remove_older = copies.load, snapshots.add, snapshots.remove_older
+
+    def checked_load(id: int, body: StoredBody, done: OnBody) -> None:
+        def loaded(data: bytes | None) -> None:
+            is_damaged = (node, body.file) in run.damaged_files
+            require(
+                is_damaged or body.file not in process.store.bodies.damaged,
+                "I42",
+                f"node {node} cannot read the body of job {id} although no damage was injected",
+            )
+            require(
+                data == run.find_body(body) or (data is None and is_damaged),
+                "I43",
+                f"node {node} loaded a wrong body for job {id}",
+            )
+            source = "unavailable" if data is None else "damaged file" if is_damaged else "read"
+            process.world.count_event(f"(stored body: {source})")
+            done(data)
+
+        load(id, body, loaded)
+
+    def checked_add(snapshot: Snapshot, meta: Meta) -> None:
+        _check_files(run, node, run.disks[node].after_power_loss(), meta.body_files)
+        add(snapshot, meta)
+
+    def checked_remove(in_use: Any, files_in_use: Any, done: Callable[[], None]) -> None:
+        def removed() -> None:
+            disk = run.disks[node]
+            # The cache shows removals, whether or not they would survive a power failure.
+            for found in find_snapshots(disk, process.store.directory, verify=False):
+                _check_files(run, node, disk, found.meta.body_files if found.meta else ())
+            for number in process.node.machine.bodies.files:
+                require(
+                    disk.exists(body_path(process.store.bodies.directory, number)),
+                    "I42",
+                    f"node {node} removed a file that contains the body of a job",
+                )
+            done()
+
+        remove_older(in_use, files_in_use, removed)
+
+    copies.load = checked_load  # type: ignore[method-assign]
+    snapshots.add = checked_add  # type: ignore[method-assign]
+    snapshots.remove_older = checked_remove  # type: ignore[method-assign]
+
+
+def _check_files(run: RunRecord, node: int, disk: FileSystem, files: Iterable[BodyFile]) -> None:
+    for file in files:
+        path = body_path(f"data/{node}/bodies", file.number)
+        require(
+            disk.exists(path)
+            and ((node, file.number) in run.damaged_files or is_intact(disk, path, file)),
+            "I42",
+            f"node {node} has a snapshot whose body file is missing or not durable",
+        )

@@ -1,0 +1,195 @@
+"""Body files, which hold the large job bodies that are not in memory.
+
+A body file is a concatenation of bodies. The snapshot has the offset, size and checksum of each
+body, and the size and checksum of each file. A file is appended to until it is sealed, and never
+changes afterwards. Its number is random, so the file keeps its name when another node receives it.
+
+Appended data need not be durable, because the log or an older file has the same bodies. A file is
+sealed, and thereby durable, before a snapshot refers to it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable
+from random import Random
+from typing import TypeVar
+from zlib import crc32
+
+import msgspec
+
+from raftd.errors import ADVICE, CorruptionError
+from raftd.storage.filesystem import FileSystem, remove_if_exists
+from raftd.storage.worker import Worker, run_operation
+
+_T = TypeVar("_T")
+
+BODIES_SUFFIX = ".bodies"
+_VERIFY_BYTES = 1 << 20
+
+
+class BodyFile(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A sealed body file."""
+
+    since = 8
+
+    number: int
+    size_bytes: int
+    crc: int
+
+
+def body_path(directory: str, number: int) -> str:
+    """Return the path of a body file."""
+    return f"{directory}/{number:016x}{BODIES_SUFFIX}"
+
+
+def is_intact(fs: FileSystem, path: str, file: BodyFile) -> bool:
+    """Return whether `path` can be read and has the content of `file`."""
+    crc = 0
+    try:
+        for offset in range(0, file.size_bytes, _VERIFY_BYTES):
+            crc = crc32(fs.read_at(path, offset, _VERIFY_BYTES), crc)
+        return crc == file.crc and fs.size(path) == file.size_bytes
+    except OSError:
+        return False
+
+
+def is_present(fs: FileSystem, directory: str, file: BodyFile) -> bool:
+    """Return whether the file exists and has the right size."""
+    path = body_path(directory, file.number)
+    return fs.exists(path) and fs.size(path) == file.size_bytes
+
+
+def check_present(fs: FileSystem, directory: str, files: Iterable[BodyFile]) -> None:
+    """Raise CorruptionError if a file is missing or has the wrong size."""
+    for file in files:
+        if not is_present(fs, directory, file):
+            raise CorruptionError(
+                f"{body_path(directory, file.number)}: the file is missing or does not have "
+                f"{file.size_bytes} bytes",
+                "Nothing was changed",
+                ADVICE,
+            )
+
+
+class BodyFileWriter:
+    """A new body file in `directory`. The constructor does no I/O; the methods block."""
+
+    def __init__(self, fs: FileSystem, directory: str, random: Random) -> None:
+        self.number = random.getrandbits(63)
+        self.size_bytes = 0
+        self._fs = fs
+        self._directory = directory
+        self._crc = 0
+
+    def append(self, data: bytes) -> int:
+        """Append `data` and return its offset. Raises OSError."""
+        offset = self.size_bytes
+        if not offset:
+            self._fs.make_directory(self._directory)
+            self._file = self._fs.open(body_path(self._directory, self.number))
+        self._file.write(offset, data)
+        self._crc = crc32(data, self._crc)
+        self.size_bytes += len(data)
+        return offset
+
+    def seal(self) -> BodyFile:
+        """Make the file durable and close it. It must not be empty. Raises OSError."""
+        self._file.sync()
+        self._file.close()
+        self._fs.sync_directory(self._directory)
+        return BodyFile(self.number, self.size_bytes, self._crc)
+
+
+class BodyFiles:
+    """The directory `bodies/`.
+
+    `worker` writes and removes files, and `reader` reads bodies. `fail` is called if a write fails,
+    and must terminate the process (R17).
+    """
+
+    def __init__(
+        self,
+        fs: FileSystem,
+        directory: str,
+        random: Random,
+        worker: Worker,
+        reader: Worker,
+        fail: Callable[[BaseException], None],
+    ) -> None:
+        self.directory = directory
+        #: The complete and durable files, by number.
+        self.sealed: dict[int, BodyFile] = {}
+        #: The numbers of the files in which damage has been found.
+        self.damaged: set[int] = set()
+        #: The file that is being appended to.
+        self.open_file: BodyFileWriter | None = None
+        #: Whether an `append` or a `seal` is in progress.
+        self.is_writing = False
+        self._fs = fs
+        self._random = random
+        self._worker = worker
+        self._reader = reader
+        self._fail = fail
+
+    def clean(self, files: Iterable[BodyFile]) -> None:
+        """Remove all files except `files`, which earlier processes have sealed if they exist."""
+        fs, directory = self._fs, self.directory
+        self.sealed = {file.number: file for file in files if is_present(fs, directory, file)}
+        kept = {body_path(directory, number) for number in self.sealed}
+        names = fs.names(directory)
+        for name in names:
+            if f"{directory}/{name}" not in kept:
+                fs.remove(f"{directory}/{name}")
+        if names:
+            fs.sync_directory(directory)
+
+    def append(self, data: bytes, done: Callable[[tuple[int, int]], None]) -> None:
+        """Append `data` to the open file or to a new file. Call `done` with (number, offset)."""
+        file = self.open_file or BodyFileWriter(self._fs, self.directory, self._random)
+        self.open_file = file
+        self._write(lambda: (file.number, file.append(data)), done)
+
+    def seal(self, done: Callable[[None], None]) -> None:
+        """Seal the open file, then call `done`."""
+        assert self.open_file is not None
+
+        def sealed(file: BodyFile) -> None:
+            self.open_file = None
+            self.sealed[file.number] = file
+            done(None)
+
+        self._write(self.open_file.seal, sealed)
+
+    def _write(self, operation: Callable[[], _T], on_result: Callable[[_T], None]) -> None:
+        assert not self.is_writing, "one body file is written at a time"
+
+        def finished(result: _T) -> None:
+            self.is_writing = False
+            on_result(result)
+
+        self.is_writing = True
+        run_operation(self._worker, operation, finished, self._fail)
+
+    def read(self, number: int, offset: int, size: int, done: Callable[[bytes], None]) -> None:
+        """Call `done` with up to `size` bytes of a file, or with no bytes if the read fails."""
+        path = body_path(self.directory, number)
+        run_operation(
+            self._reader, lambda: self._fs.read_at(path, offset, size), done, lambda _: done(b"")
+        )
+
+    def drop_unused(self, in_use: Collection[int]) -> Callable[[], None]:
+        """Stop using the sealed files whose numbers are not in `in_use`.
+
+        Return a function that removes them, to be run by the worker.
+        """
+        numbers = [number for number in self.sealed if number not in in_use]
+        for number in numbers:
+            del self.sealed[number]
+            self.damaged.discard(number)
+
+        def remove() -> None:
+            # The removal need not be durable, because `clean` repeats it.
+            for number in numbers:
+                remove_if_exists(self._fs, body_path(self.directory, number))
+
+        return remove
