@@ -844,7 +844,8 @@ class Model:
         return self.is_memory_low and added > 0 and len(self.tubes()) + added > self.max_tubes
 
     def _declare(self, key: Key, session: dict[str, Any], tube: str) -> list[Any]:
-        if self.exceeds_max_tubes(tube not in self.topics):
+        # A new temporary tube has already been checked and counted (`sessions.py`).
+        if self.exceeds_max_tubes(tube not in self.topics and tube not in self.temporary):
             return [OUT_OF_MEMORY]
         if not access.can_declare(self, key, tube):
             return [access.OVER_QUOTA]

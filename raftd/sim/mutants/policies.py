@@ -97,7 +97,7 @@ def _source_tube_of_a_dead_letter_lost(original: Any) -> Any:
     return dead_letter_job
 
 
-@mutant("time to live of reserved jobs ignored", enforcement, "ttl_expired", seed=26)
+@mutant("time to live of reserved jobs ignored", enforcement, "ttl_expired", seed=2)
 def _time_to_live_of_reserved_jobs_ignored(original: Any) -> Any:
     def ttl_expired(machine: Any, job: Any) -> None:
         original(machine, job)
