@@ -106,7 +106,6 @@ class RaftdService(service.MultiService):
             limits.segment_bytes, config.snapshot_log_bytes // SEGMENTS_PER_SNAPSHOT
         )
         limits = msgspec.structs.replace(limits, segment_bytes=segment_bytes)
-        conserve_address_space()
         self._memory_limit = find_memory_limit(config.max_memory_bytes)
         limits = scale_buffers(limits, self._memory_limit.size_bytes)
         self._reactor = reactor
