@@ -230,6 +230,8 @@ def test_users_can_connect_while_unauthenticated_clients_use_all_connections(tmp
     try:
         token = wait_for(create_first_user, description="the first user")
         idle_clients = [LineClient(line) for _ in range(2 * max_clients)]
+        # Clients that are still waiting to be accepted would displace the next connection.
+        assert idle_clients[-1].ask(b"list-tube-used") == b"NOT_AUTHORIZED"
         for _ in range(5):
             connection = http.client.HTTPConnection("127.0.0.1", web, timeout=10)
             connection.request("GET", "/v1/users", headers={"Authorization": f"Bearer {token}"})
