@@ -155,7 +155,8 @@ class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
       twice `election_timeout_ms`.
     - `max_job_size`: maximum size of a job body in bytes. If it is not set, the limit is 1 MiB, and
       65,535 bytes for puts over the line protocol.
-    - `snapshot_log_bytes`: maximum growth of the log between two snapshots.
+    - `snapshot_log_bytes`: maximum growth of the log between two snapshots. Above 256 MiB of state,
+      the log can grow to half the size of the snapshot file.
     - `min_free_disk_bytes`: free space required in addition to room for the next snapshot.
     - `max_memory_bytes`: size of the queue in memory at which puts are rejected. The default is
       derived from the memory available to the node.

@@ -68,7 +68,8 @@ MAX_HELLO_FRAME_BYTES = 8 << 10
 #: Maximum size of a frame, in bytes: the largest job plus all other fields.
 MAX_FRAME_BYTES = MAX_JOB_BYTES_CEILING + (1 << 20)
 
-#: Default for `snapshot_log_bytes`, in bytes. It limits disk usage and startup time.
+#: Default for `snapshot_log_bytes`, in bytes. It limits disk usage and startup time. With a larger
+#: snapshot file, the interval grows with the file.
 SNAPSHOT_LOG_BYTES = 256 << 20
 
 #: Default for `min_free_disk_bytes`. Disk space is low when free space falls below this value plus

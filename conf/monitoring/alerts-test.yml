@@ -53,6 +53,7 @@ tests:
       - {series: 'raftd_memory_bytes{instance="1"}', values: '70x70 90x70'}
       - {series: 'raftd_memory_limit_bytes{instance="1"}', values: '100x140'}
       - {series: 'raftd_snapshot_failing_seconds{instance="1"}', values: '0x70 0+60x70'}
+      - {series: 'raftd_damaged_body_files_total{instance="1"}', values: '0x100 1x40'}
       - {series: 'raftd_client_connections{instance="1"}', values: '70x70 90x70'}
       - {series: 'raftd_client_connections_limit{instance="1"}', values: '100x140'}
       - {series: 'raftd_certificate_expiry_seconds{instance="1"}', values: '2000000x70 86400x70'}
@@ -73,6 +74,7 @@ tests:
           - {labels: '{alertname="RaftdDiskFillsUp", instance="1"}', value: 1}
           - {labels: '{alertname="RaftdMemoryNearLimit", instance="1"}', value: 1}
           - {labels: '{alertname="RaftdSnapshotsFail", instance="1"}', value: 1}
+          - {labels: '{alertname="RaftdBodyFileDamaged", instance="1"}', value: 1}
           - {labels: '{alertname="RaftdConnectionsNearLimit", instance="1"}', value: 1}
           - {labels: '{alertname="RaftdCertificateExpires", instance="1"}', value: 1}
           - {labels: '{alertname="RaftdClockDiffers", instance="1"}', value: 1}

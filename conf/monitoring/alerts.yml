@@ -108,6 +108,14 @@ groups:
             {{ $value | humanizeDuration }}
           description: >-
             The Raft log will eventually fill the disk (see `raftd docs operations disk`).
+      - alert: RaftdBodyFileDamaged
+        expr: increase(raftd_damaged_body_files_total[1h]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has found a damaged body file"
+          description: >-
+            The node repairs it with the copies of other nodes. Check its disk
+            (see `raftd docs operations troubleshooting`).
       - alert: RaftdPutsRefused
         expr: max by (job, cluster) (raftd_puts_refused) == 1
         labels: {severity: critical}

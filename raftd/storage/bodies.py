@@ -121,6 +121,8 @@ class BodyFiles:
         self.sealed: dict[int, BodyFile] = {}
         #: The numbers of the files in which damage has been found.
         self.damaged: set[int] = set()
+        #: Number of damaged files that this process has found, including those since removed.
+        self.damage_count = 0
         #: The file that is being appended to.
         self.open_file: BodyFileWriter | None = None
         #: Whether an `append` or a `seal` is in progress.
@@ -176,6 +178,17 @@ class BodyFiles:
         run_operation(
             self._reader, lambda: self._fs.read_at(path, offset, size), done, lambda _: done(b"")
         )
+
+    def mark_damaged(self, number: int) -> None:
+        """Record that a file does not have the content that was written."""
+        self.damage_count += number not in self.damaged
+        self.damaged.add(number)
+
+    @property
+    def size_bytes(self) -> int:
+        """The total size of the files."""
+        open_bytes = self.open_file.size_bytes if self.open_file is not None else 0
+        return open_bytes + sum(file.size_bytes for file in self.sealed.values())
 
     def drop_unused(self, in_use: Collection[int]) -> Callable[[], None]:
         """Stop using the sealed files whose numbers are not in `in_use`.

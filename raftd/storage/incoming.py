@@ -14,7 +14,7 @@ from raftd.errors import CorruptionError
 from raftd.limits import SNAPSHOT_CHUNKS_IN_FLIGHT
 from raftd.raft.messages import Snapshot
 from raftd.storage.bodies import BodyFile, BodyFiles, body_path, is_intact
-from raftd.storage.filesystem import FileSystem, remove_if_exists
+from raftd.storage.filesystem import FileSystem, remove_if_exists, write_and_sync
 from raftd.storage.snapshots import Meta, SnapshotParts, SnapshotReader, snapshot_path
 from raftd.storage.worker import Worker, run_operation
 
@@ -133,7 +133,11 @@ class IncomingSnapshot:
 
         def write() -> Meta | None:
             self._write(self._path, offset, data)
-            return self._read_meta() if needs_meta else None
+            meta = self._read_meta() if needs_meta else None
+            if meta is not None and meta.body_files:  # for `recover` after a power failure
+                write_and_sync(self._fs, self._path, offset, data)
+                self._fs.sync_directory(self._directory)
+            return meta
 
         def written(meta: Meta | None) -> None:
             if meta is not None:

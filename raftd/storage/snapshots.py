@@ -392,7 +392,7 @@ class Snapshots:
         def finished(chunk: bytes) -> None:
             if file is not None and file.number in self._bodies.sealed:
                 if not chunk:
-                    self._bodies.damaged.add(file.number)
+                    self._bodies.mark_damaged(file.number)
                 elif offset + len(chunk) < start + file.size_bytes:
                     self._verified.add(file.number)
                 else:

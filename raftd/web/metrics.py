@@ -102,7 +102,7 @@ class NodeCollector(Collector):
         yield _gauge("raftd_log_bytes", "Size of the log.", node.log_bytes)
         yield _counter("raftd_turns", "Node loop iterations.", node.iterations)
         snapshot = raft.snapshot
-        text = "Size of the newest snapshot."
+        text = "Size of the newest snapshot, including its body files."
         yield _gauge("raftd_snapshot_bytes", text, snapshot.size_bytes if snapshot else 0)
         text = "Index of the last log entry in the newest snapshot."
         yield _gauge("raftd_snapshot_index", text, snapshot.index if snapshot else 0)
@@ -110,6 +110,10 @@ class NodeCollector(Collector):
         yield _counter("raftd_snapshot_failures", text, node.compaction.failures)
         text = "Time since snapshots started failing, or 0 if the last one succeeded."
         yield _gauge("raftd_snapshot_failing_seconds", text, node.compaction.failing_s)
+        text = "Size of the files that hold large job bodies."
+        yield _gauge("raftd_body_file_bytes", text, node.store.bodies.size_bytes)
+        text = "Body files in which this node has found damage."
+        yield _counter("raftd_damaged_body_files", text, node.store.bodies.damage_count)
         age_s = node.compaction.backup_age_s
         backup_s = 0 if age_s is None else round(time.time() - age_s)
         text = "Unix time at which this process last served a complete backup, or 0."

@@ -106,7 +106,10 @@ def test_rolling_upgrade_and_downgrade_lose_no_jobs(tmp_path, tmp_path_factory, 
     with MixedCluster(tmp_path, released) as cluster:
         cluster.leader()
         addresses = [cluster.address(node, "client") for node in cluster.nodes]
-        producer = Producer("raftd://" + ",".join(f"{host}:{port}" for host, port in addresses))
+        url = "raftd://" + ",".join(f"{host}:{port}" for host, port in addresses)
+        with Client(url) as client:
+            backlog = {client.put("backlog", body): body for body in map(os.urandom, [20_000] * 50)}
+        producer = Producer(url)
         producer.start()
         jobs.start(addresses, 3, 3)
 
@@ -133,6 +136,14 @@ def test_rolling_upgrade_and_downgrade_lose_no_jobs(tmp_path, tmp_path_factory, 
         jobs.close()
         cluster.check()
         client = cluster.client(1)
+        wait_for(
+            lambda: client.delete(client.put(BODY)) and any(tmp_path.glob("data/1/bodies/*")),
+            description="a body file",
+        )
+        with Client(url) as worker:
+            for id, body in backlog.items():
+                with worker.reserve("backlog") as job:
+                    assert (job.id, job.body) == (id, body)
         assert int(client.stats()["current-jobs-ready"]) == producer.count
         client.close()
     assert jobs.problems == []

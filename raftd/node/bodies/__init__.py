@@ -7,8 +7,8 @@ state machine uses only the length of a body, so each node does this on its own.
 Invariants (`docs/rules.md`):
 
 - A snapshot refers only to durable body files. A file is removed only if no snapshot, job or
-  pending read refers to it (I42).
-- A client receives only a body whose checksum matches, and its replies stay in order (I43).
+  pending read refers to it (I43).
+- A client receives only a body whose checksum matches, and its replies stay in order (I44).
 
 Read `writer.py` for the way to the disk, and `reader.py` and `replies.py` for the way back.
 `copies.py` replaces a damaged body with the copy of another node.

@@ -35,8 +35,6 @@ class BodyCopies:
         transport: Transport,
         on_note: Callable[[Note], None],
     ) -> None:
-        #: Number of times that a read has found a damaged body.
-        self.damaged_reads = 0
         self._node = node
         self._reader = reader
         self._transport = transport
@@ -57,7 +55,6 @@ class BodyCopies:
         if data is not None:
             done(data)
             return
-        self.damaged_reads += 1
         if id in self._searches:
             self._searches[id].callbacks.append(done)
             return

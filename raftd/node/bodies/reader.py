@@ -83,7 +83,7 @@ class BodyReader:
             self._blocks.appendleft(_Block(body.file, body.offset, block))
         is_intact = is_content(data, body)
         if not is_intact:
-            self._files.damaged.add(body.file)
+            self._files.mark_damaged(body.file)
         self._finish_first(data if is_intact else None)
         self._advance()
 

@@ -1,4 +1,4 @@
-"""Checks that body files are durable while they are needed, and return what was put (I42, I43)."""
+"""Checks that body files are durable while they are needed, and return what was put (I43, I44)."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def watch_moves(run: RunRecord, machine: StateMachine) -> None:
         content = run.find_body(job.body)
         if isinstance(body, StoredBody):
             run.stored_bodies.setdefault((body.file, body.offset), content)
-        require(run.find_body(body) == content, "I43", f"the body of job {job.id} has changed")
+        require(run.find_body(body) == content, "I44", f"the body of job {job.id} has changed")
         move(job, body)
 
     machine.bodies.move = checked  # type: ignore[method-assign]
@@ -57,12 +57,12 @@ def watch_bodies(run: RunRecord, process: Process) -> None:
             is_damaged = (node, body.file) in run.damaged_files
             require(
                 is_damaged or body.file not in process.store.bodies.damaged,
-                "I42",
+                "I43",
                 f"node {node} cannot read the body of job {id} although no damage was injected",
             )
             require(
                 data == run.find_body(body) or (data is None and is_damaged),
-                "I43",
+                "I44",
                 f"node {node} loaded a wrong body for job {id}",
             )
             source = "unavailable" if data is None else "damaged file" if is_damaged else "read"
@@ -84,7 +84,7 @@ def watch_bodies(run: RunRecord, process: Process) -> None:
             for number in process.node.machine.bodies.files:
                 require(
                     disk.exists(body_path(process.store.bodies.directory, number)),
-                    "I42",
+                    "I43",
                     f"node {node} removed a file that contains the body of a job",
                 )
             done()
@@ -102,6 +102,6 @@ def _check_files(run: RunRecord, node: int, disk: FileSystem, files: Iterable[Bo
         require(
             disk.exists(path)
             and ((node, file.number) in run.damaged_files or is_intact(disk, path, file)),
-            "I42",
+            "I43",
             f"node {node} has a snapshot whose body file is missing or not durable",
         )

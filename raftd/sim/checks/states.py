@@ -211,7 +211,7 @@ def check_backup(run: RunRecord, index: int, data: bytes) -> None:
     offset = len(data) - reader.meta.body_bytes
     for file in reader.meta.body_files:
         is_intact = crc32(data[offset : offset + file.size_bytes]) == file.crc
-        require(is_intact, "I43", f"a backup of entry {index} contains a damaged body file")
+        require(is_intact, "I44", f"a backup of entry {index} contains a damaged body file")
         offset += file.size_bytes
 
 

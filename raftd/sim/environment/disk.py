@@ -183,6 +183,8 @@ class MemoryFileSystem:
 
     def read_at(self, path: str, offset: int, size: int) -> bytes:
         self.maybe_inject_fault("read")
+        if path not in self.files:
+            raise FileNotFoundError(errno.ENOENT, "simulated", path)
         return bytes(self.files[path].cached[offset : offset + size])
 
     def size(self, path: str) -> int:
