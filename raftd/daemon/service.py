@@ -43,11 +43,7 @@ from raftd.server.reporter import EventReporter
 from raftd.server.runtime.deferreds import wait_for
 from raftd.server.runtime.disk_thread import DiskThread
 from raftd.server.runtime.garbage_collector import CycleCollector
-from raftd.server.runtime.memory_limit import (
-    conserve_address_space,
-    find_memory_limit,
-    scale_buffers,
-)
+from raftd.server.runtime.memory_limit import find_memory_limit, scale_buffers
 from raftd.server.runtime.periodic import repeat
 from raftd.server.runtime.reactor import IterationReactor, Pauses, find_call_soon
 from raftd.server.runtime.snapshot_fork import ForkSnapshotWriter
