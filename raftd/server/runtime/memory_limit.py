@@ -26,6 +26,7 @@ _BUFFERS = (
     "gateway_bytes",
     "uncommitted_bytes",
     "window_bytes",
+    "resident_body_bytes",
 )
 #: Lower bound of a scaled buffer. It leaves room for the leader's own entries next to a batch.
 _MIN_BUFFER_BYTES = 2 << 20
