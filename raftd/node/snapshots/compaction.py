@@ -112,7 +112,7 @@ class Compaction:
         self._purge_to_latest_snapshot = False
         #: Index up to which the next purge removes the log.
         self._purge_index = raft.snapshot.index if raft.snapshot is not None else 0
-        self._next_measure_tick = 0
+        self._next_measure_tick = self._next_poll_tick = 0
         self._is_measuring = False
         self.check_disk_space()
 
@@ -172,7 +172,8 @@ class Compaction:
         """Take a snapshot or write bodies if either is due. Called in each iteration."""
         if not self._raft.is_installing:
             self._incoming.discard(self._raft.log.commit_index)
-            self._poll_snapshot(machine)
+            if self._raft.tick_count >= self._next_poll_tick:
+                self._poll_snapshot(machine)
             self._bodies.poll()
 
     def _poll_snapshot(self, machine: StateMachine) -> None:
@@ -187,6 +188,7 @@ class Compaction:
             self._is_useful = True
         is_due = self._is_useful or self._is_due
         if not is_due and not self._backups.is_due(tick):
+            self._next_poll_tick = tick + 1  # checking in each iteration would slow down commands
             return
         if newest is not None and newest.index == machine.applied_index:
             # File names and transfers identify a snapshot by its index.

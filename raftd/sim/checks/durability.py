@@ -204,10 +204,10 @@ def _read_durable_entries(run: RunRecord, node: int) -> tuple[int, list[Entry]]:
             raise Violation(f"I8: node {node} has an unreadable snapshot: {snapshot.problem}")
         base = snapshot.meta.base
     try:
+        # With the default limits, recovery keeps all entries of a simulated log in memory.
         log = SegmentedLog(disk, f"{directory}/log", bytes)
         on_disk = recover_log(disk, directory, identity, base, log)
-        entries = log.read_recovered(on_disk) if on_disk.contains_base else ()
-        return base.index, [entry for entry in entries if entry.index > base.index]
+        return base.index, list(on_disk.newest_entries) if on_disk.contains_base else []
     except CorruptionError as error:
         raise Violation(f"I8: node {node} could not start after a power failure: {error}") from None
 
