@@ -17,11 +17,12 @@ from raftd.limits import Limits
 from raftd.raft.membership import decode
 from raftd.raft.messages import Configuration, Entry, Snapshot
 from raftd.raft.ready import NO_BASE
+from raftd.storage.bodies import BodyFile, body_path, is_intact, is_present
 from raftd.storage.filesystem import FileSystem, FileView
 from raftd.storage.log import RecoveredLog, SegmentedLog, Tail, parse_name
 from raftd.storage.records import Damage, Scan, read_batches, scan_segment
 from raftd.storage.recovery import recover_log
-from raftd.storage.snapshots import SUFFIX, Meta, SnapshotReader
+from raftd.storage.snapshots import SUFFIX, Meta, SnapshotReader, snapshot_path
 from raftd.storage.vote import VOTE_FILES, Identity, VoteFile, decode_slot
 
 _T = TypeVar("_T")
@@ -105,12 +106,12 @@ def find_segments(
         data, scan, runs = _read_segment(fs, path, number, id, chain, is_last)
         missing = f"segment {expected} is missing before this one" if number != expected else ""
         problem = missing or _describe_damage(scan, is_last)
-        is_intact = not missing and (
+        is_valid = not missing and (
             scan.damage is Damage.NONE or (is_last and scan.damage is Damage.TORN)
         )
         # The preallocated space is not included.
         size = scan.end if scan.damage is Damage.NONE else len(data)
-        yield SegmentReport(name, size, runs, problem, is_intact)
+        yield SegmentReport(name, size, runs, problem, is_valid)
         chain = scan.chain if scan.end else None
         expected = number + 1
 
@@ -178,6 +179,24 @@ def find_snapshots(fs: FileSystem, directory: str, verify: bool) -> Iterator[Sna
             yield SnapshotReport(name, size, meta, snapshot, "")
 
 
+def find_body_files(
+    fs: FileSystem, directory: str, meta: Meta | None, verify: bool
+) -> Iterator[tuple[BodyFile, bool]]:
+    """Yield each body file of the snapshot `meta`, if any, and whether it is intact.
+
+    Unless `verify` is true, only the sizes are checked. Files that a running node removes together
+    with the snapshot are skipped.
+    """
+    if meta is None:
+        return
+    bodies, snapshot = f"{directory}/bodies", snapshot_path(f"{directory}/snap", meta)
+    for file in meta.body_files:
+        path = body_path(bodies, file.number)
+        is_valid = is_intact(fs, path, file) if verify else is_present(fs, bodies, file)
+        if is_valid or fs.exists(path) or fs.exists(snapshot):
+            yield file, is_valid
+
+
 class StoredLog(NamedTuple):
     """The log in a data directory.
 
@@ -198,7 +217,7 @@ class StoredLog(NamedTuple):
 
 
 def read_log(fs: FileSystem, directory: str) -> StoredLog:
-    """Read the log as on startup. Raises CorruptionError if the node would fail to start."""
+    """Read the log as on startup. Raises CorruptionError if it or the snapshot file is damaged."""
     identity, _ = find_identity(fs, directory)
     if identity is None:
         raise CorruptionError(

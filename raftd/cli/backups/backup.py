@@ -33,12 +33,18 @@ if TYPE_CHECKING:
     type=click.Path(),
     help="Data directory of a stopped node to back up, instead of a running cluster.",
 )
+@click.option(
+    "--drop-damaged-jobs",
+    is_flag=True,
+    help="With --directory, leave out the jobs whose bodies are damaged.",
+)
 @passphrase_option
 def backup(
     path: str,
     keep: int | None,
     cluster: ClusterClient,
     offline: str | None,
+    drop_damaged_jobs: bool,
     passphrase_file: str | None,
 ) -> None:
     """Write a consistent backup of the whole queue to the new file PATH.
@@ -59,13 +65,17 @@ def backup(
 
     if offline is not None and (is_specified("url") or is_specified("config")):
         raise click.UsageError("--directory cannot be combined with --url or --config")
+    if drop_damaged_jobs and offline is None:
+        raise click.UsageError("--drop-damaged-jobs requires --directory")
     if keep is None and os.path.isdir(path):
         raise CommandRefused(f"{path} is a directory: specify a file name, or use --keep")
 
     def write(file: str) -> Meta:
         passphrase = read_passphrase(passphrase_file)
         if offline is not None:
-            return backup_file.back_up_directory(offline.rstrip("/"), file, warn, passphrase)
+            return backup_file.back_up_directory(
+                offline.rstrip("/"), file, warn, passphrase, drop_damaged_jobs
+            )
         with progress_bar("copying", in_bytes=True) as progress:
             return backup_file.back_up(cluster, file, keep is not None, progress, warn, passphrase)
 

@@ -1,51 +1,70 @@
 """Writing and verifying a backup file, and creating a data directory from one.
 
-A backup is an ordinary snapshot file, including checksums.
+A backup is an ordinary snapshot file, followed by the body files that its metadata lists.
 """
 
 from __future__ import annotations
 
 import os
-import shutil
-import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
-from datetime import UTC, datetime
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
-from random import SystemRandom
+from zlib import crc32
 
 import msgspec
 
+from raftd.cli.backups.directory_state import DirectoryState
 from raftd.cli.backups.disk_space import BackupSpace
 from raftd.cli.backups.encryption import EncryptedFiles, encrypt, is_encrypted
-from raftd.cli.backups.replay import apply_entries, load_snapshot
+from raftd.cli.backups.new_directory import (
+    building_directory,
+    find_warnings,
+    replace_tokens,
+    write_file,
+    write_state,
+)
+from raftd.cli.backups.scratch_files import ScratchFiles
 from raftd.cli.support.cluster_options import ClusterClient, check_node_is_stopped
 from raftd.cli.support.directory_options import list_nodes
 from raftd.cli.support.output import Progress
 from raftd.cli.support.values import check_does_not_exist, write_secret
-from raftd.common.passwords import hash_token, new_token
-from raftd.errors import CommandRefused, CorruptionError, TooOld
-from raftd.jobs.auth.users import Token
+from raftd.errors import CommandRefused, CorruptionError
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.snapshot.read import Loader
 from raftd.jobs.snapshot.write import dump
-from raftd.raft.messages import Configuration, MemberAddress
-from raftd.schema.levels import FEATURE_LEVEL
-from raftd.schema.users import Right
-from raftd.storage.filesystem import RealFileSystem
+from raftd.raft.messages import MemberAddress
+from raftd.storage.bodies import BodyFile, body_path
+from raftd.storage.filesystem import FileSystem, RealFileSystem
 from raftd.storage.inspect import read_log
-from raftd.storage.records import ID_BYTES, Damage, new_id
-from raftd.storage.snapshots import Meta, SnapshotReader, encode, snapshot_path
-from raftd.storage.vote import VOTE_FILES, Identity, VoteFile
+from raftd.storage.snapshots import Meta, SnapshotReader, encode
+from raftd.storage.vote import VOTE_FILES
 from raftd.wire.client import BackupReply, BackupRequest, Chunk, ChunkRequest
 
-#: Name of the operator token that `raftd restore --drop-tokens` creates.
-_NEW_TOKEN = "restored"
-#: Upper bound on the average number of job ids that a cluster issues per millisecond. With this
-#: rate, ids stay below 2**53, and therefore exact in JavaScript, until the year 2255.
-_MAX_IDS_PER_MS = 1_000
-#: How far the clock can be behind the time of a backup without a warning.
-_CLOCK_TOLERANCE_MS = 60_000
+#: Number of bytes of a body file that are copied at a time.
+_COPY_BYTES = 1 << 20
+
+
+class _ServedBackup(RealFileSystem):
+    """A file system in which every path is the backup that a node serves."""
+
+    def __init__(self, cluster: ClusterClient, index: int) -> None:
+        self._cluster = cluster
+        self._index = index
+
+    def read_chunk(self, offset: int) -> bytes:
+        data = self._cluster.request(ChunkRequest(2, self._index, offset), Chunk).data
+        if not data:
+            raise CommandRefused(
+                "the node sent an incomplete backup, possibly because a body file is damaged: "
+                "check its log, and run the command again or use another node"
+            )
+        return data
+
+    def read_at(self, path: str, offset: int, size: int) -> bytes:
+        data = b""
+        while len(data) < size:
+            data += self.read_chunk(offset + len(data))
+        return data[:size]
 
 
 def back_up(
@@ -65,14 +84,16 @@ def back_up(
     space = BackupSpace(cluster, os.path.dirname(os.path.abspath(path)), rotates, warn)
     space.release_reserve()
     reply = cluster.request(BackupRequest(1), BackupReply)
-    space.make_room(reply.size_bytes)
+    served = _ServedBackup(cluster, reply.index)
+    # The node counts a backup as complete once its last chunk has been read.
+    is_large = reply.size_bytes > _COPY_BYTES
+    body_bytes = SnapshotReader(served, "the backup").meta.body_bytes if is_large else 0
+    space.make_room(reply.size_bytes, reply.size_bytes - body_bytes)
 
     def chunks() -> Iterator[bytes]:
         done = 0
         while done < reply.size_bytes:
-            data = cluster.request(ChunkRequest(2, reply.index, done), Chunk).data
-            if not data:
-                raise CommandRefused("the node sent an incomplete backup: run the command again")
+            data = served.read_chunk(done)
             done += len(data)
             progress(done, reply.size_bytes)
             yield data
@@ -81,36 +102,66 @@ def back_up(
 
 
 def back_up_directory(
-    directory: str, path: str, warn: Callable[[str], None], passphrase: bytes | None = None
+    directory: str,
+    path: str,
+    warn: Callable[[str], None],
+    passphrase: bytes | None = None,
+    drops_damaged_jobs: bool = False,
 ) -> Meta:
     """Write a backup from a stopped node's data directory, including uncommitted entries.
 
-    `warn` is called if acknowledged entries may be missing. Raises RaftdError or OSError.
+    `warn` is called if acknowledged entries or jobs may be missing. Raises RaftdError or OSError.
     """
     check_does_not_exist(path)
-    fs = RealFileSystem()
-    with lock_directory(fs, directory):
+    fs, parent = RealFileSystem(), os.path.dirname(os.path.abspath(path))
+    with lock_directory(fs, directory), closing(ScratchFiles()) as scratch:
         log = read_log(fs, directory)
-        if log.tail is not None and log.tail.damage is Damage.UNCERTAIN:
-            warn(
-                f"the last {log.tail.size} bytes of the log are damaged ({log.tail.reason}): any "
-                "entries they contain are missing from the backup, even if they were acknowledged"
-            )
-        machine = StateMachine()
-        if log.meta is not None:
-            load_snapshot(fs, directory, log.meta, machine, lambda machine: None)
-        apply_entries(machine, log.read_entries(), lambda machine: None)
-        if not machine.applied_index:
-            raise CommandRefused(f"{directory} has no log entries: there is nothing to back up")
-        _check_feature_level(machine)
-        meta = Meta(
-            log.identity.cluster,
-            log.configuration,
-            machine.applied_index,
-            log.last_term,
-            machine.now_ms,
+
+        # The state is loaded lazily, after the key derivation has released its 128 MiB.
+        def parts() -> Iterator[bytes]:
+            state = DirectoryState(directory, log, scratch, parent)
+            yield from encode(state.load(drops_damaged_jobs, warn), dump(state.machine))
+            for file in state.old_files:
+                yield from read_body_file(fs, body_path(f"{directory}/bodies", file.number), file)
+            for file in state.new_files:
+                yield from read_body_file(scratch, body_path(parent, file.number), file)
+                scratch.remove(body_path(parent, file.number))
+
+        return _write(path, parts(), passphrase)
+
+
+def read_body_file(fs: FileSystem, path: str, file: BodyFile, start: int = 0) -> Iterator[bytes]:
+    """Yield a body file that begins at `start` of `path`. Raises CorruptionError at the end."""
+    crc, end = 0, start + file.size_bytes
+    for offset in range(start, end, _COPY_BYTES):
+        data = fs.read_at(path, offset, min(_COPY_BYTES, end - offset))
+        crc = crc32(data, crc)
+        yield data
+    if crc != file.crc:
+        raise CorruptionError(
+            f"{path}, offset {start}: the body file is damaged", "Nothing was changed"
         )
-        return _write(path, encode(meta, dump(machine)), passphrase)
+
+
+def _locate_body_files(fs: FileSystem, path: str, meta: Meta) -> Iterator[tuple[BodyFile, int]]:
+    """Yield the body files of a backup with their offsets. Raises CorruptionError."""
+    start = fs.size(path) - meta.body_bytes
+    if start <= 0:
+        raise CorruptionError(f"{path}: the file is incomplete")
+    for file in meta.body_files:
+        yield file, start
+        start += file.size_bytes
+
+
+def _verify(fs: FileSystem, path: str) -> Meta:
+    """Read a whole backup and return its metadata. Raises CorruptionError."""
+    reader = SnapshotReader(fs, path)
+    for _ in reader.pieces():
+        pass
+    for file, start in _locate_body_files(fs, path, reader.meta):
+        for _ in read_body_file(fs, path, file, start):
+            pass
+    return reader.meta
 
 
 @contextmanager
@@ -134,7 +185,7 @@ def check_directory(directory: str) -> None:
 
 
 def _write(path: str, parts: Iterator[bytes], passphrase: bytes | None = None) -> Meta:
-    """Write a snapshot file atomically and durably, and verify it."""
+    """Write a backup atomically and durably, and verify it."""
     fs = RealFileSystem()
     temporary = f"{path}.{os.urandom(4).hex()}.part"
     descriptor = os.open(
@@ -146,24 +197,15 @@ def _write(path: str, parts: Iterator[bytes], passphrase: bytes | None = None) -
                 file.write(part)
             file.flush()
             os.fsync(file.fileno())
-        reader = SnapshotReader(
+        meta = _verify(
             fs if passphrase is None else EncryptedFiles(temporary, passphrase), temporary
         )
-        reader.verify()
         check_does_not_exist(path)
         os.rename(temporary, path)
         fs.sync_directory(os.path.dirname(os.path.abspath(path)))
     finally:
         Path(temporary).unlink(missing_ok=True)
-    return reader.meta
-
-
-def _check_feature_level(machine: StateMachine) -> None:
-    if machine.level > FEATURE_LEVEL:
-        raise TooOld(
-            f"the cluster uses feature level {machine.level}, but this version of raftd supports "
-            f"only levels up to {FEATURE_LEVEL}: install a newer version"
-        )
+    return meta
 
 
 def restore(
@@ -204,39 +246,14 @@ def restore(
         raise CommandRefused(
             f"{path} is not encrypted: omit --passphrase-file. Nothing was changed"
         )
-    meta, machine = _read_backup(
-        fs if passphrase is None else EncryptedFiles(path, passphrase), path, progress
-    )
-    _check_feature_level(machine)
-    try:
-        machine.close_all_sessions()
-    except (KeyError, IndexError):  # the checksums are valid, but the state is inconsistent
-        raise CommandRefused(
-            f"{path} is not a valid backup: its contents are inconsistent. Nothing was changed"
-        ) from None
-    now_ms = time.time_ns() // 1_000_000
-    _advance_counters(machine, now_ms)
-    token = _replace_tokens(machine) if new_token_file is not None else None
-    random = SystemRandom()
-    configuration = Configuration(random.randbytes(ID_BYTES), (node,), addresses={node: address})
-    new = Meta(cluster or meta.cluster, configuration, meta.index, meta.term, meta.time_ms)
-    identity = Identity(
-        node,
-        new.cluster,
-        (node,),
-        term=new.term,
-        snapshot_index=new.index,
-        directory_id=new_id(random),
-        cluster_id=configuration.cluster_id,
-    )
+    source = fs if passphrase is None else EncryptedFiles(path, passphrase)
     temporary = f"{directory}.{os.urandom(4).hex()}.restoring"
-    with ExitStack() as rollback:
-        rollback.callback(shutil.rmtree, temporary, ignore_errors=True)
-        for name in ("snap", "log"):
-            fs.make_directory(f"{temporary}/{name}")
-        _write(snapshot_path(f"{temporary}/snap", new), encode(new, dump(machine)))
-        VoteFile(fs, temporary).write(identity)
-        fs.sync_directory(temporary)
+    meta, machine = _read_state(source, path, progress)
+    token = replace_tokens(machine) if new_token_file is not None else None
+    with building_directory(temporary), ExitStack() as rollback:
+        _copy_body_files(source, path, meta, f"{temporary}/bodies", progress)
+        meta = msgspec.structs.replace(meta, cluster=cluster or meta.cluster)
+        meta = write_state(temporary, machine, meta, node, address)
         if new_token_file is not None and token is not None:
             write_secret(new_token_file, token)
             rollback.callback(os.unlink, new_token_file)
@@ -245,76 +262,27 @@ def restore(
         os.rename(temporary, directory)
         rollback.pop_all()
     fs.sync_directory(os.path.dirname(os.path.abspath(directory)))
-    if now_ms < machine.now_ms - _CLOCK_TOLERANCE_MS:
-        warn(
-            "the clock of this machine is behind the time of the backup, so job ids and tokens of "
-            "the old cluster may be issued again: if the clock is wrong, set it and restore again"
-        )
     if new_token_file is not None and token is None:
         warn(f"the backup has no users: {new_token_file} was not written")
-    for line in _describe_credentials(machine):
+    for line in find_warnings(machine):
         warn(line)
-    return new
+    return meta
 
 
-def _advance_counters(machine: StateMachine, now_ms: int) -> None:
-    """Continue job ids, reservation tokens and versions above all values of earlier clusters.
-
-    The backup shows neither the values that were issued after it, nor whether it has been restored
-    before. The counters therefore restart at the current time, which no earlier cluster has
-    overtaken.
-    """
-    policies, schedules = machine.policies, machine.schedules
-    highest = max(
-        machine.last_id, machine.last_token, policies.last_version, schedules.last_version
-    )
-    start = now_ms * _MAX_IDS_PER_MS
-    if highest > start:  # the clock is wrong, or was wrong during an earlier restore
-        start = highest + max(0, now_ms - machine.now_ms) * _MAX_IDS_PER_MS
-    machine.last_id = machine.last_token = policies.last_version = schedules.last_version = start
-
-
-def _replace_tokens(machine: StateMachine) -> str | None:
-    """Replace all tokens with a new operator token and return it (None if no operator exists).
-
-    The operator needs a token, because passwords and certificates require TLS.
-    """
-    access = machine.access
-    operators = [
-        name for name, user in access.users.items() if user.is_allowed_everywhere(Right.OPERATE)
-    ]
-    if not operators:
-        return None
-    text, operator = new_token(), min(operators)
-    new_tokens = {_NEW_TOKEN: Token(hash_token(text), machine.now_ms, 0)}
-    for name, user in list(access.users.items()):
-        tokens = new_tokens if name == operator else {}
-        access.replace(name, msgspec.structs.replace(user, tokens=tokens))
-    return text
-
-
-def _describe_credentials(machine: StateMachine) -> Iterator[str]:
-    """Yield a warning about the users of a restored cluster, and one for each valid token."""
-    users = machine.access.users
-    if not users:
-        return
-    yield (
-        "users, passwords, grants and tokens have been restored, including those that were "
-        "removed, changed or revoked after the backup: review them with `raftd user list`"
-    )
-    now_ms = max(machine.now_ms, time.time_ns() // 1_000_000)
-    for name in sorted(users):
-        for token, info in users[name].tokens.items():
-            if not info.expires_ms:
-                yield f"token {token} of user {name} is valid and does not expire"
-            elif info.expires_ms > now_ms:
-                expires = datetime.fromtimestamp(info.expires_ms / 1000, UTC)
-                yield f"token {token} of user {name} is valid until {expires:%Y-%m-%d %H:%M} UTC"
-
-
-def _read_backup(fs: RealFileSystem, path: str, progress: Progress) -> tuple[Meta, StateMachine]:
-    """Read a backup. Raises CommandRefused."""
+@contextmanager
+def _rejecting_damage(path: str) -> Iterator[None]:
+    """Context manager that turns a CorruptionError about a backup into CommandRefused."""
     try:
+        yield
+    except CorruptionError as damage:
+        raise CommandRefused(
+            f"{path} is not a raftd backup, or it is damaged: {damage.problem}. Nothing was changed"
+        ) from None
+
+
+def _read_state(fs: FileSystem, path: str, progress: Progress) -> tuple[Meta, StateMachine]:
+    """Read the state in a backup, and close its sessions. Raises CommandRefused or TooOld."""
+    with _rejecting_damage(path):
         reader = SnapshotReader(fs, path)
         total, done = fs.size(path), 0
         loader = Loader()
@@ -322,14 +290,29 @@ def _read_backup(fs: RealFileSystem, path: str, progress: Progress) -> tuple[Met
             loader.feed(piece)
             done += len(piece)
             progress(done, total)
-        machine = loader.finish()
-    except CorruptionError as damage:
-        raise CommandRefused(
-            f"{path} is not a raftd backup, or it is damaged: {damage.problem}. Nothing was changed"
-        ) from None
-    if machine.applied_index != reader.meta.index:
+        meta, machine = reader.meta, loader.finish()
+    if machine.applied_index != meta.index:
         raise CommandRefused(
             f"{path} is not a valid backup: the log index in its header does not match its state. "
             "Nothing was changed"
         )
-    return reader.meta, machine
+    is_consistent = machine.bodies.files.keys() <= {file.number for file in meta.body_files}
+    try:
+        machine.close_all_sessions()
+    except (KeyError, IndexError):
+        is_consistent = False
+    if not is_consistent:  # although the checksums are valid
+        raise CommandRefused(
+            f"{path} is not a valid backup: its contents are inconsistent. Nothing was changed"
+        )
+    return meta, machine
+
+
+def _copy_body_files(
+    fs: FileSystem, path: str, meta: Meta, directory: str, progress: Progress
+) -> None:
+    """Copy the body files of a backup to `directory`. Raises CommandRefused."""
+    with _rejecting_damage(path):
+        for file, start in _locate_body_files(fs, path, meta):
+            write_file(body_path(directory, file.number), read_body_file(fs, path, file, start))
+            progress(start + file.size_bytes, fs.size(path))

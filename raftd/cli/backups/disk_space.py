@@ -13,8 +13,9 @@ from raftd.cli.backups.rotation import list_backups
 from raftd.cli.support.cluster_options import ClusterClient
 from raftd.config import load
 from raftd.errors import CommandRefused
-from raftd.limits import LIMITS
+from raftd.limits import LIMITS, MIN_STORED_BODY_BYTES
 from raftd.node.snapshots.disk_space import FREE_DISK_FACTOR
+from raftd.schema.levels import VERSION_0_3_LEVEL
 from raftd.storage.filesystem import RealFileSystem
 from raftd.wire.client import Status, StatusRequest
 
@@ -79,21 +80,30 @@ class BackupSpace:
         status = self._status
         if status is None or not status.is_low_on_disk or not self._has_node:
             return
-        self._free(0, status.snapshot_bytes)
+        state_bytes = status.snapshot_bytes
+        if status.feature_level >= VERSION_0_3_LEVEL:
+            # Only the header of a backup tells the size of the body files, so use an estimate.
+            jobs_bytes = sum(status.jobs) * 2 * MIN_STORED_BODY_BYTES
+            state_bytes = min(state_bytes, jobs_bytes + LIMITS.resident_body_bytes)
+        self._free(status.snapshot_bytes - state_bytes, status.snapshot_bytes, state_bytes)
         deadline_s = time.monotonic() + _NOTICE_S
         while status is not None and status.is_low_on_disk and time.monotonic() < deadline_s:
             time.sleep(_POLL_S)
             status = self._request_status()
 
-    def make_room(self, snapshot_bytes: int) -> None:
-        """Make room for the backup of a snapshot. If that is impossible, nothing is removed."""
-        self._free(int(snapshot_bytes * _OVERHEAD_FACTOR), snapshot_bytes)
+    def make_room(self, snapshot_bytes: int, state_bytes: int) -> None:
+        """Make room for the backup of a snapshot. If that is impossible, nothing is removed.
 
-    def _find_reserve(self, snapshot_bytes: int) -> tuple[int, int]:
+        `state_bytes` is the size of the snapshot without its body files.
+        """
+        self._free(int(snapshot_bytes * _OVERHEAD_FACTOR), snapshot_bytes, state_bytes)
+
+    def _find_reserve(self, snapshot_bytes: int, state_bytes: int) -> tuple[int, int]:
         """Return the bytes that must stay free for the node, and an additional margin.
 
         The margin lets the queue and the log grow until the next backup. The log spans up to two
-        snapshot intervals, and the node expects its next snapshot to grow by one more.
+        snapshot intervals, and the node expects its next snapshot to grow by one more. That
+        snapshot does not write the existing body files again.
         """
         if not self._has_node:
             return 0, 0
@@ -103,13 +113,13 @@ class BackupSpace:
             max(LIMITS.snapshot_min_bytes, LIMITS.snapshot_factor * snapshot_bytes),
             config.snapshot_log_bytes,
         )
-        low_bytes = max(config.min_free_disk_bytes, 2 * segment_bytes) + snapshot_bytes
-        margin_bytes = snapshot_bytes + segment_bytes + 3 * interval_bytes
+        low_bytes = max(config.min_free_disk_bytes, 2 * segment_bytes) + state_bytes
+        margin_bytes = state_bytes + segment_bytes + 3 * interval_bytes
         return int(low_bytes * FREE_DISK_FACTOR), margin_bytes
 
-    def _free(self, backup_bytes: int, snapshot_bytes: int) -> None:
+    def _free(self, backup_bytes: int, snapshot_bytes: int, state_bytes: int) -> None:
         """Remove the oldest backups until there is room for `backup_bytes` and the reserve."""
-        reserve_bytes, margin_bytes = self._find_reserve(snapshot_bytes)
+        reserve_bytes, margin_bytes = self._find_reserve(snapshot_bytes, state_bytes)
         needed_bytes = backup_bytes + reserve_bytes
         free_bytes = self._fs.free(self._directory)
         sizes = {path: path.stat().st_size for path in self._list_removable()}

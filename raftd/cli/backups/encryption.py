@@ -13,6 +13,7 @@ from __future__ import annotations
 import hashlib
 import os
 from collections.abc import Iterable, Iterator
+from functools import lru_cache
 
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
@@ -108,6 +109,7 @@ class EncryptedFiles(RealFileSystem):
         self._number = number
 
 
+@lru_cache(maxsize=1)  # a backup is verified after it has been written
 def _create_cipher(header: bytes, passphrase: bytes) -> AESGCM:
     salt = header[len(_MAGIC) :]
     return AESGCM(

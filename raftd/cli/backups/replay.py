@@ -9,19 +9,20 @@ from raftd.jobs.model import StoredBody
 from raftd.jobs.snapshot.read import Loader
 from raftd.raft.messages import Entry, EntryKind
 from raftd.storage.filesystem import FileSystem
+from raftd.storage.inspect import StoredLog
 from raftd.storage.snapshots import Meta, SnapshotReader, snapshot_path
 
 #: Called after each piece or entry, to remove large bodies from memory.
 FreeBodies = Callable[[StateMachine], None]
 
 #: The file number of the bodies that `discard_bodies` has discarded.
-NO_FILE = -1
+_NO_FILE = -1
 
 
 def discard_bodies(machine: StateMachine) -> None:
     """Keep only the size of the large bodies that are in memory."""
     for job in list(machine.bodies.resident.values()):
-        machine.bodies.move(job, StoredBody(NO_FILE, 0, len(job.body), 0))
+        machine.bodies.move(job, StoredBody(_NO_FILE, 0, len(job.body), 0))
 
 
 def load_snapshot(
@@ -42,3 +43,12 @@ def apply_entries(machine: StateMachine, entries: Iterable[Entry], free_bodies: 
             data = entry.data if entry.kind is EntryKind.BATCH else b""
             machine.apply(entry.index, entry.time_ms, data)
             free_bodies(machine)
+
+
+def replay(
+    fs: FileSystem, directory: str, log: StoredLog, machine: StateMachine, free_bodies: FreeBodies
+) -> None:
+    """Load the snapshot into the new `machine`, and apply all later entries."""
+    if log.meta is not None:
+        load_snapshot(fs, directory, log.meta, machine, free_bodies)
+    apply_entries(machine, log.read_entries(), free_bodies)

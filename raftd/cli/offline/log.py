@@ -19,7 +19,7 @@ def log() -> None:
 @log.command("list", short_help="List the segments and snapshots.")
 @data_directory
 def log_list(directory: str) -> None:
-    """List the log segments and snapshots with their entries and terms.
+    """List the log segments and snapshots with their entries and terms, and the body files.
 
     Exit with status 1 if a file is damaged or missing.
     """

@@ -6,14 +6,17 @@ import click
 from rich.console import Group, RenderableType
 from rich.text import Text
 
+from raftd.cli.backups.damaged_bodies import describe_damage, describe_file
 from raftd.cli.support.errors import print_error
 from raftd.cli.support.output import build_table, create_console, format_size
 from raftd.common.console_width import ensure_width
 from raftd.errors import CorruptionError
+from raftd.storage.bodies import body_path
 from raftd.storage.filesystem import FileSystem
 from raftd.storage.inspect import (
     SegmentReport,
     SnapshotReport,
+    find_body_files,
     find_identity,
     find_segments,
     find_snapshots,
@@ -44,10 +47,16 @@ def _build_overview(fs: FileSystem, directory: str) -> tuple[bool, RenderableTyp
         f"{', uncertain log tail' if identity.uncertain else ''}"
     )
     rows = []
-    is_intact = not problems
+    is_intact, meta = not problems, None
     for snapshot in find_snapshots(fs, directory, verify=False):
         is_intact = is_intact and not snapshot.problem
         rows.append(_snapshot_row(snapshot))
+        meta = snapshot.meta
+    for file, is_present in find_body_files(fs, directory, meta, verify=False):
+        is_intact = is_intact and is_present
+        problem = Text("" if is_present else "missing, or has the wrong size", style="red")
+        size = format_size(file.size_bytes)
+        rows.append([body_path("bodies", file.number), size, "bodies", "–", "–", "–", problem])
     for segment in find_segments(fs, directory, identity.first_segment):
         is_intact = is_intact and segment.is_intact
         rows.append(_segment_row(segment))
@@ -103,8 +112,9 @@ def _verify(fs: FileSystem, directory: str) -> tuple[list[str], list[str]]:
     problems = [f"{directory}: {problem}" for problem in problems]
     if identity is None:
         return [], problems
-    results = []
+    results, meta = [], None
     for snapshot in find_snapshots(fs, directory, verify=True):
+        meta = snapshot.meta
         if snapshot.problem:
             problems.append(snapshot.problem)
         elif snapshot.snapshot is not None:
@@ -112,6 +122,12 @@ def _verify(fs: FileSystem, directory: str) -> tuple[list[str], list[str]]:
                 f"snap/{snapshot.name}: OK, {snapshot.size_bytes} bytes, "
                 f"state at entry {snapshot.snapshot.index}"
             )
+    damaged_files = []
+    for file, is_intact in find_body_files(fs, directory, meta, verify=True):
+        if is_intact:
+            results.append(f"{body_path('bodies', file.number)}: OK, {file.size_bytes} bytes")
+        else:
+            damaged_files.append(file)
     for segment in find_segments(fs, directory, identity.first_segment):
         if not segment.is_intact:
             problems.append(f"{directory}/log/{segment.name}: {segment.problem}")
@@ -121,4 +137,9 @@ def _verify(fs: FileSystem, directory: str) -> tuple[list[str], list[str]]:
                 f"log/{segment.name}: OK, {segment.size_bytes} bytes, "
                 f"{segment.entry_count} entries{note}"
             )
-    return results, problems or _find_start_problems(fs, directory)
+    problems = problems or _find_start_problems(fs, directory)
+    if problems:  # the affected jobs are unknown without an intact log and snapshot
+        problems += [describe_file(fs, directory, file) for file in damaged_files]
+    elif damaged_files:
+        problems += describe_damage(fs, directory, read_log(fs, directory), damaged_files)
+    return results, problems

@@ -22,8 +22,18 @@ from raftd.errors import CommandRefused
     is_flag=True,
     help="Create a new cluster from this node alone, if a majority of the nodes are lost.",
 )
+@click.option(
+    "--drop-damaged-jobs",
+    is_flag=True,
+    help="With --new-cluster, leave out the jobs whose bodies are damaged.",
+)
 def recover(
-    config: str | None, node: str | None, data: str | None, accept_tail: bool, new_cluster: bool
+    config: str | None,
+    node: str | None,
+    data: str | None,
+    accept_tail: bool,
+    new_cluster: bool,
+    drop_damaged_jobs: bool,
 ) -> None:
     """Check a stopped node's data directory, and report any problems and how to fix them.
 
@@ -38,14 +48,18 @@ def recover(
 
     if accept_tail and new_cluster:
         raise click.UsageError("--new-cluster and --accept-tail cannot be combined")
+    if drop_damaged_jobs and not new_cluster:
+        raise click.UsageError("--drop-damaged-jobs requires --new-cluster")
     if new_cluster:
-        _create_new_cluster(config, node, data)
+        _create_new_cluster(config, node, data, drop_damaged_jobs)
         return
     for line in recovery.recover(find_directory(config, node, data), accept_tail):
         click.echo(line)
 
 
-def _create_new_cluster(config: str | None, node: str | None, data: str | None) -> None:
+def _create_new_cluster(
+    config: str | None, node: str | None, data: str | None, drops_damaged_jobs: bool
+) -> None:
     from raftd.cli.backups.backup_file import check_directory
     from raftd.cli.offline import recover_directory as recovery
     from raftd.config import load
@@ -69,6 +83,6 @@ def _create_new_cluster(config: str | None, node: str | None, data: str | None) 
             f"the address of node {id} is unknown: use --config to specify a configuration "
             "file that contains this node"
         )
-    kept, meta = recovery.create_new_cluster(target, id, address, warn)
+    kept, meta = recovery.create_new_cluster(target, id, address, warn, drops_damaged_jobs)
     print_next_steps(loaded, meta, config, data)
     click.echo(f"The previous directory was moved to {kept}. Remove it when no longer needed.")

@@ -3,21 +3,25 @@
 from __future__ import annotations
 
 import os
-import shutil
 from collections.abc import Callable, Iterator
 
 import msgspec
 
-from raftd.cli.backups.backup_file import (
-    back_up_directory,
-    check_directory,
-    lock_directory,
-    restore,
+from raftd.cli.backups.backup_file import lock_directory, read_body_file
+from raftd.cli.backups.damaged_bodies import describe_damage
+from raftd.cli.backups.directory_state import DirectoryState
+from raftd.cli.backups.new_directory import (
+    building_directory,
+    find_warnings,
+    write_file,
+    write_state,
 )
+from raftd.cli.support.cluster_options import check_node_is_stopped
 from raftd.raft.messages import MemberAddress
 from raftd.raft.ready import NO_BASE
+from raftd.storage.bodies import BodyFile, body_path
 from raftd.storage.filesystem import RealFileSystem
-from raftd.storage.inspect import read_log
+from raftd.storage.inspect import StoredLog, find_body_files, read_log
 from raftd.storage.log import SegmentedLog
 from raftd.storage.records import Damage
 from raftd.storage.snapshots import Meta
@@ -36,18 +40,54 @@ def recover(directory: str, accept_tail: bool) -> list[str]:
 
 
 def create_new_cluster(
-    directory: str, node: int, address: MemberAddress, warn: Callable[[str], None]
+    directory: str,
+    node: int,
+    address: MemberAddress,
+    warn: Callable[[str], None],
+    drops_damaged_jobs: bool = False,
 ) -> tuple[str, Meta]:
     """Create a new cluster from the data directory of `node`, its only member.
 
     This is the last resort if a majority of the nodes are lost. The new cluster contains all
     entries in the directory, even uncommitted ones. The old directory is kept under another name.
-    Return that name, and the metadata of the new snapshot. `warn` is called if entries may be
-    missing. Raises RaftdError or OSError, in which case nothing is changed.
+    Return that name, and the metadata of the new snapshot. `warn` is called if entries or jobs may
+    be missing. Raises RaftdError or OSError, in which case nothing is changed.
     """
     fs = RealFileSystem()
-    check_directory(directory)
-    log = read_log(fs, directory)
+    suffix = os.urandom(4).hex()
+    kept, new = f"{directory}.before-{suffix}", f"{directory}.new-{suffix}"
+    with lock_directory(fs, directory), building_directory(new):
+        check_node_is_stopped(address)
+        log = read_log(fs, directory)
+        _warn_if_outdated(log, warn)
+        state = DirectoryState(directory, log, fs, f"{new}/bodies")
+        meta = state.load(drops_damaged_jobs, warn)
+        for file in state.old_files:
+            _share_body_file(file, f"{directory}/bodies", f"{new}/bodies")
+        state.machine.close_all_sessions()
+        meta = write_state(new, state.machine, meta, node, address)
+        os.rename(directory, kept)
+        try:
+            os.rename(new, directory)
+        except BaseException:
+            os.rename(kept, directory)
+            raise
+    fs.sync_directory(os.path.dirname(os.path.abspath(directory)))
+    for line in find_warnings(state.machine):
+        warn(line)
+    return kept, meta
+
+
+def _share_body_file(file: BodyFile, directory: str, to: str) -> None:
+    """Link a body file into the directory `to`. This is safe because the file never changes."""
+    path, new_path = body_path(directory, file.number), body_path(to, file.number)
+    try:
+        os.link(path, new_path)
+    except OSError:  # another file system, or one without hard links
+        write_file(new_path, read_body_file(RealFileSystem(), path, file))
+
+
+def _warn_if_outdated(log: StoredLog, warn: Callable[[str], None]) -> None:
     identity, configuration = log.identity, log.configuration
     if identity.node in configuration.removed:
         warn(
@@ -59,29 +99,6 @@ def create_new_cluster(
             "this node may have lost entries that it had acknowledged: they are not in the new "
             "cluster"
         )
-    suffix = os.urandom(4).hex()
-    kept, new, backup = (
-        f"{directory}.before-{suffix}",
-        f"{directory}.new-{suffix}",
-        f"{directory}.{suffix}.backup",
-    )
-    try:
-        back_up_directory(directory, backup, warn)
-        meta = restore(backup, new, node, None, address, lambda done, total: None, warn=warn)
-        os.rename(directory, kept)
-        try:
-            os.rename(new, directory)
-        except BaseException:
-            os.rename(kept, directory)
-            raise
-    except BaseException:
-        shutil.rmtree(new, ignore_errors=True)
-        raise
-    finally:
-        if os.path.exists(backup):
-            os.unlink(backup)
-    fs.sync_directory(os.path.dirname(os.path.abspath(directory)))
-    return kept, meta
 
 
 def _recover(fs: RealFileSystem, directory: str, accept_tail: bool) -> Iterator[str]:
@@ -103,16 +120,18 @@ def _recover(fs: RealFileSystem, directory: str, accept_tail: bool) -> Iterator[
             "the removal of this node has started, but may never be committed: if the other nodes "
             "cannot continue, create a new cluster from this node with --new-cluster"
         )
+    found = find_body_files(fs, directory, log.meta, verify=True)
+    damaged_files = [file for file, is_intact in found if not is_intact]
+    yield from describe_damage(fs, directory, log, damaged_files)
     tail = log.tail
     has_uncertain_tail = tail is not None and tail.damage is Damage.UNCERTAIN
     if tail is not None:
         yield f"the last {tail.size} bytes of log/{tail.name} are damaged: {tail.reason}"
     if not identity.uncertain and not has_uncertain_tail:
-        yield (
-            "the incomplete write will be discarded at startup; no acknowledged entry is lost"
-            if tail is not None
-            else "no problems found"
-        )
+        if tail is not None:
+            yield "the incomplete write will be discarded at startup; no acknowledged entry is lost"
+        elif not damaged_files:
+            yield "no problems found"
         return
     yield (
         "this node may have lost entries that it had acknowledged: until it has caught up with a "

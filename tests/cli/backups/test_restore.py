@@ -31,6 +31,7 @@ DAY_MS = 86_400_000
 def directory(tmp_path):
     """Return a directory with a backup that has users, and one without users."""
     machine = StateMachine()
+    machine.applied_index = 1
     write_backup(tmp_path / "no-users", machine)
     machine.access.change(
         [
@@ -86,15 +87,11 @@ def test_restore_lists_tokens_that_are_valid_again(directory):
     ]
 
 
-def test_recover_lists_valid_tokens_of_a_new_cluster(directory, monkeypatch):
+def test_recover_lists_valid_tokens_of_a_new_cluster(directory):
     """The directory can lack entries that only other nodes had, such as the revocation of a
     token."""
     restore_backup(directory)
     notes: list[str] = []
-    monkeypatch.setattr(
-        "raftd.cli.offline.recover_directory.back_up_directory",
-        lambda source, path, note: shutil.copy(directory / "backup", path),
-    )
     create_new_cluster(
         str(directory / "data"), 1, MemberAddress("127.0.0.1", free_ports(1)[0], 0), notes.append
     )

@@ -62,6 +62,7 @@ def memory_below(max_bytes: int) -> Iterator[None]:
     tracemalloc.start()
     try:
         yield
-        assert tracemalloc.get_traced_memory()[1] < max_bytes
+        _, peak_bytes = tracemalloc.get_traced_memory()
+        assert peak_bytes < max_bytes, f"{peak_bytes} bytes were allocated"
     finally:
         tracemalloc.stop()

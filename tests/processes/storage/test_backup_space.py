@@ -121,6 +121,16 @@ def test_backup_that_cannot_fit_removes_nothing(disk):
             assert node.list_backups() == backups
 
 
+def test_reserve_does_not_include_the_body_files(disk):
+    """The node's next snapshot does not write them again."""
+    with BackedUpNode(disk, disk / "backups") as node:
+        for _ in range(120):
+            node.line.put(b"x" * 50_000)
+        (backup,) = node.rotate()
+        assert backup.stat().st_size > 160 * 50_000
+        assert node.accepts_puts()
+
+
 def test_backups_use_a_file_system_without_a_node_completely(tmp_path, disk):
     with BackedUpNode(tmp_path, disk) as node:
         for _ in range(18):
