@@ -17,6 +17,6 @@ Read the files of the main benchmark in this order:
 3. `loaders/` and `background.py`: the load.
 4. `rounds.py` and `report.py`: the results.
 
-Each other benchmark is in the module that is named after its subcommand: `capacity.py`,
+Each other benchmark is in the module that is named after its subcommand: `capacity/`,
 `client.py`, `entries.py`, `evaluation.py`, `failover.py`, `layers.py` and `worker.py`.
 """

@@ -61,6 +61,7 @@ def wait_for(
     condition: Callable[[], _T | None],
     timeout_s: float = _START_TIMEOUT_S,
     description: str = "the condition",
+    interval_s: float = _POLL_S,
 ) -> _T:
     """Poll `condition` and return its first true result. Raises LocalError on timeout."""
     deadline = time.monotonic() + timeout_s
@@ -68,7 +69,7 @@ def wait_for(
         result = condition()
         if result:
             return result
-        time.sleep(_POLL_S)  # other processes do not signal changes
+        time.sleep(interval_s)  # other processes do not signal changes
     raise LocalError(f"timed out after {timeout_s:g} s waiting for {description}")
 
 
@@ -77,6 +78,11 @@ def check_running(name: str, process: subprocess.Popen[bytes], log: Path) -> Non
     if process.poll() is not None:
         output = "\n".join(log.read_text(errors="replace").splitlines()[-_LOG_TAIL_LINES:])
         raise LocalError(f"{name} exited with status {process.returncode}. Last output:\n{output}")
+
+
+def _choose_addresses() -> dict[str, str | int]:
+    listeners = ("line", "client", "peer", "http")
+    return {"host": "127.0.0.1", **dict(zip(listeners, free_ports(len(listeners)), strict=True))}
 
 
 class LocalNode:
@@ -140,14 +146,7 @@ class LocalCluster:
     def __init__(self, directory: Path, count: int, **settings: object) -> None:
         self.directory = directory = directory.resolve()
         self.nodes = list(range(1, count + 1))
-        ports = iter(free_ports(4 * count))
-        self.addresses: dict[int, dict[str, str | int]] = {
-            node: {
-                "host": "127.0.0.1",
-                **{listener: next(ports) for listener in ("line", "client", "peer", "http")},
-            }
-            for node in self.nodes
-        }
+        self.addresses = {node: _choose_addresses() for node in self.nodes}
         self.config = directory / "cluster.yaml"
         self._settings = settings
         self.write_config(self.config, self.addresses)
@@ -199,6 +198,14 @@ class LocalCluster:
                 {"cluster": "local", "data": "data", "nodes": addresses, **self._settings}
             )
         )
+
+    def add_addresses(self) -> int:
+        """Add a node to the configuration file, but not to the membership. Return its ID."""
+        node = max(self.nodes) + 1
+        self.nodes.append(node)
+        self.addresses[node] = _choose_addresses()
+        self.write_config(self.config, self.addresses)
+        return node
 
     def find_config(self, node: int) -> Path:
         """Return the node's configuration file."""

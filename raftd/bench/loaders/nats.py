@@ -7,6 +7,7 @@ the message and waits for confirmation, without which the message might be redel
 from __future__ import annotations
 
 import json
+from collections.abc import Iterable
 from typing import Any
 
 from raftd.bench.loaders.connection import LoadConnection, unexpected_reply
@@ -27,7 +28,8 @@ class NatsConnection(LoadConnection):
         self._buffer = b""
         self._inbox = inbox = b"_INBOX.%d.%d" % (address[1], self.socket.getsockname()[1])
         self._replies: list[bytes] = []
-        self._put = b"PUB %b %b.put %d\r\n%b\r\n" % (tube.encode(), inbox, len(body), body)
+        self._put_prefix = b"PUB %b %b.put" % (tube.encode(), inbox)
+        self._put = self._encode_put(body)
         pull = b'{"batch":1,"expires":%d}' % _PULL_NS
         next_message = b"$JS.API.CONSUMER.MSG.NEXT.%b.%b" % (tube.encode(), CONSUMER.encode())
         self._pull = b"PUB %b %b.message %d\r\n%b\r\n" % (next_message, inbox, len(pull), pull)
@@ -47,6 +49,13 @@ class NatsConnection(LoadConnection):
 
     def put(self, count: int) -> None:
         self.socket.sendall(self._put * count)
+
+    def publish(self, bodies: Iterable[bytes]) -> None:
+        """Send a put for each of `bodies`, which can contain line breaks."""
+        self.socket.sendall(b"".join(map(self._encode_put, bodies)))
+
+    def _encode_put(self, body: bytes) -> bytes:
+        return b"%b %d\r\n%b\r\n" % (self._put_prefix, len(body), body)
 
     def reserve(self, count: int) -> None:
         self.socket.sendall(self._pull * count)

@@ -197,16 +197,26 @@ def bench_entries() -> None:
     is_flag=True,
     help="Put and delete the jobs in groups of ten thousand, instead of keeping them all.",
 )
+@click.option(
+    "--against",
+    type=click.Choice(["nats-fsync"]),
+    help="Another server to put the same jobs into. It is skipped if it is not installed.",
+)
 @_DATA
-def bench_capacity(jobs: int, size: int, churn: bool, data: Path | None) -> None:
-    """Fill a local three-node cluster with jobs, restart the nodes, and add a fourth node.
+def bench_capacity(
+    jobs: int, size: int, churn: bool, against: str | None, data: Path | None
+) -> None:
+    """Fill a local three-node cluster, restart it, back it up, add a node, and drain the queue.
 
-    Print the duration, memory usage and disk usage of each step. With a million small jobs, the
-    benchmark runs for a few minutes and requires 3 GB of memory and 3 GB of disk space.
+    Print the duration, anonymous memory, disk usage and longest pause of each step. Fail if a
+    delivered body differs from the body that was put. With a million small jobs, the benchmark runs
+    for a few minutes and requires 3 GB of memory and 4 GB of disk space.
     """
     from raftd.bench import capacity
 
-    capacity.run(jobs, size, churn, data, create_console())
+    if churn and against:
+        raise click.UsageError("--churn cannot be combined with --against")
+    capacity.run(jobs, size, churn, data, create_console(), with_nats=against is not None)
 
 
 @bench.command("evaluation", short_help="Compare cluster sizes and message sizes.")

@@ -1,0 +1,11 @@
+"""`raftd bench capacity`: the cost of a large backlog on this machine.
+
+The benchmark fills a three-node cluster with default settings, restarts it, backs it up, adds and
+removes a fourth node, and drains the queue. Each step is in `phases.py`. `load.py` puts and checks
+the jobs, and `usage.py` measures memory and disk usage.
+"""
+
+from raftd.bench.capacity.phases import run
+from raftd.bench.capacity.usage import measure_disk
+
+__all__ = ["measure_disk", "run"]
