@@ -82,7 +82,7 @@ class BackupSpace:
             return
         state_bytes = status.snapshot_bytes
         if status.feature_level >= VERSION_0_3_LEVEL:
-            # Only the header of a backup tells the size of the body files, so use an estimate.
+            # The status does not report the size of the body files, so use an estimate.
             jobs_bytes = sum(status.jobs) * 2 * MIN_STORED_BODY_BYTES
             state_bytes = min(state_bytes, jobs_bytes + LIMITS.resident_body_bytes)
         self._free(status.snapshot_bytes - state_bytes, status.snapshot_bytes, state_bytes)
