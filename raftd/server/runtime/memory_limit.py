@@ -21,15 +21,14 @@ _PROCESS_BYTES = 96 << 20
 _ADDRESS_SPACE_MARGIN_BYTES = 32 << 20
 #: Total size of the buffers in `_BUFFERS` with the default limits. Some of them exist twice.
 _BUFFER_BYTES = 224 << 20
-_BUFFERS = (
-    "log_memory_bytes",
-    "gateway_bytes",
-    "uncommitted_bytes",
-    "window_bytes",
-    "resident_body_bytes",
-)
-#: Lower bound of a scaled buffer. It leaves room for the leader's own entries next to a batch.
-_MIN_BUFFER_BYTES = 2 << 20
+#: The buffers, and their minimum sizes in bytes. Those that hold batches need room for a whole put.
+_BUFFERS = {
+    "log_memory_bytes": 2 << 20,
+    "gateway_bytes": 2 << 20,
+    "uncommitted_bytes": 2 << 20,
+    "window_bytes": 2 << 20,
+    "resident_body_bytes": 0,
+}
 #: Copies of the state that must fit: the state itself, the pages that the snapshot process copies,
 #: and a second state while a leader's snapshot is installed.
 _STATE_COPIES = 3
@@ -76,8 +75,7 @@ def scale_buffers(limits: Limits, max_memory_bytes: int) -> Limits:
     return replace(
         limits,
         **{
-            name: min(size, max(_MIN_BUFFER_BYTES, int(size * factor)))
-            for name, size in sizes.items()
+            name: min(size, max(_BUFFERS[name], int(size * factor))) for name, size in sizes.items()
         },
     )
 

@@ -70,3 +70,4 @@ def test_buffers_shrink_only_for_a_small_limit():
     assert scale_buffers(LIMITS, 500 * MIB) == LIMITS
     assert scale_buffers(LIMITS, 56 * MIB).gateway_bytes == LIMITS.gateway_bytes // 4
     assert scale_buffers(LIMITS, MIB).uncommitted_bytes > LIMITS.batch_bytes
+    assert scale_buffers(LIMITS, MIB).resident_body_bytes < MIB // 10
