@@ -6,6 +6,7 @@ import tracemalloc
 
 import pytest
 
+from raftd.jobs.model import StoredBody
 from raftd.jobs.policies.memory import estimate_bytes
 from raftd.jobs.snapshot.read import load
 from raftd.jobs.snapshot.write import dump
@@ -30,6 +31,12 @@ def reserve(queue):
     for _ in range(COUNT // 100):
         queue.take(count=100)
     return [(id, 0) for id in IDS]
+
+
+def store_bodies(queue):
+    put(queue, 2_000)
+    for id in IDS:
+        queue.machine.bodies.move(queue.machine.jobs[id], StoredBody(1, id, 2_000, 1 << 31))
 
 
 def finish(queue):
@@ -61,6 +68,7 @@ def keep_only_keys(queue):
 FILLS = {
     "jobs": put,
     "large jobs": lambda queue: put(queue, 2_000),
+    "stored bodies": store_bodies,
     "copies": lambda queue: put(queue, 400, count=COUNT // 4, copy_to=("a", "b", "c")),
     "delayed jobs": lambda queue: put(queue, delay_ms=5_000),
     "jobs with a time to live": lambda queue: put(queue, ttl_ms=5_000),
