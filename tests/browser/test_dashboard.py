@@ -624,10 +624,12 @@ def test_nodes_table_fits_a_laptop_and_actions_are_last(cluster, open_page):
         """for (const { status } of summary.nodes) {
             const snapshot = { snapshot_index: 123456789, snapshot_bytes: 987654321 };
             const sizes = { log_bytes: 1e8, free_bytes: 9.87e11, applied_index: 123456789 };
-            Object.assign(status ?? {}, snapshot, sizes, { uptime_s: 1e6, clients: 1234 });
+            const memory = { memory_bytes: 987654321, max_memory_bytes: 999e6 };
+            Object.assign(status ?? {}, snapshot, sizes, memory, { uptime_s: 1e6, clients: 1234 });
         }""",
     )
     page.get_by_text("entry 123,456,789").first.wait_for()
+    page.get_by_text("of 952.7 MiB").first.wait_for()
     assert page.evaluate(
         "(({ scrollWidth, clientWidth }) => scrollWidth <= clientWidth)"
         "(document.querySelector('.scroll'))"

@@ -61,9 +61,9 @@ function describeNodes(nodes, cluster) {
 function columns(summary) {
   const leaderStatus = summary.nodes.find((node) => node.node === summary.leader)?.status;
   // A column with a value from the status that the node has reported.
-  const reported = (label, cell, number = true) => ({
+  const reported = (label, cell) => ({
     label,
-    number,
+    number: true,
     cell: ({ status }) => (status ? cell(status) : "–"),
   });
   return [
@@ -71,16 +71,18 @@ function columns(summary) {
     { label: "Role", cell: (node) => role(node, summary.leader) },
     { label: "Lag", number: true, cell: (node) => lag(node, summary.leader, leaderStatus) },
     reported("Applied", (status) => count(status.applied_index)),
-    reported("Log", (status) => size(status.log_bytes)),
     reported("Snapshot", snapshot),
     reported("Disk free", (status) => [
       size(status.free_bytes),
       status.is_low_on_disk && mark("low", "problem"),
+      h("small", { class: "line" }, `log ${size(status.log_bytes)}`),
     ]),
     reported("Memory", memory),
     reported("Clients", (status) => count(status.clients)),
-    reported("Uptime", (status) => shortSpan(status.uptime_s)),
-    reported("Version", (status) => status.version, false),
+    reported("Uptime", (status) => [
+      shortSpan(status.uptime_s),
+      h("small", { class: "line" }, `v${status.version}`),
+    ]),
     ...(canOperate() ? [{ label: "Actions", cell: (node) => actions(node, summary) }] : []),
   ];
 }
