@@ -500,7 +500,8 @@ class ClientListenerTests(SynchronousTestCase):
         )
         self.assertEqual(len(response.reply.cluster_id), 16)
         (response,) = self.request(w.SnapshotsRequest(2))
-        self.assertEqual(response.reply, w.SnapshotFailures(0, 0))
+        self.assertEqual((response.reply.count, response.reply.failing_ms), (0, 0))
+        self.assertGreater(response.reply.memory_bytes, 0)
 
     def test_silent_connection_of_session_is_closed(self) -> None:
         client = self.client()
