@@ -11,6 +11,7 @@ from twisted.internet.testing import StringTransport
 
 from raftd.common.passwords import hash_token
 from raftd.schema import commands as c
+from raftd.schema import operations
 from raftd.schema import replies as r
 from raftd.schema import users as g
 from raftd.schema.users import ALL_TUBES, Grant, Login, Right
@@ -228,3 +229,42 @@ def decode_responses(data: bytes) -> list[w.Answer]:
     while (body := decoder.next_frame()) is not None:
         responses.append(w.decode_response(body))
     return responses
+
+
+def put(
+    *bodies: bytes, tube: str = "mail", delay_ms: int = 0, ttr_ms: int = 60_000, key: str = ""
+) -> operations.Put:
+    return operations.Put(
+        tube, [operations.NewJob(10, delay_ms, ttr_ms, body) for body in bodies], key
+    )
+
+
+class Client:
+    """A connection that is attached to a session."""
+
+    def __init__(self, listener: Listener, token: bytes = TOKEN, first: int = 1) -> None:
+        self.listener = listener
+        decoder = FrameDecoder()
+        decoder.raise_size_limit()
+        decoder.feed(listener.send(w.encode_hello(w.SessionHello("sim", token))))
+        self.hello = w.decode_attached_hello(decoder.next_frame() or b"")
+        self.next = first
+
+    def submit(
+        self, *submitted: operations.Operation, confirmed: int = 0, ms: float = 40
+    ) -> list[tuple[int, Any]]:
+        requests = []
+        for operation in submitted:
+            requests.append(w.OperationRequest(self.next, confirmed, [], operation))
+            self.next += 1
+        return self.send(*requests, ms=ms)
+
+    def send(self, *requests: w.Request, ms: float = 40) -> list[tuple[int, Any]]:
+        return self.decode(self.listener.send(b"".join(map(w.encode_request, requests)), ms))
+
+    def wait(self, ms: float) -> list[tuple[int, Any]]:
+        return self.decode(self.listener.wait(ms))
+
+    @staticmethod
+    def decode(data: bytes) -> list[tuple[int, Any]]:
+        return [(response.id, response.reply) for response in decode_responses(data)]

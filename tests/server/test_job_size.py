@@ -11,8 +11,7 @@ from raftd.schema.commands import Settings
 from raftd.schema.levels import VERSION_0_3_LEVEL
 from raftd.server import connection
 from raftd.sim.cluster import SimCluster
-from tests.server.harness import Listeners
-from tests.server.test_native import Client, put
+from tests.server.harness import Client, Listeners, put
 
 DEFAULTS = {
     "settings": Settings(DEFAULT_JOB_BYTES, SESSION_TIMEOUT_MS),

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -29,50 +27,11 @@ from raftd.schema.replies import (
 from raftd.server.native.protocol import IDLE_TIMEOUT_S
 from raftd.wire import client as w
 from raftd.wire.frames import FrameDecoder, frame
-from tests.server.harness import TOKEN, Listener, Listeners, decode_responses
-
-
-def put(
-    *bodies: bytes, tube: str = "mail", delay_ms: int = 0, ttr_ms: int = 60_000, key: str = ""
-) -> operations.Put:
-    return operations.Put(
-        tube, [operations.NewJob(10, delay_ms, ttr_ms, body) for body in bodies], key
-    )
+from tests.server.harness import TOKEN, Client, Listeners, decode_responses, put
 
 
 def job(id: int, token: int, body: bytes, failures: int = 0) -> Job:
     return Job(id, token, "mail", body, 10, 60_000, failures, failures + 1)
-
-
-class Client:
-    """A connection that is attached to a session."""
-
-    def __init__(self, listener: Listener, token: bytes = TOKEN, first: int = 1) -> None:
-        self.listener = listener
-        decoder = FrameDecoder()
-        decoder.raise_size_limit()
-        decoder.feed(listener.send(w.encode_hello(w.SessionHello("sim", token))))
-        self.hello = w.decode_attached_hello(decoder.next_frame() or b"")
-        self.next = first
-
-    def submit(
-        self, *submitted: operations.Operation, confirmed: int = 0, ms: float = 40
-    ) -> list[tuple[int, Any]]:
-        requests = []
-        for operation in submitted:
-            requests.append(w.OperationRequest(self.next, confirmed, [], operation))
-            self.next += 1
-        return self.send(*requests, ms=ms)
-
-    def send(self, *requests: w.Request, ms: float = 40) -> list[tuple[int, Any]]:
-        return self.decode(self.listener.send(b"".join(map(w.encode_request, requests)), ms))
-
-    def wait(self, ms: float) -> list[tuple[int, Any]]:
-        return self.decode(self.listener.wait(ms))
-
-    @staticmethod
-    def decode(data: bytes) -> list[tuple[int, Any]]:
-        return [(response.id, response.reply) for response in decode_responses(data)]
 
 
 class ClientListenerTests(SynchronousTestCase):

@@ -100,7 +100,17 @@ class BodyWriter:
         return use.live_bytes if use is not None else 0
 
     def _has_room(self, size_bytes: int) -> bool:
-        return self._node.store.free_bytes - size_bytes >= self._min_free_bytes
+        """Return whether `size_bytes` fit on the disk beside the log and the next snapshot."""
+        store = self._node.store
+        return store.free_bytes - size_bytes >= self._min_free_bytes + store.snapshots.state_bytes
+
+    def _should_rewrite(self, file: BodyFile) -> bool:
+        live_bytes = self._count_live_bytes(file)
+        if 2 * live_bytes < file.size_bytes:
+            return live_bytes > 0 and self._has_room(live_bytes)
+        # Merging frees no space, so it must not bring the disk near its limit.
+        is_small = file.size_bytes < self._limits.body_file_bytes * _SMALL_FILE_FRACTION
+        return is_small and self._has_room(2 * (live_bytes + self._min_free_bytes))
 
     def _start(self, task: _Task[object]) -> None:
         self.is_busy, self._is_prepared = True, False
@@ -124,13 +134,10 @@ class BodyWriter:
         # Nodes below this level could not load a snapshot with body files.
         has_room = machine.level >= VERSION_0_3_LEVEL and (yield from self._write_resident(machine))
         until_tick = self._node.raft.tick_count + _REWRITE_TICKS
-        small_bytes = self._limits.body_file_bytes * _SMALL_FILE_FRACTION
         for file in list(self._files.sealed.values()):
             if not has_room or self._node.raft.tick_count >= until_tick:
                 break
-            live_bytes = self._count_live_bytes(file)
-            is_wasteful = 2 * live_bytes < file.size_bytes or file.size_bytes < small_bytes
-            if live_bytes and is_wasteful and self._has_room(live_bytes):
+            if self._should_rewrite(file):
                 yield from self._load_file(machine, file.number)
                 has_room = yield from self._write_resident(machine)
         if self._files.open_file is not None:

@@ -177,7 +177,7 @@ def test_idle_node_frees_space_of_deleted_jobs():
 
 @pytest.mark.usefixtures("checks_often")
 def test_idle_node_does_not_copy_large_queue_to_free_small_log():
-    cluster = on_disks_of(10_000 * KILO)
+    cluster = on_disks_of(10_000 * KILO, level=7)  # so that the snapshot file has the bodies
     put_until_refused(cluster, 100)
     cluster.run(5_000)
     snapshots = [cluster[node].raft.snapshot for node in (1, 2, 3)]
@@ -199,10 +199,10 @@ SEGMENT = 64 * KILO
 SCALED = Limits(segment_bytes=SEGMENT, snapshot_min_bytes=16 * KILO, log_memory_bytes=16 * KILO)
 
 
-def on_disks_of(size: int, count: int = 3) -> SimCluster:
+def on_disks_of(size: int, count: int = 3, **settings) -> SimCluster:
     cluster = SimCluster(count, limits=SCALED)
     cluster.config = msgspec.structs.replace(
-        cluster.config, snapshot_log_bytes=256 * KILO, min_free_disk_bytes=0
+        cluster.config, snapshot_log_bytes=256 * KILO, min_free_disk_bytes=0, **settings
     )
     for disk in cluster.disks.values():
         disk.capacity = size
@@ -240,7 +240,7 @@ def test_puts_resume_after_deletes_alone(count):
     assert not cluster.failures
 
 
-@pytest.mark.parametrize("size", [1_600, 1_800, 2_500])
+@pytest.mark.parametrize("size", [1_600, 1_800, 2_100, 2_500])
 def test_snapshot_on_low_disk_does_not_fill_it(size):
     cluster = on_disks_of(size * KILO)
     client = Client(cluster, 1)
