@@ -254,6 +254,9 @@ def draw(seed: int) -> SimOptions:
         limits.setdefault("segment_bytes", 1_000)  # only whole segments are removed
         if "interrupted transfer" in fault_rates:
             limits.setdefault("snapshot_chunk_bytes", 1_000)
+    if nodes >= 9 and limits.get("append_bytes") == limits.get("window_messages") == 1:
+        # So many gateways and clients would retry faster than one entry per round trip.
+        del limits["window_messages"]
     if seed % 5 == 2:
         body_random = Random(f"bodies {seed}")
         limits |= {name: body_random.choice(values) for name, values in BODY_LIMITS.items()}
