@@ -216,7 +216,7 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True):
     #: Size in bytes of the large bodies in memory at which they are moved to a body file. Jobs that
     #: are deleted before then are written only to the log.
     resident_body_bytes: int = 16 << 20
-    #: Size in bytes at which a body file is sealed. A file is removed or rewritten as a whole.
+    #: Size in bytes at which a body file is closed. A file is removed or rewritten as a whole.
     body_file_bytes: int = 32 << 20
     #: Minimum size in bytes of a read from a body file. The next jobs usually follow in the file.
     read_ahead_bytes: int = 256 << 10

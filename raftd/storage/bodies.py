@@ -1,11 +1,11 @@
 """Body files, which hold the large job bodies that are not in memory.
 
 A body file is a concatenation of bodies. The snapshot has the offset, size and checksum of each
-body, and the size and checksum of each file. A file is appended to until it is sealed, and never
+body, and the size and checksum of each file. A file is appended to until it is closed, and never
 changes afterwards. Its number is random, so the file keeps its name when another node receives it.
 
 Appended data need not be durable, because the log or an older file has the same bodies. A file is
-sealed, and thereby durable, before a snapshot refers to it.
+closed, and thereby durable, before a snapshot refers to it.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ _VERIFY_BYTES = 1 << 20
 
 
 class BodyFile(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A sealed body file."""
+    """A closed body file."""
 
     since = 8
 
@@ -92,7 +92,7 @@ class BodyFileWriter:
         self.size_bytes += len(data)
         return offset
 
-    def seal(self) -> BodyFile:
+    def close(self) -> BodyFile:
         """Make the file durable and close it. It must not be empty. Raises OSError."""
         self._file.sync()
         self._file.close()
@@ -118,14 +118,14 @@ class BodyFiles:
     ) -> None:
         self.directory = directory
         #: The complete and durable files, by number.
-        self.sealed: dict[int, BodyFile] = {}
+        self.closed: dict[int, BodyFile] = {}
         #: The numbers of the files in which damage has been found.
         self.damaged: set[int] = set()
         #: Number of damaged files that this process has found, including those since removed.
         self.damage_count = 0
         #: The file that is being appended to.
         self.open_file: BodyFileWriter | None = None
-        #: Whether an `append` or a `seal` is in progress.
+        #: Whether an `append` or a `close` is in progress.
         self.is_writing = False
         self._fs = fs
         self._random = random
@@ -134,10 +134,10 @@ class BodyFiles:
         self._fail = fail
 
     def clean(self, files: Iterable[BodyFile]) -> None:
-        """Remove all files except `files`, which earlier processes have sealed if they exist."""
+        """Remove all files except `files`, which earlier processes have closed if they exist."""
         fs, directory = self._fs, self.directory
-        self.sealed = {file.number: file for file in files if is_present(fs, directory, file)}
-        kept = {body_path(directory, number) for number in self.sealed}
+        self.closed = {file.number: file for file in files if is_present(fs, directory, file)}
+        kept = {body_path(directory, number) for number in self.closed}
         names = fs.names(directory)
         for name in names:
             if f"{directory}/{name}" not in kept:
@@ -151,16 +151,16 @@ class BodyFiles:
         self.open_file = file
         self._write(lambda: (file.number, file.append(data)), done)
 
-    def seal(self, done: Callable[[None], None]) -> None:
-        """Seal the open file, then call `done`."""
+    def close(self, done: Callable[[None], None]) -> None:
+        """Close the open file, then call `done`."""
         assert self.open_file is not None
 
-        def sealed(file: BodyFile) -> None:
+        def closed(file: BodyFile) -> None:
             self.open_file = None
-            self.sealed[file.number] = file
+            self.closed[file.number] = file
             done(None)
 
-        self._write(self.open_file.seal, sealed)
+        self._write(self.open_file.close, closed)
 
     def _write(self, operation: Callable[[], _T], on_result: Callable[[_T], None]) -> None:
         assert not self.is_writing, "one body file is written at a time"
@@ -188,16 +188,16 @@ class BodyFiles:
     def size_bytes(self) -> int:
         """The total size of the files."""
         open_bytes = self.open_file.size_bytes if self.open_file is not None else 0
-        return open_bytes + sum(file.size_bytes for file in self.sealed.values())
+        return open_bytes + sum(file.size_bytes for file in self.closed.values())
 
     def drop_unused(self, in_use: Collection[int]) -> Callable[[], None]:
-        """Stop using the sealed files whose numbers are not in `in_use`.
+        """Stop using the closed files whose numbers are not in `in_use`.
 
         Return a function that removes them, to be run by the worker.
         """
-        numbers = [number for number in self.sealed if number not in in_use]
+        numbers = [number for number in self.closed if number not in in_use]
         for number in numbers:
-            del self.sealed[number]
+            del self.closed[number]
             self.damaged.discard(number)
 
         def remove() -> None:

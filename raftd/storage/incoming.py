@@ -1,7 +1,7 @@
 """The reception of a snapshot from the leader.
 
 The chunks arrive in order: first those of the snapshot file, then those of its body files. A body
-file is verified and sealed as soon as it is complete. Body files that this node already has are
+file is verified and closed as soon as it is complete. Body files that this node already has are
 skipped, so a transfer resumes after a restart, and after the leader has taken a newer snapshot.
 """
 
@@ -97,7 +97,7 @@ class IncomingSnapshot:
 
         def stored(next_offset: int) -> None:
             self._is_writing = False
-            self._stored_bytes = self._skip_sealed(next_offset)
+            self._stored_bytes = self._skip_closed(next_offset)
             done(self._stored_bytes)
             queued, self._queued_chunks = self._queued_chunks, []
             for chunk in queued:
@@ -110,10 +110,10 @@ class IncomingSnapshot:
         else:
             self._store_in_body_file(file, start, offset - start, data, stored)
 
-    def _skip_sealed(self, offset: int) -> int:
+    def _skip_closed(self, offset: int) -> int:
         while self._parts is not None:
             file, start = self._parts.find(offset)
-            if file is None or self._bodies.sealed.get(file.number) != file:
+            if file is None or self._bodies.closed.get(file.number) != file:
                 break
             offset = start + file.size_bytes
         return offset
@@ -163,9 +163,9 @@ class IncomingSnapshot:
             fs.sync_directory(directory)
             return True
 
-        def written(is_sealed: bool) -> None:
-            if is_sealed:
-                self._bodies.sealed[file.number] = file
+        def written(is_closed: bool) -> None:
+            if is_closed:
+                self._bodies.closed[file.number] = file
             # A corrupt file is requested again.
             stored(start if is_last else start + offset + len(data))
 

@@ -390,7 +390,7 @@ class Snapshots:
             return self._fs.read_at(path, offset - start, self._chunk_bytes)
 
         def finished(chunk: bytes) -> None:
-            if file is not None and file.number in self._bodies.sealed:
+            if file is not None and file.number in self._bodies.closed:
                 if not chunk:
                     self._bodies.mark_damaged(file.number)
                 elif offset + len(chunk) < start + file.size_bytes:

@@ -89,7 +89,7 @@ class DirectoryState:
                 offset = writer.append(body)
                 written[body] = StoredBody(writer.number, offset, len(body), crc32(body))
             bodies.move(job, written[body])
-        self.new_files.append(writer.seal())
+        self.new_files.append(writer.close())
 
     def _remove_unused(self) -> None:
         """Remove the new files whose jobs have all been deleted."""

@@ -88,7 +88,7 @@ class BodyWriter:
         if self.is_busy:
             return None
         self._is_prepared = False
-        return tuple(self._files.sealed[number] for number in machine.bodies.files)
+        return tuple(self._files.closed[number] for number in machine.bodies.files)
 
     def count_reclaimable_bytes(self, files: Iterable[BodyFile]) -> int:
         """Return the disk space in `files` that a new snapshot would free."""
@@ -130,18 +130,18 @@ class BodyWriter:
     # -- tasks --------------------------------------------------------------------------------
 
     def _prepare(self, machine: StateMachine) -> _Task[None]:
-        """Write and seal all large bodies. Those that arrive meanwhile stay in the snapshot."""
+        """Make all large bodies durable. Those that arrive meanwhile stay in the snapshot."""
         # Nodes below this level could not load a snapshot with body files.
         has_room = machine.level >= VERSION_0_3_LEVEL and (yield from self._write_resident(machine))
         until_tick = self._node.raft.tick_count + _REWRITE_TICKS
-        for file in list(self._files.sealed.values()):
+        for file in list(self._files.closed.values()):
             if not has_room or self._node.raft.tick_count >= until_tick:
                 break
             if self._should_rewrite(file):
                 yield from self._load_file(machine, file.number)
                 has_room = yield from self._write_resident(machine)
         if self._files.open_file is not None:
-            yield self._files.seal
+            yield self._files.close
         self._is_prepared = True
 
     def _repair(self, machine: StateMachine) -> _Task[None]:
@@ -154,12 +154,12 @@ class BodyWriter:
                 text = f"{path} is damaged; replacing its jobs with the copies of other nodes"
                 self._on_note(Note(text, is_warning=True))
             if self._files.open_file is not None and self._files.open_file.number == number:
-                yield self._files.seal
+                yield self._files.close
             if number in machine.bodies.files and (yield from self._write_resident(machine)):
                 yield from self._load_file(machine, number)
 
     def _load_file(self, machine: StateMachine, number: int) -> _Task[None]:
-        """Move the bodies of a sealed file into memory, up to the first that is unavailable."""
+        """Move the bodies of a closed file into memory, up to the first that is unavailable."""
         use = machine.bodies.files.get(number)
         loaded: dict[int, bytes] = {}  # by offset, so that copies of a job keep sharing their body
         for id in use.ids if use is not None else ():
@@ -200,7 +200,7 @@ class BodyWriter:
                 if resident.get(job.id) is job:
                     machine.bodies.move(job, stored)
         if offset >= self._limits.body_file_bytes:
-            yield self._files.seal
+            yield self._files.close
         yield lambda done: self._node.store.measure_free_space(partial(done, None))
         return True
 

@@ -1,6 +1,6 @@
 """Take snapshots, install the leader's snapshots, and read snapshots and entries for followers.
 
-    own snapshot:     enough entries applied ──▶ body files sealed ──▶ written by a forked process
+    own snapshot:     enough entries applied ──▶ body files closed ──▶ written by a forked process
                       ──▶ verified ──▶ log purged, unused body files removed
     leader snapshot:  chunks received ──▶ complete, durable, verified ──▶ loaded in parts
                       ──▶ installed, log removed ──▶ state replaced

@@ -21,13 +21,13 @@ def _file_deleted_too_early(original: Any) -> Any:
     return remove_older
 
 
-@mutant("snapshot taken before its bodies are durable", BodyFileWriter, "seal", seed=2)
-def _sealed_without_fsync(original: Any) -> Any:
-    def seal(self: BodyFileWriter) -> BodyFile:
+@mutant("snapshot taken before its bodies are durable", BodyFileWriter, "close", seed=2)
+def _closed_without_fsync(original: Any) -> Any:
+    def close(self: BodyFileWriter) -> BodyFile:
         self._fs.sync_directory(self._directory)
         return BodyFile(self.number, self.size_bytes, self._crc)
 
-    return seal
+    return close
 
 
 @mutant("snapshot installed before its bodies are durable", IncomingSnapshot, "_write", seed=2)

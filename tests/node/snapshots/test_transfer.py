@@ -37,8 +37,8 @@ def check_caught_up(cluster, node: int, jobs: int) -> None:
 def test_transfer_resumes_after_a_power_failure_even_with_a_newer_snapshot(new_jobs):
     cluster, node, sent = behind()
     cluster.start(node)
-    assert cluster.run(3_000, lambda: len(cluster[node].store.bodies.sealed) == 6)
-    received = sum(file.size_bytes for file in cluster[node].store.bodies.sealed.values())
+    assert cluster.run(3_000, lambda: len(cluster[node].store.bodies.closed) == 6)
+    received = sum(file.size_bytes for file in cluster[node].store.bodies.closed.values())
     cluster.crash(node)
     put(cluster, new_jobs, cluster.leader)
     sent.clear()
