@@ -125,8 +125,7 @@ class BodyFiles:
         self.damage_count = 0
         #: The file that is being appended to.
         self.open_file: BodyFileWriter | None = None
-        #: Whether an `append` or a `close` is in progress.
-        self.is_writing = False
+        self._is_writing = False
         self._fs = fs
         self._random = random
         self._worker = worker
@@ -163,13 +162,13 @@ class BodyFiles:
         self._write(self.open_file.close, closed)
 
     def _write(self, operation: Callable[[], _T], on_result: Callable[[_T], None]) -> None:
-        assert not self.is_writing, "one body file is written at a time"
+        assert not self._is_writing, "one body file is written at a time"
 
         def finished(result: _T) -> None:
-            self.is_writing = False
+            self._is_writing = False
             on_result(result)
 
-        self.is_writing = True
+        self._is_writing = True
         run_operation(self._worker, operation, finished, self._fail)
 
     def read(self, number: int, offset: int, size: int, done: Callable[[bytes], None]) -> None:
@@ -183,6 +182,11 @@ class BodyFiles:
         """Record that a file does not have the content that was written."""
         self.damage_count += number not in self.damaged
         self.damaged.add(number)
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a file is being written, or a backlog causes large reads and removals."""
+        return self._is_writing or len(self.closed) > 1
 
     @property
     def size_bytes(self) -> int:

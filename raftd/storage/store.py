@@ -386,8 +386,8 @@ class Store:
                 callback()
 
         is_small = size_bytes <= SMALL_WRITE_BYTES and not (is_identity_changed or next_identity)
-        # Even a small write can block behind snapshot I/O.
-        is_shared = self.snapshots.is_busy or self.incoming.is_receiving or self.bodies.is_writing
+        # Even a small write can block behind the I/O for snapshots and bodies.
+        is_shared = self.snapshots.is_busy or self.incoming.is_receiving or self.bodies.is_busy
         self._run(write_all, written, is_small and not is_shared)
 
     def _run(self, operation: Callable[[], None], on_success: Done, is_small: bool = False) -> None:
