@@ -30,12 +30,12 @@ def _closed_without_fsync(original: Any) -> Any:
     return close
 
 
-@mutant("snapshot installed before its bodies are durable", IncomingSnapshot, "_write", seed=2)
+@mutant("snapshot installed before its bodies are durable", IncomingSnapshot, "_write", seed=12)
 def _received_without_fsync(original: Any) -> Any:
     return lambda self, path, offset, data, should_sync=False: original(self, path, offset, data)
 
 
-@mutant("damaged body delivered", reader, "is_content", seed=2)
+@mutant("damaged body delivered", reader, "is_content", seed=302)
 def _checksum_ignored(original: Any) -> Any:
     return lambda data, body: len(data) == len(body)
 
