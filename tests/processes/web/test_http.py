@@ -82,6 +82,7 @@ def test_security_headers_and_allowed_host_names(tmp_path):
 def test_node_without_a_leader_is_healthy_but_not_ready(tmp_path):
     with ProcessCluster(tmp_path, 3) as cluster:
         leader = cluster.leader()
+        wait_for(lambda: get(cluster, leader, "/readyz")[0] == 200, description="a ready leader")
         status, kind, body = get(cluster, leader, "/readyz")
         assert (status, kind, json.loads(body)["ready"]) == (200, "application/json", True)
         for node in cluster.nodes:
