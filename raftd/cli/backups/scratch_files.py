@@ -13,13 +13,15 @@ from raftd.storage.filesystem import File, RealFileSystem
 
 _KEY_BYTES = 32
 _BLOCK_BYTES = 16
+#: All files stay open, and Python 3.14 would give each a buffer of 128 KiB.
+_BUFFER_BYTES = 4 << 10
 
 
 class _ScratchFile:
     """A file without a name, encrypted with a key of its own. Each byte is written once."""
 
     def __init__(self, directory: str) -> None:
-        self.file = TemporaryFile(dir=directory)  # noqa: SIM115
+        self.file = TemporaryFile(buffering=_BUFFER_BYTES, dir=directory)  # noqa: SIM115
         self._key = AES(os.urandom(_KEY_BYTES))
 
     def _apply_cipher(self, offset: int, data: bytes) -> bytes:

@@ -114,7 +114,7 @@ def test_curl_works(cluster):
     ]
     url = f"https://127.0.0.1:{cluster.addresses[2]['http']}/readyz"
     result = subprocess.run(
-        ["curl", "--silent", "--max-time", "5", *tls_options, url],
+        ["curl", "--silent", "--max-time", "5", "--retry", "4", *tls_options, url],
         capture_output=True,
         text=True,
         check=True,
