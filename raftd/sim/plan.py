@@ -255,7 +255,7 @@ def draw(seed: int) -> SimOptions:
         if "interrupted transfer" in fault_rates:
             limits.setdefault("snapshot_chunk_bytes", 1_000)
     if nodes >= 9 and limits.get("append_bytes") == limits.get("window_messages") == 1:
-        # So many gateways and clients would retry faster than one entry per round trip.
+        # At one entry per round trip, a large cluster cannot keep up with its own retries.
         del limits["window_messages"]
     if seed % 5 == 2:
         body_random = Random(f"bodies {seed}")

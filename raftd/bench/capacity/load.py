@@ -172,7 +172,7 @@ class Backlog:
         def run(position: int) -> None:
             try:
                 work(addresses[position], range(position, self.jobs, len(addresses)))
-            except Exception as error:
+            except Exception as error:  # raised again in the calling thread
                 outcomes.put(error)
             else:
                 outcomes.put(None)

@@ -165,7 +165,7 @@ class CapacityBenchmark:
         deadline_s = time.monotonic() + _SHRINK_TIMEOUT_S
         with self._watched(), self._timed("freeing disk space"):
             while (size := measure()) >= _SMALL_DISK_BYTES and time.monotonic() < deadline_s:
-                time.sleep(1)
+                time.sleep(1)  # the nodes do not signal that they have freed space
         self._add_row("  disk usage of a node", _format_size(size))
 
     # -- results ------------------------------------------------------------------------------

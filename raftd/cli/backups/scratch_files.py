@@ -21,6 +21,7 @@ class _ScratchFile:
     """A file without a name, encrypted with a key of its own. Each byte is written once."""
 
     def __init__(self, directory: str) -> None:
+        # The file stays open until `ScratchFiles.remove`, because closing it deletes it.
         self.file = TemporaryFile(buffering=_BUFFER_BYTES, dir=directory)  # noqa: SIM115
         self._key = AES(os.urandom(_KEY_BYTES))
 

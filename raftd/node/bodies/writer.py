@@ -100,7 +100,7 @@ class BodyWriter:
         return use.live_bytes if use is not None else 0
 
     def _has_room(self, size_bytes: int) -> bool:
-        """Return whether `size_bytes` fit on the disk beside the log and the next snapshot."""
+        """Return whether `size_bytes` can be written, leaving room for the log and a snapshot."""
         store = self._node.store
         return store.free_bytes - size_bytes >= self._min_free_bytes + store.snapshots.state_bytes
 

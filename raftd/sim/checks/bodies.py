@@ -1,4 +1,4 @@
-"""Checks that body files are durable while they are needed, and return what was put (I43, I44)."""
+"""Checks on the durability of body files and the content of loaded bodies (I43, I44)."""
 
 from __future__ import annotations
 
@@ -33,6 +33,7 @@ def watch_moves(run: RunRecord, machine: StateMachine) -> None:
         require(run.find_body(body) == content, "I44", f"the body of job {job.id} has changed")
         move(job, body)
 
+    # Patch the instance, so that production code needs no hooks for the simulator.
     machine.bodies.move = checked  # type: ignore[method-assign]
 
 
@@ -91,6 +92,7 @@ def watch_bodies(run: RunRecord, process: Process) -> None:
 
         remove_older(in_use, files_in_use, removed)
 
+    # Patch the instances, as in `watch_moves`.
     copies.load = checked_load  # type: ignore[method-assign]
     snapshots.add = checked_add  # type: ignore[method-assign]
     snapshots.remove_older = checked_remove  # type: ignore[method-assign]
