@@ -139,6 +139,34 @@ MAX_COPIED_BYTES = 16 << 20
 #: Maximum length in characters of the error that is stored with a job.
 MAX_ERROR_LENGTH = 1_024
 
+#: Maximum length in characters of the traceback that is stored with a job. Its end is kept.
+MAX_TRACEBACK_LENGTH = 4_096
+
+#: Number of failed attempts in the history of a job, and the maximum length of each error there.
+MAX_FAILED_ATTEMPTS = 5
+MAX_FAILED_ATTEMPT_LENGTH = 200
+
+#: Maximum number of headers of a job, length of a name, and total length of all names and values,
+#: in characters. Headers stay in memory.
+MAX_HEADERS = 32
+MAX_HEADER_NAME_LENGTH = 128
+MAX_HEADERS_LENGTH = 4_096
+
+#: Maximum length in characters of the text in a progress report.
+MAX_PROGRESS_LENGTH = 200
+
+#: Maximum size of a job's result in bytes below feature level 8. From then on, `max_job_size`
+#: applies.
+MAX_OLD_RESULT_BYTES = 4_096
+
+#: Duration of a pause without an end, in milliseconds: the longest duration, 136 years.
+ENDLESS_PAUSE_MS = 0xFFFF_FFFF * 1_000
+
+#: Maximum time in milliseconds for which one request waits for the end of a job.
+MAX_WAIT_MS = 60_000
+#: Maximum number of such requests per connection.
+MAX_WAITS = 1_024
+
 #: Length of the random token of a client session, in bytes.
 SESSION_TOKEN_BYTES = 16
 
@@ -155,8 +183,15 @@ MAX_REPLAY_SCAN = 4_000
 MAX_REPLAY_JOBS = 200
 MAX_COUNTED_JOBS = 10_000
 
-#: Maximum length of an error search string, in characters.
+#: Maximum length in characters of the error that selects jobs for a replay.
 MAX_SEARCH_LENGTH = 64
+#: Maximum length in characters of a text that a search for jobs looks for.
+MAX_FIND_LENGTH = 256
+#: Limits of one step of such a search: the jobs that it scans, the bytes that it compares or
+#: returns (plus one job), and the jobs that it returns. A step takes up to 10 ms.
+MAX_SEARCHED_JOBS = 4_000
+MAX_SEARCHED_BYTES = 1 << 20
+MAX_FOUND_JOBS = 200
 
 #: Maximum number of schedules, and the maximum length of their names in characters.
 MAX_SCHEDULES = 1_000

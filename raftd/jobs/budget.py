@@ -151,6 +151,12 @@ LONG_REPLY_STEPS = 600
 #: Evaluating a cron expression takes up to 10 ms if it never matches, so allow one per iteration.
 CRON_STEPS = 25_000
 
+#: A step of a search for jobs uses the whole budget for reads, so allow one per iteration.
+SEARCH_STEPS = 25_000
+
+#: Bytes of a job's result that a reply can send for the cost of one step.
+RESULT_BYTES_PER_STEP = 64
+
 #: Cost of closing a client connection after the cluster has closed this node's gateway.
 ABANDON_SESSION_STEPS = 300
 

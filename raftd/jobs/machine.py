@@ -16,13 +16,14 @@ import msgspec
 
 from raftd.jobs import placement, reservations
 from raftd.jobs.containers.timers import Kind, Timer
-from raftd.jobs.handlers import requests, schedules, transitions, tube_operations
+from raftd.jobs.handlers import control, requests, schedules, transitions, tube_operations
 from raftd.jobs.model import GatewayState, JobEventKind
 from raftd.jobs.policies import enforcement
 from raftd.jobs.sessions import clients, connections, subscriptions, waits
 from raftd.jobs.snapshot.disposal import clear_in_steps
 from raftd.jobs.snapshot.write import dump
 from raftd.jobs.state import AddressedReply, Queue
+from raftd.jobs.tracking import attempts
 from raftd.schema import commands as c
 from raftd.schema import replies as r
 
@@ -250,10 +251,14 @@ def fire(queue: Queue, timer: Timer) -> None:
         is_failure = waits.job_timed_out(queue, job)
         reservations.end_reservation(queue, job)
         if is_failure:
+            worker = attempts.find_worker(queue, job)
+            attempts.record_failure(queue, job, worker, "the time to run expired")
             enforcement.job_failed(queue, job, 0, JobEventKind.TIMED_OUT, None)
         else:
             job.releases += 1
             enforcement.requeue(queue, job, 0, JobEventKind.TIMED_OUT, None)
+    elif kind is Kind.TIME_LIMIT:
+        control.time_limit_expired(queue, queue.jobs[cast(int, id)])
     elif kind is Kind.PAUSE:
         tube = queue.tubes[cast(str, id)]
         queue.timers.remove(timer)

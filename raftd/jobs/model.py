@@ -177,6 +177,7 @@ class JobEventKind(StrEnum):
     EXPIRED = "expired"  # removed when its time to live or its tube expired
     MOVED = "moved"  # a dead letter or buried job was moved to another tube
     DROPPED = "dropped"  # removed from a full tube
+    CANCELLED = "cancelled"  # removed because it was cancelled
     RESTORED = "put-back"  # restored: the reply to the delete could not be sent
 
 
@@ -275,10 +276,11 @@ class Tube:
 class AnySession:
     """A session that can reserve jobs."""
 
-    __slots__ = ("is_closed", "key", "login", "releases", "reserved")
+    __slots__ = ("is_closed", "key", "login", "name", "releases", "reserved")
 
     def __init__(self, key: SessionKey) -> None:
         self.key = key
+        self.name = ""  # name of the client, if known
         self.login: Login | None = None  # None: not authenticated
         self.is_closed = False
         #: Whether closing the session releases its jobs without recording a failed attempt.
@@ -392,7 +394,6 @@ class ClientSession(AnySession):
         "epoch",
         "last_id",
         "late_replies",
-        "name",
         "owner",
         "recent_timeouts",
         "replies",
@@ -405,7 +406,6 @@ class ClientSession(AnySession):
     def __init__(self, number: int, token: bytes) -> None:
         super().__init__((NO_NODE, number))
         self.token = token
-        self.name = ""  # name of the client, if known
         self.owner = ""  # user that created it (`Access.identity`)
         self.epoch = 0  # incremented on every attach
         #: The attached connection: its node, and its number within the gateway.
@@ -482,6 +482,8 @@ class Wait:
     #: Tokens of delivered jobs that are still reserved, in order of delivery, if `concurrency`
     #: is known. The dict serves as an ordered set.
     unfinished: dict[int, bool] = field(default_factory=dict)
+    #: Whether the client reports when it starts a job with a time limit.
+    reports_start: bool = False
 
     @property
     def id(self) -> tuple[int, int, int]:
@@ -492,6 +494,12 @@ class Wait:
     def in_progress(self) -> int:
         """Number of jobs at the front of `unfinished` that are in progress."""
         return max(0, self.concurrency - self.session.recent_timeouts.get(self.request_id, 0))
+
+    @property
+    def starts_next_job(self) -> bool:
+        """Whether the time limit of the next job starts when it is delivered."""
+        is_prefetched = 0 < self.concurrency <= len(self.unfinished)
+        return not (self.reports_start or is_prefetched)
 
     @property
     def accepts_jobs(self) -> bool:

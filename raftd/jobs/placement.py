@@ -15,10 +15,12 @@ from raftd.jobs.model import (
 )
 from raftd.jobs.policies import records
 from raftd.jobs.state import Queue
+from raftd.jobs.tracking.tables import JobDetails
 from raftd.limits import MIN_STORED_BODY_BYTES
 from raftd.schema import commands as c
-from raftd.schema.levels import REPLAYS_LEVEL
-from raftd.schema.operations import NewJob, Unique
+from raftd.schema.levels import REPLAYS_LEVEL, VERSION_0_3_LEVEL
+from raftd.schema.operations import NewJob, Plan, Put, Unique
+from raftd.schema.replies import JobOutcome
 
 #: Minimum time to run, as in beanstalkd.
 _MIN_TTR_MS = 1_000
@@ -84,14 +86,25 @@ def add(queue: Queue, job: Job) -> None:
         queue.bodies.add(job)
 
 
-def remove(queue: Queue, job: Job) -> None:
-    """Remove a dequeued job. The caller must call `drop_if_unused` on its tube."""
-    id, tube = job.id, job.tube
+def remove(queue: Queue, job: Job, outcome: JobOutcome) -> None:
+    """Remove a dequeued job. The caller must call `drop_if_unused` on its tube.
+
+    A dead job keeps the outcome "dead".
+    """
+    id, tube, tracking = job.id, job.tube, queue.tracking
     del queue.jobs[id]
+    ended_in = tube.name
     if queue.clients.errors:
         queue.clients.remove_error(id)
     if id in queue.policies.policy_records:
+        if origin := queue.policy_record(job).origin:
+            ended_in, outcome = origin, "dead"
         records.job_removed(queue, job)
+    if queue.level >= VERSION_0_3_LEVEL:
+        tracking.endings.add(id, ended_in, outcome)
+    if tracking.details or tracking.cancelled:
+        tracking.remove_details(id)
+        tracking.cancelled.discard(id)
     size_bytes = len(job.body)
     tube.jobs -= 1
     tube.bytes -= size_bytes
@@ -103,6 +116,11 @@ def remove(queue: Queue, job: Job) -> None:
 # -- new jobs -----------------------------------------------------------------------------------
 
 
+def to_details(put: Put | Plan) -> JobDetails | None:
+    """Return the details for the jobs of a put or a schedule, or None if they have none."""
+    return JobDetails(put.headers, put.time_limit_ms) if put.headers or put.time_limit_ms else None
+
+
 def insert(
     queue: Queue,
     tube: Tube,
@@ -110,6 +128,7 @@ def insert(
     session: SessionKey | None,
     unique: Unique | None = None,
     ttl_ms: int = 0,
+    details: JobDetails | None = None,
 ) -> int:
     """Create a job and put it into its queue. Return its id."""
     id = queue.last_id = queue.last_id + 1
@@ -118,6 +137,8 @@ def insert(
     add(queue, job)
     queue.total_jobs += 1
     tube.total_jobs += 1
+    if details is not None:
+        queue.tracking.set_details(id, details)
     if ttl_ms:
         queue.policies.ttls[id] = ttl_ms
     if ttl_ms or tube.policy is not None:

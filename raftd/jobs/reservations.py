@@ -19,6 +19,7 @@ from raftd.jobs.model import (
 from raftd.jobs.policies import records, tube_expiry
 from raftd.jobs.sessions import waits
 from raftd.jobs.state import Queue
+from raftd.jobs.tracking import attempts
 from raftd.limits import MAX_CREDIT
 from raftd.schema import replies as r
 from raftd.schema.users import Right
@@ -86,7 +87,7 @@ def deliver_job(queue: Queue, tube: Tube, wait: Wait, job: Job) -> None:
         else:
             waits.end_reserve(queue, wait, r.NotAuthorized())
         return
-    reserve(queue, session, job)
+    reserve(queue, session, job, wait)
     if not wait.is_subscription:
         waits.end_reserve(queue, wait, r.Jobs([waits.describe_job(queue, job)]))
         return
@@ -166,8 +167,8 @@ def reserve_and_reply(queue: Queue, session: ConnectionSession, job: Job) -> r.R
     return r.Reserved(job.id, job.body, job.token)  # type: ignore[arg-type]  # see `Job`
 
 
-def reserve(queue: Queue, session: AnySession, job: Job) -> None:
-    """Reserve `job` for `session`."""
+def reserve(queue: Queue, session: AnySession, job: Job, wait: Wait | None = None) -> None:
+    """Reserve `job` for `session`. `wait` is the wait that receives it, if any."""
     dequeue(queue, job)
     queue.steps += queue.costs.reservation
     queue.last_token += 1
@@ -184,6 +185,9 @@ def reserve(queue: Queue, session: AnySession, job: Job) -> None:
     queue.timers.add((job.deadline_ms, Kind.TTR, job.id))
     if tube.policy is not None:
         consume_rate_token(queue, tube)
+    can_have_limit = tube.policy is not None or queue.tracking.details
+    if can_have_limit and (wait is None or wait.starts_next_job):
+        attempts.start_time_limit(queue, job)
     if queue.policies.policy_records:
         records.job_reserved(queue, job)
     queue.on_job_event(JobEventKind.RESERVED, job, session.key)
@@ -196,6 +200,8 @@ def end_reservation(queue: Queue, job: Job) -> None:
         tube_expiry.renew(queue, [job.tube])
     queue.counts.reserved -= 1
     queue.timers.remove((job.deadline_ms, Kind.TTR, job.id))
+    if queue.tracking.attempts:
+        attempts.reservation_ended(queue, job)
     queue.clients.prefetched.discard(job.token)
     queue.access.holders.pop(job.id, None)
     holder = queue.holder(job)

@@ -7,10 +7,10 @@ from collections import OrderedDict, deque
 from raftd.jobs.auth.users import Access
 from raftd.jobs.bodies import Bodies
 from raftd.jobs.budget import COSTS, COSTS_BEFORE_LEVEL_2, Costs
+from raftd.jobs.containers.idempotency_keys import IdempotencyKeys
 from raftd.jobs.containers.job_table import JobTable
 from raftd.jobs.containers.text_size import text_bytes
 from raftd.jobs.containers.timers import Kind, Timers
-from raftd.jobs.idempotency_keys import IdempotencyKeys
 from raftd.jobs.model import (
     NO_NODE,
     NO_POLICY_RECORD,
@@ -28,7 +28,8 @@ from raftd.jobs.model import (
 )
 from raftd.jobs.policies.results import FinishedJobs
 from raftd.jobs.schedule_table import Schedules
-from raftd.limits import MAX_JOB_BYTES, SESSION_TIMEOUT_MS
+from raftd.jobs.tracking.tables import Tracking
+from raftd.limits import MAX_ERROR_LENGTH, MAX_JOB_BYTES, SESSION_TIMEOUT_MS
 from raftd.schema import replies as r
 from raftd.schema.commands import LowMemory, Settings
 
@@ -116,6 +117,7 @@ class Queue:
         self.keys = IdempotencyKeys()
         self.clients = Clients()
         self.policies = Policies()
+        self.tracking = Tracking()
         self.schedules = Schedules()
         self.access = Access()
         #: Listener for job events. Not part of the state.
@@ -164,6 +166,7 @@ class Queue:
             + len(self.clients.errors)
             + len(policies.policy_records)
             + len(policies.finished.jobs)
+            + len(self.tracking.details)
         )
         tables = len(self.tubes) + self.watches + len(self.clients.sessions)
         return len(self.jobs) + records + 12 * tables
@@ -215,6 +218,14 @@ class Queue:
     def attempts(self, job: Job) -> int:
         """Return the number of failed attempts since the last reset."""
         return job.failures - self.policy_record(job).ignored_attempts
+
+    def store_error(self, id: int, error: str) -> None:
+        """Replace the job's last error, or remove it if memory is too low for the new error."""
+        if error:
+            clients = self.clients
+            clients.set_error(id, error[:MAX_ERROR_LENGTH])
+            if self.is_memory_low and clients.error_bytes > self.low_memory.max_error_bytes:
+                clients.remove_error(id)
 
     # -- tubes --------------------------------------------------------------------------------
 

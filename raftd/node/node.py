@@ -22,6 +22,7 @@ from raftd.node.bodies.reader import BodyReader
 from raftd.node.bodies.replies import HeldReplies
 from raftd.node.config import NodeConfig
 from raftd.node.environment import Environment, Observer, Transport
+from raftd.node.gateway.job_waits import JobWaits
 from raftd.node.leader.forwards import ForwardProposals
 from raftd.node.leader.proposals import LeaderProposals
 from raftd.node.leader.schedules import ScheduleProposals
@@ -113,7 +114,7 @@ class Node(NodeState):
         self._environment = environment
         self._transport = transport
         self._observer = observer
-        reader = BodyReader(store.bodies, config.limits.read_ahead_bytes, self._run_disk_callback)
+        reader = BodyReader(store.bodies, config.limits.read_ahead_bytes, self._run_callback)
         self.body_copies = BodyCopies(self, reader, transport, observer.message_logged)
         self._held_replies = HeldReplies(self.gateway, self.body_copies)
         run_later = partial(environment.clock.callLater, 0, self._call_or_abort)
@@ -136,6 +137,10 @@ class Node(NodeState):
         #: Leader and term to which commands are forwarded.
         self._known_leader: tuple[int, int] | None = None
         self._reads = Reads(self, self._held_replies, self.wake)
+        self.job_waits = JobWaits(
+            self,
+            lambda delay_s, *call: environment.clock.callLater(delay_s, self._run_callback, *call),
+        )
         self._admission = Admission(config, self.raft, store)
         self.levels = FeatureLevels(self, environment.call_soon)
         self.positions = Positions(
@@ -156,7 +161,7 @@ class Node(NodeState):
             self,
             self.body_copies,
             environment.clock,
-            self._run_disk_callback,
+            self._run_callback,
             self._replica.replace,
             observer.message_logged,
         )
@@ -260,6 +265,7 @@ class Node(NodeState):
         return {
             **self.gateway.pending,
             "reads in progress": self._reads.pending,
+            "jobs that clients wait for": len(self.job_waits.by_job),
             "sessions waiting for bodies": len(self._held_replies.waiting),
             "messages waiting for the disk": len(self._sends_after_persist),
             "unfinished snapshots": int(self.compaction.is_taking or self.raft.is_installing),
@@ -453,6 +459,8 @@ class Node(NodeState):
                 break
         else:
             self.wake()
+        if self.job_waits.by_job:
+            self.job_waits.poll()
         self.compaction.poll(self.machine)
         self._administration.poll()
         self.levels.poll()
@@ -507,8 +515,8 @@ class Node(NodeState):
         else:
             self._transport.flush()
 
-    def _run_disk_callback(self, function: Callable[..., None], *args: object) -> None:
-        """Run a disk operation's callback with `_call_or_abort`, then schedule an iteration."""
+    def _run_callback(self, function: Callable[..., None], *args: object) -> None:
+        """Run the callback of a disk operation or a timer, then schedule an iteration."""
         self.ticks.set_time()
         self._call_or_abort(function, *args)
         self.wake()

@@ -11,7 +11,7 @@ from raftd.jobs.budget import LoopBudgets
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.policies.memory import estimate_bytes
 from raftd.jobs.snapshot.read import check_level, load
-from raftd.limits import DEFAULT_JOB_BYTES, MAX_JOB_BYTES
+from raftd.limits import DEFAULT_JOB_BYTES, MAX_JOB_BYTES, MAX_OLD_RESULT_BYTES
 from raftd.node.config import NodeConfig
 from raftd.node.gateway.batches import Gateway
 from raftd.node.gateway.ordered_channel import OrderedChannel
@@ -20,7 +20,7 @@ from raftd.node.monitoring.job_events import JobEventBuffer
 from raftd.raft.core import Raft
 from raftd.raft.log import Log
 from raftd.raft.ready import HardState
-from raftd.schema.levels import ACCESS_LEVEL, CLIENTS_LEVEL
+from raftd.schema.levels import ACCESS_LEVEL, CLIENTS_LEVEL, VERSION_0_3_LEVEL
 from raftd.storage.store import Opened, Store
 
 
@@ -95,6 +95,12 @@ class NodeState:
         size = self.max_job_size
         is_default = self.config.has_default_job_size and size == DEFAULT_JOB_BYTES
         return MAX_JOB_BYTES if is_default else size
+
+    @property
+    def max_result_size(self) -> int:
+        """The maximum size of a job's result in bytes."""
+        is_old = self.machine.level < VERSION_0_3_LEVEL
+        return max(MAX_OLD_RESULT_BYTES, 0 if is_old else self.max_job_size)
 
     @property
     def expected_job_size(self) -> int:

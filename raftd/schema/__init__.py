@@ -17,7 +17,7 @@ Invariants:
 - A request must mean the same on every node and in every replay. Its durations are in milliseconds
   of log time.
 
-Read `operations.py`, `replies.py` and `commands.py`, then `policy.py` and `users.py` for the
-structs that they contain. `levels.py` determines the level that a value requires, and converts
+Read `operations.py`, `replies.py` and `commands.py`, then `policy.py`, `users.py` and `search.py`
+for the structs in requests. `levels.py` determines the level that a value requires, and converts
 values for older readers. `fallback.py` chooses the commands that carry a connection's operation.
 """

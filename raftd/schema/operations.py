@@ -23,6 +23,9 @@ QueuedState = Literal["ready", "delayed", "buried"]
 #: the job is not reserved.
 JobAndToken = tuple[int, int]
 
+#: The headers of a job, as (name, value) pairs with distinct names.
+Headers = tuple[tuple[str, str], ...]
+
 
 class NewJob(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
     """A job to put."""
@@ -62,6 +65,8 @@ class Put(_Operation, frozen=True, tag=1):
     The jobs expire after `ttl_ms`, or earlier if the tube's policy requires it. Each tube in
     `copy_to` receives its own copy of the jobs. With `only_existing`, tubes that do not exist are
     skipped.
+
+    All jobs receive `headers`. A `time_limit_ms` overrides that of the tube's policy.
     """
 
     tube: str
@@ -74,6 +79,8 @@ class Put(_Operation, frozen=True, tag=1):
     ttl_ms: Annotated[int, Since(7)] = 0
     copy_to: Annotated[tuple[str, ...], Since(7)] = ()
     only_existing: Annotated[bool, Since(7)] = False
+    headers: Annotated[Headers, Since(8)] = ()
+    time_limit_ms: Annotated[int, Since(8)] = 0
 
     @property
     def tubes(self) -> tuple[str, ...]:
@@ -98,11 +105,15 @@ class Subscribe(_Operation, frozen=True, tag=3):
     `concurrency` (since feature level 7) is the number of jobs the application processes at once.
     Any others are prefetched and incur no failed attempt if the worker is lost. If it is 0, all
     jobs count as in progress.
+
+    With `reports_start`, the time limit of a job starts with `StartJobs`. Otherwise it starts with
+    the delivery, and does not apply to a prefetched job.
     """
 
     tubes: list[str]
     credit: int
     concurrency: int = 0
+    reports_start: Annotated[bool, Since(8, is_optional=True)] = False
 
 
 class Flow(_Operation, frozen=True, tag=4):
@@ -144,7 +155,7 @@ class Release(_Operation, frozen=True, tag=7):
 
 
 class Fail(_Operation, frozen=True, tag=8):
-    """Release jobs after a failed attempt, and store `error` with them.
+    """Release jobs after a failed attempt, and store `error` and `traceback` with them.
 
     With `unless_backoff` (since feature level 4), the policy's backoff overrides `delay_ms`.
     With `default_backoff` (ignored before feature level 7), `policy.DEFAULT_BACKOFF` applies if
@@ -156,6 +167,7 @@ class Fail(_Operation, frozen=True, tag=8):
     error: str = ""
     unless_backoff: bool = False
     default_backoff: bool = False
+    traceback: Annotated[str, Since(8, is_optional=True)] = ""
 
 
 class DeadLetter(_Operation, frozen=True, tag=23):
@@ -165,6 +177,7 @@ class DeadLetter(_Operation, frozen=True, tag=23):
 
     jobs: list[JobAndToken]
     error: str = ""
+    traceback: Annotated[str, Since(8, is_optional=True)] = ""
 
 
 class Bury(_Operation, frozen=True, tag=9):
@@ -173,17 +186,47 @@ class Bury(_Operation, frozen=True, tag=9):
     jobs: list[JobAndToken]
     pri: int | None = None
     error: str = ""
+    traceback: Annotated[str, Since(8, is_optional=True)] = ""
 
 
 class Touch(_Operation, frozen=True, tag=10):
+    """Restart the time to run of jobs. The `StopNotice` of a cancelled job is sent again."""
+
     jobs: list[JobAndToken]
 
 
+class CancelJobs(_Operation, frozen=True, tag=24):
+    """Remove jobs. A reserved job is marked, and removed when its reservation ends."""
+
+    since = 8
+
+    jobs: list[int]
+
+
+class StartJobs(_Operation, frozen=True, tag=25):
+    """Start the time limit of jobs from a subscription with `reports_start`."""
+
+    since = 8
+
+    jobs: list[JobAndToken]
+
+
+class ReportProgress(_Operation, frozen=True, tag=26):
+    """Store the progress of reserved jobs until their attempt ends. `fraction` is from 0 to 1."""
+
+    since = 8
+
+    jobs: list[JobAndToken]
+    fraction: float
+    text: str = ""
+
+
 class Kick(_Operation, frozen=True, tag=11):
-    """Kick the tube's buried jobs or, if there are none, its delayed jobs."""
+    """Kick the tube's jobs in `state`: by default the buried jobs, or else the delayed jobs."""
 
     tube: str
     count: int
+    state: Annotated[Literal["", "buried", "delayed"], Since(8)] = ""
 
 
 class KickJobs(_Operation, frozen=True, tag=12):
@@ -243,7 +286,8 @@ class Replay(_Operation, frozen=True, tag=18):
     """Perform one step of a replay.
 
     The step processes the next selected jobs with ids greater than `after`. It moves them to the
-    tube `to` (by default, their source tubes), kicks buried jobs, or deletes them.
+    tube `to` (by default, their source tubes), kicks buried jobs, or deletes them. With
+    `ids`, it considers only these jobs.
     """
 
     since = 4
@@ -252,6 +296,7 @@ class Replay(_Operation, frozen=True, tag=18):
     action: Action
     to: str = ""
     after: int = 0
+    ids: Annotated[tuple[int, ...], Since(8)] = ()
 
 
 class Clear(_Operation, frozen=True, tag=22):
@@ -276,7 +321,8 @@ class Plan(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknow
     once at `at_ms` (milliseconds since 1970). With `puts_missed`, missed occurrences are coalesced
     into a single job. With `skips_overlap`, an occurrence is skipped while the previous job is
     unfinished and neither dead nor buried. `takes_default_pri` and `takes_default_ttr` select the
-    defaults that the tube's policy has at each occurrence, if any.
+    defaults that the tube's policy has at each occurrence, if any. `headers` and `time_limit_ms`
+    are as in `Put`.
     """
 
     tube: str
@@ -289,6 +335,8 @@ class Plan(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknow
     skips_overlap: bool = False
     takes_default_pri: Annotated[bool, Since(8, is_optional=True)] = False
     takes_default_ttr: Annotated[bool, Since(8, is_optional=True)] = False
+    headers: Annotated[Headers, Since(8)] = ()
+    time_limit_ms: Annotated[int, Since(8)] = 0
 
 
 class SetSchedule(_Operation, frozen=True, tag=19):
@@ -332,7 +380,18 @@ class End(_Operation, frozen=True, tag=16):
 
 
 #: Operations on several jobs.
-JobsOperation = Delete | Release | Fail | DeadLetter | Bury | Touch | KickJobs
+JobsOperation = (
+    Delete
+    | Release
+    | Fail
+    | DeadLetter
+    | Bury
+    | Touch
+    | KickJobs
+    | CancelJobs
+    | StartJobs
+    | ReportProgress
+)
 
 #: Operations on schedules.
 ScheduleOperation = SetSchedule | PauseSchedule | RunSchedule

@@ -29,7 +29,7 @@ class Policy(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkn
     value applies to all further attempts. With a `backoff_factor` (in thousandths), the list has a
     single value, which is multiplied by the factor after each attempt, up to `backoff_max_ms`.
     `rate` is in thousandths of a job per second. The tube is removed if it is unused for
-    `expires_ms`.
+    `expires_ms`. An attempt fails when it has run for `time_limit_ms`.
     """
 
     max_attempts: int = 0
@@ -49,6 +49,7 @@ class Policy(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkn
     default_ttr_ms: int = 0
     default_pri: int | None = None
     expires_ms: Annotated[int, Since(7)] = 0
+    time_limit_ms: Annotated[int, Since(8)] = 0
 
     def delay_ms(self, job: int, attempts: int) -> int:
         """Return the deterministic retry delay for `job` after `attempts` failures."""

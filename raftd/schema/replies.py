@@ -14,6 +14,12 @@ from raftd.schema.users import AccessProblem
 PolicyProblem = Literal["conflict", "circle", "too-many"]
 ScheduleProblem = Literal["conflict", "too-many"]
 
+#: Why a worker must stop working on a job.
+StopReason = Literal["cancelled", "time_limit"]
+#: How a job ended: deleted by its worker, declared dead, cancelled, expired, or removed by an
+#: operator or from a full tube.
+JobOutcome = Literal["done", "dead", "cancelled", "expired", "removed"]
+
 
 class _Reply(
     msgspec.Struct, frozen=True, array_like=True, tag=True, gc=False, forbid_unknown_fields=True
@@ -144,7 +150,8 @@ class Job(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A reserved job.
 
     `failures` is the number of failed attempts. `reserves` is the number of reservations, including
-    the current one, or 0 if the node is too old to report it.
+    the current one, or 0 if the node is too old to report it. `time_limit_ms` is 0 without a limit.
+    `is_cancelled` can be set only if the delivery is repeated.
     """
 
     id: int
@@ -155,6 +162,9 @@ class Job(msgspec.Struct, frozen=True, array_like=True, gc=False):
     ttr_ms: int
     failures: int
     reserves: int = 0
+    headers: tuple[tuple[str, str], ...] = ()
+    time_limit_ms: int = 0
+    is_cancelled: bool = False
 
 
 class Jobs(_Reply, frozen=True, tag=23):
@@ -172,6 +182,19 @@ class Pushed(_Reply, frozen=True, tag=25):
 
     number: int
     job: Job
+
+
+class StopNotice(_Reply, frozen=True, tag=60):
+    """The worker must stop working on a job. This is sent with request id 0.
+
+    A cancelled job is still reserved. After its time limit, the attempt has failed.
+    """
+
+    since = 8
+
+    job: int
+    token: int
+    reason: StopReason
 
 
 class UnchangedJobs(_Reply, frozen=True, tag=26):
@@ -291,6 +314,7 @@ OperationReply = (
     | Jobs
     | Subscribed
     | Pushed
+    | StopNotice
     | UnchangedJobs
     | Kicked
     | Paused

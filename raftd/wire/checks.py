@@ -18,25 +18,31 @@ from raftd.limits import (
     MAX_COPIED_BYTES,
     MAX_CREDIT,
     MAX_ERROR_LENGTH,
+    MAX_FIND_LENGTH,
+    MAX_HEADER_NAME_LENGTH,
+    MAX_HEADERS,
+    MAX_HEADERS_LENGTH,
     MAX_JOBS_PER_OPERATION,
     MAX_JOBS_PER_PUT,
     MAX_JOBS_PER_RESERVE,
     MAX_KEY_LENGTH,
     MAX_KICKED_JOBS,
+    MAX_PROGRESS_LENGTH,
+    MAX_REPLAY_JOBS,
     MAX_SCHEDULE_NAME_LENGTH,
     MAX_SEARCH_LENGTH,
+    MAX_TRACEBACK_LENGTH,
     MAX_UNIQUE_KEY_LENGTH,
     MAX_USER_NAME_LENGTH,
     SALT_BYTES,
 )
 from raftd.schema import operations, users
 from raftd.schema.policy import PolicyChange
+from raftd.wire.client import FindRequest
 from raftd.wire.line import is_tube_name
 from raftd.wire.policy_document import TUBE_NAME, find_policy_problem
 from raftd.wire.schedule_document import SCHEDULE_NAME, is_schedule_name
 
-#: Maximum size of a job result in bytes.
-MAX_RESULT_BYTES = 4_096
 #: Maximum number of changes to users in one command.
 MAX_CHANGES_PER_OPERATION = 100
 #: Maximum length of a tube pattern in characters.
@@ -101,9 +107,9 @@ def _find_checks(kind: type[msgspec.Struct]) -> list[tuple[str, object, _Check]]
     return [
         (name, defaults[name], _SPECIAL_CHECKS.get((kind, name)) or _CHECKS[name])
         for name, hint in get_type_hints(kind).items()
-        # Skip booleans and literals (validated by the decoder) and the body (its size limit is
-        # configurable).
-        if hint is not bool and get_origin(hint) is not Literal and name != "body"
+        # Skip booleans and literals (validated by the decoder), and bodies and results (their size
+        # limit is configurable).
+        if hint is not bool and get_origin(hint) is not Literal and name not in ("body", "result")
     ]
 
 
@@ -171,6 +177,32 @@ def _check_unique_key(name: str, key: str) -> str:
     return "" if is_valid else f"unique: must be 1 to {MAX_UNIQUE_KEY_LENGTH} characters long"
 
 
+def _check_headers(name: str, headers: operations.Headers) -> str:
+    if len(headers) > MAX_HEADERS:
+        return f"{name}: must have at most {MAX_HEADERS} items"
+    if not all(1 <= len(key) <= MAX_HEADER_NAME_LENGTH for key, _ in headers):
+        return f"{name}: each name must be 1 to {MAX_HEADER_NAME_LENGTH} characters long"
+    if len(dict(headers)) < len(headers):
+        return f"{name}: must not contain the same name twice"
+    if sum(len(key) + len(value) for key, value in headers) > MAX_HEADERS_LENGTH:
+        return f"{name}: must have at most {MAX_HEADERS_LENGTH:,} characters in total"
+    return ""
+
+
+def find_search_problem(request: FindRequest) -> str:
+    """Return the validation error for a search, or "" if it is valid."""
+    search = request.search
+    return (
+        _check_tube("tube", search.tube)
+        or _CHECKS["origin"]("origin", search.origin)
+        or _max_length(MAX_FIND_LENGTH)("body", search.body)
+        or _max_length(MAX_FIND_LENGTH)("error", search.error)
+        or _check_headers("headers", search.headers)
+        or _check_range("after", request.after, _MAX_ID)
+        or _check_range("body_bytes", request.body_bytes or 0, _U32)
+    )
+
+
 def _check_policy_changes(name: str, changes: list[PolicyChange]) -> str:
     problem = _list_of(_check_part, MAX_POLICIES_PER_OPERATION)(name, changes)
     if not problem and len({change.tube for change in changes}) < len(changes):
@@ -188,7 +220,11 @@ _CHECKS: dict[str, _Check] = {
     "key": _max_length(MAX_KEY_LENGTH),
     "fingerprint": _max_length(_FINGERPRINT_BYTES, "bytes"),
     "error": _max_length(MAX_ERROR_LENGTH),
-    "result": _max_length(MAX_RESULT_BYTES, "bytes"),
+    "traceback": _max_length(MAX_TRACEBACK_LENGTH),
+    "headers": _check_headers,
+    "fraction": _up_to(1),
+    "text": _max_length(MAX_PROGRESS_LENGTH),
+    "ids": _unless_empty(_list_of(_check_job_id, MAX_REPLAY_JOBS)),
     "name": _check_schedule_name,
     "every_ms": _unless_empty(_up_to(_MAX_MS, _MIN_EVERY_MS)),
     "changes": _check_policy_changes,
@@ -198,7 +234,8 @@ _CHECKS: dict[str, _Check] = {
     **dict.fromkeys(("credit", "concurrency"), _up_to(MAX_CREDIT)),
     **dict.fromkeys(("job", "unique", "which", "plan"), _check_part),
     **dict.fromkeys(
-        ("delay_ms", "ttr_ms", "ttl_ms", "timeout_ms", "pause_ms", "for_ms"), _up_to(_MAX_MS)
+        ("delay_ms", "ttr_ms", "ttl_ms", "timeout_ms", "pause_ms", "for_ms", "time_limit_ms"),
+        _up_to(_MAX_MS),
     ),
     **dict.fromkeys(("at_ms", "from_ms", "before_ms", "version"), _up_to(_MAX_ID)),
     **dict.fromkeys(("ask", "subscription", "received", "after", "up_to"), _up_to(_MAX_ID)),

@@ -7,7 +7,7 @@ request, and the log index at which the node applied the request.
 from __future__ import annotations
 
 from functools import cache
-from typing import Annotated, TypeVar
+from typing import Annotated, Literal, TypeVar
 
 import msgspec
 
@@ -15,9 +15,10 @@ from raftd.errors import UNDECODABLE, FrameError, HelloRefused, UnknownUser
 from raftd.raft.admin_results import AdminOutcome
 from raftd.raft.messages import Configuration
 from raftd.schema.levels import Since
-from raftd.schema.operations import Operation, Plan, Selection
+from raftd.schema.operations import Headers, Operation, Plan, Selection
 from raftd.schema.policy import Policy
-from raftd.schema.replies import AccessChanged, AccessRefused, OperationReply, TakenOver
+from raftd.schema.replies import AccessChanged, AccessRefused, JobOutcome, OperationReply, TakenOver
+from raftd.schema.search import Search
 from raftd.schema.users import Change, Grant, Quota
 from raftd.wire.frames import decode_body, frame
 from raftd.wire.legacy import LegacyRequest
@@ -261,6 +262,30 @@ class UsersRequest(_Request, frozen=True, tag=31):
     limit: int = 100
 
 
+class WaitRequest(_Request, frozen=True, tag=36):
+    """Wait up to `timeout_ms` (at most a minute) for a job to end. The reply is a `Waited`."""
+
+    since = 8
+
+    job: int
+    timeout_ms: int = 0
+
+
+class FindRequest(_Request, frozen=True, tag=37):
+    """Search the next batch of jobs with ids above `after`. The reply is a `JobsFound`.
+
+    The reply has at most `limit` jobs, whose bodies are cut off after `body_bytes` (None:
+    complete).
+    """
+
+    since = 8
+
+    search: Search
+    after: int = 0
+    limit: int = 100
+    body_bytes: int | None = None
+
+
 class AuditRequest(_Request, frozen=True, tag=32):
     """Request up to `limit` audit records before number `before` (0: the newest).
 
@@ -308,6 +333,8 @@ Request = (
     OperationRequest
     | PingRequest
     | Read
+    | WaitRequest
+    | FindRequest
     | StatusRequest
     | SnapshotsRequest
     | TransferRequest
@@ -440,6 +467,16 @@ class Done(_Message, frozen=True, tag=42):
     """The request succeeded and has no other result."""
 
 
+class FailedAttemptInfo(_Message, frozen=True):
+    """A failed attempt, `ago_ms` before now. `worker` is "" if the client has no name."""
+
+    since = 8
+
+    ago_ms: int
+    worker: str
+    error: str
+
+
 class JobInfo(_Message, frozen=True):
     """State of a job. Times are in milliseconds.
 
@@ -450,6 +487,10 @@ class JobInfo(_Message, frozen=True):
     `origin` the tube in which it died, `attempts` the number of failed attempts at that time, and
     `dead_ms` the time since then. `buried_ms` is the time since it was buried, or None if it is not
     buried or was buried before feature level 6.
+
+    `size_bytes` is the size of the whole body. For a reserved job, `worker` is the name of its
+    client, and `running_ms` the duration of the attempt (None while it is prefetched). `traceback`
+    belongs to the last of `failed_attempts`.
     """
 
     id: int
@@ -474,6 +515,16 @@ class JobInfo(_Message, frozen=True):
     attempts: int = 0
     dead_ms: int = 0
     buried_ms: int | None = None
+    size_bytes: int = 0
+    headers: Headers = ()
+    time_limit_ms: int = 0
+    worker: str = ""
+    running_ms: int | None = None
+    is_cancelled: bool = False
+    progress: float | None = None
+    progress_text: str = ""
+    traceback: str = ""
+    failed_attempts: tuple[FailedAttemptInfo, ...] = ()
 
 
 class FinishedInfo(_Message, frozen=True):
@@ -490,6 +541,32 @@ class JobFound(_Message, frozen=True, tag=46):
     """A job, or None if it does not exist."""
 
     job: JobInfo | None
+
+
+class JobsFound(_Message, frozen=True, tag=61):
+    """Matching jobs in id order. Unless `is_done`, repeat the request with this `after`."""
+
+    since = 8
+
+    jobs: list[JobInfo]
+    after: int
+    is_done: bool
+
+
+class Waited(_Message, frozen=True, tag=62):
+    """The outcome of a job: "pending" after a timeout, and "unknown" if there is no such job.
+
+    `result` is None unless the job is done and its tube retains results. `attempts` is the number
+    of failed attempts, if it is known. `error` is the last error of a dead job that still exists.
+    """
+
+    since = 8
+
+    outcome: JobOutcome | Literal["pending", "unknown"]
+    tube: str = ""
+    attempts: int = 0
+    result: bytes | None = None
+    error: str = ""
 
 
 class TubeInfo(_Message, frozen=True):
@@ -669,6 +746,8 @@ NodeReply = (
     | BackupReply
     | Chunk
     | JobFound
+    | JobsFound
+    | Waited
     | TubesFound
     | History
 )

@@ -128,6 +128,9 @@ class PolicyDocument(Struct, kw_only=True, forbid_unknown_fields=True, omit_defa
         ]
         | None
     ) = None
+    time_limit_s: (
+        Annotated[_Seconds, Meta(description="Time after which a running attempt fails.")] | None
+    ) = None
 
 
 #: Maps each optional limit in `PolicyDocument` to its `Policy` field, unit conversion factor and
@@ -142,6 +145,7 @@ _LIMITS = {
     "retain_s": ("retain_ms", 1000, _MAX_MS),
     "default_ttr_s": ("default_ttr_ms", 1000, _MAX_MS),
     "expires_s": ("expires_ms", 1000, _MAX_MS),
+    "time_limit_s": ("time_limit_ms", 1000, _MAX_MS),
 }
 
 _FIELD = re.compile(r" - at `\$\.?([^`]*)`$")

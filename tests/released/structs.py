@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 import msgspec
 from msgspec import inspect
 
-from raftd.jobs.idempotency_keys import KeyUse
+from raftd.jobs.containers.idempotency_keys import KeyUse
 from raftd.jobs.model import Job, PolicyRecord
 from raftd.jobs.policies.results import FinishedJob
 from raftd.jobs.schedule_table import Schedule

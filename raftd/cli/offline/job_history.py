@@ -107,6 +107,8 @@ def _describe(kind: JobEventKind, job: Job, client: SessionKey | None) -> str:
             return f"declared dead; {state}"
         case JobEventKind.EXPIRED:
             return "removed: its time to live expired"
+        case JobEventKind.CANCELLED:
+            return "removed: it was cancelled"
         case JobEventKind.DROPPED:
             return "removed: it was the oldest job of a full tube"
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from raftd.jobs.model import AnySession, ConnectionSession, Job, Tube
+from raftd.jobs.model import AnySession, ConnectionSession, Job, JobState, Tube
 from raftd.jobs.state import Queue
 from raftd.schema import commands as c
 from raftd.schema import operations as o
@@ -78,6 +78,23 @@ def find_job(queue: Queue, session: AnySession, id: int, right: Right) -> Job | 
     if queue.access.is_enabled and not has_right(queue, session, right, job.tube):
         return refuse_job(queue, session, job)
     return job
+
+
+def find_reserved_job(queue: Queue, session: AnySession, id: int, token: int) -> Job | Refusal:
+    """Return the reserved job `id`, or an error reply if the session may not change it.
+
+    The session must hold the reservation, or belong to the same user and supply its `token`.
+    """
+    job = find_job(queue, session, id, Right.WORK)
+    if not isinstance(job, Job):
+        return job
+    if job.state is not JobState.RESERVED or token not in (0, job.token):
+        return r.NotFound()
+    if not token:
+        return job if session.holds(job) else r.NotFound()
+    if has_reserved(queue, session, job) or session.holds(job):
+        return job
+    return refuse_job(queue, session, job)
 
 
 def refuse_job(queue: Queue, session: AnySession, job: Job) -> Refusal:

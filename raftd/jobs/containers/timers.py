@@ -23,6 +23,7 @@ class Kind(IntEnum):
     RATE = 7  # a rate-limited tube resumes; id: tube name
     EXPIRE = 8  # a job's time to live expires; id: job
     UNUSED = 9  # a tube expires, unless it was used in the meantime; id: tube name
+    TIME_LIMIT = 10  # an attempt has run for too long; id: job
 
 
 TimerId = int | str | tuple[int, int, int]

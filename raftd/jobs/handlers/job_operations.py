@@ -7,16 +7,18 @@ from collections.abc import Callable
 from raftd.jobs import placement, reservations
 from raftd.jobs.auth import permissions
 from raftd.jobs.auth.permissions import Refusal
+from raftd.jobs.containers.idempotency_keys import KeyUse
 from raftd.jobs.containers.timers import Kind
-from raftd.jobs.idempotency_keys import KeyUse
+from raftd.jobs.handlers import control
 from raftd.jobs.model import AnySession, ConnectionSession, Job, JobEventKind, JobState, Tube
 from raftd.jobs.policies import enforcement, records
 from raftd.jobs.state import Queue
-from raftd.limits import MAX_ERROR_LENGTH, MAX_KICKED_JOBS
+from raftd.jobs.tracking import attempts
+from raftd.limits import MAX_KICKED_JOBS
 from raftd.schema import commands as c
 from raftd.schema import operations as o
 from raftd.schema import replies as r
-from raftd.schema.levels import BACKOFF_LEVEL
+from raftd.schema.levels import BACKOFF_LEVEL, VERSION_0_3_LEVEL
 from raftd.schema.policy import DEFAULT_BACKOFF
 from raftd.schema.users import Right
 
@@ -80,10 +82,11 @@ def put_jobs(queue: Queue, session: AnySession, put: o.Put | c.PutMany) -> r.Ope
 
 
 def _insert_jobs(queue: Queue, session: AnySession, tube: Tube, put: o.Put) -> None:
-    has_rules = tube.policy is not None or put.unique is not None or put.ttl_ms
+    details = placement.to_details(put)
+    has_rules = tube.policy is not None or put.unique is not None or put.ttl_ms or details
     if len(put.jobs) == 1 or has_rules or tube.waiters or any(job.delay_ms > 0 for job in put.jobs):
         for job in put.jobs:
-            placement.insert(queue, tube, job, session.key, put.unique, put.ttl_ms)
+            placement.insert(queue, tube, job, session.key, put.unique, put.ttl_ms, details)
     else:
         placement.insert_ready(queue, tube, put.jobs, session.key)
     if not put.jobs:
@@ -94,6 +97,7 @@ def put_back(queue: Queue, session: AnySession, put: c.PutBack) -> r.Reply:
     if put.id in queue.jobs or not 0 < put.id <= queue.last_id:
         return r.NotFound()
     queue.policies.finished.forget(put.id)
+    queue.tracking.endings.forget(put.id)
     placement.restore(queue, put, session.key)
     return r.Inserted(put.id)
 
@@ -101,28 +105,12 @@ def put_back(queue: Queue, session: AnySession, put: c.PutBack) -> r.Reply:
 # -- reserved jobs ------------------------------------------------------------------------------
 
 
-def find_reserved_job(queue: Queue, session: AnySession, id: int, token: int) -> Job | Refusal:
-    """Return the reserved job `id`, or an error reply if the session may not change it.
-
-    The session must hold the reservation, or belong to the same user and supply its `token`.
-    """
-    job = permissions.find_job(queue, session, id, Right.WORK)
-    if not isinstance(job, Job):
-        return job
-    if job.state is not JobState.RESERVED or token not in (0, job.token):
-        return r.NotFound()
-    if not token:
-        return job if session.holds(job) else r.NotFound()
-    if permissions.has_reserved(queue, session, job) or session.holds(job):
-        return job
-    return permissions.refuse_job(queue, session, job)
-
-
 def delete(
     queue: Queue, session: AnySession, id: int, token: int = 0, result: bytes = b""
 ) -> r.Deleted | Refusal:
     """Delete a job. Deleting an unreserved job requires manage permission on its tube."""
-    job = find_reserved_job(queue, session, id, token)
+    job = permissions.find_reserved_job(queue, session, id, token)
+    outcome: r.JobOutcome = "done"
     if isinstance(job, Job):
         reservations.end_reservation(queue, job)
         if job.tube.policy is not None:
@@ -133,8 +121,9 @@ def delete(
             return job
         reservations.dequeue(queue, job)
         job.state = JobState.READY  # otherwise the job listener would count the job as completed
+        outcome = "removed"
     tube = job.tube
-    placement.remove(queue, job)
+    placement.remove(queue, job, outcome)
     tube.cmd_delete += 1
     queue.on_job_event(JobEventKind.DELETED, job, session.key)
     if tube.policy is not None:
@@ -162,7 +151,7 @@ def _find_queued_job(queue: Queue, session: AnySession, id: int) -> Job | Refusa
 def release(
     queue: Queue, session: AnySession, id: int, token: int, delay_ms: int, pri: int | None
 ) -> r.Released | Refusal:
-    job = find_reserved_job(queue, session, id, token)
+    job = permissions.find_reserved_job(queue, session, id, token)
     if not isinstance(job, Job):
         return job
     reservations.end_reservation(queue, job)
@@ -182,8 +171,9 @@ def fail(
     error: str,
     unless_backoff: bool,
     default_backoff: bool,
+    traceback: str = "",
 ) -> r.Released | Refusal:
-    job = find_reserved_job(queue, session, id, token)
+    job = permissions.find_reserved_job(queue, session, id, token)
     if not isinstance(job, Job):
         return job
     reservations.end_reservation(queue, job)
@@ -193,50 +183,58 @@ def fail(
     elif default_backoff and not delay_ms and queue.level >= BACKOFF_LEVEL:
         delay_ms = DEFAULT_BACKOFF.delay_ms(id, records.failed_attempts(queue, job))
     job.delay_ms = delay_ms
-    _store_error(queue, id, error)
+    _store_failure(queue, job, error, traceback)
     enforcement.job_failed(queue, job, delay_ms, JobEventKind.FAILED, session.key)
     return r.Released()
 
 
 def dead_letter(
-    queue: Queue, session: AnySession, id: int, token: int, error: str
+    queue: Queue, session: AnySession, id: int, token: int, error: str, traceback: str = ""
 ) -> r.Buried | Refusal:
-    job = find_reserved_job(queue, session, id, token)
+    job = permissions.find_reserved_job(queue, session, id, token)
     if not isinstance(job, Job):
         return job
     reservations.end_reservation(queue, job)
-    _store_error(queue, id, error)
+    _store_failure(queue, job, error, traceback)
     enforcement.last_attempt_failed(queue, job, "rejected", JobEventKind.FAILED, session.key)
     return r.Buried()
 
 
 def bury(
-    queue: Queue, session: AnySession, id: int, token: int, pri: int | None, error: str = ""
+    queue: Queue,
+    session: AnySession,
+    id: int,
+    token: int,
+    pri: int | None,
+    error: str = "",
+    traceback: str = "",
 ) -> r.Buried | Refusal:
-    job = find_reserved_job(queue, session, id, token)
+    job = permissions.find_reserved_job(queue, session, id, token)
     if not isinstance(job, Job):
         return job
     reservations.end_reservation(queue, job)
     job.pri = job.pri if pri is None else pri
     job.buries += 1
-    _store_error(queue, id, error)
-    placement.make_buried(queue, job, JobEventKind.BURIED, session.key)
+    if error:
+        _store_failure(queue, job, error, traceback)
+    if not enforcement.remove_if_cancelled(queue, job, JobEventKind.BURIED, session.key):
+        placement.make_buried(queue, job, JobEventKind.BURIED, session.key)
     return r.Buried()
 
 
-def _store_error(queue: Queue, id: int, error: str) -> None:
-    """Replace the job's last error, or remove it if memory is too low for the new error."""
-    if error:
-        clients = queue.clients
-        clients.set_error(id, error[:MAX_ERROR_LENGTH])
-        if queue.is_memory_low and clients.error_bytes > queue.low_memory.max_error_bytes:
-            clients.remove_error(id)
+def _store_failure(queue: Queue, job: Job, error: str, traceback: str) -> None:
+    queue.store_error(job.id, error)
+    attempts.record_failure(queue, job, attempts.find_worker(queue, job), error, traceback)
 
 
 def touch(queue: Queue, session: AnySession, id: int, token: int) -> r.Touched | Refusal:
-    job = find_reserved_job(queue, session, id, token)
+    job = permissions.find_reserved_job(queue, session, id, token)
     if not isinstance(job, Job):
         return job
+    if queue.level >= VERSION_0_3_LEVEL:
+        attempts.get_or_create(queue, job)  # until now, the deadline showed when the attempt began
+    if id in queue.tracking.cancelled:
+        attempts.notify_worker(queue, job, "cancelled")  # a reconnect can have lost the notice
     before_ms, job.deadline_ms = job.deadline_ms, queue.now_ms + job.ttr_ms
     if job.deadline_ms != before_ms:
         queue.timers.remove((before_ms, Kind.TTR, job.id))
@@ -254,12 +252,14 @@ def touch(queue: Queue, session: AnySession, id: int, token: int) -> r.Touched |
 def kick(queue: Queue, session: AnySession, kick: o.Kick) -> r.Kicked:
     """Kick up to `count` jobs, limited by the entry's remaining budget.
 
-    If the tube has buried or delayed jobs, at least one is kicked.
+    If the tube has such jobs, at least one is kicked.
     """
     tube = queue.tubes.get(kick.tube)
     if tube is None:
         return r.Kicked(0)
-    jobs = tube.buried or tube.delayed
+    jobs = (
+        tube.buried if kick.state == "buried" or (tube.buried and not kick.state) else tube.delayed
+    )
     count, max_jobs = 0, min(kick.count, MAX_KICKED_JOBS)
     while count < max_jobs and (first := jobs.min()) is not None:
         if count == 0:
@@ -299,4 +299,7 @@ JOB_HANDLERS: dict[type[o.JobsOperation], Callable[..., r.Reply]] = {
     o.Bury: bury,
     o.Touch: touch,
     o.KickJobs: kick_job,
+    o.CancelJobs: control.cancel,
+    o.StartJobs: control.start,
+    o.ReportProgress: control.report_progress,
 }

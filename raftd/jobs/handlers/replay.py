@@ -61,9 +61,10 @@ def count(queue: Queue, selection: Selection, after: int, max_jobs: int) -> r.Re
 def replay(queue: Queue, session: AnySession, operation: Replay) -> r.Replayed:
     """Perform one replay step: move, kick or delete the next batch of selected jobs."""
     after, selection = operation.after, operation.which
+    ids = sorted({id for id in operation.ids if id > after})
     reply = _process(
         queue,
-        queue.jobs.ids_after(after, MAX_REPLAY_SCAN),
+        ids if operation.ids else queue.jobs.ids_after(after, MAX_REPLAY_SCAN),
         after,
         selection.up_to,
         lambda job: is_selected(queue, selection, job),

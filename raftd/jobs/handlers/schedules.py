@@ -113,7 +113,8 @@ def _put(queue: Queue, schedule: Schedule) -> bool:
     if is_rejected or not enforcement.make_room(queue, tube, 1, len(plan.job.body)):
         queue.drop_if_unused(tube)
         return False
-    schedule.last_job = placement.insert(queue, tube, with_defaults(queue, schedule).plan.job, None)
+    job = with_defaults(queue, schedule).plan.job
+    schedule.last_job = placement.insert(queue, tube, job, None, details=placement.to_details(plan))
     return True
 
 

@@ -22,6 +22,12 @@ from raftd.limits import MAX_POLICIES
 from raftd.schema import replies as r
 from raftd.schema.policy import NO_POLICY, DeadReason, Policy, PolicyChange, forms_cycle
 
+_OUTCOMES: dict[JobEventKind, r.JobOutcome] = {
+    JobEventKind.EXPIRED: "expired",
+    JobEventKind.DROPPED: "removed",
+    JobEventKind.CANCELLED: "cancelled",
+}
+
 # -- changes ------------------------------------------------------------------------------------
 
 
@@ -201,6 +207,8 @@ def last_attempt_failed(
     queue: Queue, job: Job, reason: DeadReason, event: JobEventKind, session: SessionKey | None
 ) -> None:
     """Report a failed attempt, and dead-letter `job`."""
+    if remove_if_cancelled(queue, job, event, session):
+        return
     _report_event(queue, job, event, session)
     queue.steps += queue.costs.eviction
     dead_letter_job(queue, job, reason)
@@ -214,6 +222,8 @@ def requeue(
     session: SessionKey | None,
 ) -> None:
     """Return `job` to its tube, or expire it if its time to live elapsed while it was reserved."""
+    if remove_if_cancelled(queue, job, event, session):
+        return
     if queue.policy_record(job).has_expired and records.find_ttl_ms(queue, job):
         _report_event(queue, job, event, session)
         _expire(queue, job)
@@ -222,9 +232,28 @@ def requeue(
 
 
 def discard(queue: Queue, job: Job, event: JobEventKind) -> None:
-    """Remove a dequeued job that has expired or was evicted."""
-    placement.remove(queue, job)
+    """Remove a dequeued job that has expired, or was evicted or cancelled."""
+    placement.remove(queue, job, _OUTCOMES[event])
     _report_event(queue, job, event, None)
+
+
+def remove_if_cancelled(
+    queue: Queue, job: Job, event: JobEventKind, session: SessionKey | None
+) -> bool:
+    """Remove a job whose reservation has ended with `event`, if it was cancelled meanwhile."""
+    if job.id not in queue.tracking.cancelled:
+        return False
+    _report_event(queue, job, event, session)
+    discard_cancelled(queue, job)
+    return True
+
+
+def discard_cancelled(queue: Queue, job: Job) -> None:
+    """Remove a cancelled job that is neither queued nor reserved."""
+    tube = job.tube
+    discard(queue, job, JobEventKind.CANCELLED)
+    reservations.reservation_ended(queue, tube)
+    queue.drop_if_unused(tube)
 
 
 def _report_event(queue: Queue, job: Job, event: JobEventKind, session: SessionKey | None) -> None:

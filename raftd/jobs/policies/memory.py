@@ -3,12 +3,14 @@
 The resident size of the process is unsuitable for a limit, because it does not fall when jobs are
 deleted. The estimate is an upper bound for a state that was loaded from a snapshot, in which no
 objects are shared. It differs between nodes by the large bodies that they have in memory, so
-transitions must not use it. `tests/jobs/policies/test_memory.py` measures the constants.
+transitions must not use it. `tests/jobs/policies/test_memory.py` measures the constants. The
+table of endings has a fixed size, and counts as part of the process.
 """
 
 from __future__ import annotations
 
 from raftd.jobs.state import Queue
+from raftd.limits import MAX_PROGRESS_LENGTH
 
 # Bytes for each item, without the bodies and strings that are counted by their length.
 _JOB_BYTES = 460
@@ -18,6 +20,8 @@ _RESERVATION_BYTES = 90
 _POLICY_RECORD_BYTES = 290
 _UNIQUE_KEY_BYTES = 80
 _TTL_BYTES = 50
+_DETAILS_BYTES = 200
+_ATTEMPT_BYTES = 200 + MAX_PROGRESS_LENGTH
 _IDEMPOTENCY_KEY_BYTES = 430
 _RESULT_BYTES = 450
 _TUBE_BYTES = 900
@@ -48,6 +52,9 @@ def estimate_bytes(queue: Queue) -> int:
         + len(policies.unique) * _UNIQUE_KEY_BYTES
         + policies.unique_key_bytes
         + len(policies.ttls) * _TTL_BYTES
+        + len(queue.tracking.details) * _DETAILS_BYTES
+        + queue.tracking.details_bytes
+        + len(queue.tracking.attempts) * _ATTEMPT_BYTES
         + estimate_key_bytes(queue)
         + estimate_result_bytes(queue)
         + len(queue.tubes) * _TUBE_BYTES

@@ -5,9 +5,9 @@ from __future__ import annotations
 from raftd.jobs.containers.text_size import text_bytes
 from raftd.jobs.containers.timers import Kind
 from raftd.jobs.model import Job, PolicyRecord, Tube
-from raftd.jobs.policies.results import FinishedJob
+from raftd.jobs.policies.results import MAX_FINISHED_BYTES, MAX_OLD_FINISHED_BYTES, FinishedJob
 from raftd.jobs.state import Queue
-from raftd.schema.levels import UNIQUE_LEVEL
+from raftd.schema.levels import UNIQUE_LEVEL, VERSION_0_3_LEVEL
 from raftd.schema.operations import Unique
 from raftd.schema.policy import NO_POLICY, DeadReason
 
@@ -131,7 +131,9 @@ def job_finished(queue: Queue, job: Job, result: bytes) -> None:
         now_ms = queue.now_ms
         failures = failed_attempts(queue, job) - 1  # the last attempt succeeded
         finished = FinishedJob(job.tube.name, failures, now_ms, now_ms + policy.retain_ms, result)
-        queue.policies.finished.remember(job.id, finished)
+        is_old = queue.level < VERSION_0_3_LEVEL
+        max_bytes = MAX_OLD_FINISHED_BYTES if is_old else MAX_FINISHED_BYTES
+        queue.policies.finished.remember(job.id, finished, max_bytes)
 
 
 def job_removed(queue: Queue, job: Job) -> None:

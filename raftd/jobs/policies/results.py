@@ -8,13 +8,18 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import NamedTuple
 
+from raftd.limits import MAX_OLD_RESULT_BYTES
+
 #: Maximum number and total size in bytes of the job results that a node stores.
 MAX_FINISHED_JOBS = 100_000
-MAX_FINISHED_BYTES = 16 << 20
-
+MAX_FINISHED_BYTES = 128 << 20
+#: The total size below feature level 8.
+MAX_OLD_FINISHED_BYTES = 16 << 20
 
 #: Maximum number of results evicted per insertion, to bound the work per entry.
 MAX_EVICTIONS = 16
+#: A large result can evict one more result for every so many bytes above `MAX_OLD_RESULT_BYTES`.
+_BYTES_PER_EVICTION = 64
 
 
 class FinishedJob(NamedTuple):
@@ -33,11 +38,8 @@ class FinishedJob(NamedTuple):
 class FinishedJobs:
     """Finished jobs in order of completion. The limits must be the same on all nodes."""
 
-    def __init__(
-        self, max_jobs: int = MAX_FINISHED_JOBS, max_bytes: int = MAX_FINISHED_BYTES
-    ) -> None:
+    def __init__(self, max_jobs: int = MAX_FINISHED_JOBS) -> None:
         self._max_jobs = max_jobs
-        self._max_bytes = max_bytes
         self.jobs: OrderedDict[int, FinishedJob] = OrderedDict()
         self.bytes = 0  # total size of the results
 
@@ -45,15 +47,16 @@ class FinishedJobs:
         job = self.jobs.get(id)
         return job if job is not None and now_ms < job.until_ms else None
 
-    def remember(self, id: int, job: FinishedJob) -> None:
+    def remember(self, id: int, job: FinishedJob, max_bytes: int) -> None:
         """Add a job, and evict old jobs that have expired or exceed the limits."""
         self.forget(id)  # the job may have been restored and finished again
         self.add(id, job)
-        for _ in range(MAX_EVICTIONS):
+        large_bytes = max(0, len(job.result) - MAX_OLD_RESULT_BYTES)
+        for _ in range(MAX_EVICTIONS + large_bytes // _BYTES_PER_EVICTION):
             oldest, oldest_job = next(iter(self.jobs.items()))
             if (
                 len(self.jobs) <= self._max_jobs
-                and self.bytes <= self._max_bytes
+                and self.bytes <= max_bytes
                 and job.finished_ms < oldest_job.until_ms
             ):
                 return

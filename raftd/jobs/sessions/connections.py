@@ -15,6 +15,7 @@ from raftd.jobs.model import ConnectionSession, GatewayState, Job, JobEventKind,
 from raftd.jobs.policies import enforcement, tube_expiry
 from raftd.jobs.sessions import clients
 from raftd.jobs.state import Queue
+from raftd.jobs.tracking import attempts
 from raftd.limits import MAX_WATCHED_TUBES
 from raftd.schema import commands as c
 from raftd.schema import operations as o
@@ -240,4 +241,5 @@ def close_sessions(queue: Queue) -> None:
                 job.releases += 1
                 enforcement.requeue(queue, job, 0, JobEventKind.RELEASED, None)
             else:
+                attempts.record_failure(queue, job, session.name, "the worker disconnected")
                 enforcement.job_failed(queue, job, 0, JobEventKind.REQUEUED, None)

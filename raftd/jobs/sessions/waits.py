@@ -10,6 +10,7 @@ from raftd.jobs.containers.timers import Kind
 from raftd.jobs.model import NO_NODE, ClientSession, Job, JobState, Wait
 from raftd.jobs.policies import tube_expiry
 from raftd.jobs.state import Queue
+from raftd.jobs.tracking import attempts
 from raftd.limits import MAX_SESSION_TUBES
 from raftd.schema import replies as r
 from raftd.schema.users import Right
@@ -21,6 +22,7 @@ def send_reply(queue: Queue, session: ClientSession, id: int, reply: r.Operation
 
 
 def describe_job(queue: Queue, job: Job) -> r.Job:
+    tracking = queue.tracking
     return r.Job(
         job.id,
         job.token,
@@ -30,6 +32,9 @@ def describe_job(queue: Queue, job: Job) -> r.Job:
         job.ttr_ms,
         queue.attempts(job),
         job.reserves,
+        tracking.find_details(job.id).headers,
+        attempts.find_time_limit_ms(queue, job),
+        job.id in tracking.cancelled,
     )
 
 
@@ -127,16 +132,35 @@ def job_timed_out(queue: Queue, job: Job) -> bool:
     the expired one. A hung client thus loses all its jobs, but only those in progress incur a
     failed attempt.
     """
-    if job.token in queue.clients.prefetched:
+    if _is_prefetched(queue, job):
         return False
+    if (wait := _find_subscription(queue, job)) is not None:
+        timeouts = wait.session.recent_timeouts
+        timeouts[wait.request_id] = timeouts.get(wait.request_id, 0) + 1
+    return True
+
+
+def find_running_since_ms(queue: Queue, job: Job) -> int | None:
+    """Return the log time at which the attempt of a reserved job began, or None if it has not.
+
+    Without a time limit, a client does not report when it starts a job, so this is the time of the
+    delivery.
+    """
+    attempt = queue.tracking.attempts.get(job.id)
+    has_started = (attempt is not None and attempt.limit_ms) or not _is_prefetched(queue, job)
+    return attempts.find_started_ms(queue, job) if has_started else None
+
+
+def _is_prefetched(queue: Queue, job: Job) -> bool:
+    if job.token in queue.clients.prefetched:
+        return True
+    wait = _find_subscription(queue, job)
+    return wait is not None and job.token not in islice(wait.unfinished, wait.in_progress)
+
+
+def _find_subscription(queue: Queue, job: Job) -> Wait | None:
+    """Return the subscription that has delivered a reserved job, if its concurrency is known."""
     node, number = job.holder
     session = queue.clients.sessions.get(number) if node == NO_NODE else None
-    for wait in session.waits.values() if session is not None else ():
-        if job.token in wait.unfinished:
-            if job.token not in islice(wait.unfinished, wait.in_progress):
-                return False
-            wait.session.recent_timeouts[wait.request_id] = (
-                wait.session.recent_timeouts.get(wait.request_id, 0) + 1
-            )
-            return True
-    return True
+    waits = session.waits.values() if session is not None else ()
+    return next((wait for wait in waits if job.token in wait.unfinished), None)

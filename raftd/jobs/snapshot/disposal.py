@@ -42,6 +42,8 @@ def clear_in_steps(queue: Queue) -> Iterator[None]:
         policies.ttls,
         policies.finished.jobs,
         queue.keys.used,
+        queue.tracking.details,
+        queue.tracking.attempts,
     ]
     for table in tables:
         for _ in _pop_in_steps(table):

@@ -11,14 +11,15 @@ from typing import Annotated, Literal
 import msgspec
 
 from raftd.jobs.auth.users import Token
-from raftd.jobs.idempotency_keys import KeyUse
+from raftd.jobs.containers.idempotency_keys import KeyUse
 from raftd.jobs.model import JobState, Lease, StoredBody
 from raftd.jobs.policies.results import FinishedJob
+from raftd.jobs.tracking.tables import AttemptState, JobDetails
 from raftd.schema.commands import LowMemory, Settings
 from raftd.schema.levels import Since
 from raftd.schema.operations import Plan
 from raftd.schema.policy import DeadReason, Policy
-from raftd.schema.replies import OperationReply
+from raftd.schema.replies import JobOutcome, OperationReply
 from raftd.schema.users import Grant, Login, Password, Quota, Record
 
 
@@ -27,7 +28,7 @@ class Piece(
 ):
     """Base class of pieces.
 
-    Tags up to 38 are used; the next is 39. `dump` yields a piece after the pieces it refers to, and
+    Tags up to 43 are used; the next is 44. `dump` yields a piece after the pieces it refers to, and
     `EndPiece` last.
     """
 
@@ -186,6 +187,7 @@ class WaitPiece(Piece, frozen=True, tag=19):
     until_ms: int
     pushed: int
     unconfirmed: list[tuple[int, int, int]]
+    reports_start: Annotated[bool, Since(8)] = False
 
 
 class UnfinishedPiece(Piece, frozen=True, tag=32):
@@ -361,6 +363,49 @@ class LowMemoryPiece(Piece, frozen=True, tag=38):
     low_memory: LowMemory
 
 
+class DetailsPiece(Piece, frozen=True, tag=39):
+    """Headers, time limits and failures: (job, details)."""
+
+    since = 8
+
+    rows: list[tuple[int, JobDetails]]
+
+
+class AttemptsPiece(Piece, frozen=True, tag=40):
+    """The attempts of reserved jobs: (job, state)."""
+
+    since = 8
+
+    rows: list[tuple[int, AttemptState]]
+
+
+class CancelledPiece(Piece, frozen=True, tag=41):
+    """The reserved jobs that have been cancelled."""
+
+    since = 8
+
+    ids: list[int]
+
+
+class EndingsPiece(Piece, frozen=True, tag=42):
+    """Jobs that have ended with `outcome`, in the newer or the older generation: (job, tube)."""
+
+    since = 8
+
+    is_newer: bool
+    outcome: JobOutcome
+    rows: list[tuple[int, str]]
+
+
+class WorkerPiece(Piece, frozen=True, tag=43):
+    """The client name of the preceding closed session."""
+
+    since = 8
+
+    name: str
+
+
+TrackingPiece = DetailsPiece | AttemptsPiece | CancelledPiece | EndingsPiece
 #: Pieces that hold session state.
 SessionStatePiece = (
     SessionPiece
@@ -369,6 +414,7 @@ SessionStatePiece = (
     | EndedPiece
     | ClosedPiece
     | ReleasesPiece
+    | WorkerPiece
     | WaitersPiece
     | AllWaitersPiece
     | WaitingPiece
@@ -383,6 +429,7 @@ SessionStatePiece = (
 )
 AnyPiece = (
     SessionStatePiece
+    | TrackingPiece
     | HeadPiece
     | TubesPiece
     | JobsPiece

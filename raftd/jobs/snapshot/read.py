@@ -154,6 +154,8 @@ class Loader:
                     machine.keys.add(key, used)
             case p.LowMemoryPiece():
                 machine.low_memory = piece.low_memory
+            case p.DetailsPiece() | p.AttemptsPiece() | p.CancelledPiece() | p.EndingsPiece():
+                self._load_tracking(piece)
             case p.EndPiece():
                 machine.clients.detaching.update(
                     (number, machine.clients.sessions[number]) for number in self._detaching
@@ -224,6 +226,26 @@ class Loader:
             job.deadline_ms = max(job.deadline_ms, last[0] + 1 if last is not None else 1)
             tube.buried.add((job.deadline_ms, id))
 
+    def _load_tracking(self, piece: p.TrackingPiece) -> None:
+        tracking = self._machine.tracking
+        match piece:
+            case p.DetailsPiece():
+                for id, details in piece.rows:
+                    tracking.set_details(id, details)
+            case p.AttemptsPiece():
+                tracking.attempts.update(piece.rows)
+                for id, attempt in piece.rows:
+                    if attempt.limit_ms:
+                        self._machine.timers.add((attempt.limit_ms, Kind.TIME_LIMIT, id))
+            case p.CancelledPiece():
+                tracking.cancelled.update(piece.ids)
+            case p.EndingsPiece():
+                endings = tracking.endings
+                names: dict[str, str] = {}  # one string for each tube
+                tubes = (endings.newer if piece.is_newer else endings.older)[piece.outcome]
+                tubes.update((id, names.setdefault(tube, tube)) for id, tube in piece.rows)
+                endings.newer_count += piece.is_newer * len(piece.rows)
+
     # -- sessions -----------------------------------------------------------------------------
 
     def _load_session_piece(self, piece: p.SessionStatePiece) -> None:
@@ -249,6 +271,8 @@ class Loader:
                 self._load_watching(session, piece)
             case p.ReleasesPiece():
                 machine.closing[-1].releases = True
+            case p.WorkerPiece():
+                machine.closing[-1].name = piece.name
             case (
                 p.WaitersPiece(tube, ids) | p.AllWaitersPiece(tube, ids) | p.WaitingPiece(tube, ids)
             ):
@@ -317,7 +341,7 @@ class Loader:
         tubes = [self._machine.tubes[name] for name in piece.tubes]
         wait = Wait(session, piece.request_id, tubes, piece.credit, piece.is_subscription)
         wait.is_suspended, wait.until_ms = piece.is_suspended, piece.until_ms
-        wait.pushed = piece.pushed
+        wait.pushed, wait.reports_start = piece.pushed, piece.reports_start
         wait.unconfirmed.extend(piece.unconfirmed)
         wait.unconfirmed_bytes = sum(size for _, _, size in piece.unconfirmed)
         waits.add_wait(self._machine, wait)

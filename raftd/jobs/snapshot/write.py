@@ -6,7 +6,7 @@ omitted, and newer piece types are written only if their state exists.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 from typing import Any, TypeVar
 from zlib import crc32
@@ -17,8 +17,9 @@ from raftd.jobs.containers.timers import Kind
 from raftd.jobs.model import AnySession, ConnectionSession, Job, JobState, StoredBody, Tube, Wait
 from raftd.jobs.snapshot import format as p
 from raftd.jobs.state import Clients, Policies, Queue
+from raftd.jobs.tracking.tables import Tracking
 from raftd.limits import LIMITS, MAX_ERROR_LENGTH, MAX_KEY_LENGTH, MIN_STORED_BODY_BYTES
-from raftd.schema.levels import downgrade
+from raftd.schema.levels import VERSION_0_3_LEVEL, downgrade
 
 _T = TypeVar("_T")
 _ITEM_BYTES = 64  # per-item overhead
@@ -60,7 +61,8 @@ def _dump(queue: Queue, piece_bytes: int, omit_locations: bool) -> Iterator[p.Pi
     )
     yield from map(p.TubesPiece, _batches(rows, max_named_items))
     yield from _dump_jobs(queue, piece_bytes, omit_locations)
-    yield from _dump_policies(queue.policies, max_named_items)
+    yield from _dump_policies(queue.policies, max_named_items, piece_bytes)
+    yield from _dump_tracking(queue.tracking, max_named_items, piece_bytes)
     for tube in tubes:
         for items in _batches(tube.buried, max_items):
             yield p.BuriedPiece(tube.name, [id for _, id in items])
@@ -74,6 +76,8 @@ def _dump(queue: Queue, piece_bytes: int, omit_locations: bool) -> Iterator[p.Pi
     yield from _dump_clients(queue.clients, max_items, piece_bytes)
     for closing in queue.closing:
         yield from _dump_closing(queue, closing)
+        if closing.name and queue.level >= VERSION_0_3_LEVEL:
+            yield p.WorkerPiece(closing.name)
         yield from _dump_reserved(closing, max_items)
     for tube in tubes:
         yield from _dump_waiters(tube, max_items)
@@ -104,6 +108,23 @@ def _batches(items: Iterable[_T], max_items: int) -> Iterator[list[_T]]:
         yield batch
 
 
+def _sized_batches(
+    items: Iterable[_T], size_of: Callable[[_T], int], piece_bytes: int
+) -> Iterator[list[_T]]:
+    """Yield `items` in lists of about `piece_bytes`, one for each piece."""
+    batch: list[_T] = []
+    size_bytes = 0
+    for item in items:
+        size = size_of(item) + _ITEM_BYTES
+        if batch and size_bytes + size > piece_bytes:
+            yield batch
+            batch, size_bytes = [], 0
+        batch.append(item)
+        size_bytes += size
+    if batch:
+        yield batch
+
+
 # -- jobs and policies --------------------------------------------------------------------------
 
 
@@ -130,7 +151,7 @@ def _dump_jobs(queue: Queue, piece_bytes: int, omit_locations: bool) -> Iterator
         yield p.JobsPiece(rows)
 
 
-def _dump_policies(policies: Policies, max_items: int) -> Iterator[p.Piece]:
+def _dump_policies(policies: Policies, max_items: int, piece_bytes: int) -> Iterator[p.Piece]:
     counts = (policies.last_version, policies.died, policies.expired, policies.dropped)
     rows = (
         (tube.name, tube.version, tube.policy, tube.bucket_full_us, tube.limited_until_ms)
@@ -147,10 +168,23 @@ def _dump_policies(policies: Policies, max_items: int) -> Iterator[p.Piece]:
     )
     yield from map(p.PolicyRecordsPiece, _batches(records, max_items))
     yield from map(p.TimesToLivePiece, _batches(sorted(policies.ttls.items()), max_items))
-    # Use smaller batches, because a result can be up to 4 KiB.
+    finished = policies.finished.jobs.items()
     yield from map(
-        p.FinishedPiece, _batches(policies.finished.jobs.items(), max(1, max_items // 64))
+        p.FinishedPiece, _sized_batches(finished, lambda row: len(row[1].result), piece_bytes)
     )
+
+
+def _dump_tracking(tracking: Tracking, max_items: int, piece_bytes: int) -> Iterator[p.Piece]:
+    details = sorted(tracking.details.items())
+    yield from map(
+        p.DetailsPiece, _sized_batches(details, lambda row: row[1].size_bytes, piece_bytes)
+    )
+    yield from map(p.AttemptsPiece, _batches(sorted(tracking.attempts.items()), max_items))
+    yield from map(p.CancelledPiece, _batches(sorted(tracking.cancelled), max_items))
+    for is_newer, generation in ((False, tracking.endings.older), (True, tracking.endings.newer)):
+        for outcome, tubes in generation.items():
+            for rows in _batches(tubes.items(), max_items):
+                yield p.EndingsPiece(is_newer, outcome, rows)
 
 
 # -- sessions -----------------------------------------------------------------------------------
@@ -180,6 +214,7 @@ def _dump_clients(clients: Clients, max_items: int, piece_bytes: int) -> Iterato
                 wait.until_ms,
                 wait.pushed,
                 list(wait.unconfirmed),
+                wait.reports_start,
             )
             if wait.concurrency:
                 recent_timeouts = session.recent_timeouts.get(wait.request_id, 0)

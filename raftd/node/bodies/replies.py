@@ -15,6 +15,9 @@ from raftd.node.bodies.copies import BodyCopies
 from raftd.node.gateway.batches import Gateway
 from raftd.node.gateway.ordered_channel import CommandQueue
 from raftd.schema import replies as r
+from raftd.wire.client import JobsFound
+
+_JOB_LISTS = (r.Jobs, JobsFound)
 
 
 @dataclass(slots=True)
@@ -31,7 +34,7 @@ def find_jobs_without_body(reply: Any) -> list[Any]:
     """
     if type(reply) is r.RequestReply:
         reply = reply.reply
-    jobs = reply.jobs if type(reply) is r.Jobs else [getattr(reply, "job", reply)]
+    jobs = reply.jobs if type(reply) in _JOB_LISTS else [getattr(reply, "job", reply)]
     return [job for job in jobs if type(getattr(job, "body", None)) is StoredBody]
 
 

@@ -5,5 +5,6 @@ which are identified by node, incarnation and sequence number. The state machine
 next batch in the sequence, so resending a batch is always safe (I15).
 
 Read `batches.py` first. `ordered_channel.py` serves connections that expect replies in order, and
-`session_channel.py` serves connections that are attached to a client session.
+`session_channel.py` serves connections that are attached to a client session. `job_waits.py`
+answers the clients that wait for the end of a job.
 """

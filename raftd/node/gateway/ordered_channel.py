@@ -55,8 +55,10 @@ def size_of(command: Command) -> int:
     operation = (
         command.what if type(command) is SessionRequest or type(command) is Perform else command
     )
-    if type(operation) is PutMany or type(operation) is operations.Put:
+    if type(operation) is PutMany or (type(operation) is operations.Put and not operation.headers):
         return _COMMAND_BYTES + sum(_COMMAND_BYTES + len(job.body) for job in operation.jobs)
+    if type(operation) is operations.Put:
+        return _COMMAND_BYTES * (1 + len(operation.jobs)) + len(encode_payload(operation))
     jobs = len(operation.jobs) if isinstance(operation, operations.JobsOperation) else 0
     # Other commands can carry data too: a job, a result or a list of changes.
     return max(_COMMAND_BYTES + _JOB_REFERENCE_BYTES * jobs, len(encode_payload(operation)))

@@ -156,6 +156,14 @@ class JobEventBuffer:
             if fields is not None:
                 yield fields[_TUBE]
 
+    def job_ids(self, begin: int, end: int) -> Iterator[int]:
+        """Yield the job id of each event whose position is in [`begin`, `end`)."""
+        ring, max_events = self._ring, len(self._ring)
+        for position in range(begin, end):
+            fields = ring[position % max_events]
+            if fields is not None:
+                yield fields[_JOB]
+
     def find_workers(self, tube: str, since_ms: int, max_events: int) -> set[SessionKey]:
         """Return the sessions that have reserved a job from `tube` since log time `since_ms`.
 

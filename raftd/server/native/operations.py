@@ -8,8 +8,10 @@ from raftd.jobs.machine import StateMachine
 from raftd.jobs.policies.defaults import apply_defaults
 from raftd.limits import (
     MAX_DELIVERED_BYTES,
+    MAX_OLD_RESULT_BYTES,
     MAX_PUT_BYTES,
 )
+from raftd.node.state import NodeState
 from raftd.raft.admin_results import AdminOutcome
 from raftd.schema import operations
 from raftd.schema import replies as r
@@ -26,9 +28,11 @@ DRAINING = w.Failed(
 
 
 def find_rejection(
-    operation: operations.Operation, max_job_size: int
+    operation: operations.Operation, node: NodeState
 ) -> w.Failed | r.JobTooBig | None:
-    """Return an error reply if this node cannot accept the operation's jobs, otherwise None."""
+    """Return an error reply if the operation's jobs or its result are too large, otherwise None."""
+    if isinstance(operation, operations.Delete):
+        return _find_result_rejection(operation, node) if operation.result else None
     if isinstance(operation, operations.Put):
         sizes = [len(job.body) for job in operation.jobs]
     elif isinstance(operation, operations.SetSchedule) and operation.plan is not None:
@@ -39,7 +43,15 @@ def find_rejection(
         return w.Failed(
             AdminOutcome.INVALID, f"jobs: the total size must be at most {MAX_PUT_BYTES} bytes"
         )
-    return r.JobTooBig() if max(sizes) > max_job_size else None
+    return r.JobTooBig() if max(sizes) > node.max_job_size else None
+
+
+def _find_result_rejection(delete: operations.Delete, node: NodeState) -> w.Failed | None:
+    # Each job stores the result, and can evict as many bytes of older results.
+    max_size = node.max_result_size if len(delete.jobs) == 1 else MAX_OLD_RESULT_BYTES
+    if len(delete.result) <= max_size:
+        return None
+    return w.Failed(AdminOutcome.INVALID, f"result: must be at most {max_size:,} bytes")
 
 
 def prepare(
@@ -76,9 +88,11 @@ def describe(operation: operations.Operation) -> str:
 
 
 def max_bytes(operation: operations.Operation) -> int:
-    """Return the maximum size of the job bodies in an operation or its reply."""
+    """Return the maximum size of the bodies or the result in an operation or its reply."""
     if isinstance(operation, operations.Put):
         return sum(len(job.body) for job in operation.jobs)
+    if isinstance(operation, operations.Delete):
+        return len(operation.result)
     return (
         MAX_DELIVERED_BYTES if isinstance(operation, operations.Reserve | operations.Cancel) else 0
     )

@@ -15,6 +15,7 @@ from raftd.common.clock import Clock
 from raftd.errors import FrameError
 from raftd.jobs.budget import CRON_STEPS, LONG_REPLY_STEPS
 from raftd.limits import (
+    MAX_SEARCHED_BYTES,
     MAX_SILENCE_S,
     MAX_WAITING_RESERVES,
     MIN_SILENCE_S,
@@ -48,11 +49,12 @@ from raftd.server.native.admin import ClusterRequest, administer, create_backup,
 from raftd.server.native.hello import LOGIN_FAILED, HelloProtocol
 from raftd.server.native.operations import DRAINING, describe, find_rejection, max_bytes, prepare
 from raftd.server.native.reads import READS, make_query
+from raftd.server.native.search import find_jobs
 from raftd.server.runtime.deferreds import wait_for
 from raftd.server.runtime.sockets import is_host_unresponsive, is_secure, shorten_keepalive
 from raftd.server.stats import overview
 from raftd.wire import client as w
-from raftd.wire.checks import find_access_problem, find_problem
+from raftd.wire.checks import find_access_problem, find_problem, find_search_problem
 from raftd.wire.legacy import LegacyFailed, LegacyRequest, to_command
 
 _REQUEST_BYTES = 64
@@ -62,6 +64,7 @@ IDLE_TIMEOUT_S = 15.0
 #: The feature level from which clients repeat rejected puts on another node.
 _MOVING_CLIENT_LEVEL = 8
 
+_UPGRADE_NEEDED = "not all nodes support this operation yet; upgrade all nodes"
 
 #: The reply to unauthorized requests other than operations. All client versions support it.
 _NOT_AUTHORIZED = w.Failed(
@@ -112,6 +115,7 @@ class ClientProtocol(HelloProtocol):
         super().connectionLost(reason)
         if self._idle_timer is not None and self._idle_timer.active():
             self._idle_timer.cancel()
+        self.node.job_waits.cancel(self.session)
         if self._client is not None:
             self._client.close()
             self.node.wake()
@@ -173,6 +177,10 @@ class ClientProtocol(HelloProtocol):
                 self._handle_operation(request)
             case _ if type(request) in READS:
                 self._handle_read(cast("w.Read", request))
+            case w.WaitRequest():
+                self._wait_for_job(request)
+            case w.FindRequest():
+                self._find_jobs(request)
             case w.ChangeAccessRequest():
                 self._change_access(request)
             case w.PingRequest():
@@ -221,20 +229,50 @@ class ClientProtocol(HelloProtocol):
 
         return done
 
-    def _handle_read(self, request: w.Read) -> None:
-        done = self._start_request(request.id, _REQUEST_BYTES + self.node.expected_job_size)
+    def _start_read(self, request: w.Read | w.FindRequest, size: int) -> Done:
+        """Count a read with a reply of `size` bytes as in flight, as `_start_request` does."""
+        done = self._start_request(request.id, _REQUEST_BYTES + size)
 
         def answered(reply: object, index: int) -> None:
             if isinstance(reply, r.NotAuthorized):
                 self.refused(type(request).__name__)
             done(downgrade(reply, self._level), index)
 
+        return answered
+
+    def _handle_read(self, request: w.Read) -> None:
+        answered = self._start_read(request, self.node.expected_job_size)
         query = make_query(request, self.node.job_events, self.permissions)
         count_scanned = (
             scan_nothing if getattr(request, "tube", "") else READS[type(request)].count_scanned
         )
         self.session.read(query, answered, count_scanned)
         self.node.wake()
+
+    def _find_jobs(self, request: w.FindRequest) -> None:
+        if text := find_search_problem(request):
+            self._reply_now(request.id, w.Failed(AdminOutcome.INVALID, text))
+            return
+        answered = self._start_read(request, MAX_SEARCHED_BYTES + self.node.expected_job_size)
+        find_jobs(self.session, request, self.permissions, answered)
+        self.node.wake()
+
+    def _wait_for_job(self, request: w.WaitRequest) -> None:
+        """Start a wait. It can take a long time, so it is not counted as in flight."""
+        if self.node.machine.level < request.since:
+            self._reply_now(request.id, w.Failed(AdminOutcome.INVALID, _UPGRADE_NEEDED))
+            return
+        self.node.job_waits.wait(
+            self.session,
+            request.job,
+            request.timeout_ms,
+            lambda: self.permissions().readable,
+            partial(self._send_answer, request.id),
+        )
+        self.node.wake()
+
+    def _send_answer(self, id: int, reply: Any, index: int) -> None:
+        self.send(w.encode_response(w.Answer(id, index, reply)))
 
     def _handle_legacy(self, request: LegacyRequest) -> None:
         """Execute a feature level 1 request as a command in this connection's session."""
@@ -325,7 +363,7 @@ class ClientProtocol(HelloProtocol):
         elif len(request.waiting) > MAX_WAITING_RESERVES:
             text = f"waiting: must contain at most {MAX_WAITING_RESERVES} ids"
         elif level < FEATURE_LEVEL and level < required_level(operation):
-            text = "not all nodes support this operation yet; upgrade all nodes"
+            text = _UPGRADE_NEEDED
         if text:
             self._reply_now(id, w.Failed(AdminOutcome.INVALID, text))
         elif id <= self._applied_id:
@@ -335,7 +373,7 @@ class ClientProtocol(HelloProtocol):
             self._reply_now(id, DRAINING)
         elif isinstance(operation, operations.Put) and self._would_overtake(request):
             self._reply_now(id, DRAINING)
-        elif reply := find_rejection(operation, self.node.max_job_size):
+        elif reply := find_rejection(operation, self.node):
             self._reply_now(id, reply)
         elif isinstance(operation, operations.SetSchedule) and operation.plan is not None:
             self._check_calendar(request, operation.plan)
@@ -415,6 +453,8 @@ class ClientProtocol(HelloProtocol):
                 self._reject_unauthenticated()
                 return
             self.refused(self._descriptions.pop(id, "an operation"))
+        elif id == 0 and isinstance(reply, r.StopNotice) and self._level < reply.since:
+            return
         data = w.encode_response(w.Answer(id, index, reply))
         if isinstance(reply, r.TakenOver):
             self.send(data)
@@ -471,6 +511,8 @@ REQUIRED_PERMISSIONS: dict[type, Callable[[Permissions], bool]] = {
             w.CountRequest,
             w.SchedulesRequest,
             w.ResultRequest,
+            w.WaitRequest,
+            w.FindRequest,
             w.WhoAmIRequest,
             w.MembersRequest,
         ),
@@ -512,6 +554,8 @@ def _needed_level(message: _Message) -> int:
             return required_level(operation)
         case w.ChangeAccessRequest():
             return ACCESS_LEVEL
+        case w.WaitRequest():
+            return message.since
     return 0
 
 

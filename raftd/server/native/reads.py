@@ -16,6 +16,8 @@ from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import Job, JobState, Tube
 from raftd.jobs.queries import Query
 from raftd.jobs.schedule_table import without_body
+from raftd.jobs.sessions.waits import find_running_since_ms
+from raftd.jobs.tracking import attempts
 from raftd.limits import MAX_COUNTED_JOBS
 from raftd.node.gateway.ordered_channel import scan_nothing
 from raftd.node.monitoring.job_events import JobEventBuffer
@@ -116,7 +118,9 @@ def describe_job(
     machine: StateMachine, job: Job, now_ms: int, readable: Container[str]
 ) -> w.JobInfo:
     """Return the state of a job. Its source tube is hidden unless it is in `readable`."""
-    record = machine.policy_record(job)
+    record, details = machine.policy_record(job), machine.tracking.find_details(job.id)
+    attempt, is_reserved = machine.tracking.attempts.get(job.id), job.state is JobState.RESERVED
+    started_ms = find_running_since_ms(machine, job) if is_reserved else None
     return w.JobInfo(
         job.id,
         job.tube.name,
@@ -140,6 +144,19 @@ def describe_job(
         record.attempts,
         max(0, now_ms - record.died_ms) if record.dead_reason else 0,
         max(0, now_ms - job.buried_ms) if job.state is JobState.BURIED and job.buried_ms else None,
+        len(job.body),
+        details.headers,
+        attempts.find_time_limit_ms(machine, job),
+        attempts.find_worker(machine, job) if is_reserved else "",
+        max(0, now_ms - started_ms) if started_ms is not None else None,
+        job.id in machine.tracking.cancelled,
+        attempt.progress if attempt is not None else None,
+        attempt.progress_text if attempt is not None else "",
+        details.traceback,
+        tuple(
+            w.FailedAttemptInfo(max(0, now_ms - time_ms), worker, error)
+            for time_ms, worker, error in details.failures
+        ),
     )
 
 

@@ -8,9 +8,9 @@ from typing import Any
 import msgspec
 
 from raftd.jobs import machine, placement, reservations
+from raftd.jobs.containers.idempotency_keys import IdempotencyKeys
 from raftd.jobs.containers.sorted_pages import SortedPages
 from raftd.jobs.handlers import job_operations, transitions
-from raftd.jobs.idempotency_keys import IdempotencyKeys
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import ConnectionSession as JobSession
 from raftd.jobs.model import JobState

@@ -20,6 +20,7 @@ from raftd.limits import (
     MAX_DELIVERED_BYTES,
     MAX_ERROR_LENGTH,
     MAX_JOBS_PER_RESERVE,
+    MAX_OLD_RESULT_BYTES,
     MAX_REPLY_BYTES,
 )
 from raftd.schema import operations
@@ -30,7 +31,7 @@ from raftd.web.http.problems import Rejected
 from raftd.web.http.routing import BadRequest, RoutedRequest, route
 from raftd.web.v1 import types as s
 from raftd.web.v1.base import QueueApi
-from raftd.wire.checks import MAX_RESULT_BYTES, MAX_TUBES_PER_REQUEST
+from raftd.wire.checks import MAX_TUBES_PER_REQUEST
 from raftd.wire.policy_document import TubeName
 from raftd.wire.schedule_document import Base64
 
@@ -199,8 +200,8 @@ def _encode_result(completion: Completion) -> bytes:
     if completion.result is not UNSET and completion.result_base64 is not UNSET:
         raise BadRequest("body: specify either `result` or `result_base64`")
     result = (completion.result or "").encode() or completion.result_base64 or b""
-    if len(result) > MAX_RESULT_BYTES:
-        raise BadRequest(f"result: must be at most {MAX_RESULT_BYTES:,} bytes", "too-large")
+    if len(result) > MAX_OLD_RESULT_BYTES:
+        raise BadRequest(f"result: must be at most {MAX_OLD_RESULT_BYTES:,} bytes", "too-large")
     return result
 
 

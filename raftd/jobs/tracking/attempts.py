@@ -1,0 +1,73 @@
+"""The attempts of a job: their start, time limit and failure, and notices to their worker."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from raftd.jobs.containers.timers import Kind
+from raftd.jobs.model import ClientSession, Job
+from raftd.jobs.state import Queue
+from raftd.jobs.tracking.tables import AttemptState
+from raftd.limits import MAX_FAILED_ATTEMPT_LENGTH, MAX_FAILED_ATTEMPTS, MAX_TRACEBACK_LENGTH
+from raftd.schema import replies as r
+from raftd.schema.levels import VERSION_0_3_LEVEL
+from raftd.schema.policy import NO_POLICY
+
+
+def find_time_limit_ms(queue: Queue, job: Job) -> int:
+    """Return the job's own time limit, or else its tube's, or 0."""
+    own_ms = queue.tracking.find_details(job.id).time_limit_ms
+    return own_ms or (job.tube.policy or NO_POLICY).time_limit_ms
+
+
+def find_started_ms(queue: Queue, job: Job) -> int:
+    """Return the log time at which the current attempt of a reserved job began."""
+    attempt = queue.tracking.attempts.get(job.id)
+    return attempt.started_ms if attempt is not None else job.deadline_ms - job.ttr_ms
+
+
+def get_or_create(queue: Queue, job: Job) -> AttemptState:
+    """Return the state of a reserved job's attempt. Call this before its deadline changes."""
+    attempt = queue.tracking.attempts.get(job.id)
+    if attempt is None:
+        attempt = queue.tracking.attempts[job.id] = AttemptState(find_started_ms(queue, job))
+    return attempt
+
+
+def start_time_limit(queue: Queue, job: Job) -> None:
+    """Start the time limit of a reserved job, if it has one that is not running yet."""
+    limit_ms = find_time_limit_ms(queue, job)
+    if limit_ms and not (attempt := get_or_create(queue, job)).limit_ms:
+        attempt.started_ms, attempt.limit_ms = queue.now_ms, queue.now_ms + limit_ms
+        queue.timers.add((attempt.limit_ms, Kind.TIME_LIMIT, job.id))
+
+
+def reservation_ended(queue: Queue, job: Job) -> None:
+    """Discard the state of the job's attempt, and stop its time limit."""
+    attempt = queue.tracking.attempts.pop(job.id, None)
+    if attempt is not None and attempt.limit_ms:
+        queue.timers.remove((attempt.limit_ms, Kind.TIME_LIMIT, job.id))
+
+
+def notify_worker(queue: Queue, job: Job, reason: r.StopReason) -> None:
+    """Tell the client session that has reserved `job`, if any, to stop working on it."""
+    holder = queue.holder(job)
+    if isinstance(holder, ClientSession) and holder.holds(job):
+        queue.send_reply(holder, r.RequestReply(0, r.StopNotice(job.id, job.token, reason)))
+
+
+def find_worker(queue: Queue, job: Job) -> str:
+    """Return the name of the client that has last reserved `job`, or "" if it is unknown."""
+    holder = queue.holder(job)
+    return holder.name if holder is not None else ""
+
+
+def record_failure(queue: Queue, job: Job, worker: str, error: str, traceback: str = "") -> None:
+    """Add a failed attempt to the job's history, unless memory is low."""
+    if queue.level < VERSION_0_3_LEVEL or queue.is_memory_low:
+        return
+    details = queue.tracking.find_details(job.id)
+    failure = (queue.now_ms, worker, error[:MAX_FAILED_ATTEMPT_LENGTH])
+    failures = (*details.failures, failure)[-MAX_FAILED_ATTEMPTS:]
+    details = replace(details, traceback=traceback[-MAX_TRACEBACK_LENGTH:], failures=failures)
+    queue.tracking.set_details(job.id, details)

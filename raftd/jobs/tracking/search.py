@@ -1,0 +1,95 @@
+"""Searching for jobs in bounded steps.
+
+There is no index: each step scans the next jobs in id order. A job that matches during the whole
+search is therefore found exactly once.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container
+from typing import NamedTuple
+
+from raftd.jobs.model import Job, StoredBody
+from raftd.jobs.state import Queue
+from raftd.limits import MAX_SEARCHED_BYTES, MAX_SEARCHED_JOBS
+from raftd.schema.search import Search
+
+
+class SearchStep(NamedTuple):
+    """The jobs that one step has selected. Unless `is_done`, the next step starts after `after`."""
+
+    jobs: list[Job]
+    after: int
+    is_done: bool
+
+
+def select_jobs(
+    queue: Queue, search: Search, readable: Container[str], after: int, max_jobs: int
+) -> SearchStep:
+    """Return up to `max_jobs` of the next matching jobs from tubes in `readable`.
+
+    A body on disk counts as a match. The caller must load it, and check it with `body_contains`.
+    """
+    is_hidden = search.origin != "" and search.origin not in readable
+    tube = queue.tubes.get(search.tube)
+    if is_hidden or (search.state != "dead" and (tube is None or not tube.jobs)):
+        return SearchStep([], after, is_done=True)
+    ids = queue.jobs.ids_after(after, MAX_SEARCHED_JOBS)
+    jobs: list[Job] = []
+    searched_bytes = 0
+    for id in ids:
+        job = queue.jobs[id]
+        if job.tube is not tube and not _has_died_in(queue, job, search, readable):
+            continue
+        if _has_state(queue, job, search):
+            searched_bytes += len(job.body) if search.body else 0
+            searched_bytes += _count_text(queue, job, search)
+            if _has_texts(queue, job, search):
+                jobs.append(job)
+            if len(jobs) >= max_jobs or searched_bytes >= MAX_SEARCHED_BYTES:
+                return SearchStep(jobs, id, is_done=False)
+    return SearchStep(jobs, ids[-1] if ids else after, len(ids) < MAX_SEARCHED_JOBS)
+
+
+def body_contains(body: bytes, text: str) -> bool:
+    """Return whether a body in UTF-8 contains `text`, ignoring case."""
+    return not text or _contains(body.decode(errors="replace"), text)
+
+
+def _contains(whole: str, part: str) -> bool:
+    return part.casefold() in whole.casefold()
+
+
+def _has_died_in(queue: Queue, job: Job, search: Search, readable: Container[str]) -> bool:
+    """Return whether a search for dead jobs includes `job`, which is in another tube."""
+    return (
+        search.state == "dead"
+        and queue.policy_record(job).origin == search.tube
+        and job.tube.name in readable
+    )
+
+
+def _has_state(queue: Queue, job: Job, search: Search) -> bool:
+    if search.origin and queue.policy_record(job).origin != search.origin:
+        return False
+    if search.state == "dead":
+        return queue.policy_record(job).dead_reason != ""
+    return not search.state or search.state == job.state.name.lower()
+
+
+def _count_text(queue: Queue, job: Job, search: Search) -> int:
+    """Return an upper bound for the size of the error and headers that the search compares."""
+    error_bytes = len(queue.clients.errors.get(job.id, "")) if search.error else 0
+    return error_bytes + (queue.tracking.find_details(job.id).size_bytes if search.headers else 0)
+
+
+def _has_texts(queue: Queue, job: Job, search: Search) -> bool:
+    if search.error and not _contains(queue.clients.errors.get(job.id, ""), search.error):
+        return False
+    if search.headers:
+        headers = dict(queue.tracking.find_details(job.id).headers)
+        if not all(
+            name in headers and _contains(headers[name], value) for name, value in search.headers
+        ):
+            return False
+    return isinstance(job.body, StoredBody) or body_contains(job.body, search.body)

@@ -1,0 +1,151 @@
+"""Clients that wait for the end of a job.
+
+A wait is not replicated. It starts with a linearizable read of the job's outcome. If the job has
+not ended, this node checks it again after each of its events. A client that loses its connection
+repeats the wait on another node, which finds the outcome in `jobs/tracking/endings.py`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container
+from dataclasses import dataclass
+from typing import Any
+
+from raftd.jobs.budget import LINE_STEPS, RESULT_BYTES_PER_STEP
+from raftd.jobs.machine import StateMachine
+from raftd.limits import MAX_WAIT_MS, MAX_WAITS
+from raftd.node.gateway.ordered_channel import Done, OrderedChannel
+from raftd.node.state import NodeState
+from raftd.schema.replies import TooMany
+from raftd.wire.client import Waited
+
+
+def find_outcome(machine: StateMachine, id: int, now_ms: int, readable: Container[str]) -> Waited:
+    """Return the outcome of a job. It is unknown unless the job's tube is in `readable`."""
+    if (job := machine.jobs.get(id)) is not None:
+        record = machine.policy_record(job)
+        if not record.dead_reason:
+            found = Waited("pending", job.tube.name, machine.attempts(job))
+        elif job.tube.name not in readable:
+            found = Waited("dead", record.origin, record.attempts)
+        else:
+            tube = record.origin if record.origin in readable else job.tube.name
+            found = Waited("dead", tube, record.attempts, None, machine.clients.errors.get(id, ""))
+    elif (finished := machine.policies.finished.find(id, now_ms)) is not None:
+        found = Waited("done", finished.tube, finished.attempts, finished.result)
+    else:
+        found = Waited("unknown")
+    # A dead letter that a worker has completed is still dead to the client that put it.
+    if job is None and (ending := machine.tracking.endings.find(id)) is not None:
+        tube, outcome = ending
+        found = found if found.outcome == outcome else Waited(outcome, tube)
+    return found if found.tube in readable else Waited("unknown")
+
+
+@dataclass(slots=True, eq=False)
+class _JobWait:
+    channel: OrderedChannel
+    job: int
+    get_readable: Callable[[], Container[str]]
+    done: Done
+    timer: Any = None
+
+
+class JobWaits:
+    """The waits of this node's clients. `call_later` runs a function as part of the node."""
+
+    def __init__(self, node: NodeState, call_later: Callable[..., Any]) -> None:
+        #: The waits that have completed their read, by job id. The inner dicts are ordered sets.
+        self.by_job: dict[int, dict[_JobWait, None]] = {}
+        self._by_channel: dict[OrderedChannel, dict[_JobWait, None]] = {}
+        self._node = node
+        self._call_later = call_later
+        self._next_event = 0  # position of the first job event that has not been checked
+        self._machine = node.machine  # a snapshot can replace it, without any events
+
+    def wait(
+        self,
+        channel: OrderedChannel,
+        job: int,
+        timeout_ms: int,
+        get_readable: Callable[[], Container[str]],
+        done: Done,
+    ) -> None:
+        """Call `done` with a `Waited` when the job ends or the timeout expires.
+
+        The timeout starts after the read, and is at most `MAX_WAIT_MS`. `done` receives `TooMany`
+        if the channel has `MAX_WAITS` already. Call `cancel` when the channel closes.
+        """
+        waits = self._by_channel.setdefault(channel, {})
+        if len(waits) >= MAX_WAITS:
+            done(TooMany(), 0)
+            return
+        wait = _JobWait(channel, job, get_readable, done)
+        waits[wait] = None
+        channel.read(
+            lambda machine, now_ms, *_: find_outcome(machine, job, now_ms, get_readable()),
+            lambda found, index: self._outcome_read(wait, timeout_ms, found, index),
+        )
+
+    def cancel(self, channel: OrderedChannel) -> None:
+        """Discard the waits of a channel without answering them."""
+        for wait in list(self._by_channel.get(channel, ())):
+            self._unregister(wait)
+        self._by_channel.pop(channel, None)
+
+    def poll(self) -> None:
+        """Answer the waits for the jobs that have ended since the previous call."""
+        events = self._node.job_events
+        begin, self._next_event = self._next_event, events.end
+        if begin < events.begin or self._machine is not self._node.machine:
+            self._machine = self._node.machine
+            ids = list(self.by_job)
+        else:
+            ids = [id for id in events.job_ids(begin, events.end) if id in self.by_job]
+        for id in ids:
+            for wait in list(self.by_job.get(id, ())):
+                self._check(wait)
+
+    def _outcome_read(self, wait: _JobWait, timeout_ms: int, found: Any, index: int) -> None:
+        if wait not in self._by_channel.get(wait.channel, ()):
+            return
+        if found.outcome != "pending" or timeout_ms <= 0:
+            self._answer(wait, found, index)
+            return
+        if not self.by_job:
+            self._next_event, self._machine = self._node.job_events.end, self._node.machine
+        self.by_job.setdefault(wait.job, {})[wait] = None
+        delay_s = min(timeout_ms, MAX_WAIT_MS) / 1000
+        wait.timer = self._call_later(delay_s, self._timed_out, wait)
+        self._check(wait)  # the result of the read can have been held back
+
+    def _timed_out(self, wait: _JobWait) -> None:
+        wait.timer = None
+        self._check(wait, is_final=True)
+
+    def _check(self, wait: _JobWait, is_final: bool = False) -> None:
+        machine = self._node.machine
+        found = find_outcome(machine, wait.job, machine.now_ms, wait.get_readable())
+        if is_final or found.outcome != "pending":
+            self._unregister(wait)
+            steps = LINE_STEPS + len(found.result or b"") // RESULT_BYTES_PER_STEP
+            index = machine.applied_index
+            wait.channel.local(lambda: found, lambda *_: self._answer(wait, found, index), steps)
+
+    def _unregister(self, wait: _JobWait) -> None:
+        """Stop checking the job of `wait`."""
+        if wait.timer is not None:
+            wait.timer.cancel()
+            wait.timer = None
+        waits = self.by_job.get(wait.job, {})
+        waits.pop(wait, None)
+        if not waits:
+            self.by_job.pop(wait.job, None)
+
+    def _answer(self, wait: _JobWait, found: Waited, index: int) -> None:
+        waits = self._by_channel.get(wait.channel, {})
+        if wait in waits:
+            del waits[wait]
+            if not waits:
+                del self._by_channel[wait.channel]
+            wait.done(found, index)

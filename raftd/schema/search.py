@@ -1,0 +1,30 @@
+"""The conditions of a search for jobs."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+import msgspec
+
+from raftd.schema.operations import Headers
+
+#: The states that a search can select, or "" for all.
+SearchState = Literal["", "ready", "delayed", "reserved", "buried", "dead"]
+
+
+class Search(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
+    """The jobs in `tube` that meet all conditions that are not empty.
+
+    `body`, `error` and the values of `headers` match a substring, ignoring case. The state "dead"
+    selects the dead jobs that are in `tube` or died there. `origin` selects the dead jobs that died
+    in that tube.
+    """
+
+    since = 8
+
+    tube: str
+    state: SearchState = ""
+    body: str = ""
+    error: str = ""
+    headers: Headers = ()
+    origin: str = ""

@@ -1,0 +1,50 @@
+"""One step of a search for jobs, for the client protocol and HTTP."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from raftd.jobs.budget import SCANNED_STEPS, SEARCH_STEPS
+from raftd.jobs.machine import StateMachine
+from raftd.jobs.tracking.search import body_contains, select_jobs
+from raftd.limits import MAX_FOUND_JOBS, MAX_SEARCHED_BYTES
+from raftd.node.gateway.ordered_channel import Done, OrderedChannel
+from raftd.schema.replies import NotAuthorized
+from raftd.server.auth.permissions import PermissionsGetter
+from raftd.server.native.reads import describe_job
+from raftd.wire import client as w
+
+
+def find_jobs(
+    channel: OrderedChannel, request: w.FindRequest, get_permissions: PermissionsGetter, done: Done
+) -> None:
+    """Run a step of a valid search. `done` receives a `JobsFound` or a `NotAuthorized`."""
+    search, max_jobs = request.search, min(max(1, request.limit), MAX_FOUND_JOBS)
+    needs_bodies = request.body_bytes != 0 or search.body != ""
+
+    def query(machine: StateMachine, now_ms: int, *_: int) -> w.JobsFound | NotAuthorized:
+        readable = get_permissions().readable
+        if search.tube not in readable:
+            return NotAuthorized()
+        step = select_jobs(machine, search, readable, request.after, max_jobs)
+        jobs: list[w.JobInfo] = []
+        size_bytes = 0
+        for job in step.jobs:
+            if size_bytes >= MAX_SEARCHED_BYTES:
+                return w.JobsFound(jobs, jobs[-1].id, is_done=False)
+            info = describe_job(machine, job, now_ms, readable)
+            jobs.append(info if needs_bodies else replace(info, body=b""))
+            size_bytes += len(jobs[-1].body) + machine.tracking.find_details(job.id).size_bytes
+        return w.JobsFound(jobs, step.after, step.is_done)
+
+    def bodies_loaded(found: object, index: int) -> None:
+        if isinstance(found, w.JobsFound):
+            jobs = [
+                replace(job, body=job.body[: request.body_bytes])
+                for job in found.jobs
+                if body_contains(job.body, search.body)
+            ]
+            found = replace(found, jobs=jobs)
+        done(found, index)
+
+    channel.read(query, bodies_loaded, lambda machine: SEARCH_STEPS // SCANNED_STEPS)
