@@ -11,7 +11,12 @@ from typing import Annotated, Any, Generic, Literal, Self, TypeVar
 import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType
 
-from raftd.limits import MAX_SCHEDULE_NAME_LENGTH
+from raftd.limits import (
+    MAX_HEADER_NAME_LENGTH,
+    MAX_HEADERS,
+    MAX_HEADERS_LENGTH,
+    MAX_SCHEDULE_NAME_LENGTH,
+)
 from raftd.schema.operations import NewJob, Plan
 from raftd.wire.client import ScheduleInfo
 from raftd.wire.policy_document import TubeName, convert
@@ -38,6 +43,24 @@ Base64 = Annotated[
         description="Binary data in Base64.",
     ),
 ]
+JsonBody = Annotated[Any, Meta(description="Any JSON value. Its compact JSON text is the body.")]
+JobHeaders = Annotated[
+    dict[str, str],
+    Meta(
+        description=(
+            f"Up to {MAX_HEADERS} headers, with names of 1 to {MAX_HEADER_NAME_LENGTH} characters "
+            f"and at most {MAX_HEADERS_LENGTH:,} characters in total."
+        )
+    ),
+]
+TimeLimit = Annotated[
+    float,
+    Meta(
+        ge=0.001,
+        le=_U32,
+        description="Time in seconds after which a running attempt fails. Overrides the policy.",
+    ),
+]
 
 
 class ScheduleDocument(Struct, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -47,7 +70,8 @@ class ScheduleDocument(Struct, kw_only=True, forbid_unknown_fields=True, omit_de
     seconds, or once at the time `at`. `catch_up` specifies whether a job is put for occurrences
     that were missed by more than a minute. `overlap` specifies whether a job is put while the
     previous job is ready, delayed or reserved. If `priority` or `ttr_s` is omitted, the default in
-    the tube's policy takes precedence over the default shown here.
+    the tube's policy takes precedence over the default shown here. The job's body is one of `body`,
+    `base64` and `json`.
     """
 
     tube: TubeName
@@ -76,6 +100,9 @@ class ScheduleDocument(Struct, kw_only=True, forbid_unknown_fields=True, omit_de
     at: Annotated[datetime, Meta(tz=True)] | None = None
     catch_up: Literal["none", "one"] = "none"
     overlap: Literal["allow", "skip"] = "allow"
+    json: JsonBody = UNSET
+    headers: JobHeaders = {}
+    time_limit_s: TimeLimit | None = None
 
 
 class ScheduleState(Struct, Generic[_Time], frozen=True):
@@ -131,9 +158,7 @@ def to_plan(document: ScheduleDocument) -> Plan:
         raise ValueError("cron, every_s, at: exactly one is required")
     if document.zone is not None and document.cron is None:
         raise ValueError("zone: requires cron to be set")
-    if isinstance(document.body, str) and isinstance(document.base64, bytes):
-        raise ValueError("body, base64: these fields cannot be combined")
-    body = document.base64 or (document.body or "").encode()
+    body = encode_body(document.body, document.base64, document.json) or b""
     return Plan(
         document.tube,
         NewJob(document.priority, 0, round(document.ttr_s * 1000), body),
@@ -145,7 +170,26 @@ def to_plan(document: ScheduleDocument) -> Plan:
         skips_overlap=document.overlap == "skip",
         takes_default_pri=document.priority is _DEFAULT_PRIORITY,
         takes_default_ttr=document.ttr_s is _DEFAULT_TTR_S,
+        headers=tuple(document.headers.items()),
+        time_limit_ms=round((document.time_limit_s or 0) * 1000),
     )
+
+
+def encode_body(text: str | UnsetType, data: bytes | UnsetType, json: object) -> bytes | None:
+    """Return the body that one of the fields `body`, `base64` and `json` gives, or None.
+
+    Raises ValueError if several fields are set, or if `json` cannot be encoded.
+    """
+    if sum(value is not UNSET for value in (text, data, json)) > 1:
+        raise ValueError("body, base64, json: these fields cannot be combined")
+    if json is not UNSET:
+        try:
+            return msgspec.json.encode(json)
+        except (TypeError, RecursionError) as error:
+            raise ValueError(f"json: not a JSON value: {error}") from None
+    if text is not UNSET:
+        return text.encode()
+    return None if data is UNSET else data
 
 
 def to_document(plan: Plan) -> ScheduleDocument:
@@ -166,6 +210,8 @@ def to_document(plan: Plan) -> ScheduleDocument:
         at=datetime.fromtimestamp(plan.at_ms / 1000, UTC) if plan.at_ms else None,
         catch_up="one" if plan.puts_missed else "none",
         overlap="skip" if plan.skips_overlap else "allow",
+        headers=dict(plan.headers),
+        time_limit_s=plan.time_limit_ms / 1000 or None,
     )
 
 
