@@ -1,4 +1,4 @@
-"""YAML parsing with the YAML 1.2 core schema.
+"""YAML parsing with the YAML 1.2 core schema and merge keys (`<<`).
 
 The type of an unquoted value depends on its field: in a string field, `1.10` and `off` are strings.
 For compatibility with earlier versions of raftd, which used YAML 1.1, boolean fields also accept
@@ -121,16 +121,31 @@ def _check_characters(node: Any) -> None:
 def _construct_mapping(node: Any, cache: dict[Any, object], line: int) -> dict[str, object]:
     """Return the value of a mapping node. Keys are always strings."""
     mapping: dict[str, object] = {}
+    merged: dict[str, object] | None = None
     for key, value in node.value:
         if not isinstance(key, yaml.ScalarNode):
             raise ValueError(f"keys must be strings, near line {line}")
         _check_characters(key)
-        if key.value == "<<" and key.style is None:
-            raise ValueError(f"merge keys (<<) are not supported, near line {line}")
-        if key.value in mapping:
-            raise ValueError(f"duplicate key {key.value!r}, near line {key.start_mark.line + 1}")
-        mapping[key.value] = _construct(value, cache)
-    return mapping
+        key_line = key.start_mark.line + 1
+        is_merge = key.value == "<<" and key.style is None
+        is_duplicate = merged is not None if is_merge else key.value in mapping
+        if is_duplicate:
+            raise ValueError(f"duplicate key {key.value!r}, near line {key_line}")
+        if is_merge:
+            merged = _merge(_construct(value, cache), key_line)
+        else:
+            mapping[key.value] = _construct(value, cache)
+    return (merged or {}) | mapping
+
+
+def _merge(value: object, line: int) -> dict[str, object]:
+    """Return the entries that a merge key adds. In a list, the first mapping takes precedence."""
+    merged: dict[str, object] = {}
+    for source in reversed(value) if isinstance(value, list) else [value]:
+        if not isinstance(source, dict):
+            raise ValueError(f"<< requires a mapping or a list of mappings, near line {line}")
+        merged |= source
+    return merged
 
 
 def convert_scalars(value: object, kind: Any) -> object:

@@ -133,3 +133,40 @@ def test_deep_nesting_is_rejected_at_the_start_of_the_document(start, monkeypatc
     with pytest.raises(ValueError, match="the document is nested too deeply"):
         parse_yaml(start * (200_000 // len(start)))
     assert len(tokens) < 100
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "{<<: *a}",
+        "{y: own, <<: *a}",
+        "{<<: [*b, *a], w: own}",
+        "{<<: &c {<<: *a, x: own}, z: own}",
+        "{'<<': *a, <<: *b}",
+    ],
+)
+def test_merge_keys_work_as_in_pyyaml(text):
+    document = f"a: &a {{x: a, y: a}}\nb: &b {{y: b, z: b}}\nc: {text}\nd: *a"
+    assert parse_yaml(document) == yaml.safe_load(document)
+
+
+@pytest.mark.parametrize(
+    ("text", "problem"),
+    [
+        ("{<<: {x: 1}, x: 2, x: 3}", "duplicate key 'x'"),
+        ("{<<: {x: 1, x: 2}}", "duplicate key 'x'"),
+        ("{<<: {}, <<: {}}", "duplicate key '<<'"),
+        ("{<<: defaults}", "requires a mapping or a list of mappings"),
+        ("{<<: [{}, []]}", "requires a mapping or a list of mappings"),
+        ("&a {<<: *a}", "nested too deeply"),
+    ],
+)
+def test_invalid_merge_is_rejected(text, problem):
+    with pytest.raises(ValueError, match=problem):
+        parse_yaml(text)
+
+
+def test_nodes_can_share_settings_with_a_merge_key():
+    nodes = "{1: &node {host: a, peer: 9}, 2: {<<: *node, host: b}}"
+    node = check(parse_yaml(f"cluster: c\ndata: d\nnodes: {nodes}")).nodes[2]
+    assert (node.host, node.peer) == ("b", 9)
