@@ -6,7 +6,6 @@ import os
 import stat
 import sys
 from collections.abc import Iterable, Iterator
-from datetime import datetime
 from typing import IO, TYPE_CHECKING, Any, BinaryIO, Literal, cast
 
 import click
@@ -49,11 +48,11 @@ _LINE_BYTES_PER_PUT = 256 << 10
 )
 @click.option(
     "--run-at",
-    type=parse_time,
     metavar="TIME",
     help="Time at which the job becomes ready, instead of --delay. A time without an offset is "
-    "local time.",
+    "in --zone.",
 )
+@click.option("--zone", help="Time zone of --run-at, such as Europe/Berlin.  [default: local time]")
 @click.option(
     "--ttr",
     type=SECONDS,
@@ -107,7 +106,8 @@ def put(
     files: tuple[str, ...],
     lines: str | None,
     skip_blank: bool,
-    run_at: datetime | None,
+    run_at: str | None,
+    zone: str | None,
     copy_to: tuple[str, ...],
     only_existing: bool,
     key: str | None,
@@ -136,6 +136,9 @@ def put(
         raise click.UsageError("--skip-blank requires --lines")
     if unique is None and (unique_for is not None or until != "deleted"):
         raise click.UsageError("--until and --unique-for require --unique")
+    if zone is not None and run_at is None:
+        raise click.UsageError("--zone requires --run-at")
+    ready_at = parse_time(run_at, zone) if run_at is not None else None
     is_single = lines is None and len(bodies) + len(files) <= 1
     if (run_at is not None or unique is not None) and not is_single:
         raise click.UsageError("--run-at and --unique cannot be used with multiple jobs")
@@ -149,7 +152,7 @@ def put(
         _put_lines(cluster.client, tube, lines, skip_blank, options)
         return
     jobs = _read_jobs(bodies, files) if has_bodies else [read_input("-")]
-    options |= {"key": key, "run_at": run_at}
+    options |= {"key": key, "run_at": ready_at}
     if unique is not None:
         job = cluster.client.put_unique(
             tube, jobs[0], unique, until=until, unique_for=unique_for, **options

@@ -39,7 +39,11 @@ def schedule() -> None:
 @click.option(
     "--cron", metavar="'M H D M W'", help="Cron expression: minute, hour, day, month, weekday."
 )
-@click.option("--zone", help="Time zone of --cron, such as Europe/Berlin.  [default: UTC]")
+@click.option(
+    "--zone",
+    help="Time zone of --cron or --at, such as Europe/Berlin.  [default: UTC for --cron, local "
+    "time for --at]",
+)
 @click.option(
     "--every",
     "every_s",
@@ -49,10 +53,9 @@ def schedule() -> None:
 )
 @click.option(
     "--at",
-    type=parse_time,
     metavar="TIME",
-    help="Time at which to put a single job, instead of --cron. A time without an offset is local "
-    "time.",
+    help="Time at which to put a single job, instead of --cron. A time without an offset is in "
+    "--zone.",
 )
 @click.option("--file", type=INPUT, help="File containing the body; - is standard input.")
 @click.option(
@@ -83,6 +86,7 @@ def add(
     name: str,
     body: str,
     file: str | None,
+    at: str | None,
     version: int | None,
     cluster: ClusterClient,
     **fields: Any,
@@ -93,6 +97,8 @@ def add(
     """
     if file is not None and body:
         raise click.UsageError("BODY and --file cannot be combined")
+    if at is not None:
+        fields["at"] = parse_time(at, fields.pop("zone"))
     fields |= {"body": body} if file is None else {"base64": read_input(file)}
     cluster.client.set_schedule(
         name, {field: value for field, value in fields.items() if value is not None}, version

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta, tzinfo
 
 import click
 
@@ -15,13 +15,14 @@ _TIME = re.compile(
 )
 
 
-def parse_time(value: str) -> datetime:
+def parse_time(value: str, zone: str | None = None) -> datetime:
     """Parse a timestamp in ISO 8601 or in raftd's output format. Raises BadParameter.
 
-    A time without an offset is local time. If it does not exist because clocks go forward, return
-    the first time after the change, as schedules do. If it occurs twice because clocks go back,
-    return the first occurrence.
+    A time without an offset is in the time zone `zone`, or else local time. If it does not exist
+    because clocks go forward, return the first time after the change, as schedules do. If it occurs
+    twice because clocks go back, return the first occurrence.
     """
+    time_zone = _find_zone(zone) if zone is not None else None
     match = _TIME.fullmatch(value.strip())
     if match is None:
         raise click.BadParameter(
@@ -32,15 +33,27 @@ def parse_time(value: str) -> datetime:
     time = "{}-{:0>2}-{:0>2}T{:0>2}:{:0>2}:{:0>2}".format(*numbers) + fraction
     try:
         found = datetime.fromisoformat(f"{time}{'Z' if offset.upper() == 'UTC' else offset}")
-        return found if found.tzinfo is not None else _localize(found)
+        return found if found.tzinfo is not None else _localize(found, time_zone)
     except (ValueError, OverflowError, OSError) as error:
         raise click.BadParameter(f"invalid time {value!r}: {error}") from None
 
 
-def _localize(time: datetime) -> datetime:
-    """Add the local UTC offset to a naive time, skipping forward over a daylight saving gap."""
+def _find_zone(name: str) -> tzinfo:
+    from zoneinfo import ZoneInfo
+
+    try:
+        return ZoneInfo(name)
+    except (KeyError, ValueError, OSError):
+        raise click.BadParameter(
+            f"unknown time zone {name!r}: expected a name such as Europe/Berlin"
+        ) from None
+
+
+def _localize(time: datetime, zone: tzinfo | None) -> datetime:
+    """Add a UTC offset to a naive time, skipping forward over a daylight saving gap."""
     while True:
-        local = time.astimezone()
+        # A conversion to UTC and back changes a time that does not exist.
+        local = time.replace(tzinfo=zone).astimezone(UTC).astimezone(zone)
         if local.replace(tzinfo=None) == time:
             return local
         time = time.replace(second=0, microsecond=0) + timedelta(minutes=1)

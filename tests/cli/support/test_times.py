@@ -11,7 +11,6 @@ from click.testing import CliRunner
 
 from raftd.cli.main import main
 from raftd.cli.offline.log_dump import format_time as format_log_time
-from raftd.cli.queue.schedule import add
 from raftd.cli.support.cluster_options import ClusterClient
 from raftd.cli.support.times import format_time, parse_time
 from raftd.common import exit_signals
@@ -54,9 +53,23 @@ def test_valid_time_is_parsed(text, expected):
     assert parse(text) == expected
 
 
-def test_option_at_moves_a_skipped_time_forward():
-    context = add.make_context("add", ["name", "tube", "--at", "2027-03-28 02:30"])
-    assert context.params["at"].astimezone(UTC) == datetime(2027, 3, 28, 1, tzinfo=UTC)
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("2027-01-01 09:00", "2027-01-01T09:00:00-05:00"),
+        ("2027-01-01 09:00Z", "2027-01-01T09:00:00+00:00"),
+        ("2027-03-14 02:30", "2027-03-14T03:00:00-04:00"),  # skipped
+        ("2027-11-07 01:30", "2027-11-07T01:30:00-04:00"),  # repeated
+    ],
+)
+def test_time_without_an_offset_is_in_the_given_zone(text, expected):
+    assert parse_time(text, "America/New_York").isoformat() == expected
+
+
+@pytest.mark.parametrize("zone", ["Mars/Olympus", "", "Europe", "/UTC", "x" * 300])
+def test_unknown_zone_is_rejected_with_its_name(zone):
+    with pytest.raises(click.BadParameter, match=f"unknown time zone '{zone}'"):
+        parse_time("2027-01-01 09:00", zone)
 
 
 def test_times_that_raftd_prints_are_accepted():
