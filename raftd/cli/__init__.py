@@ -3,7 +3,8 @@
 A command parses its arguments, calls the client library or reads files, and prints the result. It
 contains no rules of the queue. The packages group the commands by topic:
 
-- `queue`: jobs, tubes, schedules, workers and the console
+- `jobs`: putting, reserving, finding and changing jobs
+- `queue`: tubes, schedules, workers and the console
 - `cluster`: running a node, status, members and the leader
 - `security`: users, tokens, grants, the audit log and certificates
 - `backups`: backup and restore, with encryption and rotation
@@ -24,6 +25,6 @@ The rules:
 - A command reports a failure by raising an exception. `support/errors.py` turns it into a message
   and an exit status.
 
-Read `main.py` first, then `queue/bury.py` as a small example, then `support/cluster_options.py`,
+Read `main.py` first, then `jobs/bury.py` as a small example, then `support/cluster_options.py`,
 which turns `--url` and `--config` into a connection.
 """

@@ -14,18 +14,18 @@ from raftd.cli.cluster.member import member
 from raftd.cli.cluster.serve import serve
 from raftd.cli.cluster.status import status
 from raftd.cli.docs import docs
-from raftd.cli.offline.job import job
+from raftd.cli.jobs.bury import bury
+from raftd.cli.jobs.dead_letter import dead_letter
+from raftd.cli.jobs.delete import delete
+from raftd.cli.jobs.job import job
+from raftd.cli.jobs.kick import kick
+from raftd.cli.jobs.peek import peek
+from raftd.cli.jobs.put import put
+from raftd.cli.jobs.release import release
+from raftd.cli.jobs.reserve import reserve
 from raftd.cli.offline.log import log
 from raftd.cli.offline.recover import recover
-from raftd.cli.queue.bury import bury
 from raftd.cli.queue.console import console
-from raftd.cli.queue.dead_letter import dead_letter
-from raftd.cli.queue.delete import delete
-from raftd.cli.queue.kick import kick
-from raftd.cli.queue.peek import peek
-from raftd.cli.queue.put import put
-from raftd.cli.queue.release import release
-from raftd.cli.queue.reserve import reserve
 from raftd.cli.queue.schedule import schedule
 from raftd.cli.queue.stats import stats
 from raftd.cli.queue.tube import tube, tubes

@@ -1,1 +1,1 @@
-"""Commands for jobs, tubes and schedules. They are clients of a running cluster."""
+"""Commands for tubes, schedules and workers. They are clients of a running cluster."""

@@ -1,0 +1,1 @@
+"""Commands for jobs. They are clients of a running cluster."""
