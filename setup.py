@@ -53,7 +53,11 @@ setup(
         "cronsim>=2.6",
         "tzdata",
     ],
-    entry_points={"console_scripts": ["raftd = raftd.cli.main:main"]},
+    entry_points={
+        "console_scripts": ["raftd = raftd.cli.main:main"],
+        # With the module's name, a project can also list the plugin in `pytest_plugins`.
+        "pytest11": ["raftd.testing = raftd.testing"],
+    },
     extras_require={
         "plot": ["matplotlib>=3.9"],
         "browser": ["playwright>=1.49", "axe-playwright-python>=0.1.4"],

@@ -37,7 +37,7 @@ _RULES: dict[str, tuple[str, bool]] = {
     "daemon.options": ("", False),
     "tap": ("daemon web server config client.url_parameters", True),
     "sim": (f"client.core client.retry {_NODE}", True),
-    "testing": ("client pki.authority", False),
+    "testing": ("client work pki.authority wire.client schema", False),
     "chaos": (f"testing sim client {_NODE}", True),
     "bench": (f"testing chaos client {_NODE}", True),
     "cli": (f"bench chaos sim testing work client config pki web.auth.csrf {_NODE}", True),

@@ -1,0 +1,112 @@
+"""A single node that the tests of an application share, and that is emptied between them."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import subprocess
+from contextlib import closing
+from http.client import HTTPConnection
+from pathlib import Path
+
+from raftd.client.admin_connection import AdminConnection
+from raftd.client.blocking import Client
+from raftd.errors import RaftdError
+from raftd.testing.local_cluster import LocalCluster, wait_for
+from raftd.wire import client as w
+
+_TIMEOUT_S = 20.0
+#: A metric without labels.
+_SAMPLE = re.compile(r"^(\w+) (\S+)$", re.MULTILINE)
+#: A shell script that kills the process `$0` when its own standard input is closed.
+_KILL_AT_END_OF_INPUT = 'read line; kill -KILL "$0"'
+
+
+class ScratchNode:
+    """A node with its files in `directory`. Its URL never changes."""
+
+    def __init__(self, directory: Path) -> None:
+        self._cluster = LocalCluster(directory, 1, min_free_disk_bytes=0)
+        self._guard: subprocess.Popen[bytes] | None = None
+        self._bytes_without_keys: int | None = None
+        host, port = self._cluster.address(1, "client")
+        self.url = f"raftd://{host}:{port}"
+
+    def reset(self) -> None:
+        """Return when the node is running and empty. Raises LocalError if it cannot start.
+
+        Deleting the contents takes milliseconds. If something remains that a client cannot delete,
+        the node starts again with a new data directory.
+        """
+        try:
+            if self._cluster.running and self._cluster.stats(1) and self._delete_contents():
+                return
+        except (RaftdError, OSError):
+            pass  # the last test has stopped the node or enabled authentication
+        self.close()
+        shutil.rmtree(self._cluster.directory / "data", ignore_errors=True)
+        self._cluster.start(1)
+        # The guard stops the node if the test process is killed.
+        self._guard = subprocess.Popen(
+            ["/bin/sh", "-c", _KILL_AT_END_OF_INPUT, str(self._cluster.running[1].process.pid)],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+            start_new_session=True,
+        )
+        self._cluster.leader()
+
+    def close(self) -> None:
+        """Stop the node."""
+        if self._guard is not None:
+            with self._guard:
+                self._guard.kill()
+            self._guard = None
+        self._cluster.close()
+
+    def _delete_contents(self) -> bool:
+        """Delete schedules, policies, jobs, pauses and declarations. Return whether that is all."""
+        with Client(self.url, timeout=_TIMEOUT_S) as queue:
+            for schedule in list(queue.schedules()):
+                queue.set_schedule(schedule.name, None)
+            for policy in list(queue.policies()):
+                queue.set_policy(policy.tube, None)
+            for stats in list(queue.tubes()):
+                if stats.reserved:
+                    return False
+                if stats.pause_left:
+                    queue.pause(stats.tube, 0)
+                # Delayed jobs come first, because they can become ready.
+                queue.clear(stats.tube, "delayed")
+                queue.clear(stats.tube, "ready")
+                queue.clear(stats.tube, "buried")
+            for stats in list(queue.tubes(only_declared=True)):
+                queue.undeclare(stats.tube)
+        return not self._has_idempotency_keys()
+
+    def _has_idempotency_keys(self) -> bool:
+        """Return whether the node stores idempotency keys.
+
+        Only the metrics show them, and a node caches its metrics for a moment. To avoid waiting
+        after every test, read them only if the size of the queue in memory has changed.
+        """
+        with AdminConnection(self._cluster.address(1, "client"), _TIMEOUT_S) as connection:
+            status = connection.send_request(w.StatusRequest(0)).reply
+            usage = connection.send_request(w.SnapshotsRequest(0)).reply
+        assert isinstance(status, w.Status)
+        assert isinstance(usage, w.SnapshotFailures)
+        if usage.memory_bytes != self._bytes_without_keys:
+            metrics = wait_for(lambda: self._fetch_metrics(status.applied_index), _TIMEOUT_S)
+            if metrics["raftd_idempotency_keys"]:
+                return True
+            self._bytes_without_keys = usage.memory_bytes
+        return False
+
+    def _fetch_metrics(self, min_index: int) -> dict[str, float] | None:
+        """Return the metrics, or None if they are older than the log entry `min_index`."""
+        address = self._cluster.address(1, "http")
+        with closing(HTTPConnection(*address, timeout=_TIMEOUT_S)) as connection:
+            connection.request("GET", "/metrics")
+            text = connection.getresponse().read().decode()
+        metrics = {name: float(value) for name, value in _SAMPLE.findall(text)}
+        return metrics if metrics["raftd_applied_index"] >= min_index else None

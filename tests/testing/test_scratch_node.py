@@ -1,0 +1,116 @@
+"""The node behind the fixture `raftd_url`, and the pytest plugin."""
+
+from __future__ import annotations
+
+import os
+import socket
+import subprocess
+import sys
+
+import pytest
+
+from raftd.client import Client
+from raftd.testing.local_cluster import wait_for
+from raftd.testing.scratch_node import ScratchNode
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory):
+    node = ScratchNode(tmp_path_factory.mktemp("scratch"))
+    yield node
+    node.close()
+
+
+def assert_is_empty(queue):
+    assert [*queue.policies(), *queue.schedules(), *queue.tubes(only_declared=True)] == []
+    for stats in queue.tubes():
+        counts = stats.ready, stats.reserved, stats.delayed, stats.buried, stats.pause_left
+        assert (stats.tube, *counts) == ("default", 0, 0, 0, 0, 0)
+
+
+def test_reset_deletes_the_contents_without_a_restart(node):
+    node.reset()
+    with Client(node.url) as queue:
+        queue.set_policy("mail", {"dead_letter": "mail.dead", "max_attempts": 1})
+        queue.set_schedule("nightly", {"tube": "reports", "every_s": 3600})
+        queue.declare("declared")
+        queue.put_many("mail", ["dead", "buried", "ready"])
+        queue.reserve("mail").fail("broken")
+        queue.reserve("mail").bury()
+        queue.put_unique("default", "delayed", "only", delay=3600)
+        queue.pause("default", 3600)
+        queue.pause("mail", 3600)
+        session = queue.session
+        node.reset()
+        assert_is_empty(queue)
+        assert queue.put_unique("default", "again", "only").is_new
+        assert queue.session == session
+
+
+def test_reset_removes_idempotency_keys_and_reserved_jobs(node):
+    node.reset()
+    with Client(node.url) as queue:
+        queue.put("mail", "first", key="order-1")
+        node.reset()
+        assert_is_empty(queue)  # the client of an earlier test can still be used
+        queue.put("mail", "second", key="order-1")
+    node.reset()
+    with Client(node.url) as queue:
+        queue.put("mail", "reserved")
+        job = queue.reserve("mail")
+        node.reset()
+        assert_is_empty(queue)
+        assert job.lost
+
+
+APPLICATION_TESTS = """
+import os, signal, sys
+import pytest
+
+def test_plugin_imports_nothing_else():
+    assert {name for name in sys.modules if name.startswith("raftd.")} == {
+        "raftd.testing", "raftd.testing.plugin"
+    }
+
+@pytest.mark.parametrize("number", range(4))
+def test_node_is_empty(raftd_url, number):
+    from raftd.client import Client
+    with Client() as queue:
+        queue.put("mail", "a")
+        assert queue.stats("mail").ready == 1
+
+def test_killed(raftd_url):
+    open("url", "w").write(raftd_url)
+    os.kill(os.getpid(), signal.SIGKILL)
+"""
+
+
+def run_pytest(directory, *arguments):
+    (directory / "test_application.py").write_text(APPLICATION_TESTS)
+    return subprocess.run(
+        [sys.executable, "-m", "pytest", "-p", "raftd.testing", "--basetemp=tmp", *arguments],
+        cwd=directory,
+        env={**os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "RAFTD_TOKEN": "other"},
+        capture_output=True,
+        text=True,
+        timeout=120,
+    )
+
+
+@pytest.mark.load
+def test_fixture_works_with_xdist(tmp_path):
+    result = run_pytest(tmp_path, "-p", "xdist.plugin", "-n2", "-Werror", "-k", "not test_killed")
+    assert result.returncode == 0, result.stdout
+    assert "5 passed" in result.stdout
+
+
+@pytest.mark.load
+def test_node_ends_with_a_killed_test_process(tmp_path):
+    assert run_pytest(tmp_path, "-k", "test_killed").returncode < 0
+    port = int((tmp_path / "url").read_text().rpartition(":")[2])
+
+    def is_closed():
+        with socket.socket() as connection:
+            return connection.connect_ex(("127.0.0.1", port)) != 0
+
+    assert wait_for(is_closed, 20, "the node to exit")
