@@ -15,8 +15,8 @@ Invariants:
 
 Read the files in this order:
 
-1. `asynchronous.py`, `results.py` and `errors.py`: the API. `blocking.py` and `deferred.py` are
-   generated from the first of these.
+1. `asynchronous.py`, `results.py`, `errors.py` and `verdicts.py`: the API. `blocking.py` and
+   `deferred.py` are generated from the first of these.
 2. `calls/`, `core/` and `drivers/`: the three layers below the API.
 3. `url.py`, `url_parameters.py`, `credentials.py`, `tls.py` and `retry.py`: connection settings.
 4. `admin_connection.py` and `brokers/`: support for the `raftd` command and for task frameworks.
@@ -50,6 +50,7 @@ if TYPE_CHECKING:
         Unreachable,
     )
     from raftd.client.results import (
+        FailedAttempt,
         Finished,
         JobInfo,
         JobResult,
@@ -59,7 +60,7 @@ if TYPE_CHECKING:
         Step,
         UniquePutResult,
     )
-    from raftd.client.retry import Retry
+    from raftd.client.retry import Duration, Retry
     from raftd.schema.operations import Action, Selection
     from raftd.wire.policy_document import Backoff, PolicyDocument, TubePolicy
     from raftd.wire.schedule_document import ScheduleDocument
@@ -81,6 +82,8 @@ __all__ = [
     "Body",
     "Client",
     "Conflict",
+    "Duration",
+    "FailedAttempt",
     "Finished",
     "Job",
     "JobInfo",

@@ -30,13 +30,14 @@ from raftd.client.calls import arguments
 from raftd.client.calls import jobs as job_calls
 from raftd.client.calls import schedules as schedule_calls
 from raftd.client.calls import tubes as tube_calls
-from raftd.client.calls.arguments import Body, milliseconds
-from raftd.client.calls.base import Call, Page, T
+from raftd.client.calls.arguments import Body, Key, milliseconds
+from raftd.client.calls.base import Call, Cursor, Page, T
 from raftd.client.calls.jobs import Until
-from raftd.client.calls.tubes import Policies
+from raftd.client.calls.tubes import KickState, Policies
+from raftd.client.core.link import log
 from raftd.client.core.reservations import Reservation, lost_reservation
 from raftd.client.drivers.thread import ThreadDriver, ThreadSubscription
-from raftd.client.errors import OutcomeUnknown, Unreachable
+from raftd.client.errors import LostReservation, OutcomeUnknown, Unreachable
 from raftd.client.results import (
     JobInfo,
     JobResult,
@@ -46,10 +47,13 @@ from raftd.client.results import (
     Step,
     UniquePutResult,
 )
+from raftd.client.retry import Duration
+from raftd.client.verdicts import Bury, Retry, Snooze
 from raftd.errors import RaftdError
 from raftd.schema import operations as o
 from raftd.schema import replies as r
 from raftd.schema.operations import Action, QueuedState, Selection
+from raftd.schema.search import SearchState
 from raftd.wire.policy_document import PolicyDocument, TubePolicy
 from raftd.wire.schedule_document import ScheduleDocument
 
@@ -58,9 +62,11 @@ class Job(JobView):
     """A reserved job.
 
     When used as a context manager, the job is deleted on success, marked as failed on an exception,
-    and released if the caller is interrupted. Until the job is finished, the client renews its
-    reservation automatically. Methods that modify the job raise LostReservation if the reservation
-    has expired.
+    and released if the caller is interrupted. `Retry`, `Snooze`, `Bury` and `DeadLetter` from
+    `raftd.work` finish the job as in a worker function, and do not propagate.
+
+    Until the job is finished, the client renews its reservation automatically. Methods that modify
+    the job raise LostReservation if the reservation has expired.
 
     With `wait=False`, a method that finishes the job returns without waiting for the commit. The
     client retries until a node replies, and reports the result to `on_finished`."""
@@ -77,16 +83,37 @@ class Job(JobView):
         return self._reservation.lost
 
     @property
+    def timed_out(self) -> bool:
+        """Whether the attempt has failed because of its time limit. The job is then also `lost`."""
+        return self._reservation.timed_out
+
+    @property
+    def cancelled(self) -> bool:
+        """Whether the job was cancelled. Unless you delete it, it ends as `cancelled`."""
+        return self._reservation.cancelled
+
+    @property
     def is_held(self) -> bool:
         """Whether the job is still reserved: neither finished nor lost."""
         return self._client._is_held(self._reservation)
 
     def on_lost(self, call: Callable[[], object]) -> None:
         """Register a callback to run once if the reservation expires. It must not block."""
-        self._client._set_on_lost(self._reservation, call)
+        self._client._add_on_lost(self._reservation, call)
 
     #: Former name.
     when_lost = on_lost
+
+    def on_cancelled(self, call: Callable[[], object]) -> None:
+        """Register a callback to run once if the job is cancelled. It must not block."""
+        self._client._add_on_cancelled(self._reservation, call)
+
+    def report_progress(self, fraction: float, text: str = "") -> None:
+        """Report the completed `fraction` of the work, from 0 to 1, and up to 200 characters.
+
+        This never blocks, and any thread can call it. The client sends the latest report about
+        once per second."""
+        self._reservation.progress = arguments.progress(fraction, text)
 
     def on_finished(self, call: Callable[[RaftdError | None], object]) -> None:
         """Register a callback for the outcome of a `wait=False` call: None or an exception.
@@ -94,56 +121,72 @@ class Job(JobView):
         The callback must not block. Without a callback, errors are logged."""
         self._client._set_on_finished(self._reservation, call)
 
-    def delete(self, result: Body = b"", *, wait: bool = True) -> None:
+    def delete(self, result: Body = b"", *, json: object = UNSET, wait: bool = True) -> None:
         """Delete the job to mark it as finished.
 
-        `result` is stored temporarily if the tube's policy retains finished jobs."""
-        self._apply(o.Delete(self._jobs, arguments.body("result", result)), wait)
+        `result`, or `json` encoded as JSON, is stored temporarily if the tube's policy retains
+        finished jobs. Raises TooLarge, and keeps the job, if the result is larger than a job can
+        be."""
+        self._apply(o.Delete(self._jobs, arguments.result(result, json)), wait)
 
-    def release(self, delay: float = 0, priority: int | None = None, *, wait: bool = True) -> None:
+    def release(
+        self, delay: Duration = 0, priority: int | None = None, *, wait: bool = True
+    ) -> None:
         """Requeue the job after `delay` seconds, without counting a failed attempt."""
         operation = o.Release(
             self._jobs, milliseconds("delay", delay), arguments.priority(priority)
         )
         self._apply(operation, wait)
 
-    def snooze(self, delay: float, *, wait: bool = True) -> None:
+    def snooze(self, delay: Duration, *, wait: bool = True) -> None:
         """Postpone the job by `delay` seconds. This is equivalent to `release(delay)`."""
         self.release(delay, wait=wait)
 
     def fail(
         self,
         error: BaseException | str = "",
-        delay: float = 0,
+        delay: Duration = 0,
         *,
         unless_backoff: bool = False,
         default_backoff: bool = False,
+        traceback: str | None = None,
         wait: bool = True,
     ) -> None:
         """Report a failed attempt, and return the job to the queue after `delay` seconds.
 
         If `delay` is 0 or `unless_backoff` is true, the tube's backoff policy, if any, overrides
         `delay`. If there is neither a delay nor a backoff, `default_backoff` selects a delay that
-        doubles with each attempt, from 0.1 to 10 seconds. `error` is stored with the job."""
+        doubles with each attempt, from 0.1 to 10 seconds.
+
+        `error` is stored with the job, and so is `traceback`, by default that of the exception."""
         operation = o.Fail(
             self._jobs,
             milliseconds("delay", delay),
             arguments.error(error),
             bool(unless_backoff),
             bool(default_backoff),
+            arguments.traceback(error, traceback),
         )
         self._apply(operation, wait)
 
     def bury(
-        self, error: BaseException | str = "", priority: int | None = None, *, wait: bool = True
+        self,
+        error: BaseException | str = "",
+        priority: int | None = None,
+        *,
+        traceback: str | None = None,
+        wait: bool = True,
     ) -> None:
-        """Bury the job until it is kicked. `error` is stored with the job."""
-        operation = o.Bury(self._jobs, arguments.priority(priority), arguments.error(error))
-        self._apply(operation, wait)
+        """Bury the job until it is kicked. `error` and `traceback` are stored as in `fail`."""
+        failure = arguments.error(error), arguments.traceback(error, traceback)
+        self._apply(o.Bury(self._jobs, arguments.priority(priority), *failure), wait)
 
-    def dead_letter(self, error: BaseException | str = "", *, wait: bool = True) -> None:
+    def dead_letter(
+        self, error: BaseException | str = "", *, traceback: str | None = None, wait: bool = True
+    ) -> None:
         """Move the job to the dead letter tube, or bury it if none is configured."""
-        self._apply(o.DeadLetter(self._jobs, arguments.error(error)), wait)
+        failure = arguments.error(error), arguments.traceback(error, traceback)
+        self._apply(o.DeadLetter(self._jobs, *failure), wait)
 
     def touch(self) -> None:
         """Renew the reservation, resetting its time to run. The client does this automatically."""
@@ -160,16 +203,24 @@ class Job(JobView):
         kind: type[BaseException] | None,
         error: BaseException | None,
         trace: TracebackType | None,
-    ) -> None:
-        if self.is_held:
-            if error is None:
+    ) -> bool:
+        is_handled = isinstance(error, Retry | Snooze | Bury)
+        try:
+            if not self.is_held:
+                if self.lost:
+                    raise lost_reservation(self._reservation)
+            elif error is None:
                 self.delete()
             elif self._client._is_failure(error):
-                self.fail(error, default_backoff=True)
+                self._apply(job_calls.conclude(self._jobs, error), wait=True)
             else:
                 self.release()  # the worker is stopping, so the job has not failed
-        elif error is None and self.lost:
-            raise lost_reservation(self.id)
+        except LostReservation as loss:
+            if self.timed_out:
+                log.warning("%s", loss)  # the cluster has already recorded the failure
+            elif error is None or is_handled:
+                raise
+        return is_handled
 
 
 class Jobs:
@@ -182,7 +233,7 @@ class Jobs:
         self._client = client
         self._subscription = subscription
 
-    def get(self, timeout: float | None = None) -> Job:
+    def get(self, timeout: Duration | None = None) -> Job:
         """Wait for the next job. Raises the built-in TimeoutError after `timeout` seconds.
 
         Raises Unreachable after `stop` or if the client is closed."""
@@ -212,7 +263,7 @@ class Jobs:
         """Declare that only the oldest `concurrency` unfinished jobs are in progress.
 
         Call this if your program queues jobs internally, because the client then cannot determine
-        how many jobs are running."""
+        how many jobs are running. The time limit of a job starts when it is among the oldest."""
         concurrency = arguments.count("concurrency", concurrency)
         self._client._invoke(self._client.core.set_concurrency, self._subscription, concurrency)
 
@@ -236,6 +287,8 @@ class Jobs:
 class Client(ThreadDriver):
     """A client for the cluster at `url`, or at `$RAFTD_URL`.
 
+    Each duration is a number of seconds or a timedelta.
+
     A call times out after `timeout` seconds; a reserve adds its own timeout to this limit.
     Calls raise Unreachable, TimedOut, OutcomeUnknown or Refused, all subclasses of RaftdError.
 
@@ -243,7 +296,7 @@ class Client(ThreadDriver):
     disconnected and loses its reservations. The limit does not delay the detection of a process
     that has exited or a machine that has failed."""
 
-    def connect(self, timeout: float = 10) -> None:
+    def connect(self, timeout: Duration = 10) -> None:
         """Wait until the client is connected. Raises Unreachable after `timeout` seconds.
 
         This is optional, because other calls also wait for a connection."""
@@ -255,12 +308,14 @@ class Client(ThreadDriver):
         body: Body | None = None,
         *,
         json: object = UNSET,
-        delay: float = 0,
+        delay: Duration = 0,
         run_at: datetime | None = None,
-        ttr: float | None = None,
-        ttl: float | None = None,
+        ttr: Duration | None = None,
+        ttl: Duration | None = None,
         priority: int | None = None,
-        key: str | None = None,
+        key: Key | None = None,
+        headers: Mapping[str, str] | None = None,
+        time_limit: Duration | None = None,
         copy_to: Sequence[str] = (),
         only_existing: bool = False,
     ) -> int:
@@ -270,28 +325,44 @@ class Client(ThreadDriver):
         default to the values in the tube's policy, or 60 seconds and 65,536. `key` is an
         idempotency key: repeating the put within an hour returns the id of the original job.
 
+        `headers` are text that accompanies the job. An attempt fails after running for
+        `time_limit` seconds, which defaults to the value in the tube's policy.
+
         The job expires if it is still waiting after `ttl` seconds. Each tube in `copy_to` receives
         a copy in the same atomic operation. With `only_existing`, tubes that do not exist are
         skipped, and NotFound is raised if none of them exists."""
         body = arguments.body("body", body, json)
-        options = delay, run_at, ttr, ttl, priority, key, copy_to, only_existing
+        options = (
+            delay,
+            run_at,
+            ttr,
+            ttl,
+            priority,
+            key,
+            headers,
+            time_limit,
+            copy_to,
+            only_existing,
+        )
         return self._call(job_calls.put_one(tube, body, *options))
 
     def put_unique(
         self,
         tube: str,
         body: Body | None = None,
-        unique: str = "",
+        unique: Key = "",
         *,
         json: object = UNSET,
         until: Until = "deleted",
-        unique_for: float | None = None,
-        delay: float = 0,
+        unique_for: Duration | None = None,
+        delay: Duration = 0,
         run_at: datetime | None = None,
-        ttr: float | None = None,
-        ttl: float | None = None,
+        ttr: Duration | None = None,
+        ttl: Duration | None = None,
         priority: int | None = None,
-        key: str | None = None,
+        key: Key | None = None,
+        headers: Mapping[str, str] | None = None,
+        time_limit: Duration | None = None,
     ) -> UniquePutResult:
         """Put a job, unless the tube has a job with the same `unique` key.
 
@@ -299,7 +370,7 @@ class Client(ThreadDriver):
         deleted or dead (or first reserved, with `until="reserved"`), but for no longer than
         `unique_for` seconds. See `put` for the other arguments."""
         body = arguments.body("body", body, json)
-        options = delay, run_at, ttr, ttl, priority, key
+        options = delay, run_at, ttr, ttl, priority, key, headers, time_limit
         return self._call(job_calls.put_unique(tube, body, unique, until, unique_for, *options))
 
     def put_many(
@@ -308,21 +379,34 @@ class Client(ThreadDriver):
         bodies: Iterable[Body] | None = None,
         *,
         json: Iterable[object] | None = None,
-        delay: float = 0,
+        delay: Duration = 0,
         run_at: datetime | None = None,
-        ttr: float | None = None,
-        ttl: float | None = None,
+        ttr: Duration | None = None,
+        ttl: Duration | None = None,
         priority: int | None = None,
-        key: str | None = None,
+        key: Key | None = None,
+        headers: Mapping[str, str] | None = None,
+        time_limit: Duration | None = None,
         copy_to: Sequence[str] = (),
         only_existing: bool = False,
     ) -> list[int]:
         """Put up to 1,000 jobs atomically and return their ids. See `put` for the arguments."""
-        bodies = arguments.bodies(bodies, json)
-        options = delay, run_at, ttr, ttl, priority, key, copy_to, only_existing
-        return self._call(job_calls.put(tube, bodies, *options))
+        encoded = arguments.bodies(bodies, json)
+        options = (
+            delay,
+            run_at,
+            ttr,
+            ttl,
+            priority,
+            key,
+            headers,
+            time_limit,
+            copy_to,
+            only_existing,
+        )
+        return self._call(job_calls.put(tube, encoded, *options)) if encoded else []
 
-    def reserve(self, *tubes: str, timeout: float | None = None) -> Job | None:
+    def reserve(self, *tubes: str, timeout: Duration | None = None) -> Job | None:
         """Reserve the ready job with the highest priority.
 
         If no job is ready, wait up to `timeout` seconds, or indefinitely if `timeout` is None.
@@ -330,7 +414,7 @@ class Client(ThreadDriver):
         found = self.reserve_many(*tubes, count=1, timeout=timeout)
         return found[0] if found else None
 
-    def reserve_many(self, *tubes: str, count: int, timeout: float | None = None) -> list[Job]:
+    def reserve_many(self, *tubes: str, count: int, timeout: Duration | None = None) -> list[Job]:
         """Reserve up to `count` ready jobs (at most 1,000).
 
         If no job is ready, wait up to `timeout` seconds for one. Fewer jobs are returned if
@@ -361,17 +445,19 @@ class Client(ThreadDriver):
         return Jobs(self, self._subscribe(valid.tubes, valid.credit, valid.concurrency))
 
     @arguments.accepts_job
-    def delete(self, id: int, token: int = 0, result: Body = b"") -> None:
+    def delete(self, id: int, token: int = 0, result: Body = b"", *, json: object = UNSET) -> None:
         """Delete a job that is not reserved, or the job that was reserved with `token`.
 
-        The `result` of a reserved job is stored if the tube's policy retains finished jobs.
+        The `result` or `json` of a reserved job is stored if its tube retains finished jobs.
         If no job matches, raises NotFound, or LostReservation if `token` was given."""
         problem = "" if token else "does not exist or is reserved by another client"
-        operation = o.Delete(arguments.job(id, token), arguments.body("result", result))
+        operation = o.Delete(arguments.job(id, token), arguments.result(result, json))
         self._call(job_calls.change(operation, problem))
 
     @arguments.accepts_job
-    def release(self, id: int, token: int, delay: float = 0, priority: int | None = None) -> None:
+    def release(
+        self, id: int, token: int, delay: Duration = 0, priority: int | None = None
+    ) -> None:
         """Release the job that was reserved with this token. Raises LostReservation."""
         operation = o.Release(
             arguments.job(id, token), milliseconds("delay", delay), arguments.priority(priority)
@@ -391,11 +477,33 @@ class Client(ThreadDriver):
         operation = o.DeadLetter(arguments.job(id, token), arguments.error(error))
         self._call(job_calls.change(operation))
 
-    def kick(self, tube: str, count: int = 1) -> int:
-        """Make up to `count` buried jobs ready, or delayed jobs if no job is buried.
+    def delete_many(self, ids: Iterable[int]) -> int:
+        """Delete the jobs that exist and are not reserved, in steps. Return their number."""
+        return self._count_changes(job_calls.delete_many(ids))
 
-        Return the number of kicked jobs."""
-        return self._call(tube_calls.kick(tube, count))
+    def cancel(self, id: int) -> None:
+        """Cancel a job. Raises NotFound.
+
+        A job that is not reserved is removed at once. A reserved job is marked, and its worker is
+        notified. If the worker then deletes the job, it counts as done; otherwise it is removed."""
+        operation = o.CancelJobs([arguments.whole_number("id", id)])
+        self._call(job_calls.change(operation, "does not exist"))
+
+    def cancel_many(self, ids: Iterable[int]) -> int:
+        """Cancel the jobs that exist, in steps. Return their number. See `cancel`."""
+        return self._count_changes(job_calls.cancel_many(ids))
+
+    def _count_changes(self, steps: list[Call[int]]) -> int:
+        count = 0
+        for step in steps:
+            count += self._call(step)
+        return count
+
+    def kick(self, tube: str, count: int = 1, state: KickState = "") -> int:
+        """Make up to `count` jobs in the state `buried` or `delayed` ready. Return their number.
+
+        Without a `state`, kick buried jobs, or delayed jobs if no job is buried."""
+        return self._call(tube_calls.kick(tube, count, state))
 
     @arguments.accepts_job
     def kick_job(self, id: int) -> None:
@@ -413,6 +521,31 @@ class Client(ThreadDriver):
         """Return the result of a finished job, or None if the tube has not retained it."""
         return self._call(job_calls.result(id))
 
+    def wait(self, id: int, timeout: Duration | None = None) -> JobResult:
+        """Wait until a job has ended, and return its outcome and result.
+
+        Raises TimedOut after `timeout` seconds, and NotFound if the job is unknown. The wait
+        continues during a failover."""
+        return self._call(job_calls.wait(id, timeout))
+
+    def find(
+        self,
+        tube: str,
+        *,
+        state: SearchState = "",
+        body: str = "",
+        error: str = "",
+        headers: Mapping[str, str] | None = None,
+        origin: str = "",
+    ) -> Iterator[JobInfo]:
+        """Return the jobs in a tube that meet all conditions, in id order, reading in steps.
+
+        `body`, `error` and the values of `headers` match a substring, ignoring case. `state` is
+        `ready`, `delayed`, `reserved`, `buried` or `dead`, which includes the jobs that died in the
+        tube and were moved. `origin` selects the dead letters from that tube."""
+        search = job_calls.check_search(tube, state, body, error, headers, origin)
+        return self._paginate(partial(job_calls.find, search), 0)
+
     def peek_next(self, tube: str, state: str = "ready") -> JobInfo | None:
         """Return the next job in the state `ready`, `delayed` or `buried`, or None."""
         return self._call(job_calls.peek_next(tube, state))
@@ -428,9 +561,13 @@ class Client(ThreadDriver):
         """Remove the declaration of a tube. Raises NotFound, or Refused if the tube has jobs."""
         self._call(tube_calls.undeclare(tube))
 
-    def pause(self, tube: str, seconds: float) -> None:
-        """Pause reservations from a tube for `seconds` seconds; 0 resumes them. Raises NotFound."""
+    def pause(self, tube: str, seconds: Duration | None = None) -> None:
+        """Pause reservations from a tube for `seconds`, or until `resume`. Raises NotFound."""
         self._call(tube_calls.pause(tube, seconds))
+
+    def resume(self, tube: str) -> None:
+        """End the pause of a tube. Raises NotFound."""
+        self._call(tube_calls.pause(tube, 0))
 
     def stats(self, tube: str) -> Stats | None:
         """Return the statistics of a tube, or None if it does not exist."""
@@ -440,8 +577,10 @@ class Client(ThreadDriver):
         """Return statistics for all tubes in name order, starting after the name `after`."""
         return self._paginate(partial(tube_calls.tubes, only_declared), after)
 
-    def _paginate(self, read: Callable[[str], Call[Page[T]]], after: str) -> Iterator[T]:
-        last: str | None = after
+    def _paginate(
+        self, read: Callable[[Cursor], Call[Page[T, Cursor]]], after: Cursor
+    ) -> Iterator[T]:
+        last: Cursor | None = after
         while last is not None:
             items, last = self._call(read(last))
             yield from items
@@ -479,8 +618,8 @@ class Client(ThreadDriver):
         error: str = "",
         source_tube: str = "",
         origin: str = "",
-        older: float = 0,
-        newer: float | None = None,
+        older: Duration = 0,
+        newer: Duration | None = None,
     ) -> tuple[int, Selection]:
         """Count the buried jobs and dead letters in a tube.
 
@@ -522,6 +661,12 @@ class Client(ThreadDriver):
     ) -> Step:
         """Run one step of `replay`, for jobs with ids greater than `after`."""
         return self._call(tube_calls.replay(selection, action, to, after))
+
+    def replay_jobs(self, jobs: Iterable[JobInfo], to: str = "") -> int:
+        """Make dead letters and buried jobs from `find` or `peek` ready. Return their number.
+
+        Each job moves to the tube `to`, by default its source tube. Other jobs are skipped."""
+        return self._count_changes(tube_calls.replay_jobs(jobs, to))
 
     def clear(self, tube: str, state: QueuedState) -> int:
         """Delete all `ready`, `delayed` or `buried` jobs in a tube. Return the number deleted.

@@ -10,7 +10,7 @@ class Unreachable(RaftdError):
 
 
 class TimedOut(RaftdError):
-    """The request took effect, but its reply did not arrive in time."""
+    """The request took effect, but its reply was late. In `wait`, the job has not ended yet."""
 
 
 class OutcomeUnknown(RaftdError):
@@ -30,7 +30,7 @@ class NotFound(Refused):
 
 
 class TooLarge(Refused):
-    """A job exceeds the cluster's size limit."""
+    """A job or its result exceeds the cluster's size limit."""
 
 
 class TubeFull(Refused):

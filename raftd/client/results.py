@@ -28,7 +28,8 @@ class Stats(msgspec.Struct, frozen=True):
     """Statistics of a tube.
 
     `bytes` is the total size of the job bodies, `pause_left` the remaining pause time in
-    seconds, and `policy_version` the version of the policy, or 0 if the tube has no policy.
+    seconds (`math.inf` until `resume`), and `policy_version` the version of the policy, or 0 if the
+    tube has no policy.
     """
 
     tube: str
@@ -63,9 +64,11 @@ class _Body:
 
 
 class JobResult(_Body, msgspec.Struct, frozen=True):
-    """The result of a finished job, in `body`.
+    """The outcome of a job that has ended, and its result in `body`.
 
-    The job was finished `age` seconds ago, after `attempts` failed attempts.
+    `outcome` is `done`, `dead`, `cancelled`, `expired` or `removed`. `body` is empty unless the job
+    is done and its tube retains results. `attempts` is the number of failed attempts, and `error`
+    the last error of a dead job. `age` is the time since the job ended; `wait` sets it to 0.
     """
 
     id: int
@@ -73,10 +76,20 @@ class JobResult(_Body, msgspec.Struct, frozen=True):
     attempts: int
     age: float
     body: bytes
+    outcome: r.JobOutcome = "done"
+    error: str = ""
 
 
 #: Former name.
 Finished = JobResult
+
+
+class FailedAttempt(msgspec.Struct, frozen=True):
+    """An attempt that failed `age` seconds ago. `worker` is the name of its client, or ""."""
+
+    age: float
+    worker: str
+    error: str
 
 
 class JobInfo(_Body, msgspec.Struct, frozen=True):
@@ -91,6 +104,11 @@ class JobInfo(_Body, msgspec.Struct, frozen=True):
 
     `buried_for` is the time since the job was buried. It is None for other jobs, and if the version
     of raftd that buried the job did not record the time.
+
+    `size` is the size of the body in bytes. For a reserved job, `worker` is the name of its client,
+    `running_for` the duration of the attempt (None while it is prefetched), and `progress` the last
+    reported fraction, or None. `failed_attempts` lists the last five failures, oldest first.
+    `traceback` belongs to the last failure.
     """
 
     id: int
@@ -115,6 +133,19 @@ class JobInfo(_Body, msgspec.Struct, frozen=True):
     death_attempts: int
     dead_for: float
     buried_for: float | None
+    size: int = 0
+    headers: dict[str, str] = msgspec.field(default_factory=dict)
+    time_limit: float | None = None
+    worker: str = ""
+    running_for: float | None = None
+    cancelled: bool = False
+    progress: float | None = None
+    progress_text: str = ""
+    traceback: str = ""
+    failed_attempts: tuple[FailedAttempt, ...] = ()
+
+    def __hash__(self) -> int:
+        return hash((self.id, self.token))  # the default would fail on `headers`
 
     # Aliases that match the field names in the HTTP API and in `--json` output.
     age_s = _Alias[float]("age")
@@ -134,6 +165,7 @@ class JobView(_Body):
     `token` is greater than the token of any earlier reservation, so that other systems can use it
     as a fencing token. `attempts` is the number of earlier failed attempts. `reserves` is the
     number of reservations including this one, or 0 if the node is too old to report it.
+    `time_limit` is the maximum duration of this attempt, or None.
     """
 
     def __init__(self, job: r.Job) -> None:
@@ -145,6 +177,8 @@ class JobView(_Body):
         self.ttr = job.ttr_ms / 1000
         self.attempts = job.failures
         self.reserves = job.reserves
+        self.headers = dict(job.headers)
+        self.time_limit = job.time_limit_ms / 1000 or None
 
     @property
     def key(self) -> tuple[int, int]:

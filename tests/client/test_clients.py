@@ -258,7 +258,7 @@ def test_error_of_an_invalid_argument_names_it(queue, tube):
         (lambda: queue.put_many(tube, {"a": 1}), "bodies must be a list of bodies, not dict"),
         (lambda: queue.put(tube, {"a": 1}), "body must be bytes or str, not dict"),
         (lambda: queue.put(tube, "a", priority="high"), "priority must be an integer"),
-        (lambda: queue.put(tube, "a", key=17), "key must be a string, not int 17"),
+        (lambda: queue.put(tube, "a", key=[17]), "key must be a string, a number or a UUID"),
         (lambda: queue.put(17, "a"), "tube must be a string, not int 17"),
         (lambda: queue.put(tube, "a", ttr="5"), "invalid ttr '5'"),
         (lambda: queue.set_policies([tube]), "policies must be a mapping, not list"),

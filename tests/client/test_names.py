@@ -30,7 +30,7 @@ for name in names:
 def test_all_names_can_be_imported():
     for name in raftd.client.__all__:
         assert hasattr(raftd.client, name), name
-    assert raftd.work.__all__ == ["Dead", "DeadLetter", "Retry", "Snooze"]
+    assert raftd.work.__all__ == ["Bury", "Dead", "DeadLetter", "Retry", "Snooze"]
 
 
 def test_errors_have_a_common_base_class():

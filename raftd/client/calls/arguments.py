@@ -7,19 +7,28 @@ Refused with a message that names the argument.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
+from datetime import timedelta
 from functools import wraps
+from numbers import Number, Real
 from operator import index
-from typing import Any, NoReturn, TypeVar, cast
+from traceback import format_exception
+from typing import TYPE_CHECKING, Any, NoReturn, TypeAlias, TypeVar, cast
 
 import msgspec
 
 from raftd.client.errors import Refused, describe_error
-from raftd.limits import MAX_CREDIT, MAX_ERROR_LENGTH
+from raftd.client.retry import Duration
+from raftd.limits import MAX_CREDIT, MAX_ERROR_LENGTH, MAX_PROGRESS_LENGTH, MAX_TRACEBACK_LENGTH
 from raftd.schema import operations
 from raftd.wire.checks import INVALID_TUBE
 from raftd.wire.line import is_tube_name
 
+if TYPE_CHECKING:
+    from uuid import UUID
+
 Body = bytes | str
+#: An idempotency key or a unique key.
+Key: TypeAlias = "str | float | UUID"
 _SHOWN_CHARACTERS = 60
 _MAX_DIGITS = 20
 Method = TypeVar("Method", bound=Callable[..., object])
@@ -57,6 +66,26 @@ def text(name: str, value: str) -> str:
     return value
 
 
+def key(name: str, value: Key) -> str:
+    """Return an idempotency key or a unique key as a str."""
+    if isinstance(value, str):
+        return text(name, value)
+    from uuid import UUID  # imported late, because most programs do not need it
+
+    if isinstance(value, bool) or not isinstance(value, Number | UUID):
+        _reject(name, "a string, a number or a UUID", value)
+    return str(value)
+
+
+def headers(value: Mapping[str, str] | None) -> operations.Headers:
+    if value is None:
+        return ()
+    return tuple(
+        (text("a header name", name), text(f"header {_shorten(name)}", item))
+        for name, item in mapping("headers", value).items()
+    )
+
+
 def whole_number(name: str, value: int) -> int:
     """Return `value` as an int. A str of decimal digits is also accepted."""
     if isinstance(value, str) and value.isascii() and value.isdigit() and len(value) <= _MAX_DIGITS:
@@ -88,16 +117,69 @@ def job(id: int, token: int) -> list[operations.JobAndToken]:
     return [(whole_number("id", id), whole_number("token", token))]
 
 
+def id_batches(ids: Iterable[int], size: int) -> list[list[int]]:
+    """Return the distinct job ids in lists of at most `size`."""
+    if isinstance(ids, str | bytes) or not isinstance(ids, Iterable):
+        _reject("ids", "a list of job ids", ids)
+    found = list(dict.fromkeys(whole_number("id", id) for id in ids))
+    return [found[start : start + size] for start in range(0, len(found), size)]
+
+
 def error(value: BaseException | str) -> str:
     """Return the error message to store with a job."""
     return describe_error(value)[:MAX_ERROR_LENGTH]
 
 
-def milliseconds(name: str, seconds: float) -> int:
-    """Convert a time in seconds to milliseconds.
+def traceback(cause: BaseException | str, given: str | None = None) -> str:
+    """Return the traceback to store with a job: `given`, or else the traceback of `cause`."""
+    if given is None:
+        if not isinstance(cause, BaseException) or cause.__traceback__ is None:
+            return ""
+        # A long message must not displace the frames.
+        parts = (part[:MAX_ERROR_LENGTH].removesuffix("\n") for part in format_exception(cause))
+        given = "\n".join(parts)
+    elif not isinstance(given, str):
+        _reject("traceback", "a string", given)
+    return describe_error(given)[-MAX_TRACEBACK_LENGTH:]
+
+
+def progress(fraction: float, description: str) -> tuple[float, str]:
+    """Validate a progress report, and shorten its text to the limit."""
+    if not isinstance(fraction, Real) or not 0 <= float(fraction) <= 1:
+        _reject("fraction", "a number from 0 to 1", fraction)
+    return float(fraction), text("text", description)[:MAX_PROGRESS_LENGTH]
+
+
+def with_seconds(document: Any) -> Any:
+    """Return a policy or a schedule in which each timedelta is replaced with seconds."""
+    if isinstance(document, timedelta):
+        return document.total_seconds()
+    if isinstance(document, msgspec.Struct):
+        return msgspec.structs.replace(document, **with_seconds(msgspec.structs.asdict(document)))
+    if isinstance(document, Mapping):
+        return {
+            name: value if name == "json" else with_seconds(value)
+            for name, value in document.items()
+        }
+    return document
+
+
+def positive_milliseconds(name: str, duration: Duration | None) -> int:
+    """Convert an optional limit to milliseconds. None becomes 0, and 0 is rejected."""
+    if duration is None:
+        return 0
+    if not (found := milliseconds(name, duration)):
+        raise Refused(f"{name} must be greater than 0")
+    return found
+
+
+def milliseconds(name: str, seconds: Duration) -> int:
+    """Convert a duration to milliseconds.
 
     A positive time is at least 1 ms, because 0 often means that there is no limit.
     """
+    if isinstance(seconds, timedelta):
+        seconds = seconds.total_seconds()
     if not isinstance(seconds, int | float) or not 0 <= seconds < 1e12:
         raise Refused(
             f"invalid {name} {_shorten(seconds)}: expected a non-negative number of seconds"
@@ -150,6 +232,11 @@ def body(name: str, value: Body | None, json: object = msgspec.UNSET) -> bytes:
     if not isinstance(value, str):
         raise Refused(f"{name} must be bytes or str, not {type(value).__name__}")
     return text(name, value).encode()
+
+
+def result(value: Body, json: object) -> bytes:
+    """Return the result of a job as bytes. See `body`."""
+    return body("result", value if json is msgspec.UNSET else value or None, json)
 
 
 def bodies(values: Iterable[Body] | None, json: Iterable[object] | None) -> list[bytes]:

@@ -20,15 +20,23 @@ from raftd.wire import client as w
 from raftd.wire.checks import find_problem
 
 T = TypeVar("T")
-#: The items of one reply, and the name after which the next page starts (None on the last page).
-Page = tuple[list[T], str | None]
+#: The name or id after which a page starts.
+Cursor = TypeVar("Cursor", str, int)
+#: The items of one reply, and the cursor of the next page (None on the last page).
+Page = tuple[list[T], Cursor | None]
+
+
+class AwaitedJob(msgspec.Struct, frozen=True):
+    """A job whose end a call waits for."""
+
+    id: int
 
 
 class Call(msgspec.Struct, Generic[T], frozen=True):
     """A request to the cluster. Raises Refused if the operation is invalid."""
 
-    #: An operation, or a function that creates a read request from a request id.
-    operation: operations.Operation | Callable[[int], w.Request]
+    #: An operation, a function that creates a read request from a request id, or a wait.
+    operation: operations.Operation | Callable[[int], w.Request] | AwaitedJob
     reply_type: type
     #: A function that converts a reply of `reply_type` to the result of the call.
     convert: Callable[[Any], T]
@@ -42,7 +50,7 @@ class Call(msgspec.Struct, Generic[T], frozen=True):
     is_background: bool = False
 
     def __post_init__(self) -> None:
-        if not callable(self.operation):
+        if not callable(self.operation) and not isinstance(self.operation, AwaitedJob):
             check(self.operation)
 
     def parse(self, reply: object) -> T:

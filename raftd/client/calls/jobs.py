@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime
 from hashlib import blake2b
 from time import time
@@ -10,17 +10,32 @@ from typing import Any, Literal
 
 import msgspec
 
+from raftd.client import verdicts
 from raftd.client.calls import arguments
-from raftd.client.calls.arguments import milliseconds, text, whole_number
-from raftd.client.calls.base import Call, check
+from raftd.client.calls.arguments import (
+    Key,
+    milliseconds,
+    positive_milliseconds,
+    text,
+    whole_number,
+)
+from raftd.client.calls.base import AwaitedJob, Call, Page, check
 from raftd.client.core.requests import ignore
 from raftd.client.core.reservations import Reservation
 from raftd.client.errors import KeyReused, NotFound, Refused, StaleToken, TubeFull
-from raftd.client.results import JobInfo, JobResult, UniquePutResult
-from raftd.limits import MAX_DELIVERED_BYTES, MAX_JOBS_PER_RESERVE
+from raftd.client.results import FailedAttempt, JobInfo, JobResult, UniquePutResult
+from raftd.client.retry import Duration
+from raftd.limits import (
+    MAX_DELIVERED_BYTES,
+    MAX_FOUND_JOBS,
+    MAX_JOBS_PER_OPERATION,
+    MAX_JOBS_PER_RESERVE,
+)
 from raftd.schema import operations
 from raftd.schema import replies as r
+from raftd.schema.search import Search, SearchState
 from raftd.wire import client as w
+from raftd.wire.checks import find_search_problem
 
 PRIORITY = 65_536
 TTR_S = 60.0
@@ -28,6 +43,8 @@ TTR_S = 60.0
 #: a single large command would delay other clients.
 MAX_RESERVE_COUNT = 1_000
 _FINGERPRINT_BYTES = 16
+#: Headers that can differ between the retries of a put.
+_TRACE_HEADERS = ("traceparent", "tracestate", "baggage")
 
 Until = Literal["deleted", "reserved"]
 
@@ -37,29 +54,36 @@ Until = Literal["deleted", "reserved"]
 def put(
     tube: str,
     bodies: list[bytes],
-    delay: float,
+    delay: Duration,
     run_at: datetime | None,
-    ttr: float | None,
-    ttl: float | None,
+    ttr: Duration | None,
+    ttl: Duration | None,
     priority: int | None,
-    key: str | None,
+    key: Key | None,
+    headers: Mapping[str, str] | None = None,
+    time_limit: Duration | None = None,
     copy_to: Sequence[str] = (),
     only_existing: bool = False,
     unique: operations.Unique | None = None,
 ) -> Call[list[int]]:
     """Put jobs and return their ids."""
-    tube, key = text("tube", tube), None if key is None else text("key", key)
+    tube, key = text("tube", tube), None if key is None else arguments.key("key", key)
     pri = PRIORITY if priority is None else whole_number("priority", priority)
     ttr_ms = milliseconds("ttr", TTR_S if ttr is None else ttr)
     delay_ms = milliseconds("delay", _delay_until(run_at, delay))
     jobs = [operations.NewJob(pri, delay_ms, ttr_ms, body) for body in bodies]
-    if ttl == 0:
-        raise Refused("ttl must be greater than 0")
-    ttl_ms = 0 if ttl is None else milliseconds("ttl", ttl)
+    ttl_ms = positive_milliseconds("ttl", ttl)
+    limit_ms = positive_milliseconds("time_limit", time_limit)
+    pairs = arguments.headers(headers)
     copies = tuple(arguments.tubes([copy_to])) if copy_to else ()
-    # Without `copy_to` and `ttl`, the fingerprint must match the one that older clients compute.
-    destination = [tube, copies, ttl_ms] if copies or ttl_ms else tube
-    fingerprint = _fingerprint(destination, jobs, run_at) if key else b""
+    fingerprint = b""
+    if key:
+        # Without the newer options, the fingerprint must match the one that older clients compute.
+        options: object = [tube, copies, ttl_ms] if copies or ttl_ms else tube
+        compared = sorted(pair for pair in pairs if pair[0] not in _TRACE_HEADERS)
+        if compared or limit_ms:
+            options = [options, compared, limit_ms]
+        fingerprint = _fingerprint(options, jobs, run_at)
     operation = operations.Put(
         tube,
         jobs,
@@ -71,6 +95,8 @@ def put(
         ttl_ms,
         copies,
         bool(only_existing),
+        pairs,
+        limit_ms,
     )
 
     def reject(reply: object) -> None:
@@ -100,22 +126,20 @@ def put_one(tube: str, body: bytes, *options: Any, **named: Any) -> Call[int]:
 
 
 def put_unique(
-    tube: str, body: bytes, key: str, until: Until, for_s: float | None, *options: Any
+    tube: str, body: bytes, key: Key, until: Until, unique_for: Duration | None, *options: Any
 ) -> Call[UniquePutResult]:
     """Put a job with the `options` of `put`, unless the tube has a job with the unique `key`."""
     arguments.check_choice("until", until, "deleted", "reserved")
-    if for_s == 0:
-        raise Refused("unique_for must be greater than 0")
-    for_ms = milliseconds("unique_for", for_s or 0)
-    unique = operations.Unique(text("unique", key), until == "reserved", for_ms)
+    for_ms = positive_milliseconds("unique_for", unique_for)
+    unique = operations.Unique(arguments.key("unique", key), until == "reserved", for_ms)
     call: Call[Any] = put_one(tube, body, *options, unique=unique)
     return msgspec.structs.replace(
         call, convert=lambda reply: UniquePutResult(reply.first, not reply.is_repeat)
     )
 
 
-def _delay_until(run_at: datetime | None, delay: float) -> float:
-    """Return the delay in seconds until `run_at`, or `delay` if `run_at` is None.
+def _delay_until(run_at: datetime | None, delay: Duration) -> Duration:
+    """Return the delay until `run_at`, or `delay` if `run_at` is None.
 
     Raises Refused if both are given, or if `run_at` has no time zone.
     """
@@ -128,25 +152,21 @@ def _delay_until(run_at: datetime | None, delay: float) -> float:
     return max(0.0, run_at.timestamp() - time())
 
 
-def _fingerprint(
-    destination: object, jobs: list[operations.NewJob], run_at: datetime | None
-) -> bytes:
+def _fingerprint(options: object, jobs: list[operations.NewJob], run_at: datetime | None) -> bytes:
     """Return a digest that is the same for each retry of a put."""
     if run_at is not None:  # the delay shrinks between retries
         jobs = [msgspec.structs.replace(job, delay_ms=run_at.timestamp()) for job in jobs]
-    return blake2b(
-        msgspec.msgpack.encode([destination, jobs]), digest_size=_FINGERPRINT_BYTES
-    ).digest()
+    return blake2b(msgspec.msgpack.encode([options, jobs]), digest_size=_FINGERPRINT_BYTES).digest()
 
 
 # -- reserve ------------------------------------------------------------------------------------
 
 
-def reserve(tubes: Sequence[str], count: int, timeout: float | None) -> Call[list[r.Job]]:
+def reserve(tubes: Sequence[str], count: int, timeout: Duration | None) -> Call[list[r.Job]]:
     """Return a call that reserves one batch of jobs. Its result is empty on timeout."""
     timeout_ms = None if timeout is None else milliseconds("timeout", timeout)
     operation = operations.Reserve(list(tubes), min(count, MAX_JOBS_PER_RESERVE), timeout_ms)
-    return Call(operation, r.Jobs, lambda reply: reply.jobs, wait_s=timeout)
+    return Call(operation, r.Jobs, lambda reply: reply.jobs, wait_s=_to_seconds(timeout_ms))
 
 
 def reserve_more(
@@ -204,6 +224,42 @@ def change_reserved(
     return Call(operation, r.UnchangedJobs, ignore, reservation=reservation, is_background=not wait)
 
 
+def cancel_many(ids: Iterable[int]) -> list[Call[int]]:
+    """Return the calls that cancel jobs. Each returns the number of changed jobs."""
+    batches = arguments.id_batches(ids, MAX_JOBS_PER_OPERATION)
+    return [_count_changes(operations.CancelJobs(batch)) for batch in batches]
+
+
+def delete_many(ids: Iterable[int]) -> list[Call[int]]:
+    """Return the calls that delete jobs. Each returns the number of deleted jobs."""
+    batches = arguments.id_batches(ids, MAX_JOBS_PER_OPERATION)
+    return [_count_changes(operations.Delete([(id, 0) for id in batch])) for batch in batches]
+
+
+def _count_changes(operation: operations.JobsOperation) -> Call[int]:
+    return Call(operation, r.UnchangedJobs, lambda reply: len(operation.jobs) - len(reply.jobs))
+
+
+def conclude(jobs: list[operations.JobAndToken], error: BaseException) -> operations.Operation:
+    """Return the operation that finishes a job whose processing has raised `error`."""
+    if isinstance(error, verdicts.Snooze):
+        return operations.Release(jobs, _verdict_delay_ms(error))
+    if not isinstance(error, verdicts.Retry | verdicts.Bury):
+        message, traceback = arguments.error(error), arguments.traceback(error)
+        return operations.Fail(jobs, 0, message, default_backoff=True, traceback=traceback)
+    message = arguments.error(error.error)
+    traceback = arguments.traceback(error.error) or arguments.traceback(error)
+    if isinstance(error, verdicts.Retry):
+        return operations.Fail(jobs, _verdict_delay_ms(error), message, traceback=traceback)
+    if isinstance(error, verdicts.DeadLetter):
+        return operations.DeadLetter(jobs, message, traceback)
+    return operations.Bury(jobs, None, message, traceback)
+
+
+def _verdict_delay_ms(verdict: verdicts.Retry | verdicts.Snooze) -> int:
+    return milliseconds("delay", verdicts.limit_delay_s(verdict.seconds))
+
+
 def flush() -> Call[None]:
     """Return a no-op call that completes after all earlier operations."""
     return Call(operations.Touch([(0, 0)]), r.UnchangedJobs, ignore)
@@ -228,22 +284,81 @@ def result(job: int) -> Call[JobResult | None]:
     return Call(lambda id: w.ResultRequest(id, job), w.ResultFound, _to_result)
 
 
+def wait(job: int, timeout: Duration | None) -> Call[JobResult]:
+    job = _job_id(job)
+    timeout_ms = None if timeout is None else milliseconds("timeout", timeout)
+
+    def convert(reply: w.Waited) -> JobResult:
+        assert reply.outcome != "pending"  # the core repeats the request
+        if reply.outcome == "unknown":
+            raise NotFound(f"job {job} does not exist, or ended too long ago")
+        body = reply.result or b""
+        return JobResult(job, reply.tube, reply.attempts, 0.0, body, reply.outcome, reply.error)
+
+    return Call(AwaitedJob(job), w.Waited, convert, wait_s=_to_seconds(timeout_ms))
+
+
+def check_search(
+    tube: str,
+    state: SearchState,
+    body: str,
+    error: str,
+    headers: Mapping[str, str] | None,
+    origin: str,
+) -> Search:
+    """Return the validated conditions of a search. Raises Refused."""
+    if state != "":
+        arguments.check_choice("state", state, "ready", "delayed", "reserved", "buried", "dead")
+    search = Search(
+        text("tube", tube),
+        state,
+        text("body", body),
+        text("error", error),
+        arguments.headers(headers),
+        text("origin", origin),
+    )
+    if problem := find_search_problem(w.FindRequest(0, search)):
+        raise Refused(problem)
+    return search
+
+
+def find(search: Search, after: int) -> Call[Page[JobInfo, int]]:
+    return Call(
+        lambda id: w.FindRequest(id, search, after, MAX_FOUND_JOBS),
+        w.JobsFound,
+        lambda reply: (list(map(_convert_job, reply.jobs)), None if reply.is_done else reply.after),
+    )
+
+
 def _job_id(id: int) -> int:
     id = whole_number("id", id)
     check(operations.KickJobs([id]))
     return id
 
 
+def _to_seconds(time_ms: int | None) -> float | None:
+    return None if time_ms is None else time_ms / 1000
+
+
 def _to_info(reply: w.JobFound) -> JobInfo | None:
-    job = reply.job
-    if job is None:
-        return None
+    return None if reply.job is None else _convert_job(reply.job)
+
+
+def _convert_job(job: w.JobInfo) -> JobInfo:
+    """Convert a job from the protocol. Both classes have their fields in the same order."""
     fields = msgspec.structs.asdict(job).items()
-    return JobInfo(
-        *(
-            value / 1000 if name.endswith("_ms") and value is not None else value
-            for name, value in fields
-        )
+    values: list[Any] = [
+        _to_seconds(value) if name.endswith("_ms") else value for name, value in fields
+    ]
+    return msgspec.structs.replace(
+        JobInfo(*values),
+        size=job.size_bytes or len(job.body),  # older nodes do not report the size
+        headers=dict(job.headers),
+        time_limit=job.time_limit_ms / 1000 or None,
+        failed_attempts=tuple(
+            FailedAttempt(attempt.ago_ms / 1000, attempt.worker, attempt.error)
+            for attempt in job.failed_attempts
+        ),
     )
 
 

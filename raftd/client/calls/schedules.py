@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from datetime import UTC, datetime
 from functools import partial
 
-from raftd.client.calls.arguments import text, whole_number_or_none
+from raftd.client.calls.arguments import text, whole_number_or_none, with_seconds
 from raftd.client.calls.base import Call, Page, check
 from raftd.client.core.requests import ignore
 from raftd.client.errors import NotFound, Refused, TubeFull, version_conflict
@@ -24,6 +24,7 @@ def set_schedule(
 ) -> Call[int]:
     """Create, replace or remove a schedule, and return the new version. Raises Conflict."""
     name, version = text("name", name), whole_number_or_none("version", version)
+    schedule = with_seconds(schedule)
     try:
         document = (
             schedule
@@ -62,7 +63,7 @@ def _reject(name: str, reply: object) -> None:
             )
 
 
-def schedules(name: str, after: str) -> Call[Page[ScheduleInfo]]:
+def schedules(name: str, after: str) -> Call[Page[ScheduleInfo, str]]:
     """Return the schedule `name` or, if `name` is empty, the schedules after the name `after`."""
     name = text("name", name)
     if name:

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from functools import partial
+from math import inf
+from typing import Literal
 
 from raftd.client.calls import arguments
 from raftd.client.calls.arguments import milliseconds, text, whole_number, whole_number_or_none
 from raftd.client.calls.base import Call, Page, check
 from raftd.client.core.requests import ignore
 from raftd.client.errors import NotFound, Refused, version_conflict
-from raftd.client.results import CountStep, Stats, Step
-from raftd.limits import MAX_POLICIES
+from raftd.client.results import CountStep, JobInfo, Stats, Step
+from raftd.client.retry import Duration
+from raftd.limits import ENDLESS_PAUSE_MS, MAX_POLICIES, MAX_REPLAY_JOBS
 from raftd.schema import operations
 from raftd.schema import replies as r
 from raftd.schema.policy import MAX_DEAD_LETTER_CHAIN, PolicyChange
@@ -25,15 +28,19 @@ from raftd.wire.policy_document import (
 )
 
 Policies = Mapping[str, PolicyDocument | Mapping[str, object] | None]
+KickState = Literal["", "buried", "delayed"]
 
 
-def kick(tube: str, count: int) -> Call[int]:
-    operation = operations.Kick(text("tube", tube), whole_number("count", count))
+def kick(tube: str, count: int, state: KickState) -> Call[int]:
+    if state != "":
+        arguments.check_choice("state", state, "buried", "delayed")
+    operation = operations.Kick(text("tube", tube), whole_number("count", count), state)
     return Call(operation, r.Kicked, lambda reply: reply.count or 0)
 
 
-def pause(tube: str, seconds: float) -> Call[None]:
-    operation = operations.Pause(text("tube", tube), milliseconds("seconds", seconds))
+def pause(tube: str, seconds: Duration | None) -> Call[None]:
+    pause_ms = ENDLESS_PAUSE_MS if seconds is None else milliseconds("seconds", seconds)
+    operation = operations.Pause(text("tube", tube), pause_ms)
     return Call(operation, r.Paused, ignore, partial(_reject, tube, "does not exist"))
 
 
@@ -63,10 +70,10 @@ def stats(tube: str) -> Call[Stats | None]:
     )
 
 
-def tubes(only_declared: bool, after: str) -> Call[Page[Stats]]:
+def tubes(only_declared: bool, after: str) -> Call[Page[Stats, str]]:
     after = text("after", after)
 
-    def convert(reply: w.TubesFound) -> Page[Stats]:
+    def convert(reply: w.TubesFound) -> Page[Stats, str]:
         found = [_to_stats(tube) for tube in reply.tubes if tube.is_declared or not only_declared]
         return found, reply.tubes[-1].name if reply.has_more else None
 
@@ -84,7 +91,9 @@ def _to_stats(tube: w.TubeInfo) -> Stats:
         tube.total_jobs,
         tube.deletes,
     )
-    return Stats(tube.name, *counts, tube.pause_left_ms / 1000, tube.bytes, tube.policy_version)
+    # The remaining time of a pause without an end decreases like any other.
+    pause_left = inf if tube.pause_left_ms > ENDLESS_PAUSE_MS // 2 else tube.pause_left_ms / 1000
+    return Stats(tube.name, *counts, pause_left, tube.bytes, tube.policy_version)
 
 
 # -- policies -----------------------------------------------------------------------------------
@@ -98,8 +107,8 @@ def set_policies(policies: Policies, versions: Mapping[str, int]) -> Call[int]:
     """
     changes = []
     versions = arguments.mapping("versions", versions)
-    for name, policy in arguments.mapping("policies", policies).items():
-        tube = text("tube", name)
+    for name, given in arguments.mapping("policies", policies).items():
+        tube, policy = text("tube", name), arguments.with_seconds(given)
         try:
             document = (
                 policy
@@ -135,7 +144,7 @@ def policy(tube: str) -> Call[TubePolicy | None]:
     )
 
 
-def policies(after: str) -> Call[Page[TubePolicy]]:
+def policies(after: str) -> Call[Page[TubePolicy, str]]:
     return Call(
         lambda id: w.PoliciesRequest(id, after=after),
         w.PoliciesFound,
@@ -153,7 +162,7 @@ def _to_policies(reply: w.PoliciesFound) -> list[TubePolicy]:
 
 
 def count_dead(
-    selection: operations.Selection, older: float, newer: float | None, after: int
+    selection: operations.Selection, older: Duration, newer: Duration | None, after: int
 ) -> Call[CountStep]:
     """Count jobs that have been dead or buried for between `older` and `newer` seconds.
 
@@ -180,6 +189,25 @@ def replay(
         )
     arguments.check_choice("action", action, "move", "kick", "delete")
     return Call(operations.Replay(selection, action, text("to", to), after), r.Replayed, _to_step)
+
+
+def replay_jobs(jobs: Iterable[JobInfo], to: str) -> list[Call[int]]:
+    """Return the calls that replay `jobs`. Each returns the number of replayed jobs."""
+    to = text("to", to)
+    groups: dict[tuple[str, operations.Action], list[int]] = {}
+    for job in jobs:
+        if not isinstance(job, JobInfo):
+            raise Refused(f"jobs must contain JobInfo objects, not {type(job).__name__}")
+        groups.setdefault((job.tube, "move" if to or job.origin else "kick"), []).append(job.id)
+    return [
+        Call(
+            operations.Replay(operations.Selection(tube), action, to, ids=tuple(batch)),
+            r.Replayed,
+            lambda reply: reply.done,
+        )
+        for (tube, action), ids in groups.items()
+        for batch in arguments.id_batches(ids, MAX_REPLAY_JOBS)
+    ]
 
 
 def clear(tube: str, state: operations.QueuedState, after: int) -> Call[Step]:

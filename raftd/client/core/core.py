@@ -18,6 +18,7 @@ from math import inf
 from random import Random
 
 from raftd.client.core.deletes import DeleteBatch
+from raftd.client.core.link import log
 from raftd.client.core.requests import Done, Requests, ignore
 from raftd.client.core.reservations import Reservation as Reservation
 from raftd.client.core.reservations import Subscription as Subscription
@@ -35,6 +36,8 @@ END_TIMEOUT_S = 2.0
 #: The client confirms pushed jobs once they total this many bytes. Nodes stop pushing at
 #: 1 MiB of unconfirmed jobs.
 _CONFIRM_BYTES = 256 << 10
+#: Minimum time in seconds between two progress reports of a job.
+_PROGRESS_INTERVAL_S = 1.0
 
 
 def _batches(keys: list[operations.JobAndToken]) -> Iterator[list[operations.JobAndToken]]:
@@ -55,6 +58,7 @@ class Core(Requests):
         #: Receives a log message when a worker loses or regains contact with the cluster.
         self.on_outage: Callable[[str], object] = ignore
         self._is_outage_reported = False
+        self._is_progress_rejection_logged = False
         self._deletes = DeleteBatch()
         self._cancelling = 0  # number of pending cancel operations
         self._on_cancelled: Callable[[], object] = ignore
@@ -70,6 +74,8 @@ class Core(Requests):
             self._send_credit(subscription)
         while self._unsent_subscriptions:
             self._subscribe(self._unsent_subscriptions.pop(0), now_s)
+        if self._level >= r.StopNotice.since:  # a touch recovers a notice that was lost
+            self._touch(list(self.reservations), now_s)
 
     def _session_ended(self) -> list[Callable[[], object]]:
         """Discard the session's reservations, and queue its subscriptions for the new session."""
@@ -79,6 +85,7 @@ class Core(Requests):
         for subscription in self._unsent_subscriptions:
             subscription.id = subscription.received = subscription.unsent_credit = 0
             subscription.delivered = 0
+            subscription.queued.clear()
             subscription.ready.clear()
             calls.append(subscription.on_arrival)
         calls += [
@@ -97,11 +104,15 @@ class Core(Requests):
 
     def _jobs_reserved(self, jobs: list[r.Job], now_s: float) -> None:
         for job in jobs:
-            self._add_reservation(job, now_s)
+            reservation = self._add_reservation(job, now_s)
+            if job.time_limit_ms:  # the node has started it
+                reservation.start_time_limit(now_s)
 
     def _unclaimed_reply_received(self, id: int, reply: object, now_s: float) -> None:
         if isinstance(reply, r.Pushed):
             self._pushed(id, reply, now_s)
+        elif isinstance(reply, r.StopNotice):
+            self._stop_notice_received(reply)
         elif isinstance(reply, r.Jobs):
             self._release_unclaimed(reply.jobs)
         elif isinstance(reply, RaftdError) and id in self._subscriptions:
@@ -117,7 +128,10 @@ class Core(Requests):
 
     def tick(self, now_s: float) -> bool:
         if self.is_attached:
-            self._touch(now_s)
+            self._touch(
+                [key for key, held in self.reservations.items() if held.touch_s <= now_s], now_s
+            )
+            self._send_progress(now_s)
             for subscription in self._subscriptions.values():
                 if subscription.unsent_credit > 0:  # do not wait for further jobs to finish
                     self._send_credit(subscription)
@@ -154,6 +168,7 @@ class Core(Requests):
     ) -> Reservation:
         key = job.id, job.token
         reservation = Reservation(job, key, subscription, subscription.id if subscription else 0)
+        reservation.cancelled = job.is_cancelled
         reservation.schedule_touch(now_s)
         return self.reservations.setdefault(key, reservation)
 
@@ -171,7 +186,10 @@ class Core(Requests):
     ) -> None:
         """Delete, release, fail or bury a reserved job. Deletes without a deadline are batched."""
         if reservation.lost:
-            done(lost_reservation(reservation.job.id))
+            done(lost_reservation(reservation))
+            return
+        if too_large := self._find_result_error(operation):
+            done(too_large)  # the job stays held, so that the program can fail it
             return
         is_first = self.reservations.pop(reservation.key, None) is not None
         if not is_first and not reservation.can_retry:
@@ -182,8 +200,8 @@ class Core(Requests):
         def reply_received(result: object) -> None:
             reservation.can_retry = not isinstance(result, r.UnchangedJobs)
             if isinstance(result, r.UnchangedJobs) and result.jobs:
-                reservation.lost = True
-                result = lost_reservation(reservation.job.id)
+                reservation.mark_lost(self._link.received_s)
+                result = lost_reservation(reservation)
             done(result)
 
         is_delete = isinstance(operation, operations.Delete) and not operation.result
@@ -192,7 +210,7 @@ class Core(Requests):
         else:
             self.submit(operation, now_s, deadline_s, reply_received)
         if is_first:  # operations are applied in order, so the credit need not wait for the reply
-            self._job_finished(reservation)
+            self._job_finished(reservation, now_s)
         self._send(now_s)
 
     def update(
@@ -207,20 +225,18 @@ class Core(Requests):
 
         def reply_received(result: object) -> None:
             if isinstance(result, r.UnchangedJobs) and result.jobs:
-                self._reservation_lost(reservation)
-                result = lost_reservation(reservation.job.id)
+                if not reservation.lost:  # a notice can precede the reply
+                    self._reservation_lost(reservation)
+                result = lost_reservation(reservation)
             done(result)
 
         if not self.is_held(reservation):
-            done(lost_reservation(reservation.job.id))
+            done(lost_reservation(reservation))
         else:
             self.submit(operation, now_s, deadline_s, reply_received)
 
-    def _touch(self, now_s: float) -> None:
-        """Touch reserved jobs before their time to run expires."""
-        due = [
-            key for key, reservation in self.reservations.items() if reservation.touch_s <= now_s
-        ]
+    def _touch(self, due: list[operations.JobAndToken], now_s: float) -> None:
+        """Restart the time to run of reserved jobs."""
         for key in due:
             self.reservations[key].schedule_touch(now_s)
         for batch in _batches(due):
@@ -233,8 +249,42 @@ class Core(Requests):
 
     def _reservation_lost(self, reservation: Reservation) -> None:
         self.reservations.pop(reservation.key, None)
-        self._job_finished(reservation)
-        reservation.report_loss()
+        self._job_finished(reservation, self._link.received_s)
+        reservation.report_loss(self._link.received_s)
+
+    def _stop_notice_received(self, notice: r.StopNotice) -> None:
+        reservation = self.reservations.get((notice.job, notice.token))
+        if reservation is None:
+            return
+        if notice.reason == "time_limit":
+            reservation.timed_out = True
+            self._reservation_lost(reservation)
+        elif reservation.subscription is None or reservation.is_delivered:
+            reservation.report_cancel()
+        else:
+            self._discard_cancelled(reservation)
+
+    def _discard_cancelled(self, reservation: Reservation) -> None:
+        """Release a cancelled job that the program has not received. The cluster removes it."""
+        self._release([reservation.key])
+        self._reservation_lost(reservation)
+
+    def _send_progress(self, now_s: float) -> None:
+        for key, reservation in self.reservations.items():
+            progress = reservation.progress
+            if (
+                progress
+                and progress != reservation.sent_progress
+                and now_s >= reservation.progress_s
+            ):
+                reservation.sent_progress = progress
+                reservation.progress_s = now_s + _PROGRESS_INTERVAL_S
+                self._enqueue(operations.ReportProgress([key], *progress), self._progress_reported)
+
+    def _progress_reported(self, result: object) -> None:
+        if isinstance(result, Refused) and not self._is_progress_rejection_logged:
+            self._is_progress_rejection_logged = True
+            log.warning("could not report the progress of a job: %s", result)
 
     def discard_result(self, result: object) -> None:
         """Release the jobs in a result that the caller is no longer waiting for."""
@@ -271,7 +321,7 @@ class Core(Requests):
                 subscription.fail(reply if isinstance(reply, RaftdError) else too_many)
 
         subscribe = operations.Subscribe(
-            subscription.tubes, subscription.prefetch, subscription.concurrency
+            subscription.tubes, subscription.prefetch, subscription.concurrency, reports_start=True
         )
         # The id is needed now, because jobs can arrive before the reply.
         subscription.id = self._send_now(subscribe, now_s, reply_received)
@@ -286,7 +336,11 @@ class Core(Requests):
             return  # the job already arrived on an earlier connection
         subscription.received = pushed.number
         subscription.unconfirmed_bytes += len(pushed.job.body)
-        subscription.ready.append(self._add_reservation(pushed.job, now_s, subscription))
+        reservation = self._add_reservation(pushed.job, now_s, subscription)
+        if reservation.cancelled:
+            self._discard_cancelled(reservation)
+        else:
+            subscription.ready.append(reservation)
         if subscription.unconfirmed_bytes >= _CONFIRM_BYTES:
             self._send_credit(subscription)
         subscription.on_arrival()
@@ -304,14 +358,30 @@ class Core(Requests):
             reservation.is_delivered = True
             subscription.delivered += 1
             is_peak = subscription.delivered > subscription.concurrency
-            if is_peak and not subscription.is_concurrency_fixed:
-                subscription.concurrency = subscription.delivered
-                self._send_credit(subscription)
+            if is_peak and subscription.is_concurrency_fixed:
+                subscription.queued[reservation.key] = reservation
+            elif is_peak or reservation.job.time_limit_ms:
+                if is_peak:
+                    subscription.concurrency = subscription.delivered
+                    self._send_credit(subscription)
+                self._start(reservation, now_s)
                 self._send(now_s)
             return reservation
         return None
 
-    def _job_finished(self, reservation: Reservation) -> None:
+    def _start(self, reservation: Reservation, now_s: float) -> None:
+        """Start the time limit, if any, of a job that the program begins to process."""
+        if reservation.job.time_limit_ms:
+            reservation.start_time_limit(now_s)
+            self._enqueue(operations.StartJobs([reservation.key]))
+
+    def _start_queued(self, subscription: Subscription, now_s: float) -> None:
+        """Start the oldest jobs in the program's own queue, as far as its concurrency allows."""
+        queued = subscription.queued
+        while queued and subscription.delivered - len(queued) < subscription.concurrency:
+            self._start(queued.pop(next(iter(queued))), now_s)
+
+    def _job_finished(self, reservation: Reservation, now_s: float) -> None:
         """Return one credit to a finished job's subscription.
 
         Each credit lets the node push one more job. Credits are sent once they reach half the
@@ -325,6 +395,9 @@ class Core(Requests):
         ):
             return
         subscription.delivered -= reservation.is_delivered
+        if subscription.queued:
+            subscription.queued.pop(reservation.key, None)
+            self._start_queued(subscription, now_s)
         subscription.unsent_credit += 1
         if subscription.unsent_credit >= max(1, subscription.prefetch // 2):
             self._send_credit(subscription)
@@ -352,13 +425,14 @@ class Core(Requests):
         subscription.is_concurrency_fixed = True
         if concurrency != subscription.concurrency:
             subscription.concurrency = concurrency
+            self._start_queued(subscription, now_s)
             self._send_credit(subscription)
             self._send(now_s)
 
     def unsubscribe(self, subscription: Subscription, now_s: float) -> None:
         """End a subscription, and release the jobs that the program has not received."""
         subscription.is_closed = True
-        keys = [reservation.key for reservation in subscription.ready]
+        keys = [reservation.key for reservation in subscription.ready if not reservation.lost]
         subscription.ready.clear()
         self._release(keys)
         if subscription in self._unsent_subscriptions:

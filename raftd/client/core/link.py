@@ -43,9 +43,11 @@ class Link:
         self._hello_timeout_s = self._hello_until_s = 0.0
         self._hello: w.AttachedHello | None = None  # the node's reply on this connection
         self._has_replied = False  # since the hello
-        self._received_s = self._sent_s = 0.0
+        #: Time at which data last arrived.
+        self.received_s = 0.0
+        self._sent_s = 0.0
         self._last_tick_s = 0.0
-        self._stalled_s = 0.0  # time since `_received_s` during which the process was stalled
+        self._stalled_s = 0.0  # time since `received_s` during which the process was stalled
         self._out: list[bytes] = []
         #: Whether the node has accepted the hello and, at a learned address, named its cluster.
         self.is_attached = False
@@ -73,7 +75,7 @@ class Link:
 
     def connected(self, now_s: float, hello: w.SessionHello) -> None:
         self._decoder = FrameDecoder()
-        self._received_s = self._sent_s = now_s
+        self.received_s = self._sent_s = now_s
         self._hello_timeout_s = _PASSWORD_HELLO_TIMEOUT_S if hello.password else _HELLO_TIMEOUT_S
         self._hello_until_s = now_s + self._hello_timeout_s
         self._out = [w.encode_hello(hello)]
@@ -109,7 +111,7 @@ class Link:
         """Buffer `data` and yield all complete messages. Raises FrameError or UnknownUser."""
         decoder = self._decoder
         assert decoder is not None
-        self._received_s, self._stalled_s = now_s, 0.0
+        self.received_s, self._stalled_s = now_s, 0.0
         decoder.feed(data)
         while (body := decoder.next_frame()) is not None:
             if self._hello is None:
@@ -148,7 +150,7 @@ class Link:
     def next_tick(self) -> float:
         """Return the time at which an open connection needs the next `tick`."""
         if self.is_attached:
-            return min(self._sent_s, self._received_s) + _PING_AFTER_S
+            return min(self._sent_s, self.received_s) + _PING_AFTER_S
         return self._hello_until_s
 
     def tick(self, now_s: float) -> bool:
@@ -164,12 +166,12 @@ class Link:
         # A stalled process neither sends pings nor reads replies, so the node is not at fault.
         self._stalled_s += max(0.0, now_s - max(self._last_tick_s, self.next_tick()) - _STALL_S)
         self._last_tick_s = now_s
-        silent_s = now_s - self._received_s
+        silent_s = now_s - self.received_s
         if silent_s - self._stalled_s > _PING_AFTER_S + _PING_TIMEOUT_S:
             self.problem = f"received no data for {silent_s:.1f} s"
             return False
         if (
-            silent_s >= _PING_AFTER_S and self._sent_s <= self._received_s
+            silent_s >= _PING_AFTER_S and self._sent_s <= self.received_s
         ) or now_s - self._sent_s >= _PING_AFTER_S:
             self.write(w.PingRequest(0), now_s)
         return True

@@ -23,6 +23,7 @@ import msgspec
 
 from raftd.client.core.link import Link
 from raftd.client.core.nodes import Nodes, Target
+from raftd.client.core.waits import PendingWaits
 from raftd.client.credentials import NO_CREDENTIALS, Credentials
 from raftd.client.errors import (
     NotAuthorized,
@@ -37,10 +38,15 @@ from raftd.client.retry import Retry
 from raftd.client.url import HostPort
 from raftd.common.addresses import format_address
 from raftd.errors import FrameError, RaftdError, UnknownUser
-from raftd.limits import MAX_JOB_BYTES_CEILING, MAX_WAITING_RESERVES, SESSION_TOKEN_BYTES
+from raftd.limits import (
+    MAX_JOB_BYTES_CEILING,
+    MAX_OLD_RESULT_BYTES,
+    MAX_WAITING_RESERVES,
+    SESSION_TOKEN_BYTES,
+)
 from raftd.schema import operations
 from raftd.schema import replies as r
-from raftd.schema.levels import FEATURE_LEVEL, downgrade, required_level
+from raftd.schema.levels import FEATURE_LEVEL, VERSION_0_3_LEVEL, downgrade, required_level
 from raftd.wire import client as w
 
 #: A function that receives the reply, or an error.
@@ -52,6 +58,7 @@ _MAX_IN_FLIGHT = 96
 _TICK_S = 0.05
 #: Seconds during which the client continues to resend an operation that has timed out.
 _RESEND_AFTER_TIMEOUT_S = 30.0
+_UPGRADE_NEEDED = "not all nodes support this operation yet; upgrade all nodes"
 
 
 def ignore(result: object = None) -> None:
@@ -141,6 +148,7 @@ class Requests(ABC):
         self._in_flight: OrderedDict[int, _PendingOperation] = OrderedDict()
         self._waiting: dict[int, _PendingOperation] = {}
         self._reads: dict[int, _PendingRead] = {}
+        self._job_waits = PendingWaits()
         self.is_closed = False
         #: Number of session resumptions.
         self.resumed = 0
@@ -251,8 +259,8 @@ class Requests(ABC):
         elif id == 0 and isinstance(reply, w.Failed):
             self._link.problem = reply.text
             return False
-        else:
-            self._unclaimed_reply_received(id, _convert_rejection(reply), now_s)
+        elif not self._job_waits.reply_received(id, reply := _convert_rejection(reply), now_s):
+            self._unclaimed_reply_received(id, reply, now_s)
         return True
 
     def _requeue(self, pending: _PendingOperation) -> None:
@@ -281,10 +289,11 @@ class Requests(ABC):
         return False
 
     def _fail_unsent_requests(self, error: RaftdError) -> None:
-        """Fail all reads, and all operations that cannot have taken effect."""
+        """Fail all reads and waits, and all operations that cannot have taken effect."""
         unsent = self._remove_unsent(lambda pending: not pending.was_sent)
         reads, self._reads = self._reads, {}
-        for done in [pending.done for pending in unsent] + [read.done for read in reads.values()]:
+        callbacks = [pending.done for pending in unsent] + [read.done for read in reads.values()]
+        for done in callbacks + self._job_waits.remove_all():
             done(error)
 
     def _attached(self, hello: w.AttachedHello, now_s: float) -> None:
@@ -298,6 +307,8 @@ class Requests(ABC):
         self._applied_id = hello.last_id
         self._max_job_bytes = hello.max_job_size
         self._level = hello.level
+        for id in [id for id, read in self._reads.items() if not self._is_supported(read.request)]:
+            calls.append(partial(self._reads.pop(id).done, Refused(_UPGRADE_NEEDED)))
         self._resend(now_s)
         for call in calls:  # after all other changes, because callbacks can start new requests
             call()
@@ -316,6 +327,7 @@ class Requests(ABC):
                 self._unsent.append(self._in_flight.pop(pending.id))
         for read in self._reads.values():
             self._link.write(read.request, now_s)
+        self._job_waits.reconnected()
 
     def _session_ended(self) -> list[Callable[[], object]]:
         """Retry or fail pending operations when the session ends. Return callbacks to invoke."""
@@ -335,7 +347,13 @@ class Requests(ABC):
 
     @property
     def _has_timers(self) -> bool:
-        return bool(self._reads or self._in_flight or self._waiting or self._unsent)
+        return bool(
+            self._reads
+            or self._in_flight
+            or self._waiting
+            or self._unsent
+            or self._job_waits.active
+        )
 
     def next_tick(self) -> float:
         """Return the time of the next `tick`."""
@@ -372,6 +390,7 @@ class Requests(ABC):
                 yield pending.done, self._timeout_error(pending)
         for id in [id for id, read in self._reads.items() if read.deadline_s <= now_s]:
             yield self._reads.pop(id).done, self._unreachable()
+        yield from self._job_waits.tick(now_s, self._unreachable)
 
     def _timeout_error(self, pending: _PendingOperation) -> RaftdError:
         if not pending.was_sent:
@@ -415,16 +434,28 @@ class Requests(ABC):
         id = self._new_id()
         read = _PendingRead(create_request(id), deadline_s, done)
         w.encode_request(read.request)  # raise in the caller if the request is invalid
+        if self.is_attached and not self._is_supported(read.request):
+            done(Refused(_UPGRADE_NEEDED))
+            return
         self._reads[id] = read
         if self.is_attached:
             self._link.write(read.request, now_s)
 
+    def wait(self, job: int, now_s: float, until_s: float, deadline_s: float, done: Done) -> None:
+        """Wait for the end of a job until `until_s`, or until `deadline_s` if no node replies."""
+        if self.is_closed:
+            done(Unreachable("the client is closed"))
+            return
+        self._job_waits.add(job, until_s, deadline_s, done)
+        self._send(now_s)
+
     def cancel_call(self, done: Done, now_s: float) -> None:
-        """Cancel the operation with the callback `done`.
+        """Cancel the operation or the wait with the callback `done`.
 
         If it has not been sent, it is removed. A pending reserve is cancelled, and any jobs it
         returns are released.
         """
+        self._job_waits.active.pop(done, None)
         self._remove_unsent(lambda pending: pending.done is done)
         for pending in self._sent:
             if pending.done is done:
@@ -478,6 +509,8 @@ class Requests(ABC):
 
     def _send(self, now_s: float) -> None:
         """Send as many queued operations as the node's limits on pending requests allow."""
+        if self._job_waits.active and self._link.is_attached:
+            self._send_waits(now_s)
         if self._drain_rejection is not None:
             return
         postponed: list[_PendingOperation] = []
@@ -496,6 +529,14 @@ class Requests(ABC):
         for done, refusal in rejected:
             done(refusal)
 
+    def _send_waits(self, now_s: float) -> None:
+        if self._level < w.WaitRequest.since:
+            for done in self._job_waits.remove_all():
+                done(Refused(_UPGRADE_NEEDED))
+            return
+        for request in self._job_waits.take_requests(self._new_id, now_s):
+            self._link.write(request, now_s)
+
     def _send_now(self, operation: operations.Operation, now_s: float, done: Done) -> int:
         """Send an operation ahead of the queued operations, and return its id."""
         self._write(_PendingOperation(operation, inf, done, next(self._order)), now_s)
@@ -507,8 +548,10 @@ class Requests(ABC):
             len(job.body) > self._max_job_bytes for job in pending.operation.jobs
         ):
             raise TooLarge(f"a job exceeds the cluster's limit of {self._max_job_bytes:,} bytes")
+        if too_large := self._find_result_error(pending.operation):
+            raise too_large
         if not self._is_supported(pending.operation):
-            raise Refused("not all nodes support this operation yet; upgrade all nodes")
+            raise Refused(_UPGRADE_NEEDED)
         pending.id = self._new_id()
         try:
             self._link.write(self._request(pending), now_s)
@@ -517,7 +560,17 @@ class Requests(ABC):
         pending.was_sent = True
         (self._waiting if pending.can_wait else self._in_flight)[pending.id] = pending
 
-    def _is_supported(self, operation: operations.Operation) -> bool:
+    def _find_result_error(self, operation: operations.Operation) -> TooLarge | None:
+        """Return an error if the operation has a result that is too large for the node."""
+        if not isinstance(operation, operations.Delete) or not operation.result:
+            return None
+        is_old = self._level < VERSION_0_3_LEVEL
+        max_bytes = max(MAX_OLD_RESULT_BYTES, 0 if is_old else self._max_job_bytes)
+        if len(operation.result) <= max_bytes:
+            return None
+        return TooLarge(f"the result exceeds the cluster's limit of {max_bytes:,} bytes")
+
+    def _is_supported(self, operation: operations.Operation | w.Request) -> bool:
         """Return whether the node supports all fields in use. Nodes ignore unknown fields."""
         return self._level >= FEATURE_LEVEL or self._level >= required_level(operation)
 

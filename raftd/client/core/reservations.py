@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator
+from math import inf
 
 import msgspec
 
 from raftd.client.core.link import log
-from raftd.client.core.requests import ignore
 from raftd.client.errors import LostReservation, Unreachable
 from raftd.errors import RaftdError
 from raftd.schema import operations
@@ -16,12 +16,22 @@ from raftd.schema import replies as r
 
 #: Fraction of the time to run after which a reserved job is touched.
 _TOUCH_FRACTION = 1 / 3
+#: Seconds by which a time limit can expire earlier in the cluster than in the client.
+_TIME_LIMIT_SLACK_S = 0.05
+
+Callbacks = tuple[Callable[[], object], ...]
 
 
-def lost_reservation(id: int) -> LostReservation:
+def lost_reservation(reservation: Reservation) -> LostReservation:
     """Return the exception for a job whose reservation has ended."""
+    job = reservation.job
+    if reservation.timed_out:
+        return LostReservation(
+            f"job {job.id} has exceeded its time limit of {job.time_limit_ms / 1000:g} s, "
+            "so the attempt has failed"
+        )
     return LostReservation(
-        f"the reservation of job {id} has expired; another worker may have reserved it"
+        f"the reservation of job {job.id} has expired; another worker may have reserved it"
     )
 
 
@@ -66,7 +76,18 @@ class Reservation(msgspec.Struct, eq=False):
     #: Whether the last attempt to finish the job was rejected or had an unknown outcome.
     can_retry: bool = False
     #: Called when the reservation is lost, unless a call that finishes the job detects the loss.
-    on_lost: Callable[[], object] = ignore
+    on_lost: Callbacks = ()
+    #: Time at which the time limit expires, once it has started.
+    limit_s: float = inf
+    #: Whether the reservation was lost because of the time limit.
+    timed_out: bool = False
+    cancelled: bool = False
+    on_cancelled: Callbacks = ()
+    #: The program's last progress report, which any thread can replace, and the last one sent.
+    progress: tuple[float, str] | None = None
+    sent_progress: tuple[float, str] | None = None
+    #: Earliest time at which the next progress report is sent.
+    progress_s: float = -inf
     #: Whether a call with `wait=False` has completed. `on_finished` receives its `error`.
     has_result: bool = False
     error: RaftdError | None = None
@@ -75,9 +96,25 @@ class Reservation(msgspec.Struct, eq=False):
     def schedule_touch(self, now_s: float) -> None:
         self.touch_s = now_s + self.job.ttr_ms / 1000 * _TOUCH_FRACTION
 
-    def report_loss(self) -> None:
+    def start_time_limit(self, now_s: float) -> None:
+        self.limit_s = now_s + self.job.time_limit_ms / 1000
+
+    def mark_lost(self, now_s: float) -> None:
+        """Record the loss. The time shows its cause if the node's notice has not arrived."""
         self.lost = True
-        notify(self.on_lost)
+        self.timed_out |= now_s >= self.limit_s - _TIME_LIMIT_SLACK_S
+
+    def report_loss(self, now_s: float) -> None:
+        self.mark_lost(now_s)
+        callbacks, self.on_lost = self.on_lost, ()
+        for callback in callbacks:
+            notify(callback)
+
+    def report_cancel(self) -> None:
+        self.cancelled = True
+        callbacks, self.on_cancelled = self.on_cancelled, ()
+        for callback in callbacks:
+            notify(callback)
 
     def report_result(self, error: RaftdError | None) -> None:
         """Pass the result of a background call to the program, or log the error."""
@@ -108,6 +145,8 @@ class Subscription:
         self.is_concurrency_fixed = False
         #: Number of jobs that the program has received and not finished.
         self.delivered = 0
+        #: The delivered jobs that wait in the program's own queue, if the concurrency is fixed.
+        self.queued: dict[operations.JobAndToken, Reservation] = {}
         #: Jobs that have arrived, but have not been passed to the program yet.
         self.ready: deque[Reservation] = deque()
         #: Reason why the subscription has ended.

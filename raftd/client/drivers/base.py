@@ -17,14 +17,14 @@ from random import SystemRandom
 from typing import Any, TypeVarTuple
 from weakref import WeakSet
 
-from raftd.client.calls.base import Call, T
+from raftd.client.calls.base import AwaitedJob, Call, T
 from raftd.client.core.core import END_TIMEOUT_S, Core
 from raftd.client.core.link import log
 from raftd.client.core.requests import ignore
 from raftd.client.core.reservations import Reservation, Subscription, notify
 from raftd.client.credentials import parse_credentials
 from raftd.client.drivers.resolver import start_lookup
-from raftd.client.retry import Retry
+from raftd.client.retry import Duration, Retry, to_seconds
 from raftd.client.tls import TlsFiles, parse_tls_files
 from raftd.client.url import parse_addresses, url_or_default
 from raftd.errors import RaftdError
@@ -55,10 +55,11 @@ if hasattr(os, "register_at_fork"):  # Windows cannot fork
     os.register_at_fork(after_in_child=_disconnect_forked)
 
 
-def _to_silence_ms(limit_s: float | None) -> int:
+def _to_silence_ms(limit: Duration | None) -> int:
     """Convert a silence limit for the hello. Raises ValueError."""
-    if limit_s is None:
+    if limit is None:
         return 0
+    limit_s = to_seconds(limit)
     if not (isinstance(limit_s, int | float) and limit_s >= MIN_SILENCE_S):
         raise ValueError(f"silence_limit must be at least {MIN_SILENCE_S} seconds, not {limit_s!r}")
     return round(min(limit_s, MAX_SILENCE_S) * 1_000)
@@ -78,11 +79,12 @@ class Driver(ABC):
         url: str | None = None,
         *,
         name: str = "",
-        timeout: float = 30.0,
+        timeout: Duration = 30.0,
         retry: Retry | None = None,
         cluster: str = "",
-        silence_limit: float | None = None,
+        silence_limit: Duration | None = None,
     ) -> None:
+        timeout = to_seconds(timeout)
         if not isinstance(timeout, int | float):
             raise ValueError(f"timeout must be a number of seconds, not {timeout!r}")
         name = name or f"{socket.gethostname()}:{os.getpid()}"
@@ -144,9 +146,9 @@ class Driver(ABC):
             self._flush()
         return result
 
-    def _connect_call(self, timeout: float) -> Call[None]:
+    def _connect_call(self, timeout: Duration) -> Call[None]:
         """Return a call that succeeds as soon as the client is connected."""
-        return Call(MembersRequest, Members, ignore, wait_s=timeout - self._timeout_s)
+        return Call(MembersRequest, Members, ignore, wait_s=to_seconds(timeout) - self._timeout_s)
 
     def _start_call(self, call: Call[Any], done: Callable[[Any], None]) -> None:
         """Start a call. `done` receives the reply, or the error."""
@@ -155,6 +157,8 @@ class Driver(ABC):
         deadline_s = now_s + self._timeout_s + max_wait_s
         if callable(operation):
             self.core.read(operation, now_s, deadline_s, done)
+        elif isinstance(operation, AwaitedJob):
+            self.core.wait(operation.id, now_s, now_s + max_wait_s, deadline_s, done)
         elif reservation is None:
             self.core.submit(operation, now_s, deadline_s, done)
         elif isinstance(operation, operations.Touch):
@@ -194,11 +198,20 @@ class Driver(ABC):
         with self._lock:
             return self.core.is_held(reservation)
 
-    def _set_on_lost(self, reservation: Reservation, call: Callable[[], object]) -> None:
+    def _add_on_lost(self, reservation: Reservation, call: Callable[[], object]) -> None:
         with self._lock:
-            reservation.on_lost = call
             is_lost = reservation.lost
+            if not is_lost:
+                reservation.on_lost += (call,)
         if is_lost:
+            call()
+
+    def _add_on_cancelled(self, reservation: Reservation, call: Callable[[], object]) -> None:
+        with self._lock:
+            is_cancelled = reservation.cancelled
+            if not is_cancelled:
+                reservation.on_cancelled += (call,)
+        if is_cancelled:
             call()
 
     def _set_on_finished(

@@ -17,7 +17,7 @@ from raftd.client.core.core import END_TIMEOUT_S
 from raftd.client.core.reservations import Reservation, Subscription
 from raftd.client.drivers.base import Driver
 from raftd.client.drivers.polling import READ, WRITE, wait_until_ready
-from raftd.client.retry import Retry
+from raftd.client.retry import Duration, Retry
 from raftd.client.tls import SecureSocket, describe_connection_error
 from raftd.client.url import HostPort
 from raftd.common.addresses import format_address
@@ -30,7 +30,7 @@ _MIN_WAIT_S = 0.001
 ThreadSubscription = Subscription
 
 #: Clients that `ThreadDriver.shared` has returned, by process id and arguments.
-_shared: dict[tuple[int, str | None, int, float | None], Any] = {}
+_shared: dict[tuple[int, str | None, int, Duration | None], Any] = {}
 
 
 class ThreadDriver(Driver):
@@ -44,10 +44,10 @@ class ThreadDriver(Driver):
         url: str | None = None,
         *,
         name: str = "",
-        timeout: float = 30.0,
+        timeout: Duration = 30.0,
         retry: Retry | None = None,
         cluster: str = "",
-        silence_limit: float | None = None,
+        silence_limit: Duration | None = None,
     ) -> None:
         super().__init__(
             url,
@@ -72,7 +72,7 @@ class ThreadDriver(Driver):
 
     @classmethod
     def shared(
-        cls, url: str | None = None, number: int = 0, *, silence_limit: float | None = None
+        cls, url: str | None = None, number: int = 0, *, silence_limit: Duration | None = None
     ) -> Self:
         """Return the process-wide shared client for a URL and a silence limit.
 

@@ -16,7 +16,7 @@ from raftd.client.calls.base import Call, T
 from raftd.client.core.reservations import Reservation, Subscription
 from raftd.client.drivers.loop import CONNECT_TIMEOUT_S, Cancellable, LoopDriver
 from raftd.client.errors import Refused
-from raftd.client.retry import Retry
+from raftd.client.retry import Duration, Retry
 from raftd.client.tls import TlsFiles
 from raftd.common.textfile import read_bytes
 
@@ -75,10 +75,10 @@ class TwistedDriver(LoopDriver, Service):
         url: str | None = None,
         *,
         name: str = "",
-        timeout: float = 30.0,
+        timeout: Duration = 30.0,
         retry: Retry | None = None,
         cluster: str = "",
-        silence_limit: float | None = None,
+        silence_limit: Duration | None = None,
         reactor: Any = None,
     ) -> None:
         super().__init__(

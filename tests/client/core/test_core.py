@@ -176,7 +176,7 @@ def test_number_of_running_jobs_is_reported():
     peer.attach()
     peer.core.subscribe(subscription, peer.now_s)
     (subscribe,) = peer.sent()
-    assert subscribe.what == operations.Subscribe(["t"], 4, 1)
+    assert subscribe.what == operations.Subscribe(["t"], 4, 1, reports_start=True)
     for number in range(1, 5):
         peer.reply(subscribe.id, r.Pushed(number, job(number)))
 

@@ -1,0 +1,51 @@
+"""The exceptions that decide what happens to a job, in a worker function or in `with job:`.
+
+Programs import them from `raftd.work`, because `raftd.client.Retry` configures reconnection.
+"""
+
+from __future__ import annotations
+
+from raftd.client.retry import Duration, to_seconds
+
+
+class Snooze(Exception):
+    """A request to run the job again after `seconds`, without counting this attempt."""
+
+    def __init__(self, seconds: Duration) -> None:
+        self.seconds = to_seconds(seconds)
+        super().__init__(f"retry in {self.seconds:g} s")
+
+
+class Retry(Exception):
+    """A failed attempt, with an optional `error`. The job is retried after `seconds`."""
+
+    def __init__(self, seconds: Duration, error: BaseException | str = "") -> None:
+        self.seconds = to_seconds(seconds)
+        self.error = error
+        super().__init__(str(error) or f"retry in {self.seconds:g} s")
+
+
+class Bury(Exception):
+    """A permanent failure: the job stays buried, with `error`, until it is kicked or deleted."""
+
+    def __init__(self, error: BaseException | str = "") -> None:
+        super().__init__(str(error))
+        self.error = error
+
+
+#: Former name.
+Dead = Bury
+
+
+class DeadLetter(Bury):
+    """A permanent failure that moves the job to the dead letter tube, if the policy has one."""
+
+
+#: Maximum delay in seconds. The client would reject an infinite delay.
+_MAX_DELAY_S = 1e9
+
+
+def limit_delay_s(seconds: float) -> float:
+    """Clamp the delay of a `Retry` or `Snooze` to the valid range. NaN becomes 0."""
+    is_nan = seconds != seconds
+    return 0.0 if is_nan else min(max(seconds, 0.0), _MAX_DELAY_S)
