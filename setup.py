@@ -64,6 +64,7 @@ setup(
         "celery": ["celery>=5.7"],
         "dramatiq": ["dramatiq>=2.2"],
         "taskiq": ["taskiq>=0.13"],
+        "otel": ["opentelemetry-api>=1.30"],
         "api": ["schemathesis>=4.32"],
         "docs": ["sphinx>=8", "myst-parser>=4", "furo>=2024.8"],
         "test": [
@@ -72,6 +73,7 @@ setup(
             "celery>=5.7",
             "dramatiq>=2.2",
             "taskiq>=0.13",
+            "opentelemetry-sdk>=1.30",
             "pytest-twisted>=1.14",
             "pytest-xdist>=3.6",
             "pytest-cov>=6",

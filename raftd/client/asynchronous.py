@@ -30,6 +30,7 @@ from raftd.client.calls import tubes as tube_calls
 from raftd.client.calls.arguments import Body, Key, milliseconds
 from raftd.client.calls.base import Call, Cursor, Page, T
 from raftd.client.calls.jobs import Until
+from raftd.client.calls.tracing import ProcessSpan, trace_put
 from raftd.client.calls.tubes import KickState, Policies
 from raftd.client.core.link import log
 from raftd.client.core.reservations import Reservation, lost_reservation
@@ -67,6 +68,9 @@ class AsyncJob(JobView):
 
     With `wait=False`, a method that finishes the job returns without waiting for the commit. The
     client retries until a node replies, and reports the result to `on_finished`."""
+
+    #: The spans of the open `with` blocks.
+    _spans: tuple[ProcessSpan, ...] = ()
 
     def __init__(self, client: AsyncClient, reservation: Reservation) -> None:
         super().__init__(reservation.job)
@@ -193,6 +197,8 @@ class AsyncJob(JobView):
         await self._client._call(job_calls.change_reserved(self._reservation, operation, wait))
 
     async def __aenter__(self) -> Self:
+        self._spans += (span := ProcessSpan(self),)
+        span.__enter__()
         return self
 
     async def __aexit__(
@@ -201,6 +207,9 @@ class AsyncJob(JobView):
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> bool:
+        if self._spans:
+            span, self._spans = self._spans[-1], self._spans[:-1]
+            span.__exit__(kind, error, trace)
         is_handled = isinstance(error, Retry | Snooze | Bury)
         try:
             if not self.is_held:
@@ -341,7 +350,7 @@ class AsyncClient(AsyncDriver):
             copy_to,
             only_existing,
         )
-        return await self._call(job_calls.put_one(tube, body, *options))
+        return await self._call(trace_put(job_calls.put_one(tube, body, *options)))
 
     async def put_unique(
         self,
@@ -369,7 +378,7 @@ class AsyncClient(AsyncDriver):
         body = arguments.body("body", body, json)
         options = delay, run_at, ttr, ttl, priority, key, headers, time_limit
         return await self._call(
-            job_calls.put_unique(tube, body, unique, until, unique_for, *options)
+            trace_put(job_calls.put_unique(tube, body, unique, until, unique_for, *options))
         )
 
     async def put_many(
@@ -403,7 +412,9 @@ class AsyncClient(AsyncDriver):
             copy_to,
             only_existing,
         )
-        return await self._call(job_calls.put(tube, encoded, *options)) if encoded else []
+        return (
+            await self._call(trace_put(job_calls.put(tube, encoded, *options))) if encoded else []
+        )
 
     async def reserve(self, *tubes: str, timeout: Duration | None = None) -> AsyncJob | None:
         """Reserve the ready job with the highest priority.

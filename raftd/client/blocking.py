@@ -33,6 +33,7 @@ from raftd.client.calls import tubes as tube_calls
 from raftd.client.calls.arguments import Body, Key, milliseconds
 from raftd.client.calls.base import Call, Cursor, Page, T
 from raftd.client.calls.jobs import Until
+from raftd.client.calls.tracing import ProcessSpan, trace_put
 from raftd.client.calls.tubes import KickState, Policies
 from raftd.client.core.link import log
 from raftd.client.core.reservations import Reservation, lost_reservation
@@ -70,6 +71,9 @@ class Job(JobView):
 
     With `wait=False`, a method that finishes the job returns without waiting for the commit. The
     client retries until a node replies, and reports the result to `on_finished`."""
+
+    #: The spans of the open `with` blocks.
+    _spans: tuple[ProcessSpan, ...] = ()
 
     def __init__(self, client: Client, reservation: Reservation) -> None:
         super().__init__(reservation.job)
@@ -196,6 +200,8 @@ class Job(JobView):
         self._client._call(job_calls.change_reserved(self._reservation, operation, wait))
 
     def __enter__(self) -> Self:
+        self._spans += (span := ProcessSpan(self),)
+        span.__enter__()
         return self
 
     def __exit__(
@@ -204,6 +210,9 @@ class Job(JobView):
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> bool:
+        if self._spans:
+            span, self._spans = self._spans[-1], self._spans[:-1]
+            span.__exit__(kind, error, trace)
         is_handled = isinstance(error, Retry | Snooze | Bury)
         try:
             if not self.is_held:
@@ -344,7 +353,7 @@ class Client(ThreadDriver):
             copy_to,
             only_existing,
         )
-        return self._call(job_calls.put_one(tube, body, *options))
+        return self._call(trace_put(job_calls.put_one(tube, body, *options)))
 
     def put_unique(
         self,
@@ -371,7 +380,9 @@ class Client(ThreadDriver):
         `unique_for` seconds. See `put` for the other arguments."""
         body = arguments.body("body", body, json)
         options = delay, run_at, ttr, ttl, priority, key, headers, time_limit
-        return self._call(job_calls.put_unique(tube, body, unique, until, unique_for, *options))
+        return self._call(
+            trace_put(job_calls.put_unique(tube, body, unique, until, unique_for, *options))
+        )
 
     def put_many(
         self,
@@ -404,7 +415,7 @@ class Client(ThreadDriver):
             copy_to,
             only_existing,
         )
-        return self._call(job_calls.put(tube, encoded, *options)) if encoded else []
+        return self._call(trace_put(job_calls.put(tube, encoded, *options))) if encoded else []
 
     def reserve(self, *tubes: str, timeout: Duration | None = None) -> Job | None:
         """Reserve the ready job with the highest priority.

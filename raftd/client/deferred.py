@@ -35,6 +35,7 @@ from raftd.client.calls import tubes as tube_calls
 from raftd.client.calls.arguments import Body, Key, milliseconds
 from raftd.client.calls.base import Call, Cursor, Page, T
 from raftd.client.calls.jobs import Until
+from raftd.client.calls.tracing import ProcessSpan, trace_put
 from raftd.client.calls.tubes import KickState, Policies
 from raftd.client.core.link import log
 from raftd.client.core.reservations import Reservation, lost_reservation
@@ -72,6 +73,9 @@ class TwistedJob(JobView):
 
     With `wait=False`, a method that finishes the job returns without waiting for the commit. The
     client retries until a node replies, and reports the result to `on_finished`."""
+
+    #: The spans of the open `with` blocks.
+    _spans: tuple[ProcessSpan, ...] = ()
 
     def __init__(self, client: TwistedClient, reservation: Reservation) -> None:
         super().__init__(reservation.job)
@@ -199,40 +203,37 @@ class TwistedJob(JobView):
     def _apply(self, operation: o.Operation, wait: bool) -> Deferred[None]:
         return self._client._call(job_calls.change_reserved(self._reservation, operation, wait))
 
-    def __aenter__(self) -> Deferred[Self]:
+    async def __aenter__(self) -> Self:
+        self._spans += (span := ProcessSpan(self),)
+        span.__enter__()
+        return self
 
-        async def run() -> Self:
-            return self
-
-        return start(run())
-
-    def __aexit__(
+    async def __aexit__(
         self,
         kind: type[BaseException] | None,
         error: BaseException | None,
         trace: TracebackType | None,
-    ) -> Deferred[bool]:
-
-        async def run() -> bool:
-            is_handled = isinstance(error, Retry | Snooze | Bury)
-            try:
-                if not self.is_held:
-                    if self.lost:
-                        raise lost_reservation(self._reservation)
-                elif error is None:
-                    await self.delete()
-                elif self._client._is_failure(error):
-                    await self._apply(job_calls.conclude(self._jobs, error), wait=True)
-                else:
-                    await self.release()  # the worker is stopping, so the job has not failed
-            except LostReservation as loss:
-                if self.timed_out:
-                    log.warning("%s", loss)  # the cluster has already recorded the failure
-                elif error is None or is_handled:
-                    raise
-            return is_handled
-
-        return start(run())
+    ) -> bool:
+        if self._spans:
+            span, self._spans = self._spans[-1], self._spans[:-1]
+            span.__exit__(kind, error, trace)
+        is_handled = isinstance(error, Retry | Snooze | Bury)
+        try:
+            if not self.is_held:
+                if self.lost:
+                    raise lost_reservation(self._reservation)
+            elif error is None:
+                await self.delete()
+            elif self._client._is_failure(error):
+                await self._apply(job_calls.conclude(self._jobs, error), wait=True)
+            else:
+                await self.release()  # the worker is stopping, so the job has not failed
+        except LostReservation as loss:
+            if self.timed_out:
+                log.warning("%s", loss)  # the cluster has already recorded the failure
+            elif error is None or is_handled:
+                raise
+        return is_handled
 
 
 class TwistedJobs:
@@ -364,7 +365,7 @@ class TwistedClient(TwistedDriver):
             copy_to,
             only_existing,
         )
-        return self._call(job_calls.put_one(tube, body, *options))
+        return self._call(trace_put(job_calls.put_one(tube, body, *options)))
 
     def put_unique(
         self,
@@ -391,7 +392,9 @@ class TwistedClient(TwistedDriver):
         `unique_for` seconds. See `put` for the other arguments."""
         body = arguments.body("body", body, json)
         options = delay, run_at, ttr, ttl, priority, key, headers, time_limit
-        return self._call(job_calls.put_unique(tube, body, unique, until, unique_for, *options))
+        return self._call(
+            trace_put(job_calls.put_unique(tube, body, unique, until, unique_for, *options))
+        )
 
     def put_many(
         self,
@@ -426,7 +429,11 @@ class TwistedClient(TwistedDriver):
                 copy_to,
                 only_existing,
             )
-            return await self._call(job_calls.put(tube, encoded, *options)) if encoded else []
+            return (
+                await self._call(trace_put(job_calls.put(tube, encoded, *options)))
+                if encoded
+                else []
+            )
 
         return start(run())
 

@@ -82,6 +82,10 @@ TWISTED_NAMES = {
     "AsyncJob": "TwistedJob",
 }
 
+#: Methods that stay coroutines in the Twisted client. They change the caller's context variables,
+#: of which a Deferred would have a copy.
+COROUTINES = ("__aenter__", "__aexit__")
+
 
 def replace(text: str, names: dict[str, str]) -> str:
     return re.sub("|".join(names), lambda match: names[match[0]], text)
@@ -97,7 +101,9 @@ def generate_twisted(source: str) -> str:
     source = replace(source, TWISTED_NAMES)
     lines = source.splitlines(keepends=True)
     methods = [
-        node for node in ast.walk(ast.parse(source)) if isinstance(node, ast.AsyncFunctionDef)
+        node
+        for node in ast.walk(ast.parse(source))
+        if isinstance(node, ast.AsyncFunctionDef) and node.name not in COROUTINES
     ]
     for method in sorted(methods, key=lambda node: -node.lineno):
         lines[method.lineno - 1 : method.end_lineno] = [_with_deferred(method, lines)]

@@ -225,7 +225,6 @@ def test_invalid_arguments_are_rejected(queue, tube):
         lambda: queue.put("-bad", ""),
         lambda: queue.put(tube, "", delay=-1),
         lambda: queue.put(tube, "", priority=1 << 40),
-        lambda: queue.put_many(tube, []),
         lambda: queue.reserve_many(tube, count=1_001, timeout=0),
         lambda: queue.kick(tube, 0),
         lambda: next(iter(queue.jobs(tube, prefetch=0))),

@@ -48,10 +48,15 @@ class Call(msgspec.Struct, Generic[T], frozen=True):
     reservation: Reservation | None = None
     #: Whether the call returns immediately and reports its result to `Reservation.on_finished`.
     is_background: bool = False
+    #: The operation to send instead if the cluster's feature level is too low for `operation`.
+    fallback: operations.Operation | None = None
 
     def __post_init__(self) -> None:
         if not callable(self.operation) and not isinstance(self.operation, AwaitedJob):
             check(self.operation)
+
+    def interrupted(self) -> None:
+        """Handle the end of a call whose caller has stopped waiting for the reply."""
 
     def parse(self, reply: object) -> T:
         """Return the result of the call. Raises RaftdError."""

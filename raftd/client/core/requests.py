@@ -72,6 +72,8 @@ class _PendingOperation(msgspec.Struct, eq=False):
     deadline_s: float
     done: Done
     order: int  # increases with each call
+    #: The operation to send instead if the cluster does not support `operation`.
+    fallback: operations.Operation | None = None
     id: int = 0  # assigned when the operation is sent
     was_sent: bool = False
     #: Whether the operation may have been applied in a session that has ended.
@@ -80,6 +82,13 @@ class _PendingOperation(msgspec.Struct, eq=False):
     tried: set[Target] | None = None
     #: Whether the caller has stopped waiting for the reply.
     is_abandoned: bool = False
+
+    def fall_back(self) -> bool:
+        """Switch to the fallback operation. Return False if there is none."""
+        if self.fallback is None:
+            return False
+        self.operation, self.fallback = self.fallback, None
+        return True
 
     @property
     def can_wait(self) -> bool:
@@ -247,6 +256,10 @@ class Requests(ABC):
                 self._requeue(pending)
                 self._link.request_members(now_s)
                 return True
+            # The hello has the node's feature level, so only a rejection shows the cluster's.
+            if isinstance(reply, w.Failed) and pending.fall_back():
+                self._requeue(pending)
+                return True
             if isinstance(reply, r.Jobs) and isinstance(pending.operation, operations.Reserve):
                 self._jobs_reserved(reply.jobs, now_s)
             pending.done(_convert_rejection(reply))
@@ -408,16 +421,22 @@ class Requests(ABC):
     # -- requests -----------------------------------------------------------------------------
 
     def submit(
-        self, operation: operations.Operation, now_s: float, deadline_s: float, done: Done
+        self,
+        operation: operations.Operation,
+        now_s: float,
+        deadline_s: float,
+        done: Done,
+        fallback: operations.Operation | None = None,
     ) -> None:
         """Send an operation, which is applied only once even if the client resends it.
 
-        `done` receives the reply or error.
+        `done` receives the reply or error. A cluster that is too old receives `fallback` instead.
         """
         if self.is_closed:
             done(Unreachable("the client is closed"))
             return
         self._enqueue(operation, done, deadline_s)
+        self._unsent[-1].fallback = fallback
         self._send(now_s)
 
     def read(
@@ -550,8 +569,9 @@ class Requests(ABC):
             raise TooLarge(f"a job exceeds the cluster's limit of {self._max_job_bytes:,} bytes")
         if too_large := self._find_result_error(pending.operation):
             raise too_large
-        if not self._is_supported(pending.operation):
-            raise Refused(_UPGRADE_NEEDED)
+        while not self._is_supported(pending.operation):
+            if not pending.fall_back():
+                raise Refused(_UPGRADE_NEEDED)
         pending.id = self._new_id()
         try:
             self._link.write(self._request(pending), now_s)

@@ -73,6 +73,7 @@ class AsyncDriver(LoopDriver):
             if future.done() and not future.cancelled():
                 self.core.discard_result(future.result())
             self._invoke(self.core.cancel_call, done)
+            call.interrupted()
             raise
         return call.parse(reply)
 

@@ -153,6 +153,7 @@ class ThreadDriver(Driver):
                 else:
                     self.core.cancel_call(done, self._now_s)
                 self._flush()
+            call.interrupted()
             raise
         return call.parse(result[0])
 

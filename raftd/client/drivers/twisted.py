@@ -131,6 +131,7 @@ class TwistedDriver(LoopDriver, Service):
 
         def cancelled(deferred: Deferred[Any]) -> None:
             self._invoke(self.core.cancel_call, done)
+            call.interrupted()
 
         deferred: Deferred[Any] = Deferred(cancelled)
 

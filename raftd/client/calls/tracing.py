@@ -1,0 +1,181 @@
+"""OpenTelemetry spans for puts and for the processing of jobs, by the messaging conventions.
+
+A program that has configured tracing has imported OpenTelemetry. Other programs never import it
+through this module, even if it is installed.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from types import TracebackType
+from typing import TYPE_CHECKING, Any
+
+from msgspec.structs import asdict, replace
+
+from raftd.client.calls.base import Call, T
+from raftd.client.errors import describe_error
+from raftd.client.results import JobView
+from raftd.client.verdicts import Snooze
+from raftd.schema import operations
+from raftd.schema import replies as r
+from raftd.wire.checks import find_problem
+
+if TYPE_CHECKING:
+    from opentelemetry.trace import Span, Tracer
+
+#: The key of the job that is being processed, in OpenTelemetry's context.
+_CURRENT_JOB = "raftd-job"
+#: The tracer of each provider.
+_tracers: dict[object, Tracer] = {}
+
+
+def _find_tracer() -> Tracer | None:
+    """Return the tracer, or None if the program has neither a provider nor an active trace."""
+    if "opentelemetry.trace" not in sys.modules:
+        return None
+    from opentelemetry import trace
+
+    provider = trace.get_tracer_provider()
+    is_default = type(provider) in (trace.ProxyTracerProvider, trace.NoOpTracerProvider)
+    if is_default and not trace.get_current_span().get_span_context().is_valid:
+        return None
+    if provider not in _tracers:
+        _tracers[provider] = provider.get_tracer("raftd")
+    return _tracers[provider]
+
+
+def current_headers() -> dict[str, str]:
+    """Return the headers that propagate the current trace, if there is one."""
+    headers: dict[str, str] = {}
+    if _find_tracer() is not None:
+        from opentelemetry import propagate
+
+        propagate.inject(headers)
+    return headers
+
+
+def _describe(operation: str, tube: str) -> dict[str, Any]:
+    return {
+        "messaging.system": "raftd",
+        "messaging.operation.name": operation,
+        "messaging.operation.type": operation,
+        "messaging.destination.name": tube,
+    }
+
+
+def _record_error(span: Span, error: BaseException) -> None:
+    from opentelemetry.trace import StatusCode
+
+    span.set_attribute("error.type", type(error).__qualname__)
+    span.set_status(StatusCode.ERROR, describe_error(error))
+    span.record_exception(error)
+
+
+class _TracedPut(Call[T], frozen=True, kw_only=True):
+    """A put whose span ends with the call."""
+
+    span: Span
+
+    def parse(self, reply: object) -> T:
+        try:
+            if isinstance(reply, r.InsertedMany) and reply.count == 1:
+                self.span.set_attribute("messaging.message.id", str(reply.first))
+            return super().parse(reply)
+        except Exception as error:  # recorded and raised again
+            _record_error(self.span, error)
+            raise
+        finally:
+            self.span.end()
+
+    def interrupted(self) -> None:
+        self.span.end()
+
+
+def trace_put(call: Call[T]) -> Call[T]:
+    """Start a producer span for a put, and add its context to the headers of the jobs."""
+    if (tracer := _find_tracer()) is None:
+        return call
+    from opentelemetry import propagate, trace
+
+    put = call.operation
+    assert isinstance(put, operations.Put)
+    attributes = _describe("send", put.tube)
+    if len(put.jobs) > 1:
+        attributes["messaging.batch.message_count"] = len(put.jobs)
+    span = tracer.start_span(f"send {put.tube}", None, trace.SpanKind.PRODUCER, attributes)
+    context: dict[str, str] = {}
+    propagate.inject(context, trace.set_span_in_context(span))
+    fields = asdict(call)
+    fields.update(operation=_add_headers(put, context), fallback=put)
+    return _TracedPut(**fields, span=span)
+
+
+def _add_headers(put: operations.Put, context: dict[str, str]) -> operations.Put:
+    """Add as many headers of a trace context as fit. The program's own headers take precedence."""
+    own = dict(put.headers)
+    if "traceparent" in own:
+        return put
+    for name, value in context.items():
+        if name not in own:
+            longer = replace(put, headers=(*put.headers, (name, value)))
+            put = put if find_problem(longer) else longer
+    return put
+
+
+class ProcessSpan:
+    """A context manager that runs its block in a consumer span for `job`.
+
+    The span links to the span of the put, which is also the parent of a first attempt. A retry can
+    be hours later, so it is not part of that trace. Nested blocks for the same job share a span.
+    """
+
+    __slots__ = ("_detach", "_job", "_span")
+
+    def __init__(self, job: JobView) -> None:
+        self._job = job
+        self._span: Span | None = None
+
+    def __enter__(self) -> None:
+        if (tracer := _find_tracer()) is None:
+            return
+        from opentelemetry import context, propagate, trace
+
+        job = self._job
+        if context.get_value(_CURRENT_JOB) == job.key:
+            return
+        ambient = trace.get_current_span()
+        parent = propagate.extract(job.headers)
+        producer = trace.get_current_span(parent).get_span_context()
+        links = [producer]
+        if job.attempts or not producer.is_valid:
+            parent = trace.set_span_in_context(ambient, parent)
+        else:
+            links.append(ambient.get_span_context())
+        self._span = tracer.start_span(
+            f"process {job.tube}",
+            parent,
+            trace.SpanKind.CONSUMER,
+            _describe("process", job.tube)
+            | {"messaging.message.id": str(job.id), "messaging.raftd.attempts": job.attempts},
+            [trace.Link(link) for link in links if link.is_valid],
+        )
+        current = trace.set_span_in_context(self._span, parent)
+        token = context.attach(context.set_value(_CURRENT_JOB, job.key, current))
+        self._detach: Callable[[], None] = lambda: context.detach(token)
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        span, self._span = self._span, None
+        if span is None:
+            return
+        self._detach()
+        if getattr(self._job, "timed_out", False) and not isinstance(error, Exception):
+            error = TimeoutError("the time limit of the job was exceeded")
+        if isinstance(error, Exception) and not isinstance(error, Snooze):
+            _record_error(span, error)
+        span.end()
