@@ -61,7 +61,7 @@ class JobWaits:
         self._node = node
         self._call_later = call_later
         self._next_event = 0  # position of the first job event that has not been checked
-        self._machine = node.machine  # a snapshot can replace it, without any events
+        self._next_entry = 0  # the first entry whose events have not been checked
 
     def wait(
         self,
@@ -96,15 +96,18 @@ class JobWaits:
     def poll(self) -> None:
         """Answer the waits for the jobs that have ended since the previous call."""
         events = self._node.job_events
-        begin, self._next_event = self._next_event, events.end
-        if begin < events.begin or self._machine is not self._node.machine:
-            self._machine = self._node.machine
+        if self._next_entry < events.first_complete_entry:  # a snapshot has skipped events
             ids = list(self.by_job)
         else:
-            ids = [id for id in events.job_ids(begin, events.end) if id in self.by_job]
-        for id in ids:
+            ids = [id for id in events.job_ids(self._next_event, events.end) if id in self.by_job]
+        self._skip_events()
+        for id in dict.fromkeys(ids):
             for wait in list(self.by_job.get(id, ())):
                 self._check(wait)
+
+    def _skip_events(self) -> None:
+        self._next_event = self._node.job_events.end
+        self._next_entry = self._node.machine.applied_index + 1
 
     def _outcome_read(self, wait: _JobWait, timeout_ms: int, found: Any, index: int) -> None:
         if wait not in self._by_channel.get(wait.channel, ()):
@@ -113,7 +116,7 @@ class JobWaits:
             self._answer(wait, found, index)
             return
         if not self.by_job:
-            self._next_event, self._machine = self._node.job_events.end, self._node.machine
+            self._skip_events()
         self.by_job.setdefault(wait.job, {})[wait] = None
         delay_s = min(timeout_ms, MAX_WAIT_MS) / 1000
         wait.timer = self._call_later(delay_s, self._timed_out, wait)
