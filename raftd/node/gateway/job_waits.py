@@ -113,7 +113,7 @@ class JobWaits:
         if wait not in self._by_channel.get(wait.channel, ()):
             return
         if found.outcome != "pending" or timeout_ms <= 0:
-            self._answer(wait, found, index)
+            self._queue_answer(wait, found, index)
             return
         if not self.by_job:
             self._skip_events()
@@ -131,9 +131,12 @@ class JobWaits:
         found = find_outcome(machine, wait.job, machine.now_ms, wait.get_readable())
         if is_final or found.outcome != "pending":
             self._unregister(wait)
-            steps = LINE_STEPS + len(found.result or b"") // RESULT_BYTES_PER_STEP
-            index = machine.applied_index
-            wait.channel.local(lambda: found, lambda *_: self._answer(wait, found, index), steps)
+            self._queue_answer(wait, found, machine.applied_index)
+
+    def _queue_answer(self, wait: _JobWait, found: Waited, index: int) -> None:
+        """Answer within the budget for replies, and only while the client reads its replies."""
+        steps = LINE_STEPS + len(found.result or b"") // RESULT_BYTES_PER_STEP
+        wait.channel.local(lambda: found, lambda *_: self._answer(wait, found, index), steps)
 
     def _unregister(self, wait: _JobWait) -> None:
         """Stop checking the job of `wait`."""
