@@ -13,6 +13,7 @@ from typing import Any
 
 from raftd.jobs.budget import LINE_STEPS, RESULT_BYTES_PER_STEP
 from raftd.jobs.machine import StateMachine
+from raftd.jobs.model import JobState
 from raftd.limits import MAX_WAIT_MS, MAX_WAITS
 from raftd.node.gateway.ordered_channel import Done, OrderedChannel
 from raftd.node.state import NodeState
@@ -21,10 +22,16 @@ from raftd.wire.client import Waited
 
 
 def find_outcome(machine: StateMachine, id: int, now_ms: int, readable: Container[str]) -> Waited:
-    """Return the outcome of a job. It is unknown unless the job's tube is in `readable`."""
+    """Return the outcome of a job. It is unknown unless the job's tube is in `readable`.
+
+    A buried job counts as dead, because it does not run again unless an operator kicks it.
+    """
     if (job := machine.jobs.get(id)) is not None:
         record = machine.policy_record(job)
-        if not record.dead_reason:
+        if not record.dead_reason and job.state is JobState.BURIED:
+            error = machine.clients.errors.get(id, "")
+            found = Waited("dead", job.tube.name, machine.attempts(job), None, error)
+        elif not record.dead_reason:
             found = Waited("pending", job.tube.name, machine.attempts(job))
         elif job.tube.name not in readable:
             found = Waited("dead", record.origin, record.attempts)
