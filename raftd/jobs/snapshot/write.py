@@ -19,7 +19,7 @@ from raftd.jobs.snapshot import format as p
 from raftd.jobs.state import Clients, Policies, Queue
 from raftd.jobs.tracking.tables import Tracking
 from raftd.limits import LIMITS, MAX_ERROR_LENGTH, MAX_KEY_LENGTH, MIN_STORED_BODY_BYTES
-from raftd.schema.levels import VERSION_0_3_LEVEL, downgrade
+from raftd.schema.levels import downgrade
 
 _T = TypeVar("_T")
 _ITEM_BYTES = 64  # per-item overhead
@@ -76,7 +76,7 @@ def _dump(queue: Queue, piece_bytes: int, omit_locations: bool) -> Iterator[p.Pi
     yield from _dump_clients(queue.clients, max_items, piece_bytes)
     for closing in queue.closing:
         yield from _dump_closing(queue, closing)
-        if closing.name and queue.level >= VERSION_0_3_LEVEL:
+        if closing.name:
             yield p.WorkerPiece(closing.name)
         yield from _dump_reserved(closing, max_items)
     for tube in tubes:
