@@ -498,7 +498,7 @@ class Wait:
     @property
     def starts_next_job(self) -> bool:
         """Whether the time limit of the next job starts when it is delivered."""
-        is_prefetched = 0 < self.concurrency <= len(self.unfinished)
+        is_prefetched = self.concurrency > 0 and len(self.unfinished) >= self.in_progress
         return not (self.reports_start or is_prefetched)
 
     @property

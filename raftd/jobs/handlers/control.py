@@ -7,6 +7,7 @@ from raftd.jobs.auth import permissions
 from raftd.jobs.auth.permissions import Refusal
 from raftd.jobs.model import AnySession, Job, JobEventKind, JobState
 from raftd.jobs.policies import enforcement
+from raftd.jobs.sessions import waits
 from raftd.jobs.state import Queue
 from raftd.jobs.tracking import attempts
 from raftd.schema import replies as r
@@ -56,6 +57,7 @@ def time_limit_expired(queue: Queue, job: Job) -> None:
     seconds = f"{(attempt.limit_ms - attempt.started_ms) / 1000:.3f}".rstrip("0").rstrip(".")
     error = f"the time limit of {seconds} s was exceeded"
     attempts.notify_worker(queue, job, "time_limit")
+    waits.job_timed_out(queue, job)
     reservations.end_reservation(queue, job)
     queue.store_error(job.id, error)
     attempts.record_failure(queue, job, attempts.find_worker(queue, job), error)

@@ -126,7 +126,8 @@ def suspend(queue: Queue, session: ClientSession) -> None:
 
 
 def job_timed_out(queue: Queue, job: Job) -> bool:
-    """Record that the time to run of `job` has expired. Return whether it was in progress.
+    """Record that the time to run or time limit of `job` has expired. Return whether it was in
+    progress.
 
     Until its next request, the client is assumed not to have started a prefetched job in place of
     the expired one. A hung client thus loses all its jobs, but only those in progress incur a
