@@ -124,8 +124,8 @@ MAX_WAITING_RESERVES = 128
 MAX_CREDIT = 1_000
 MAX_SESSION_TUBES = 256
 
-#: Maximum size in bytes of the bodies in the reply to a reserve, and of pushed jobs that the client
-#: has not confirmed. A single job may exceed the limit.
+#: Maximum size in bytes of the bodies and headers in the reply to a reserve, and of pushed jobs
+#: that the client has not confirmed. A single job may exceed the limit.
 MAX_DELIVERED_BYTES = 1 << 20
 
 #: Maximum total size in bytes of the bodies in one put, which must fit in a frame and in a batch. A

@@ -96,15 +96,16 @@ def deliver_job(queue: Queue, tube: Tube, wait: Wait, job: Job) -> None:
         wait.unfinished[job.token] = True
     wait.credit -= 1
     wait.pushed += 1
-    wait.unconfirmed.append((job.id, job.token, len(job.body)))
-    wait.unconfirmed_bytes += len(job.body)
+    delivered = waits.describe_job(queue, job)
+    size_bytes = waits.delivery_bytes(delivered)
+    wait.unconfirmed.append((job.id, job.token, size_bytes))
+    wait.unconfirmed_bytes += size_bytes
     if wait.accepts_jobs:
         tube.waiters.move_to_end(wait)
     else:
         queue.steps += len(wait.tubes) * queue.costs.tube
         waits.remove_from_waiters(wait)
-    pushed = r.Pushed(wait.pushed, waits.describe_job(queue, job))
-    waits.send_reply(queue, session, wait.request_id, pushed)
+    waits.send_reply(queue, session, wait.request_id, r.Pushed(wait.pushed, delivered))
 
 
 # -- waiting connection sessions ----------------------------------------------------------------

@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from raftd.jobs.containers.sorted_pages import SortedPages
+from raftd.jobs.tracking.tables import JobDetails
 from raftd.limits import MAX_SCHEDULES
 from raftd.schema import replies as r
 from raftd.schema.operations import Plan
@@ -29,6 +30,11 @@ class Schedule(msgspec.Struct, gc=False):
     skipped: int = 0
 
 
+def plan_bytes(plan: Plan) -> int:
+    """Return the approximate memory for the body and headers of a schedule's job."""
+    return len(plan.job.body) + JobDetails(plan.headers).size_bytes
+
+
 def without_body(schedule: Schedule) -> Schedule:
     """Return a copy without the job body, so that a listing fits in one reply.
 
@@ -44,19 +50,19 @@ class Schedules:
     def __init__(self) -> None:
         self.by_name: dict[str, Schedule] = {}  # least recently changed first
         self.last_version = 0
-        self.body_bytes = 0  # total size of the job bodies
+        self.body_bytes = 0  # total size of the job bodies and headers
         #: (next_ms, name) of the schedules that are not paused.
         self.due: SortedPages[tuple[int, str]] = SortedPages()
 
     def add(self, schedule: Schedule) -> None:
         self.by_name[schedule.name] = schedule
-        self.body_bytes += len(schedule.plan.job.body)
+        self.body_bytes += plan_bytes(schedule.plan)
         if not schedule.is_paused:
             self.due.add((schedule.next_ms, schedule.name))
 
     def drop(self, schedule: Schedule) -> None:
         del self.by_name[schedule.name]
-        self.body_bytes -= len(schedule.plan.job.body)
+        self.body_bytes -= plan_bytes(schedule.plan)
         if not schedule.is_paused:
             self.due.remove((schedule.next_ms, schedule.name))
 

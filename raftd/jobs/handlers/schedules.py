@@ -14,7 +14,7 @@ from raftd.jobs.auth import audit, permissions
 from raftd.jobs.model import AnySession, JobState
 from raftd.jobs.policies import enforcement
 from raftd.jobs.policies.defaults import apply_defaults
-from raftd.jobs.schedule_table import Schedule
+from raftd.jobs.schedule_table import Schedule, plan_bytes
 from raftd.jobs.state import Queue
 from raftd.schema import operations as o
 from raftd.schema import replies as r
@@ -73,7 +73,7 @@ def set_schedule(queue: Queue, session: AnySession, operation: o.SetSchedule) ->
     if (
         queue.is_memory_low
         and plan is not None
-        and (existing is None or len(plan.job.body) > len(existing.plan.job.body))
+        and (existing is None or plan_bytes(plan) > plan_bytes(existing.plan))
     ):
         return r.OutOfMemory()
     reply = queue.schedules.set(name, plan, operation.version)

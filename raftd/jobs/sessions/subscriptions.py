@@ -35,7 +35,7 @@ def reserve(
             break
         reservations.reserve(queue, session, job)
         reserved.append(waits.describe_job(queue, job))
-        size_bytes += len(job.body)
+        size_bytes += waits.delivery_bytes(reserved[-1])
     if reserved or reserve.timeout_ms == 0:
         return r.Jobs(reserved)
     if isinstance(session, ConnectionSession):

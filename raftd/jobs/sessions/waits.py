@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from itertools import islice
 
 from raftd.jobs.auth import permissions
+from raftd.jobs.containers.text_size import header_bytes
 from raftd.jobs.containers.timers import Kind
 from raftd.jobs.model import NO_NODE, ClientSession, Job, JobState, Wait
 from raftd.jobs.policies import tube_expiry
@@ -36,6 +37,11 @@ def describe_job(queue: Queue, job: Job) -> r.Job:
         attempts.find_time_limit_ms(queue, job),
         job.id in tracking.cancelled,
     )
+
+
+def delivery_bytes(job: r.Job) -> int:
+    """Return the size with which a job counts toward `MAX_DELIVERED_BYTES`."""
+    return len(job.body) + header_bytes(job.headers) if job.headers else len(job.body)
 
 
 def find_reserved_jobs(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from raftd.jobs.containers.text_size import text_bytes
+from raftd.jobs.containers.text_size import header_bytes, text_bytes
 from raftd.jobs.tracking.endings import Endings
 from raftd.schema.operations import Headers
 
@@ -32,10 +32,10 @@ class JobDetails(Struct, frozen=True, array_like=True, gc=False, forbid_unknown_
     @property
     def size_bytes(self) -> int:
         """The approximate memory for the texts."""
-        pairs = (*self.headers, *(failure[1:] for failure in self.failures))
-        return text_bytes(self.traceback) + sum(
-            _ITEM_BYTES + text_bytes(first) + text_bytes(second) for first, second in pairs
-        )
+        size_bytes = _ITEM_BYTES * len(self.headers) + header_bytes(self.headers)
+        for _, worker, error in self.failures:
+            size_bytes += _ITEM_BYTES + text_bytes(worker) + text_bytes(error)
+        return size_bytes + text_bytes(self.traceback)
 
 
 NO_DETAILS = JobDetails()
