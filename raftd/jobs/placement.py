@@ -116,7 +116,7 @@ def remove(queue: Queue, job: Job, outcome: JobOutcome) -> None:
 # -- new jobs -----------------------------------------------------------------------------------
 
 
-def to_details(put: Put | Plan) -> JobDetails | None:
+def to_details(put: Put | Plan | c.PutBack) -> JobDetails | None:
     """Return the details for the jobs of a put or a schedule, or None if they have none."""
     return JobDetails(put.headers, put.time_limit_ms) if put.headers or put.time_limit_ms else None
 
@@ -159,6 +159,8 @@ def restore(queue: Queue, put: c.PutBack, session: SessionKey) -> None:
     ttr_ms = max(put.ttr_ms, _MIN_TTR_MS)
     job = Job(put.id, tube, put.pri, 0, ttr_ms, put.body, queue.now_ms)
     add(queue, job)
+    if (details := to_details(put)) is not None:
+        queue.tracking.set_details(job.id, details)
     if put.ttl_ms:
         queue.policies.ttls[job.id] = put.ttl_ms
     records.start_ttl(queue, job, put.expires_ms)

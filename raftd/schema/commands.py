@@ -18,7 +18,7 @@ import msgspec
 from raftd.errors import UNDECODABLE
 from raftd.schema import operations
 from raftd.schema.levels import Since
-from raftd.schema.operations import NewJob
+from raftd.schema.operations import Headers, NewJob
 from raftd.schema.policy import PolicyChange
 from raftd.schema.users import AuthMethod, Change, Login
 
@@ -123,6 +123,7 @@ class PutBack(_Command, frozen=True, tag=16):
     """Restore a deleted job if the reply to the delete could not be sent in time.
 
     `ttl_ms` is the job's own time to live, and `expires_ms` is its original expiry in log time.
+    `time_limit_ms` is its own time limit.
     """
 
     id: int
@@ -132,6 +133,8 @@ class PutBack(_Command, frozen=True, tag=16):
     body: bytes
     ttl_ms: Annotated[int, Since(7)] = 0
     expires_ms: Annotated[int, Since(7)] = 0
+    headers: Annotated[Headers, Since(8)] = ()
+    time_limit_ms: Annotated[int, Since(8)] = 0
 
 
 class PutMany(_Command, frozen=True, tag=17):

@@ -235,8 +235,10 @@ class Topics:
             if job is None:  # another client deleted it in the same log entry
                 raise _Failed(503)
             expiry = machine.policies.ttls.get(job.id, 0), machine.policy_record(job).expires_ms
+            details = machine.tracking.find_details(job.id)
+            options = (*expiry, details.headers, details.time_limit_ms)
             restore = c.PutBack(
-                exchange.number, job.id, name, job.pri, job.ttr_ms, jobs[0].body, *expiry
+                exchange.number, job.id, name, job.pri, job.ttr_ms, jobs[0].body, *options
             )
             exchange.is_deleting = True
             if has_missed(await exchange.perform(operations.Delete([(job.id, 0)]))):
