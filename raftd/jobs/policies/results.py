@@ -18,8 +18,9 @@ MAX_OLD_FINISHED_BYTES = 16 << 20
 
 #: Maximum number of results evicted per insertion, to bound the work per entry.
 MAX_EVICTIONS = 16
-#: A large result can evict one more result for every so many bytes above `MAX_OLD_RESULT_BYTES`.
-_BYTES_PER_EVICTION = 64
+#: While the total size is too high, a large result evicts one more result for every so many bytes
+#: above `MAX_OLD_RESULT_BYTES`.
+_BYTES_PER_EVICTION = MAX_OLD_RESULT_BYTES // MAX_EVICTIONS
 
 
 class FinishedJob(NamedTuple):
@@ -51,8 +52,7 @@ class FinishedJobs:
         """Add a job, and evict old jobs that have expired or exceed the limits."""
         self.forget(id)  # the job may have been restored and finished again
         self.add(id, job)
-        large_bytes = max(0, len(job.result) - MAX_OLD_RESULT_BYTES)
-        for _ in range(MAX_EVICTIONS + large_bytes // _BYTES_PER_EVICTION):
+        for _ in range(MAX_EVICTIONS):
             oldest, oldest_job = next(iter(self.jobs.items()))
             if (
                 len(self.jobs) <= self._max_jobs
@@ -61,6 +61,10 @@ class FinishedJobs:
             ):
                 return
             self.forget(oldest)
+        for _ in range((len(job.result) - MAX_OLD_RESULT_BYTES) // _BYTES_PER_EVICTION):
+            if self.bytes <= max_bytes:
+                return
+            self.evict(1)
 
     def add(self, id: int, job: FinishedJob) -> None:
         """Append a job without evicting older ones."""
