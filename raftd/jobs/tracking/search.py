@@ -7,6 +7,7 @@ search is therefore found exactly once.
 from __future__ import annotations
 
 from collections.abc import Container
+from contextlib import suppress
 from typing import NamedTuple
 
 from raftd.jobs.model import Job, StoredBody
@@ -52,8 +53,14 @@ def select_jobs(
 
 
 def body_contains(body: bytes, text: str) -> bool:
-    """Return whether a body in UTF-8 contains `text`, ignoring case."""
-    return not text or _contains(body.decode(errors="replace"), text)
+    """Return whether a body contains `text`, ignoring case.
+
+    If the body is not UTF-8, only the case of ASCII letters is ignored.
+    """
+    if not text.isascii():  # otherwise comparing bytes is enough, and several times faster
+        with suppress(UnicodeDecodeError):
+            return _contains(body.decode(), text)
+    return not text or text.encode().lower() in body.lower()
 
 
 def _contains(whole: str, part: str) -> bool:

@@ -6,6 +6,7 @@ from msgspec.structs import replace
 
 from raftd.jobs.budget import SCANNED_STEPS, SEARCH_STEPS
 from raftd.jobs.machine import StateMachine
+from raftd.jobs.model import StoredBody
 from raftd.jobs.tracking.search import body_contains, select_jobs
 from raftd.limits import MAX_FOUND_JOBS, MAX_SEARCHED_BYTES
 from raftd.node.gateway.ordered_channel import Done, OrderedChannel
@@ -21,6 +22,7 @@ def find_jobs(
     """Run a step of a valid search. `done` receives a `JobsFound` or a `NotAuthorized`."""
     search, max_jobs = request.search, min(max(1, request.limit), MAX_FOUND_JOBS)
     needs_bodies = request.body_bytes != 0 or search.body != ""
+    unchecked: set[int] = set()  # the selected jobs whose body is on disk
 
     def query(machine: StateMachine, now_ms: int, *_: int) -> w.JobsFound | NotAuthorized:
         readable = get_permissions().readable
@@ -32,6 +34,8 @@ def find_jobs(
         for job in step.jobs:
             if size_bytes >= MAX_SEARCHED_BYTES:
                 return w.JobsFound(jobs, jobs[-1].id, is_done=False)
+            if isinstance(job.body, StoredBody):
+                unchecked.add(job.id)
             info = describe_job(machine, job, now_ms, readable)
             jobs.append(info if needs_bodies else replace(info, body=b""))
             size_bytes += len(jobs[-1].body) + machine.tracking.find_details(job.id).size_bytes
@@ -42,7 +46,7 @@ def find_jobs(
             jobs = [
                 replace(job, body=job.body[: request.body_bytes])
                 for job in found.jobs
-                if body_contains(job.body, search.body)
+                if job.id not in unchecked or body_contains(job.body, search.body)
             ]
             found = replace(found, jobs=jobs)
         done(found, index)
