@@ -547,14 +547,25 @@ def test_results_of_finished_jobs_are_retained():
 
 
 def test_the_number_and_size_of_results_are_limited():
-    jobs = FinishedJobs(max_jobs=100, max_bytes=1_000)
+    jobs = FinishedJobs(max_jobs=100)
     for id in range(1_000):
-        jobs.remember(id, FinishedJob("t", 0, id, id + 1_000_000, bytes(5 if id < 500 else 50)))
+        jobs.remember(
+            id, FinishedJob("t", 0, id, id + 1_000_000, bytes(5 if id < 500 else 50)), 1_000
+        )
         assert len(jobs.jobs) <= 100
         assert jobs.bytes == sum(len(job.result) for job in jobs.jobs.values()) <= 1_000
     assert list(jobs.jobs) == list(range(980, 1_000))
-    jobs.remember(1_000, FinishedJob("t", 0, 10_000_000, 10_000_001, b""))
+    jobs.remember(1_000, FinishedJob("t", 0, 10_000_000, 10_000_001, b""), 1_000)
     assert len(jobs.jobs) == 21 - MAX_EVICTIONS
+
+
+@pytest.mark.parametrize(("max_bytes", "evicted"), [(1_000_000, 500), (2_000_000, MAX_EVICTIONS)])
+def test_a_large_result_evicts_many_results_only_to_make_room(max_bytes, evicted):
+    jobs = FinishedJobs()
+    for id in range(1_000):
+        jobs.add(id, FinishedJob("t", 0, 0, 1, bytes(1_000)))
+    jobs.remember(1_000, FinishedJob("t", 0, 5, 6, bytes(500_000)), max_bytes)
+    assert list(jobs.jobs) == list(range(evicted, 1_001))
 
 
 # -- replay -------------------------------------------------------------------------------------

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import tracemalloc
 
 import pytest
@@ -10,6 +11,8 @@ from raftd.jobs.model import StoredBody
 from raftd.jobs.policies.memory import estimate_bytes
 from raftd.jobs.snapshot.read import load
 from raftd.jobs.snapshot.write import dump
+from raftd.jobs.tracking.endings import GENERATION_SIZE, Endings
+from raftd.limits import MAX_HEADERS
 from raftd.schema import commands as c
 from raftd.schema import operations as o
 from raftd.schema import replies as r
@@ -19,6 +22,7 @@ from tests.jobs.harness import JOB, Policies, Schedules
 
 COUNT = 400
 IDS = range(1_000_001, 1_000_001 + COUNT)
+MANY_HEADERS = tuple((f"name-{number}", "v" * 100) for number in range(MAX_HEADERS))
 
 
 def put(queue, size=20, delay_ms=0, count=COUNT, **options):
@@ -72,7 +76,13 @@ FILLS = {
     "copies": lambda queue: put(queue, 400, count=COUNT // 4, copy_to=("a", "b", "c")),
     "delayed jobs": lambda queue: put(queue, delay_ms=5_000),
     "jobs with a time to live": lambda queue: put(queue, ttl_ms=5_000),
+    "headers": lambda queue: put(queue, headers=(("tenant", "17"), ("traceparent", "0" * 55))),
+    "many headers": lambda queue: put(queue, count=40, headers=MANY_HEADERS),
+    "time limits": lambda queue: put(queue, time_limit_ms=5_000),
     "reserved jobs": reserve,
+    "progress": lambda queue: queue.request(o.ReportProgress(reserve(queue), 0.5, "p" * 200)),
+    "cancelled jobs": lambda queue: queue.request(o.CancelJobs([id for id, _ in reserve(queue)])),
+    "tracebacks": lambda queue: queue.request(o.Bury(reserve(queue), 0, "failed", "t" * 4_000)),
     "errors": lambda queue: queue.request(o.Fail(reserve(queue), 0, "e" * 1_000)),
     "wide errors": lambda queue: queue.request(o.Bury(reserve(queue), 0, "e" * 999 + "😀")),
     "dead jobs": lambda queue: queue.request(o.DeadLetter(reserve(queue), "failed")),
@@ -114,11 +124,34 @@ def test_estimate_is_a_close_upper_bound(kind):
     queue = Policies()
     queue.machine.last_id = queue.machine.last_token = IDS[0] - 1
     FILLS[kind](queue)
+    queue.machine.tracking.endings = Endings()  # they count as part of the process
     pieces = list(dump(queue.machine))
     load(pieces)  # fill the caches of the decoder
     loaded, size_bytes = measure(lambda: load(pieces))
     assert estimate_bytes(loaded) == estimate_bytes(queue.machine)
     assert size_bytes <= estimate_bytes(loaded) <= 1.4 * size_bytes
+
+
+def test_the_table_of_endings_is_bounded():
+    endings, first = Endings(), IDS[0]
+    ids = range(first, first + 3 * GENERATION_SIZE)
+    for id in ids:
+        endings.add(id, "mail", "done")
+    assert endings.find(first + GENERATION_SIZE - 1) is None
+    assert endings.find(first + GENERATION_SIZE) == ("mail", "done")
+    tables = [*endings.older.values(), *endings.newer.values()]
+    assert sum(sys.getsizeof(table) + len(table) * sys.getsizeof(first) for table in tables) < 5e6
+
+
+def test_the_headers_of_schedules_are_counted():
+    queue = Schedules()
+    queue.plan()
+    before = estimate_bytes(queue.machine)
+    queue.plan(headers=MANY_HEADERS)
+    assert estimate_bytes(queue.machine) > before + 100 * MAX_HEADERS
+    queue.plan()
+    queue.entry(c.LowMemory(True))
+    assert queue.plan(headers=MANY_HEADERS) == r.OutOfMemory()
 
 
 def test_low_memory_rejects_puts_but_not_work():
@@ -147,6 +180,7 @@ def test_low_memory_bounds_errors():
         queue.fail(id, "e" * 1_000)
     assert list(queue.machine.clients.errors) == ids[:2]
     assert queue.machine.counts.ready == 5
+    assert not queue.machine.tracking.details
 
 
 def test_low_memory_bounds_tubes():
