@@ -242,11 +242,13 @@ def put(
 class Client:
     """A connection that is attached to a session."""
 
-    def __init__(self, listener: Listener, token: bytes = TOKEN, first: int = 1) -> None:
+    def __init__(
+        self, listener: Listener, token: bytes = TOKEN, first: int = 1, **hello: Any
+    ) -> None:
         self.listener = listener
         decoder = FrameDecoder()
         decoder.raise_size_limit()
-        decoder.feed(listener.send(w.encode_hello(w.SessionHello("sim", token))))
+        decoder.feed(listener.send(w.encode_hello(w.SessionHello("sim", token, **hello))))
         self.hello = w.decode_attached_hello(decoder.next_frame() or b"")
         self.next = first
 

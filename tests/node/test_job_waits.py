@@ -1,0 +1,33 @@
+"""Waits for a job whose end this node has not seen as an event."""
+
+from __future__ import annotations
+
+import msgspec
+
+from raftd.sim.cluster import SimCluster
+from raftd.wire.client import Waited
+from tests.node.bodies.harness import SMALL, delete, put
+
+
+def test_a_wait_ends_when_a_snapshot_includes_the_end_of_its_job():
+    cluster = SimCluster(3, limits=SMALL)
+    cluster.config = msgspec.structs.replace(cluster.config, snapshot_log_bytes=20_000)
+    cluster.start()
+    assert cluster.run(5_000, lambda: cluster[1].machine.level > 0)
+    leader = cluster.leader
+    put(cluster, 1, leader)
+    lagging = leader % 3 + 1
+    node, outcomes = cluster[lagging], []
+    channel, before = node.open_session(lambda: None), node.machine
+    node.job_waits.wait(
+        channel, 1, 60_000, lambda: ["default"], lambda *done: outcomes.append(done[0])
+    )
+    node.wake()
+    assert cluster.run(1_000, lambda: 1 in node.job_waits.by_job)
+    cluster.partition({lagging}, {1, 2, 3} - {lagging})
+    delete(cluster, [1], leader)
+    put(cluster, 80, leader)
+    cluster.heal()
+    assert cluster.run(10_000, lambda: bool(outcomes))
+    assert node.machine is not before
+    assert outcomes == [Waited("removed", "default")]
