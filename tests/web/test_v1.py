@@ -464,7 +464,7 @@ def test_jobs_of_tube_are_listed_by_state_in_pages(limit):
 
 def test_list_of_reserved_jobs_ends_with_the_last_of_them(monkeypatch):
     """An empty list has no next page, even if the queue has many jobs."""
-    monkeypatch.setattr("raftd.web.v1.tubes.MAX_COUNTED_JOBS", 3)
+    monkeypatch.setattr("raftd.web.v1.search.MAX_COUNTED_JOBS", 3)
     _cluster, listener = create_listener()
     for _ in range(5):
         listener.request("POST", PUT, {"body": "x"})

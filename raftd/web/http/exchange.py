@@ -11,7 +11,7 @@ from raftd.common.clock import Clock
 from raftd.jobs import queries
 from raftd.jobs.machine import StateMachine
 from raftd.limits import HTTP_REPLY_TIMEOUT_S
-from raftd.node.gateway.ordered_channel import ChannelState, OrderedChannel, scan_nothing
+from raftd.node.gateway.ordered_channel import ChannelState, Done, OrderedChannel, scan_nothing
 from raftd.node.node import Node
 from raftd.schema import commands as c
 from raftd.schema import operations as o
@@ -185,15 +185,16 @@ class Exchange:
             except Rejected as rejected:
                 return rejected
 
-        done = self._start_wait()
-        self.session.read(checked, lambda result, index: self._resume(done, result), count_scanned)
-        self._node.wake()
-        return await done
+        return await self.run(lambda done: self.session.read(checked, done, count_scanned))
 
     async def compute(self, make_reply: Callable[[], object], steps: int) -> Any:
         """Call `make_reply` once the work budget has `steps` steps available. Return the result."""
+        return await self.run(lambda done: self.session.local(make_reply, done, steps))
+
+    async def run(self, start: Callable[[Done], None]) -> Any:
+        """Start a request on the session, and return the result that it passes to its callback."""
         done = self._start_wait()
-        self.session.local(make_reply, lambda result, index: self._resume(done, result), steps)
+        start(lambda result, index: self._resume(done, result))
         self._node.wake()
         return await done
 

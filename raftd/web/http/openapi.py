@@ -53,7 +53,7 @@ _FAILURE = {
 }
 #: Additional JSON Schema for some types, by name.
 _EXTRA_SCHEMAS = {
-    "NewJob": {"oneOf": [{"required": ["body"]}, {"required": ["base64"]}]},
+    "NewJob": {"oneOf": [{"required": [name]} for name in ("body", "base64", "json")]},
     "Completion": {"not": {"required": ["result", "result_base64"]}},
 }
 _NOT_LEADER = 400

@@ -82,8 +82,7 @@ PROBLEMS: dict[str, ProblemKind] = {
     "stale-token": ProblemKind(
         409,
         "The token does not match the current reservation",
-        "The token is invalid, or the reservation has expired and the job is ready or reserved "
-        "again.",
+        "The token is invalid, or the job's time to run or time limit has expired.",
     ),
     "reserved": ProblemKind(
         409,
@@ -107,6 +106,7 @@ PROBLEMS: dict[str, ProblemKind] = {
         429, "The user's quota is exceeded", "Nothing was changed. Try again later."
     ),
     "bad-job": ProblemKind(422, "The job is invalid", "See `detail` for the conflicting values."),
+    "bad-search": ProblemKind(422, "The search is invalid", "See `detail` for the invalid value."),
     "no-result": ProblemKind(
         404,
         "The result of the job is unknown",

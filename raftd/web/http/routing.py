@@ -38,6 +38,7 @@ _ESCAPED_NAMES = {"~.": ".", "~..": ".."}
 
 
 _PATTERN = re.compile(r"`str` matching regex '.*'")
+_BODY_IS_NOT_TEXT = re.compile(r"Expected `str`, got `\w+` - at `\$(\[\d+\])?\.body`")
 _Method = TypeVar("_Method", bound=Callable[..., Any])
 
 
@@ -285,13 +286,16 @@ def to_utf8(body: bytes) -> bytes:
 
 
 def _convert_whole_floats(value: Any) -> Any:
-    """Recursively convert whole-number floats to integers."""
+    """Recursively convert whole-number floats to integers, except in the JSON body of a job."""
     if isinstance(value, float) and value.is_integer():
         return int(value)
     if isinstance(value, list):
         return [_convert_whole_floats(item) for item in value]
     if isinstance(value, dict):
-        return {key: _convert_whole_floats(item) for key, item in value.items()}
+        return {
+            key: item if key == "json" else _convert_whole_floats(item)
+            for key, item in value.items()
+        }
     return value
 
 
@@ -338,6 +342,8 @@ def describe_error(error: Exception) -> str:
     """Convert a msgspec error to a user-facing message."""
     if "truncated" in str(error):
         return "invalid JSON: the input is empty or incomplete, or contains an unpaired surrogate"
+    if _BODY_IS_NOT_TEXT.fullmatch(str(error)):
+        return f"{error}; use `json` for a JSON value"
     return _PATTERN.sub(
         lambda found: "a name of " + TUBE_NAME if "A-Za-z0-9" in found[0] else "visible ASCII",
         str(error),

@@ -9,6 +9,7 @@ import msgspec
 
 from raftd.common.clock import Clock
 from raftd.jobs.machine import StateMachine
+from raftd.jobs.model import Tube
 from raftd.limits import HTTP_REPLY_TIMEOUT_S
 from raftd.node.gateway.ordered_channel import scan_nothing
 from raftd.node.node import Node
@@ -44,6 +45,18 @@ class Version(s.Input):
     @property
     def expected(self) -> int | None:
         return None if self.version is msgspec.UNSET else self.version
+
+
+def find_tube(machine: StateMachine, name: str) -> Tube:
+    """Return the named tube. Raises Rejected if it does not exist."""
+    tube = machine.tubes.get(name)
+    if tube is None:
+        raise Rejected("no-such-tube")
+    return tube
+
+
+def get_queue(tube: Tube, state: str) -> Any:
+    return {"ready": tube.ready, "delayed": tube.delayed, "buried": tube.buried}[state]
 
 
 class QueueApi:

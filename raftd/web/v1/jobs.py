@@ -7,7 +7,7 @@ any connection.
 
 from __future__ import annotations
 
-from itertools import islice
+from itertools import chain, islice
 from typing import Annotated, Any, cast
 
 from msgspec import UNSET, Meta, Struct, UnsetType, field
@@ -15,15 +15,19 @@ from msgspec.structs import replace
 
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import Job, JobState
+from raftd.jobs.tracking.attempts import find_time_limit_ms
 from raftd.limits import (
     HTTP_REPLY_TIMEOUT_S,
     MAX_DELIVERED_BYTES,
     MAX_ERROR_LENGTH,
+    MAX_JOBS_PER_OPERATION,
     MAX_JOBS_PER_RESERVE,
-    MAX_OLD_RESULT_BYTES,
+    MAX_PROGRESS_LENGTH,
     MAX_REPLY_BYTES,
+    MAX_TRACEBACK_LENGTH,
 )
 from raftd.schema import operations
+from raftd.schema import replies as r
 from raftd.schema.users import Right
 from raftd.server.runtime.deferreds import wait_for
 from raftd.web.http.exchange import has_missed
@@ -37,20 +41,17 @@ from raftd.wire.schedule_document import Base64
 
 #: The maximum number of events in the history of a job.
 MAX_HISTORY_EVENTS = 1_000
-#: The maximum time in seconds that a request waits for jobs. Proxies and clients often give up
-#: after a minute.
-MAX_RESERVE_WAIT_S = 55
-
 
 _RESERVATION_PROBLEMS = ("no-such-job", "stale-token", "outcome-unknown")
 _PERFORM_PROBLEMS = (*_RESERVATION_PROBLEMS, "older-node")
+_MANAGE_PROBLEMS = ("older-node", "outcome-unknown")
 _RESERVED_ID = {"id": "$response.body#/jobs/0/id"}
 _TOKEN = "$response.body#/jobs/0/token"
 _RESERVE_LINKS: dict[str, dict[str, Any]] = {
     "delete": {"parameters": {**_RESERVED_ID, "token": _TOKEN}},
     **{
         name: {"parameters": _RESERVED_ID, "requestBody": {"token": _TOKEN}}
-        for name in ("release", "fail", "dead_letter", "bury", "touch")
+        for name in ("release", "fail", "dead_letter", "bury", "touch", "report_progress")
     },
 }
 
@@ -68,15 +69,8 @@ class Release(Held):
     delay_s: s.Delay = 0
 
 
-class Bury(Held):
-    """`error` is stored with the job, and truncated if it is too long."""
-
-    priority: s.Priority | None = None
-    error: str = ""
-
-
 class Completion(s.Input):
-    """The result of a reserved job, as `result` or `result_base64`, of up to 4,096 bytes. It is
+    """The result of a reserved job, as `result` or `result_base64`, up to the size of a job. It is
     stored if the tube policy retains finished jobs."""
 
     result: str | UnsetType = UNSET
@@ -84,9 +78,20 @@ class Completion(s.Input):
 
 
 class Failure(Held):
-    """A failed attempt. `error` is stored with the job, and truncated if it is too long."""
+    """A failed attempt. The start of `error` and the end of `traceback` are stored with the job."""
 
     error: str = ""
+    traceback: str = ""
+
+    def __post_init__(self) -> None:
+        self.error = self.error[:MAX_ERROR_LENGTH]
+        self.traceback = self.traceback[-MAX_TRACEBACK_LENGTH:]
+
+
+class Bury(Failure):
+    """With an `error`, its start and the end of `traceback` are stored with the job."""
+
+    priority: s.Priority | None = None
 
 
 class Retry(Failure):
@@ -95,6 +100,24 @@ class Retry(Failure):
 
     delay_s: s.Delay | None = None
     unless_backoff: bool = False
+
+
+class Progress(Held):
+    """The progress of an attempt. `text` is truncated if it is too long."""
+
+    fraction: Annotated[float, Meta(ge=0, le=1)]
+    text: str = ""
+
+
+class JobIds(s.Input):
+    ids: Annotated[list[s.JobId], Meta(min_length=1, max_length=MAX_JOBS_PER_OPERATION)]
+
+
+class ChangedJobs(Struct):
+    """The number of changed jobs, and the ids of the others."""
+
+    done: int
+    unchanged: list[s.JobId]
 
 
 class Reserve(s.Input):
@@ -115,30 +138,12 @@ class Reserve(s.Input):
             ),
         ),
     ] = 1
-    timeout_s: Annotated[
-        float,
-        Meta(
-            ge=0,
-            le=MAX_RESERVE_WAIT_S,
-            description="Maximum time in seconds to wait for the first job.",
-        ),
-    ] = 0
-
-
-class Result(Struct):
-    """The result of a finished job. `attempts`: the number of failed attempts."""
-
-    id: s.JobId
-    tube: str
-    attempts: int
-    finished: str
-    body: str | UnsetType = UNSET
-    base64: Base64 | UnsetType = UNSET
+    timeout_s: s.LongPollTimeout = 0
 
 
 class Reservation(Struct):
     """A job that is reserved until `deadline`. Pass its token to delete, release, bury or touch
-    it."""
+    it. The attempt fails after `time_limit_s`, even if the job is touched."""
 
     id: s.JobId
     tube: str
@@ -146,6 +151,8 @@ class Reservation(Struct):
     ttr_s: float
     token: s.Token
     deadline: str
+    headers: dict[str, str]
+    time_limit_s: float | None
     body: str | UnsetType = UNSET
     base64: Base64 | UnsetType = UNSET
 
@@ -157,7 +164,10 @@ class Reservations(Struct):
 
 
 class Touched(Struct):
+    """The state of a reservation. `cancelled`: the worker should stop and release the job."""
+
     deadline: str
+    cancelled: bool
 
 
 class History(Struct):
@@ -177,7 +187,7 @@ class _PeekedJob(Struct):
     view: s.JobView
 
 
-def _reservation_view(job: Job, body: bytes) -> Reservation:
+def _reservation_view(machine: StateMachine, job: Job, body: bytes) -> Reservation:
     """Serialize a reserved job."""
     return Reservation(
         job.id,
@@ -186,6 +196,8 @@ def _reservation_view(job: Job, body: bytes) -> Reservation:
         job.ttr_ms / 1000,
         job.token,
         s.format_time(job.deadline_ms),
+        dict(machine.tracking.find_details(job.id).headers),
+        find_time_limit_ms(machine, job) / 1000 or None,
         **s.body_fields(body),
     )
 
@@ -195,14 +207,20 @@ def _held(request: RoutedRequest) -> list[operations.JobAndToken]:
     return [(request.parts["id"], request.body.token)]
 
 
-def _encode_result(completion: Completion) -> bytes:
+def _encode_result(completion: Completion, max_bytes: int) -> bytes:
     """Return the result in a delete request. Raises BadRequest."""
     if completion.result is not UNSET and completion.result_base64 is not UNSET:
         raise BadRequest("body: specify either `result` or `result_base64`")
     result = (completion.result or "").encode() or completion.result_base64 or b""
-    if len(result) > MAX_OLD_RESULT_BYTES:
-        raise BadRequest(f"result: must be at most {MAX_OLD_RESULT_BYTES:,} bytes", "too-large")
+    if len(result) > max_bytes:
+        raise BadRequest(f"result: must be at most {max_bytes:,} bytes", "too-large")
     return result
+
+
+def _count_changes(ids: list[int], reply: object) -> ChangedJobs:
+    # At a low feature level, a single job is deleted by a command with its own reply types.
+    missed = reply.jobs if isinstance(reply, r.UnchangedJobs) else ids if has_missed(reply) else []
+    return ChangedJobs(len(ids) - len(missed), missed)
 
 
 class JobApi(QueueApi):
@@ -228,8 +246,9 @@ class JobApi(QueueApi):
                 for reserved in batch:
                     job = self._node.machine.jobs.get(reserved.id)
                     if job is not None and job.token == reserved.token:
-                        found.append(_reservation_view(job, reserved.body))
-                        size += len(reserved.body)
+                        view = _reservation_view(self._node.machine, job, reserved.body)
+                        found.append(view)
+                        size += len(reserved.body) + sum(map(len, chain(*view.headers.items())))
                 is_cut_short = sum(len(reserved.body) for reserved in batch) >= MAX_DELIVERED_BYTES
                 timeout_ms, has_more = 0, is_cut_short or len(batch) == operation.count
             exchange.cancel_deadline()
@@ -251,21 +270,6 @@ class JobApi(QueueApi):
 
         peeked: _PeekedJob = await self._read(request, query)
         return replace(peeked.view, **s.body_fields(cast(bytes, peeked.job.body)))
-
-    @route("GET", "/v1/jobs/{id}/result", problems=("no-result",))
-    async def _result(self, request: RoutedRequest) -> Result:
-        """Show the result of a finished job, if the tube policy retains results."""
-        id = request.parts["id"]
-
-        def query(machine: StateMachine, now_ms: int) -> Result:
-            found = machine.policies.finished.find(id, now_ms)
-            if found is None or not request.permissions.can_read(found.tube):
-                raise Rejected("no-result")
-            return Result(
-                id, *found[:2], s.format_time(found.finished_ms), **s.body_fields(found.result)
-            )
-
-        return await self._read(request, query)
 
     async def _change_job(
         self,
@@ -302,7 +306,8 @@ class JobApi(QueueApi):
     async def _delete(self, request: RoutedRequest) -> None:
         """Delete a job. This requires its token if the job is reserved."""
         token = request.query.token or 0  # UNSET is false
-        operation = operations.Delete([(request.parts["id"], token)], _encode_result(request.body))
+        result = _encode_result(request.body, self._node.max_result_size)
+        operation = operations.Delete([(request.parts["id"], token)], result)
         if has_missed(await self._perform(request, operation)):
             job = self._node.machine.jobs.get(request.parts["id"])
             is_reserved = job is not None and job.state == JobState.RESERVED
@@ -324,32 +329,47 @@ class JobApi(QueueApi):
         operation = operations.Fail(
             _held(request),
             delay_ms=s.ms(retry.delay_s or 0),
-            error=retry.error[:MAX_ERROR_LENGTH],
+            error=retry.error,
             unless_backoff=retry.unless_backoff,
             default_backoff=retry.delay_s is None,
+            traceback=retry.traceback,
         )
         await self._change_job(request, operation)
 
     @route("POST", "/v1/jobs/{id}/dead-letter", body=Failure, problems=_PERFORM_PROBLEMS)
     async def _dead_letter(self, request: RoutedRequest) -> None:
         """Move a job to the dead letter tube now, or bury it if the policy does not name one."""
-        error = request.body.error[:MAX_ERROR_LENGTH]
-        await self._change_job(request, operations.DeadLetter(_held(request), error))
+        failure: Failure = request.body
+        operation = operations.DeadLetter(_held(request), failure.error, failure.traceback)
+        await self._change_job(request, operation)
 
     @route("POST", "/v1/jobs/{id}/bury", body=Bury, problems=_PERFORM_PROBLEMS)
     async def _bury(self, request: RoutedRequest) -> None:
         """Bury a job until it is kicked."""
-        error = request.body.error[:MAX_ERROR_LENGTH]
-        await self._change_job(
-            request, operations.Bury(_held(request), request.body.priority, error)
-        )
+        bury: Bury = request.body
+        operation = operations.Bury(_held(request), bury.priority, bury.error, bury.traceback)
+        await self._change_job(request, operation)
 
     @route("POST", "/v1/jobs/{id}/touch", body=Held, problems=_RESERVATION_PROBLEMS)
     async def _touch(self, request: RoutedRequest) -> Touched:
         """Touch a job to restart its time to run."""
-        is_missed = has_missed(await self._perform(request, operations.Touch(_held(request))))
+        return await self._update_reservation(request, operations.Touch(_held(request)))
+
+    @route("POST", "/v1/jobs/{id}/progress", body=Progress, problems=_PERFORM_PROBLEMS)
+    async def _report_progress(self, request: RoutedRequest) -> Touched:
+        """Report the progress of a reserved job. This does not restart its time to run."""
+        progress: Progress = request.body
+        text = progress.text[:MAX_PROGRESS_LENGTH]
+        operation = operations.ReportProgress(_held(request), progress.fraction, text)
+        return await self._update_reservation(request, operation)
+
+    async def _update_reservation(
+        self, request: RoutedRequest, operation: operations.Touch | operations.ReportProgress
+    ) -> Touched:
+        """Run an operation after which the job is still reserved. Raises Rejected."""
+        is_missed = has_missed(await self._perform(request, operation))
         job = self._node.machine.jobs.get(request.parts["id"])
-        if job is None:  # it can also have been deleted after the touch
+        if job is None:  # it can also have been deleted after the operation
             raise Rejected("no-such-job")
         if is_missed:
             # A touch does not report refusals. A valid token is refused if it is another user's.
@@ -357,7 +377,8 @@ class JobApi(QueueApi):
             if is_refused and request.permissions.can_read(job.tube.name):
                 raise Rejected("not-authorized")
             raise self._explain(request, "stale-token", Right.WORK)
-        return Touched(s.format_time(job.deadline_ms))
+        is_cancelled = job.id in self._node.machine.tracking.cancelled
+        return Touched(s.format_time(job.deadline_ms), is_cancelled)
 
     @route(
         "POST", "/v1/jobs/{id}/kick", problems=("no-such-job", "not-kickable", "outcome-unknown")
@@ -366,6 +387,25 @@ class JobApi(QueueApi):
         """Kick a buried or delayed job."""
         operation = operations.KickJobs([request.parts["id"]])
         await self._change_job(request, operation, "not-kickable", Right.MANAGE)
+
+    @route("POST", "/v1/jobs/{id}/cancel", problems=("no-such-job", *_MANAGE_PROBLEMS))
+    async def _cancel(self, request: RoutedRequest) -> None:
+        """Cancel a job. A reserved job is marked, and removed when its reservation ends."""
+        operation = operations.CancelJobs([request.parts["id"]])
+        await self._change_job(request, operation, "no-such-job", Right.MANAGE)
+
+    @route("POST", "/v1/jobs/cancel", body=JobIds, problems=_MANAGE_PROBLEMS)
+    async def _cancel_many(self, request: RoutedRequest) -> ChangedJobs:
+        """Cancel several jobs."""
+        ids = list(dict.fromkeys(request.body.ids))
+        return _count_changes(ids, await self._perform(request, operations.CancelJobs(ids)))
+
+    @route("POST", "/v1/jobs/delete", body=JobIds, problems=_MANAGE_PROBLEMS)
+    async def _delete_many(self, request: RoutedRequest) -> ChangedJobs:
+        """Delete several jobs. Reserved jobs are not changed."""
+        ids = list(dict.fromkeys(request.body.ids))
+        operation = operations.Delete([(id, 0) for id in ids])
+        return _count_changes(ids, await self._perform(request, operation))
 
     @route("GET", "/v1/jobs/{id}/history", problems=("no-such-job",))
     async def _history(self, request: RoutedRequest) -> History:

@@ -7,12 +7,12 @@ from datetime import datetime
 from typing import Annotated, Literal
 
 import msgspec
-from msgspec import Meta, Struct, field
+from msgspec import UNSET, Meta, Struct, UnsetType, field
 
 from raftd.jobs.handlers import replay
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import Tube
-from raftd.limits import MAX_COUNTED_JOBS, MAX_POLICIES, MAX_SEARCH_LENGTH
+from raftd.limits import MAX_COUNTED_JOBS, MAX_POLICIES, MAX_REPLAY_JOBS, MAX_SEARCH_LENGTH
 from raftd.schema import operations
 from raftd.schema import replies as r
 from raftd.schema.policy import Policy, PolicyChange
@@ -60,12 +60,16 @@ class Replay(_Filters):
     """A request to replay a batch of dead letters and buried jobs with ids greater than `after`.
 
     The action `move` moves each selected job to the tube `to`, or to its source tube by default.
-    `kick` kicks the selected jobs that are buried. `delete` deletes all selected jobs.
+    `kick` kicks the selected jobs that are buried. `delete` deletes all selected jobs. With `ids`,
+    only these jobs can be selected.
     """
 
     action: Literal["move", "kick", "delete"] = "move"
     to: TubeName | None = None
     after: s.NonNegative = 0
+    ids: (
+        Annotated[tuple[s.JobId, ...], Meta(min_length=1, max_length=MAX_REPLAY_JOBS)] | UnsetType
+    ) = UNSET
 
 
 class Clear(s.Input):
@@ -229,7 +233,9 @@ class PolicyApi(QueueApi):
         selection = _selection(request, filters)
         operation = hide_unreadable_origin(
             request.permissions,
-            operations.Replay(selection, filters.action, filters.to or "", filters.after),
+            operations.Replay(
+                selection, filters.action, filters.to or "", filters.after, filters.ids or ()
+            ),
         )
         reply = await self._perform(request, operation)
         return Replayed(reply.done, reply.skipped, reply.after, not reply.is_done)

@@ -10,6 +10,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType, field
 
+from raftd.errors import UNDECODABLE
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.policies.defaults import apply_defaults
 from raftd.limits import (
@@ -27,7 +28,7 @@ from raftd.web.v1 import types as s
 from raftd.web.v1.base import QueueApi
 from raftd.wire.checks import find_problem
 from raftd.wire.policy_document import TubeName
-from raftd.wire.schedule_document import Base64
+from raftd.wire.schedule_document import Base64, JobHeaders, JsonBody, TimeLimit, encode_body
 
 Key = Annotated[str, Meta(min_length=1, max_length=MAX_KEY_LENGTH, pattern=r"^[!-~]+$(?!\n)")]
 _PUT_PROBLEMS = (
@@ -45,7 +46,7 @@ _FIRST_JOB_ID = {"id": "$response.body#/ids/0"}
 _PUT_LINKS: dict[str, dict[str, Any]] = {
     **{
         name: {"parameters": _FIRST_JOB_ID}
-        for name in ("show_job", "delete", "kick_job", "history")
+        for name in ("show_job", "delete", "kick_job", "cancel", "outcome", "history")
     },
     "reserve": {"requestBody": {"tubes": ["$request.path.tube"]}},
 }
@@ -78,11 +79,14 @@ class Unique(s.Input):
 
 
 class NewJob(s.Input):
-    """A job to put, with either `body` or `base64`. The default priority and time to run come from
-    the tube policy, falling back to 65536 and 60 s."""
+    """A job to put, with one of `body`, `base64` and `json`. The default priority and time to run
+    come from the tube policy, falling back to 65536 and 60 s. All jobs in a request must have the
+    same `headers` and `time_limit_s`."""
 
     body: str | UnsetType = UNSET
     base64: Base64 | UnsetType = UNSET
+    json: JsonBody = UNSET
+    headers: JobHeaders = field(default_factory=dict)
     priority: s.Priority | UnsetType = UNSET
     delay_s: s.Delay = 0
     run_at: (
@@ -94,6 +98,7 @@ class NewJob(s.Input):
     ) = UNSET
     ttr_s: s.TimeToRun | UnsetType = UNSET
     ttl_s: s.TimeToLive | UnsetType = UNSET
+    time_limit_s: TimeLimit | UnsetType = UNSET
     unique: Unique | UnsetType = UNSET
 
 
@@ -101,12 +106,16 @@ NewJobs = NewJob | Annotated[list[NewJob], Meta(min_length=1, max_length=MAX_JOB
 
 
 class _RawJob(Struct, kw_only=True):
-    """The headers of a job with a raw body."""
+    """The request headers for a job with a raw body."""
 
     priority: s.Priority | UnsetType = field(default=UNSET, name="Raftd-Priority")
     delay_s: s.Delay = field(default=0, name="Raftd-Delay")
     ttr_s: s.TimeToRun | UnsetType = field(default=UNSET, name="Raftd-TTR")
     ttl_s: s.TimeToLive | UnsetType = field(default=UNSET, name="Raftd-TTL")
+    time_limit_s: TimeLimit | UnsetType = field(default=UNSET, name="Raftd-Time-Limit")
+    headers: Annotated[str, Meta(description="The job's headers as a JSON object.")] = field(
+        default="{}", name="Raftd-Headers"
+    )
 
 
 class _Targets(s.Input):
@@ -201,8 +210,10 @@ class PutApi(QueueApi):
             ttl_ms=s.ms(given[0].ttl_s or 0),
             copy_to=copy_to,
             only_existing=request.query.only_existing,
+            headers=tuple(given[0].headers.items()),
+            time_limit_ms=s.ms(given[0].time_limit_s or 0),
         )
-        if copy_to and (problem := find_problem(put)):
+        if (copy_to or put.headers) and (problem := find_problem(put)):
             raise BadRequest(problem, "bad-job")
         return put
 
@@ -214,8 +225,15 @@ def _read_jobs(request: RoutedRequest) -> list[NewJob]:
     headers = {
         name: value for name in _RAW_HEADERS if (value := request.call.header(name)) is not None
     }
-    options = convert(headers, _RawJob, f"headers of {RAW}")
-    return [NewJob(base64=request.body, **msgspec.structs.asdict(options))]
+    options = msgspec.structs.asdict(convert(headers, _RawJob, f"headers of {RAW}"))
+    try:
+        # The values of request headers have been decoded as Latin-1.
+        options["headers"] = msgspec.json.decode(
+            options["headers"].encode("latin-1"), type=JobHeaders
+        )
+    except UNDECODABLE:
+        raise BadRequest("Raftd-Headers: must be a JSON object of strings", "bad-job") from None
+    return [NewJob(base64=request.body, **options)]
 
 
 def _new_job(machine: StateMachine, tube: str, job: NewJob) -> operations.NewJob:
@@ -233,8 +251,9 @@ def _check_list(jobs: list[NewJob]) -> None:
     """Raise BadRequest if the jobs cannot be combined in one operation."""
     if any(job.unique for job in jobs):
         raise BadRequest("A job with `unique` must be the only one in its request.", "bad-job")
-    if any(job.ttl_s != jobs[0].ttl_s for job in jobs):
-        raise BadRequest("All jobs in a request must have the same `ttl_s`.", "bad-job")
+    for name in ("ttl_s", "headers", "time_limit_s"):
+        if any(getattr(job, name) != getattr(jobs[0], name) for job in jobs):
+            raise BadRequest(f"All jobs in a request must have the same `{name}`.", "bad-job")
 
 
 def _check_sizes(jobs: list[operations.NewJob], max_job_size: int) -> None:
@@ -249,11 +268,13 @@ def _check_sizes(jobs: list[operations.NewJob], max_job_size: int) -> None:
 
 
 def _body(job: NewJob) -> bytes:
-    if job.body is not UNSET and job.base64 is UNSET:
-        return job.body.encode()
-    if job.body is UNSET and job.base64 is not UNSET:
-        return job.base64
-    raise BadRequest("body: a job requires either `body` or `base64`")
+    try:
+        body = encode_body(job.body, job.base64, job.json)
+    except ValueError as error:
+        raise BadRequest(str(error)) from None
+    if body is None:
+        raise BadRequest("body: a job requires `body`, `base64` or `json`")
+    return body
 
 
 def _fingerprint(put: operations.Put, given: list[NewJob]) -> bytes:
@@ -264,7 +285,9 @@ def _fingerprint(put: operations.Put, given: list[NewJob]) -> bytes:
             # Hash the absolute time, because the delay shrinks between retries.
             jobs[index] = msgspec.structs.replace(jobs[index], delay_ms=job.run_at.timestamp())
     # Without these options, the digest must match the one that older nodes compute.
-    options = (put.ttl_ms, put.copy_to) if put.ttl_ms or put.copy_to else ()
+    options: list[object] = [put.ttl_ms, put.copy_to] if put.ttl_ms or put.copy_to else []
+    if put.headers or put.time_limit_ms:
+        options += [sorted(put.headers), put.time_limit_ms]
     return sha256(msgspec.msgpack.encode((put.tube, jobs, *options))).digest()[:_FINGERPRINT_BYTES]
 
 

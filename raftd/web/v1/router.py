@@ -22,7 +22,9 @@ from raftd.web.v1.cluster import ClusterApi
 from raftd.web.v1.jobs import JobApi
 from raftd.web.v1.policies import PolicyApi
 from raftd.web.v1.put import PutApi
+from raftd.web.v1.results import ResultApi
 from raftd.web.v1.schedules import ScheduleApi
+from raftd.web.v1.search import SearchApi
 from raftd.web.v1.session import SessionApi
 from raftd.web.v1.tube_listing import TubeTable
 from raftd.web.v1.tubes import TubeApi
@@ -75,6 +77,8 @@ def v1(
         TubeApi(node, clock, context, table),
         PutApi(node, clock, context),
         JobApi(node, clock, context),
+        ResultApi(node, clock, context),
+        SearchApi(node, clock, context),
         PolicyApi(node, clock, context),
         ScheduleApi(node, clock, context),
         ClusterApi(node, clock, context, table.history),

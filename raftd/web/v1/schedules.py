@@ -21,6 +21,7 @@ from raftd.web.http.problems import RETRY_SOON, Rejected
 from raftd.web.http.routing import RoutedRequest, route
 from raftd.web.v1 import types as s
 from raftd.web.v1.base import Page, QueueApi, Version
+from raftd.wire.checks import find_problem
 from raftd.wire.client import ScheduleInfo
 from raftd.wire.schedule_document import ScheduleDocument, ScheduleState, to_plan
 
@@ -101,6 +102,8 @@ class ScheduleApi(QueueApi):
             plan = to_plan(request.body)
         except ValueError as error:
             raise Rejected("bad-schedule", str(error)) from None
+        if problem := find_problem(plan):
+            raise Rejected("bad-schedule", problem)
         if len(plan.job.body) > self._node.max_job_size:
             raise Rejected("job-too-large")
         with Exchange(self._node, self._clock, request.call) as exchange:

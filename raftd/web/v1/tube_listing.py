@@ -20,6 +20,7 @@ import msgspec
 from raftd.common.clock import Clock
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import Job, Tube
+from raftd.limits import ENDLESS_PAUSE_MS
 from raftd.node.monitoring.series import NodeHistory
 from raftd.web.http.routing import BadRequest
 from raftd.web.v1 import types as s
@@ -187,6 +188,7 @@ class TubeTable:
         """Serialize a tube."""
         oldest = find_oldest_ready(machine, tube)
         age_s = max(0, now_ms - oldest.created_ms) / 1000 if oldest is not None else None
+        pause_left_ms = max(0, tube.pause_until_ms - now_ms)
         return s.TubeView(
             tube.name,
             tube.is_declared,
@@ -200,7 +202,8 @@ class TubeTable:
             tube.using,
             tube.watching,
             len(tube.waiters),
-            max(0, tube.pause_until_ms - now_ms) / 1000,
+            pause_left_ms / 1000,
+            pause_left_ms > ENDLESS_PAUSE_MS // 2,  # an endless pause also counts down
             tube.bytes,
             tube.version,
             tube.dead,

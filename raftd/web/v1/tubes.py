@@ -5,13 +5,12 @@ from __future__ import annotations
 from itertools import islice
 from typing import Annotated, Any, Literal
 
-from msgspec import Meta, Struct
+from msgspec import UNSET, Meta, Struct, UnsetType
 
 from raftd.common.clock import Clock
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.model import JobState, Tube
 from raftd.limits import (
-    MAX_COUNTED_JOBS,
+    ENDLESS_PAUSE_MS,
     MAX_JOBS_PER_OPERATION,
     MAX_KICKED_JOBS,
 )
@@ -27,12 +26,12 @@ from raftd.web.http.exchange import Exchange
 from raftd.web.http.problems import Rejected
 from raftd.web.http.routing import RequiredPermission, RoutedRequest, route
 from raftd.web.v1 import types as s
-from raftd.web.v1.base import QueueApi
+from raftd.web.v1.base import QueueApi, find_tube, get_queue
 from raftd.web.v1.tube_listing import TubePage, TubeTable, parse_cursor
 
 _TUBE_LINKS: dict[str, dict[str, Any]] = {
     name: {"parameters": {"tube": "$request.path.tube"}}
-    for name in ("show_tube", "undeclare", "pause", "peek", "kick")
+    for name in ("show_tube", "undeclare", "pause", "resume", "peek", "kick")
 }
 
 
@@ -40,20 +39,12 @@ class _PeekQuery(s.Input):
     state: Literal["ready", "delayed", "buried"] = "ready"
 
 
-class _JobPage(s.Input):
-    state: Literal["ready", "reserved", "delayed", "buried"] = "ready"
-    after: Annotated[str, Meta(pattern=r"^([0-9]{1,20}\.[0-9]{1,20})?$(?!\n)")] = ""
-    limit: s.PageSize = 100
-
-    @property
-    def position(self) -> tuple[int, int]:
-        """The last item of the previous page: a position in a queue, or a job id."""
-        first, _, id = self.after.partition(".")
-        return int(first or 0), int(id or 0)
-
-
 class Pause(s.Input):
-    seconds: Annotated[float, Meta(ge=0, le=s.MAX_U32, description="0 resumes the tube.")]
+    """A pause. Without `seconds`, it lasts until the tube is resumed."""
+
+    seconds: (
+        Annotated[float, Meta(ge=0, le=s.MAX_U32, description="0 resumes the tube.")] | UnsetType
+    ) = UNSET
 
 
 class Kick(s.Input):
@@ -79,14 +70,6 @@ class TubeList(Struct):
     after: str
 
 
-class JobList(Struct):
-    """A page of jobs. `more`: more results exist; pass `after` to get the next page."""
-
-    jobs: list[s.JobView]
-    after: str
-    more: bool
-
-
 class QueueStats(Struct):
     """Statistics for this node and its copy of the queue."""
 
@@ -109,40 +92,6 @@ class QueueStats(Struct):
     uptime_s: int
     version: str
     is_draining: bool
-
-
-def _find_tube(machine: StateMachine, name: str) -> Tube:
-    """Return the named tube. Raises Rejected if it does not exist."""
-    tube = machine.tubes.get(name)
-    if tube is None:
-        raise Rejected("no-such-tube")
-    return tube
-
-
-def _queue(tube: Tube, state: str) -> Any:
-    return {"ready": tube.ready, "delayed": tube.delayed, "buried": tube.buried}[state]
-
-
-def _select_jobs(machine: StateMachine, tube: Tube, page: _JobPage) -> tuple[list[int], str]:
-    """Return the ids of the jobs on the page, and the cursor for the next page, or "" if this is
-    the last page.
-
-    Jobs are in the order in which they will leave their state. Reserved jobs are sorted by id. They
-    are not in a queue, so each call scans part of the job table, and a page can be empty
-    even if more pages follow.
-    """
-    limit, (first, id) = page.limit, page.position
-    if page.state == "reserved":
-        ids = machine.jobs.ids_after(id, MAX_COUNTED_JOBS)
-        jobs = [machine.jobs[id] for id in ids]
-        found = [job.id for job in jobs if job.tube is tube and job.state is JobState.RESERVED]
-        if len(found) > limit:
-            return found[:limit], f"0.{found[limit - 1]}"
-        has_all = id == 0 and len(found) == tube.reserved
-        return found, f"0.{ids[-1]}" if len(ids) == MAX_COUNTED_JOBS and not has_all else ""
-    items = list(islice(_queue(tube, page.state).from_item((first, id + 1)), limit + 1))
-    after = "{}.{}".format(*items[limit - 1]) if len(items) > limit else ""
-    return [id for _, id in items[:limit]], after
 
 
 class TubeApi(QueueApi):
@@ -183,7 +132,7 @@ class TubeApi(QueueApi):
 
     def _view(self, machine: StateMachine, name: str, now_ms: int = 0) -> s.TubeView:
         """Serialize the tube. Raises Rejected if it does not exist."""
-        return self._table.view(machine, _find_tube(machine, name), now_ms or machine.now_ms)
+        return self._table.view(machine, find_tube(machine, name), now_ms or machine.now_ms)
 
     @route("GET", "/v1/tubes/{tube}", RequiredPermission.READ, problems=("no-such-tube",))
     async def _show_tube(self, request: RoutedRequest) -> s.TubeView:
@@ -207,12 +156,27 @@ class TubeApi(QueueApi):
             raise Rejected("not-declared" if is_known else "no-such-tube")
 
     @route(
-        "POST", "/v1/tubes/{tube}/pause", body=Pause, problems=("no-such-tube", "outcome-unknown")
+        "POST",
+        "/v1/tubes/{tube}/pause",
+        body=Pause,
+        body_is_optional=True,
+        problems=("no-such-tube", "outcome-unknown"),
     )
     async def _pause(self, request: RoutedRequest) -> s.TubeView:
         """Pause a tube, so that its jobs cannot be reserved."""
+        seconds = request.body.seconds
+        return await self._set_pause(
+            request, ENDLESS_PAUSE_MS if seconds is UNSET else s.ms(seconds)
+        )
+
+    @route("POST", "/v1/tubes/{tube}/resume", problems=("no-such-tube", "outcome-unknown"))
+    async def _resume(self, request: RoutedRequest) -> s.TubeView:
+        """End the pause of a tube."""
+        return await self._set_pause(request, 0)
+
+    async def _set_pause(self, request: RoutedRequest, pause_ms: int) -> s.TubeView:
         name = request.parts["tube"]
-        reply = await self._perform(request, operations.Pause(name, s.ms(request.body.seconds)))
+        reply = await self._perform(request, operations.Pause(name, pause_ms))
         if not isinstance(reply, r.Paused):
             raise Rejected("no-such-tube")
         return self._view(self._node.machine, name)
@@ -225,15 +189,15 @@ class TubeApi(QueueApi):
         problems=("no-such-tube", "older-node", "outcome-unknown"),
     )
     async def _kick(self, request: RoutedRequest) -> Kicked:
-        """Kick buried jobs, or delayed jobs if none are buried."""
+        """Kick the jobs in `state`: by default the buried jobs, or else the delayed jobs."""
         name, state = request.parts["tube"], request.body.state
         limit = min(request.body.count, MAX_JOBS_PER_OPERATION)
 
         def find(machine: StateMachine, now_ms: int, node: int, session: int) -> object:
             if not request.permissions.allows(Right.MANAGE, name):
                 return r.NotAuthorized()
-            tube = _find_tube(machine, name)
-            return [id for _, id in islice(_queue(tube, state), limit)] if state else []
+            tube = find_tube(machine, name)
+            return [id for _, id in islice(get_queue(tube, state), limit)] if state else []
 
         if state:
             await self._require(c.Perform.since)
@@ -257,32 +221,12 @@ class TubeApi(QueueApi):
         name, state = request.parts["tube"], request.query.state
 
         def query(machine: StateMachine, now_ms: int) -> s.JobView:
-            first = _queue(_find_tube(machine, name), state).min()
+            first = get_queue(find_tube(machine, name), state).min()
             if first is None:
                 raise Rejected("no-such-job", f"The tube {name!r} has no {state} job.")
             return s.job_view(machine, machine.jobs[first[1]], now_ms, request.permissions.readable)
 
         return await self._read(request, query)
-
-    @route(
-        "GET",
-        "/v1/tubes/{tube}/jobs",
-        RequiredPermission.READ,
-        query=_JobPage,
-        problems=("no-such-tube",),
-    )
-    async def _list_jobs(self, request: RoutedRequest) -> JobList:
-        """List a tube's jobs in a given state, without bodies."""
-        page: _JobPage = request.query
-
-        def query(machine: StateMachine, now_ms: int) -> JobList:
-            ids, after = _select_jobs(machine, _find_tube(machine, request.parts["tube"]), page)
-            readable = request.permissions.readable
-            views = [s.job_view(machine, machine.jobs[id], now_ms, readable) for id in ids]
-            return JobList(views, after, bool(after))
-
-        scanned = MAX_COUNTED_JOBS if page.state == "reserved" else page.limit
-        return await self._read(request, query, lambda machine: scanned)
 
     @route("GET", "/v1/stats", RequiredPermission.OVERVIEW)
     async def _stats(self, request: RoutedRequest) -> QueueStats:

@@ -6,6 +6,7 @@ timestamps are log time in RFC 3339 format. A job body is a string, or base64 if
 
 from __future__ import annotations
 
+from codecs import getincrementaldecoder
 from collections.abc import Container
 from datetime import UTC, datetime
 from typing import Annotated, Any, Literal, cast
@@ -21,6 +22,7 @@ from raftd.wire.policy_document import TubeName
 from raftd.wire.schedule_document import Base64, ScheduleName
 
 MAX_U32 = 0xFFFF_FFFF
+_Utf8Decoder = getincrementaldecoder("utf-8")
 
 #: An event id: the log index and the event's number within that entry, or "". `web/events.py`
 #: validates it.
@@ -57,6 +59,11 @@ TimeToLive = Annotated[
         description="Seconds after which the job expires. A shorter `ttl_s` in the tube policy "
         "takes precedence. All jobs in a request must have the same value.",
     ),
+]
+#: Proxies and clients often give up after a minute.
+MAX_LONG_POLL_S = 55
+LongPollTimeout = Annotated[
+    float, Meta(ge=0, le=MAX_LONG_POLL_S, description="Maximum time in seconds to wait.")
 ]
 DEFAULT_PRIORITY, DEFAULT_TTR_MS = 65_536, 60_000
 
@@ -103,6 +110,14 @@ class Who(Struct):
     client: int
 
 
+class FailedAttempt(Struct):
+    """A failed attempt. `worker`: the name of the client, or empty."""
+
+    at: str
+    worker: str
+    error: str
+
+
 class JobView(Struct):
     """A job.
 
@@ -112,6 +127,12 @@ class JobView(Struct):
     and the time was recorded. `dead_reason`, `source_tube`, `attempts_at_death` and `dead_for_s`
     duplicate the fields of `death` under the names that the Python clients and the command line
     use.
+
+    `size_bytes`: the size of the whole body. `worker`: the name of the client that has reserved the
+    job, or empty. `running_for_s`: the duration of the current attempt; null while the job is only
+    prefetched. `cancelled`: whether the job is removed when its reservation ends. `progress`: from
+    0 to 1, as reported in the current attempt. `failed_attempts`: the most recent failures, oldest
+    first. `traceback` belongs to the last failure.
     """
 
     id: JobId
@@ -137,6 +158,16 @@ class JobView(Struct):
     attempts_at_death: int
     dead_for_s: float
     buried_for_s: float | None
+    size_bytes: int
+    headers: dict[str, str]
+    time_limit_s: float | None
+    worker: str
+    running_for_s: float | None
+    cancelled: bool
+    progress: float | None
+    progress_text: str
+    traceback: str
+    failed_attempts: list[FailedAttempt]
     body: str | UnsetType = UNSET
     base64: Base64 | UnsetType = UNSET
 
@@ -148,6 +179,7 @@ class TubeView(Struct):
     priority below 1024. `bytes`: the size of all job bodies. `policy_version`: 0 without a policy.
     `dead`: jobs that a policy has declared dead. `oldest_s`: the age of the oldest ready job.
     `in_per_s`, `out_per_s`: new and removed jobs per second, measured by this node.
+    `is_pause_endless`: whether the tube is paused until it is resumed.
     """
 
     name: str
@@ -163,6 +195,7 @@ class TubeView(Struct):
     watching: int
     waiting: int
     pause_left_s: float
+    is_pause_endless: bool
     bytes: int
     policy_version: int
     dead: int
@@ -220,9 +253,10 @@ class UserView(Struct):
     quota: QuotaView
 
 
-def body_fields(body: bytes) -> dict[str, Any]:
+def body_fields(body: bytes, is_cut_off: bool = False) -> dict[str, Any]:
+    """Return the field for a body. If it is cut off, an incomplete last character is dropped."""
     try:
-        return {"body": body.decode()}
+        return {"body": _Utf8Decoder().decode(body) if is_cut_off else body.decode()}
     except UnicodeDecodeError:
         return {"base64": body}
 
@@ -256,6 +290,19 @@ def job_view(machine: StateMachine, job: Job, now_ms: int, readable: Container[s
         attempts_at_death=info.attempts,
         dead_for_s=info.dead_ms / 1000,
         buried_for_s=info.buried_ms / 1000 if info.buried_ms is not None else None,
+        size_bytes=info.size_bytes,
+        headers=dict(info.headers),
+        time_limit_s=info.time_limit_ms / 1000 or None,
+        worker=info.worker,
+        running_for_s=info.running_ms / 1000 if info.running_ms is not None else None,
+        cancelled=info.is_cancelled,
+        progress=info.progress,
+        progress_text=info.progress_text,
+        traceback=info.traceback,
+        failed_attempts=[
+            FailedAttempt(format_time(now_ms - failure.ago_ms), failure.worker, failure.error)
+            for failure in info.failed_attempts
+        ],
     )
 
 

@@ -564,6 +564,10 @@ def _call_reserved_job(rest: str, **fields: object) -> Callable[[NodeWithUsers],
     return make
 
 
+def _call_with_ids(path: str) -> Callable[[NodeWithUsers], HttpCall]:
+    return lambda node: ("POST", path, {"ids": [_put_delayed_job(node)]})
+
+
 def _call_tube(
     method: str, rest: str = "", body: Any = None
 ) -> Callable[[NodeWithUsers], HttpCall]:
@@ -614,19 +618,26 @@ ROUTES: dict[str, tuple[Need, Callable[[NodeWithUsers], HttpCall]]] = {
     "show_tube": (READ, _call_tube("GET")),
     "undeclare": (MANAGE, _call_tube("DELETE")),
     "pause": (MANAGE, _call_tube("POST", "/pause", {"seconds": 0})),
+    "resume": (MANAGE, _call_tube("POST", "/resume")),
     "kick": (MANAGE, _call_tube("POST", "/kick", {"count": 1})),
     "peek": (READ, _call_next),
     "list_jobs": (READ, _call_tube("GET", "/jobs?state=delayed")),
+    "search": (READ, _call_tube("GET", "/search?limit=1")),
     "put": (PUT, _call_tube("POST", "/jobs", JOB)),
     "reserve": (WORK, _call_reserve),
     "show_job": (READ, _call_job("GET", "")),
     "result": (READ, _call_job("GET", "/result", _finish_job)),
+    "outcome": (READ, _call_job("GET", "/outcome")),
     "delete": (MANAGE, _call_job("DELETE", "")),
+    "delete_many": (MANAGE, _call_with_ids("/v1/jobs/delete")),
+    "cancel": (MANAGE, _call_job("POST", "/cancel")),
+    "cancel_many": (MANAGE, _call_with_ids("/v1/jobs/cancel")),
     "release": (WORK, _call_reserved_job("/release")),
     "fail": (WORK, _call_reserved_job("/fail", delay_s=3600)),
     "dead_letter": (WORK, _call_reserved_job("/dead-letter")),
     "bury": (WORK, _call_reserved_job("/bury")),
     "touch": (WORK, _call_reserved_job("/touch")),
+    "report_progress": (WORK, _call_reserved_job("/progress", fraction=0.5)),
     "kick_job": (MANAGE, _call_job("POST", "/kick")),
     "history": (READ, _call_job("GET", "/history")),
     "stats": (OVERVIEW, _call("GET", "/v1/stats")),
@@ -705,6 +716,8 @@ def _is_call_allowed(
         return bool(response[LISTS[path]]) and TUBE in json.dumps(response)
     if path == "/v1/reserve" and status == 200:
         return bool(response["jobs"])
+    if path in ("/v1/jobs/cancel", "/v1/jobs/delete") and status == 200:
+        return response["done"] > 0
     return status not in (401, 403, 404)
 
 

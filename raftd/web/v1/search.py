@@ -1,0 +1,210 @@
+"""Lists of a tube's jobs: in queue order (`/jobs`), or by their content (`/search`)."""
+
+from __future__ import annotations
+
+from collections.abc import Container
+from functools import partial
+from itertools import islice
+from typing import Annotated, Literal
+
+from msgspec import UNSET, Meta, Struct, UnsetType, field
+from msgspec.structs import replace
+
+from raftd.jobs.machine import StateMachine
+from raftd.jobs.model import Job, JobState, StoredBody, Tube
+from raftd.limits import MAX_COUNTED_JOBS, MAX_FIND_LENGTH, MAX_FOUND_JOBS, MAX_SEARCHED_BYTES
+from raftd.schema.search import Search, SearchState
+from raftd.server.native.reads import describe_job
+from raftd.server.native.search import find_jobs
+from raftd.web.http.problems import Rejected
+from raftd.web.http.routing import RequiredPermission, RoutedRequest, route
+from raftd.web.v1 import types as s
+from raftd.web.v1.base import QueueApi, find_tube, get_queue
+from raftd.wire.checks import find_search_problem
+from raftd.wire.client import FindRequest, JobInfo, JobsFound
+from raftd.wire.policy_document import TubeName
+
+#: The maximum number of bytes of each body in a list in queue order.
+MAX_LISTED_BODY_BYTES = 1_024
+
+#: The sort key of a job in its queue, and its id.
+_Position = tuple[int, int]
+
+
+class _JobPage(s.Input):
+    state: Literal["ready", "reserved", "delayed", "buried"] = "ready"
+    after: Annotated[str, Meta(pattern=r"^([0-9]{1,20}\.[0-9]{1,20})?$(?!\n)")] = ""
+    limit: s.PageSize = 100
+    body_bytes: Annotated[
+        int,
+        Meta(
+            ge=0,
+            le=MAX_LISTED_BODY_BYTES,
+            description="Number of bytes to return of each body. Large bodies on disk can be "
+            "omitted.",
+        ),
+    ] = 0
+
+    @property
+    def position(self) -> _Position:
+        """The position of the last job of the previous page."""
+        first, _, id = self.after.partition(".")
+        return int(first or 0), int(id or 0)
+
+
+_Text = Annotated[str, Meta(max_length=MAX_FIND_LENGTH, description="A substring, in any case.")]
+
+
+class _SearchQuery(s.Input):
+    state: Annotated[
+        SearchState, Meta(description="`dead` includes the tube's dead letters in other tubes.")
+    ] = ""
+    body: _Text = ""
+    error: _Text = ""
+    header: list[
+        Annotated[str, Meta(description="`NAME=TEXT`: the header contains the text, in any case.")]
+    ] = field(default_factory=list)
+    origin: TubeName | UnsetType = UNSET
+    after: s.NonNegative = 0
+    limit: Annotated[int, Meta(ge=1, le=MAX_FOUND_JOBS)] = 100
+    body_bytes: (
+        Annotated[
+            int,
+            Meta(
+                ge=0,
+                le=s.MAX_U32,
+                description="Number of bytes to return of each body. Default: all.",
+            ),
+        ]
+        | UnsetType
+    ) = UNSET
+
+
+class JobList(Struct):
+    """A page of jobs. `more`: more results exist; pass `after` to get the next page."""
+
+    jobs: list[s.JobView]
+    after: str
+    more: bool
+
+
+class Matches(Struct):
+    """The jobs that one step has found, sorted by id. `more`: the search is not complete, even if
+    `jobs` is empty; repeat the request with this `after`."""
+
+    jobs: list[s.JobView]
+    after: int
+    more: bool
+
+
+def _select_jobs(
+    machine: StateMachine, tube: Tube, page: _JobPage
+) -> tuple[list[_Position], _Position | None]:
+    """Return the jobs on the page, and the position after which the next page starts, if any.
+
+    Jobs are in the order in which they will leave their state. Reserved jobs are sorted by id. They
+    are not in a queue, so each call scans part of the job table, and a page can be empty
+    even if more pages follow.
+    """
+    first, id = page.position
+    end = None
+    if page.state == "reserved":
+        ids = machine.jobs.ids_after(id, MAX_COUNTED_JOBS)
+        jobs = [machine.jobs[id] for id in ids]
+        found = [(0, job.id) for job in jobs if job.tube is tube and job.state is JobState.RESERVED]
+        has_all = id == 0 and len(found) == tube.reserved
+        if len(ids) == MAX_COUNTED_JOBS and not has_all:
+            end = 0, ids[-1]
+    else:
+        found = list(islice(get_queue(tube, page.state).from_item((first, id + 1)), page.limit + 1))
+    details_bytes = 0
+    for count, (_, id) in enumerate(found):
+        if count == page.limit or details_bytes >= MAX_SEARCHED_BYTES:
+            return found[:count], found[count - 1]
+        details_bytes += machine.tracking.find_details(id).size_bytes
+    return found, end
+
+
+def _describe_with_bodies(
+    machine: StateMachine, jobs: list[Job], now_ms: int, readable: Container[str]
+) -> list[JobInfo]:
+    """Describe the jobs whose bodies are in memory, or fit into a bounded read from disk."""
+    described = []
+    disk_bytes = 0
+    for job in jobs:
+        is_on_disk = isinstance(job.body, StoredBody)
+        if not is_on_disk or disk_bytes < MAX_SEARCHED_BYTES:
+            described.append(describe_job(machine, job, now_ms, readable))
+            disk_bytes += len(job.body) if is_on_disk else 0
+    return described
+
+
+def _with_body(view: s.JobView, body: bytes) -> s.JobView:
+    """Return the view with its body, or with the start of its body."""
+    return replace(view, **s.body_fields(body, is_cut_off=len(body) < view.size_bytes))
+
+
+class SearchApi(QueueApi):
+    """Endpoints that list jobs."""
+
+    @route(
+        "GET",
+        "/v1/tubes/{tube}/jobs",
+        RequiredPermission.READ,
+        query=_JobPage,
+        problems=("no-such-tube",),
+    )
+    async def _list_jobs(self, request: RoutedRequest) -> JobList:
+        """List a tube's jobs in a given state, by default without bodies."""
+        page: _JobPage = request.query
+        listed = JobList([], "", False)
+
+        def query(machine: StateMachine, now_ms: int) -> JobsFound:
+            """Fill in `listed`, and return the jobs whose bodies the node must load."""
+            positions, end = _select_jobs(machine, find_tube(machine, request.parts["tube"]), page)
+            jobs, readable = [machine.jobs[id] for _, id in positions], request.permissions.readable
+            listed.jobs = [s.job_view(machine, job, now_ms, readable) for job in jobs]
+            if end is not None:
+                listed.after, listed.more = "{}.{}".format(*end), True
+            wanted = jobs if page.body_bytes else []
+            return JobsFound(_describe_with_bodies(machine, wanted, now_ms, readable), 0, True)
+
+        scanned = MAX_COUNTED_JOBS if page.state == "reserved" else page.limit
+        loaded: JobsFound = await self._read(request, query, lambda machine: scanned)
+        bodies = {job.id: job.body[: page.body_bytes] for job in loaded.jobs}
+        listed.jobs = [
+            _with_body(view, bodies[view.id]) if view.id in bodies else view for view in listed.jobs
+        ]
+        return listed
+
+    @route(
+        "GET",
+        "/v1/tubes/{tube}/search",
+        RequiredPermission.READ,
+        query=_SearchQuery,
+        problems=("bad-search",),
+    )
+    async def _search(self, request: RoutedRequest) -> Matches:
+        """Run one step of a search for the jobs that meet all given conditions."""
+        query: _SearchQuery = request.query
+        headers = tuple(header.partition("=")[::2] for header in query.header)
+        search = Search(
+            request.parts["tube"], query.state, query.body, query.error, headers, query.origin or ""
+        )
+        body_bytes = None if query.body_bytes is UNSET else query.body_bytes
+        step = FindRequest(0, search, query.after, query.limit, body_bytes)
+        if problem := find_search_problem(step):
+            raise Rejected("bad-search", problem)
+        with self._exchange(request) as exchange:
+            start = partial(find_jobs, exchange.session, step, exchange.permissions)
+            found: JobsFound = await exchange.run(start)
+        machine, permissions = self._node.machine, request.permissions
+        now_ms, readable = permissions.now_ms, permissions.readable
+        views = []
+        for info in found.jobs:
+            job = machine.jobs.get(info.id)
+            # A job can change while bodies are read from disk.
+            if job and (job.tube.name, job.state.name.lower()) == (info.tube, info.state):
+                view = s.job_view(machine, job, now_ms, readable)
+                views.append(view if body_bytes == 0 else _with_body(view, info.body))
+        return Matches(views, found.after, not found.is_done)
