@@ -21,13 +21,27 @@ from rich.table import Table
 from raftd.jobs.budget import COSTS
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import JobState
+from raftd.jobs.policies.results import MAX_FINISHED_BYTES, FinishedJob
 from raftd.jobs.state import AddressedReply
-from raftd.limits import MAX_JOBS_PER_PUT, MAX_WATCHED_TUBES
+from raftd.jobs.tracking.search import select_jobs
+from raftd.limits import (
+    DEFAULT_JOB_BYTES,
+    MAX_ERROR_LENGTH,
+    MAX_FAILED_ATTEMPTS,
+    MAX_FOUND_JOBS,
+    MAX_HEADERS,
+    MAX_JOBS_PER_OPERATION,
+    MAX_JOBS_PER_PUT,
+    MAX_TRACEBACK_LENGTH,
+    MAX_WATCHED_TUBES,
+    SESSION_TIMEOUT_MS,
+)
 from raftd.schema import commands as c
 from raftd.schema import operations
 from raftd.schema import replies as r
 from raftd.schema.levels import FEATURE_LEVEL
 from raftd.schema.policy import Policy, PolicyChange
+from raftd.schema.search import Search
 
 _BODY = b"x" * 200
 _LONG_TTR_MS = 1 << 40
@@ -36,6 +50,10 @@ _TTR_MS = 60_000
 _WAITING_SESSIONS = 300
 _WATCHED_TUBES = 1_000
 _MAX_ENTRY_MS = 10.0
+#: The limit for a step of a search, which is half of the longest pause that it may cause.
+_MAX_SEARCH_MS = 25.0
+_SEARCH = "search step"
+_HEADERS = tuple((f"name{number}", "v" * 120) for number in range(MAX_HEADERS))
 
 
 class Size(msgspec.Struct, frozen=True):
@@ -57,6 +75,10 @@ class SlowestEntry(msgspec.Struct):
     ms: float
     entries: int
 
+    @property
+    def is_slow(self) -> bool:
+        return self.ms > (_MAX_SEARCH_MS if self.name.startswith(_SEARCH) else _MAX_ENTRY_MS)
+
 
 class WorstCaseQueue:
     """A state machine in a worst-case state, with methods that apply entries."""
@@ -69,6 +91,7 @@ class WorstCaseQueue:
         self.replies: list[AddressedReply] = []
         self._seqs: dict[int, int] = {}
         self.apply(c.Features(FEATURE_LEVEL))
+        self.apply(c.Settings(DEFAULT_JOB_BYTES, SESSION_TIMEOUT_MS))
         for node in (1, 2, 3):
             self.open(node, 1)
         self.counter = count()
@@ -523,6 +546,87 @@ def _set_policies(queue: WorstCaseQueue) -> Iterator[tuple[int, float]]:
         yield 1, queue.batch([c.SetPolicies(5, changes)])
 
 
+def _perform(queue: WorstCaseQueue, operation: operations.ConnectionOperation) -> tuple[int, float]:
+    return 1, queue.batch([c.Perform(7, operation)])
+
+
+def _reserve_tracked(queue: WorstCaseQueue) -> list[operations.JobAndToken]:
+    """Reserve as many jobs with headers as one operation can change."""
+    ids = [id for _, id in islice(queue.machine.tubes["tracked"].ready, MAX_JOBS_PER_OPERATION)]
+    queue.apply_all(c.ReserveJob(7, id) for id in ids)
+    return [(id, 0) for id in ids]
+
+
+@_register("put of 1,000 jobs with 32 headers")
+def _put_with_headers(queue: WorstCaseQueue) -> Iterator[tuple[int, float]]:
+    jobs = [operations.NewJob(5, 0, _LONG_TTR_MS, _BODY)] * MAX_JOBS_PER_PUT
+    for _ in range(5):
+        yield _perform(queue, operations.Put("tracked", jobs, headers=_HEADERS, time_limit_ms=1))
+
+
+@_register("time limits that expire at the same time")
+def _exceed_time_limits(queue: WorstCaseQueue) -> Iterator[tuple[int, float]]:
+    for _ in range(5):
+        _reserve_tracked(queue)
+    queue.now_ms += 1
+    yield from queue.apply_pending()
+
+
+@_register("failure of 400 jobs with a traceback")
+def _fail_with_traceback(queue: WorstCaseQueue) -> Iterator[tuple[int, float]]:
+    error, traceback = "e" * MAX_ERROR_LENGTH, "t" * MAX_TRACEBACK_LENGTH
+    for _ in range(MAX_FAILED_ATTEMPTS + 1):
+        jobs = _reserve_tracked(queue)
+        yield _perform(queue, operations.Fail(jobs, 0, error, traceback=traceback))
+
+
+@_register("progress and cancellation of 400 jobs")
+def _cancel(queue: WorstCaseQueue) -> Iterator[tuple[int, float]]:
+    jobs = _reserve_tracked(queue)
+    cancel = operations.CancelJobs([id for id, _ in jobs])
+    for operation in (operations.ReportProgress(jobs, 0.5), cancel, operations.Release(jobs)):
+        yield _perform(queue, operation)
+
+
+@_register("result of 1 MiB that evicts small results")
+def _store_large_result(queue: WorstCaseQueue) -> Iterator[tuple[int, float]]:
+    queue.apply_all([c.SetPolicies(5, [PolicyChange("tracked", Policy(retain_ms=_TTR_MS))])])
+    finished, result = queue.machine.policies.finished, bytes(DEFAULT_JOB_BYTES)
+    small = FinishedJob("tracked", 0, queue.now_ms, queue.now_ms + _TTR_MS, b"")
+    for id in range(10_000):
+        finished.add(-id, small)
+    while finished.bytes < MAX_FINISHED_BYTES:
+        finished.add(-len(finished.jobs), small._replace(result=result))
+    for job in _reserve_tracked(queue)[:2]:
+        yield _perform(queue, operations.Delete([job], result))
+
+
+def _register_search(name: str, search: Search, body: bytes = b"", jobs: int = 0) -> None:
+    """Measure the steps of a search, after putting `jobs` jobs. Steps are reads, not entries."""
+
+    def benchmark(queue: WorstCaseQueue) -> Iterator[tuple[int, float]]:
+        machine = queue.machine
+        after, is_done = machine.last_id if jobs else 0, False
+        queue.apply_all(c.Put(5, 5, 0, _TTR_MS, body, search.tube) for _ in range(jobs))
+        while not is_done:
+            before = time.thread_time()
+            _, after, is_done = select_jobs(machine, search, machine.tubes, after, MAX_FOUND_JOBS)
+            yield 0, time.thread_time() - before
+
+    BENCHMARKS[f"{_SEARCH}, {name}"] = benchmark
+
+
+_register_search("dead letters by error", Search("dead", "dead", error="missing"))
+_register_search("32 headers", Search("tracked", headers=(("name0", "missing"),)))
+_register_search("small bodies", Search("small", body="é"), "Ü".encode() * 100, 8_000)
+_register_search(
+    "bodies of 1 MiB",
+    Search("large", body="é"),
+    "Ü".encode() * (DEFAULT_JOB_BYTES // 2 - 1),
+    4,
+)
+
+
 def measure(size: Size, console: Console) -> list[SlowestEntry]:
     """Return the slowest entry of each kind in a queue of this size."""
     first, second, _ = gc.get_threshold()
@@ -546,12 +650,12 @@ def measure(size: Size, console: Console) -> list[SlowestEntry]:
 
 
 def show(results: list[SlowestEntry], console: Console) -> bool:
-    """Print the results. Return whether every entry took at most ten milliseconds."""
+    """Print the results. Return whether every entry was within its limit."""
     table = Table(box=box.SIMPLE)
     for heading in ("entry", "commands", "entries", "max ms"):
         table.add_column(heading, justify="left" if heading == "entry" else "right")
     for entry in results:
-        style = "red" if entry.ms > _MAX_ENTRY_MS else ""
+        style = "red" if entry.is_slow else ""
         table.add_row(
             entry.name,
             f"{entry.commands:,}",
@@ -559,7 +663,7 @@ def show(results: list[SlowestEntry], console: Console) -> bool:
             f"[{style}]{entry.ms:.1f}" if style else f"{entry.ms:.1f}",
         )
     console.print(table)
-    return all(entry.ms <= _MAX_ENTRY_MS for entry in results)
+    return not any(entry.is_slow for entry in results)
 
 
 assert MAX_WATCHED_TUBES > _WATCHED_TUBES
