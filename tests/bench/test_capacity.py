@@ -19,9 +19,18 @@ from tests.cli.harness import run
 def test_command_measures_each_step(tmp_path):
     done = run("bench", "capacity", "--jobs", "200", "--size", "2000", "--data", str(tmp_path))
     assert done.returncode == 0, done.stderr
-    for step in ("putting", "restarting", "backing up", "fourth node", "draining", "freeing"):
+    for step in (
+        "putting",
+        "restarting",
+        "search",
+        "backing up",
+        "fourth node",
+        "draining",
+        "freeing",
+    ):
         assert re.search(rf"{step}.* \d+\.\d s", done.stdout), step
-    assert len(re.findall(r"peak memory of a node +[1-9]", done.stdout)) == 6
+    assert len(re.findall(r"peak memory of a node +[1-9]", done.stdout)) == 7
+    assert re.search(r"with pings +\d+ ms", done.stdout)
     assert re.search(r"bodies equal .* all 200", done.stdout)
     assert list(tmp_path.iterdir()) == []
 

@@ -1,8 +1,8 @@
 """`raftd bench capacity`: the cost of a large backlog on this machine.
 
-The benchmark fills a three-node cluster with default settings, restarts it, backs it up, adds and
-removes a fourth node, and drains the queue. Each step is in `phases.py`. `load.py` puts and checks
-the jobs, and `usage.py` measures memory and disk usage.
+The benchmark fills a three-node cluster with default settings, restarts it, searches it, backs it
+up, adds and removes a fourth node, and drains the queue. Each step is in `phases.py`. `load.py`
+puts and checks the jobs, and `usage.py` measures memory, disk usage and pauses.
 """
 
 from raftd.bench.capacity.phases import run

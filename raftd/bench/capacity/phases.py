@@ -17,6 +17,7 @@ from rich.table import Table
 from raftd.bench.capacity.load import TIMEOUT_S, Address, Backlog
 from raftd.bench.capacity.usage import (
     PeakUsage,
+    SlowestPing,
     evict_from_page_cache,
     find_children,
     find_snapshot_events,
@@ -26,6 +27,7 @@ from raftd.bench.capacity.usage import (
 from raftd.bench.processes import ProcessGroup, written_bytes
 from raftd.bench.servers.base import NotInstalled
 from raftd.bench.servers.nats import NatsServer
+from raftd.client import Client
 from raftd.client.admin_connection import AdminConnection
 from raftd.errors import LoadError, LocalError
 from raftd.limits import MIN_FREE_DISK_BYTES, MIN_STORED_BODY_BYTES, SNAPSHOT_LOG_BYTES
@@ -86,6 +88,8 @@ class CapacityBenchmark:
             )
             self._put()
             self._restart()
+            if not self._churn:
+                self._search()
             self._back_up()
             self._join()
             if not self._churn:
@@ -128,6 +132,18 @@ class CapacityBenchmark:
                 cluster.start(node)
             self._wait_until_applied(index)
             self._backlog.reserve_one(self._addresses()[0])
+
+    def _search(self) -> None:
+        """Compare all bodies with a text that none contains, on the leader."""
+        address = self._cluster.address(self._cluster.leader(), "client")
+        with Client("raftd://{}:{}".format(*address), timeout=TIMEOUT_S) as client:
+            client.connect()
+            with self._watched():
+                with self._timed("searching all bodies", True), SlowestPing(address) as ping:
+                    found = list(client.find("default", body="a text that is in no body"))
+                self._add_row("  longest pause, measured with pings", f"{ping.ms:.0f} ms")
+        if found:
+            raise LoadError(f"the search found job {found[0].id}, which does not match")
 
     def _back_up(self) -> None:
         path = self._cluster.directory / "backup.raftd"

@@ -1,4 +1,4 @@
-"""The memory and disk usage of processes."""
+"""The memory and disk usage of processes, and the pauses of a node."""
 
 from __future__ import annotations
 
@@ -6,11 +6,18 @@ import json
 import os
 import re
 import threading
+import time
 from collections.abc import Callable, Iterable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Self
 
+from raftd.bench.capacity.load import TIMEOUT_S, Address
+from raftd.client.admin_connection import AdminConnection
+from raftd.wire.client import PingRequest
+
+_PING_INTERVAL_S = 0.001
 _SAMPLE_INTERVAL_S = 0.05
 #: Listing the data directories is slower than reading the memory usage.
 _SAMPLES_PER_DISK_SAMPLE = 10
@@ -53,6 +60,36 @@ class PeakUsage:
                 self.child_memory_bytes = max(self.child_memory_bytes, measure_memory(child))
         if with_disk:
             self.disk_bytes = max([self.disk_bytes, *map(measure_disk, self._directories)])
+
+
+class SlowestPing:
+    """A context manager that pings a node, and stores the longest time between replies in `ms`.
+
+    This is an upper bound for the node's pauses. Nodes report only the longest since startup.
+    """
+
+    def __init__(self, address: Address) -> None:
+        self.ms = 0.0
+        self._connection = AdminConnection(address, TIMEOUT_S)
+        self._stopped = threading.Event()
+        self._executor = ThreadPoolExecutor(1)
+
+    def __enter__(self) -> Self:
+        self._pinging = self._executor.submit(self._ping)
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self._stopped.set()
+        self._executor.shutdown()
+        self._pinging.result()
+
+    def _ping(self) -> None:
+        with self._connection as connection:
+            replied_s = time.monotonic()
+            while not self._stopped.wait(_PING_INTERVAL_S):
+                connection.send_request(PingRequest(1))
+                before_s, replied_s = replied_s, time.monotonic()
+                self.ms = max(self.ms, (replied_s - before_s) * 1000)
 
 
 def measure_memory(pid: int) -> int:

@@ -177,7 +177,7 @@ def bench_entries() -> None:
     The queue holds a million jobs, arranged as the worst case for each command. The benchmark runs
     for about a minute and requires 2 GB of memory.
 
-    Exit with status 1 if an entry takes more than 10 ms.
+    Exit with status 1 if an entry takes more than 10 ms, or a step of a search more than 25 ms.
     """
     from raftd.bench.entries import Size, measure, show
 
@@ -206,7 +206,7 @@ def bench_entries() -> None:
 def bench_capacity(
     jobs: int, size: int, churn: bool, against: str | None, data: Path | None
 ) -> None:
-    """Fill a local three-node cluster, restart it, back it up, add a node, and drain the queue.
+    """Fill a local three-node cluster, restart, search and back it up, add a node, and drain it.
 
     Print the duration, anonymous memory, disk usage and longest pause of each step. Fail if a
     delivered body differs from the body that was put. With a million small jobs, the benchmark runs
