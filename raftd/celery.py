@@ -25,7 +25,12 @@ from raftd.client.brokers.attempts import (
     persist,
     report_unpublished,
 )
-from raftd.client.brokers.support import MAX_PREFETCH, event_exchanges, fail_job
+from raftd.client.brokers.support import (
+    MAX_PREFETCH,
+    celery_worker_started,
+    event_exchanges,
+    fail_job,
+)
 
 
 class _JobKey(NamedTuple):
@@ -54,6 +59,7 @@ def _completes_chord(task: Any) -> bool:
 
 def _worker_started(sender: Any, **options: Any) -> None:
     event_exchanges.add(sender.app.conf.event_exchange)
+    celery_worker_started.set()
 
 
 def _task_received(sender: Any, request: Any, **options: Any) -> None:
@@ -66,6 +72,15 @@ def _task_received(sender: Any, request: Any, **options: Any) -> None:
     job = _JobKey(*map(int, request.message.delivery_tag.split(".")))
     request.request_dict["properties"] = {**request.message.properties, "raftd_job": job}
     request.on_timeout = partial(_time_limit_exceeded, ref(request))
+    if (held := channel.find_job(request.message.delivery_tag)) and held.time_limit:
+        request.on_accepted = partial(_task_accepted, ref(request), held)
+
+
+def _task_accepted(find_request: Callable[[], Any], job: Job, *arguments: Any) -> None:
+    """Start the time limit of a job when the pool starts its task."""
+    job.start()
+    request = find_request()
+    type(request).on_accepted(request, *arguments)
 
 
 def _time_limit_exceeded(find_request: Callable[[], Any], soft: bool, timeout: float) -> None:

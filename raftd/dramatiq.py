@@ -89,6 +89,7 @@ class RaftdBroker(Broker):
             self._worker_threads = min(arguments[0].worker_threads, MAX_PREFETCH)
         elif signal == "process_message" and isinstance(arguments[0], _Message):
             current_attempt.set(arguments[0].attempt)
+            arguments[0].job.start()
         super().emit_before(signal, *arguments, **options)
 
     def emit_after(self, signal: str, *arguments: Any, **options: Any) -> None:
@@ -231,7 +232,9 @@ class _Consumer(Consumer):
         self._logger = broker.logger
         self._timeout_s = timeout_s
         self._client = acquire_client(broker.url, self)
-        self._jobs = self._client.jobs(queue, prefetch=min(prefetch, MAX_PREFETCH))
+        self._jobs = self._client.jobs(
+            queue, prefetch=min(prefetch, MAX_PREFETCH), auto_start=False
+        )
         actors = [actor for actor in list(broker.actors.values()) if actor.queue_name == queue]
         if len({actor.priority for actor in actors}) == 1:  # the worker starts messages in order
             self._jobs.set_concurrency(broker._worker_threads)

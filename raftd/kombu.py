@@ -42,6 +42,7 @@ from raftd.client.brokers.support import (
     MAX_PREFETCH,
     TASK_TTR_S,
     acquire_client,
+    celery_worker_started,
     count_allowed_copies,
     event_exchanges,
     release_client,
@@ -234,7 +235,9 @@ class Channel(virtual.Channel):
             if not self._active_queues:
                 return False
             self._jobs = self._client.jobs(
-                *map(to_tube, self._active_queues), prefetch=self._prefetch
+                *map(to_tube, self._active_queues),
+                prefetch=self._prefetch,
+                auto_start=not celery_worker_started.is_set(),
             )
             self._jobs.on_arrival(self.connection.wake)
         while (job := self._jobs.get_nowait()) is not None:
@@ -274,6 +277,10 @@ class Channel(virtual.Channel):
         if message is not None and no_ack:
             self.qos.ack(message.delivery_tag)
         return message
+
+    def find_job(self, tag: str) -> Job | None:
+        """Return the job of a message, or None if the message is finished."""
+        return self._unfinished.get(tag)
 
     def finish(self, tag: str, method: Callable[..., None], *arguments: Any) -> None:
         """Call `method`, such as `Job.delete`, on a message's job without waiting for a reply."""

@@ -59,6 +59,7 @@ class _Attempt(TaskAttempt):
             self._runner = runner
             runner.add_done_callback(self._runner_ended)
             current_attempt.set(self)
+            self._job.start()
 
     async def acknowledge(self) -> None:
         """Delete the job, unless the task could not publish a message."""
@@ -178,6 +179,6 @@ class RaftdBroker(AsyncBroker):
     async def listen(self) -> AsyncGenerator[AckableMessage, None]:
         if not any(isinstance(middleware, _Outcome) for middleware in self.middlewares):
             self.add_middlewares(_Outcome())  # after a task, Taskiq calls the last middleware first
-        async for job in self._client.jobs(self._tube, prefetch=self._prefetch):
+        async for job in self._client.jobs(self._tube, prefetch=self._prefetch, auto_start=False):
             attempt = _Attempt(job)
             yield _Message(data=job.body, ack=attempt.acknowledge, attempt=attempt)

@@ -114,6 +114,11 @@ class TwistedJob(JobView):
         """Register a callback to run once if the job is cancelled. It must not block."""
         self._client._add_on_cancelled(self._reservation, call)
 
+    def start(self) -> None:
+        """Start the time limit of a job from `jobs(auto_start=False)`. This does not block."""
+        if self.time_limit is not None:
+            self._client._invoke(self._client.core.start, self._reservation)
+
     def report_progress(self, fraction: float, text: str = "") -> None:
         """Report the completed `fraction` of the work, from 0 to 1, and up to 200 characters.
 
@@ -280,7 +285,7 @@ class TwistedJobs:
         """Declare that only the oldest `concurrency` unfinished jobs are in progress.
 
         Call this if your program queues jobs internally, because the client then cannot determine
-        how many jobs are running. The time limit of a job starts when it is among the oldest."""
+        how many jobs are running."""
         concurrency = arguments.count("concurrency", concurrency)
         self._client._invoke(self._client.core.set_concurrency, self._subscription, concurrency)
 
@@ -474,16 +479,23 @@ class TwistedClient(TwistedDriver):
 
         return start(run())
 
-    def jobs(self, *tubes: str, prefetch: int = 1, concurrency: int = 1) -> TwistedJobs:
+    def jobs(
+        self, *tubes: str, prefetch: int = 1, concurrency: int = 1, auto_start: bool = True
+    ) -> TwistedJobs:
         """Subscribe to the given tubes.
 
         Up to `prefetch` jobs are reserved at a time. Finishing a job makes room for the next.
 
         `concurrency` is the number of jobs that the program processes at the same time. The client
         increases this value if more jobs are in progress. If the program crashes, the cluster
-        counts a failed attempt for that many jobs, but not for jobs that were only prefetched."""
+        counts a failed attempt for that many jobs, but not for jobs that were only prefetched.
+
+        The time limit of a job starts when the program receives it. If your program queues jobs
+        internally, pass `auto_start=False` and call the job's `start` method."""
         valid = job_calls.check_subscription(arguments.tubes(tubes), prefetch, concurrency)
-        return TwistedJobs(self, self._subscribe(valid.tubes, valid.credit, valid.concurrency))
+        subscription = self._subscribe(valid.tubes, valid.credit, valid.concurrency)
+        subscription.auto_start = auto_start
+        return TwistedJobs(self, subscription)
 
     @arguments.accepts_job
     def delete(

@@ -54,6 +54,7 @@ def test_client_imports_no_server_code_and_no_reactor(name, foreign):
             "greenstalk",
             "cryptography",
             "OpenSSL",
+            "opentelemetry",
             "sortedcontainers",
         }
         == foreign

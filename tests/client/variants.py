@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import threading
 from collections.abc import Callable, Iterator
+from functools import partial, partialmethod
 from typing import Any
 
 from twisted.internet.defer import Deferred
@@ -72,32 +74,19 @@ class _Synchronous:
         jobs = self._wait(begin if is_async else lambda: self.inner.jobs(tube))
         return _Synchronous(jobs, self._wait)
 
-    def tubes(self) -> list[Any]:
-        if isinstance(self.inner, AsyncClient):
+    def _collect(self, name: str, *arguments: Any, **options: Any) -> list[Any]:
+        """Return the items of a method that reads pages."""
+        read = partial(getattr(self.inner, name), *arguments, **options)
 
-            async def collect() -> list[Any]:
-                return [tube async for tube in self.inner.tubes()]
+        async def collect() -> list[Any]:
+            return [item async for item in read()]
 
-            return self._wait(collect)
-        return self._wait(self.inner.tubes)
+        return self._wait(collect if isinstance(self.inner, AsyncClient) else read)
 
-    def policies(self) -> list[Any]:
-        if isinstance(self.inner, AsyncClient):
-
-            async def collect() -> list[Any]:
-                return [policy async for policy in self.inner.policies()]
-
-            return self._wait(collect)
-        return self._wait(self.inner.policies)
-
-    def schedules(self) -> list[Any]:
-        if isinstance(self.inner, AsyncClient):
-
-            async def collect() -> list[Any]:
-                return [schedule async for schedule in self.inner.schedules()]
-
-            return self._wait(collect)
-        return self._wait(self.inner.schedules)
+    find = partialmethod(_collect, "find")
+    policies = partialmethod(_collect, "policies")
+    schedules = partialmethod(_collect, "schedules")
+    tubes = partialmethod(_collect, "tubes")
 
 
 def _run_in_asyncio() -> Callable[[Callable[[], Any]], Any]:
@@ -106,7 +95,8 @@ def _run_in_asyncio() -> Callable[[Callable[[], Any]], Any]:
 
     def wait(call: Callable[[], Any]) -> Any:
         async def awaited() -> Any:
-            return await call()
+            result = call()
+            return await result if inspect.isawaitable(result) else result
 
         return asyncio.run_coroutine_threadsafe(awaited(), loop).result(TIMEOUT_S)
 
@@ -128,6 +118,8 @@ def _run_in_reactor() -> tuple[Any, Callable[[Callable[[], Any]], Any]]:
         def begin() -> None:
             try:
                 value = call()
+                if inspect.iscoroutine(value):
+                    value = Deferred.fromCoroutine(value)
             except Exception as error:  # raise it in the waiting thread
                 done(error)
                 return
@@ -143,6 +135,20 @@ def _run_in_reactor() -> tuple[Any, Callable[[Callable[[], Any]], Any]]:
         return result[0]
 
     return reactor, wait
+
+
+def process(job: Any, block: Callable[[Any], object]) -> None:
+    """Call `block` with the job inside `with job:` or `async with job:`."""
+
+    async def run() -> None:
+        async with job.inner:
+            block(job.inner)
+
+    if isinstance(job, _Synchronous):
+        job._wait(run)
+    else:
+        with job:
+            block(job)
 
 
 def blocking(url: str, **options: Any) -> Any:
@@ -162,4 +168,4 @@ def deferred(url: str, **options: Any) -> Any:
 
 
 VARIANTS = {"Client": blocking, "AsyncClient": asynchronous, "TwistedClient": deferred}
-__all__ = ["VARIANTS", "Job"]
+__all__ = ["VARIANTS", "Job", "process"]

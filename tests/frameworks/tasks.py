@@ -10,6 +10,7 @@ from contextlib import suppress
 from celery import Celery
 
 from raftd.client import TooLarge
+from raftd.testing.local_cluster import wait_for
 
 app = Celery(
     broker=os.environ["RAFTD_URL"],
@@ -30,6 +31,11 @@ def record(text, duration=0):
 @app.task
 def record_later(text):
     record.delay(text)
+
+
+@app.task
+def wait_for_file(path):
+    wait_for(lambda: os.path.exists(path), 60, "the test lets the task end")
 
 
 @app.task

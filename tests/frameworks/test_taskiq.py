@@ -16,7 +16,7 @@ from taskiq.exceptions import SendTaskError
 
 from raftd.taskiq import RaftdBroker
 from raftd.testing.local_cluster import LocalCluster, wait_for
-from tests.client.harness import url
+from tests.client.harness import find_running, url
 
 
 def test_tasks_run_after_their_delay_and_are_acknowledged(node_url, raftd):
@@ -44,6 +44,23 @@ def test_tasks_run_after_their_delay_and_are_acknowledged(node_url, raftd):
     asyncio.run(run())
     assert times["late"] - times["now"] > 0.5
     assert raftd.stats("taskiq-test") is None
+
+
+def test_time_limit_of_the_tube_starts_with_the_task(node_url, raftd):
+    broker = RaftdBroker(node_url, tube="taskiq-limited")
+    raftd.set_policy("taskiq-limited", {"time_limit_s": 600})
+    raftd.put_many("taskiq-limited", ["a", "b"])
+
+    async def run():
+        await broker.startup()
+        messages = broker.listen()
+        first, _ = await anext(messages), await anext(messages)
+        assert first.data == b"a"
+        await broker._client.flush()
+        assert find_running(raftd, "taskiq-limited") == [True, False]
+        await broker.shutdown()
+
+    asyncio.run(run())
 
 
 def test_acknowledgement_waits_longer_than_the_timeout_of_the_client(tmp_path):

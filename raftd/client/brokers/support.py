@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from threading import Event
 from weakref import WeakSet
 
 from raftd.client.blocking import Client
@@ -28,6 +29,8 @@ _USERS_PER_CLIENT = 8
 
 #: The exchanges for Celery's monitoring events.
 event_exchanges = {"celeryev"}
+#: Set in the main process of a Celery worker, which reports the start of each task.
+celery_worker_started = Event()
 #: The connections and consumers that share each client, by URL and client number.
 _users: defaultdict[tuple[str | None, int], WeakSet[object]] = defaultdict(WeakSet)
 

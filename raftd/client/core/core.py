@@ -85,7 +85,6 @@ class Core(Requests):
         for subscription in self._unsent_subscriptions:
             subscription.id = subscription.received = subscription.unsent_credit = 0
             subscription.delivered = 0
-            subscription.queued.clear()
             subscription.ready.clear()
             calls.append(subscription.on_arrival)
         calls += [
@@ -210,7 +209,7 @@ class Core(Requests):
         else:
             self.submit(operation, now_s, deadline_s, reply_received)
         if is_first:  # operations are applied in order, so the credit need not wait for the reply
-            self._job_finished(reservation, now_s)
+            self._job_finished(reservation)
         self._send(now_s)
 
     def update(
@@ -249,7 +248,7 @@ class Core(Requests):
 
     def _reservation_lost(self, reservation: Reservation) -> None:
         self.reservations.pop(reservation.key, None)
-        self._job_finished(reservation, self._link.received_s)
+        self._job_finished(reservation)
         reservation.report_loss(self._link.received_s)
 
     def _stop_notice_received(self, notice: r.StopNotice) -> None:
@@ -358,30 +357,23 @@ class Core(Requests):
             reservation.is_delivered = True
             subscription.delivered += 1
             is_peak = subscription.delivered > subscription.concurrency
-            if is_peak and subscription.is_concurrency_fixed:
-                subscription.queued[reservation.key] = reservation
-            elif is_peak or reservation.job.time_limit_ms:
-                if is_peak:
-                    subscription.concurrency = subscription.delivered
-                    self._send_credit(subscription)
-                self._start(reservation, now_s)
+            if is_peak and not subscription.is_concurrency_fixed:
+                subscription.concurrency = subscription.delivered
+                self._send_credit(subscription)
                 self._send(now_s)
+            if reservation.job.time_limit_ms and subscription.auto_start:
+                self.start(reservation, now_s)
             return reservation
         return None
 
-    def _start(self, reservation: Reservation, now_s: float) -> None:
-        """Start the time limit, if any, of a job that the program begins to process."""
-        if reservation.job.time_limit_ms:
+    def start(self, reservation: Reservation, now_s: float) -> None:
+        """Start the time limit of a job that has one, unless it is already running."""
+        if reservation.limit_s == inf and self.is_held(reservation):
             reservation.start_time_limit(now_s)
             self._enqueue(operations.StartJobs([reservation.key]))
+            self._send(now_s)
 
-    def _start_queued(self, subscription: Subscription, now_s: float) -> None:
-        """Start the oldest jobs in the program's own queue, as far as its concurrency allows."""
-        queued = subscription.queued
-        while queued and subscription.delivered - len(queued) < subscription.concurrency:
-            self._start(queued.pop(next(iter(queued))), now_s)
-
-    def _job_finished(self, reservation: Reservation, now_s: float) -> None:
+    def _job_finished(self, reservation: Reservation) -> None:
         """Return one credit to a finished job's subscription.
 
         Each credit lets the node push one more job. Credits are sent once they reach half the
@@ -395,9 +387,6 @@ class Core(Requests):
         ):
             return
         subscription.delivered -= reservation.is_delivered
-        if subscription.queued:
-            subscription.queued.pop(reservation.key, None)
-            self._start_queued(subscription, now_s)
         subscription.unsent_credit += 1
         if subscription.unsent_credit >= max(1, subscription.prefetch // 2):
             self._send_credit(subscription)
@@ -425,7 +414,6 @@ class Core(Requests):
         subscription.is_concurrency_fixed = True
         if concurrency != subscription.concurrency:
             subscription.concurrency = concurrency
-            self._start_queued(subscription, now_s)
             self._send_credit(subscription)
             self._send(now_s)
 

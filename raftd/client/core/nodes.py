@@ -84,6 +84,11 @@ class Nodes:
             Target(host, port, ip) for host, port in self._learned for ip in self._lookups[host].ips
         ]
 
+    @property
+    def has_others(self) -> bool:
+        """Whether another connection attempt can lead to another node."""
+        return len(self.targets) > 1 or self._member_count > 1
+
     def learn(self, members: Members, now_s: float) -> None:
         """Replace the learned addresses with those that the current node has announced."""
         addresses = find_client_addresses(members, self.current.host)

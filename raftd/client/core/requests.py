@@ -382,6 +382,9 @@ class Requests(ABC):
             done(result)
         if self._decide_to_move(now_s):
             return False
+        if self.is_attached and self._job_waits.is_node_cut_off(now_s) and self.nodes.has_others:
+            self._link.problem = "the node does not answer waits; it may have no quorum"
+            return False
         self._send(now_s)
         return self._link.tick(now_s)
 

@@ -145,8 +145,8 @@ class Subscription:
         self.is_concurrency_fixed = False
         #: Number of jobs that the program has received and not finished.
         self.delivered = 0
-        #: The delivered jobs that wait in the program's own queue, if the concurrency is fixed.
-        self.queued: dict[operations.JobAndToken, Reservation] = {}
+        #: Whether the time limit of a job starts when the program receives it.
+        self.auto_start = True
         #: Jobs that have arrived, but have not been passed to the program yet.
         self.ready: deque[Reservation] = deque()
         #: Reason why the subscription has ended.

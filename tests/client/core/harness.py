@@ -18,13 +18,18 @@ PUT = operations.Put("t", [operations.NewJob(1, 0, 1_000, b"x")])
 class Peer:
     """A client core and its simulated node."""
 
-    def __init__(self) -> None:
-        self.core = Core([("node", 1)], "", Random(1), Retry())
+    def __init__(self, nodes: int = 1) -> None:
+        self.core = Core([("node", port + 1) for port in range(nodes)], "", Random(1), Retry())
         self.now_s = 0.0
         self.results: list[Any] = []
 
     def attach(
-        self, epoch: int = 1, last_id: int = 0, session: int = 1, level: int = 7
+        self,
+        epoch: int = 1,
+        last_id: int = 0,
+        session: int = 1,
+        level: int = 7,
+        kind: type = w.OperationRequest,
     ) -> list[Any]:
         self.core.connected(self.now_s)
         self.core.output()
@@ -34,17 +39,17 @@ class Peer:
             ),
             self.now_s,
         )
-        return self.sent()
+        return self.sent(kind)
 
-    def sent(self) -> list[Any]:
-        """Return the operations that the core has sent since the last call."""
+    def sent(self, kind: type = w.OperationRequest) -> list[Any]:
+        """Return the requests of a kind that the core has sent since the last call."""
         decoder = FrameDecoder()
         decoder.raise_size_limit()
         decoder.feed(self.core.output())
         found = []
         while (body := decoder.next_frame()) is not None:
             request = w.decode_request(body)
-            if isinstance(request, w.OperationRequest):
+            if isinstance(request, kind):
                 found.append(request)
         return found
 

@@ -45,6 +45,21 @@ def test_forked_process_cannot_use_the_client(cluster):
         assert next(jobs).text == "b"
 
 
+def test_forked_process_gets_its_own_shared_client(cluster):
+    with Client.shared(url(cluster)) as queue:
+        queue.connect()
+        child = os.fork()
+        if child == 0:
+            try:
+                with Client.shared(url(cluster)) as own:
+                    own.put("shared", str(own.session))
+            finally:
+                os._exit(0)
+        os.waitpid(child, 0)
+        assert Client.shared(url(cluster)) is queue
+        assert queue.peek_next("shared").text != str(queue.session)
+
+
 def test_all_addresses_of_a_host_are_tried(cluster, monkeypatch):
     with socket.socket() as unused:
         unused.bind(("127.0.0.1", 0))

@@ -1,0 +1,98 @@
+"""Test the time limit, the cancellation and the progress of reserved jobs."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from raftd.client.core.reservations import Subscription
+from raftd.schema import operations as o
+from raftd.schema import replies as r
+from tests.client.core.harness import Peer, job
+
+
+class Subscriber(Peer):
+    """A client with a subscription that has received `jobs`."""
+
+    def __init__(self, *jobs):
+        super().__init__()
+        self.attach(level=8)
+        self.subscription = Subscription(["t"], 2, lambda: None)
+        self.core.subscribe(self.subscription, self.now_s)
+        (request,) = self.sent()
+        self.reply(request.id, r.Subscribed())
+        for number, pushed in enumerate(jobs, 1):
+            self.reply(request.id, r.Pushed(number, pushed))
+
+    def take(self):
+        return self.core.take(self.subscription, self.now_s)
+
+    def operations(self):
+        return [request.what for request in self.sent()]
+
+
+def limited(id):
+    return replace(job(id), time_limit_ms=2_000)
+
+
+def test_time_limit_starts_when_the_program_receives_the_job():
+    peer = Subscriber(limited(1), job(2))
+    assert peer.operations() == []
+    first = peer.take()
+    peer.core.start(first, peer.now_s)
+    assert peer.operations() == [o.StartJobs([(1, 1)])]
+    peer.take()
+    assert list(map(type, peer.operations())) == [o.Flow]
+
+
+def test_program_can_start_the_time_limit_itself():
+    peer = Subscriber(limited(1))
+    peer.subscription.auto_start = False
+    reservation = peer.take()
+    assert peer.operations() == []
+    peer.core.start(reservation, peer.now_s)
+    assert peer.operations() == [o.StartJobs([(1, 1)])]
+
+
+@pytest.mark.parametrize("is_repeated", [False, True], ids=["notice", "repeated delivery"])
+def test_cancelled_prefetched_job_is_released_at_once(is_repeated):
+    peer = Subscriber(replace(job(1), is_cancelled=is_repeated), job(2))
+    if not is_repeated:
+        peer.reply(0, r.StopNotice(1, 1, "cancelled"))
+    release, flow = peer.operations()
+    assert (release, flow.credit) == (o.Release([(1, 1)]), 1)
+    assert peer.take().job.id == 2
+
+
+def test_repeated_notice_calls_the_callbacks_once():
+    peer = Subscriber(job(1))
+    reservation = peer.take()
+    reservation.on_cancelled = (lambda: peer.results.append("cancelled"),)
+    peer.reply(0, r.StopNotice(1, 99, "cancelled"))
+    assert not reservation.cancelled
+    for _ in range(2):
+        peer.reply(0, r.StopNotice(1, 1, "cancelled"))
+    assert (peer.results, peer.core.is_held(reservation)) == (["cancelled"], True)
+
+
+@pytest.mark.parametrize(("outage_s", "timed_out"), [(1, False), (3, True)])
+def test_touch_after_a_reconnect_recovers_a_lost_notice(outage_s, timed_out):
+    peer = Subscriber(limited(1))
+    reservation = peer.take()
+    peer.core.lost(peer.now_s, "reset")
+    peer.later(outage_s)
+    touch = peer.attach(epoch=2, level=8)[-1]
+    assert touch.what == o.Touch([(1, 1)])
+    peer.reply(touch.id, r.UnchangedJobs([1]))
+    assert (reservation.lost, reservation.timed_out) == (True, timed_out)
+
+
+def test_progress_is_sent_once_per_second_and_the_last_report_is_kept():
+    peer = Subscriber(job(1))
+    reservation = peer.take()
+    for step in range(1, 7):
+        reservation.progress = step / 8, ""
+        peer.later(0.25)
+    for _ in range(8):
+        peer.later(0.25)
+    assert [report.fraction * 8 for report in peer.operations()] == [1, 5, 6]
