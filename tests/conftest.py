@@ -26,7 +26,7 @@ _SLOW = (
     *("bench", "chaos", "client", "frameworks", "processes", "sim", "testing", "work"),
     *("common/test_addresses.py", "deployment/test_container.py"),
     *("cli/test_commands.py", "cli/offline/test_data_directories.py"),
-    *("cli/queue/test_console.py", "cli/queue/test_jobs.py"),
+    *("cli/queue/test_console.py", "cli/queue/test_jobs.py", "cli/jobs"),
 )
 #: An in-memory file system, and the free space in bytes that is required to use it.
 _MEMORY = Path("/dev/shm")

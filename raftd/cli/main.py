@@ -15,14 +15,17 @@ from raftd.cli.cluster.serve import serve
 from raftd.cli.cluster.status import status
 from raftd.cli.docs import docs
 from raftd.cli.jobs.bury import bury
+from raftd.cli.jobs.cancel import cancel
 from raftd.cli.jobs.dead_letter import dead_letter
 from raftd.cli.jobs.delete import delete
-from raftd.cli.jobs.job import job
+from raftd.cli.jobs.job import job, jobs
 from raftd.cli.jobs.kick import kick
 from raftd.cli.jobs.peek import peek
 from raftd.cli.jobs.put import put
 from raftd.cli.jobs.release import release
+from raftd.cli.jobs.replay import replay
 from raftd.cli.jobs.reserve import reserve
+from raftd.cli.jobs.wait import wait
 from raftd.cli.offline.log import log
 from raftd.cli.offline.recover import recover
 from raftd.cli.queue.console import console
@@ -66,7 +69,12 @@ class _Main(click.Group):
         bury,
         dead_letter,
         kick,
+        replay,
+        cancel,
+        wait,
         peek,
+        job,
+        jobs,
         tubes,
         stats,
         work,
@@ -77,7 +85,6 @@ class _Main(click.Group):
         member,
         leader,
         log,
-        job,
         backup,
         restore,
         recover,

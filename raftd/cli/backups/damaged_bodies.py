@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from itertools import groupby
 
-from raftd.cli.backups.replay import discard_bodies, replay
+from raftd.cli.backups.log_replay import discard_bodies, replay
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import Job, StoredBody
 from raftd.node.bodies.reader import is_content

@@ -10,7 +10,7 @@ from random import SystemRandom
 from zlib import crc32
 
 from raftd.cli.backups.damaged_bodies import describe_jobs, read_bodies
-from raftd.cli.backups.replay import replay
+from raftd.cli.backups.log_replay import replay
 from raftd.errors import CommandRefused, TooOld
 from raftd.jobs import reservations
 from raftd.jobs.machine import StateMachine

@@ -1,34 +1,232 @@
-"""`raftd job`: show the history of a job from a node's log."""
+"""`raftd job` and `raftd jobs`: the details of one job, and the jobs that match a search."""
 
 from __future__ import annotations
 
+import os
+import sys
+from collections.abc import Callable, Iterator
+from functools import partial
+from itertools import islice
+from typing import TYPE_CHECKING, Any, get_args
+
 import click
 
-from raftd.cli.support.directory_options import data_directory, open_file_system
-from raftd.cli.support.output import JsonFormat, json_rows, print_rows
-from raftd.errors import CommandRefused
+from raftd.cli.jobs.job_report import JobReport, fetch_report, print_report
+from raftd.cli.support.cluster_options import ClusterClient, cluster_options
+from raftd.cli.support.directory_options import find_directory, open_file_system
+from raftd.cli.support.job_options import header_option
+from raftd.cli.support.job_output import format_duration, format_progress, job_fields
+from raftd.cli.support.output import (
+    JsonFormat,
+    build_table,
+    json_rows,
+    print_table,
+    progress_bar,
+    stream_rows,
+)
+from raftd.cli.support.values import ID, is_specified
+from raftd.errors import CommandRefused, ConfigError, RaftdError, describe_linux_requirement
+from raftd.limits import MAX_REPLAY_JOBS
+from raftd.schema.search import SearchState
+
+if TYPE_CHECKING:
+    from raftd.client import JobInfo
+
+#: Default number of rows in the table of jobs.
+_TABLE_ROWS = 100
+#: Number of characters of a body or an error in that table.
+_EXCERPT_LENGTH = 40
 
 
-@click.command(short_help="Show the history of a job.")
-@click.argument("id", type=click.IntRange(1))
-@data_directory
+@click.command(short_help="Show the failures and the history of a job.")
+@click.argument("id", type=ID)
+@click.option("--node", "-n", metavar="ID", help="Id of the node whose log is read.")
+@click.option(
+    "--data", "-d", type=click.Path(), help="Parent of the data directory whose log is read."
+)
 @json_rows("lines")
-def job(id: int, directory: str, form: JsonFormat | None) -> None:
-    """Show the history of job ID from a node's log.
+@cluster_options()
+def job(
+    id: int, node: str | None, data: str | None, form: JsonFormat | None, cluster: ClusterClient
+) -> None:
+    """Show the state, failed attempts, last traceback and history of job ID.
 
-    Each event, such as put, reserved, released or deleted, is shown with its log index and time
-    (UTC). Events before the first entry in the log are not available. The node need not be stopped.
+    The history lists recent events, such as put, reserved or deleted, with their log index and time
+    (UTC), even if the job has ended. JSON output has only these events; for the other data, use
+    `raftd peek --json`.
 
-    Exit with status 1 if the log has no events for the job.
+    With --data or --node, or with --config on a node's machine, the history is read from the log of
+    a running or stopped node instead. Without options, the log in `raftd-data` is read if the
+    cluster is unreachable or does not know the job.
+
+    Exit with status 1 if nothing is known about the job.
     """
-    from raftd.cli.offline.job_history import as_fields, history
+    if node is not None or data is not None:
+        if is_specified("url"):
+            raise click.UsageError("--url cannot be combined with --node or --data")
+        report = _read_report(id, cluster.config, node, data)
+    elif cluster.config is not None and _has_local_directory(cluster.config):
+        report = _read_report(id, cluster.config)
+    else:
+        try:
+            report = fetch_report(cluster, id)
+        except RaftdError:
+            if is_specified("url") or cluster.config or not _has_local_directory(None):
+                raise
+            report = _read_report(id, None)
+    print_report(report, form)
 
-    events, coverage = history(open_file_system(), directory, id)
-    if not events:
-        raise CommandRefused(f"the log has no events for job {id}: {coverage}")
-    if form is not None:
-        print_rows(map(as_fields, events), form)
+
+def _has_local_directory(config: str | None) -> bool:
+    """Return whether a data directory is selected without --node, and is readable."""
+    try:
+        return sys.platform != "win32" and os.access(find_directory(config, None, None), os.R_OK)
+    except (ConfigError, OSError):
+        return False
+
+
+def _read_report(
+    id: int, config: str | None, node: str | None = None, data: str | None = None
+) -> JobReport:
+    if sys.platform == "win32":
+        raise CommandRefused(describe_linux_requirement("reading a node's log"))
+    from raftd.cli.offline.job_history import history
+
+    return history(open_file_system(), find_directory(config, node, data), id)
+
+
+@click.command(short_help="Find jobs, and replay, cancel or delete them.")
+@click.argument("tube")
+@click.option(
+    "--state",
+    type=click.Choice([state for state in get_args(SearchState) if state]),
+    help="State of the jobs. `dead` includes the dead letters that came from TUBE.",
+)
+@click.option("--body", default="", help="Select jobs whose body contains this text.")
+@click.option("--error", default="", help="Select jobs whose last error contains this text.")
+@header_option("Select jobs whose header NAME contains VALUE.")
+@click.option(
+    "--origin", default="", metavar="TUBE", help="Select dead letters with this source tube."
+)
+@click.option(
+    "--limit",
+    "-n",
+    type=ID,
+    help=f"Maximum number of jobs.  [default: {_TABLE_ROWS} in the table, otherwise no limit]",
+)
+@click.option("--replay", is_flag=True, help="Retry the matching jobs that are dead or buried.")
+@click.option(
+    "--to",
+    metavar="TUBE",
+    help="Destination tube for --replay.  [default: the source tube of each job]",
+)
+@click.option("--cancel", is_flag=True, help="Cancel the matching jobs.")
+@click.option("--delete", is_flag=True, help="Delete the matching jobs that are not reserved.")
+@click.option(
+    "--all", "select_all", is_flag=True, help="Allow --cancel or --delete without a condition."
+)
+@click.option("--dry-run", is_flag=True, help="Print the number of jobs without changing them.")
+@json_rows("lines")
+@cluster_options()
+def jobs(
+    tube: str,
+    state: SearchState | None,
+    limit: int | None,
+    replay: bool,
+    to: str | None,
+    cancel: bool,
+    delete: bool,
+    select_all: bool,
+    dry_run: bool,
+    form: JsonFormat | None,
+    cluster: ClusterClient,
+    **conditions: Any,
+) -> None:
+    """List the jobs in TUBE that meet all conditions, oldest first. Texts match in any case.
+
+    With --replay, --cancel or --delete, change these jobs instead, and print the count. Exit with
+    status 1 if jobs were skipped. You can interrupt the command and run it again.
+
+    Example: raftd jobs mail --state dead --error timeout --header tenant=17 --replay
+    """
+    if replay + cancel + delete + (form is not None) > 1:
+        raise click.UsageError("--replay, --cancel, --delete and --json cannot be combined")
+    if to is not None and not replay:
+        raise click.UsageError("--to requires --replay")
+    if (cancel or delete) and not (state or any(conditions.values()) or select_all or dry_run):
+        raise click.UsageError("specify a condition, or --all to select every job in the tube")
+    client = cluster.client
+    found = client.find(tube, state=state or "", **conditions)
+    if replay:
+        found = (job for job in found if job.death or job.state == "buried")
+    elif delete:
+        found = (job for job in found if job.state != "reserved")
+    selected = islice(found, limit)
+    if dry_run:
+        click.echo(sum(1 for _ in selected))
+    elif replay:
+        _change(
+            selected,
+            partial(client.replay_jobs, to=to or ""),
+            "The destination tube is full, other jobs have their unique keys, or they are reserved",
+        )
+    elif cancel or delete:
+        change = client.cancel_many if cancel else client.delete_many
+        _change(
+            selected,
+            lambda batch: change([job.id for job in batch]),
+            "The jobs have ended" if cancel else "The jobs have ended or are now reserved",
+        )
+    elif form is not None:
+        stream_rows(map(job_fields, selected), form)
+    else:
+        _print_jobs(found, limit or _TABLE_ROWS)
+
+
+def _change(
+    selected: Iterator[JobInfo], change: Callable[[list[JobInfo]], int], skip_reason: str
+) -> None:
+    """Call `change` with batches of jobs, and print the number of jobs that it has changed."""
+    count = done = 0
+    with progress_bar("jobs") as progress:
+        while batch := list(islice(selected, MAX_REPLAY_JOBS)):
+            count, done = count + len(batch), done + change(batch)
+            progress(count, None)
+    click.echo(done)
+    if done < count:
+        raise RaftdError(f"jobs skipped: {count - done}. {skip_reason}")
+
+
+def _print_jobs(found: Iterator[JobInfo], max_rows: int) -> None:
+    rows = [_job_row(job) for job in islice(found, max_rows)]
+    if not rows:
+        click.echo("no jobs match", err=True)
         return
-    for event in events:
-        click.echo(f"{event.entry:>9}  {event.time}  {event.description}")
-    click.echo(f"({coverage})")
+    headings = ("id", "state", "age", "failures", "body", "error")
+    print_table(build_table(headings, rows, right=("id", "age", "failures"), gap=2))
+    if next(found, None) is not None:
+        click.echo("more jobs match: use --limit to list them", err=True)
+
+
+def _job_row(job: JobInfo) -> list[str]:
+    state = job.state
+    if job.cancelled:
+        state += ", cancelled"
+    elif job.progress is not None:
+        state += f", {format_progress(job.progress)}"
+    elif job.death:
+        state = f"dead in {job.tube}"
+    start = job.body[: 4 * (_EXCERPT_LENGTH + 1)]  # a character has up to four bytes
+    return [
+        str(job.id),
+        state,
+        format_duration(job.age),
+        f"{job.attempts or job.death_attempts:,}",
+        _excerpt(start.decode(errors="backslashreplace")),
+        _excerpt(job.error),
+    ]
+
+
+def _excerpt(text: str) -> str:
+    """Return the start of a text as a single line."""
+    return " ".join(text[:_EXCERPT_LENGTH].split()) + ("…" if len(text) > _EXCERPT_LENGTH else "")

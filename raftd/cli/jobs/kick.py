@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Literal
+
 import click
 
 from raftd.cli.support.cluster_options import ClusterClient, cluster_options
@@ -15,24 +17,30 @@ _JOBS_PER_KICK = 1_000
 
 @click.command(short_help="Make buried or delayed jobs ready.")
 @click.argument("tube", required=False)
+@click.option("--buried", is_flag=True, help="Kick only buried jobs, to retry them.")
+@click.option("--delayed", is_flag=True, help="Kick only delayed jobs, to run them early.")
 @click.option("--count", "-n", type=click.IntRange(1), default=1, help="Maximum number of jobs.")
-@click.option(
-    "--all",
-    "kick_all",
-    is_flag=True,
-    help="Kick all buried jobs, or all delayed jobs if no job is buried.",
-)
+@click.option("--all", "kick_all", is_flag=True, help="Kick all buried jobs, or all delayed jobs.")
 @click.option("--job", "ids", type=ID, multiple=True, help="Id of a job to kick. Can be repeated.")
 @cluster_options()
 def kick(
-    tube: str | None, count: int, kick_all: bool, ids: tuple[int, ...], cluster: ClusterClient
+    tube: str | None,
+    buried: bool,
+    delayed: bool,
+    count: int,
+    kick_all: bool,
+    ids: tuple[int, ...],
+    cluster: ClusterClient,
 ) -> None:
-    """Kick the buried jobs in TUBE, or its delayed jobs if none are buried, and print the count.
+    """Make buried or delayed jobs in TUBE ready, and print the count.
 
-    Jobs that are buried while the command runs stay buried.
+    Without --buried or --delayed, kick buried jobs, or delayed jobs if none are buried. Standard
+    error says which kind was kicked. Jobs that are buried while the command runs stay buried.
     """
     if (tube is None) == (not ids):
         raise click.UsageError("specify either TUBE or --job")
+    if buried + delayed + bool(ids) > 1:
+        raise click.UsageError("--buried, --delayed and --job cannot be combined")
     for id in ids:
         cluster.client.kick_job(id)
     if tube is None:
@@ -42,17 +50,21 @@ def kick(
         raise CommandRefused(
             f"tube {tube!r} does not exist; to kick a job by id, use: raftd kick --job {tube}"
         )
-    buried, delayed = (stats.buried, stats.delayed) if stats is not None else (0, 0)
+    state: Literal["", "buried", "delayed"] = "buried" if buried else "delayed" if delayed else ""
+    kind = state or ("buried" if stats is not None and stats.buried else "delayed")
     if kick_all:
-        count = buried or delayed
+        count = getattr(stats, kind, 0)
     kicked = 0
     with progress_bar("kick") as progress:
         while kicked < count and (
-            moved := cluster.client.kick(tube, min(count - kicked, _JOBS_PER_KICK))
+            moved := cluster.client.kick(tube, min(count - kicked, _JOBS_PER_KICK), state)
         ):
             kicked += moved
             progress(kicked, count)
-            stats = cluster.client.stats(tube)
-            if buried and (stats is None or not stats.buried):
+            if not state and kind == "buried" and not getattr(cluster.client.stats(tube), kind, 0):
                 break  # no buried job is left, so another kick would affect delayed jobs
     click.echo(kicked)
+    summary = f"kicked {kicked:,} {kind} job{'' if kicked == 1 else 's'}"
+    if not state and kind == "delayed":
+        summary += ", because none was buried: use --buried to kick only buried jobs"
+    click.echo(summary if kicked else f"no job is {state or 'buried or delayed'}", err=True)

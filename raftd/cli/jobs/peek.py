@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import click
-from msgspec.structs import asdict
 
 from raftd.cli.support.cluster_options import ClusterClient, cluster_options
-from raftd.cli.support.job_output import format_numbers, print_body, print_job
-from raftd.cli.support.output import json_object, print_fields
+from raftd.cli.support.job_output import job_fields, print_attributes, print_body
+from raftd.cli.support.output import json_object, print_json
 from raftd.cli.support.values import ID
 from raftd.errors import CommandRefused
 
@@ -28,7 +27,7 @@ def peek(
 ) -> None:
     """Show the attributes and body of job ID, or of the next job in a tube.
 
-    Exit with status 1 if the job does not exist.
+    Exit with status 1 if the job does not exist. For its failures and history, see `raftd job`.
     """
     if (id is None) == (tube is None):
         raise click.UsageError("specify either ID or --tube")
@@ -37,16 +36,9 @@ def peek(
         raise CommandRefused(
             f"job {id} does not exist" if id is not None else f"tube {tube} has no {state} jobs"
         )
-    fields = asdict(job)
     if as_json:
-        print_job(fields)
+        print_json(job_fields(job))
         return
-    body = fields.pop("body")
-    if not job.death:
-        for name in ("death", "origin", "death_attempts", "dead_for"):
-            del fields[name]
-    if job.buried_for is None:
-        del fields["buried_for"]
-    print_fields(format_numbers(fields))
+    print_attributes(job)
     click.echo()
-    print_body(body if body.endswith(b"\n") else body + b"\n")
+    print_body(job.body if job.body.endswith(b"\n") else job.body + b"\n")

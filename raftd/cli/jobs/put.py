@@ -10,8 +10,10 @@ from typing import IO, TYPE_CHECKING, Any, BinaryIO, Literal, cast
 
 import click
 
+from raftd.cli.jobs.wait import wait_for_result, wait_timeout_option
 from raftd.cli.support.cluster_options import ClusterClient, cluster_options
 from raftd.cli.support.errors import warn
+from raftd.cli.support.job_options import header_option, time_limit_option
 from raftd.cli.support.output import progress_bar
 from raftd.cli.support.times import parse_time
 from raftd.cli.support.values import INPUT, PRIORITY, SECONDS, describe_input, read_input
@@ -61,6 +63,8 @@ _LINE_BYTES_PER_PUT = 256 << 10
 @click.option(
     "--ttl", type=SECONDS, help="Time to live: seconds after which a waiting job expires."
 )
+@time_limit_option
+@header_option()
 @click.option(
     "--copy-to",
     metavar="TUBE",
@@ -99,6 +103,13 @@ _LINE_BYTES_PER_PUT = 256 << 10
     type=SECONDS,
     help="Maximum time in seconds that the unique key blocks other jobs.",
 )
+@click.option(
+    "--wait",
+    is_flag=True,
+    help="Wait for the job to end, and print its result. The id is printed to standard error, and "
+    "the exit status is that of `raftd wait`.",
+)
+@wait_timeout_option
 @cluster_options()
 def put(
     tube: str,
@@ -114,6 +125,8 @@ def put(
     unique: str | None,
     until: Literal["deleted", "reserved"],
     unique_for: float | None,
+    wait: bool,
+    wait_timeout: float | None,
     cluster: ClusterClient,
     **options: Any,
 ) -> None:
@@ -142,6 +155,10 @@ def put(
     is_single = lines is None and len(bodies) + len(files) <= 1
     if (run_at is not None or unique is not None) and not is_single:
         raise click.UsageError("--run-at and --unique cannot be used with multiple jobs")
+    if wait and (copy_to or not is_single):
+        raise click.UsageError("--wait requires a single job; for a timeout, use --wait-timeout")
+    if wait_timeout is not None and not wait:
+        raise click.UsageError("--wait-timeout requires --wait")
     if lines is None and not has_bodies and sys.stdin.isatty():
         raise click.UsageError(
             "no job to put: specify BODY, --file or --lines, or pipe the body to standard input"
@@ -157,10 +174,13 @@ def put(
         job = cluster.client.put_unique(
             tube, jobs[0], unique, until=until, unique_for=unique_for, **options
         )
-        click.echo(job.id)
+        ids = [job.id]
     else:
-        for id in cluster.client.put_many(tube, jobs, copy_to=copy_to, **options):
-            click.echo(id)
+        ids = cluster.client.put_many(tube, jobs, copy_to=copy_to, **options)
+    for id in ids:
+        click.echo(f"waiting for job {id}" if wait else id, err=wait)
+    if wait:
+        wait_for_result(cluster, ids[0], wait_timeout)
 
 
 def _read_jobs(bodies: tuple[str, ...], files: tuple[str, ...]) -> list[bytes]:

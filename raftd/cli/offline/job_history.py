@@ -8,27 +8,18 @@ before the snapshot, only the commands are available, not their results.
 from __future__ import annotations
 
 from itertools import islice
-from typing import NamedTuple
 
-from raftd.cli.backups.replay import apply_entries, discard_bodies, load_snapshot
-from raftd.cli.offline.log_dump import decode_commands, describe, find_jobs, format_time
+from raftd.cli.backups.log_replay import apply_entries, discard_bodies, load_snapshot
+from raftd.cli.jobs.job_report import HistoryEvent, JobReport
+from raftd.cli.offline.log_dump import decode_commands, describe, find_jobs
+from raftd.cli.support.job_output import format_headers
+from raftd.cli.support.times import format_log_time
+from raftd.errors import CommandRefused
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import NO_NODE, Job, JobEventKind, JobState, SessionKey
+from raftd.jobs.tracking.tables import NO_DETAILS
 from raftd.storage.filesystem import FileSystem
 from raftd.storage.inspect import read_consistently, read_log
-
-
-class HistoryEvent(NamedTuple):
-    """A job event in log entry `entry`. `time` is log time in UTC."""
-
-    entry: int
-    time: str
-    description: str
-
-
-def as_fields(event: HistoryEvent) -> dict[str, object]:
-    """Return an event as JSON fields."""
-    return {"entry": event.entry, "time": event.time, "what": event.description}
 
 
 class _Recorder:
@@ -36,6 +27,8 @@ class _Recorder:
 
     def __init__(self, machine: StateMachine, id: int) -> None:
         self.events: list[HistoryEvent] = []
+        #: The job's headers and failures at its last event before its removal.
+        self.details = NO_DETAILS
         self._machine = machine
         self._id = id
         machine.on_job_event = self._job_changed
@@ -44,19 +37,31 @@ class _Recorder:
         """Record the state of the job in the snapshot that was loaded, if the job exists."""
         job = self._machine.jobs.get(self._id)
         if job is not None:
+            self.details = self._machine.tracking.find_details(job.id)
             self._add(
-                f"in the snapshot: {_describe_state(job)}, put at {format_time(job.created_ms)}, "
-                f"{len(job.body)} bytes"
+                f"in the snapshot: {_describe_state(job)}, "
+                f"put at {format_log_time(job.created_ms)}, {len(job.body)} bytes"
             )
 
     def _job_changed(self, kind: JobEventKind, job: Job, client: SessionKey | None) -> None:
-        if job.id == self._id:
-            self._add(_describe(kind, job, client))
+        if job.id != self._id:
+            return
+        before = self.details
+        self.details = details = self._machine.tracking.details.get(job.id, before)
+        parts = [_describe(kind, job, client)]
+        if kind is JobEventKind.PUT and details.time_limit_ms:
+            parts.append(f"time limit {details.time_limit_ms / 1000:g} s")
+        if kind is JobEventKind.PUT and details.headers:
+            parts.append(f"headers {format_headers(dict(details.headers))}")
+        if details.failures != before.failures:
+            _, worker, error = details.failures[-1]
+            parts.append(f"error {error!r}" + (f" in worker {worker!r}" if worker else ""))
+        self._add("; ".join(parts))
 
     def _add(self, description: str) -> None:
         machine = self._machine
         self.events.append(
-            HistoryEvent(machine.applied_index, format_time(machine.now_ms), description)
+            HistoryEvent(machine.applied_index, format_log_time(machine.now_ms), description)
         )
 
 
@@ -69,9 +74,9 @@ def _describe_client(key: SessionKey) -> str:
 def _describe_state(job: Job) -> str:
     if job.state is JobState.RESERVED:
         client = _describe_client(job.holder)
-        return f"reserved by {client} until {format_time(job.deadline_ms)}, token {job.token}"
+        return f"reserved by {client} until {format_log_time(job.deadline_ms)}, token {job.token}"
     if job.state is JobState.DELAYED:
-        return f"delayed until {format_time(job.deadline_ms)} in {job.tube.name!r}"
+        return f"delayed until {format_log_time(job.deadline_ms)} in {job.tube.name!r}"
     return f"{job.state.name.lower()} in {job.tube.name!r}"
 
 
@@ -113,17 +118,20 @@ def _describe(kind: JobEventKind, job: Job, client: SessionKey | None) -> str:
             return "removed: it was the oldest job of a full tube"
 
 
-def history(fs: FileSystem, directory: str, id: int) -> tuple[list[HistoryEvent], str]:
-    """Return a job's events from a data directory, and a description of the log range searched.
+def history(fs: FileSystem, directory: str, id: int) -> JobReport:
+    """Return a job's events and last traceback from a data directory.
 
-    Raises CorruptionError.
+    Raises CorruptionError, or CommandRefused if there are no events.
     """
-    return read_consistently(
+    report = read_consistently(
         fs, directory, lambda: _history(fs, directory, id), lambda result: True
     )
+    if not report.events:
+        raise CommandRefused(f"the log has no events for job {id}: {report.coverage}")
+    return report
 
 
-def _history(fs: FileSystem, directory: str, id: int) -> tuple[list[HistoryEvent], str]:
+def _history(fs: FileSystem, directory: str, id: int) -> JobReport:
     log = read_log(fs, directory)
     machine = StateMachine()
     recorder = _Recorder(machine, id)
@@ -137,7 +145,7 @@ def _history(fs: FileSystem, directory: str, id: int) -> tuple[list[HistoryEvent
         commands = [
             HistoryEvent(
                 entry.index,
-                format_time(entry.time_ms),
+                format_log_time(entry.time_ms),
                 f"command: {describe(command)}; its result is no longer in the log",
             )
             for entry in islice(entries, index + 1 - log.first_index)
@@ -148,4 +156,5 @@ def _history(fs: FileSystem, directory: str, id: int) -> tuple[list[HistoryEvent
         if log.first_index <= index:
             coverage += f", and commands from entry {log.first_index}"
     apply_entries(machine, entries, discard_bodies)
-    return commands + recorder.events, f"{coverage}; the newest entries may not be committed"
+    coverage += "; the newest entries may not be committed"
+    return JobReport(commands + recorder.events, coverage, recorder.details.traceback)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from datetime import UTC, datetime
 from itertools import accumulate, islice
 from math import inf
 from typing import Any, NamedTuple
@@ -13,8 +12,10 @@ import msgspec
 from msgspec.structs import asdict
 
 from raftd.cli.support.output import with_aliases
+from raftd.cli.support.times import format_log_time
 from raftd.client.admin_connection import printable
 from raftd.errors import CorruptionError
+from raftd.limits import ENDLESS_PAUSE_MS
 from raftd.raft.membership import decode
 from raftd.raft.messages import Configuration, Entry, EntryKind
 from raftd.schema import commands as c
@@ -74,6 +75,8 @@ def find_jobs(command: c.Command) -> list[int]:
     """Return the job ids that a command refers to."""
     if not isinstance(command, _Wrapper):
         return [command.id] if hasattr(command, "id") else []
+    if isinstance(command.what, operations.Replay):
+        return [*command.what.ids]
     if not isinstance(command.what, operations.JobsOperation):
         return []
     return [job if isinstance(job, int) else job[0] for job in command.what.jobs]
@@ -152,11 +155,6 @@ def decode_commands(entry: Entry) -> list[c.Command]:
     return payload.commands if isinstance(payload, c.Batch) else []
 
 
-def format_time(time_ms: int) -> str:
-    """Format log time as a date and time in UTC."""
-    return datetime.fromtimestamp(time_ms / 1000, UTC).strftime("%Y-%m-%d %H:%M:%S.%f")[:-3]
-
-
 def redact(value: Any) -> Any:
     """Return `value` with session tokens, password hashes and token hashes redacted."""
     if isinstance(value, msgspec.Struct):
@@ -207,6 +205,8 @@ def describe(command: c.Command) -> str:
             )
         elif value not in ("", None) and not (name == "token" and not value):
             parts.append(f"{name}={value}")
+    if getattr(getattr(command, "what", command), "pause_ms", 0) == ENDLESS_PAUSE_MS:
+        parts.append("until resumed")
     return printable(f"{' '.join(parts)} (session {command.session})")
 
 
@@ -250,7 +250,7 @@ def as_text(dumped: DumpedEntry, selection: Filter) -> str:
     """Return an entry as text, followed by a line for each selected command."""
     entry = dumped.entry
     header = (
-        f"{entry.index:>9}  term {entry.term}  {format_time(entry.time_ms)}  {find_kind(entry)}"
+        f"{entry.index:>9}  term {entry.term}  {format_log_time(entry.time_ms)}  {find_kind(entry)}"
     )
     if dumped.is_replaced:
         header += " (replaced later)"

@@ -8,6 +8,8 @@ import click
 import msgspec
 
 from raftd.cli.support.cluster_options import ClusterClient, cluster_options
+from raftd.cli.support.job_options import header_option, time_limit_option
+from raftd.cli.support.job_output import format_headers
 from raftd.cli.support.output import (
     JsonFormat,
     build_table,
@@ -69,6 +71,8 @@ def schedule() -> None:
     type=PRIORITY,
     help="Priority; 0 is the most urgent.  [default: the tube's default, or 65536]",
 )
+@time_limit_option
+@header_option()
 @click.option(
     "--catch-up",
     type=click.Choice(["none", "one"]),
@@ -97,6 +101,7 @@ def add(
     """
     if file is not None and body:
         raise click.UsageError("BODY and --file cannot be combined")
+    fields["time_limit_s"] = fields.pop("time_limit")
     if at is not None:
         fields["at"] = parse_time(at, fields.pop("zone"))
     fields |= {"body": body} if file is None else {"base64": read_input(file)}
@@ -140,6 +145,8 @@ def show(name: str, as_json: bool, cluster: ClusterClient) -> None:
         return
     fields = msgspec.to_builtins(info)
     del fields["body_omitted"]  # only listings omit the body
+    if info.schedule.headers:
+        fields["schedule"]["headers"] = format_headers(info.schedule.headers)
     print_fields(fields.pop("schedule") | fields, min_width=12)
 
 

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import math
+
 import click
 from msgspec.structs import asdict
 
 from raftd.cli.support.cluster_options import ClusterClient, cluster_options
-from raftd.cli.support.job_output import format_numbers, tube_fields
+from raftd.cli.support.job_output import format_numbers, format_pause, tube_fields
 from raftd.cli.support.output import json_object, print_fields, print_json
 from raftd.errors import CommandRefused
 
@@ -25,6 +27,8 @@ def stats(tube: str | None, as_json: bool, cluster: ClusterClient) -> None:
         if tube_stats is None:
             raise CommandRefused(f"tube {tube!r} does not exist")
         fields = tube_fields(tube_stats) if as_json else asdict(tube_stats)
+        if not as_json and math.isinf(tube_stats.pause_left):
+            fields["pause_left"] = format_pause(tube_stats.pause_left)
     else:
         fields = {"tubes": 0}
         for tube_stats in cluster.client.tubes():

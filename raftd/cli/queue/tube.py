@@ -9,7 +9,7 @@ import click
 import msgspec
 
 from raftd.cli.support.cluster_options import ClusterClient, cluster_options
-from raftd.cli.support.job_output import tube_fields
+from raftd.cli.support.job_output import format_pause, tube_fields
 from raftd.cli.support.output import (
     JsonFormat,
     build_table,
@@ -274,13 +274,24 @@ def undeclare(tube: str, cluster: ClusterClient) -> None:
     cluster.client.undeclare(tube)
 
 
-@tube.command("pause", short_help="Pause or resume a tube.")
+@tube.command("pause", short_help="Pause a tube.")
 @click.argument("tube")
-@click.argument("seconds", type=SECONDS)
+@click.argument("seconds", type=SECONDS, required=False)
 @cluster_options()
-def pause(tube: str, seconds: float, cluster: ClusterClient) -> None:
-    """Prevent reservations from TUBE for SECONDS. A value of 0 resumes the tube."""
+def pause(tube: str, seconds: float | None, cluster: ClusterClient) -> None:
+    """Prevent reservations from TUBE for SECONDS, or until `raftd tube resume`.
+
+    Running jobs continue, and puts are accepted. A value of 0 resumes the tube.
+    """
     cluster.client.pause(tube, seconds)
+
+
+@tube.command("resume", short_help="Resume a paused tube.")
+@click.argument("tube")
+@cluster_options()
+def resume(tube: str, cluster: ClusterClient) -> None:
+    """End the pause of TUBE."""
+    cluster.client.resume(tube)
 
 
 def _find_policy(cluster: ClusterClient, tube: str) -> TubePolicy:
@@ -371,5 +382,4 @@ def tubes(form: JsonFormat | None, cluster: ClusterClient) -> None:
 
 def _tube_row(stats: Stats) -> list[str]:
     counts = (stats.ready, stats.reserved, stats.delayed, stats.buried, stats.waiting)
-    pause = f"{stats.pause_left:.0f} s" if stats.pause_left else ""
-    return [stats.tube, *(f"{count:,}" for count in counts), pause]
+    return [stats.tube, *(f"{count:,}" for count in counts), format_pause(stats.pause_left)]

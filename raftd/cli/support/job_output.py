@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import math
 import sys
+from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 import click
 from msgspec.structs import asdict
 
-from raftd.cli.support.output import print_json, printable_text, with_aliases
+from raftd.cli.support.output import print_fields, printable_text, with_aliases
+from raftd.cli.support.times import UNITS_S
+from raftd.limits import ENDLESS_PAUSE_MS
 
 if TYPE_CHECKING:
-    from raftd.client import Stats
+    from raftd.client import JobInfo, Stats
 
 #: JSON field aliases that match the `/v1` HTTP API.
 _ALIASES = {
@@ -25,21 +29,82 @@ _ALIASES = {
     "death": "dead_reason",
     "origin": "source_tube",
     "death_attempts": "attempts_at_death",
+    "time_limit": "time_limit_s",
+    "running_for": "running_for_s",
+}
+#: The end of a sentence that starts with "job 7", by outcome.
+OUTCOME_TEXTS = {
+    "done": "is done",
+    "dead": "is dead",
+    "cancelled": "was cancelled",
+    "expired": "has expired",
+    "removed": "was removed",
 }
 
 
-def print_job(fields: dict[str, Any]) -> None:
-    """Print a job as JSON. A non-UTF-8 body is base64-encoded, as indicated by `encoding`."""
+def job_fields(job: JobInfo) -> dict[str, Any]:
+    """Return a job as JSON fields."""
+    attempts = [with_aliases(asdict(attempt), _ALIASES) for attempt in job.failed_attempts]
+    return to_json_fields(asdict(job) | {"failed_attempts": attempts})
+
+
+def to_json_fields(fields: dict[str, Any]) -> dict[str, Any]:
+    """Add aliases to the fields of a job. `encoding` indicates a body that needs base64."""
     try:
         fields["body"] = fields["body"].decode()
     except UnicodeDecodeError:  # msgspec encodes bytes as base64
         fields["encoding"] = "base64"
-    print_json(with_aliases(fields, _ALIASES))
+    return with_aliases(fields, _ALIASES)
+
+
+def print_attributes(job: JobInfo) -> None:
+    """Print a line for each attribute that applies to the job, except its body and failures."""
+    fields = asdict(job)
+    for name in ("body", "traceback", "failed_attempts", "progress_text"):
+        del fields[name]
+    if not job.death:
+        for name in ("death", "origin", "death_attempts", "dead_for"):
+            del fields[name]
+    fields |= {
+        "headers": format_headers(job.headers) or None,
+        "time_limit": job.time_limit or None,
+        "worker": job.worker or None,
+        "cancelled": "yes" if job.cancelled else None,
+    }
+    if job.progress is not None:
+        fields["progress"] = f"{format_progress(job.progress)} {job.progress_text}"
+    print_fields(
+        format_numbers({name: value for name, value in fields.items() if value is not None})
+    )
+
+
+def format_headers(headers: Mapping[str, str]) -> str:
+    return ", ".join(f"{name}={value}" for name, value in headers.items())
+
+
+def format_progress(fraction: float) -> str:
+    """Format a fraction as a percentage, which is 100% only at the end."""
+    return f"{min(fraction, 0.99) if fraction < 1 else 1:.0%}"
+
+
+def format_duration(seconds: float) -> str:
+    """Format a duration in the largest unit that it contains at least twice."""
+    unit = next((unit for unit in "dhm" if seconds >= 2 * UNITS_S[unit]), "s")
+    return f"{seconds // UNITS_S[unit]:.0f} {'min' if unit == 'm' else unit}"
+
+
+def format_pause(seconds: float) -> str:
+    """Format the remaining time of a tube's pause."""
+    return "until resumed" if math.isinf(seconds) else f"{seconds:.0f} s" if seconds else ""
 
 
 def tube_fields(stats: Stats) -> dict[str, Any]:
     """Return the statistics of a tube as JSON fields."""
-    return with_aliases(asdict(stats), {"tube": "name", **_ALIASES})
+    is_endless = math.isinf(stats.pause_left)
+    # JSON has no infinity, and scripts compare `pause_left` with 0.
+    pause = {"pause_left": ENDLESS_PAUSE_MS / 1000} if is_endless else {}
+    fields = asdict(stats) | pause | {"is_pause_endless": is_endless}
+    return with_aliases(fields, {"tube": "name", **_ALIASES})
 
 
 def print_body(body: bytes) -> None:

@@ -11,7 +11,7 @@ from raftd.errors import CommandRefused, describe_linux_requirement
 #: Commands that start nodes or write to data directories. `serve` has its own check.
 _LINUX_COMMANDS = ("restore", "recover", "bench", "chaos", "demo")
 #: Commands that need the file locks or signals of Unix.
-_UNIX_COMMANDS = ("serve", "backup", "log", "job", "sim")
+_UNIX_COMMANDS = ("serve", "backup", "log", "sim")
 
 
 def disable_unavailable_commands(main: click.Group) -> None:

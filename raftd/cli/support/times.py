@@ -59,6 +59,11 @@ def _localize(time: datetime, zone: tzinfo | None) -> datetime:
         time = time.replace(second=0, microsecond=0) + timedelta(minutes=1)
 
 
+def format_log_time(time_ms: int) -> str:
+    """Format log time as a date and time in UTC."""
+    return datetime.fromtimestamp(time_ms / 1000, UTC).strftime("%Y-%m-%d %H:%M:%S.%f")[:-3]
+
+
 def format_time(time: datetime | None) -> str:
     """Format a time as local time, or with its own offset if local time exceeds the year 9999."""
     if time is None:

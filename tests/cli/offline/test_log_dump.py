@@ -7,6 +7,7 @@ from typing import get_args
 import pytest
 
 from raftd.cli.offline import log_dump
+from raftd.limits import ENDLESS_PAUSE_MS
 from raftd.raft.messages import Entry, EntryKind
 from raftd.schema import commands as c
 from raftd.schema import operations as o
@@ -49,6 +50,11 @@ def test_log_dump_replaces_control_characters():
     assert log_dump.describe(c.Use(1, "\x1b[31mred")).isprintable()
 
 
+def test_log_dump_shows_a_pause_without_an_end():
+    assert "until resumed" in log_dump.describe(request(o.Pause("mail", ENDLESS_PAUSE_MS)))
+    assert "until resumed" not in log_dump.describe(request(o.Pause("mail", 1_000)))
+
+
 def request(what: Operation, id: int = 3) -> c.SessionRequest:
     return c.SessionRequest(1, id, 0, [], what)
 
@@ -62,6 +68,10 @@ def request(what: Operation, id: int = 3) -> c.SessionRequest:
         (request(o.Delete([(7, 1), (8, 2)])), [7, 8], set()),
         (request(o.Fail([(7, 1)])), [7], set()),
         (request(o.KickJobs([7])), [7], set()),
+        (request(o.CancelJobs([7, 8])), [7, 8], set()),
+        (request(o.StartJobs([(7, 1)])), [7], set()),
+        (request(o.ReportProgress([(7, 1)], 0.5)), [7], set()),
+        (request(o.Replay(o.Selection("dead"), "move", ids=(7,))), [7], {"dead"}),
         (request(o.Kick("mail", 1)), [], {"mail"}),
         (request(o.SetPolicies([PolicyChange("mail", None)])), [], {"mail"}),
         (request(o.SetSchedule("daily", o.Plan("mail", JOB))), [], {"mail"}),
@@ -95,7 +105,7 @@ NAMES_BY_TAG = {
     "release_sessions perform",
     Operation: "put reserve subscribe flow cancel delete release fail bury touch kick kick_jobs "
     "pause_tube declare undeclare end set_policies replay set_schedule pause_schedule "
-    "run_schedule clear",
+    "run_schedule clear dead_letter cancel_jobs start_jobs report_progress",
     Change: "add_user remove_user set_password add_grant remove_grant add_token remove_token "
     "set_quota",
 }

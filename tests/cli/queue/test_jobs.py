@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import pty
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -20,24 +19,6 @@ from tests import forks
 from tests.cli.harness import run
 from tests.client.harness import url
 from tests.processes.harness import LineClient
-
-
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    with LocalCluster(tmp_path_factory.mktemp("jobs"), 1) as cluster:
-        cluster.leader()
-        yield cluster
-
-
-@pytest.fixture
-def queue(cluster: LocalCluster) -> Iterator[Client]:
-    with Client(url(cluster), timeout=20) as queue:
-        yield queue
-
-
-@pytest.fixture
-def tube(request: pytest.FixtureRequest) -> str:
-    return f"c{abs(hash(request.node.nodeid)):x}"
 
 
 @pytest.fixture
@@ -156,7 +137,7 @@ def test_reserved_jobs_are_finished_by_other_commands_with_their_token(raftd, qu
     assert [queue.peek(id).state for id in ids[1:]] == ["delayed", "buried", "reserved"]
     assert "not reserved with token" in get_error("release", ids[1], "--token", tokens[1])
     assert "reserved by another client" in get_error("delete", ids[3])
-    assert raftd("kick", tube) == "1\n"
+    assert run("kick", tube).stdout == "1\n"
     raftd("kick", "--job", ids[1])
     assert [queue.peek(id).state for id in ids[1:3]] == ["ready", "ready"]
     raftd("delete", *ids[1:3])
@@ -192,8 +173,8 @@ def bury_many(cluster: LocalCluster, tube: str, count: int) -> None:
 
 def test_kick_all_kicks_all_buried_jobs(cluster, raftd, queue, tube):
     bury_many(cluster, tube, 1_100)
-    assert raftd("kick", tube, "--all") == "1100\n"
-    assert raftd("kick", tube, "--all") == "0\n"
+    assert run("kick", tube, "--all").stdout == "1100\n"
+    assert run("kick", tube, "--all").stdout == "0\n"
     assert queue.stats(tube).ready == 1_100
     assert "raftd kick --job 17" in get_error("kick", "17")
 
@@ -205,8 +186,8 @@ def test_kick_all_does_not_kick_delayed_jobs_after_another_client_kicked_the_bur
     queue.put_many(tube, [b"%d" % number for number in range(500)], delay=600)
     kick = Client.kick
 
-    def kick_with_another_client(client: Client, tube: str, count: int = 1) -> int:
-        kicked = kick(client, tube, count)
+    def kick_with_another_client(client: Client, tube: str, count: int, state: str) -> int:
+        kicked = kick(client, tube, count, state)
         kick(client, tube, 4_000)
         return kicked
 

@@ -26,7 +26,6 @@ TLS = "tls: {ca: ca.pem, certificate: 'node {node}.pem', key: '{node}.key'}\n"
 LOCAL = {
     "docs",
     "log",
-    "job",
     "restore",
     "recover",
     "tls",

@@ -10,9 +10,8 @@ import pytest
 from click.testing import CliRunner
 
 from raftd.cli.main import main
-from raftd.cli.offline.log_dump import format_time as format_log_time
 from raftd.cli.support.cluster_options import ClusterClient
-from raftd.cli.support.times import format_time, parse_time
+from raftd.cli.support.times import format_log_time, format_time, parse_time
 from raftd.common import exit_signals
 
 

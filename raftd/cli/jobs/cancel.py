@@ -1,0 +1,32 @@
+"""`raftd cancel`: cancel jobs."""
+
+from __future__ import annotations
+
+import click
+
+from raftd.cli.support.cluster_options import ClusterClient, cluster_options
+from raftd.cli.support.errors import print_error
+from raftd.cli.support.values import ID
+from raftd.client.errors import NotFound
+
+
+@click.command(short_help="Cancel jobs.")
+@click.argument("ids", type=ID, nargs=-1, required=True, metavar="ID...")
+@cluster_options()
+def cancel(ids: tuple[int, ...], cluster: ClusterClient) -> None:
+    """Cancel jobs. A job that is not reserved is removed immediately.
+
+    The worker of a reserved job is told to stop, and the job is removed when its attempt ends. Use
+    `raftd wait` to learn whether that attempt still succeeded.
+
+    Exit with status 1 if a job does not exist. The other jobs are still cancelled.
+    """
+    has_failed = False
+    for id in dict.fromkeys(ids):
+        try:
+            cluster.client.cancel(id)
+        except NotFound as error:
+            print_error(str(error))
+            has_failed = True
+    if has_failed:
+        raise SystemExit(1)

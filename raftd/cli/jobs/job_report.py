@@ -1,0 +1,110 @@
+"""`raftd job`: the report about a job, and how to request it from a cluster."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from itertools import groupby
+from typing import TYPE_CHECKING, NamedTuple
+
+import click
+
+from raftd.cli.support.cluster_options import ClusterClient
+from raftd.cli.support.job_output import OUTCOME_TEXTS, format_duration, print_attributes
+from raftd.cli.support.output import (
+    JsonFormat,
+    build_table,
+    print_rows,
+    print_table,
+    printable_text,
+)
+from raftd.cli.support.times import format_log_time
+from raftd.client.admin_connection import printable
+from raftd.client.errors import Refused, TimedOut
+from raftd.errors import CommandRefused
+from raftd.wire.client import History, HistoryRequest
+
+if TYPE_CHECKING:
+    from raftd.client import JobInfo
+
+#: Descriptions of the kinds of events whose names do not explain them.
+_EVENT_TEXTS = {
+    "timed-out": "reservation expired",
+    "delay-over": "delay expired",
+    "given-back": "released because its client disconnected",
+    "dead": "declared dead",
+    "dropped": "removed from a full tube",
+    "put-back": "put back",
+}
+
+
+class HistoryEvent(NamedTuple):
+    """A job event in log entry `entry`. `time` is log time in UTC."""
+
+    entry: int
+    time: str
+    description: str
+
+
+class JobReport(NamedTuple):
+    """What is known about a job. `coverage` says which events may be missing.
+
+    `job` is None if the job has ended, or if the report comes from a log. `ending` describes the
+    outcome of a job that has ended recently.
+    """
+
+    events: list[HistoryEvent]
+    coverage: str
+    traceback: str = ""
+    job: JobInfo | None = None
+    ending: str = ""
+
+
+def fetch_report(cluster: ClusterClient, id: int) -> JobReport:
+    """Request a report from the cluster. Raises RaftdError, also if the job is unknown."""
+    job, ending = cluster.client.peek(id), ""
+    if job is None:
+        with suppress(Refused, TimedOut):  # the outcome is unknown, or the cluster is too old
+            ending = f"job {id} {OUTCOME_TEXTS[cluster.client.wait(id, 0).outcome]}"
+    history = cluster.request(HistoryRequest(1, id), History)
+    if job is None and not ending and not history.events:
+        raise CommandRefused(f"job {id} does not exist, and has no recent events")
+    events = [
+        HistoryEvent(
+            event.entry,
+            format_log_time(event.time_ms),
+            f"{_EVENT_TEXTS.get(event.what, event.what)}, in {event.tube!r}",
+        )
+        for event in history.events
+    ]
+    is_complete = bool(events) and history.events[0].what == "put"
+    coverage = "" if is_complete else "earlier events are no longer in the node's memory"
+    return JobReport(events, coverage, job.traceback if job is not None else "", job, ending)
+
+
+def print_report(report: JobReport, form: JsonFormat | None) -> None:
+    """Print a report as text, or its events as JSON."""
+    if form is not None:
+        fields = ("entry", "time", "what")
+        print_rows((dict(zip(fields, event, strict=True)) for event in report.events), form)
+        return
+    if report.ending:
+        click.echo(f"{report.ending}\n")
+    if report.job is not None:
+        print_attributes(report.job)
+        click.echo()
+    if report.job is not None and report.job.failed_attempts:
+        rows = (
+            (f"{format_duration(attempt.age)} ago", attempt.worker, attempt.error)
+            for attempt in report.job.failed_attempts
+        )
+        print_table(build_table(("failed", "worker", "error"), rows, gap=2))
+        click.echo()
+    if report.traceback:
+        click.echo(f"{printable_text(report.traceback.rstrip().expandtabs())}\n")
+    # A long attempt is touched many times.
+    for description, group in groupby(report.events, lambda event: event.description):
+        *earlier, last = group
+        times = f" ({len(earlier) + 1} times)" if earlier else ""
+        click.echo(f"{last.entry:>9}  {last.time}  {printable(description)}{times}")
+    if report.coverage:
+        click.echo(f"({report.coverage})")
