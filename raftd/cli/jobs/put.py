@@ -10,7 +10,7 @@ from typing import IO, TYPE_CHECKING, Any, BinaryIO, Literal, cast
 
 import click
 
-from raftd.cli.jobs.wait import wait_for_result, wait_timeout_option
+from raftd.cli.jobs.wait import check_can_wait, wait_for_result, wait_timeout_option
 from raftd.cli.support.cluster_options import ClusterClient, cluster_options
 from raftd.cli.support.errors import warn
 from raftd.cli.support.job_options import header_option, time_limit_option
@@ -170,6 +170,8 @@ def put(
         return
     jobs = _read_jobs(bodies, files) if has_bodies else [read_input("-")]
     options |= {"key": key, "run_at": ready_at}
+    if wait:
+        check_can_wait(cluster, tube)  # before the job exists
     if unique is not None:
         job = cluster.client.put_unique(
             tube, jobs[0], unique, until=until, unique_for=unique_for, **options

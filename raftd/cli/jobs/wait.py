@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 import click
 
 from raftd.cli.support.cluster_options import ClusterClient, cluster_options
 from raftd.cli.support.errors import print_error
 from raftd.cli.support.job_output import OUTCOME_TEXTS, print_body
 from raftd.cli.support.values import ID, SECONDS, is_specified
-from raftd.client.errors import TimedOut
+from raftd.client.errors import NotFound, TimedOut
 
 _EXIT_STATUSES = {"dead": 3, "cancelled": 4, "expired": 5, "removed": 6}
 #: As in timeout(1).
 _TIMEOUT_STATUS = 124
+_UNUSED_ID = (1 << 63) - 1
 
 wait_timeout_option = click.option(
     "--wait-timeout",
@@ -34,6 +37,13 @@ def wait(id: int, wait_timeout: float | None, cluster: ClusterClient) -> None:
     continues after a timeout.
     """
     wait_for_result(cluster, id, wait_timeout)
+
+
+def check_can_wait(cluster: ClusterClient, tube: str) -> None:
+    """Raise Refused if the user cannot read the tube, or if the cluster is too old for waits."""
+    cluster.client.stats(tube)
+    with suppress(NotFound):
+        cluster.client.wait(_UNUSED_ID, 0)
 
 
 def wait_for_result(cluster: ClusterClient, id: int, timeout_s: float | None) -> None:

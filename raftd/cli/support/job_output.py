@@ -29,6 +29,7 @@ _ALIASES = {
     "death": "dead_reason",
     "origin": "source_tube",
     "death_attempts": "attempts_at_death",
+    "size": "size_bytes",
     "time_limit": "time_limit_s",
     "running_for": "running_for_s",
 }

@@ -6,12 +6,15 @@ import json
 import shlex
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
+from unittest.mock import Mock
 
 import pytest
 from click.testing import CliRunner
 
 from raftd.cli.main import main
 from raftd.cli.support.job_output import format_duration, format_progress
+from raftd.client import Client
+from raftd.client.errors import NotAuthorized, Refused
 from raftd.common import exit_signals
 from raftd.testing.local_cluster import free_ports, wait_for
 from tests.client.harness import url
@@ -100,6 +103,13 @@ def test_put_waits_for_the_result(raftd, queue, tube):
     assert result.stdout_bytes == b"\0\xffresult"
     id = result.stderr.removeprefix("waiting for job ")
     assert raftd(f"wait {id}").stdout_bytes == b"\0\xffresult"
+
+
+@pytest.mark.parametrize(("call", "error"), [("stats", NotAuthorized), ("wait", Refused)])
+def test_put_creates_no_job_if_it_could_not_wait(raftd, queue, tube, monkeypatch, call, error):
+    monkeypatch.setattr(Client, call, Mock(side_effect=error("rejected")))
+    assert raftd(f"put {tube} a --wait", 1).stderr == "raftd: rejected\n"
+    assert queue.peek_next(tube) is None
 
 
 def test_exit_status_of_wait_gives_the_outcome(raftd, queue, tube):
