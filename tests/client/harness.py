@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raftd.client import Client
-from raftd.testing.local_cluster import LocalCluster
+from raftd.testing.local_cluster import LocalCluster, wait_for
 
 
 def url(cluster: LocalCluster, *nodes: int) -> str:
@@ -11,6 +11,10 @@ def url(cluster: LocalCluster, *nodes: int) -> str:
     return "raftd://" + ",".join(f"127.0.0.1:{port}" for port in ports)
 
 
-def find_running(queue: Client, tube: str) -> list[bool]:
-    """Return for each reserved job in a tube whether its attempt has started."""
-    return [job.running_for is not None for job in queue.find(tube, state="reserved")]
+#: A policy that buries each job soon after its attempt has started.
+SHORT_TIME_LIMIT = {"time_limit_s": 0.05, "max_attempts": 1}
+
+
+def wait_for_states(queue: Client, tube: str, *states: str) -> None:
+    """Wait until the jobs in a tube have these states, in any order."""
+    wait_for(lambda: sorted(job.state for job in queue.find(tube)) == sorted(states), 30)

@@ -15,7 +15,7 @@ import pytest
 
 from raftd.client import Client
 from raftd.testing.local_cluster import LocalCluster, wait_for
-from tests.client.harness import find_running
+from tests.client.harness import SHORT_TIME_LIMIT, wait_for_states
 from tests.paths import ROOT
 
 pytest.importorskip("celery", reason="requires Celery: pip install 'raftd[celery]'")
@@ -99,14 +99,16 @@ def test_tasks_can_send_tasks(celery):
     assert celery.wait_for(["later"])[1] == []
 
 
-def test_time_limit_of_the_tube_starts_with_the_task(celery, queue, tmp_path):
-    queue.set_policy("celery", {"time_limit_s": 600})
-    celery.tasks.wait_for_file.delay(str(tmp_path / "end"))
+def test_time_limit_of_the_tube_starts_with_the_task(celery, queue):
+    queue.set_policy("celery", SHORT_TIME_LIMIT)
+    end = celery.directory / "end"
+    celery.tasks.wait_for_file.delay(str(end))
     try:
-        wait_for(lambda: find_running(queue, "celery") == [True], WAIT_S, "the task has started")
+        wait_for_states(queue, "celery", "buried")
     finally:
-        (tmp_path / "end").touch()
+        end.touch()
         queue.set_policy("celery", None)
+        queue.clear("celery", "buried")
 
 
 def test_countdown_waits_in_the_queue(celery, queue):

@@ -14,7 +14,7 @@ from dramatiq.middleware import TimeLimit  # noqa: E402
 from raftd.client import TooLarge  # noqa: E402
 from raftd.dramatiq import RaftdBroker  # noqa: E402
 from raftd.testing.local_cluster import wait_for  # noqa: E402
-from tests.client.harness import find_running  # noqa: E402
+from tests.client.harness import SHORT_TIME_LIMIT, wait_for_states  # noqa: E402
 
 WAIT_MS = 10_000
 
@@ -51,7 +51,7 @@ def test_failed_messages_are_repeated_with_a_native_delay(broker, worker, raftd)
 
 
 def test_time_limit_of_the_tube_starts_with_the_actor(broker, worker, raftd):
-    raftd.set_policy("limited", {"time_limit_s": 600})
+    raftd.set_policy("limited", SHORT_TIME_LIMIT)
     may_return = threading.Event()
     actor = dramatiq.actor(
         lambda: may_return.wait(60), actor_name="limited", broker=broker, queue_name="limited"
@@ -59,7 +59,7 @@ def test_time_limit_of_the_tube_starts_with_the_actor(broker, worker, raftd):
     for _ in range(3):
         actor.send()
     try:
-        wait_for(lambda: find_running(raftd, "limited") == [True, True, False], 30, "two tasks run")
+        wait_for_states(raftd, "limited", "buried", "buried", "reserved")
     finally:
         may_return.set()
     broker.join("limited", timeout=WAIT_MS)

@@ -16,7 +16,7 @@ from taskiq.exceptions import SendTaskError
 
 from raftd.taskiq import RaftdBroker
 from raftd.testing.local_cluster import LocalCluster, wait_for
-from tests.client.harness import find_running, url
+from tests.client.harness import SHORT_TIME_LIMIT, url, wait_for_states
 
 
 def test_tasks_run_after_their_delay_and_are_acknowledged(node_url, raftd):
@@ -48,7 +48,7 @@ def test_tasks_run_after_their_delay_and_are_acknowledged(node_url, raftd):
 
 def test_time_limit_of_the_tube_starts_with_the_task(node_url, raftd):
     broker = RaftdBroker(node_url, tube="taskiq-limited")
-    raftd.set_policy("taskiq-limited", {"time_limit_s": 600})
+    raftd.set_policy("taskiq-limited", SHORT_TIME_LIMIT)
     raftd.put_many("taskiq-limited", ["a", "b"])
 
     async def run():
@@ -56,8 +56,7 @@ def test_time_limit_of_the_tube_starts_with_the_task(node_url, raftd):
         messages = broker.listen()
         first, _ = await anext(messages), await anext(messages)
         assert first.data == b"a"
-        await broker._client.flush()
-        assert find_running(raftd, "taskiq-limited") == [True, False]
+        await asyncio.to_thread(wait_for_states, raftd, "taskiq-limited", "buried", "reserved")
         await broker.shutdown()
 
     asyncio.run(run())

@@ -335,6 +335,8 @@ class Core(Requests):
             return  # the job already arrived on an earlier connection
         subscription.received = pushed.number
         subscription.unconfirmed_bytes += len(pushed.job.body)
+        for name, value in pushed.job.headers:  # nodes count up to four bytes per character
+            subscription.unconfirmed_bytes += 4 * (len(name) + len(value))
         reservation = self._add_reservation(pushed.job, now_s, subscription)
         if reservation.cancelled:
             self._discard_cancelled(reservation)

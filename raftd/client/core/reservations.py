@@ -154,7 +154,7 @@ class Subscription:
         self.is_closed = False
         self.id = 0  # subscribe request id, or 0 before it is sent
         self.received = 0  # sequence number of the last pushed job
-        self.unconfirmed_bytes = 0  # size of pushed bodies since the last confirmation
+        self.unconfirmed_bytes = 0  # size of pushed jobs since the last confirmation
         #: Number of finished jobs since credit was last sent. Reducing `prefetch` can make this
         #: negative until enough jobs finish.
         self.unsent_credit = 0

@@ -87,6 +87,11 @@ def test_touch_after_a_reconnect_recovers_a_lost_notice(outage_s, timed_out):
     assert (reservation.lost, reservation.timed_out) == (True, timed_out)
 
 
+def test_headers_count_toward_the_confirmation_of_pushed_jobs():
+    peer = Subscriber(*(replace(job(id), headers=(("a", "é" * 4_000),)) for id in range(1, 21)))
+    assert list(map(type, peer.operations())) == [o.Flow]
+
+
 def test_progress_is_sent_once_per_second_and_the_last_report_is_kept():
     peer = Subscriber(job(1))
     reservation = peer.take()
