@@ -46,6 +46,8 @@ COUNTERPARTS: dict[type, dict[str, tuple[Counterpart, Counterpart]]] = {
         "ttl_ms": ("put:ttl_s", "put:ttl"),
         "copy_to": ("put:copy_to", "put:copy_to"),
         "only_existing": ("put:only_existing", "put:only_existing"),
+        "headers": ("put:headers", "put:header"),
+        "time_limit_ms": ("put:time_limit_s", "put:time_limit"),
     },
     o.NewJob: {
         "pri": ("put:priority", "put:priority"),
@@ -67,6 +69,7 @@ COUNTERPARTS: dict[type, dict[str, tuple[Counterpart, Counterpart]]] = {
         "tubes": (_POLLS, "work:tubes"),
         "credit": (_POLLS, "work:prefetch"),
         "concurrency": (_POLLS, "work:threads"),
+        "reports_start": (_POLLS, _AUTOMATIC),
     },
     o.Flow: dict.fromkeys(
         ("subscription", "received", "credit", "concurrency"), (_POLLS, _AUTOMATIC)
@@ -86,20 +89,34 @@ COUNTERPARTS: dict[type, dict[str, tuple[Counterpart, Counterpart]]] = {
         "jobs": ("fail:token", "work"),
         "delay_ms": ("fail:delay_s", "work:retry_delay"),
         "error": ("fail:error", "work"),
+        "traceback": ("fail:traceback", "work"),
         "unless_backoff": ("fail:unless_backoff", "work:retry_delay"),
         "default_backoff": ("fail:delay_s", Absent("`raftd work` uses --retry-delay instead")),
     },
     o.DeadLetter: {
         "jobs": ("dead_letter:token", "dead-letter:token"),
         "error": ("dead_letter:error", "dead-letter:error"),
+        "traceback": ("dead_letter:traceback", "work"),
     },
     o.Bury: {
         "jobs": ("bury:token", "bury:token"),
         "pri": ("bury:priority", "bury:priority"),
         "error": ("bury:error", "bury:error"),
+        "traceback": ("bury:traceback", "work"),
     },
     o.Touch: {"jobs": ("touch:token", "work")},
-    o.Kick: {"tube": ("kick:tube", "kick:tube"), "count": ("kick:count", "kick:count")},
+    o.CancelJobs: {"jobs": ("cancel_many:ids", "cancel:ids")},
+    o.StartJobs: {"jobs": (_POLLS, _AUTOMATIC)},
+    o.ReportProgress: {
+        "jobs": ("report_progress:token", "work"),
+        "fraction": ("report_progress:fraction", "work"),
+        "text": ("report_progress:text", "work"),
+    },
+    o.Kick: {
+        "tube": ("kick:tube", "kick:tube"),
+        "count": ("kick:count", "kick:count"),
+        "state": ("kick:state", "kick:buried"),
+    },
     o.KickJobs: {"jobs": ("kick_job:id", "kick:ids")},
     o.Pause: {
         "tube": ("pause:tube", "tube pause:tube"),
@@ -121,6 +138,7 @@ COUNTERPARTS: dict[type, dict[str, tuple[Counterpart, Counterpart]]] = {
         "action": ("replay:action", "tube replay:delete"),
         "to": ("replay:to", "tube replay:to"),
         "after": ("replay:after", _STEPS),
+        "ids": ("replay:ids", "replay:id"),
     },
     o.Selection: {
         "tube": ("replay:tube", "tube replay:tube"),
@@ -152,6 +170,8 @@ COUNTERPARTS: dict[type, dict[str, tuple[Counterpart, Counterpart]]] = {
         "skips_overlap": ("set_schedule:overlap", "schedule add:overlap"),
         "takes_default_pri": ("set_schedule:priority", "schedule add:priority"),
         "takes_default_ttr": ("set_schedule:ttr_s", "schedule add:ttr"),
+        "headers": ("set_schedule:headers", "schedule add:header"),
+        "time_limit_ms": ("set_schedule:time_limit_s", "schedule add:time_limit"),
     },
     o.PauseSchedule: {
         "name": ("pause_schedule:name", "schedule pause:name"),
