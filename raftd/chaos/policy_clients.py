@@ -12,22 +12,17 @@ from collections import Counter
 from collections.abc import Callable
 from functools import partial
 from random import Random
-from typing import Any
 
-from raftd.chaos.python_clients import RecordedCore
+from raftd.chaos.workload import JOIN_TIMEOUT_S, UNKNOWN_OUTCOME_ERRORS, ThreadedWorkload
 from raftd.client import (
     Client,
     Job,
     JobInfo,
     LostReservation,
-    OutcomeUnknown,
     ScheduleInfo,
-    TimedOut,
     Unreachable,
 )
 from raftd.client.url import HostPort
-from raftd.common.addresses import format_address
-from raftd.sim.checks.history import RecordedCall
 
 _TUBE = "policies"
 _EXPIRING_TUBE = "policies.expiring"
@@ -50,7 +45,6 @@ _POLICIES = {
 }
 _SCHEDULE = "periodic"
 _INTERVAL_MS = 1_000
-_TIMEOUT_S = 6.0
 _TTR_S = 4.0
 _FAILURE_RATE = 0.4
 _PRODUCERS = 4
@@ -60,96 +54,39 @@ _PREFETCH = 4
 _PUT_PAUSE_S = 0.04
 #: Polling interval for unfinished jobs, in seconds.
 _CHECK_INTERVAL_S = 0.1
-_JOIN_TIMEOUT_S = 60.0
-_UNKNOWN_OUTCOME_ERRORS = (OutcomeUnknown, TimedOut, Unreachable)
 
 
-class _RecordingClient(Client):
-    core_type = RecordedCore
-
-
-class PolicyWorkload:
-    """Clients that exercise tube policies.
-
-    `problems` lists the violations found. `counts` holds counters, keyed by description.
-    """
+class PolicyWorkload(ThreadedWorkload):
+    """Clients that exercise tube policies."""
 
     def __init__(self) -> None:
-        self.counts: Counter[str] = Counter()
-        self.problems: list[str] = []
-        self.is_done = False
+        super().__init__()
         self._policies_set = threading.Event()
-        self._stop_putting = threading.Event()
-        self._stop_working = threading.Event()
         self._lock = threading.Lock()
         self._acknowledged: set[int] = set()
         self._completed: Counter[int] = Counter()
         self._possibly_completed: set[int] = set()
         self._first_schedule: ScheduleInfo | None = None  # state after the first put
-        self._clients: list[_RecordingClient] = []
-        self._threads: list[threading.Thread] = []
 
     # -- interface for `run.py` -------------------------------------------------------------
 
     def start(self, addresses: list[HostPort]) -> None:
-        url = "raftd://" + ",".join(format_address(*address) for address in addresses)
         names = [
             f"policy {role} {number}"
             for role, count in (("producer", _PRODUCERS), ("worker", _WORKERS))
             for number in range(count)
         ]
-        self._clients = [_RecordingClient(url, name=name, timeout=_TIMEOUT_S) for name in names]
+        clients = [self._connect(addresses, name) for name in names]
         runs: list[Callable[[], None]] = [self._set_up_and_check]
         runs += [partial(self._produce, number) for number in range(_PRODUCERS)]
-        runs += [partial(self._run_worker, client) for client in self._clients[_PRODUCERS:]]
-        self._threads = [
-            threading.Thread(target=self._run_thread, args=(run,), daemon=True) for run in runs
-        ]
-        for thread in self._threads:
-            thread.start()
-
-    def stop_putting(self) -> None:
-        self._stop_putting.set()
-
-    def close(self) -> None:
-        self._stop_working.set()
-        for client in self._clients:
-            client.close()
-        for thread in self._threads:
-            thread.join(_JOIN_TIMEOUT_S)
-
-    @property
-    def calls(self) -> list[RecordedCall]:
-        cores: list[Any] = [client.core for client in self._clients]
-        return [call for core in cores for call in core.calls]
-
-    @property
-    def resumed(self) -> int:
-        """Number of session resumptions."""
-        return sum(client.core.resumed for client in self._clients)
+        runs += [partial(self._run_worker, client) for client in clients[_PRODUCERS:]]
+        self._start_threads(runs)
 
     def summary(self) -> dict[str, int]:
         """Return the result counters, keyed by description."""
         return {"jobs put into tubes with policies": len(self._acknowledged), **self.counts}
 
     # -- clients ------------------------------------------------------------------------------
-
-    def _run_thread(self, run: Callable[[], None]) -> None:
-        try:
-            run()
-        except BaseException as error:  # would otherwise terminate only this thread
-            if not self._stop_working.is_set():
-                self.problems.append(f"bug: a client failed with {type(error).__name__}: {error}")
-                self.is_done = True
-
-    def _retry(self, call: Callable[[], Any]) -> Any:
-        """Retry an idempotent call until its outcome is known."""
-        while True:
-            try:
-                return call()
-            except _UNKNOWN_OUTCOME_ERRORS:
-                if self._stop_working.is_set():
-                    raise
 
     def _set_up_and_check(self) -> None:
         """Set the policies and the schedule. After the last put, check the results."""
@@ -167,7 +104,7 @@ class PolicyWorkload:
             self._first_schedule = schedule if schedule.put else None
         self._stop_putting.wait()
         for thread in self._threads[1 : 1 + _PRODUCERS]:
-            thread.join(_JOIN_TIMEOUT_S)
+            thread.join(JOIN_TIMEOUT_S)
         self._retry(lambda: client.pause_schedule(_SCHEDULE))
         self._check_jobs(client)
         self._check_schedule(client)
@@ -215,7 +152,7 @@ class PolicyWorkload:
         except LostReservation:
             self.counts["  reservations lost"] += 1
             return
-        except _UNKNOWN_OUTCOME_ERRORS as error:
+        except UNKNOWN_OUTCOME_ERRORS as error:
             if not fails and not isinstance(error, Unreachable):
                 with self._lock:
                     self._possibly_completed.add(job.id)
