@@ -12,7 +12,9 @@ A run checks these invariants:
   (`raftd/sim/checks/history.py`).
 - The Python clients put and complete each job exactly once.
 - Jobs respect their tube's attempt limit, and a schedule puts one job per occurrence.
+- Every wait ends with the right outcome, time limits stop hanging handlers, and no job runs again
+  after its cancel.
 
 Read `run.py` for the faults and the final checks, then `proxy.py`. The clients are in
-`raw_clients.py`, `python_clients.py` and `policy_clients.py`.
+`raw_clients.py`, `python_clients.py`, `policy_clients.py` and `control_clients.py`.
 """

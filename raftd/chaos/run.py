@@ -29,6 +29,7 @@ from rich.table import Table
 from twisted.internet import reactor as _reactor
 from twisted.logger import LogEvent, globalLogPublisher
 
+from raftd.chaos.control_clients import ControlWorkload
 from raftd.chaos.policy_clients import PolicyWorkload
 from raftd.chaos.proxy import Pair, Proxy
 from raftd.chaos.python_clients import ClientWorkload
@@ -112,6 +113,7 @@ class Chaos:
         self._clients: list[RecordedClient] = []
         self._python_clients = ClientWorkload(_PUT_PAUSE_S)
         self._policies = PolicyWorkload()
+        self._control = ControlWorkload()
         self._monitors: dict[int, StatusMonitor] = {}
 
     def run(self) -> bool:
@@ -152,6 +154,7 @@ class Chaos:
                 client.start()
             self._python_clients.start(addresses, _PRODUCERS, _WORKERS)
             self._policies.start(addresses)
+            self._control.start(addresses)
             self._inject_faults()
             self._check_recovery()
             commit_index = max((status.commit_index for status in self._statuses()), default=0)
@@ -345,6 +348,7 @@ class Chaos:
             client.finish()
         self._python_clients.stop_putting()
         self._policies.stop_putting()
+        self._control.stop_putting()
         try:
             self._wait_for(
                 lambda: all(client.is_done for client in self._clients),
@@ -361,8 +365,14 @@ class Chaos:
                 _RECOVERY_TIMEOUT_S,
                 "completion of every job in tubes with policies after the last fault",
             )
+            self._wait_for(
+                lambda: self._control.is_done,
+                _RECOVERY_TIMEOUT_S,
+                "the end of every wait and hanging handler after the last fault",
+            )
             self._python_clients.close()
             self._policies.close()
+            self._control.close()
             final_clients = [
                 SinglePutClient(
                     reactor,
@@ -416,6 +426,7 @@ class Chaos:
             [call for client in self._clients for call in client.calls]
             + self._python_clients.calls
             + self._policies.calls
+            + self._control.calls
         )
 
     def _write_history(self) -> None:
@@ -445,7 +456,8 @@ class Chaos:
             self._problems.append(f"committed entries differ between nodes: {hashes}")
         self._problems += [problem for client in self._clients for problem in client.problems]
         self._problems += self._python_clients.problems + self._policies.problems
-        problems = self._problems + verdict.problems
+        self._control.check()
+        problems = self._problems + self._control.problems + verdict.problems
         self._show(verdict, problems, entries, ", ".join(sorted(set(hashes.values()))))
         return not problems and verdict.is_conclusive
 
@@ -469,7 +481,7 @@ class Chaos:
         kinds = Counter(problem.partition(":")[0] for problem in problems)
         unknown = f"{verdict.unknown:,} ({verdict.unknown / max(1, verdict.calls):.1%})"
         resumed = sum(client.resumed for client in self._clients)
-        resumed += self._python_clients.resumed + self._policies.resumed
+        resumed += self._python_clients.resumed + self._policies.resumed + self._control.resumed
         others = len(problems) - kinds["lost"] - kinds["phantom"] - kinds["order"]
         rows = {
             "duration in minutes": f"{self._seconds / 60:g}",
@@ -489,6 +501,7 @@ class Chaos:
         for counts in (
             self._python_clients.summary(),
             self._policies.summary(),
+            self._control.counts,
             self._faults,
             self._cluster.proxy.counts,
         ):
