@@ -29,6 +29,7 @@ from raftd.schema import operations
 from raftd.schema import replies as r
 from raftd.schema import users as g
 from raftd.schema.policy import Policy, PolicyChange
+from raftd.schema.search import Search
 from raftd.schema.users import Grant, Right
 from raftd.server import line
 from raftd.server.native import protocol as client_listener
@@ -408,6 +409,9 @@ OPERATIONS: dict[type, tuple[Need, Callable[[NodeWithUsers], operations.Operatio
     operations.DeadLetter: (WORK, _with_reserved_job(operations.DeadLetter)),
     operations.Bury: (WORK, _with_reserved_job(operations.Bury)),
     operations.Touch: (WORK, _with_reserved_job(operations.Touch)),
+    operations.StartJobs: (WORK, _with_reserved_job(operations.StartJobs)),
+    operations.ReportProgress: (WORK, _with_reserved_job(operations.ReportProgress, 0.5)),
+    operations.CancelJobs: (MANAGE, lambda node: operations.CancelJobs([_put_delayed_job(node)])),
     operations.KickJobs: (MANAGE, lambda node: operations.KickJobs([_put_delayed_job(node)])),
     operations.Kick: (MANAGE, lambda node: operations.Kick(TUBE, 1)),
     operations.Pause: (MANAGE, lambda node: operations.Pause(TUBE, 0)),
@@ -473,6 +477,8 @@ REQUESTS: dict[type, tuple[Need, Callable[[NodeWithUsers], w.Request]]] = {
     w.CountRequest: (READ, lambda node: w.CountRequest(1, operations.Selection(TUBE))),
     w.SchedulesRequest: (READ, lambda node: _request_schedules(node)),
     w.ResultRequest: (READ, lambda node: w.ResultRequest(1, _finish_job(node))),
+    w.WaitRequest: (READ, lambda node: w.WaitRequest(1, _put_delayed_job(node))),
+    w.FindRequest: (READ, lambda node: w.FindRequest(1, Search(TUBE), limit=1)),
     w.WhoAmIRequest: (USER, lambda node: w.WhoAmIRequest(1)),
     w.MembersRequest: (USER, lambda node: w.MembersRequest(1)),
     w.StatusRequest: (OVERVIEW, lambda node: w.StatusRequest(1)),
@@ -514,6 +520,7 @@ EMPTY = {
     w.History: lambda reply: not reply.events,
     w.SchedulesFound: lambda reply: not reply.schedules,
     w.ResultFound: lambda reply: reply.job is None,
+    w.Waited: lambda reply: reply.outcome == "unknown",
 }
 
 
