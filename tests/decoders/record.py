@@ -110,6 +110,24 @@ _COMMANDS = (
 )
 
 
+def _control_jobs(client: _Client) -> None:
+    """Use headers, time limits, cancels, waits and searches. Leave a cancelled job reserved."""
+    client.put_many("control", ["a", "b", "c"], headers={"tenant": "17"}, time_limit=600)
+    jobs = client.jobs("control", prefetch=3, concurrency=3)
+    dead, done, cancelled = (jobs.get(10) for _ in range(3))
+    dead.dead_letter("it broke", traceback="line 1")
+    done.delete("done")
+    client.wait(dead.id)
+    client.wait(done.id)
+    cancelled.report_progress(0.5, "half")
+    client.cancel(cancelled.id)
+    found = client.find("control", state="dead", body="A", error="broke", headers={"tenant": "1"})
+    client.replay_jobs(found, to="again")
+    client.kick("mail", 1, "delayed")
+    wait_for(lambda: client.peek(cancelled.id).progress, 10, "the progress")
+    client.detach()
+
+
 def _work(cluster: ProxiedCluster, examples: _Examples) -> None:
     url = "raftd://" + ",".join(
         f"127.0.0.1:{cluster.address(node, 'client')[1]}" for node in cluster.nodes
@@ -167,6 +185,7 @@ def _work(cluster: ProxiedCluster, examples: _Examples) -> None:
         client.run_schedule("beat")
         list(client.schedules())
         client.reserve("none", timeout=0.1)
+        _control_jobs(client)
     for commands in _COMMANDS:
         examples.add("line", commands)
         with socket.create_connection(cluster.line_address(1), timeout=10) as connection:
@@ -213,14 +232,14 @@ def main() -> None:
     """Run the cluster and write the corpus."""
     examples = _Examples()
     _Core.examples = examples
-    carry = ProxyLink.carry
+    forward = ProxyLink.forward
 
-    def record_and_carry(link: ProxyLink, to: Any, data: bytes) -> None:
+    def record_and_forward(link: ProxyLink, to: Any, data: bytes) -> None:
         body = data[4:]
         examples.add("peer", body, 0 if body.startswith(b"raftd") else _kind(body))
-        carry(link, to, data)
+        forward(link, to, data)
 
-    ProxyLink.carry = record_and_carry
+    ProxyLink.forward = record_and_forward
     thread = threading.Thread(
         target=reactor.run, kwargs={"installSignalHandlers": False}, daemon=True
     )

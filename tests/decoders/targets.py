@@ -15,7 +15,7 @@ from raftd.storage.records import ID_BYTES
 from raftd.storage.snapshots import SnapshotReader
 from raftd.storage.vote import decode_slot
 from raftd.wire import client, line, peer
-from raftd.wire.checks import find_problem
+from raftd.wire.checks import find_problem, find_search_problem
 from raftd.wire.frames import FrameDecoder, frame
 
 
@@ -27,6 +27,11 @@ def _pieces(data: bytes, random: Random) -> list[bytes]:
         found.append(data[at : at + size])
         at += size
     return found
+
+
+def _is_same(first: object, second: object) -> bool:
+    """Return whether two messages are equal, although they can contain NaN."""
+    return first == second or repr(first) == repr(second)
 
 
 def frames(data: bytes, random: Random) -> bool:
@@ -69,7 +74,9 @@ def client_message(data: bytes, random: Random) -> bool:
         return False
     if isinstance(request, client.Unknown):
         return False
-    assert client.decode_request(client.encode_request(request)[4:]) == request
+    assert _is_same(client.decode_request(client.encode_request(request)[4:]), request)
+    if isinstance(request, client.FindRequest):
+        return not find_search_problem(request)
     return not (isinstance(request, client.OperationRequest) and find_problem(request.what))
 
 
@@ -84,7 +91,7 @@ def answer(data: bytes, random: Random) -> bool:
         found = client.decode_response(data)
     except FrameError:
         return False
-    assert client.decode_response(client.encode_response(found)[4:]) == found
+    assert _is_same(client.decode_response(client.encode_response(found)[4:]), found)
     return True
 
 
@@ -104,7 +111,7 @@ def entry(data: bytes, random: Random) -> bool:
     payload = commands.decode_payload(data)
     if payload is None:
         return False
-    assert commands.decode_payload(commands.encode_payload(payload)) == payload
+    assert _is_same(commands.decode_payload(commands.encode_payload(payload)), payload)
     return True
 
 

@@ -28,7 +28,7 @@ structures = st.recursive(
     max_leaves=30,
 )
 tagged = st.builds(
-    lambda tag, rest: [tag, *rest], st.integers(0, 50), st.lists(structures, max_size=9)
+    lambda tag, rest: [tag, *rest], st.integers(0, 62), st.lists(structures, max_size=9)
 )
 
 
