@@ -1,4 +1,4 @@
-"""What the clients in `control_clients.py` saw of each job, and the checks of these records."""
+"""Records of the jobs in `control_clients.py`, and the checks of these records."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class JobRecord:
 
 
 def check(jobs: list[JobRecord], calls: list[RecordedCall], counts: Counter[str]) -> Iterator[str]:
-    """Yield the problems in the records of `jobs`, and count what was checked."""
+    """Yield the problems in the records of `jobs`, and add the checks to `counts`."""
     cancels, deliveries = _find_cancels(calls), _find_deliveries(calls)
     for job in jobs:
         if job.hanging:
@@ -53,7 +53,7 @@ def check(jobs: list[JobRecord], calls: list[RecordedCall], counts: Counter[str]
             continue
         counts[f"  {job.result.outcome}"] += 1
         if not _agrees(job, job.result):
-            yield f"wait: the outcome contradicts what the clients saw: {job}"
+            yield f"wait: the outcome contradicts the job's record: {job}"
     for job in jobs:
         if job.id not in cancels:
             continue
@@ -70,7 +70,7 @@ def check(jobs: list[JobRecord], calls: list[RecordedCall], counts: Counter[str]
 
 
 def _agrees(job: JobRecord, result: JobResult) -> bool:
-    """Return whether the result of a wait is possible, given what the other clients saw."""
+    """Return whether the result of a wait is consistent with the job's record."""
     if job.completed == "yes" and result.outcome != "done":
         return False
     match result.outcome:

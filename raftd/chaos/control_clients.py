@@ -1,7 +1,7 @@
 """Clients for `raftd chaos` that cancel jobs, exceed time limits and wait for outcomes.
 
-Each producer puts a job, perhaps cancels it, and waits for it without a timeout. A header tells the
-worker whether to succeed, fail or hang. `control_checks.py` compares what they all saw.
+Each producer puts a job, perhaps cancels it, and waits for it without a timeout. A header selects
+whether the worker succeeds, fails or hangs. `control_checks.py` checks their records.
 """
 
 from __future__ import annotations
