@@ -188,7 +188,7 @@ def test_tube_page_shows_why_jobs_are_waiting(cluster, queue, open_page):
     page.get_by_text("No workers are watching the tube: 1 job is waiting.").wait_for()
     press(page, "Pause …")
     confirm(page, "Pause tube")
-    page.get_by_text("The tube is paused for").wait_for()
+    page.get_by_text("The tube is paused until resumed.").wait_for()
     press(page, "Resume")
     wait_for_message(page, "Resumed stuck.")
     queue.reserve("stuck")
@@ -232,56 +232,20 @@ def test_busy_workers_are_reported_without_a_momentary_count(cluster, queue, ope
 def test_job_can_be_put_and_policy_can_be_set(cluster, queue, open_page):
     page = open_page(get_origin(cluster, 1), "#/tube/made", allow_errors=True)
     press(page, "Put a job …")
-    page.get_by_label("Body").fill("by hand")
+    page.get_by_label("Body", exact=True).fill("by hand")
+    page.get_by_label("Headers").fill("tenant=a=17")
     confirm(page, "Put job")
     wait_for_message(page, " created.")
     job = queue.reserve("made", timeout=10)
-    assert job.body == b"by hand"
+    assert (job.body, job.headers) == (b"by hand", {"tenant": "a=17"})
     press(page, "Set a policy …")
     page.get_by_label("Policy (JSON)").fill('{"max_attempts": 0.5}')
     confirm(page, "Save")
     page.locator("dialog .problem").wait_for()
-    page.get_by_label("Policy (JSON)").fill('{"max_attempts": 4, "dead_letter": "made-dead"}')
+    page.get_by_label("Policy (JSON)").fill('{"time_limit_s": 4, "dead_letter": "made-dead"}')
     confirm(page, "Save")
     page.locator(".facts dd", has_text="made-dead").wait_for()
-    assert queue.policy("made").policy.max_attempts == 4
-
-
-def test_replay_moves_only_the_counted_dead_jobs(cluster, queue, open_page):
-    queue.set_policy("work", {"max_attempts": 1, "dead_letter": "work-dead"})
-    for number in range(130):  # more than one page, and more than one request
-        queue.put("work", str(number))
-    for job in (queue.reserve("work") for _ in range(130)):
-        job.fail("ValueError: no such file" if int(job.body) % 2 else "TimeoutError")
-    page = open_page(get_origin(cluster, 3), "#/tube/work-dead")
-    page.get_by_text("130 jobs are dead").wait_for()
-    page.get_by_label("Error contains").fill("ValueError")
-    press(page, "Count")
-    page.get_by_text("65 dead letters match the filter.").wait_for()
-    queue.put("work", "later")
-    queue.reserve("work").fail("ValueError: later")
-    press(page, "Move back …")
-    page.get_by_text(
-        re.compile("65 dead letters return from work-dead to their source tubes .*attempts reset")
-    ).wait_for()
-    confirm(page, "Move 65")
-    page.get_by_text("Moved 65 jobs back.").wait_for()
-    wait_for_tile(page, "Dead", "66")
-    assert queue.stats("work").ready == 65
-    press(page, "Count")
-    page.get_by_text("1 dead letter matches the filter.").wait_for()
-    press(page, "Delete …")
-    page.locator("dialog").wait_for()
-    page.keyboard.press("Escape")
-    page.locator("dialog").wait_for(state="detached")
-    assert queue.stats("work-dead").ready == 66
-    job = queue.reserve("work-dead")
-    job.release()
-    page.goto(f"{get_origin(cluster, 3)}/#/job/{job.id}")
-    press(page, "Move back to work")
-    wait_for_message(page, f"Moved job {job.id} to work.")
-    page.get_by_role("button", name="Move back to work").wait_for(state="detached")
-    assert queue.stats("work-dead").ready == 65
+    assert queue.policy("made").policy.time_limit_s == 4
 
 
 def test_all_jobs_in_one_state_can_be_deleted(cluster, queue, open_page):
@@ -462,7 +426,7 @@ def test_page_shows_only_actions_that_the_user_is_allowed(tmp_path, open_page):
         page.get_by_label("Token").fill("raftd-root")
         press(page, "Sign in")
         press(page, "Put a job …")
-        page.get_by_label("Body").fill("hello")
+        page.get_by_label("Body", exact=True).fill("hello")
         confirm(page, "Put job")
         wait_for_tile(page, "Ready", "1")
         page.reload()  # the cookie is sufficient
@@ -472,6 +436,10 @@ def test_page_shows_only_actions_that_the_user_is_allowed(tmp_path, open_page):
         press(page, "Sign in")
         wait_for_tile(page, "Ready", "1")
         assert page.get_by_role("button", name="Put a job …").count() == 0
+        page.get_by_role("cell", name="hello").wait_for()
+        page.get_by_label("Body contains").fill("hell")
+        page.get_by_text("1 job matches.").wait_for()
+        assert page.get_by_role("button", name=re.compile("Cancel|Delete")).count() == 0
         page.get_by_role("link", name="Nodes").click()
         page.get_by_text("You need the right to read all tubes").wait_for()
         press(page, "Sign out")
@@ -667,48 +635,10 @@ def test_page_switches_to_another_node_when_its_node_does_not_reply(tmp_path, op
         wait_for_message(page, "Node 1 did not reply. This is node")
 
 
-def test_count_for_a_changed_filter_is_ignored(cluster, queue, open_page):
-    bury_jobs(queue, "filtered", 2)
-    page = open_page(get_origin(cluster, 1), "#/tube/filtered")
-    page.get_by_text("2 jobs are buried").wait_for()
-
-    def delay_request(route: Any) -> None:
-        time.sleep(1)  # simulate a slow node
-        route.continue_()
-
-    page.route("**/dead?**", delay_request)
-    press(page, "Count")
-    page.get_by_label("Error contains").fill("no job has this error")
-    page.wait_for_timeout(2_000)  # until the reply to the first count has arrived
-    assert page.get_by_text("the filter. Newer").count() == 0
-    press(page, "Count")
-    page.get_by_text("No job matches the filter.").wait_for()
-
-
-def test_stopped_action_can_be_continued(cluster, queue, open_page):
-    bury_jobs(queue, "many-buried", 3)
-    page = open_page(get_origin(cluster, 1), "#/tube/many-buried")
-    press(page, "Count")
-    page.get_by_text("3 buried jobs match the filter.").wait_for()
-    # more requests than three jobs would need
-    page.route(
-        "**/replay",
-        lambda route: route.fulfill(json={"done": 1, "skipped": 0, "after": 1, "more": True}),
-    )
-    press(page, "Delete …")
-    page.get_by_text("3 jobs are deleted permanently").wait_for()
-    confirm(page, "Delete 3")
-    page.locator("dialog [role=status]").wait_for()
-    confirm(page, "Stop")
-    page.get_by_text("Count again to continue.").wait_for()
-    page.locator("dialog").wait_for(state="detached")
-    assert queue.stats("many-buried").buried == 3
-
-
 def test_double_click_puts_one_job(cluster, queue, open_page):
     page = open_page(get_origin(cluster, 1), "#/tube/doubled")
     press(page, "Put a job …")
-    page.get_by_label("Body").fill("once")
+    page.get_by_label("Body", exact=True).fill("once")
     page.locator("dialog").get_by_role("button", name="Put job").dblclick()
     wait_for_message(page, " created.")
     page.locator("dialog").wait_for(state="detached")

@@ -59,7 +59,7 @@ def test_users_sign_in_with_a_certificate_or_a_password(tmp_path, open_page):
             **make_browser_options(cluster, "client", port),
         )
         press(page, "Put a job …")
-        page.get_by_label("Body").fill("by certificate")
+        page.get_by_label("Body", exact=True).fill("by certificate")
         confirm(page, "Put job")
         wait_for_tile(page, "Ready", "1")
         assert page.locator(".session").inner_text().count("tester") == 1
@@ -78,7 +78,7 @@ def test_users_sign_in_with_a_certificate_or_a_password(tmp_path, open_page):
         page.get_by_label("Password").fill(PASSWORD)
         press(page, "Sign in")
         press(page, "Put a job …")
-        page.get_by_label("Body").fill("by password")
+        page.get_by_label("Body", exact=True).fill("by password")
         confirm(page, "Put job")
         wait_for_message(page, " created.")
         wait_for_tile(page, "Ready", "2")

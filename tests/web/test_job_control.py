@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from base64 import b64encode
+
 import pytest
 
 from raftd.limits import MAX_OLD_RESULT_BYTES, MAX_PROGRESS_LENGTH, MAX_TRACEBACK_LENGTH
+from tests.node.bodies.harness import BODY_BYTES, body, with_backlog
 from tests.web.calls import JSON
 from tests.web.harness import PUT, Listener, create_listener
 
@@ -230,6 +233,15 @@ def test_start_of_a_body_ends_with_a_whole_character(listener):
     listed = listener.request("GET", f"{PUT}?body_bytes=3")[1]["jobs"]
     for text, binary in listed, search(listener, "body_bytes=3"):
         assert (text["body"], text["size_bytes"], binary["base64"]) == ("gr", 8, "////")
+
+
+def test_list_reads_a_bounded_number_of_bodies_from_disk(monkeypatch):
+    monkeypatch.setattr("raftd.web.v1.search.MAX_SEARCHED_BYTES", 2 * BODY_BYTES)
+    listener = Listener(with_backlog(7, nodes=1), 1)
+    starts = [b64encode(body(id)[:100]).decode() for id in (1, 2)]
+    listed = listener.request("GET", "/v1/tubes/default/jobs?body_bytes=100&limit=3")[1]["jobs"]
+    assert [job.get("base64") for job in listed] == [*starts, None]
+    assert [job["base64"] for job in search(listener, "body_bytes=100", "default")][:2] == starts
 
 
 def test_page_of_jobs_with_large_headers_ends_early(listener, monkeypatch):

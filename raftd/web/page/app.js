@@ -217,7 +217,7 @@ export function closeMessage(toast) {
 
 // Open a dialog. `fields`: [{ name, label, ... }]. `act` receives their values and the dialog, and
 // returns a message. An action with many steps (`hasSteps`) updates `progress`, and ends after a
-// step if `isStopped`.
+// step if `isStopped`. `closeText` replaces "Cancel".
 export function openDialog(dialog) {
   const fields = dialog.fields ?? [];
   state.dialog = {

@@ -1,12 +1,13 @@
 // Diagnosis of a tube's backlog.
 
 import { state } from "./app.js";
-import { count, plural, rate, span } from "./format.js";
+import { count, pauseLength, plural, rate } from "./format.js";
 
 // Minimum age in seconds at which a ready job counts as waiting.
 const WAITING_AFTER_S = 2;
 
-export function diagnosis({ tube, workers }, policy) {
+// `deadLetters`: the number of jobs that have moved to the dead letter tube, if it is known.
+export function diagnosis({ tube, workers }, policy, deadLetters) {
   const { name, ready, reserved, delayed, buried, dead } = tube;
   const minute = lastMinute(name);
   const hasWorkers = workers > 0 || tube.watching > 0;
@@ -15,7 +16,7 @@ export function diagnosis({ tube, workers }, policy) {
   const jobsAre = (number) => plural(number, "job is", "jobs are");
   const findings = [];
   if (!ready && !delayed && !reserved && !buried) findings.push("The tube is empty.");
-  if (isPaused) findings.push(`The tube is paused for ${span(tube.pause_left_s)}.`);
+  if (isPaused) findings.push(`The tube is paused ${pauseLength(tube)}.`);
   if (ready && !hasWorkers) {
     findings.push(
       dead && ready <= dead
@@ -41,9 +42,12 @@ export function diagnosis({ tube, workers }, policy) {
         `${count(minute.removed)} left it.`,
     );
   }
-  if (dead) findings.push(`${jobsAre(dead)} dead: see “Dead letters and buried jobs”.`);
+  if (dead) findings.push(`${jobsAre(dead)} dead: see “dead” under Jobs.`);
   if (buried) findings.push(`${jobsAre(buried)} buried until kicked.`);
-  if (policy?.dead_letter) findings.push(`Dead jobs go to ${policy.dead_letter}.`);
+  if (policy?.dead_letter) {
+    const letters = deadLetters ? `, which has ${plural(deadLetters, "job")} from this tube` : "";
+    findings.push(`Dead jobs go to ${policy.dead_letter}${letters}: see “dead” under Jobs.`);
+  }
   return findings.length ? findings : ["Workers are processing the jobs."];
 }
 

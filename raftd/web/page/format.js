@@ -36,6 +36,10 @@ export function span(seconds) {
 // A duration in its largest unit, for narrow columns.
 export const shortSpan = (seconds) => span(seconds).split(" ").slice(0, 2).join(" ");
 
+export const pauseLength = (tube) => (
+  tube.is_pause_endless ? "until resumed" : `for ${span(tube.pause_left_s)}`
+);
+
 export const latency = (seconds) => (
   isUnknown(seconds) ? "–" : `${tenths.format(seconds * 1000)} ms`
 );

@@ -1,30 +1,37 @@
-// One job: its properties, body and history.
+// One job: its properties, failures, body and history, or its outcome.
 
 import { call, get, path } from "./api.js";
-import { isAllowed, openDialog, runAction, update } from "./app.js";
+import { isAllowed, runAction, update } from "./app.js";
 import { moment, size, span } from "./format.js";
 import { h } from "./h.js";
+import { jobButtons } from "./job_actions.js";
 import {
   REASONS,
   button,
   choice,
   describeClient,
+  describeWorker,
   errorText,
   facts,
   failedAttempts,
+  isReserved,
+  jobMarks,
   mark,
+  progressBar,
   quiet,
+  runningTime,
   table,
   tubeLink,
 } from "./parts.js";
 
-const FRESH_MS = 2000;
+const FRESH_MS = 1500;
 const SHOWN_CHARACTERS = 100_000;
 
 export function jobView(id) {
   const view = {
     title: `Job ${id}`,
     job: null,
+    ending: null,
     history: null,
     problem: "",
     format: "",
@@ -39,18 +46,19 @@ export function jobView(id) {
       get(path("v1", "jobs", id)),
       get(path("v1", "jobs", id, "history")),
     ]);
+    const isGone = job.reason?.name === "no-such-job";
+    view.ending = isGone ? await get(path("v1", "jobs", id, "outcome")).catch(() => null) : null;
     view.job = job.value ?? null;
     view.history = history.value ?? null;
     view.problem = job.reason?.message ?? "";
     update();
   };
   view.render = () => {
-    const { job, history, problem } = view;
+    const { job, ending, history, problem } = view;
     if (!job && !history && !problem) return [h("h1", {}, view.title), quiet("Loading …")];
     return [
-      h("h1", {}, view.title, job && [" ", mark(job.state), job.death && mark("dead", "problem")]),
-      !job && errorText(problem),
-      job && [actions(job), properties(job), h("h2", {}, "Body"), body(job, view)],
+      h("h1", {}, view.title, job && [" ", mark(job.state), jobMarks(job)]),
+      job ? details(job, view) : ending ? outcome(ending, view) : errorText(problem),
       h("h2", {}, "History"),
       history ? events(history) : quiet("This node has no events for this job."),
       h("p", {}, button("Refresh", view.reload)),
@@ -59,50 +67,61 @@ export function jobView(id) {
   return view;
 }
 
+function details(job, view) {
+  const headers = Object.entries(job.headers).map(([name, value]) => [name, h("code", {}, value)]);
+  return [
+    actions(job),
+    properties(job),
+    job.traceback && [
+      h("h2", { key: "traceback-title" }, "Traceback"),
+      h("pre", { key: "traceback", class: "traceback", tabindex: 0 }, job.traceback),
+    ],
+    job.failed_attempts.length > 0 && [h("h2", {}, "Last failed attempts"), failures(job)],
+    headers.length > 0 && [h("h2", {}, "Headers"), facts(headers)],
+    h("h2", {}, "Body"),
+    body(job, view),
+  ];
+}
+
+function outcome(ending, view) {
+  const hasResult = Boolean(ending.body || ending.base64);
+  return [
+    quiet("The job has ended."),
+    facts([["Outcome", ending.outcome], ["Tube", tubeLink(ending.tube)]]),
+    hasResult && [h("h2", {}, "Result"), body(ending, view)],
+  ];
+}
+
+function failures(job) {
+  return table({
+    caption: "Last failed attempts",
+    columns: [
+      { label: "Time", cell: (failure) => h("time", {}, moment(failure.at)) },
+      { label: "Worker", cell: (failure) => failure.worker || "–" },
+      { label: "Error", cell: (failure) => h("code", { class: "failure" }, failure.error) },
+    ],
+    rows: [...job.failed_attempts].reverse(),
+    key: (failure) => job.failed_attempts.indexOf(failure),
+  });
+}
+
 function actions(job) {
   if (!isAllowed("manage", job.tube)) return null;
-  const jobPath = path("v1", "jobs", job.id);
-  const isReserved = job.state === "reserved";
-  const isKickable = job.state === "buried" || job.state === "delayed";
-  const source = job.death?.tube;
-  const remove = () => openDialog({
-    title: `Delete job ${job.id}?`,
-    text: "The job and its body are deleted permanently.",
-    verb: "Delete",
-    isDangerous: true,
-    act: async () => {
-      await call("DELETE", jobPath);
-      return `Deleted job ${job.id}.`;
-    },
-  });
+  const isKickable = job.state === "delayed" || (job.state === "buried" && !job.death);
   const kick = async () => {
-    await call("POST", `${jobPath}/kick`);
+    await call("POST", path("v1", "jobs", job.id, "kick"));
     return `Kicked job ${job.id}.`;
   };
-  // Replay only this job, and only if it has not changed.
-  const moveBack = async () => {
-    const replayPath = path("v1", "tubes", job.tube, "replay");
-    const selection = { action: "move", origin: source, after: job.id - 1, up_to: job.id };
-    const { done, skipped } = await call("POST", replayPath, selection);
-    if (skipped) throw new Error(`Tube ${source} is full.`);
-    if (!done) throw new Error("The job has changed. Refresh the page.");
-    return `Moved job ${job.id} to ${source}.`;
-  };
-  const run = (description, action) => () => runAction(`${description} job ${job.id}`, action());
   return h(
     "p",
     { class: "buttons" },
-    source && source !== job.tube && !isReserved &&
-      button(`Move back to ${source}`, run("Move", moveBack), { class: "main" }),
-    isKickable && button("Kick", run("Kick", kick), { class: "main" }),
-    isReserved
-      ? quiet("Reserved jobs can only be deleted by their worker.")
-      : button("Delete", remove, { class: "dangerous" }),
+    isKickable && button("Kick", () => runAction(`Kick job ${job.id}`, kick()), { class: "main" }),
+    jobButtons(job, job.death ? ["Replay", "Cancel", "Delete"] : ["Cancel", "Delete"]),
+    job.cancelled && h("span", { class: "quiet" }, "The job is removed when its attempt ends."),
   );
 }
 
 function properties(job) {
-  const isReserved = job.state === "reserved";
   const { death } = job;
   const counts = [
     `reserved ${job.reserves}`,
@@ -115,9 +134,13 @@ function properties(job) {
     ["Tube", tubeLink(job.tube)],
     ["Priority", job.priority],
     ["Created", `${span(job.age_s)} ago`],
-    ["Reserved by", describeClient(job.held_by)],
+    ["Reserved by", describeWorker(job)],
+    ["Running", runningTime(job)],
+    ["Progress", progressBar(job)],
+    ["Time limit", job.time_limit_s && span(job.time_limit_s)],
     ["Buried", job.buried_at && moment(job.buried_at)],
-    job.left_s !== null && [isReserved ? "Remaining time to run" : "Ready in", span(job.left_s)],
+    job.left_s !== null &&
+      [isReserved(job) ? "Remaining time to run" : "Ready in", span(job.left_s)],
     ["Time to run", span(job.ttr_s)],
     ["Failed attempts", failedAttempts(job)],
     ["Last error", job.error && h("code", {}, job.error)],
@@ -215,9 +238,11 @@ const EVENTS = {
 // The causes of events that have no client. The default cause is a timer.
 const CAUSES = {
   put: "schedule",
+  cancelled: "cancel request",
   dead: "policy",
   dropped: "policy",
   expired: "policy",
+  failed: "time limit",
   released: "end of the session",
   "given-back": "end of the session",
 };

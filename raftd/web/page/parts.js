@@ -1,7 +1,7 @@
 // Elements that several views use.
 
 import { closeDialog, state, submitDialog, switchNode, update } from "./app.js";
-import { count } from "./format.js";
+import { count, span } from "./format.js";
 import { h } from "./h.js";
 
 export const link = (to, text, props = {}) => h("a", { href: to, ...props }, text);
@@ -38,6 +38,31 @@ export const REASONS = {
 
 // Dead-lettering resets the attempts, so show the count from before the reset.
 export const failedAttempts = (job) => job.death?.attempts ?? job.attempts;
+
+export const isReserved = (job) => job.state === "reserved";
+
+export const jobMarks = (job) => [
+  job.death && mark("dead", "problem"),
+  job.cancelled && mark("cancelled", "warn"),
+];
+
+export const describeWorker = (job) => job.worker || describeClient(job.held_by);
+
+export function runningTime(job) {
+  const { running_for_s: running, time_limit_s: limit } = job;
+  if (running === null) return isReserved(job) && "prefetched";
+  return limit ? `${span(running)} of ${span(limit)}` : span(running);
+}
+
+export function progressBar({ id, progress, progress_text: text }) {
+  return progress !== null && h(
+    "span",
+    { class: "progress" },
+    h("progress", { value: progress, "aria-label": `Progress of job ${id}` }),
+    ` ${Math.round(progress * 100)}%`,
+    text && h("small", { class: "excerpt", title: text }, text),
+  );
+}
 
 // A list of names and values. Pairs without a value are omitted.
 export function facts(pairs) {
@@ -179,7 +204,7 @@ export function dialog() {
     values[name] = value;
     update();
   };
-  const closeText = !act ? "Close" : isBusy && hasSteps ? "Stop" : "Cancel";
+  const closeText = !act ? "Close" : isBusy && hasSteps ? "Stop" : current.closeText ?? "Cancel";
   const canClose = !isBusy || (hasSteps && !isStopped);
   return h(
     "dialog",

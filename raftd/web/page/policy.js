@@ -35,7 +35,7 @@ export function policySection(view) {
   ];
 }
 
-const EXAMPLE = { max_attempts: 5, dead_letter: "dead" };
+const EXAMPLE = { max_attempts: 5, dead_letter: "dead", time_limit_s: 300 };
 
 function setPolicy(view) {
   const url = policyPath(view);
@@ -45,8 +45,8 @@ function setPolicy(view) {
     text: [
       "A JSON document (see ",
       h("code", {}, "raftd docs queues"),
-      "), such as ",
-      h("code", {}, JSON.stringify(EXAMPLE)),
+      "), such as:",
+      h("code", { class: "command" }, JSON.stringify(EXAMPLE, null, 1)),
     ],
     verb: "Save",
     fields: [{ name: "text", label: "Policy (JSON)", kind: "area", rows: 12, value }],

@@ -1,0 +1,339 @@
+// The jobs of a tube: a page of one of its queues, or the matches of a search.
+
+import { get, path } from "./api.js";
+import { isAllowed, state, update } from "./app.js";
+import { count, moment, plural, size, span } from "./format.js";
+import { h } from "./h.js";
+import { matchButtons, queueButtons, rowButtons } from "./job_actions.js";
+import {
+  REASONS,
+  button,
+  choice,
+  describeWorker,
+  errorText,
+  failedAttempts,
+  field,
+  isReserved,
+  jobLink,
+  jobMarks,
+  mark,
+  pager,
+  progressBar,
+  quiet,
+  runningTime,
+  table,
+  tubeLink,
+} from "./parts.js";
+import { BODY_BYTES, MAX_LISTED, continueSearch, newSearch } from "./search.js";
+
+const QUEUES = ["ready", "reserved", "delayed", "buried"];
+const JOBS_SHOWN = 50;
+// The maximum number of requests for an automatic update.
+const UPDATE_STEPS = 10;
+const FRESH_MS = 1500;
+const TYPING_MS = 300;
+
+// `jobState`: one of QUEUES, "dead" or "all". `page` or `search` has the jobs. `loading` identifies
+// the load in progress. `deadLetters`: the number of jobs in the dead letter tube that came from
+// this tube, or null if it is unknown.
+export const newJobList = (name) => ({
+  name,
+  jobState: "",
+  filter: {},
+  pageStarts: [""],
+  page: null,
+  search: null,
+  loading: null,
+  problem: "",
+  deadLetters: 0,
+  changes: "",
+  checkedAt: 0,
+  typingTimer: 0,
+});
+
+// -- loading ------------------------------------------------------------------------------------
+
+// Load the jobs again if they may have changed. `tube` is from the last summary.
+export async function updateJobs(list, tube, policy) {
+  if (Date.now() - list.checkedAt < FRESH_MS) return;
+  list.checkedAt = Date.now();
+  list.deadLetters = await countDeadLetters(list.name, policy?.dead_letter);
+  list.jobState ||= chooseState(tube, list.deadLetters);
+  const counts = QUEUES.map((jobState) => tube[jobState]);
+  const changes = [tube.total_jobs, tube.deletes, list.deadLetters, ...counts].join(" ");
+  const jobs = list.search?.jobs ?? list.page?.jobs ?? [];
+  const isChanged = changes !== list.changes || list.problem || jobs.some(isReserved);
+  const isCheap = !list.search || (!list.search.isStopped && list.search.steps <= UPDATE_STEPS);
+  if (isChanged && isCheap && !list.loading && list.pageStarts.length === 1) {
+    list.changes = changes;
+    reloadJobs(list);
+  }
+  update();
+}
+
+// Counting scans all jobs of the cluster, so it is abandoned if one step is not enough.
+async function countDeadLetters(origin, name) {
+  if (!name) return 0;
+  if (!isAllowed("read", name)) return null;
+  const step = await get(path("v1", "tubes", name, "dead"), { origin }).catch(() => null);
+  return step && !step.more ? step.count : null;
+}
+
+// Return the state to show first. Listing dead jobs requires a search through all of them.
+function chooseState(tube, deadLetters) {
+  const total = QUEUES.reduce((sum, jobState) => sum + tube[jobState], 0);
+  const dead = tube.dead + deadLetters;
+  if (total === tube.dead && dead > 0 && dead <= MAX_LISTED) return "dead";
+  return QUEUES.find((jobState) => tube[jobState]) ?? "ready";
+}
+
+export function reloadJobs(list) {
+  list.loading = null;
+  if (!list.jobState) return;
+  const filter = getFilter(list);
+  if (QUEUES.includes(list.jobState) && !Object.keys(filter).length) {
+    load(list, loadPage);
+    return;
+  }
+  // The previous matches of a short search stay visible until the new ones are complete.
+  const search = newSearch(list.name, list.jobState, filter);
+  list.pageStarts = [""];
+  if (!list.search || list.search.steps > UPDATE_STEPS) list.search = search;
+  runSearch(list, search);
+}
+
+// Run `loadJobs`, which must change nothing once the user has chosen other jobs or another view.
+async function load(list, loadJobs) {
+  const loading = (list.loading = {});
+  const isWanted = () => list.loading === loading && state.view.jobs === list;
+  let problem = "";
+  update();
+  try {
+    await loadJobs(list, isWanted);
+  } catch (error) {
+    problem = error.name === "no-such-tube" ? "" : error.message;
+  }
+  if (isWanted()) Object.assign(list, { problem, loading: null });
+  update();
+}
+
+async function loadPage(list, isWanted) {
+  const query = { state: list.jobState, limit: JOBS_SHOWN, body_bytes: BODY_BYTES };
+  const loadAfter = (after) => get(path("v1", "tubes", list.name, "jobs"), { ...query, after });
+  let page = await loadAfter(list.pageStarts.at(-1));
+  // The node searches for reserved jobs in steps, so an empty page can be followed by others.
+  for (let step = 1; !page.jobs.length && page.more && step < UPDATE_STEPS; step += 1) {
+    page = await loadAfter(page.after);
+  }
+  if (isWanted()) list.page = page;
+}
+
+function runSearch(list, search) {
+  search.isStopped = false;
+  load(list, (_, isWanted) => continueSearch(search, isWanted, () => {
+    if (search.isDone || search.steps > UPDATE_STEPS) list.search = search;
+    update();
+  }));
+}
+
+// Discard the jobs, and load others after `delayMs`.
+function restart(list, delayMs = 0) {
+  Object.assign(list, { pageStarts: [""], page: null, search: null, problem: "", loading: {} });
+  clearTimeout(list.typingTimer);
+  list.typingTimer = setTimeout(() => reloadJobs(list), delayMs);
+  update();
+}
+
+// -- the filter ---------------------------------------------------------------------------------
+
+const MAX_TEXT_LENGTH = 256;
+const TEXT = { kind: "search", maxlength: MAX_TEXT_LENGTH, autocomplete: "off" };
+const FIELDS = [
+  { name: "body", label: "Body contains", ...TEXT },
+  { name: "error", label: "Error contains", ...TEXT },
+  { name: "header", label: "Header", placeholder: "name=text", ...TEXT },
+];
+const DEATH_FIELDS = [
+  { name: "origin", label: "Source tube", list: "origins", ...TEXT },
+  { name: "from", label: "Dead since", kind: "datetime-local" },
+  { name: "before", label: "Dead before", kind: "datetime-local" },
+];
+
+const hasDeathFields = ({ jobState }) => jobState === "dead" || jobState === "buried";
+const getFields = (list) => (hasDeathFields(list) ? [...FIELDS, ...DEATH_FIELDS] : FIELDS);
+
+// Return the values of the visible fields that are not empty.
+function getFilter(list) {
+  const pairs = getFields(list).map(({ name }) => [name, list.filter[name]]);
+  return Object.fromEntries(pairs.filter(([, value]) => value));
+}
+
+function filterForm(list, jobs) {
+  const change = (values, delayMs) => {
+    Object.assign(list.filter, values);
+    restart(list, delayMs);
+  };
+  const input = ({ name, ...item }) => field({
+    ...item,
+    name: `filter-${name}`,
+    value: list.filter[name] ?? "",
+    oninput: (value) => change({ [name]: value }, TYPING_MS),
+  });
+  const origins = new Set(jobs.map((job) => job.death?.tube).filter(Boolean));
+  return h(
+    "div",
+    { key: "filter", class: "filters job-filter", role: "search", "aria-label": "Job filter" },
+    getFields(list).map(input),
+    hasDeathFields(list) && [
+      h("datalist", { id: "origins" }, [...origins].map((value) => h("option", { value }))),
+      button("Yesterday", () => change({ from: midnight(1), before: midnight(0) })),
+    ],
+  );
+}
+
+// Return the start of a day in local time, as the value of an input.
+function midnight(daysAgo) {
+  const date = new Date();
+  date.setDate(date.getDate() - daysAgo);
+  const month = String(date.getMonth() + 1).padStart(2, "0");
+  const day = String(date.getDate()).padStart(2, "0");
+  return `${date.getFullYear()}-${month}-${day}T00:00`;
+}
+
+// -- drawing ------------------------------------------------------------------------------------
+
+export function jobList(tube, list) {
+  const { deadLetters, jobState, page, problem, search } = list;
+  const options = [
+    ...QUEUES.map((name) => [name, `${name} ${count(tube[name])}`]),
+    ["dead", deadLetters === null ? "dead" : `dead ${count(tube.dead + deadLetters)}`],
+    ["all", "all"],
+  ];
+  const choose = (name) => {
+    list.jobState = name;
+    restart(list);
+  };
+  return h(
+    "section",
+    { key: "jobs", "aria-label": "Jobs" },
+    choice("State", options, jobState, choose, button("Refresh", () => reloadJobs(list))),
+    filterForm(list, search?.jobs ?? page?.jobs ?? []),
+    problem && errorText(`Cannot load the jobs. ${problem}`),
+    search ? matches(list) : page ? queuePage(tube, list) : !problem && quiet("Loading …"),
+  );
+}
+
+function queuePage(tube, list) {
+  const { jobState, page, pageStarts } = list;
+  const go = (starts) => {
+    list.pageStarts = starts;
+    page.more = false; // until the page has arrived
+    reloadJobs(list);
+  };
+  return [
+    queueButtons(tube, jobState),
+    jobTable(list, page.jobs, page.more ? "No jobs on this page." : `No ${jobState} jobs.`),
+    pager({ pageStarts, next: page.more && page.after, go }),
+  ];
+}
+
+function matches(list) {
+  const { pageStarts, search } = list;
+  const start = (pageStarts.length - 1) * JOBS_SHOWN;
+  const end = start + JOBS_SHOWN;
+  const go = (starts) => {
+    list.pageStarts = starts;
+    update();
+  };
+  const isRunning = !search.isDone && list.loading !== null;
+  const empty = search.isDone ? "No job matches." : "No job matches so far.";
+  return [
+    searchStatus(list, isRunning),
+    !isRunning && matchButtons(search),
+    jobTable(list, search.jobs.slice(start, end), empty),
+    pager({ pageStarts, next: end < search.jobs.length && end, go }),
+    search.matches.length > search.jobs.length &&
+      quiet(`The first ${count(search.jobs.length)} jobs are listed. Actions apply to all.`),
+  ];
+}
+
+function searchStatus(list, isRunning) {
+  const { search } = list;
+  const found = plural(search.matches.length, "job matches", "jobs match");
+  const stop = () => {
+    search.isStopped = true;
+    list.loading = null;
+    update();
+  };
+  const position = search.after ? ` up to job #${search.after}` : "";
+  const text = search.isDone
+    ? `${found}.`
+    : `${isRunning ? "Searching" : "The search is incomplete"}: ${found}${position}.`;
+  return h(
+    "p",
+    { key: "status", class: "buttons" },
+    isRunning && h("progress", { key: "bar", "aria-label": "Search in progress" }),
+    !search.isDone && (isRunning
+      ? button("Stop", stop, { key: "toggle" })
+      : button("Continue", () => runSearch(list, search), { key: "toggle" })),
+    h("span", { key: "text", role: "status" }, text),
+  );
+}
+
+const excerpt = (text, props) => h("span", { class: "excerpt", title: text, ...props }, text);
+
+// Bodies that are binary, or were too large to load, are represented by their size.
+function bodyStart({ body, base64, size_bytes: bytes }) {
+  if (!body) return h("span", { class: "none" }, base64 && "binary, ", size(bytes));
+  return excerpt(bytes > BODY_BYTES ? `${body}…` : body, { class: "excerpt code" });
+}
+
+// A column with `has` is shown only if one of the jobs has a value for it.
+function columns({ name, jobState }) {
+  const marks = (job) => [
+    jobState === "all" && mark(job.state),
+    jobMarks(jobState === "dead" ? { ...job, death: null } : job),
+  ];
+  const lastError = ({ error, death }) => error ?? (death && REASONS[death.reason]);
+  const time = (text) => text && h("time", {}, moment(text));
+  const onlyFor = (...states) => () => states.includes(jobState);
+  const isQueued = onlyFor("ready", "delayed");
+  return [
+    { label: "Job", cell: (job) => [jobLink(job.id), marks(job)] },
+    { label: "Body", cell: bodyStart },
+    { label: "Now in", has: (job) => job.tube !== name, cell: (job) => tubeLink(job.tube) },
+    {
+      label: "Source tube",
+      has: ({ death }) => death?.tube && death.tube !== name,
+      cell: ({ death }) => death?.tube && tubeLink(death.tube),
+    },
+    { label: "Age", has: isQueued, number: true, cell: (job) => span(job.age_s) },
+    { label: "Priority", has: isQueued, number: true, cell: (job) => job.priority },
+    { label: "Ready in", has: onlyFor("delayed"), number: true, cell: (job) => span(job.left_s) },
+    { label: "Buried", has: onlyFor("buried"), cell: (job) => time(job.buried_at) },
+    { label: "Dead since", has: onlyFor("dead"), cell: ({ death }) => time(death.at) },
+    { label: "Worker", has: isReserved, cell: (job) => excerpt(describeWorker(job)) },
+    { label: "Running", has: isReserved, number: true, cell: runningTime },
+    { label: "Progress", has: (job) => job.progress !== null, cell: progressBar },
+    {
+      label: "Expires in",
+      title: "The remaining time to run",
+      has: onlyFor("reserved"),
+      number: true,
+      cell: (job) => span(job.left_s),
+    },
+    { label: "Failed attempts", has: failedAttempts, number: true, cell: failedAttempts },
+    { label: "Last error", has: lastError, cell: (job) => excerpt(lastError(job)) },
+    { label: "Actions", has: (job) => isAllowed("manage", job.tube), cell: rowButtons },
+  ];
+}
+
+function jobTable(list, rows, empty) {
+  return h("div", { key: "table", class: "jobs" }, table({
+    caption: `${list.jobState} jobs`,
+    columns: columns(list).filter(({ has }) => !has || rows.some(has)),
+    rows,
+    key: (job) => job.id,
+    empty,
+  }));
+}

@@ -1,0 +1,66 @@
+// A search for jobs, which the node performs in steps.
+
+import { get, path } from "./api.js";
+
+// The number of bytes that lists show of each body.
+export const BODY_BYTES = 200;
+const JOBS_PER_STEP = 200;
+// The number of matches that are kept with all their fields.
+export const MAX_LISTED = 1000;
+
+// `jobs`: the first matches. `matches`: the fields that actions need, for all matches.
+export const newSearch = (name, jobState, filter) => ({
+  name,
+  jobState,
+  filter,
+  jobs: [],
+  matches: [],
+  after: 0,
+  steps: 0,
+  isDone: false,
+  isStopped: false,
+});
+
+// Perform steps while `isWanted()`, and call `onStep` after each.
+export async function continueSearch(search, isWanted, onStep) {
+  const { from, before, ...texts } = search.filter;
+  if (from && before && from > before) throw new Error("“Dead since” is after “Dead before”.");
+  while (!search.isDone && isWanted()) {
+    const step = await get(path("v1", "tubes", search.name, "search"), {
+      ...texts,
+      state: search.jobState === "all" ? "" : search.jobState,
+      after: search.after,
+      limit: JOBS_PER_STEP,
+      body_bytes: search.jobs.length < MAX_LISTED ? BODY_BYTES : 0,
+    });
+    if (!isWanted()) return;
+    for (const job of step.jobs.filter((found) => hasDiedBetween(found, from, before))) {
+      const { id, tube, state, cancelled, death } = job;
+      search.matches.push({ id, tube, state, cancelled, death: death && { tube: death.tube } });
+      if (search.jobs.length < MAX_LISTED) search.jobs.push(job);
+    }
+    Object.assign(search, { after: step.after, steps: search.steps + 1, isDone: !step.more });
+    onStep();
+  }
+}
+
+// `from` and `before` are optional local times. A burial counts as a death.
+function hasDiedBetween(job, from, before) {
+  const time = new Date(job.buried_at ?? job.death?.at);
+  return (!from || time >= new Date(from)) && (!before || time < new Date(before));
+}
+
+export function describeSearch({ jobState, filter, isDone }) {
+  const { body, error, header, origin, from, before } = filter;
+  const parts = [
+    jobState === "all" ? "jobs in any state" : `${jobState} jobs`,
+    body && `with “${body}” in the body`,
+    error && `with “${error}” in the error`,
+    header && `with the header “${header}”`,
+    origin && `from ${origin}`,
+    from && `dead since ${from.replace("T", " ")}`,
+    before && `dead before ${before.replace("T", " ")}`,
+    !isDone && "as far as the search has run",
+  ];
+  return parts.filter(Boolean).join(", ");
+}
