@@ -110,7 +110,8 @@ def test_delete_stores_a_result(body, stored):
     listener.request("PUT", "/v1/tubes/t/policy", {"retain_s": 60})
     listener.request("POST", PUT, {"body": "a"})
     path = f"/v1/jobs/1?token={listener.reserve()[0]['token']}"
-    assert listener.problem("DELETE", path, {"result": "é" * 2_049}) == (413, "too-large")
+    too_large = {"result": "é" * (listener.node.max_result_size // 2 + 1)}
+    assert listener.problem("DELETE", path, too_large) == (413, "too-large")
     both = {"result": "a", "result_base64": "/w=="}
     assert listener.problem("DELETE", path, both) == (400, "bad-request")
     assert listener.request("DELETE", path, body)[0] == 204
