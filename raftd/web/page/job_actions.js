@@ -34,7 +34,7 @@ const ACTIONS = {
     accepts: (job) => !job.cancelled,
     request: () => ({ url: "/v1/jobs/cancel" }),
     text:
-      "A job is removed permanently. If it is reserved, its worker is told to stop, and the job " +
+      "A job is removed permanently. If it is reserved, its worker is notified, and the job " +
       "is removed when the attempt ends.",
     skipped: "already gone",
   },

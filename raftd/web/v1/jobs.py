@@ -89,7 +89,7 @@ class Failure(Held):
 
 
 class Bury(Failure):
-    """With an `error`, its start and the end of `traceback` are stored with the job."""
+    """A request to bury a job. It is recorded as a failed attempt only if it has an `error`."""
 
     priority: s.Priority | None = None
 

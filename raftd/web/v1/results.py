@@ -23,9 +23,11 @@ class _WaitQuery(s.Input):
 
 
 class Outcome(Struct):
-    """How a job has ended, or `pending` if it has not. `attempts`: the number of failed attempts,
-    if it is known. `error`: the last error of a dead job. `body` or `base64`: the result, if the
-    job is done and its tube retains results."""
+    """The outcome of a job, which is `pending` until the job ends.
+
+    `attempts`: the number of failed attempts, if it is known. `error`: the last error of a dead or
+    buried job. `body` or `base64`: the result, if the job is done and its tube retains results.
+    """
 
     id: s.JobId
     outcome: Literal[JobOutcome, "pending"]
