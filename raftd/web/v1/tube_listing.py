@@ -203,7 +203,7 @@ class TubeTable:
             tube.watching,
             len(tube.waiters),
             pause_left_ms / 1000,
-            pause_left_ms > ENDLESS_PAUSE_MS // 2,  # an endless pause also counts down
+            pause_left_ms > ENDLESS_PAUSE_MS * 3 // 4,  # an endless pause also counts down
             tube.bytes,
             tube.version,
             tube.dead,
