@@ -183,6 +183,10 @@ SESSION_VERBS = {
     "break": 4,
 }
 
+#: Weights of the session client requests that control and inspect jobs. They have a separate random
+#: generator, as `SEPARATELY_SEEDED_FAULTS` have.
+CONTROL_VERBS = {"start": 4, "progress": 1, "cancel": 3, "wait": 4, "find": 2}
+
 #: Per-entry budgets. With small budgets, most work is deferred to later entries. A process step
 #: takes simulated time in proportion to the fraction of the budget that it uses.
 BUDGETS: tuple[Costs, ...] = (
@@ -347,6 +351,11 @@ def plan(options: SimOptions) -> list[Event]:
                     3 * options.election_timeout_ms
                 )
             events.append(Event(at_ms, f"session {random.choices(names, weights)[0]}", numbers()))
+        control = Random(f"control {options.seed}")
+        for verb in control.choices(
+            list(CONTROL_VERBS), list(CONTROL_VERBS.values()), k=OPERATIONS // 8
+        ):
+            events.append(Event(control.randrange(FAULT_MS), f"session {verb}", numbers(control)))
     for kind in options.faults:
         if kind in SEPARATELY_SEEDED_FAULTS:
             events += occurrences(kind, Random(f"{kind} {options.seed}"))

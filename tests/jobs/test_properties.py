@@ -221,6 +221,13 @@ level_7_operations = st.one_of(
         lambda ms: operations.SetPolicies([PolicyChange("unwatched", Policy(expires_ms=ms))])
     ),
 )
+headers = st.sampled_from([(), (("tenant", "17"),)])
+level_8_operations = st.one_of(
+    st.builds(operations.Put, st.just("a"), new_jobs, headers=headers, time_limit_ms=delays),
+    st.builds(operations.Subscribe, st.just(["a"]), st.just(3), reports_start=st.just(True)),
+    st.builds(operations.Kick, st.just("a"), st.just(2), st.sampled_from(["buried", "delayed"])),
+    st.just(operations.SetPolicies([PolicyChange("b", Policy(1, time_limit_ms=500))])),
+)
 steps = st.sampled_from([0, 0, 1, 10, 500, 1_000, 2_500])
 
 
@@ -608,11 +615,25 @@ class PolicyLife(Life):
     def a_tube_is_cleared(self, tube, state, up_to, after, step):
         self.run(1, [c.Perform(1, operations.Clear(tube, state, up_to, after))], step)
 
-    @rule(what=level_7_operations, step=steps)
-    def a_feature_of_level_7_is_used(self, what, step):
+    @rule(what=level_7_operations | level_8_operations, step=steps)
+    def a_newer_feature_is_used(self, what, step):
         if self.machine.level < FEATURE_LEVEL:
             self.all_nodes_know_every_feature()
         self.request(what, step)
+
+    @rule(data=st.data(), step=steps)
+    def a_job_is_controlled(self, data, step):
+        if self.machine.jobs:
+            job = self.machine.jobs[data.draw(st.sampled_from(sorted(self.machine.jobs)))]
+            key = [(job.id, job.token)]
+            choices = [
+                operations.CancelJobs([job.id]),
+                operations.StartJobs(key),
+                operations.Touch(key),
+                operations.ReportProgress(key, 0.5, "half"),
+                operations.Fail(key, 0, "it broke", traceback="line 1"),
+            ]
+            self.a_newer_feature_is_used(data.draw(st.sampled_from(choices)), step)
 
     @rule(what=about_schedules, line=st.booleans(), step=steps)
     def schedules_are_changed(self, what, line, step):

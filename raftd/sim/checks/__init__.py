@@ -5,8 +5,8 @@ according to the model. Most checks run after every process step. Full state com
 expensive, so they run less often.
 
 Read `records.py` and `steps.py` first. `leaders.py`, `logs.py`, `durability.py` and `log_time.py`
-check consensus, and `states.py`, `compare.py`, `bodies.py` and `access.py` check the queue.
-`convergence.py` and `history.py` run at the end.
+check consensus, and `states.py`, `compare.py`, `bodies.py`, `waits.py` and `access.py` check the
+queue. `convergence.py` and `history.py` run at the end.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from raftd.sim.checks.leaders import watch_messages
 from raftd.sim.checks.logs import init_from_snapshot
 from raftd.sim.checks.records import ProcessRecord, RunRecord, Violation, require
 from raftd.sim.checks.states import check_restored_state, watch_apply, watch_snapshots
+from raftd.sim.checks.waits import watch_waits
 from raftd.sim.environment.process import Process
 
 __all__ = ["Checks", "Violation"]
@@ -37,6 +38,7 @@ class Checks(RunRecord):
         watch_messages(self, process)
         watch_snapshots(self, process)
         watch_bodies(self, process)
+        watch_waits(process)
 
     def ended(self, process: Process) -> None:
         record = self.processes.pop(process, None)

@@ -12,12 +12,15 @@ import msgspec
 
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import NO_POLICY_RECORD, ConnectionSession, Job, JobState
+from raftd.jobs.tracking.tables import AttemptState
 from raftd.sim.model import policies
 from raftd.sim.model.queue import Model
 from raftd.sim.model.sessions import unfinished
 
 _STATES = ("ready", "delayed", "reserved", "buried")
 _JOB_COUNTERS = ("reserves", "timeouts", "releases", "buries", "kicks")
+_DETAILS = ("headers", "time_limit", "traceback", "failures")
+_ATTEMPT = ("started", "fails_at", "progress")
 _URGENT_PRI = 1024
 _WAIT_FIELDS = (
     "request_id",
@@ -30,6 +33,7 @@ _WAIT_FIELDS = (
     "unconfirmed",
     "concurrency",
     "recent_timeouts",
+    "reports_start",
 )
 
 Description = dict[Any, Any]
@@ -60,6 +64,8 @@ def describe_machine(machine: StateMachine) -> list[Description]:
             ),
             "attempts": machine.attempts(job),
             "user": machine.access.holders.get(job.id, ""),
+            "details": msgspec.msgpack.encode(machine.tracking.find_details(job.id)),
+            "attempt": _describe_attempt(machine, job) if job.state is JobState.RESERVED else None,
         }
         for job in machine.jobs.values()
     }
@@ -127,6 +133,7 @@ def describe_machine(machine: StateMachine) -> list[Description]:
                     *(
                         wait.concurrency,
                         session.recent_timeouts.get(wait.request_id, 0),
+                        wait.reports_start,
                         list(wait.unfinished),
                     ),
                 ]
@@ -197,8 +204,22 @@ def describe_machine(machine: StateMachine) -> list[Description]:
             machine.policies.dropped,
         ],
         "timers": list(machine.timers),
+        "cancelled": machine.tracking.cancelled,
+        "details without a job": machine.tracking.details.keys() - jobs.keys(),
+        "endings": {
+            id: (tube, outcome)
+            for generation in (machine.tracking.endings.older, machine.tracking.endings.newer)
+            for outcome, tubes_by_id in generation.items()
+            for id, tube in tubes_by_id.items()
+        },
     }
     return [jobs, tubes, sessions, gateways, global_values, clients]
+
+
+def _describe_attempt(machine: StateMachine, job: Job) -> list[Any]:
+    attempt = machine.tracking.attempts.get(job.id) or AttemptState(job.deadline_ms - job.ttr_ms)
+    progress = None if attempt.progress is None else [attempt.progress, attempt.progress_text]
+    return [attempt.started_ms, attempt.limit_ms, progress]
 
 
 def _has_holder(machine: StateMachine, job: Job) -> bool:
@@ -219,6 +240,8 @@ def describe_model(model: Model) -> list[Description]:
             "policy record": policies.policy_record(job),
             "attempts": policies.attempts(job),
             "user": job["user"] if job["state"] == "reserved" else "",
+            "details": msgspec.msgpack.encode([job[name] for name in _DETAILS]),
+            "attempt": [job[name] for name in _ATTEMPT] if job["state"] == "reserved" else None,
         }
         for id, job in model.jobs.items()
     }
@@ -283,6 +306,9 @@ def describe_model(model: Model) -> list[Description]:
         "total dead": sum(job["dead_reason"] != "" for job in model.jobs.values()),
         "died, expired, dropped": list(model.ended.values()),
         "timers": model.timers(),
+        "cancelled": {id for id, job in model.jobs.items() if job["cancelled"]},
+        "details without a job": set(),
+        "endings": model.endings,
     }
     clients = {
         number: {

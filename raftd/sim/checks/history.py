@@ -116,8 +116,9 @@ def _key(value: Any) -> bytes:
 
 
 def _command_key(command: list[Any]) -> bytes:
-    """Encode a command without trailing zeros, which gateways may omit for older nodes."""
-    while command[-1] == 0:
+    """Encode a command without trailing zeros and empty lists, which gateways may omit for older
+    nodes."""
+    while command[-1] in (0, []):
         command = command[:-1]
     return _key(command)
 
@@ -172,7 +173,7 @@ def _check_requests(model: Model, calls: list[RecordedCall], problems: list[str]
         if (token, id) in applied:
             problems.append(f"duplicate: request {id} of session {token.hex()} was applied twice")
         applied.add((token, id))
-        if _without_unused_fields(requests.get((token, id))) != _without_unused_fields(operation):
+        if _to_required_fields(requests.get((token, id))) != _to_required_fields(operation):
             problems.append(
                 f"phantom: request {id} of session {token.hex()} was applied as {operation}, "
                 f"not {requests.get((token, id))}"
@@ -474,6 +475,12 @@ def _match_commands(
                 f"phantom: entry {command.entry} contains {command.command}, "
                 "which no client requested"
             )
+
+
+def _to_required_fields(operation: list[Any] | None) -> Any:
+    """Remove the fields that a gateway can omit. Older clusters do not get `reports_start`."""
+    is_subscribe = operation is not None and operation[0] == sessions.SUBSCRIBE
+    return _without_unused_fields(operation[:4] if operation and is_subscribe else operation)
 
 
 def _without_unused_fields(value: Any) -> Any:

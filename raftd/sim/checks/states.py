@@ -9,6 +9,7 @@ import msgspec
 
 from raftd.jobs.containers.text_size import text_bytes
 from raftd.jobs.machine import Effects, StateMachine
+from raftd.jobs.schedule_table import plan_bytes
 from raftd.jobs.snapshot.read import load
 from raftd.raft.messages import (
     Configuration,
@@ -263,7 +264,11 @@ def _check_memory_counts(machine: StateMachine, node: int) -> None:
         ),
         "schedules": (
             schedules.body_bytes,
-            sum(len(schedule.plan.job.body) for schedule in schedules.by_name.values()),
+            sum(plan_bytes(schedule.plan) for schedule in schedules.by_name.values()),
+        ),
+        "details": (
+            machine.tracking.details_bytes,
+            sum(details.size_bytes for details in machine.tracking.details.values()),
         ),
         "grants and tokens": (
             machine.access.grants_and_tokens,

@@ -11,6 +11,7 @@ from typing import Any, Protocol
 from zlib import crc32
 
 import msgspec
+from msgspec.structs import replace
 
 from raftd.jobs import queries
 from raftd.jobs.budget import LONG_REPLY_STEPS
@@ -270,8 +271,13 @@ class SimClient:
             case "put with key":
                 return self._put_with_key(session, target % 40, variant % 10)
             case "put back":
-                return c.PutBack(
+                put = c.PutBack(
                     session, self._choose_job(target), tube, detail % 3, 1_500, b"put back"
+                )
+                has_level = self._connection is not None and self._connection.has_level
+                has_details = has_level and variant % 3 == 0
+                return (
+                    replace(put, headers=(("a", "b"),), time_limit_ms=700) if has_details else put
                 )
             case "reserve-job":
                 return c.ReserveJob(session, self._choose_job(target))

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 from random import Random
-from typing import Any, Protocol, get_args
+from typing import Annotated, Any, Literal, Protocol, get_args, get_origin
 from zlib import crc32
 
 import msgspec
@@ -21,11 +21,13 @@ from raftd.node.gateway.session_channel import SessionChannel
 from raftd.raft.admin_results import AdminOutcome
 from raftd.schema import operations
 from raftd.schema import replies as r
-from raftd.schema.levels import VERSION_0_3_LEVEL, required_level
+from raftd.schema.levels import VERSION_0_3_LEVEL, downgrade, required_level
 from raftd.schema.policy import Policy, PolicyChange
+from raftd.schema.search import Search
 from raftd.schema.users import Login
 from raftd.sim.checks import Checks
 from raftd.sim.checks.history import RecordedCall
+from raftd.sim.clients.job_reads import JobReads
 from raftd.sim.clients.users import NODE_LOGIN, Users
 from raftd.sim.environment.process import Process
 from raftd.sim.environment.scheduler import Scheduler
@@ -53,7 +55,18 @@ _DEDICATED_OPERATIONS = (
 GENERATED_OPERATIONS: list[Any] = [
     kind for kind in get_args(operations.JobsOperation) if kind not in _DEDICATED_OPERATIONS
 ]
-_SAMPLE_VALUES = {int: 1_000, int | None: 1_000, bool: True, str: "bad", bytes: b"done"}
+_SAMPLE_VALUES = {int: 1_000, int | None: 1_000, float: 0.5, bool: True, str: "bad", bytes: b"done"}
+_HEADERS: tuple[operations.Headers, ...] = ((), (), (("Tenant", "One"),), (("a", "é"), ("b", "")))
+_TIME_LIMITS_MS = (0, 0, 0, 300, 2_500)
+_SEARCHES = (
+    Search(""),
+    Search("", "dead"),
+    Search("", "ready", body="SESSION 1"),
+    Search("", error="Failed"),
+    Search("", headers=(("Tenant", "oN"),)),
+    Search("", "reserved", body="Job 1"),
+    Search("dead", origin="tube0"),
+)
 
 #: Tube policies that the clients set. None removes a policy.
 POLICIES = (None, *(Policy(**fields) for fields in EXAMPLES))
@@ -85,6 +98,9 @@ class SimSession:
     def __init__(self, world: SessionWorld, number: int, tubes: int, jobs: list[int]) -> None:
         self.calls: list[RecordedCall] = []
         self.is_ended = False
+        self.checks = world.checks
+        #: Whether subscriptions report the start of a job. Those of released clients do not.
+        self.reports_start = number % 3 != 1
         self._world = world
         self._number = number
         self._tubes = tubes
@@ -153,6 +169,7 @@ class SimSession:
                         if z % 7 == 0 and not unique
                         else (),
                         only_existing=x % 13 == 0,
+                        **self._choose_details(x, y),
                     )
                 )
             case "reserve":
@@ -173,8 +190,31 @@ class SimSession:
                 self._subscription = None
             case "finish" if reserved:
                 self._finish(reserved[x % len(reserved)], y, z)
+            case "start" if self._subscription is not None:
+                self.core.take(self._subscription, self._now_s)
+            case "progress" if reserved:
+                key = reserved[x % len(reserved)].key
+                self._request(operations.ReportProgress([key], y % 5 / 4, f"step {y % 5}"))
+            case "cancel" if self._jobs:
+                id = (
+                    reserved[x % len(reserved)].job.id
+                    if reserved and y % 2
+                    else self._choose_job(x)
+                )
+                self._request(operations.CancelJobs([id]))
+            case "wait" if self._jobs:
+                id = (
+                    reserved[x % len(reserved)].job.id
+                    if reserved and y % 2
+                    else self._choose_job(x)
+                )
+                until_s = self._now_s + (0, 1, 8)[z % 3]
+                self.core.wait(id, self._now_s, until_s, until_s + 1, _ignore_result)
+            case "find":
+                self._find(tube, y, z)
             case "kick":
-                self._request(operations.Kick(tube, 1 + y % 4))
+                states: tuple[Literal["", "buried", "delayed"], ...] = ("", "", "buried", "delayed")
+                self._request(operations.Kick(tube, 1 + y % 4, states[z % 4]))
             case "lease":
                 self._request(_choose_lease_operation(y, tube if z % 4 == 0 else _REPLIES))
             case "pause":
@@ -200,14 +240,36 @@ class SimSession:
                     up_to=self._jobs[-1] if self._jobs else 0,
                 )
                 actions: tuple[operations.Action, ...] = ("move", "move", "kick", "delete")
-                self._request(operations.Replay(selection, actions[z % 4], tube if x % 2 else ""))
+                ids = tuple(self._jobs[-40::2]) if x % 3 == 0 else ()
+                self._request(
+                    operations.Replay(selection, actions[z % 4], tube if x % 2 else "", ids=ids)
+                )
             case "schedule":
-                self._request(_choose_schedule_operation(x, y, z, tube))
+                self._request(_choose_schedule_operation(x, y, z, tube, self._choose_details(x, y)))
             case "defaults" if self._level >= VERSION_0_3_LEVEL:
                 self._schedule_with_defaults(tube, y, z)
             case "break":
                 self.break_connection()
         self._flush()
+
+    def _choose_job(self, number: int) -> int:
+        return self._jobs[-1 - number % min(len(self._jobs), 20)]
+
+    def _choose_details(self, x: int, y: int) -> dict[str, Any]:
+        """Return the headers and the time limit for a put, if the cluster supports them."""
+        if self._level < VERSION_0_3_LEVEL:
+            return {}
+        return {"headers": _HEADERS[x // 8 % 4], "time_limit_ms": _TIME_LIMITS_MS[y // 8 % 5]}
+
+    def _find(self, tube: str, y: int, z: int) -> None:
+        search = _SEARCHES[y % len(_SEARCHES)]
+        search = msgspec.structs.replace(search, tube=search.tube or tube)
+        self.core.read(
+            lambda id: w.FindRequest(id, search, (0, 0, 20)[z % 3], (2, 100)[z % 2]),
+            self._now_s,
+            self._now_s + _TIMEOUT_S,
+            _ignore_result,
+        )
 
     def _schedule_with_defaults(self, tube: str, y: int, z: int) -> None:
         """Give a tube defaults, and set a schedule that takes one or both of them."""
@@ -245,10 +307,15 @@ class SimSession:
         """Return an operation on `reserved`, or on the newest jobs if it needs no reservation."""
         kind = GENERATED_OPERATIONS[number % len(GENERATED_OPERATIONS)]
         jobs, *options = msgspec.structs.fields(kind)
-        return kind(
+        operation = kind(
             self._jobs[-8:] if jobs.type == list[int] else [reserved.key],
-            *(_SAMPLE_VALUES[field.type] for field in options if field.required or number % 2 == 0),
+            *(
+                _SAMPLE_VALUES[_strip_level(field.type)]
+                for field in options
+                if field.required or number % 2 == 0
+            ),
         )
+        return msgspec.convert(msgspec.to_builtins(downgrade(operation, self._level)), kind)
 
     def remove_schedules(self) -> None:
         """Remove all schedules, so that the cluster becomes idle.
@@ -408,7 +475,9 @@ def _choose_lease_operation(number: int, tube: str) -> operations.Operation:
     return choices[number % len(choices)]
 
 
-def _choose_schedule_operation(x: int, y: int, z: int, tube: str) -> operations.ScheduleOperation:
+def _choose_schedule_operation(
+    x: int, y: int, z: int, tube: str, details: dict[str, Any]
+) -> operations.ScheduleOperation:
     name = _SCHEDULES[x % len(_SCHEDULES)]
     if z % 4 == 0:
         return operations.PauseSchedule(name, y % 2 == 0)
@@ -419,9 +488,18 @@ def _choose_schedule_operation(x: int, y: int, z: int, tube: str) -> operations.
     return operations.SetSchedule(
         name,
         operations.Plan(
-            tube, job, every_ms=every_ms, puts_missed=x % 2 == 0, skips_overlap=z % 3 == 0
+            tube,
+            job,
+            every_ms=every_ms,
+            puts_missed=x % 2 == 0,
+            skips_overlap=z % 3 == 0,
+            **details,
         ),
     )
+
+
+def _strip_level(annotation: Any) -> Any:
+    return get_args(annotation)[0] if get_origin(annotation) is Annotated else annotation
 
 
 def _ignore_result(result: object) -> None:
@@ -460,6 +538,7 @@ class _Connection:
         self.token = b""
         self._owner = owner
         self._session: SessionChannel | None = None
+        self._reads: JobReads | None = None
         self._is_closed = False
 
     def arrive(self, requests: list[Any]) -> None:
@@ -472,10 +551,22 @@ class _Connection:
                 self._session.login = self._login
                 self._session.attach(request.session_token, request.name)
             elif isinstance(request, w.OperationRequest) and self._session is not None:
-                self._session.submit(request.id, request.answered, request.waiting, request.what)
+                operation = request.what
+                if isinstance(operation, operations.Subscribe) and not self._owner.reports_start:
+                    operation = msgspec.structs.replace(operation, reports_start=False)
+                self._session.submit(request.id, request.answered, request.waiting, operation)
+            elif isinstance(request, w.WaitRequest):
+                self._open_reads().wait(request, self._send_reply)
+            elif isinstance(request, w.FindRequest):
+                self._open_reads().find(request, self._send_reply)
             elif isinstance(request, w.PingRequest):
                 self._send_reply(w.Answer(request.id, 0, w.Done()))
         node.wake()
+
+    def _open_reads(self) -> JobReads:
+        if self._reads is None:
+            self._reads = JobReads(self.process, self._owner.checks, self._owner.calls, self._lost)
+        return self._reads
 
     def _on_reply(self, id: int, reply: Any, index: int) -> None:
         if isinstance(reply, r.Attached):
@@ -504,10 +595,11 @@ class _Connection:
         """Notify the client that the node has closed the connection."""
         self._is_closed = True
         self._later(self._owner.connection_closed, self)
+        self.process.call_soon(self.close)
 
     def close(self) -> None:
-        if not self._is_closed:
-            self._is_closed = True
-            if self._session is not None:
-                self._session.close()
+        self._is_closed = True
+        for channel in (self._session, self._reads):
+            if channel is not None:
+                channel.close()
                 self.process.node.wake()

@@ -5,5 +5,5 @@ the same entries, and any difference in their replies or states is a violation. 
 behavior of the queue must therefore be made in both.
 
 Read `queue.py` first. It uses `sessions.py`, `policies.py`, `schedules.py`, `tube_expiry.py`,
-`users.py` and `required_rights.py`.
+`tracking.py`, `users.py` and `required_rights.py`.
 """

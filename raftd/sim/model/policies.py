@@ -10,6 +10,7 @@ from itertools import zip_longest
 from typing import Any
 from zlib import crc32
 
+from raftd.sim.model import tracking
 from raftd.sim.model import tube_expiry as leases
 
 # Reply tags (`raftd/schema/replies.py`).
@@ -36,6 +37,7 @@ _FIELDS = (
     "default_ttr",
     "default_pri",
     "expires",
+    "time_limit",
 )
 #: Policies that the simulated clients set, as arguments of `Policy`.
 EXAMPLES: tuple[dict[str, Any], ...] = (
@@ -54,6 +56,7 @@ EXAMPLES: tuple[dict[str, Any], ...] = (
         "backoff_factor": 3_000,
         "backoff_max_ms": 2_000,
     },
+    {"time_limit_ms": 800, "max_attempts": 2, "dead_letter": "dead"},
 )
 _MAX_POLICIES = 10_000
 _MAX_TUBES = 8
@@ -220,7 +223,7 @@ def _evict(model: Model, tube: str, to_remove: list[Job]) -> bool:
             dead_letter(model, job, "overflow")
         else:
             model.ended["dropped"] += 1
-            model.remove(job)
+            model.remove(job, "removed")
     return True
 
 
@@ -344,15 +347,23 @@ def job_failed(model: Model, job: Job, delay_ms: int) -> None:
     if policy is None:
         requeue(model, job, delay_ms)
     elif policy["max_attempts"] and attempts(job) >= policy["max_attempts"]:
-        model.spend(model.cost["eviction"])
-        dead_letter(model, job, "attempts")
+        last_attempt_failed(model, job, "attempts")
     else:
         job["delay"] = delay_ms or delay(policy, job["id"], attempts(job))
         requeue(model, job, job["delay"])
 
 
+def last_attempt_failed(model: Model, job: Job, reason: str) -> None:
+    job["state"] = "dequeued"
+    if not tracking.remove_if_cancelled(model, job):
+        model.spend(model.cost["eviction"])
+        dead_letter(model, job, reason)
+
+
 def requeue(model: Model, job: Job, delay_ms: int) -> None:
     job["state"] = "dequeued"
+    if tracking.remove_if_cancelled(model, job):
+        return
     if job["expired"] and _find_ttl(model, job):
         _expire(model, job)
     else:
@@ -375,7 +386,7 @@ def _expire(model: Model, job: Job) -> None:
     if policy_field(model, job, "on_expire") == "dead_letter":
         dead_letter(model, job, "expired")
     else:
-        model.remove(job)
+        model.remove(job, "expired")
         if job["tube"] in model.policies:
             model.dispatch(job["tube"])
         model.drop_unused_tubes()
@@ -443,13 +454,19 @@ def _is_selected(model: Model, selection: list[Any], job: Job) -> bool:
 
 
 def replay(
-    model: Model, key: tuple[int, int], selection: list[Any], action: str, to: str, after: int
+    model: Model,
+    key: tuple[int, int],
+    selection: list[Any],
+    action: str,
+    to: str,
+    after: int,
+    ids: Any = (),
 ) -> list[Any]:
     return _process_page(
         model,
         after,
         selection[5],
-        [id for id in sorted(model.jobs) if id > after][:_MAX_SCANNED],
+        [id for id in sorted(set(ids) or model.jobs) if id > after][:_MAX_SCANNED],
         lambda job: _is_selected(model, selection, job),
         lambda job: _replay_job(model, key, action, to or job["origin"], job),
     )

@@ -15,7 +15,7 @@ from typing import Any
 
 import msgspec
 
-from raftd.sim.model import policies, schedules
+from raftd.sim.model import policies, schedules, tracking
 from raftd.sim.model import required_rights as rights
 from raftd.sim.model import sessions as clients
 from raftd.sim.model import tube_expiry as leases
@@ -37,6 +37,7 @@ JOB_TOO_BIG, OUT_OF_MEMORY, DECLARED, INSERTED_MANY, KEY_REUSED, NOT_EMPTY = ran
 # Kinds of timers. Timers with the same time fire in this order.
 _DELAY_END, _PAUSE_END, _TTR_END, _DEADLINE_WARNING, _RESERVE_TIMEOUT = range(5)
 _REQUEST_TIMEOUT, _SESSION_TIMEOUT, _RATE_LIMIT_END, _TTL_END, _LEASE_END = range(5, 10)
+_TIME_LIMIT_END = 10
 
 _JOB_COUNTERS = ("reserves", "timeouts", "releases", "buries", "kicks")
 _MIN_TTR_MS = 1_000
@@ -146,6 +147,8 @@ class Model:
         self.last_version = 0
         #: Results of finished jobs: tube, failed attempts, time, expiry and result.
         self.finished: dict[int, tuple[str, int, int, int, bytes]] = {}
+        #: Tube and outcome of each job that has been removed.
+        self.endings: dict[int, tuple[str, str]] = {}
         self.schedules: dict[str, dict[str, Any]] = {}
         self.last_schedule = 0
         #: Number of jobs that a policy has removed or dead-lettered.
@@ -239,6 +242,10 @@ class Model:
                 found = min(
                     self.in_state("buried", used), key=lambda job: int(job["buried"]), default=None
                 )
+            case "wait":
+                return tracking.find_outcome(self, *args)
+            case "find":
+                return tracking.find_jobs(self, *args)
             case "list-tubes":
                 return sorted(self.tubes())
             case "list-topics":
@@ -401,6 +408,8 @@ class Model:
             if job["state"] in ("delayed", "reserved"):
                 kind = _DELAY_END if job["state"] == "delayed" else _TTR_END
                 found.append((job["deadline"], kind, job["id"]))
+            if job["state"] == "reserved" and job["fails_at"]:
+                found.append((job["fails_at"], _TIME_LIMIT_END, job["id"]))
             if job["expires"] and not job["expired"]:
                 found.append((job["expires"], _TTL_END, job["id"]))
         found += [
@@ -458,9 +467,12 @@ class Model:
             self.jobs[subject]["timeouts"] += 1
             self.timeouts += 1
             if clients.job_timed_out(self, self.jobs[subject]):
+                tracking.record_failure(self, self.jobs[subject], "the time to run expired")
                 policies.job_failed(self, self.jobs[subject], 0)
             else:
                 self._release_uncounted(self.jobs[subject])
+        elif kind == _TIME_LIMIT_END:
+            clients.time_limit_expired(self, self.jobs[subject])
         elif kind == _REQUEST_TIMEOUT:
             clients.timed_out(self, *subject[1:])
         elif kind == _SESSION_TIMEOUT:
@@ -540,7 +552,7 @@ class Model:
         if reply is not None:
             self.add_reply(session["key"], command, reply)
 
-    def reserve(self, key: Key, job: dict[str, Any]) -> list[Any]:
+    def reserve(self, key: Key, job: dict[str, Any], is_started: bool = True) -> list[Any]:
         self.spend(self.cost["reservation"])
         self.last_token += 1
         job |= {
@@ -553,6 +565,7 @@ class Model:
         access.job_reserved(self, key, job)
         policies.consume_rate_token(self, job["tube"])
         policies.job_reserved(job)
+        tracking.job_reserved(self, job, is_started)
         return [RESERVED, job["id"], job["body"], self.last_token]
 
     def _close_gateway(self, node: int) -> None:
@@ -594,6 +607,8 @@ class Model:
                     if session.get("releases", False) or token in self.prefetched:
                         self._release_uncounted(held)
                     else:
+                        worker = session.get("name", "")
+                        tracking.record_failure(self, held, "the worker disconnected", "", worker)
                         policies.job_failed(self, held, 0)
             else:
                 self.spend(self.cost["session_close"])
@@ -722,10 +737,12 @@ class Model:
         body: bytes,
         unique: list[Any] | None = None,
         ttl_ms: int = 0,
+        details: Sequence[Any] = (),
     ) -> int:
+        """Create a job. `details` are its headers and its time limit."""
         self.last_id += 1
         self.total += 1
-        job = self._new_job(self.last_id, tube, pri, ttr_ms, body)
+        job = self._new_job(self.last_id, tube, pri, ttr_ms, body, details)
         self.puts[tube] = self.puts.get(tube, 0) + 1
         job |= {"delay": delay_ms, "ttl": ttl_ms}
         policies.start_ttl(self, job)
@@ -747,6 +764,7 @@ class Model:
         ttl_ms: int = 0,
         copy_to: Sequence[str] = (),
         only_existing: bool = False,
+        *details: Any,
     ) -> list[Any]:
         name = access.scope_key(self, key, name)
         earlier = [used for used in self.known_keys() if name and used[0] == name]
@@ -779,7 +797,7 @@ class Model:
             return [policies.TUBE_FULL]
         access.jobs_created(self, key, len(jobs) * len(tubes), size * len(tubes))
         ids = [
-            self.insert(target, pri, delay_ms, ttr_ms, body, unique, ttl_ms)
+            self.insert(target, pri, delay_ms, ttr_ms, body, unique, ttl_ms, details)
             for target in tubes
             for pri, delay_ms, ttr_ms, body in jobs
         ]
@@ -815,7 +833,9 @@ class Model:
         leases.reset(self, tube)
         return [DELETED]
 
-    def _new_job(self, id: int, tube: str, pri: int, ttr_ms: int, body: bytes) -> dict[str, Any]:
+    def _new_job(
+        self, id: int, tube: str, pri: int, ttr_ms: int, body: bytes, details: Sequence[Any]
+    ) -> dict[str, Any]:
         job: dict[str, Any] = {
             "id": id,
             "tube": tube,
@@ -835,6 +855,7 @@ class Model:
             "buried since": 0,
             **dict.fromkeys(_JOB_COUNTERS, 0),
             **policies.new_job(),
+            **tracking.new_job(*details),
         }
         self.jobs[id] = job
         return job
@@ -867,10 +888,12 @@ class Model:
         body: bytes,
         ttl_ms: int = 0,
         expires_ms: int = 0,
+        *details: Any,
     ) -> list[Any]:
         if id in self.jobs or id < 1 or id > self.last_id:
             return [NOT_FOUND]
-        job = self._new_job(id, tube, pri, ttr_ms, body)
+        job = self._new_job(id, tube, pri, ttr_ms, body, details)
+        self.endings.pop(id, None)
         self.finished.pop(id, None)
         job["ttl"] = ttl_ms
         policies.start_ttl(self, job)
@@ -961,7 +984,7 @@ class Model:
             return [NOT_FOUND]
         if job["state"] == "reserved":
             policies.job_finished(self, job, result)
-        self.remove(job)
+        self.remove(job, "done" if job["state"] == "reserved" else "removed")
         self.deletes[job["tube"]] = self.deletes.get(job["tube"], 0) + 1
         self._dispatch_after_release(job["tube"])
         return [DELETED]
@@ -984,7 +1007,8 @@ class Model:
             return [NOT_FOUND]
         job["pri"] = job["pri"] if pri is None else pri
         job["buries"] += 1
-        self.bury(job)
+        if not tracking.remove_if_cancelled(self, job):
+            self.bury(job)
         return [BURIED]
 
     def bury(self, job: dict[str, Any]) -> None:
@@ -997,7 +1021,8 @@ class Model:
         }
         self._dispatch_after_release(job["tube"])
 
-    def remove(self, job: dict[str, Any]) -> None:
+    def remove(self, job: dict[str, Any], outcome: str) -> None:
+        tracking.job_removed(self, job, outcome)
         del self.jobs[job["id"]]
         self.errors.pop(job["id"], None)
 
@@ -1017,6 +1042,7 @@ class Model:
         if job is None:
             return [NOT_FOUND]
         job["deadline"] = self.now_ms + job["ttr"]
+        tracking.job_touched(self, job)
         return [TOUCHED]
 
     def run_line_command(self, tag: int, key: Key, *args: Any) -> Any:
@@ -1026,13 +1052,13 @@ class Model:
     def _kick(self, key: Key, session: dict[str, Any], count: int) -> list[Any]:
         return self.kick(session["used"], count)
 
-    def kick(self, tube: str, count: int) -> list[Any]:
+    def kick(self, tube: str, count: int, state: str = "") -> list[Any]:
         buried = sorted(self.in_state("buried", tube), key=lambda job: int(job["buried"]))
         delayed = sorted(
             self.in_state("delayed", tube), key=lambda job: (job["deadline"], job["id"])
         )
-        kicked = 0
-        for job in (buried or delayed)[: max(0, min(count, _MAX_KICKED))]:
+        kicked, jobs = 0, {"": buried or delayed, "buried": buried, "delayed": delayed}[state]
+        for job in jobs[: max(0, min(count, _MAX_KICKED))]:
             if not kicked:
                 self.remaining_steps += self.cost["kick"]  # at least one job is kicked
             elif self.remaining_steps <= 0 and self.cost["kick"]:

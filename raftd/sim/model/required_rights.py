@@ -13,7 +13,7 @@ from raftd.sim.model.users import NOT_AUTHORIZED, NOT_FOUND, Key, Model, Refusal
 # Tags of operations (docs/protocol.md).
 _PUT, _RESERVE, _SUBSCRIBE, _DELETE, _KICK, _KICK_JOBS = 1, 2, 3, 6, 11, 12
 _PAUSE, _DECLARE, _UNDECLARE, _SET_POLICIES, _REPLAY = 13, 14, 15, 17, 18
-_SET_SCHEDULE, _PAUSE_SCHEDULE, _RUN_SCHEDULE, _CLEAR = 19, 20, 21, 22
+_SET_SCHEDULE, _PAUSE_SCHEDULE, _RUN_SCHEDULE, _CLEAR, _CANCEL_JOBS = 19, 20, 21, 22, 24
 
 
 def check_operation(model: Model, key: Key, operation: list[Any]) -> Refusal:
@@ -32,7 +32,7 @@ def check_operation(model: Model, key: Key, operation: list[Any]) -> Refusal:
         required = [("manage", tube) for tube, _, _ in args[0]]
         required += [("put", policy[4]) for _, policy, _ in args[0] if policy and policy[4]]
     elif tag == _REPLAY:
-        selection, action, target, _ = args
+        selection, action, target, *_ = args
         required = [("manage", selection[0])]
         required += [("put", target)] if action == "move" and target else []
     elif tag in (_SET_SCHEDULE, _PAUSE_SCHEDULE, _RUN_SCHEDULE):
@@ -53,7 +53,7 @@ def check_job(model: Model, key: Key, tag: int, id: int, token: int = 0) -> Refu
     """Check an operation on one job."""
     if not model.users:
         return None
-    if tag == _KICK_JOBS:
+    if tag in (_KICK_JOBS, _CANCEL_JOBS):
         return access.require_job(model, key, "manage", id)
     if tag == _DELETE:
         return access.require_delete(model, key, id, token)

@@ -8,13 +8,15 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftd.sim.model import policies
+from raftd.sim.model import policies, tracking
 from raftd.sim.model import users as access
 
 SET, PAUSE, RUN = 19, 20, 21
 NOT_FOUND, PAUSED, INSERTED_MANY, TUBE_FULL, SCHEDULE_SET, SCHEDULE_REFUSED = 10, 14, 18, 31, 35, 36
 _MAX_SCHEDULES = 1_000
-_PLAN_FIELDS = 10
+#: The defaults of the fields of a plan that older feature levels omit, from the ninth field on.
+_PLAN_DEFAULTS: tuple[Any, ...] = (False, False, [], 0)
+_HEADER_BYTES = 220
 #: Feature level from which the next occurrence can move to an earlier time, and a dead job no
 #: longer counts as running.
 _CORRECTIONS_LEVEL = 7
@@ -27,8 +29,9 @@ def apply_operation(model: Model, key: tuple[int, int], operation: list[Any]) ->
     schedule = model.schedules.get(name)
     if tag == SET:
         plan, version = rest
-        max_size = len(schedule["plan"][1][3]) if schedule is not None else -1
-        if model.is_memory_low and plan is not None and len(plan[1][3]) > max_size:
+        plan = plan and [*plan, *_PLAN_DEFAULTS[len(plan) - 8 :]]
+        max_size = count_plan_bytes(schedule["plan"]) if schedule is not None else -1
+        if model.is_memory_low and plan is not None and count_plan_bytes(plan) > max_size:
             return [policies.OUT_OF_MEMORY]
         current_version = schedule["version"] if schedule is not None else 0
         if version is not None and version != current_version:
@@ -40,7 +43,7 @@ def apply_operation(model: Model, key: tuple[int, int], operation: list[Any]) ->
         if plan is not None:
             new = {
                 "version": model.last_schedule,
-                "plan": plan + [False] * (_PLAN_FIELDS - len(plan)),
+                "plan": plan,
                 "paused": False,
                 "next": 0,
                 "last": 0,
@@ -65,6 +68,11 @@ def apply_operation(model: Model, key: tuple[int, int], operation: list[Any]) ->
         return [TUBE_FULL]
     access.jobs_created(model, key, 1, size)
     return [INSERTED_MANY, schedule["job"], 1, False]
+
+
+def count_plan_bytes(plan: list[Any]) -> int:
+    headers = plan[10]
+    return len(plan[1][3]) + tracking.count_header_bytes(headers) + _HEADER_BYTES * len(headers)
 
 
 def _move_to_end(model: Model, name: str) -> None:
@@ -108,7 +116,8 @@ def _is_running(model: Model, id: int) -> bool:
 
 
 def _put(model: Model, schedule: dict[str, Any]) -> bool:
-    tube, (pri, delay_ms, ttr_ms, body), *_, takes_pri, takes_ttr = schedule["plan"]
+    tube, (pri, delay_ms, ttr_ms, body), *_ = schedule["plan"]
+    takes_pri, takes_ttr, *details = schedule["plan"][8:]
     policy = model.policies.get(tube, {})
     if takes_pri and policy.get("default_pri") is not None:
         pri = policy["default_pri"]
@@ -117,5 +126,5 @@ def _put(model: Model, schedule: dict[str, Any]) -> bool:
     is_rejected = model.is_disk_space_low or model.is_memory_low
     if is_rejected or not policies.make_room(model, tube, 1, len(body)):
         return False
-    schedule["job"] = model.insert(tube, pri, delay_ms, ttr_ms, body)
+    schedule["job"] = model.insert(tube, pri, delay_ms, ttr_ms, body, details=details)
     return True

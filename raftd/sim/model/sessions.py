@@ -20,14 +20,14 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftd.sim.model import policies, schedules
+from raftd.sim.model import policies, schedules, tracking
 from raftd.sim.model import required_rights as rights
 from raftd.sim.model import users as access
 
 # Tags of operations and their replies (docs/protocol.md).
 PUT, RESERVE, SUBSCRIBE, FLOW, CANCEL, DELETE, RELEASE, FAIL, BURY, TOUCH = range(1, 11)
 KICK, KICK_JOBS, PAUSE, DECLARE, UNDECLARE, END, SET_POLICIES, REPLAY = range(11, 19)
-CLEAR, DEAD_LETTER = 22, 23
+CLEAR, DEAD_LETTER, CANCEL_JOBS, START_JOBS, REPORT_PROGRESS = range(22, 27)
 NOT_FOUND, KICKED, ATTACHED, TAKEN_OVER, JOBS, SUBSCRIBED, PUSHED = 10, 13, 21, 22, 23, 24, 25
 UNCHANGED_JOBS, TOO_MANY, FLOWING, ENDED, REQUEST_REPLY = 26, 27, 28, 29, 30
 SESSION_REQUEST = 22
@@ -130,7 +130,7 @@ def end(model: Model, session: Session, releases: bool = False) -> None:
     del model.clients[number]
     if number in model.detaching:
         model.detaching.remove(number)
-    closed = {
+    closed: Session = {
         "key": (0, number),
         "incarnation": 0,
         "used": "default",
@@ -138,6 +138,7 @@ def end(model: Model, session: Session, releases: bool = False) -> None:
         "wait": None,
         "warn": None,
         "held": [],
+        "name": session["name"] if model.level >= tracking.LEVEL else "",
     }
     model.close(closed | {"releases": releases})
 
@@ -260,7 +261,7 @@ def _send_reply(model: Model, session: Session, id: int, reply: list[Any]) -> No
     _send(model, session, [REQUEST_REPLY, id, reply], [SESSION_REQUEST, session["token"], id])
 
 
-def _describe_job(job: dict[str, Any]) -> list[Any]:
+def _describe_job(model: Model, job: dict[str, Any]) -> list[Any]:
     return [
         job["id"],
         job["token"],
@@ -270,7 +271,14 @@ def _describe_job(job: dict[str, Any]) -> list[Any]:
         job["ttr"],
         policies.attempts(job),
         job["reserves"],
+        job["headers"],
+        tracking.find_time_limit(model, job),
+        job["cancelled"],
     ]
+
+
+def _count_delivery_bytes(job: Job) -> int:
+    return len(job["body"]) + tracking.count_header_bytes(job["headers"])
 
 
 def _find_still_reserved(
@@ -278,7 +286,7 @@ def _find_still_reserved(
 ) -> list[list[Any]]:
     jobs = [(model.jobs.get(id), token) for id, token in held]
     return [
-        _describe_job(job)
+        _describe_job(model, job)
         for job, token in jobs
         if job is not None
         and job["state"] == "reserved"
@@ -293,7 +301,8 @@ def _reserve(
     for tube in model.leases.keys() & tubes:
         model.leases[tube]["used"] = model.now_ms
     reserved: list[list[Any]] = []
-    while len(reserved) < count and sum(len(job[3]) for job in reserved) < _MAX_BYTES:
+    size = 0
+    while len(reserved) < count and size < _MAX_BYTES:
         ready = [
             job
             for tube in set(tubes)
@@ -304,7 +313,8 @@ def _reserve(
             break
         job = min(ready, key=lambda job: (job["pri"], job["id"]))
         model.reserve(session["key"], job)
-        reserved.append(_describe_job(job))
+        reserved.append(_describe_job(model, job))
+        size += _count_delivery_bytes(job)
     if reserved or timeout_ms == 0:
         return [JOBS, reserved]
     if "watched" in session:  # a connection
@@ -343,7 +353,7 @@ def _new_wait(
         "until": until,
     }
     wait |= {"suspended": False, "orders": {}, "pushed": 0, "unconfirmed": []}
-    wait |= {"concurrency": 0, "recent_timeouts": 0, "tokens": []}
+    wait |= {"concurrency": 0, "recent_timeouts": 0, "tokens": [], "reports_start": False}
     session["waits"].append(wait)
     return wait
 
@@ -379,6 +389,14 @@ def job_timed_out(model: Model, job: dict[str, Any]) -> bool:
     return job["token"] not in model.prefetched
 
 
+def time_limit_expired(model: Model, job: Job) -> None:
+    error = f"the time limit of {(job['fails_at'] - job['started']) / 1000:g} s was exceeded"
+    tracking.notify_worker(model, job, "time_limit")
+    job_timed_out(model, job)
+    _keep_failure(model, job, error)
+    policies.job_failed(model, job, 0)
+
+
 def can_receive_jobs(wait: Wait) -> bool:
     return (
         not wait["suspended"]
@@ -388,7 +406,13 @@ def can_receive_jobs(wait: Wait) -> bool:
 
 
 def _subscribe(
-    model: Model, session: Session, id: int, tubes: list[str], credit: int, concurrency: int = 0
+    model: Model,
+    session: Session,
+    id: int,
+    tubes: list[str],
+    credit: int,
+    concurrency: int = 0,
+    reports_start: bool = False,
 ) -> list[Any]:
     if (
         credit > _MAX_CREDIT
@@ -399,6 +423,7 @@ def _subscribe(
     if wait is None:
         return [TOO_MANY]
     _set_concurrency(model, wait, concurrency)
+    wait["reports_start"] = reports_start and model.level >= tracking.LEVEL
     return [SUBSCRIBED]
 
 
@@ -459,25 +484,28 @@ def serve(model: Model, tube: str, wait: Wait, job: dict[str, Any]) -> None:
         model.spend(model.cost["reservation"] + len(wait["tubes"]) * model.cost["tube"])
         _refuse_wait(model, session, wait)
         return
-    model.reserve(session["key"], job)
+    is_busy = 0 < wait["concurrency"] <= len(unfinished(model, wait)) + wait["recent_timeouts"]
+    model.reserve(session["key"], job, is_started=not (wait["reports_start"] or is_busy))
     if not wait["subscription"]:
         session["waits"].remove(wait)
         # Drop unused tubes now, before the next timer can unpause one of them.
         model.drop_unused_tubes()
         session["unconfirmed_reserves"][wait["request_id"]] = [(job["id"], job["token"])]
-        _send_reply(model, session, wait["request_id"], [JOBS, [_describe_job(job)]])
+        _send_reply(model, session, wait["request_id"], [JOBS, [_describe_job(model, job)]])
         return
     if wait["concurrency"] and len(unfinished(model, wait)) < _MAX_CREDIT:
         wait["tokens"].append(job["token"])
     wait["credit"] -= 1
     wait["pushed"] += 1
-    wait["unconfirmed"].append((job["id"], job["token"], len(job["body"])))
+    wait["unconfirmed"].append((job["id"], job["token"], _count_delivery_bytes(job)))
     if can_receive_jobs(wait):
         wait["orders"][tube] = model.next_order()
     else:
         model.spend(len(wait["tubes"]) * model.cost["tube"])
         wait["orders"] = {}
-    _send_reply(model, session, wait["request_id"], [PUSHED, wait["pushed"], _describe_job(job)])
+    _send_reply(
+        model, session, wait["request_id"], [PUSHED, wait["pushed"], _describe_job(model, job)]
+    )
 
 
 def _refuse_wait(model: Model, session: Session, wait: Wait) -> None:
@@ -578,32 +606,37 @@ def _fail(
     error: str,
     unless_backoff: bool = False,
     default_backoff: bool = False,
+    traceback: str = "",
 ) -> None:
     has_backoff = policies.policy_field(model, job, "backoff")
     job["delay"] = 0 if unless_backoff and has_backoff else delay_ms
     if default_backoff and not has_backoff and not delay_ms and model.level >= _BACKOFF_LEVEL:
         job["delay"] = policies.delay(_DEFAULT_BACKOFF, job["id"], policies.attempts(job) + 1)
-    _keep_error(model, job["id"], error)
+    _keep_failure(model, job, error, traceback)
     policies.job_failed(model, job, job["delay"])
 
 
-def _dead_letter(model: Model, job: Job, error: str) -> None:
-    job["state"] = "dequeued"
-    _keep_error(model, job["id"], error)
-    model.spend(model.cost["eviction"])
-    policies.dead_letter(model, job, "rejected")
+def _dead_letter(model: Model, job: Job, error: str, traceback: str = "") -> None:
+    _keep_failure(model, job, error, traceback)
+    policies.last_attempt_failed(model, job, "rejected")
 
 
-def _bury(model: Model, job: Job, pri: int | None, error: str) -> None:
-    model.run_line_command(9, job["holder"], job["id"], pri, job["token"])
-    _keep_error(model, job["id"], error)
-
-
-def _keep_error(model: Model, job: int, error: str) -> None:
+def _bury(model: Model, job: Job, pri: int | None, error: str, traceback: str = "") -> None:
     if error:
-        model.errors[job] = error[:_MAX_ERROR]
+        _keep_failure(model, job, error, traceback)
+    model.run_line_command(9, job["holder"], job["id"], pri, job["token"])
+
+
+def _cancel_job(model: Model, key: tuple[int, int], id: int) -> Any:
+    return tracking.cancel(model, model.jobs[id]) if id in model.jobs else [NOT_FOUND]
+
+
+def _keep_failure(model: Model, job: Job, error: str, traceback: str = "") -> None:
+    tracking.record_failure(model, job, error, traceback)
+    if error:
+        model.errors[job["id"]] = error[:_MAX_ERROR]
         if model.is_memory_low and count_error_bytes(model.errors) > model.max_error_bytes:
-            del model.errors[job]
+            del model.errors[job["id"]]
 
 
 def count_error_bytes(errors: dict[int, str]) -> int:
@@ -646,6 +679,9 @@ _JOB_OPERATIONS: dict[int, Any] = {
     BURY: _if_reserved(_bury),
     TOUCH: lambda model, *args: model.run_line_command(10, *args),
     KICK_JOBS: lambda model, *args: model.run_line_command(12, *args),
+    CANCEL_JOBS: _cancel_job,
+    START_JOBS: _if_reserved(tracking.start),
+    REPORT_PROGRESS: _if_reserved(tracking.report_progress),
 }
 _OPERATIONS: dict[int, Any] = {
     PUT: _put,
@@ -654,7 +690,7 @@ _OPERATIONS: dict[int, Any] = {
     FLOW: _flow,
     CANCEL: _cancel,
     **{tag: _for_each_job(tag, change) for tag, change in _JOB_OPERATIONS.items()},
-    KICK: lambda model, session, id, tube, count: model.kick(tube, count),
+    KICK: lambda model, session, id, *operation: model.kick(*operation),
     PAUSE: lambda model, session, id, tube, pause_ms: model.run_line_command(
         13, session["key"], tube, pause_ms
     ),

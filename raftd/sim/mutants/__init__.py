@@ -19,6 +19,7 @@ from raftd.sim.mutants import (
     raft,
     snapshots,
     storage,
+    tracking,
 )
 from raftd.sim.mutants.registry import BY_TESTS, LIKELY_SEEDS, MUTANTS, WITH_SLOTS, applied
 
@@ -38,4 +39,5 @@ __all__ = [
     "raft",
     "snapshots",
     "storage",
+    "tracking",
 ]

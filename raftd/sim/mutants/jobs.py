@@ -8,9 +8,10 @@ from typing import Any
 import msgspec
 
 from raftd.jobs import machine, placement, reservations
+from raftd.jobs.auth import permissions
 from raftd.jobs.containers.idempotency_keys import IdempotencyKeys
 from raftd.jobs.containers.sorted_pages import SortedPages
-from raftd.jobs.handlers import job_operations, transitions
+from raftd.jobs.handlers import transitions
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import ConnectionSession as JobSession
 from raftd.jobs.model import JobState
@@ -23,7 +24,7 @@ from raftd.sim.clients.session import GENERATED_OPERATIONS
 from raftd.sim.mutants.registry import mutant
 
 
-@mutant("token not checked", job_operations, "find_reserved_job")
+@mutant("token not checked", permissions, "find_reserved_job")
 def _token_not_checked(original: Any) -> Any:
     def holds(queue: Queue, session: Any, id: int, token: int) -> Any:
         job = queue.jobs.get(id)

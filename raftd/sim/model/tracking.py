@@ -1,0 +1,159 @@
+"""Reference model of time limits, cancellations, failures, outcomes and searches.
+
+The data is stored in the job itself (`new_job`). The model remembers the outcomes of all jobs.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+_REQUEST_REPLY, _SESSION_REQUEST, _STOP_NOTICE = 30, 22, 60
+#: Feature level from which failures, outcomes and the start of an attempt are recorded.
+LEVEL = 8
+_MAX_FAILURES = 5
+_MAX_FAILURE_LENGTH = 200
+_MAX_TRACEBACK = 4_096
+
+Model = Any  # avoids a circular import
+Job = dict[str, Any]
+
+
+def new_job(headers: Any = (), time_limit_ms: int = 0) -> Job:
+    return {
+        "headers": [list(header) for header in headers],
+        "time_limit": time_limit_ms,
+        "cancelled": False,
+        "traceback": "",
+        "failures": [],
+        # The current attempt: its start, the time at which it fails (or 0), and its progress.
+        "started": 0,
+        "fails_at": 0,
+        "progress": None,
+    }
+
+
+def count_header_bytes(headers: list[list[str]]) -> int:
+    text = "".join(name + value for name, value in headers)
+    return len(text) * (1 if text.isascii() else 4)
+
+
+# -- attempts -----------------------------------------------------------------------------------
+
+
+def find_time_limit(model: Model, job: Job) -> int:
+    return int(job["time_limit"] or model.policies.get(job["tube"], {}).get("time_limit", 0))
+
+
+def job_reserved(model: Model, job: Job, is_started: bool) -> None:
+    job |= {"started": model.now_ms, "fails_at": 0, "progress": None}
+    if is_started:
+        start(model, job)
+
+
+def start(model: Model, job: Job) -> None:
+    if (limit_ms := find_time_limit(model, job)) and not job["fails_at"]:
+        job |= {"started": model.now_ms, "fails_at": model.now_ms + limit_ms}
+
+
+def report_progress(model: Model, job: Job, fraction: float, text: str = "") -> None:
+    job["progress"] = [fraction, text]
+
+
+def job_touched(model: Model, job: Job) -> None:
+    if model.level < LEVEL:
+        job["started"] = model.now_ms
+    if job["cancelled"]:
+        notify_worker(model, job, "cancelled")
+
+
+def _find_client(model: Model, job: Job) -> Any:
+    """Return the client session that holds a reserved job, or None."""
+    node, number = job["holder"] or (None, None)
+    return model.clients.get(number) if node == 0 else None
+
+
+def notify_worker(model: Model, job: Job, reason: str) -> None:
+    client = _find_client(model, job)
+    if client is not None and client["connection"] is not None:
+        reply = [_REQUEST_REPLY, 0, [_STOP_NOTICE, job["id"], job["token"], reason]]
+        model.add_reply(client["connection"], [_SESSION_REQUEST, client["token"], 0], reply)
+
+
+def record_failure(
+    model: Model, job: Job, error: str, traceback: str = "", worker: str | None = None
+) -> None:
+    """Record a failed attempt. `worker` defaults to the name of the client that holds the job."""
+    if model.level < LEVEL or model.is_memory_low:
+        return
+    if worker is None:
+        worker = (_find_client(model, job) or {"name": ""})["name"]
+    failures = [*job["failures"], [model.now_ms, worker, error[:_MAX_FAILURE_LENGTH]]]
+    job |= {"failures": failures[-_MAX_FAILURES:], "traceback": traceback[-_MAX_TRACEBACK:]}
+
+
+# -- cancellations and outcomes -----------------------------------------------------------------
+
+
+def cancel(model: Model, job: Job) -> None:
+    was_cancelled, job["cancelled"] = job["cancelled"], True
+    if job["state"] != "reserved":
+        remove_if_cancelled(model, job)
+    elif not was_cancelled:
+        notify_worker(model, job, "cancelled")
+
+
+def remove_if_cancelled(model: Model, job: Job) -> bool:
+    if not job["cancelled"]:
+        return False
+    model.remove(job, "cancelled")
+    if job["tube"] in model.policies:
+        model.dispatch(job["tube"])
+    model.drop_unused_tubes()
+    return True
+
+
+def job_removed(model: Model, job: Job, outcome: str) -> None:
+    if model.level >= LEVEL:
+        is_dead = job["dead_reason"] != ""
+        model.endings[job["id"]] = (job["origin"], "dead") if is_dead else (job["tube"], outcome)
+
+
+def find_outcome(model: Model, id: int, result: bytes | None) -> list[str]:
+    """Return the outcome of a job and its tube, for a client that can read all tubes.
+
+    `result` is the result that the client received. It is None if the result has expired.
+    """
+    if result is not None:
+        is_stored = id in model.finished and model.finished[id][4] == result
+        return ["done", model.finished[id][0]] if is_stored else ["no such result"]
+    if (job := model.jobs.get(id)) is not None:
+        is_dead = job["dead_reason"] or job["state"] == "buried"
+        return ["dead" if is_dead else "pending", job["origin"] or job["tube"]]
+    if id in model.endings:
+        return [model.endings[id][1], model.endings[id][0]]
+    return ["unknown", ""]
+
+
+# -- searches -----------------------------------------------------------------------------------
+
+
+def find_jobs(model: Model, search: list[Any], after: int, up_to: int) -> list[int]:
+    """Return the ids of the matching jobs in (`after`, `up_to`]. The texts must be ASCII."""
+    tube, state, body, error, headers, origin = search
+    return [
+        id
+        for id, job in sorted(model.jobs.items())
+        if after < id <= up_to
+        and (
+            job["dead_reason"] and tube in (job["tube"], job["origin"])
+            if state == "dead"
+            else job["tube"] == tube and state in ("", job["state"])
+        )
+        and origin in ("", job["origin"])
+        and body.lower().encode() in job["body"].lower()
+        and error.lower() in model.errors.get(id, "").lower()
+        and all(
+            any(name == known and value.lower() in text.lower() for known, text in job["headers"])
+            for name, value in headers
+        )
+    ]
