@@ -185,7 +185,7 @@ SESSION_VERBS = {
 
 #: Weights of the session client requests that control and inspect jobs. They have a separate random
 #: generator, as `SEPARATELY_SEEDED_FAULTS` have.
-CONTROL_VERBS = {"start": 4, "progress": 1, "cancel": 3, "wait": 4, "find": 2}
+CONTROL_VERBS = {"start": 4, "touch": 2, "progress": 1, "cancel": 3, "wait": 4, "find": 2}
 
 #: Per-entry budgets. With small budgets, most work is deferred to later entries. A process step
 #: takes simulated time in proportion to the fraction of the budget that it uses.

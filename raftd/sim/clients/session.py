@@ -192,6 +192,8 @@ class SimSession:
                 self._finish(reserved[x % len(reserved)], y, z)
             case "start" if self._subscription is not None:
                 self.core.take(self._subscription, self._now_s)
+            case "touch" if reserved:
+                self._request(operations.Touch([reservation.key for reservation in reserved]))
             case "progress" if reserved:
                 key = reserved[x % len(reserved)].key
                 self._request(operations.ReportProgress([key], y % 5 / 4, f"step {y % 5}"))
