@@ -30,7 +30,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from raftd.client.asynchronous import AsyncClient, AsyncJob, AsyncJobs
     from raftd.client.blocking import Client, Job, Jobs
-    from raftd.client.calls.arguments import Body
+    from raftd.client.calls.arguments import Body, Key
     from raftd.client.calls.jobs import Until
     from raftd.client.deferred import TwistedClient, TwistedJob, TwistedJobs
     from raftd.client.errors import (
@@ -89,6 +89,7 @@ __all__ = [
     "JobInfo",
     "JobResult",
     "Jobs",
+    "Key",
     "KeyReused",
     "LostReservation",
     "NotAuthorized",

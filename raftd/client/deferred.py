@@ -35,7 +35,7 @@ from raftd.client.calls import tubes as tube_calls
 from raftd.client.calls.arguments import Body, Key, milliseconds
 from raftd.client.calls.base import Call, Cursor, Page, T
 from raftd.client.calls.jobs import Until
-from raftd.client.calls.tracing import ProcessSpan, trace_put
+from raftd.client.calls.tracing import ProcessSpan, may_trace, trace_put
 from raftd.client.calls.tubes import KickState, Policies
 from raftd.client.core.link import log
 from raftd.client.core.reservations import Reservation, lost_reservation
@@ -209,8 +209,9 @@ class TwistedJob(JobView):
         return self._client._call(job_calls.change_reserved(self._reservation, operation, wait))
 
     async def __aenter__(self) -> Self:
-        self._spans += (span := ProcessSpan(self),)
-        span.__enter__()
+        if may_trace():
+            self._spans += (span := ProcessSpan(self),)
+            span.__enter__()
         return self
 
     async def __aexit__(
@@ -222,7 +223,7 @@ class TwistedJob(JobView):
         if self._spans:
             span, self._spans = self._spans[-1], self._spans[:-1]
             span.__exit__(kind, error, trace)
-        is_handled = isinstance(error, Retry | Snooze | Bury)
+        is_handled = error is not None and isinstance(error, Retry | Snooze | Bury)
         try:
             if not self.is_held:
                 if self.lost:

@@ -41,6 +41,10 @@ class DeadLetter(Bury):
     """A permanent failure that moves the job to the dead letter tube, if the policy has one."""
 
 
+# Tracebacks and pickles use the public names.
+for _kind in Snooze, Retry, Bury, DeadLetter:
+    _kind.__module__ = "raftd.work"
+
 #: Maximum delay in seconds. The client would reject an infinite delay.
 _MAX_DELAY_S = 1e9
 

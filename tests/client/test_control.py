@@ -119,7 +119,7 @@ def test_invalid_arguments_are_named(queue, tube):
             call()
 
 
-def test_worker_is_told_of_the_time_limit(queue, tube, jobs):
+def test_worker_is_notified_of_the_time_limit(queue, tube, jobs):
     id = queue.put(tube, "a", time_limit=0.02)
     job, calls = next(jobs), []
     job.on_lost(lambda: calls.append("early"))
@@ -147,7 +147,7 @@ def test_lost_reservation_does_not_hide_the_error_of_the_block(queue, tube):
         process(second, lambda job: None)
 
 
-def test_worker_is_told_of_a_cancel(queue, tube, jobs):
+def test_worker_is_notified_of_a_cancel(queue, tube, jobs):
     ids = queue.put_many(tube, ["succeeds", "fails", "prefetched", "ready"])
     first, second, calls = next(jobs), next(jobs), []
     first.on_cancelled(lambda: calls.append("early"))
@@ -215,7 +215,7 @@ def test_wait_and_cancel_survive_a_failover(tmp_path):
         with Client(url(cluster, *others)) as other:
             assert other.cancel_many(job.id for job in jobs) == 3
         for job in jobs:
-            wait_for(lambda job=job: job.cancelled or job.lost, 30, "the worker is told")
+            wait_for(lambda job=job: job.cancelled or job.lost, 30, "the notice arrives")
             with suppress(LostReservation):  # on a busy machine, the session can expire
                 job.release()
         assert [wait.result().outcome for wait in waits] == ["cancelled"] * 3

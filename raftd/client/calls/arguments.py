@@ -12,7 +12,8 @@ from functools import wraps
 from numbers import Number, Real
 from operator import index
 from traceback import format_exception
-from typing import TYPE_CHECKING, Any, NoReturn, TypeAlias, TypeVar, cast
+from typing import Any, NoReturn, TypeVar, cast
+from uuid import UUID
 
 import msgspec
 
@@ -23,14 +24,14 @@ from raftd.schema import operations
 from raftd.wire.checks import INVALID_TUBE
 from raftd.wire.line import is_tube_name
 
-if TYPE_CHECKING:
-    from uuid import UUID
-
 Body = bytes | str
 #: An idempotency key or a unique key.
-Key: TypeAlias = "str | float | UUID"
+Key = str | int | float | UUID
 _SHOWN_CHARACTERS = 60
 _MAX_DIGITS = 20
+# Constants, because building a union takes longer than the `isinstance` call that uses it.
+_NUMBERS = (int, float)
+_BINARY = (bytes, bytearray, memoryview)
 Method = TypeVar("Method", bound=Callable[..., object])
 
 
@@ -70,8 +71,6 @@ def key(name: str, value: Key) -> str:
     """Return an idempotency key or a unique key as a str."""
     if isinstance(value, str):
         return text(name, value)
-    from uuid import UUID  # imported late, because most programs do not need it
-
     if isinstance(value, bool) or not isinstance(value, Number | UUID):
         _reject(name, "a string, a number or a UUID", value)
     return str(value)
@@ -180,7 +179,7 @@ def milliseconds(name: str, seconds: Duration) -> int:
     """
     if isinstance(seconds, timedelta):
         seconds = seconds.total_seconds()
-    if not isinstance(seconds, int | float) or not 0 <= seconds < 1e12:
+    if not isinstance(seconds, _NUMBERS) or not 0 <= seconds < 1e12:
         raise Refused(
             f"invalid {name} {_shorten(seconds)}: expected a non-negative number of seconds"
         )
@@ -227,7 +226,7 @@ def body(name: str, value: Body | None, json: object = msgspec.UNSET) -> bytes:
             return msgspec.json.encode(json)
         except (TypeError, ValueError, OverflowError, RecursionError) as problem:
             raise Refused(f"cannot encode the json argument: {problem}") from None
-    if isinstance(value, bytes | bytearray | memoryview):
+    if isinstance(value, _BINARY):
         return bytes(value)
     if not isinstance(value, str):
         raise Refused(f"{name} must be bytes or str, not {type(value).__name__}")

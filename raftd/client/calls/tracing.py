@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
+from functools import cache
+from importlib import import_module
 from types import TracebackType
 from typing import TYPE_CHECKING, Any
 
@@ -30,12 +32,22 @@ _CURRENT_JOB = "raftd-job"
 _tracers: dict[object, Tracer] = {}
 
 
+def may_trace() -> bool:
+    """Return whether the program has imported OpenTelemetry."""
+    return "opentelemetry.trace" in sys.modules
+
+
+@cache
+def _import_trace() -> Any:
+    """Return OpenTelemetry's `trace` module. An import statement in each call would be slower."""
+    return import_module("opentelemetry.trace")
+
+
 def _find_tracer() -> Tracer | None:
     """Return the tracer, or None if the program has neither a provider nor an active trace."""
-    if "opentelemetry.trace" not in sys.modules:
+    if not may_trace():
         return None
-    from opentelemetry import trace
-
+    trace = _import_trace()
     provider = trace.get_tracer_provider()
     is_default = type(provider) in (trace.ProxyTracerProvider, trace.NoOpTracerProvider)
     if is_default and not trace.get_current_span().get_span_context().is_valid:
@@ -46,7 +58,7 @@ def _find_tracer() -> Tracer | None:
 
 
 def current_headers() -> dict[str, str]:
-    """Return the headers that propagate the current trace, if there is one."""
+    """Return the headers that propagate the current trace, or an empty dict."""
     headers: dict[str, str] = {}
     if _find_tracer() is not None:
         from opentelemetry import propagate

@@ -92,7 +92,9 @@ def _to_stats(tube: w.TubeInfo) -> Stats:
         tube.deletes,
     )
     # The remaining time of a pause without an end decreases like any other.
-    pause_left = inf if tube.pause_left_ms > ENDLESS_PAUSE_MS // 2 else tube.pause_left_ms / 1000
+    pause_left = (
+        inf if tube.pause_left_ms > ENDLESS_PAUSE_MS * 3 // 4 else tube.pause_left_ms / 1000
+    )
     return Stats(tube.name, *counts, pause_left, tube.bytes, tube.policy_version)
 
 

@@ -187,7 +187,8 @@ class Core(Requests):
         if reservation.lost:
             done(lost_reservation(reservation))
             return
-        if too_large := self._find_result_error(operation):
+        stored = operation.result if isinstance(operation, operations.Delete) else None
+        if stored and (too_large := self._find_result_error(stored)):
             done(too_large)  # the job stays held, so that the program can fail it
             return
         is_first = self.reservations.pop(reservation.key, None) is not None
@@ -203,8 +204,8 @@ class Core(Requests):
                 result = lost_reservation(reservation)
             done(result)
 
-        is_delete = isinstance(operation, operations.Delete) and not operation.result
-        if is_delete and deadline_s == inf and not self.is_closed:
+        is_plain_delete = stored == b""
+        if is_plain_delete and deadline_s == inf and not self.is_closed:
             self._deletes.add(reservation.key, reply_received)
         else:
             self.submit(operation, now_s, deadline_s, reply_received)
@@ -255,13 +256,14 @@ class Core(Requests):
         reservation = self.reservations.get((notice.job, notice.token))
         if reservation is None:
             return
-        if notice.reason == "time_limit":
-            reservation.timed_out = True
-            self._reservation_lost(reservation)
-        elif reservation.subscription is None or reservation.is_delivered:
-            reservation.report_cancel()
-        else:
-            self._discard_cancelled(reservation)
+        match notice.reason:
+            case "time_limit":
+                reservation.timed_out = True
+                self._reservation_lost(reservation)
+            case "cancelled" if reservation.subscription and not reservation.is_delivered:
+                self._discard_cancelled(reservation)
+            case "cancelled":
+                reservation.report_cancel()
 
     def _discard_cancelled(self, reservation: Reservation) -> None:
         """Release a cancelled job that the program has not received. The cluster removes it."""

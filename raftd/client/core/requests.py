@@ -84,7 +84,7 @@ class _PendingOperation(msgspec.Struct, eq=False):
     is_abandoned: bool = False
 
     def fall_back(self) -> bool:
-        """Switch to the fallback operation. Return False if there is none."""
+        """Switch to the fallback operation. Return whether one exists."""
         if self.fallback is None:
             return False
         self.operation, self.fallback = self.fallback, None
@@ -439,7 +439,8 @@ class Requests(ABC):
             done(Unreachable("the client is closed"))
             return
         self._enqueue(operation, done, deadline_s)
-        self._unsent[-1].fallback = fallback
+        if fallback is not None:
+            self._unsent[-1].fallback = fallback
         self._send(now_s)
 
     def read(
@@ -533,7 +534,7 @@ class Requests(ABC):
         """Send as many queued operations as the node's limits on pending requests allow."""
         if self._job_waits.active and self._link.is_attached:
             self._send_waits(now_s)
-        if self._drain_rejection is not None:
+        if not self._unsent or self._drain_rejection is not None:
             return
         postponed: list[_PendingOperation] = []
         rejected: list[tuple[Done, Refused]] = []
@@ -547,7 +548,8 @@ class Requests(ABC):
             except Refused as error:
                 if not pending.is_abandoned:
                     rejected.append((pending.done, error))
-        self._unsent.extendleft(reversed(postponed))
+        if postponed:
+            self._unsent.extendleft(reversed(postponed))
         for done, refusal in rejected:
             done(refusal)
 
@@ -570,7 +572,8 @@ class Requests(ABC):
             len(job.body) > self._max_job_bytes for job in pending.operation.jobs
         ):
             raise TooLarge(f"a job exceeds the cluster's limit of {self._max_job_bytes:,} bytes")
-        if too_large := self._find_result_error(pending.operation):
+        result = isinstance(pending.operation, operations.Delete) and pending.operation.result
+        if result and (too_large := self._find_result_error(result)):
             raise too_large
         while not self._is_supported(pending.operation):
             if not pending.fall_back():
@@ -583,13 +586,11 @@ class Requests(ABC):
         pending.was_sent = True
         (self._waiting if pending.can_wait else self._in_flight)[pending.id] = pending
 
-    def _find_result_error(self, operation: operations.Operation) -> TooLarge | None:
-        """Return an error if the operation has a result that is too large for the node."""
-        if not isinstance(operation, operations.Delete) or not operation.result:
-            return None
+    def _find_result_error(self, result: bytes) -> TooLarge | None:
+        """Return an error if the result of a job is too large for the node."""
         is_old = self._level < VERSION_0_3_LEVEL
         max_bytes = max(MAX_OLD_RESULT_BYTES, 0 if is_old else self._max_job_bytes)
-        if len(operation.result) <= max_bytes:
+        if len(result) <= max_bytes:
             return None
         return TooLarge(f"the result exceeds the cluster's limit of {max_bytes:,} bytes")
 
