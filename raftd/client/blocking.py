@@ -38,7 +38,7 @@ from raftd.client.calls.tubes import KickState, Policies
 from raftd.client.core.link import log
 from raftd.client.core.reservations import Reservation, lost_reservation
 from raftd.client.drivers.thread import ThreadDriver, ThreadSubscription
-from raftd.client.errors import LostReservation, OutcomeUnknown, Unreachable
+from raftd.client.errors import LostReservation, OutcomeUnknown, Refused, Unreachable
 from raftd.client.results import (
     JobInfo,
     JobResult,
@@ -220,8 +220,10 @@ class Job(JobView):
             span, self._spans = self._spans[-1], self._spans[:-1]
             span.__exit__(kind, error, trace)
         is_handled = error is not None and isinstance(error, Retry | Snooze | Bury)
+        # A node can reject the call that finishes the job, for example because of its result.
+        was_rejected = self._reservation.can_retry and isinstance(error, Refused)
         try:
-            if not self.is_held:
+            if not self.is_held and not was_rejected:
                 if self.lost:
                     raise lost_reservation(self._reservation)
             elif error is None:

@@ -188,6 +188,16 @@ def test_wait_returns_the_outcome_and_the_result(queue, tube):
     assert results[0].json == queue.wait(done).json == ["x" * 100_000]
 
 
+def test_result_that_the_node_rejects_fails_the_job(cluster, tube, monkeypatch):
+    """The client's limit is higher than the node's during an upgrade."""
+    with Client(url(cluster)) as queue:
+        id = queue.put(tube, "a")
+        monkeypatch.setattr(queue.core, "_max_job_bytes", 2 * queue.core._max_job_bytes)
+        with pytest.raises(Refused, match="result"), queue.reserve(tube) as job:
+            job.delete(bytes((1 << 20) + 1))
+        assert queue.peek(id).attempts == 1
+
+
 def test_more_waits_than_a_node_holds(cluster, tube):
     async def run():
         async with AsyncClient(url(cluster)) as queue:
