@@ -6,7 +6,7 @@ from typing import Any
 
 from raftd.jobs import placement
 from raftd.jobs.containers.timers import Kind
-from raftd.jobs.handlers import job_operations
+from raftd.jobs.handlers import transitions
 from raftd.jobs.model import Job, JobEventKind, Wait
 from raftd.jobs.policies import enforcement, records
 from raftd.jobs.state import Queue
@@ -14,20 +14,22 @@ from raftd.jobs.tracking import attempts, search
 from raftd.jobs.tracking.endings import Endings
 from raftd.node.monitoring.job_events import JobEventBuffer
 from raftd.schema import operations as o
+from raftd.sim.mutants.jobs import replace_transition
 from raftd.sim.mutants.registry import mutant
 
 
-@mutant("touch restarts the time limit", job_operations, "JOB_HANDLERS")
+@mutant("touch restarts the time limit", transitions, "TRANSITIONS")
 def _touch_restarts_the_time_limit(original: Any) -> Any:
-    def touch(queue: Queue, session: Any, id: int, token: int) -> Any:
-        attempt = queue.tracking.attempts.get(id)
-        if attempt is not None and attempt.limit_ms:
-            queue.timers.remove((attempt.limit_ms, Kind.TIME_LIMIT, id))
-            attempt.limit_ms = 0
-            attempts.start_time_limit(queue, queue.jobs[id])
-        return original[o.Touch](queue, session, id, token)
+    def touch(original: Any, queue: Queue, session: Any, operation: o.Touch) -> Any:
+        for id, _ in operation.jobs:
+            attempt = queue.tracking.attempts.get(id)
+            if attempt is not None and attempt.limit_ms:
+                queue.timers.remove((attempt.limit_ms, Kind.TIME_LIMIT, id))
+                attempt.limit_ms = 0
+                attempts.start_time_limit(queue, queue.jobs[id])
+        return original(queue, session, operation)
 
-    return {**original, o.Touch: touch}
+    return replace_transition(original, touch, o.Touch)
 
 
 @mutant("time limit includes prefetching", Wait, "starts_next_job")
