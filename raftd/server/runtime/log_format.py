@@ -18,7 +18,6 @@ from functools import partial
 from typing import Any, cast
 
 from twisted.logger import (
-    FileLogObserver,
     ILogObserver,
     LegacyLogObserverWrapper,
     LogEvent,
@@ -29,6 +28,7 @@ from twisted.python.logfile import LogFile
 from zope.interface import directlyProvides
 
 from raftd.common.passwords import redact_tokens
+from raftd.server.runtime.log_writer import LogWriter
 from raftd.server.runtime.systemd import is_journal
 
 _RESERVED_FIELDS = ("time", "level", "system", "message")
@@ -105,11 +105,11 @@ def _message_lines(event: LogEvent) -> list[str]:
     return _split_lines(event, redact_tokens(text)) if text else []
 
 
-def make_observer(stream: Any, is_json: bool) -> FileLogObserver:
+def make_observer(stream: Any, is_json: bool) -> LogWriter:
     """Return an observer that writes to a standard stream or a log file."""
     if not isinstance(stream, LogFile) and is_journal(stream):
-        return FileLogObserver(stream, partial(_as_journal_lines, is_json))
-    return FileLogObserver(stream, as_json if is_json else as_text)
+        return LogWriter(stream, partial(_as_journal_lines, is_json))
+    return LogWriter(stream, as_json if is_json else as_text)
 
 
 #: The observer factory for twistd, whose `--logger` option accepts only an importable name.
