@@ -202,6 +202,7 @@ class RaftdService(service.MultiService):
             self._reactor.pauses = self._context.pauses = Pauses(
                 lambda: self._reactor.seconds() - self._snapshot_writer.forked_s,
                 lambda: time.thread_time() - self._snapshot_writer.fork_cpu_s,
+                lambda: self._snapshot_writer.forked_s,
             )
         self._ticks = task.LoopingCall(self._tick, node)
         self._ticks.clock = self._reactor

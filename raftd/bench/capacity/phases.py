@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from typing import TypeVar
 
 from rich import box
 from rich.console import Console
@@ -33,7 +34,9 @@ from raftd.errors import LoadError, LocalError
 from raftd.limits import MIN_FREE_DISK_BYTES, MIN_STORED_BODY_BYTES, SNAPSHOT_LOG_BYTES
 from raftd.schema.levels import FEATURE_LEVEL
 from raftd.testing.local_cluster import LocalCluster, wait_for
-from raftd.wire.client import Status, StatusRequest
+from raftd.wire.client import Request, SnapshotFailures, SnapshotsRequest, Status, StatusRequest
+
+_Reply = TypeVar("_Reply")
 
 _NODES = 3
 _STREAM = "capacity"
@@ -60,7 +63,7 @@ class CapacityBenchmark:
         self._console = console
         self._cluster = LocalCluster(directory, _NODES)
         self._cluster.options = ["--log-format", "json"]
-        self._pause_ms = 0.0
+        self._pause_ms = self._fork_pause_ms = 0.0
         self._add_row("jobs", f"{backlog.jobs:,} of {backlog.size:,} bytes")
 
     def measure_nats(self) -> None:
@@ -213,6 +216,9 @@ class CapacityBenchmark:
         pause_ms = max(status.longest_pause_ms for status in statuses)
         work_ms = max(status.longest_work_ms for status in statuses)
         self._pause_ms = max(self._pause_ms, pause_ms)
+        for node in self._cluster.running:
+            failures = self._request(node, SnapshotsRequest(1), SnapshotFailures)
+            self._fork_pause_ms = max(self._fork_pause_ms, failures.longest_fork_pause_ms)
         self._add_row("  longest pause since startup", f"{pause_ms:.0f} ms, CPU {work_ms:.0f} ms")
 
     def _add_written_row(self, pids: list[int], before: list[int]) -> None:
@@ -233,9 +239,8 @@ class CapacityBenchmark:
             self._add_row("  longest fork", f"{fork_ms:.1f} ms")
             self._add_row("  longest write", f"{max(fork['seconds'] for fork in forks):.1f} s")
             self._add_row("  peak private memory of a fork", f"{private_mb:,} MB")
-        self._add_row("longest pause without forks", f"{self._pause_ms:.0f} ms")
-        # Nodes report pauses and forks separately, so assume that the longest coincided.
-        self._add_row("  with forks, at most", f"{self._pause_ms + fork_ms:.0f} ms")
+        self._add_row("longest pause", f"{max(self._pause_ms, self._fork_pause_ms):.0f} ms")
+        self._add_row("  without forks", f"{self._pause_ms:.0f} ms")
 
     # -- the cluster --------------------------------------------------------------------------
 
@@ -250,10 +255,13 @@ class CapacityBenchmark:
         return self._cluster.directory / "data" / str(node)
 
     def _status(self, node: int) -> Status:
+        return self._request(node, StatusRequest(1), Status)
+
+    def _request(self, node: int, request: Request, kind: type[_Reply]) -> _Reply:
         self._wait(lambda: self._cluster.stats(node), f"node {node}")
         with AdminConnection(self._cluster.address(node, "client"), TIMEOUT_S) as connection:
-            reply = connection.send_request(StatusRequest(1)).reply
-        assert isinstance(reply, Status)
+            reply = connection.send_request(request).reply
+        assert isinstance(reply, kind)
         return reply
 
     def _last_index(self) -> int:

@@ -191,6 +191,7 @@ class ClientProtocol(HelloProtocol):
                 status = partial(overview, node, self._context)
                 self.session.local(status, self._start_request(id), LONG_REPLY_STEPS)
             case w.SnapshotsRequest():
+                pauses = self._context.pauses
                 failures = w.SnapshotFailures(
                     node.compaction.failures,
                     int(node.compaction.failing_s * 1_000),
@@ -198,6 +199,7 @@ class ClientProtocol(HelloProtocol):
                     node.memory_bytes,
                     node.config.max_memory_bytes,
                     node.gateway.is_memory_low,
+                    round(pauses.longest_with_fork_s * 1_000, 1) if pauses is not None else 0.0,
                 )
                 self._reply_now(id, failures)
             case w.MembersRequest():

@@ -31,10 +31,22 @@ _Call = tuple[Callable[..., object], tuple[object, ...]]
 
 class Pauses:
     """The longest timer delay (`longest_s`), and the most CPU time used during one delay
-    (`longest_work_s`). The clocks return elapsed time and CPU time in seconds."""
+    (`longest_work_s`). The clocks return elapsed time and CPU time in seconds, without forks.
 
-    def __init__(self, clock: Callable[[], float], cpu_clock: Callable[[], float]) -> None:
+    `fork_clock` returns the total duration of all forks, for the longest delay with a fork
+    (`longest_with_fork_s`).
+    """
+
+    def __init__(
+        self,
+        clock: Callable[[], float],
+        cpu_clock: Callable[[], float],
+        fork_clock: Callable[[], float],
+    ) -> None:
         self.longest_s = 0.0
+        self.longest_with_fork_s = 0.0
+        self._fork_clock = fork_clock
+        self._forked_s = fork_clock()
         self.longest_work_s = 0.0
         self._clock = clock
         self._cpu_clock = cpu_clock
@@ -48,6 +60,10 @@ class Pauses:
     def end(self) -> None:
         """Stop measuring after all due timers have run."""
         now_s = self._clock()
+        if (forked_s := self._fork_clock()) != self._forked_s:
+            pause_s = now_s - self._began_s + forked_s - self._forked_s
+            self.longest_with_fork_s = max(self.longest_with_fork_s, pause_s)
+            self._forked_s = forked_s
         if now_s - self._cpu_read_at_s >= _CPU_CLOCK_INTERVAL_S:
             pause_s, cpu_s = now_s - self._began_s, self._cpu_clock()
             self.longest_s = max(self.longest_s, pause_s)

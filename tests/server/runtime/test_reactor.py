@@ -133,16 +133,17 @@ def test_duration_of_repeated_polls_is_limited(reactor):
 
 
 def test_pauses_do_not_include_waiting_for_events(reactor):
-    clocks = [0.0, 0.0]
-    reactor.pauses = pauses = Pauses(lambda: clocks[0], lambda: clocks[1])
+    clocks = [0.0, 0.0, 0.0]
+    reactor.pauses = pauses = Pauses(lambda: clocks[0], lambda: clocks[1], lambda: clocks[2])
     events: list[str] = []
     reader = Reader(reactor, events)
 
-    work = iter([(3.0, 2.0), (1.0, 1.0), (5.0, 1.5)])
+    work = iter([(3.0, 2.0, 0.5), (1.0, 1.0, 3.0), (5.0, 1.5, 0.0)])
 
     def read() -> None:
         reader.own_socket.recv(1)
-        seconds, work_s = next(work)
+        seconds, work_s, fork_s = next(work)
+        clocks[2] += fork_s
         clocks[0] += seconds
         clocks[1] += work_s
 
@@ -159,6 +160,7 @@ def test_pauses_do_not_include_waiting_for_events(reactor):
     reactor.doIteration(1)
     reactor._poller = poller
     assert (pauses.longest_s, pauses.longest_work_s) == (5.0, 2.0)
+    assert pauses.longest_with_fork_s == 4.0
 
 
 def test_system_exit_in_call_keeps_later_calls(reactor):
