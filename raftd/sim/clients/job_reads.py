@@ -1,7 +1,7 @@
 """Waits and searches on the connection of a simulated session client.
 
 They can read all tubes. Each answer is recorded as a read, which `sim/checks/history.py` compares
-with the model.
+with the model (I46, I47).
 """
 
 from __future__ import annotations
