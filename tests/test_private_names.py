@@ -64,7 +64,7 @@ MISSING = {
     if PathFinder.find_spec(name) is None
 }
 #: Names with an underscore that the manual of Python documents.
-DOCUMENTED = {"_asdict", "_exit", "_fields", "_replace"}
+DOCUMENTED = {"_asdict", "_current_frames", "_exit", "_fields", "_replace"}
 
 
 def is_private(name):

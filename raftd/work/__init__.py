@@ -17,11 +17,12 @@ Invariants:
 - A job is deleted only after its function has returned, unless the function deletes it. If the
   outcome cannot be reported, the job may run again.
 - An unexpected exception in the function fails the job, but does not stop the worker.
+- A return value that cannot be stored does not fail the job.
 - A stopping worker releases unfinished jobs without counting a failed attempt.
 
 Read `options.py` and `outcome.py`, then `threads.py` or `tasks.py`, which run ordinary and
-`async def` functions. `command.py` runs a program for each job, `processes.py` supervises several
-workers, and `signals.py` stops them.
+`async def` functions, and `abandoned.py` for functions that do not return. `command.py` runs a
+program for each job, `processes.py` supervises several workers, and `signals.py` stops them.
 """
 
 from __future__ import annotations

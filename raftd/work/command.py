@@ -3,63 +3,147 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import os
+import re
 import signal
-from asyncio.subprocess import PIPE, Process
-from collections.abc import Awaitable, Callable
+import sys
+from asyncio.subprocess import PIPE
 from contextlib import suppress
+from typing import cast
 
 from raftd.client.asynchronous import AsyncJob
+from raftd.client.calls.tracing import current_headers
+from raftd.limits import MAX_JOB_BYTES_CEILING, MAX_TRACEBACK_LENGTH
+from raftd.work.outcome import CommandFailed
+from raftd.work.policies import PolicyReader
 from raftd.work.signals import signal_name
 
 #: Seconds between SIGTERM and SIGKILL when a reservation expires or the worker shuts down.
 _TERMINATE_TIMEOUT_S = 1.0
+#: Seconds to wait for the end of the output of a command that has exited. Its background processes
+#: can keep the pipes open.
+_OUTPUT_TIMEOUT_S = 0.25
+#: Maximum length in characters of the line of standard error that becomes part of the job's error.
+_MAX_ERROR_LINE = 200
+_HEADER_PREFIX = "RAFTD_HEADER_"
+_STDOUT = 1
 
 
-class CommandFailed(Exception):
-    """The command exited with a nonzero status or was terminated by a signal."""
+class CommandRunner:
+    """A function for `Tasks` that runs the command `argv`, and returns its standard output."""
 
+    def __init__(self, argv: list[str], policies: PolicyReader) -> None:
+        self._argv = argv
+        self._policies = policies
 
-def build_runner(argv: list[str]) -> Callable[[AsyncJob], Awaitable[None]]:
-    """Return a function for `Tasks` that runs the command `argv` for each job."""
-
-    async def run_command(job: AsyncJob) -> None:
-        variables = {
-            "RAFTD_JOB": job.id,
-            "RAFTD_JOB_TOKEN": job.token,
-            "RAFTD_TUBE": job.tube,
-            "RAFTD_ATTEMPTS": job.attempts,
-        }
-        environment = {**os.environ, **{name: str(value) for name, value in variables.items()}}
+    async def __call__(self, job: AsyncJob) -> bytes | None:
+        policy = await self._policies.read(job.tube)
+        may_retain = policy is None or policy.retain_s is not None
         # The command runs in a new session, so that Ctrl-C in the terminal does not interrupt it.
-        process = await asyncio.create_subprocess_exec(
-            *argv, stdin=PIPE, env=environment, start_new_session=True
+        _, process = await asyncio.get_running_loop().subprocess_exec(
+            lambda: _Process(job.body),
+            *self._argv,
+            stdout=PIPE if may_retain else None,
+            env=_build_environment(job),
+            start_new_session=True,
         )
         try:
-            await process.communicate(job.body)
+            await process.exited.wait()
         except asyncio.CancelledError:
-            await _terminate(process)
-            raise
-        status = process.returncode or 0
-        if status < 0:
-            raise CommandFailed(f"{argv[0]}: terminated by {signal_name(-status)}")
-        if status:
-            raise CommandFailed(f"{argv[0]}: exited with status {status}")
+            # After a cancellation or a time limit, `Tasks` cancels again at the stop timeout.
+            is_timed = job.cancelled or job.timed_out
+            await process.terminate(None if is_timed else _TERMINATE_TIMEOUT_S)
+            if not job.cancelled or process.status:
+                raise
+        with suppress(TimeoutError, asyncio.CancelledError):  # only the exit status counts now
+            async with asyncio.timeout(_OUTPUT_TIMEOUT_S):
+                await process.closed.wait()
+        if process.status:
+            raise self._describe_failure(process)
+        return bytes(process.output) or None
 
-    return run_command
+    def _describe_failure(self, process: _Process) -> CommandFailed:
+        status, output = process.status, process.errors.decode(errors="replace").rstrip()
+        reason = (
+            f"terminated by {signal_name(-status)}"
+            if status < 0
+            else f"exited with status {status}"
+        )
+        last_line = output.rpartition("\n")[2].strip()[:_MAX_ERROR_LINE]
+        return CommandFailed(": ".join(filter(None, (self._argv[0], reason, last_line))), output)
 
 
-async def _terminate(process: Process) -> None:
-    """Terminate the command's process group. If cancelled, kill the group immediately."""
-    if not hasattr(os, "killpg"):  # on Windows, only the process itself can be terminated
-        with suppress(ProcessLookupError):
-            process.kill()
-        return
-    try:
-        with suppress(ProcessLookupError, TimeoutError):
-            os.killpg(process.pid, signal.SIGTERM)
-            async with asyncio.timeout(_TERMINATE_TIMEOUT_S):
-                await process.wait()
-    finally:
-        with suppress(ProcessLookupError):
-            os.killpg(process.pid, signal.SIGKILL)
+def _build_environment(job: AsyncJob) -> dict[str, str]:
+    return {
+        **{name: text for name, text in os.environ.items() if not name.startswith(_HEADER_PREFIX)},
+        **{name.upper(): text for name, text in current_headers().items()},
+        **{
+            _HEADER_PREFIX + re.sub("[^A-Z0-9]", "_", name.upper()): text
+            for name, text in job.headers.items()
+            if "\0" not in text
+        },
+        "RAFTD_HEADERS": json.dumps(job.headers),
+        "RAFTD_JOB": str(job.id),
+        "RAFTD_JOB_TOKEN": str(job.token),
+        "RAFTD_TUBE": job.tube,
+        "RAFTD_ATTEMPTS": str(job.attempts),
+    }
+
+
+class _Process(asyncio.SubprocessProtocol):
+    """A running command. Its output is recorded, and copied to the output of the worker."""
+
+    def __init__(self, body: bytes) -> None:
+        self._body = body
+        self.exited = asyncio.Event()
+        #: Set when the process has exited and all its pipes are closed.
+        self.closed = asyncio.Event()
+        self.status = 0
+        #: Standard output, until it is too large for any result, and the end of standard error.
+        self.output = bytearray()
+        self.errors = b""
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast(asyncio.SubprocessTransport, transport)
+        pipe = cast(asyncio.WriteTransport, self._transport.get_pipe_transport(0))
+        pipe.write(self._body)
+        pipe.close()
+
+    def pipe_data_received(self, fd: int, data: bytes) -> None:
+        if fd != _STDOUT:
+            self.errors = (self.errors + data)[-MAX_TRACEBACK_LENGTH:]
+        elif len(self.output) <= MAX_JOB_BYTES_CEILING:
+            self.output += data
+        stream = sys.stdout if fd == _STDOUT else sys.stderr
+        with suppress(OSError):  # the job does not depend on a reader of the worker's output
+            stream.buffer.write(data)
+            stream.buffer.flush()
+
+    def process_exited(self) -> None:
+        self.status = self._transport.get_returncode() or 0
+        self.exited.set()
+
+    def connection_lost(self, error: Exception | None) -> None:
+        self._transport.close()
+        self.closed.set()
+
+    async def terminate(self, timeout_s: float | None) -> None:
+        """Terminate the process group. Kill it when the process exits, or after `timeout_s`.
+
+        If cancelled, kill the group immediately.
+        """
+        if not hasattr(os, "killpg"):  # on Windows, only the process itself can be terminated
+            with suppress(ProcessLookupError):
+                self._transport.kill()
+            await self.exited.wait()
+            return
+        try:
+            with suppress(ProcessLookupError):
+                os.killpg(self._transport.get_pid(), signal.SIGTERM)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(timeout_s):
+                    await self.exited.wait()
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(self._transport.get_pid(), signal.SIGKILL)

@@ -5,7 +5,10 @@ from __future__ import annotations
 import logging
 import os
 import sys
-from typing import NoReturn
+import threading
+from collections.abc import Callable
+from inspect import iscoroutinefunction
+from typing import Any, NoReturn
 
 import msgspec
 
@@ -15,13 +18,18 @@ log = logging.getLogger("raftd.work")
 #: generous because the job runs again if its result is never reported.
 REPORT_TIMEOUT_S = 86_400.0
 
+#: A function that processes a `Job`, or an `async def` function that processes an `AsyncJob`.
+JobFunction = Callable[[Any], Any]
+
 
 class WorkOptions(msgspec.Struct, frozen=True):
     """Options for `raftd work`.
 
     `retry_delay_s` is the delay before a failed job is retried, and `grace_s` is the grace period
     after a stop signal. `concurrency` limits the number of running jobs. `prefetch` limits the
-    number of reserved jobs and must be at least `concurrency`.
+    number of reserved jobs and must be at least `concurrency`. `stop_timeout_s` is the time that a
+    function has to return after a cancellation or a time limit. With `is_burst`, the worker exits
+    when no job is ready.
     """
 
     url: str | None
@@ -31,6 +39,9 @@ class WorkOptions(msgspec.Struct, frozen=True):
     prefetch: int
     grace_s: float
     log_tracebacks: bool
+    stop_timeout_s: float
+    is_burst: bool
+    name: str
 
     def log_start(self) -> None:
         log.info(
@@ -40,6 +51,18 @@ class WorkOptions(msgspec.Struct, frozen=True):
     def log_stop(self, running: int) -> None:
         if running:
             log.warning("stopping: waiting up to %g s for %d running jobs", self.grace_s, running)
+
+
+def is_async(function: JobFunction) -> bool:
+    """Return whether `function` is an `async def` function, or an object with such a `__call__`."""
+    return iscoroutinefunction(function) or iscoroutinefunction(type(function).__call__)
+
+
+def exit_later(delay_s: float, status: int) -> None:
+    """Call `exit_now` if the process still runs after `delay_s`."""
+    timer = threading.Timer(delay_s, exit_now, (status,))
+    timer.daemon = True
+    timer.start()
 
 
 def exit_now(status: int) -> NoReturn:

@@ -1,7 +1,8 @@
-"""Report the outcome of a job to the cluster and to the log."""
+"""Call a function for a job, and report the outcome to the cluster and to the log."""
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import time
 from collections.abc import AsyncGenerator, Awaitable, Coroutine, Generator
@@ -10,82 +11,231 @@ from typing import Any, Literal
 import msgspec
 
 from raftd.client.admin_connection import printable
-from raftd.client.errors import LostReservation, describe_error
-from raftd.client.results import JobView
+from raftd.client.asynchronous import AsyncJob
+from raftd.client.calls import arguments
+from raftd.client.calls.tracing import ProcessSpan
+from raftd.client.errors import LostReservation, Refused, describe_error
+from raftd.client.verdicts import Bury, DeadLetter, Retry, Snooze, limit_delay_s
 from raftd.errors import RaftdError
-from raftd.work import Dead, DeadLetter, Retry, Snooze
-from raftd.work.options import WorkOptions, log
+from raftd.work.bridge import BridgedJob, resolve
+from raftd.work.options import JobFunction, log
+from raftd.work.tracebacks import remove_own_frames
 
-#: Maximum delay in seconds. The client would reject an infinite delay.
-_MAX_DELAY_S = 1e9
+OutcomeName = Literal["done", "snoozed", "failed", "buried", "dead-lettered", "cancelled"]
+
+#: Tubes for which a dropped result was logged as a warning. A function can return a value by
+#: accident, so further results are logged at the level of their jobs.
+_warned_tubes: set[str] = set()
+
+
+class CommandFailed(Exception):
+    """A command exited with a nonzero status or was terminated by a signal.
+
+    `output` is the end of its standard error, which is stored instead of a traceback.
+    """
+
+    def __init__(self, message: str, output: str) -> None:
+        super().__init__(message)
+        self.output = output
 
 
 class AttemptOutcome(msgspec.Struct, frozen=True):
-    """The result of an attempt, its error, and the delay before the next attempt.
+    """The outcome of an attempt, its error, and the delay before the next attempt.
 
     If `unless_backoff` is set, the tube's backoff policy takes precedence over the delay.
     """
 
-    result: Literal["done", "snoozed", "failed", "buried", "dead-lettered"]
+    name: OutcomeName
     error: BaseException | str = ""
     delay_s: float = 0.0
     unless_backoff: bool = False
 
 
 class Attempt:
-    """A single execution of the worker function."""
+    """A single execution of the worker function for a Job or an AsyncJob.
 
-    def __init__(self, job: JobView, options: WorkOptions) -> None:
-        self._job: Any = job  # a Job or an AsyncJob
-        self._options = options
+    Run `call` or `call_async`, then `conclude`, `report` and `log_outcome`.
+    """
+
+    def __init__(self, job: Any) -> None:
+        self.job = job
+        #: The function's return value, or its exception.
+        self.value: object = None
+        self.error: BaseException | None = None
+        self.outcome = AttemptOutcome("failed")
+        #: The task of an `async def` function, while that function runs.
+        self.task: asyncio.Task[Any] | None = None
         self._started_s = time.monotonic()
         self._ended_s: float | None = None
+        self._result = b""
+        #: Why the return value is not stored.
+        self._result_problem: BaseException | None = None
+        self.was_finished_by_function = False
 
-    def report(self, error: BaseException | None, wait: bool) -> Any:
-        """Report the outcome to the cluster, unless the function has already finished the job.
+    @property
+    def is_overdue(self) -> bool:
+        """Whether the time limit has passed according to the worker's clock."""
+        limit_s = self.job.time_limit
+        return limit_s is not None and time.monotonic() > self._started_s + limit_s
 
-        `error` is the exception that the function raised, if any. For an AsyncJob, return the
-        awaitable request, or None if there is nothing to report. Raises RaftdError.
+    @property
+    def stop_reason(self) -> str:
+        """Why the function must return, or "". The cluster times only jobs that are reserved."""
+        if self.job.timed_out or (self.is_overdue and not self.job.is_held):
+            return "the time limit"
+        return "the cancellation" if self.job.cancelled else ""
+
+    def call(self, function: JobFunction) -> None:
+        try:
+            with ProcessSpan(self.job):
+                self.value = _check_value(function(self.job))
+        except BaseException as error:  # sys.exit() must fail the job, not stop the worker
+            self.error = remove_own_frames(error)
+
+    async def call_async(self, function: JobFunction, job: AsyncJob) -> None:
+        """Await `function(job)`. Cancel the current task if the job is lost or cancelled."""
+        self.task = asyncio.current_task()
+        try:
+            job.on_lost(self.interrupt)
+            job.on_cancelled(self.interrupt)
+            if job.lost or job.cancelled:
+                await asyncio.sleep(0)  # receive the cancellation before the function begins
+            with ProcessSpan(job):
+                self.value = await function(job)
+        except BaseException as error:  # as in `call`
+            self.error = remove_own_frames(error)
+        finally:
+            self.task = None
+
+    async def call_bridged(self, function: JobFunction) -> None:
+        """Run `call_async` for a job of the blocking client."""
+        await self.call_async(function, BridgedJob(self.job))
+
+    def interrupt(self) -> None:
+        """Cancel the `async def` function if it is still running."""
+        if self.task is not None:
+            self.task.cancel()
+
+    def conclude(self, retry_delay_s: float, has_returned: bool = True) -> None:
+        """Determine the outcome. `retry_delay_s` applies if the error does not specify a delay."""
+        self._ended_s, job = time.monotonic(), self.job
+        is_success = has_returned and self.error is None
+        if self.error is None and not job.is_held and not job.lost:
+            self.was_finished_by_function = True
+            self.outcome = AttemptOutcome("done")
+        elif job.cancelled and (job.timed_out or not is_success):
+            self.outcome = AttemptOutcome("cancelled")
+        elif job.timed_out or not has_returned:
+            self._time_limit_exceeded()
+        else:
+            self.outcome = _determine_outcome(self.error, retry_delay_s)
+            if self.value is not None:
+                self._encode_result()
+
+    def _time_limit_exceeded(self) -> None:
+        error = f"the time limit of {self.job.time_limit:g} s was exceeded"
+        self.outcome = AttemptOutcome("failed", error)
+
+    def _encode_result(self) -> None:
+        try:
+            if isinstance(self.value, str):
+                self._result = self.value.encode()
+            elif isinstance(self.value, bytes | bytearray | memoryview):
+                self._result = bytes(self.value)
+            else:
+                self._result = msgspec.json.encode(self.value)
+        except Exception as problem:  # encoding can run application code
+            self._result_problem = problem
+
+    def report(self, wait: bool) -> Any:
+        """Report the outcome to the cluster, unless the job is no longer reserved.
+
+        For an AsyncJob, return the awaitable request, or None if there is nothing to report. Raises
+        RaftdError.
         """
-        self._ended_s, self._error = time.monotonic(), error
-        self._outcome = outcome = _determine_outcome(error, self._options.retry_delay_s)
-        job = self._job
+        job, outcome = self.job, self.outcome
         if not job.is_held:
             if job.lost:
                 raise LostReservation(
                     "the reservation has expired; another worker may have reserved the job"
                 )
             return None
-        match outcome.result:
+        match outcome.name:
             case "done":
-                return job.delete(wait=wait)
-            case "snoozed":
-                return job.snooze(outcome.delay_s, wait=wait)
+                return job.delete(self._result, wait=wait)
+            case "snoozed" | "cancelled":  # the cluster removes a cancelled job on its release
+                return job.release(outcome.delay_s, wait=wait)
             case "dead-lettered":
-                return job.dead_letter(outcome.error, wait=wait)
+                return job.dead_letter(outcome.error, traceback=self._traceback, wait=wait)
             case "buried":
-                return job.bury(outcome.error, wait=wait)
+                return job.bury(outcome.error, traceback=self._traceback, wait=wait)
         return job.fail(
-            outcome.error, outcome.delay_s, unless_backoff=outcome.unless_backoff, wait=wait
+            outcome.error,
+            outcome.delay_s,
+            unless_backoff=outcome.unless_backoff,
+            traceback=self._traceback,
+            wait=wait,
         )
 
-    def log_outcome(self, problem: RaftdError | None = None) -> None:
-        """Log the committed outcome, or the `problem` that prevented it from being committed."""
-        result = self._outcome.result
-        level = logging.INFO if result in ("done", "snoozed") else logging.WARNING
-        if problem is not None:
-            self.warn(
-                f"{result}, but not reported to the cluster, so the job may run again", problem
-            )
-        elif log.isEnabledFor(level):
-            traceback = self._error if self._options.log_tracebacks and result == "failed" else None
-            log.log(level, self._format(result, self._outcome.error), exc_info=traceback)
+    @property
+    def _traceback(self) -> str:
+        if isinstance(self.error, CommandFailed):
+            return self.error.output
+        return arguments.traceback(self.outcome.error) or arguments.traceback(self.error or "")
+
+    def drop_result(self, problem: RaftdError | None) -> bool:
+        """Return whether the cluster has rejected the result. If so, delete the job without it."""
+        if not (self._result and isinstance(problem, Refused)):
+            return False
+        self._result, self._result_problem = b"", problem
+        return True
+
+    async def commit(self) -> RaftdError | None:
+        """Report the outcome, and wait for its commit. Return the error that prevented it."""
+        try:
+            try:
+                await resolve(self.report(wait=True))
+            except RaftdError as problem:
+                if not self.drop_result(problem):
+                    raise
+                await resolve(self.job.delete())
+        except RaftdError as problem:
+            return problem
+        return None
+
+    def log_outcome(self, problem: RaftdError | None, with_traceback: bool) -> bool:
+        """Log the committed outcome, or the `problem` that prevented it from being committed.
+
+        Return whether the cluster has counted a failed attempt.
+        """
+        job = self.job
+        if job.timed_out and not job.cancelled:  # the limit can expire before the commit
+            self._time_limit_exceeded()
+        name, detail = self.outcome.name, self.outcome.error
+        if problem is not None and not job.timed_out:
+            self.warn(f"{name}, but not reported to the cluster, so the job may run again", problem)
+            return False
+        level = logging.INFO if name in ("done", "snoozed", "cancelled") else logging.WARNING
+        if self._result_problem is not None and name == "done":
+            detail = f"the return value was not stored: {describe_error(self._result_problem)}"
+            level = logging.INFO if job.tube in _warned_tubes else logging.WARNING
+            _warned_tubes.add(job.tube)
+        if log.isEnabledFor(level):
+            event = "finished by the function" if self.was_finished_by_function else name
+            traceback = self.error if with_traceback and name == "failed" else None
+            log.log(level, self.describe(event, detail), exc_info=traceback)
+        return name == "failed" and not job.cancelled
 
     def warn(self, event: str, detail: BaseException | str = "") -> None:
-        log.warning(self._format(event, detail))
+        log.warning(self.describe(event, detail))
 
-    def _format(self, event: str, detail: BaseException | str) -> str:
-        job = self._job
+    def describe_stuck(self, timeout_s: float) -> str:
+        detail = f"the function was still running {timeout_s:g} s after {self.stop_reason}"
+        return self.describe("abandoned", detail)
+
+    def describe(self, event: str, detail: BaseException | str = "") -> str:
+        """Return a log message about the job."""
+        job = self.job
         attempt = f", attempt {job.attempts + 1}" if job.attempts else ""
         text = describe_error(detail)
         reason = f": {printable(text)}" if text else ""
@@ -93,38 +243,29 @@ class Attempt:
         return f"job {job.id} in tube {job.tube}: {event}, {elapsed_s:.3f} s{attempt}{reason}"
 
 
-def check_result(result: object) -> TypeError | None:
-    """Return an error if `result` is an awaitable or generator, which would never run."""
-    if isinstance(result, Coroutine | Generator):
-        result.close()
-    elif not isinstance(result, Awaitable | AsyncGenerator):
-        return None
-    return TypeError(
-        f"the function returned a {type(result).__name__} object that will never be run; "
+def _check_value(value: object) -> object:
+    """Return `value`. Raises TypeError for an awaitable or generator, which would never run."""
+    if isinstance(value, Coroutine | Generator):
+        value.close()
+    elif not isinstance(value, Awaitable | AsyncGenerator):
+        return value
+    raise TypeError(
+        f"the function returned a {type(value).__name__} object that will never be run; "
         "generators and synchronously wrapped `async def` functions are not supported"
     )
 
 
-def _limit_delay_s(seconds: float) -> float:
-    """Clamp a delay to the valid range. NaN becomes 0."""
-    is_nan = seconds != seconds
-    return 0.0 if is_nan else min(max(seconds, 0.0), _MAX_DELAY_S)
-
-
 def _determine_outcome(error: BaseException | None, retry_delay_s: float) -> AttemptOutcome:
-    """Return a job's outcome. `error` is the exception that its function raised, if any.
-
-    `retry_delay_s` applies if the error does not specify a delay.
-    """
+    """Return a job's outcome. `error` is the exception that its function raised, if any."""
     match error:
         case None:
             return AttemptOutcome("done")
         case Snooze(seconds=seconds):
-            return AttemptOutcome("snoozed", "", _limit_delay_s(seconds))
+            return AttemptOutcome("snoozed", "", limit_delay_s(seconds))
         case Retry(seconds=seconds, error=reason):
-            return AttemptOutcome("failed", reason, _limit_delay_s(seconds))
+            return AttemptOutcome("failed", reason, limit_delay_s(seconds))
         case DeadLetter(error=reason):
             return AttemptOutcome("dead-lettered", reason)
-        case Dead(error=reason):
+        case Bury(error=reason):
             return AttemptOutcome("buried", reason)
     return AttemptOutcome("failed", error, retry_delay_s, unless_backoff=True)

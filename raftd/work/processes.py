@@ -13,6 +13,7 @@ from contextlib import suppress
 from queue import Empty, SimpleQueue
 from typing import NoReturn
 
+from raftd.work.abandoned import STUCK_STATUS
 from raftd.work.options import exit_now
 from raftd.work.signals import STOP_SIGNALS, ignore_stop_signals, request_stop, signal_name
 
@@ -29,11 +30,13 @@ _SIGNALS = (*STOP_SIGNALS, signal.SIGCHLD)
 class Processes:
     """A pool of `count` processes, each of which calls `run` and exits with its return value.
 
-    The calling process forks, so it must be single-threaded.
+    With `is_burst`, only a process with stuck functions is restarted. The calling process forks, so
+    it must be single-threaded.
     """
 
-    def __init__(self, count: int, run: Callable[[], int]) -> None:
+    def __init__(self, count: int, run: Callable[[], int], is_burst: bool) -> None:
         self._run = run
+        self._is_burst = is_burst
         self._signals: SimpleQueue[int] = SimpleQueue()
         self._running: dict[int, int] = {}  # pipes for stop requests, by process id
         self._stop_count = 0
@@ -41,7 +44,7 @@ class Processes:
         self._status = 0
 
     def run(self) -> int:
-        """Run until a stop signal or a usage error shuts down all workers.
+        """Run until a stop signal, a usage error or the end of a burst shuts down all workers.
 
         Return the highest worker exit status, or 128 plus the signal number if a second signal was
         received.
@@ -75,17 +78,18 @@ class Processes:
 
     def _reap(self) -> None:
         while self._running:
-            pid, status = os.waitpid(-1, os.WNOHANG)
+            pid, wait_status = os.waitpid(-1, os.WNOHANG)
             if not pid:
                 return
             if pid not in self._running:
                 continue
             os.close(self._running.pop(pid))
-            code = os.waitstatus_to_exitcode(status)
+            code = os.waitstatus_to_exitcode(wait_status)
+            status = code if code >= 0 else 128 - code
             if self._status == USAGE_STATUS or self._stop_count > 1:
                 continue
             if self._stop_count:
-                self._status = max(self._status, code if code >= 0 else 128 - code)
+                self._status = max(self._status, status)
             elif code == USAGE_STATUS:
                 self._status = code
                 self._stop(signal.SIGTERM)
@@ -95,8 +99,12 @@ class Processes:
                     if code >= 0
                     else f"was terminated by {signal_name(-code)}"
                 )
-                self._log(f"worker process {pid} {reason}; restarting it")
-                self._start_times_s.append(time.monotonic() + _RESTART_DELAY_S)
+                if not self._is_burst or code == STUCK_STATUS:
+                    self._log(f"worker process {pid} {reason}; restarting it")
+                    self._start_times_s.append(time.monotonic() + _RESTART_DELAY_S)
+                elif code:
+                    self._log(f"worker process {pid} {reason}")
+                    self._status = max(self._status, status)
 
     @staticmethod
     def _log(text: str) -> None:

@@ -2,20 +2,27 @@
 
 from __future__ import annotations
 
+import asyncio
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from functools import partial
+from itertools import count
 from queue import Empty, SimpleQueue
-from typing import Any
 
-from raftd.client.blocking import Client, Job, Jobs
+from raftd.client.blocking import Client, Job
 from raftd.errors import RaftdError
-from raftd.work.options import REPORT_TIMEOUT_S, WorkOptions
-from raftd.work.outcome import Attempt, check_result
+from raftd.work.abandoned import STUCK_STATUS, AbandonedCalls
+from raftd.work.bridge import run_blocking
+from raftd.work.burst import Burst
+from raftd.work.options import REPORT_TIMEOUT_S, JobFunction, WorkOptions, is_async
+from raftd.work.outcome import Attempt
+from raftd.work.policies import PolicyReader
 from raftd.work.signals import handle_stop_signals
 
-#: Maximum time in seconds that the main thread blocks, so that it can run signal handlers.
-_CHECK_INTERVAL_S = 1.0
+#: Maximum time in seconds that the main thread blocks, so that it can run signal handlers and find
+#: stuck functions.
+_CHECK_INTERVAL_S = 0.2
 #: Seconds allowed for releasing unfinished jobs when the worker exits.
 _FORCED_EXIT_TIMEOUT_S = 0.5
 #: Seconds allowed for closing the client, which waits for the function's calls with `wait=False`.
@@ -29,110 +36,205 @@ _Event = int | threading.Thread | BaseException | tuple[Attempt, RaftdError | No
 
 
 class Threads:
-    """A worker that runs jobs in threads until it receives a stop signal.
+    """A worker that runs jobs in threads, with a function for each tube.
 
-    On the first signal, the worker stops reserving jobs and the grace period begins. When that
+    On the first stop signal, the worker stops reserving jobs and the grace period begins. When that
     period expires or a second signal arrives, unfinished jobs are released without recording a
     failed attempt.
+
+    If some of the functions are `async def` functions, they share an event loop, and each of their
+    jobs occupies a thread that waits for it.
     """
 
-    def __init__(self, options: WorkOptions, function: Callable[[Job], Any]) -> None:
+    def __init__(self, options: WorkOptions, functions: Mapping[str, JobFunction]) -> None:
         self._options = options
-        self._function = function
-        self._client = Client(options.url, timeout=REPORT_TIMEOUT_S)
+        self._functions = functions
+        self._async_tubes = {tube for tube, function in functions.items() if is_async(function)}
+        self._loop = asyncio.new_event_loop() if self._async_tubes else None
+        self._client = Client(options.url, name=options.name, timeout=REPORT_TIMEOUT_S)
+        self._policies = PolicyReader(self._client)
+        #: Waits for the next job, and returns None when the worker stops.
+        self._reserve: Callable[[], Job | None] = lambda: None
         #: Attempts whose outcome has not been committed and logged yet.
         self._running: set[Attempt] = set()
+        #: Attempts whose function has not returned. The thread that removes an attempt reports it.
+        self._calls: dict[Attempt, threading.Thread] = {}
+        #: Times by which the functions that must stop have to return.
+        self._deadlines_s: dict[Attempt, float] = {}
+        self._abandoned = AbandonedCalls()
         self._log_slots = threading.Semaphore(_MAX_UNLOGGED)
         self._events: SimpleQueue[_Event] = SimpleQueue()
+        #: Failed attempts whose consequences have not been logged yet. None marks the end.
+        self._failures: SimpleQueue[Attempt | None] = SimpleQueue()
+        self._signals: list[int] = []
         self._threads: set[threading.Thread] = set()
+        self._thread_numbers = count(1)
+
+    @property
+    def has_stuck_calls(self) -> bool:
+        """Whether an abandoned function is still running."""
+        return self._abandoned.is_any_stuck
 
     def run(self) -> int:
-        """Run until a stop signal arrives. Return exit status 0 if no job was interrupted.
+        """Run until a stop signal arrives or the burst ends. Return the exit status.
 
         Raises RaftdError if a client operation fails.
         """
         handle_stop_signals(self._events.put)
         options = self._options
         options.log_start()
+        failure_logger = _start_daemon(self._log_consequences)
+        if self._loop is not None:
+            _start_daemon(self._loop.run_forever)
         try:
+            stop_reserving = self._start_reserving()
+            for _ in range(options.concurrency):
+                self._start_thread()
+            self._wait(lambda: bool(self._signals) or self._abandoned.is_full)
+            stop_reserving()
+            options.log_stop(len(self._running))
+            deadline_s = time.monotonic() + options.grace_s
+            self._wait(lambda: len(self._signals) > 1 or time.monotonic() >= deadline_s)
+            return self._exit_status()
+        finally:
+            timeout_s = _FORCED_EXIT_TIMEOUT_S if self._running else _CLOSE_TIMEOUT_S
+            self._failures.put(None)
+            failure_logger.join(timeout_s)
+            _start_daemon(self._client.close).join(timeout_s)
+
+    def _start_reserving(self) -> Callable[[], None]:
+        """Set `_reserve`. Return a function that stops reserving."""
+        options = self._options
+        if not options.is_burst:
             jobs = self._client.jobs(
                 *options.tubes, prefetch=options.prefetch, concurrency=options.concurrency
             )
-            for number in range(options.concurrency):
-                thread = threading.Thread(
-                    target=self._run_jobs, args=(jobs,), name=f"worker {number + 1}", daemon=True
-                )
-                self._threads.add(thread)
-                thread.start()
-            self._wait(float("inf"))
-            jobs.stop()
-            options.log_stop(len(self._running))
-            return self._exit_status(self._wait(time.monotonic() + options.grace_s))
-        finally:
-            closing = threading.Thread(target=self._client.close, daemon=True)
-            closing.start()
-            closing.join(_FORCED_EXIT_TIMEOUT_S if self._running else _CLOSE_TIMEOUT_S)
+            self._reserve = partial(next, jobs, None)
+            return jobs.stop
+        burst, lock = Burst(self._client, options.tubes, self._policies), threading.Lock()
 
-    def _wait(self, until_s: float) -> int:
-        """Log outcomes until a signal arrives, all work is done, or the deadline `until_s` passes.
+        def reserve() -> Job | None:
+            with lock:
+                job: Job | None = run_blocking(burst.reserve())
+                return job
 
-        Return the signal number, or 0. If a thread failed, re-raise its exception.
+        self._reserve = reserve
+        return burst.stop
+
+    def _start_thread(self, abandoned: Attempt | None = None) -> None:
+        name = f"worker {next(self._thread_numbers)}"
+        self._threads.add(_start_daemon(lambda: self._run_jobs(abandoned), name))
+
+    def _wait(self, is_over: Callable[[], bool]) -> None:
+        """Log outcomes and replace stuck threads until all work is done or `is_over` returns true.
+
+        If a thread failed, re-raise its exception.
         """
-        while (self._threads or self._running) and (remaining_s := until_s - time.monotonic()) > 0:
+        check_s = 0.0
+        while (self._threads or self._running) and not is_over():
+            if (now_s := time.monotonic()) >= check_s:
+                check_s = now_s + _CHECK_INTERVAL_S
+                self._replace_stuck_threads(now_s)
             try:
-                event = self._events.get(timeout=min(remaining_s, _CHECK_INTERVAL_S))
+                event = self._events.get(timeout=check_s - now_s)
             except Empty:
                 continue
             match event:
                 case int():
-                    return event
+                    self._signals.append(event)
                 case BaseException():
                     raise event
                 case threading.Thread():
                     self._threads.remove(event)
                 case attempt, problem:
-                    attempt.log_outcome(problem)
-                    self._running.discard(attempt)
-                    self._log_slots.release()
-        return 0
+                    self._outcome_reported(attempt, problem)
 
-    def _exit_status(self, signal_number: int) -> int:
+    def _outcome_reported(self, attempt: Attempt, problem: RaftdError | None) -> None:
+        if attempt.drop_result(problem):
+            attempt.job.delete(wait=False)  # its `on_finished` callback runs again
+            return
+        if attempt.log_outcome(problem, self._options.log_tracebacks):
+            self._failures.put(attempt)
+        self._running.discard(attempt)
+        self._log_slots.release()
+
+    def _replace_stuck_threads(self, now_s: float) -> None:
+        timeout_s = self._options.stop_timeout_s
+        self._deadlines_s = {
+            attempt: self._deadlines_s.get(attempt, now_s + timeout_s)
+            for attempt in list(self._calls)
+            if attempt.stop_reason
+        }
+        for attempt, deadline_s in self._deadlines_s.items():
+            if now_s >= deadline_s and (thread := self._calls.pop(attempt, None)):
+                self._threads.remove(thread)
+                description = attempt.describe_stuck(timeout_s)
+                self._abandoned.add(attempt.task or thread, description, thread.is_alive)
+                self._start_thread(attempt)
+
+    def _exit_status(self) -> int:
         """Log the unfinished jobs that are about to be released, and return the exit status."""
         for attempt in list(self._running):
             attempt.warn("released because the worker is stopping")
-        if signal_number:
-            return 128 + signal_number
+        if len(self._signals) > 1:
+            return 128 + self._signals[1]
+        if self._abandoned.is_full and not self._signals:
+            return STUCK_STATUS
         return 1 if self._running else 0
 
-    def _run_jobs(self, jobs: Jobs) -> None:
+    def _log_consequences(self) -> None:
+        """Read policies in this thread, because the main thread must not wait for the cluster."""
+        while True:
+            batch = [self._failures.get() for _ in range(max(1, self._failures.qsize()))]
+            run_blocking(self._policies.log_consequences(filter(None, batch)))
+            if batch[-1] is None:
+                return
+
+    def _run_jobs(self, abandoned: Attempt | None) -> None:
+        """Run jobs, after reporting the attempt of the thread that this thread replaces."""
         try:
-            for job in jobs:
-                self._run_job(job)
+            if abandoned is not None:
+                self._report(abandoned, has_returned=False)
+            while not self._abandoned.is_full and (job := self._reserve()) is not None:
+                if not self._run_job(job):
+                    return
         except BaseException as error:  # re-raised by `run`: losing a thread is fatal
             self._events.put(error)
         else:
             self._events.put(threading.current_thread())
 
-    def _run_job(self, job: Job) -> None:
-        attempt = Attempt(job, self._options)
+    def _run_job(self, job: Job) -> bool:
+        """Run a job. Return False if this thread was replaced in the meantime."""
+        attempt, function = Attempt(job), self._functions[job.tube]
         self._running.add(attempt)
-        error: BaseException | None = None
-        try:
-            error = check_result(self._function(job))
-        except BaseException as exception:
-            # sys.exit() in the function must fail the job, not stop the worker.
-            error = exception
+        self._calls[attempt] = threading.current_thread()
+        if self._loop is not None and job.tube in self._async_tubes:
+            asyncio.run_coroutine_threadsafe(attempt.call_bridged(function), self._loop).result()
+        else:
+            attempt.call(function)
+        if self._calls.pop(attempt, None) is None:
+            return False
+        self._report(attempt, has_returned=True)
+        return True
 
+    def _report(self, attempt: Attempt, has_returned: bool) -> None:
         def reported(problem: RaftdError | None) -> None:
             # The main thread writes the log, because the client's I/O thread must not block.
             self._events.put((attempt, problem))
 
+        attempt.conclude(self._options.retry_delay_s, has_returned)
         self._log_slots.acquire()
-        if is_reserved := job.is_held:
-            job.on_finished(reported)
+        if is_reserved := attempt.job.is_held:
+            attempt.job.on_finished(reported)
         try:
-            attempt.report(error, wait=False)
+            attempt.report(wait=False)
             if not is_reserved:  # the function has finished the job
                 reported(None)
         except RaftdError as problem:
             reported(problem)
+
+
+def _start_daemon(target: Callable[[], object], name: str | None = None) -> threading.Thread:
+    thread = threading.Thread(target=target, name=name, daemon=True)
+    thread.start()
+    return thread

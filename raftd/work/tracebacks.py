@@ -1,11 +1,26 @@
-"""Tracebacks for the log of a worker. Exception messages can contain text from a job."""
+"""Tracebacks of worker functions. Exception messages can contain text from a job."""
 
 from __future__ import annotations
 
 import logging
 from traceback import TracebackException
+from types import FrameType
 
 from raftd.client.admin_connection import printable
+
+
+def is_own_frame(frame: FrameType) -> bool:
+    """Return whether the frame runs code of this package."""
+    module: str = frame.f_globals.get("__name__") or ""
+    return module.startswith("raftd.work.")
+
+
+def remove_own_frames(error: BaseException) -> BaseException:
+    """Remove the frames that called the worker function from an exception's traceback."""
+    trace = error.__traceback__
+    while trace is not None and is_own_frame(trace.tb_frame):
+        trace = trace.tb_next
+    return BaseException.with_traceback(error, trace)
 
 
 def sanitize_traceback(record: logging.LogRecord) -> bool:

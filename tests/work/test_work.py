@@ -6,8 +6,6 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -16,226 +14,7 @@ import pytest
 from raftd.client import Client
 from raftd.testing.local_cluster import LocalCluster, free_ports, wait_for
 from tests.client.harness import url
-from tests.forks import ForkedProcess
-
-TASKS = """
-import asyncio, functools, multiprocessing, os, signal, subprocess, sys, time
-from pathlib import Path
-from raftd.work import Dead, DeadLetter, Retry, Snooze
-
-# Waiting jobs poll the file: the other process sends no event. Sleeps of 600 s are interrupted.
-def note(text):
-    with open("notes", "a") as notes:
-        notes.write(text + "\\n")
-
-def notes():
-    return Path("notes").read_text() if Path("notes").exists() else ""
-
-def work(job):
-    note("begun " + job.text)
-    odd(job.text)
-    decide(job)
-    note("done " + job.text)
-
-def delete_in_background(job):
-    work(job)
-    job.delete(wait=False)
-
-def decide(job):
-    verb, _, argument = job.text.partition(" ")
-    if verb == "raise":
-        raise ValueError(argument)
-    if verb == "nested":
-        group = ExceptionGroup(argument, [ValueError(argument)])
-        group.__context__ = OSError(argument)
-        group.add_note(argument)
-        raise RuntimeError(argument) from group
-    if verb == "exit":
-        sys.exit(3)
-    if verb == "snooze" and job.attempts == 0 and "snoozed" not in notes():
-        note("snoozed")
-        raise Snooze(0.01)
-    if verb == "retry" and job.attempts < 2:
-        raise Retry(0.01, "not yet")
-    if verb == "reject":
-        raise DeadLetter("invalid")
-    if verb == "dead":
-        raise Dead("no such address")
-    if verb == "delete":
-        job.delete()
-    if verb == "kill":
-        if job.attempts == 0:
-            os.kill(os.getpid(), signal.SIGKILL)
-    if verb == "wait":
-        while f"go {argument}" not in notes():
-            time.sleep(0.02)
-    if verb == "lost":
-        while not job.lost:
-            time.sleep(0.02)
-        note("job lost")
-
-def decorated(function):
-    @functools.wraps(function)
-    def wrapper(job):
-        return function(job)
-    return wrapper
-
-@decorated
-async def wrapped(job):
-    note("it ran")
-
-def generator(job):
-    note("it ran")
-    yield
-
-class Odd(Exception):
-    def __str__(self):
-        raise ZeroDivisionError
-
-class OddEnd(BaseException):
-    pass
-
-def odd(verb):
-    if verb == "past":
-        raise Snooze(-0.5)
-    if verb == "past-retry":
-        raise Retry(-1, "it is past")
-    if verb == "surrogate":
-        raise ValueError("no file " + os.fsdecode(b"\\xff.txt"))
-    if verb == "odd":
-        raise Odd
-    if verb == "odd-end":
-        raise OddEnd
-    if verb == "pool":
-        with multiprocessing.get_context("fork").Pool(2) as pool:
-            assert pool.map(abs, [-1, -2]) == [1, 2]
-
-async def work_async(job):
-    note("begun " + job.text)
-    odd(job.text)
-    if job.text == "thread":
-        await asyncio.to_thread(time.sleep, 600)
-    if job.text == "convert":
-        try:
-            await asyncio.sleep(600)
-        except asyncio.CancelledError:
-            raise RuntimeError("aborted")
-    verb, _, argument = job.text.partition(" ")
-    if verb == "stubborn":
-        while True:
-            try:
-                await asyncio.sleep(600)
-            except asyncio.CancelledError:
-                note("not cancelled")
-    if verb == "block":
-        time.sleep(600)
-    if verb in ("wait", "lost"):
-        try:
-            while f"go {argument}" not in notes():
-                await asyncio.sleep(0.02)
-        except asyncio.CancelledError:
-            note("cancelled " + job.text)
-            raise
-    elif verb == "cancel":
-        raise asyncio.CancelledError
-    elif verb == "delete":
-        await job.delete()
-    else:
-        decide(job)
-    note("done " + job.text)
-
-no_function = 3
-"""
-
-
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    directory = tmp_path_factory.mktemp("work")
-    with LocalCluster(directory, 1, session_timeout_ms=1_000) as cluster:
-        cluster.leader()
-        yield cluster
-
-
-@pytest.fixture
-def queue(cluster: LocalCluster) -> Iterator[Client]:
-    with Client(url(cluster), timeout=20) as queue:
-        yield queue
-
-
-class Worker(ForkedProcess):
-    """A `raftd work` process with a pipe for its log."""
-
-    def __init__(self, *arguments: str, cwd: Path) -> None:
-        reader, writer = os.pipe()
-        with open(os.devnull, "r+b", 0) as nothing, open(writer, "wb") as errors:
-            super().__init__(["raftd", "work", *arguments], (nothing, nothing, errors), cwd)
-        self.stderr = open(reader)  # noqa: SIM115 - the fixture closes it
-
-
-class Workers:
-    """`raftd work` processes in a directory with the functions above."""
-
-    def __init__(self, directory: Path, url: str, tube: str) -> None:
-        self.directory = directory
-        self.tube = tube
-        self._url = url
-        self.processes: list[Worker] = []
-        (directory / "tasks.py").write_text(TASKS)
-
-    def start(self, *arguments: str) -> Worker:
-        """Start a worker in its own process group, as a terminal does."""
-        place = ("--tube", self.tube, "--url", self._url, "--retry-delay", "0.05")
-        process = Worker(*place, *arguments, cwd=self.directory)
-        self.processes.append(process)
-        return process
-
-    def note(self, text: str) -> None:
-        with (self.directory / "notes").open("a") as notes:
-            notes.write(text + "\n")
-
-    def notes(self) -> str:
-        path = self.directory / "notes"
-        return path.read_text() if path.exists() else ""
-
-    def wait_for(self, text: str, times: int = 1) -> None:
-        wait_for(lambda: self.notes().count(f"{text}\n") >= times, 20, f"{text!r} is in the notes")
-
-    def stop(self, process: Worker, number: int = signal.SIGTERM) -> tuple[int, str]:
-        """Send a signal to `process`. Return its exit status and its log."""
-        process.send_signal(number)
-        return self.wait(process)
-
-    def wait(self, process: Worker) -> tuple[int, str]:
-        log = process.stderr.read()
-        return process.wait(30), log
-
-
-@pytest.fixture
-def workers(
-    cluster: LocalCluster, tmp_path: Path, request: pytest.FixtureRequest
-) -> Iterator[Workers]:
-    workers = Workers(tmp_path, url(cluster), f"w{abs(hash(request.node.nodeid)):x}")
-    yield workers
-    for process in workers.processes:
-        with suppress(ProcessLookupError):  # remaining child processes would keep the pipe open
-            os.killpg(process.pid, signal.SIGKILL)
-        process.wait(30)
-        process.stderr.close()
-
-
-@pytest.fixture(params=["work", "work_async"])
-def function(request: pytest.FixtureRequest) -> str:
-    return f"tasks:{request.param}"
-
-
-def are_deleted(queue: Client, *jobs: int) -> bool:
-    return all(queue.peek(job) is None for job in jobs)
-
-
-def count_workers(queue: Client, workers: Workers) -> int:
-    """Return the number of workers that reserve jobs."""
-    stats = queue.stats(workers.tube)
-    return stats.watching if stats is not None else 0
+from tests.work.harness import TASKS, Worker, are_deleted, count_workers
 
 
 def test_outcomes_of_jobs(function, queue, workers):
@@ -656,6 +435,8 @@ def test_command_survives_ctrl_c_and_ends_with_its_reservation(queue, workers):
     [
         ([], "specify either MODULE:FUNCTION or --exec COMMAND"),
         (["tasks:work", "--exec", "cat"], "MODULE:FUNCTION and --exec cannot be combined"),
+        (["tasks:work", "tasks:work_async"], "has several functions"),
+        (["mail=tasks:work"], "--tube requires a MODULE:FUNCTION without TUBE="),
         (["tasks"], "expected MODULE:FUNCTION"),
         (["no_module:work"], "no module named 'no_module'"),
         (["tasks:nothing"], "has no attribute 'nothing'"),
@@ -680,7 +461,7 @@ def test_invalid_command_line(arguments: list[str], error: str, workers: Any) ->
 
 @pytest.mark.parametrize("processes", ["1", "2"])
 def test_missing_token_file_is_reported_before_workers_start(processes: str, workers: Any) -> None:
-    workers._url += "?token=missing.token"
+    workers.url += "?token=missing.token"
     status, log = workers.wait(workers.start("tasks:work", "--processes", processes))
     assert status == 1
     assert log == "raftd: cannot read the token from token=FILE: No such file or directory\n"
@@ -689,7 +470,7 @@ def test_missing_token_file_is_reported_before_workers_start(processes: str, wor
 def test_worker_logs_an_outage_and_resumes(tmp_path, workers):
     with LocalCluster(tmp_path, 1) as cluster:
         cluster.leader()
-        workers._url = url(cluster)
+        workers.url = url(cluster)
         with Client(url(cluster)) as queue:
             process = workers.start("tasks:work")
             wait_for(lambda: queue.stats(workers.tube) is not None, 20, "the worker reserves")
@@ -709,7 +490,7 @@ def test_worker_logs_an_outage_and_resumes(tmp_path, workers):
 def test_background_call_does_not_block_shutdown_during_an_outage(tmp_path, workers):
     with LocalCluster(tmp_path, 1) as cluster:
         cluster.leader()
-        workers._url = url(cluster)
+        workers.url = url(cluster)
         with Client(url(cluster)) as queue:
             queue.put(workers.tube, "wait a")
         process = workers.start("tasks:delete_in_background")
@@ -723,7 +504,7 @@ def test_background_call_does_not_block_shutdown_during_an_outage(tmp_path, work
 def test_job_is_not_logged_as_done_before_its_deletion_is_committed(tmp_path, workers):
     with LocalCluster(tmp_path, 1) as cluster:
         cluster.leader()
-        workers._url = url(cluster)
+        workers.url = url(cluster)
         with Client(url(cluster)) as queue:
             queue.put(workers.tube, "wait a")
         process = workers.start("tasks:work", "--grace", "0.5")

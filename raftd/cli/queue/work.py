@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from typing import TYPE_CHECKING, Any
 
@@ -18,10 +19,12 @@ if TYPE_CHECKING:
 
 _MAX_PROCESSES = 256
 _MAX_THREADS = 1_000
+#: Seconds allowed for exit handlers if a stuck function can prevent a normal exit.
+_EXIT_TIMEOUT_S = 3.0
 
 
 @click.command(short_help="Run a function or a command for each job.")
-@click.argument("function", required=False, metavar="[MODULE:FUNCTION]")
+@click.argument("function", nargs=-1, metavar="[[TUBE=]MODULE:FUNCTION]...")
 @click.option(
     "--exec",
     "command",
@@ -35,7 +38,7 @@ _MAX_THREADS = 1_000
     "tubes",
     multiple=True,
     default=["default"],
-    help="Tube to reserve jobs from. Can be repeated.",
+    help="Tube for --exec, or for the function without TUBE=. Can be repeated.",
 )
 @click.option(
     "--threads",
@@ -68,10 +71,23 @@ _MAX_THREADS = 1_000
     default=25.0,
     help="Time in seconds for running jobs to finish after SIGTERM.",
 )
+@click.option(
+    "--stop-timeout",
+    type=Number(0, 86_400),
+    default=5.0,
+    help="Time in seconds for a function or command to end after its job is cancelled or exceeds "
+    "its time limit.",
+)
+@click.option("--burst", is_flag=True, help="Exit when no job is ready or running.")
+@click.option(
+    "--name",
+    help="Name of the worker in the history of jobs. With --processes, the process id is appended."
+    "  [default: HOST:PID]",
+)
 @click.option("--traceback", is_flag=True, help="Log the traceback of each failed job.")
 @cluster_options(None)
 def work(
-    function: str | None,
+    function: tuple[str, ...],
     command: str | None,
     tubes: tuple[str, ...],
     threads: int,
@@ -79,32 +95,39 @@ def work(
     processes: int,
     retry_delay: float,
     grace: float,
+    stop_timeout: float,
+    burst: bool,
+    name: str | None,
     traceback: bool,
     cluster: ClusterClient,
 ) -> None:
     """Reserve jobs, and call a Python function or run a command for each job.
 
-    The current directory is searched for MODULE first. A job is deleted when the function returns.
-    If the function raises an exception, the attempt fails, and the job becomes ready again after
-    --retry-delay. For other outcomes, raise an exception from raftd.work: Snooze(seconds),
-    Retry(seconds), DeadLetter(error), or Dead(error) to bury the job. For an `async def` function,
-    up to --threads calls run concurrently. With --exec, a job is deleted if the command exits with
-    status 0.
+    The current directory is searched for MODULE first. To serve several tubes, give each function
+    its tube, as in `raftd work mail=tasks:send images=tasks:resize`.
+
+    A job is deleted when the function returns, and the return value is its result. If the function
+    raises an exception, the attempt fails, and the job becomes ready again after --retry-delay. For
+    other outcomes, raise an exception from raftd.work: Snooze(seconds), Retry(seconds), Bury(error)
+    or DeadLetter(error). For an `async def` function, up to --threads calls run concurrently. With
+    --exec, a job is deleted if the command exits with status 0. See `raftd docs workers`.
 
     After SIGTERM or Ctrl-C, the worker stops reserving jobs, and running jobs have --grace seconds
     to finish. After this time, or after a second signal, unfinished jobs are released without
     counting a failed attempt.
 
-    Exit with status 0 if no job was interrupted, 1 if jobs were interrupted after --grace, or 128
-    plus the signal number after a second signal.
+    Exit with status 0 if no job was interrupted, 1 if jobs were interrupted after --grace, 75 if
+    stuck functions require a restart, or 128 plus the signal number after a second signal.
     """
     from raftd.client.calls.jobs import check_subscription
     from raftd.work.options import WorkOptions
 
-    if function is None and command is None:
+    if not function and command is None:
         raise click.UsageError("specify either MODULE:FUNCTION or --exec COMMAND")
-    if function is not None and command is not None:
+    if function and command is not None:
         raise click.UsageError("MODULE:FUNCTION and --exec cannot be combined")
+    names = _assign_functions(function, tubes) if function else {}
+    tubes = tuple(names) or tubes
     max_reserved = prefetch or threads
     if max_reserved < threads:
         raise click.UsageError(
@@ -118,36 +141,65 @@ def work(
     cluster.find_credentials()  # report unreadable credentials before any worker starts
     # The client reads $RAFTD_URL later, because importing the worker's module may set it.
     url = cluster.url if is_specified("url") or is_specified("config") else None
-    options = WorkOptions(url, tubes, retry_delay, threads, max_reserved, grace, traceback)
+
+    def run(suffix: str) -> int:
+        options = WorkOptions(
+            url=url,
+            tubes=tubes,
+            retry_delay_s=retry_delay,
+            concurrency=threads,
+            prefetch=max_reserved,
+            grace_s=grace,
+            log_tracebacks=traceback,
+            stop_timeout_s=stop_timeout,
+            is_burst=burst,
+            name=name + suffix if name else "",
+        )
+        return _run(options, names, command)
 
     def run_child() -> int:
         # A child process does not return to `main`, so it must report its own errors.
         with handle_errors():
             try:
-                return _run(options, function, command)
+                return run(f":{os.getpid()}")
             except click.UsageError as error:
                 error.show()
                 return error.exit_code
 
     if processes == 1:
-        raise SystemExit(_run(options, function, command))
+        raise SystemExit(run(""))
     if sys.platform == "win32":
         raise CommandRefused(describe_linux_requirement("--processes"))
     from raftd.work.processes import Processes
 
-    raise SystemExit(Processes(processes, run_child).run())
+    raise SystemExit(Processes(processes, run_child, burst).run())
 
 
-def _run(options: WorkOptions, name: str | None, command: str | None) -> int:
-    import asyncio
+def _assign_functions(arguments: tuple[str, ...], tubes: tuple[str, ...]) -> dict[str, str]:
+    """Return the name of the function for each tube. `tubes` are the values of --tube."""
+    names: dict[str, str] = {}
+    for argument in arguments:
+        tube, equals, name = argument.rpartition("=")
+        for assigned in [tube] if equals else dict.fromkeys(tubes):
+            if assigned in names:
+                raise click.UsageError(
+                    f"tube {assigned!r} has several functions; use TUBE=MODULE:FUNCTION to give "
+                    "each function its own tube"
+                )
+            names[assigned] = name
+    if is_specified("tubes") and all("=" in argument for argument in arguments):
+        raise click.UsageError("--tube requires a MODULE:FUNCTION without TUBE=")
+    return names
+
+
+def _run(options: WorkOptions, names: dict[str, str], command: str | None) -> int:
     import logging
-    from inspect import iscoroutinefunction
 
-    from raftd.work.options import exit_now
-    from raftd.work.tasks import Tasks
+    from raftd.work.options import exit_later, exit_now, is_async
     from raftd.work.tracebacks import sanitize_traceback
 
-    function = _load_command(command) if command is not None else _load_function(str(name))
+    argv = _parse_command(command) if command is not None else []
+    functions = {tube: _load_function(name) for tube, name in names.items()}
     # Configure logging after the import, so that the module's own configuration takes precedence.
     logging.basicConfig(
         level=logging.INFO,
@@ -156,27 +208,35 @@ def _run(options: WorkOptions, name: str | None, command: str | None) -> int:
     )
     for logger in ("raftd.work", "raftd.client"):  # the client logs the errors of job callbacks
         logging.getLogger(logger).addFilter(sanitize_traceback)
-    # The function can also be an object with an asynchronous `__call__` method.
-    if iscoroutinefunction(function) or iscoroutinefunction(function.__call__):
-        with asyncio.Runner() as runner:
-            status = runner.run(Tasks(options, function).run())
-            if status:
-                # The runner would wait for tasks that ignore their cancellation.
-                exit_now(status)
+
+    def end(status: int, has_stuck_calls: bool) -> int:
+        # A normal exit waits for thread pools, and for tasks that ignore their cancellation.
+        if status:
+            exit_now(status)
+        if has_stuck_calls:
+            exit_later(_EXIT_TIMEOUT_S, status)
         return status
-    from raftd.work.threads import Threads
 
-    status = Threads(options, function).run()
-    if status:
-        exit_now(status)
-    return status
+    if not all(map(is_async, functions.values())):
+        from raftd.work.threads import Threads
+
+        threads = Threads(options, functions)
+        return end(threads.run(), threads.has_stuck_calls)
+    import asyncio
+
+    from raftd.work.command import CommandRunner
+    from raftd.work.tasks import Tasks
+
+    tasks = Tasks(options)
+    if argv:
+        functions = dict.fromkeys(options.tubes, CommandRunner(argv, tasks.policies))
+    with asyncio.Runner() as runner:
+        return end(runner.run(tasks.run(functions)), tasks.has_stuck_calls)
 
 
-def _load_command(text: str) -> Any:
+def _parse_command(text: str) -> list[str]:
     import shlex
     import shutil
-
-    from raftd.work.command import build_runner
 
     try:
         argv = shlex.split(text)
@@ -184,7 +244,7 @@ def _load_command(text: str) -> Any:
         raise click.UsageError(f"cannot parse --exec {text!r}: {error}") from None
     if not argv or shutil.which(argv[0]) is None:
         raise click.UsageError(f"--exec {text!r}: command not found")
-    return build_runner(argv)
+    return argv
 
 
 def _load_function(name: str) -> Any:

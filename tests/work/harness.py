@@ -1,0 +1,251 @@
+"""Worker processes, and the functions that they run."""
+
+from __future__ import annotations
+
+import os
+import signal
+import threading
+from pathlib import Path
+
+from raftd.client import Client
+from raftd.testing.local_cluster import wait_for
+from tests.forks import ForkedProcess
+
+TASKS = """
+import asyncio, functools, multiprocessing, os, signal, subprocess, sys, time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from raftd.client import Client
+from raftd.work import Dead, DeadLetter, Retry, Snooze
+
+# Waiting jobs poll the file: the other process sends no event. Sleeps of 600 s are interrupted.
+def note(text):
+    with open("notes", "a") as notes:
+        notes.write(text + "\\n")
+
+def notes():
+    return Path("notes").read_text() if Path("notes").exists() else ""
+
+def work(job):
+    note("begun " + job.text)
+    odd(job.text)
+    decide(job)
+    note("done " + job.text)
+
+def delete_in_background(job):
+    work(job)
+    job.delete(wait=False)
+
+def decide(job):
+    verb, _, argument = job.text.partition(" ")
+    if verb == "raise":
+        raise ValueError(argument)
+    if verb == "nested":
+        group = ExceptionGroup(argument, [ValueError(argument)])
+        group.__context__ = OSError(argument)
+        group.add_note(argument)
+        raise RuntimeError(argument) from group
+    if verb == "exit":
+        sys.exit(3)
+    if verb == "snooze" and job.attempts == 0 and "snoozed" not in notes():
+        note("snoozed")
+        raise Snooze(0.01)
+    if verb == "retry" and job.attempts < 2:
+        raise Retry(0.01, "not yet")
+    if verb == "reject":
+        raise DeadLetter("invalid")
+    if verb == "dead":
+        raise Dead("no such address")
+    if verb == "delete":
+        job.delete()
+    if verb == "kill":
+        if job.attempts == 0:
+            os.kill(os.getpid(), signal.SIGKILL)
+    if verb == "wait":
+        while f"go {argument}" not in notes():
+            time.sleep(0.02)
+    if verb == "lost":
+        while not job.lost:
+            time.sleep(0.02)
+        note("job lost")
+    if verb in ("finish", "abort"):
+        while not job.cancelled:
+            time.sleep(0.02)
+        if verb == "abort":
+            raise InterruptedError
+    if verb == "hang":
+        with ThreadPoolExecutor() as pool:  # Python waits for this thread when it exits
+            pool.submit(time.sleep, 600).result()
+
+def decorated(function):
+    @functools.wraps(function)
+    def wrapper(job):
+        return function(job)
+    return wrapper
+
+@decorated
+async def wrapped(job):
+    note("it ran")
+
+def generator(job):
+    note("it ran")
+    yield
+
+class Odd(Exception):
+    def __str__(self):
+        raise ZeroDivisionError
+
+class OddEnd(BaseException):
+    pass
+
+def odd(verb):
+    if verb == "past":
+        raise Snooze(-0.5)
+    if verb == "past-retry":
+        raise Retry(-1, "it is past")
+    if verb == "surrogate":
+        raise ValueError("no file " + os.fsdecode(b"\\xff.txt"))
+    if verb == "odd":
+        raise Odd
+    if verb == "odd-end":
+        raise OddEnd
+    if verb == "pool":
+        with multiprocessing.get_context("fork").Pool(2) as pool:
+            assert pool.map(abs, [-1, -2]) == [1, 2]
+
+async def work_async(job):
+    note("begun " + job.text)
+    odd(job.text)
+    if job.text == "thread":
+        await asyncio.to_thread(time.sleep, 600)
+    if job.text == "convert":
+        try:
+            await asyncio.sleep(600)
+        except asyncio.CancelledError:
+            raise RuntimeError("aborted")
+    verb, _, argument = job.text.partition(" ")
+    if verb == "stubborn":
+        while True:
+            try:
+                await asyncio.sleep(600)
+            except asyncio.CancelledError:
+                note("not cancelled")
+    if verb == "block":
+        time.sleep(600)
+    if verb in ("wait", "lost"):
+        try:
+            while f"go {argument}" not in notes():
+                await asyncio.sleep(0.02)
+        except asyncio.CancelledError:
+            note("cancelled " + job.text)
+            raise
+    elif verb in ("finish", "abort"):
+        try:
+            await asyncio.sleep(600)
+        except asyncio.CancelledError:
+            if verb == "abort":
+                raise
+    elif verb == "cancel":
+        raise asyncio.CancelledError
+    elif verb == "delete":
+        await job.delete()
+    else:
+        decide(job)
+    note("done " + job.text)
+
+def evaluate(job):
+    return eval(job.text)
+
+async def evaluate_async(job):
+    return eval(job.text)
+
+def put_next(job):
+    if count := int(job.text):
+        with Client(job.headers["url"]) as queue:
+            queue.put(job.tube, str(count - 1), headers=job.headers)
+    note("done " + job.text)
+
+async def put_next_async(job):
+    await asyncio.to_thread(put_next, job)
+
+no_function = 3
+"""
+
+
+class Worker(ForkedProcess):
+    """A `raftd work` process with a pipe for its log. Its standard output is the file `output`."""
+
+    def __init__(self, *arguments: str, cwd: Path) -> None:
+        reader, writer = os.pipe()
+        with (
+            open(os.devnull, "rb") as nothing,
+            open(cwd / "output", "ab") as output,
+            open(writer, "wb") as errors,
+        ):
+            super().__init__(["raftd", "work", *arguments], (nothing, output, errors), cwd)
+        self.stderr = open(reader)  # noqa: SIM115 - the fixture closes it
+
+    def read_until(self, text: str) -> str:
+        """Return the log up to the line that contains `text`. Kill the worker if it is missing."""
+        timer = threading.Timer(30, os.killpg, (self.pid, signal.SIGKILL))
+        timer.start()
+        log = ""
+        while text not in log and (line := self.stderr.readline()):
+            log += line
+        timer.cancel()
+        assert text in log
+        return log
+
+
+class Workers:
+    """`raftd work` processes in a directory with the functions above."""
+
+    def __init__(self, directory: Path, url: str, tube: str) -> None:
+        self.directory = directory
+        self.tube = tube
+        self.url = url
+        self.processes: list[Worker] = []
+        (directory / "tasks.py").write_text(TASKS)
+
+    def start(self, *arguments: str) -> Worker:
+        """Start a worker in its own process group, as a terminal does."""
+        place = ("--tube", self.tube, "--url", self.url, "--retry-delay", "0.05")
+        process = Worker(*place, *arguments, cwd=self.directory)
+        self.processes.append(process)
+        return process
+
+    def run_burst(self, *arguments: str) -> str:
+        """Run a worker until no job is ready, and return its log."""
+        status, log = self.wait(self.start(*arguments, "--burst"))
+        assert status == 0, log
+        return log
+
+    def note(self, text: str) -> None:
+        with (self.directory / "notes").open("a") as notes:
+            notes.write(text + "\n")
+
+    def notes(self) -> str:
+        path = self.directory / "notes"
+        return path.read_text() if path.exists() else ""
+
+    def wait_for(self, text: str, times: int = 1) -> None:
+        wait_for(lambda: self.notes().count(f"{text}\n") >= times, 20, f"{text!r} is in the notes")
+
+    def stop(self, process: Worker, number: int = signal.SIGTERM) -> tuple[int, str]:
+        """Send a signal to `process`. Return its exit status and its log."""
+        process.send_signal(number)
+        return self.wait(process)
+
+    def wait(self, process: Worker) -> tuple[int, str]:
+        log = process.stderr.read()
+        return process.wait(30), log
+
+
+def are_deleted(queue: Client, *jobs: int) -> bool:
+    return all(queue.peek(job) is None for job in jobs)
+
+
+def count_workers(queue: Client, workers: Workers) -> int:
+    """Return the number of workers that reserve jobs."""
+    stats = queue.stats(workers.tube)
+    return stats.watching if stats is not None else 0

@@ -1,0 +1,111 @@
+"""What `raftd work` stores with a job, and what it logs about failures."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from raftd.client import Client
+from raftd.testing.local_cluster import LocalCluster
+from tests import forks
+from tests.client.harness import url
+from tests.work.harness import are_deleted
+
+
+@pytest.mark.parametrize("name", ["evaluate", "evaluate_async"])
+def test_return_value_is_stored_if_possible(name, queue, workers):
+    queue.set_policy(workers.tube, {"retain_s": 600})
+    results = {
+        r"b'\xff'": b"\xff",
+        "'é'": "é".encode(),
+        "{'a': [1, None]}": b'{"a":[1,null]}',
+        "0": b"0",
+        "None": b"",
+        "object()": b"",
+        "'x' * (20 << 20)": b"",
+    }
+    ids = queue.put_many(workers.tube, list(results))
+    log = workers.run_burst(f"tasks:{name}")
+    found = [queue.result(id) for id in ids]
+    assert [(job.body, job.attempts) for job in found] == [(body, 0) for body in results.values()]
+    assert "the return value was not stored: TypeError" in log
+    assert "the return value was not stored: TooLarge" in log
+
+
+def test_failure_has_a_traceback_and_the_name_of_the_worker(function, queue, workers):
+    queue.set_policy(workers.tube, {"max_attempts": 2})
+    failed, buried = queue.put_many(workers.tube, ["raise it broke", "dead"])
+    log = workers.run_burst(function, "--name", "mailer", "--retry-delay", "0")
+    for id in (failed, buried):
+        lines = queue.peek(id).traceback.splitlines()
+        assert lines[0] == "Traceback (most recent call last):"
+        assert all("tasks.py" in line for line in lines if line.startswith("  File"))
+    assert queue.peek(failed).traceback.endswith("ValueError: it broke")
+    assert [attempt.worker for attempt in queue.peek(failed).failed_attempts] == ["mailer"] * 2
+    assert log.count(": dead after") == 1
+    assert f"job {failed} in tube {workers.tube}: dead after attempt 2 (max_attempts is 2)" in log
+
+
+def test_log_suggests_a_limit_once(queue, workers):
+    queue.put_many(workers.tube, ["1 / (job.attempts > 4)"] * 2)
+    log = workers.run_burst("tasks:evaluate", "--retry-delay", "0")
+    (hint,) = [line for line in log.splitlines() if "max_attempts" in line]
+    assert "has failed 3 times" in hint
+    assert forks.run(*hint.split("`")[1].split(), "--url", workers.url).returncode == 0
+    assert queue.policy(workers.tube).policy.max_attempts == 5
+
+
+def test_command_receives_headers_and_returns_its_output(queue, workers):
+    queue.set_policy(workers.tube, {"retain_s": 600})
+    headers = {"tenant-id": "17", "odd=\0": "\0"}
+    job = queue.put(workers.tube, "", headers=headers)
+    workers.run_burst("--exec", "printenv RAFTD_HEADER_TENANT_ID RAFTD_HEADERS")
+    tenant, encoded = queue.result(job).text.splitlines()
+    assert (tenant, json.loads(encoded)) == ("17", headers)
+    assert (workers.directory / "output").read_bytes() == queue.result(job).body
+
+
+def test_failure_of_a_command_has_the_end_of_standard_error(queue, workers):
+    queue.set_policy(workers.tube, {"max_attempts": 1})
+    job = queue.put(workers.tube, "seq 2000 >&2; echo no such file >&2; exit 3")
+    log = workers.run_burst("--exec", "sh")
+    assert "\n1\n2\n" in log
+    assert queue.peek(job).error == "CommandFailed: sh: exited with status 3: no such file"
+    assert queue.peek(job).traceback.endswith("\n1999\n2000\nno such file")
+
+
+def test_background_process_of_a_command_does_not_delay_its_job(queue, workers):
+    script = "for _ in $(seq 600); do grep -qs end notes && break; sleep 0.1; done &"
+    job = queue.put(workers.tube, script)
+    workers.start("--exec", "sh")
+    try:
+        assert queue.wait(job, 20).outcome == "done"
+    finally:
+        workers.note("end")
+    assert are_deleted(queue, job)
+
+
+@pytest.mark.load
+def test_worker_with_only_the_work_right(tmp_path, workers):
+    def run(*arguments):
+        result = forks.run("raftd", *arguments, "--url", admin_url, cwd=tmp_path)
+        assert result.returncode == 0, result.stderr
+
+    with LocalCluster(tmp_path, 1) as cluster:
+        cluster.leader()
+        admin_url = f"{url(cluster)}?token={tmp_path / 'admin.token'}"
+        forks.run(
+            "raftd", "init", "admin", "--config", cluster.config, "--out", tmp_path / "admin.token"
+        ).check_returncode()
+        run("user", "add", "worker")
+        run("grant", "worker", "work", workers.tube)
+        run("token", "create", "worker", "test", "--out", "worker.token")
+        workers.url = f"{url(cluster)}?token=worker.token"
+        with Client(admin_url) as queue:
+            queue.set_policy(workers.tube, {"max_attempts": 5, "retain_s": 600})
+            done, dead = queue.put_many(workers.tube, ["echo result", "exit 1"])
+            log = workers.run_burst("--exec", "sh", "--retry-delay", "0")
+            assert (queue.result(done).text, queue.peek(dead).state) == ("result\n", "buried")
+        assert log.count("without the read right") == 1
+        assert cluster.log(1).count("not authorized") == 1

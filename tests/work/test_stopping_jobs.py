@@ -1,0 +1,141 @@
+"""How `raftd work` reacts to time limits and cancellations."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from raftd.testing.local_cluster import wait_for
+from raftd.work.abandoned import MAX_ABANDONED, STUCK_STATUS
+from tests.work.harness import Worker
+
+#: A command that starts a child process and waits for it. The body is its trap for SIGTERM.
+SHELL = """sh -c 'trap "$(cat)" TERM; sleep 600 & echo $! >pid; echo begun >>notes; wait'"""
+
+
+def has_exited(pid):
+    try:
+        return " Z " in Path(f"/proc/{pid}/stat").read_text()
+    except (FileNotFoundError, ProcessLookupError):
+        return True
+
+
+def test_cancelled_job_is_done_only_if_its_function_succeeds(function, queue, workers):
+    finished, aborted = queue.put_many(workers.tube, ["finish", "abort"])
+    process = workers.start(function, "--threads", "2", "--stop-timeout", "600")
+    workers.wait_for("begun finish")
+    workers.wait_for("begun abort")
+    queue.cancel_many([finished, aborted])
+    assert [queue.wait(id, 20).outcome for id in (finished, aborted)] == ["done", "cancelled"]
+    status, log = workers.stop(process)
+    assert status == 0, log
+    assert f"job {aborted} in tube {workers.tube}: cancelled, " in log
+
+
+def test_cancelled_job_keeps_its_slot_while_its_thread_runs(queue, workers):
+    queue.set_policy(workers.tube, {"concurrency": 1})
+    first, second = queue.put_many(workers.tube, ["wait a", "second"])
+    workers.start("tasks:work", "--threads", "2", "--stop-timeout", "600")
+    workers.wait_for("begun wait a")
+    queue.cancel(first)
+    assert (queue.peek(first).state, queue.peek(second).state) == ("reserved", "ready")
+    workers.note("go a")
+    assert [queue.wait(id, 20).outcome for id in (first, second)] == ["done", "done"]
+
+
+def test_stuck_thread_is_logged_and_replaced(queue, workers):
+    queue.set_policy(workers.tube, {"max_attempts": 1})
+    late = queue.put(workers.tube, "wait late", time_limit=0.05)
+    cancelled, last = queue.put_many(workers.tube, ["wait cancelled", "last"])
+    process = workers.start("tasks:work", "--stop-timeout", "0")
+    workers.wait_for("begun wait cancelled")
+    queue.cancel(cancelled)
+    outcomes = [queue.wait(id, 20).outcome for id in (late, cancelled, last)]
+    assert outcomes == ["dead", "cancelled", "done"]
+    log = process.read_until(f"job {late} in tube {workers.tube}: dead after attempt 1")
+    status, end = workers.stop(process)
+    log += end
+    assert status == 0, log
+    assert "the function was still running 0 s after the cancellation\nStack" in log
+    assert 'tasks.py", line' in log
+    assert "threading.py" not in log.rpartition("Stack")[2]
+    assert "the time limit of 0.05 s was exceeded" in log
+
+
+def test_time_limit_cancels_a_task(queue, workers):
+    queue.set_policy(workers.tube, {"max_attempts": 1, "time_limit_s": 0.05})
+    job = queue.put(workers.tube, "wait forever")
+    process = workers.start("tasks:work_async", "--stop-timeout", "600")
+    assert queue.wait(job, 20).outcome == "dead"
+    log = process.read_until("dead after attempt 1")
+    assert f"job {job} in tube {workers.tube}: failed, " in log
+    assert "the time limit of 0.05 s was exceeded" in log
+
+
+def test_time_limit_does_not_run_while_a_job_is_prefetched(queue, workers):
+    queue.put(workers.tube, "wait a")
+    job = queue.put(workers.tube, "prefetched", time_limit=0.05)
+    workers.start("tasks:work_async", "--prefetch", "2")
+    workers.wait_for("begun wait a")
+    wait_for(lambda: queue.peek(job).state == "reserved", 20, "the job is prefetched")
+    age = queue.peek(job).age
+    wait_for(lambda: queue.peek(job).age > age + 0.15, 20, "the time limit would have passed")
+    assert queue.peek(job).attempts == 0
+
+
+@pytest.mark.parametrize(
+    ("trap", "timeout", "outcome"),
+    [("-", "600", "cancelled"), ("", "0.05", "cancelled"), ("exit 0", "600", "done")],
+)
+def test_cancellation_ends_the_process_group_of_a_command(trap, timeout, outcome, queue, workers):
+    job = queue.put(workers.tube, trap)
+    workers.start("--exec", SHELL, "--stop-timeout", timeout)
+    workers.wait_for("begun")
+    queue.cancel(job)
+    assert queue.wait(job, 20).outcome == outcome
+    child = int((workers.directory / "pid").read_text())
+    wait_for(lambda: has_exited(child), 20, "the child process exits")
+
+
+def put_stuck_jobs(queue, workers, body, count=1):
+    queue.set_policy(workers.tube, {"max_attempts": 1})
+    queue.put_many(workers.tube, [body] * count, time_limit=0.2)
+
+
+@pytest.mark.load
+def test_process_with_too_many_stuck_threads_exits(queue, workers):
+    put_stuck_jobs(queue, workers, "wait forever", MAX_ABANDONED)
+    options = "--threads", str(MAX_ABANDONED), "--stop-timeout", "0"
+    status, log = workers.wait(workers.start("tasks:work", *options))
+    assert status == STUCK_STATUS
+    assert f"{MAX_ABANDONED} functions have not returned; exiting with status 75" in log
+
+
+@pytest.mark.load
+def test_process_with_a_blocked_event_loop_is_replaced(queue, workers):
+    put_stuck_jobs(queue, workers, "block")
+    process = workers.start("tasks:work_async", "--processes", "2", "--stop-timeout", "0")
+    log = process.read_until("restarting it")
+    assert "the event loop is still blocked" in log
+    assert "time.sleep(600)" in log
+
+
+@pytest.mark.load
+def test_stuck_calls_delay_neither_other_jobs_nor_the_exit(queue, workers):
+    other = f"{workers.tube}.threads"
+    queue.set_policies({tube: {"max_attempts": 1} for tube in (workers.tube, other)})
+    queue.put_many(workers.tube, ["stubborn", "thread"], time_limit=0.3)
+    queue.put(other, "hang", time_limit=0.3)
+    queue.put(workers.tube, "last")
+    tasks = workers.start("tasks:work_async", "--stop-timeout", "0")
+    threads = Worker(
+        f"{other}=tasks:work", "--stop-timeout", "0", "--url", workers.url, cwd=workers.directory
+    )
+    workers.processes.append(threads)
+    threads.read_until(": failed, ")
+    threads.terminate()
+    tasks.read_until("await asyncio.sleep(600)")
+    tasks.read_until(": abandoned, ")
+    workers.wait_for("done last")
+    assert (workers.stop(tasks)[0], workers.wait(threads)[0]) == (0, 0)

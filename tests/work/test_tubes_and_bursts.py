@@ -1,0 +1,58 @@
+"""`raftd work` with several tubes, and with --burst."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.work.harness import are_deleted
+
+
+def test_each_tube_has_its_own_function(queue, workers):
+    other = f"{workers.tube}.other"
+    queue.set_policy(other, {"retain_s": 600})
+    plain, evaluated = queue.put(workers.tube, "plain"), queue.put(other, "6 * 7")
+    workers.start("tasks:work", f"{other}=tasks:evaluate")
+    assert (queue.wait(plain, 20).outcome, queue.wait(evaluated, 20).json) == ("done", 42)
+    assert workers.notes() == "begun plain\ndone plain\n"
+
+
+def test_ordinary_and_async_functions_share_a_worker(queue, workers):
+    other = f"{workers.tube}.other"
+    ids = [queue.put(workers.tube, "plain"), *queue.put_many(other, ["delete", "abort"])]
+    process = workers.start("tasks:work", f"{other}=tasks:work_async", "--stop-timeout", "600")
+    workers.wait_for("begun abort")
+    queue.cancel(ids[2])
+    assert [queue.wait(id, 20).outcome for id in ids] == ["done", "done", "cancelled"]
+    assert workers.stop(process)[0] == 0
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        ("tasks:put_next", "--threads", "2"),
+        ("tasks:put_next_async", "--threads", "2"),
+        ("tasks:put_next", "--processes", "2"),
+    ],
+)
+def test_burst_runs_the_jobs_that_its_jobs_put(arguments, queue, workers):
+    delayed = queue.put(workers.tube, "0", delay=600)
+    queue.put(workers.tube, "2", headers={"url": workers.url})
+    workers.run_burst(*arguments)
+    assert sorted(workers.notes().splitlines()) == ["done 0", "done 1", "done 2"]
+    assert queue.peek(delayed).state == "delayed"
+
+
+def test_burst_waits_for_a_rate_limit_but_not_for_a_pause(queue, workers):
+    paused = f"{workers.tube}.paused"
+    queue.set_policies({workers.tube: {"rate": 20}, paused: {"rate": 20}})
+    queue.pause(paused)
+    waiting, ids = queue.put(paused, "a"), queue.put_many(workers.tube, ["a", "b", "c"])
+    workers.run_burst("tasks:work", "--tube", paused)
+    assert are_deleted(queue, *ids)
+    assert queue.peek(waiting).state == "ready"
+
+
+def test_burst_does_not_restart_a_failed_process(workers):
+    (workers.directory / "broken.py").write_text("print(undefined)")
+    status, log = workers.wait(workers.start("broken:work", "--processes", "2", "--burst"))
+    assert (status, log.count("exited with status 1\n")) == (1, 2)
