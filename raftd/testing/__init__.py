@@ -1,6 +1,8 @@
 """Support for tests of applications, and real nodes on this machine.
 
-This package is also the pytest plugin that provides the fixture `raftd_url`.
+`make_job` creates a job for calling a worker function directly, and `run_jobs` runs the ready jobs
+of a tube in the calling thread. This package is also the pytest plugin with the fixture
+`raftd_url`. For examples, run `raftd docs workers`.
 
 A local cluster consists of unmodified node processes on loopback, with their configuration, data
 and logs in one directory. Its owner controls the nodes with signals and observes them through their
@@ -15,7 +17,38 @@ Invariants:
 
 Read `local_cluster.py` first. `node_stats.py` queries a node, `secure_cluster.py` adds TLS, and
 `workload.py` provides producers and workers. `plugin.py` and `scratch_node.py` implement the
-fixture.
+fixture, `fake_jobs.py` and `job_runs.py` the functions for tests.
 """
 
+from __future__ import annotations
+
+from importlib import import_module
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from raftd.testing.fake_jobs import FakeAsyncJob, FakeJob, make_async_job, make_job
+    from raftd.testing.job_runs import JobRun, run_async_jobs, run_jobs
+    from raftd.testing.plugin import raftd_url as raftd_url
+
+__all__ = [
+    "FakeAsyncJob",
+    "FakeJob",
+    "JobRun",
+    "make_async_job",
+    "make_job",
+    "run_async_jobs",
+    "run_jobs",
+]
+
 pytest_plugins = ["raftd.testing.plugin"]
+
+# Hidden from type checkers, which would otherwise accept any name. They use the imports above.
+if not TYPE_CHECKING:
+
+    def __getattr__(name: str) -> object:
+        """Import `name` on first use, because every pytest run imports this package."""
+        if name not in (*__all__, "raftd_url"):
+            raise AttributeError(f"module 'raftd.testing' has no attribute {name!r}")
+        sources = ("fake_jobs", "job_runs", "plugin")
+        modules = (import_module(f"raftd.testing.{source}") for source in sources)
+        return next(getattr(module, name) for module in modules if hasattr(module, name))

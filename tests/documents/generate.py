@@ -227,7 +227,7 @@ def metrics() -> Iterator[str]:
 
 # -- Python API ---------------------------------------------------------------------------------
 
-_MODULES = ("raftd.client", "raftd.work")
+_MODULES = ("raftd.client", "raftd.work", "raftd.testing")
 #: Prefixes of the classes whose methods are those of the blocking class.
 _VARIANTS = ("Async", "Twisted")
 
@@ -319,6 +319,8 @@ def _describe_class(name: str, cls: type, blocking: type | None) -> Iterator[str
     for member_name, member in _list_members(cls).items():
         if blocking is not None and hasattr(blocking, member_name):
             continue
+        if name.startswith("Fake") and hasattr(cls.__bases__[-1], member_name):
+            continue  # described with the real job
         function = getattr(member, "fget", None) or getattr(cls, member_name)
         yield f"#### `{name}.{member_name}`"
         if isinstance(member, property):
@@ -351,7 +353,10 @@ def python_api() -> Iterator[str]:
         ):
             value = values[name]
             yield f"### `{name}`"
-            if not isinstance(value, type):
+            if inspect.isfunction(value):
+                yield _format_call(name, value)
+                yield from _prose(value.__doc__)
+            elif not isinstance(value, type):
                 yield f"The type `{_format_type(value)}`."
             elif value.__name__ != name:
                 yield f"Former name of [`{value.__name__}`](#{value.__name__.lower()})."

@@ -11,14 +11,6 @@ import pytest
 
 from raftd.client import Client
 from raftd.testing.local_cluster import wait_for
-from raftd.testing.scratch_node import ScratchNode
-
-
-@pytest.fixture(scope="module")
-def node(tmp_path_factory):
-    node = ScratchNode(tmp_path_factory.mktemp("scratch"))
-    yield node
-    node.close()
 
 
 def assert_is_empty(queue):

@@ -1,0 +1,167 @@
+"""Jobs without a cluster, for calling a worker function directly."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from itertools import count
+from typing import Any, cast
+
+from msgspec import UNSET
+
+from raftd.client.asynchronous import AsyncJob
+from raftd.client.blocking import Job
+from raftd.client.calls import arguments
+from raftd.client.calls.arguments import Body
+from raftd.client.calls.base import check
+from raftd.client.calls.jobs import PRIORITY, TTR_S
+from raftd.client.core.reservations import Reservation, lost_reservation
+from raftd.client.errors import Refused
+from raftd.client.retry import Duration
+from raftd.errors import RaftdError
+from raftd.schema import operations as o
+from raftd.schema import replies as r
+from raftd.work.outcome import OutcomeName
+
+#: The outcome of a job after each operation that finishes it.
+OUTCOMES: dict[type, OutcomeName] = {
+    o.Delete: "done",
+    o.Release: "snoozed",
+    o.Fail: "failed",
+    o.Bury: "buried",
+    o.DeadLetter: "dead-lettered",
+}
+
+_ids = count(1)
+
+
+class _RecordingClient:
+    """The client of a single job. It stores the operation that finishes the job."""
+
+    def __init__(self) -> None:
+        self.operation: o.Operation | None = None
+
+    def apply(self, reservation: Reservation, operation: o.Operation, wait: bool) -> None:
+        check(operation)
+        if reservation.lost:
+            raise lost_reservation(reservation)
+        if self.operation is not None:
+            raise Refused(f"job {reservation.job.id} is already finished")
+        if type(operation) in OUTCOMES:
+            self.operation = operation
+            if not wait:
+                reservation.report_result(None)
+
+    def _is_held(self, reservation: Reservation) -> bool:
+        return self.operation is None and not reservation.lost
+
+    def _is_failure(self, error: BaseException) -> bool:
+        return isinstance(error, Exception)
+
+    def _add_on_lost(self, reservation: Reservation, call: Callable[[], object]) -> None:
+        reservation.on_lost += (call,)
+        if reservation.lost:
+            reservation.report_loss(0)
+
+    def _add_on_cancelled(self, reservation: Reservation, call: Callable[[], object]) -> None:
+        reservation.on_cancelled += (call,)
+        if reservation.cancelled:
+            reservation.report_cancel()
+
+    def _set_on_finished(
+        self, reservation: Reservation, call: Callable[[RaftdError | None], object]
+    ) -> None:
+        reservation.on_finished = call
+        if reservation.has_result:
+            call(None)
+
+
+class _Fake:
+    """The members that both kinds of jobs add."""
+
+    def __init__(self, job: r.Job) -> None:
+        self._recorder = _RecordingClient()
+        self._reservation = Reservation(job, (job.id, job.token), None, 0)
+        cast(Any, super()).__init__(self._recorder, self._reservation)  # Job or AsyncJob
+
+    @property
+    def outcome(self) -> OutcomeName | None:
+        """How a method or `with job:` has finished the job, or None if it is not finished."""
+        return OUTCOMES.get(type(self._recorder.operation))
+
+    @property
+    def result(self) -> bytes:
+        """The result that was passed to `delete`."""
+        return getattr(self._recorder.operation, "result", b"")
+
+    @property
+    def error(self) -> str:
+        """The error with which the job was failed, buried or dead-lettered."""
+        return getattr(self._recorder.operation, "error", "")
+
+    @property
+    def delay(self) -> float:
+        """The delay with which the job was snoozed, released or failed."""
+        return getattr(self._recorder.operation, "delay_ms", 0) / 1000
+
+    @property
+    def progress(self) -> tuple[float, str] | None:
+        """The fraction and the text of the last progress report, or None."""
+        return self._reservation.progress
+
+    def start(self) -> None:
+        """Do nothing, because only `time_out` ends the time limit of this job."""
+
+    def cancel(self) -> None:
+        """Set `cancelled`, and call the `on_cancelled` callbacks."""
+        self._reservation.report_cancel()
+
+    def time_out(self) -> None:
+        """Set `timed_out` and `lost`, and call the `on_lost` callbacks."""
+        self._reservation.timed_out = True
+        self._reservation.report_loss(0)
+
+
+class FakeJob(_Fake, Job):
+    """A `Job` that records how it was finished. Create it with `make_job`."""
+
+    def _apply(self, operation: o.Operation, wait: bool) -> None:
+        self._recorder.apply(self._reservation, operation, wait)
+
+
+class FakeAsyncJob(_Fake, AsyncJob):
+    """An `AsyncJob` with the members of `FakeJob`. Create it with `make_async_job`."""
+
+    async def _apply(self, operation: o.Operation, wait: bool) -> None:
+        self._recorder.apply(self._reservation, operation, wait)
+
+
+def make_job(
+    body: Body | None = None,
+    *,
+    json: object = UNSET,
+    headers: Mapping[str, str] | None = None,
+    attempts: int = 0,
+    tube: str = "default",
+    id: int | None = None,
+    time_limit: Duration | None = None,
+) -> FakeJob:
+    """Return a job that needs no cluster. `attempts` is the number of earlier failed attempts."""
+    number = next(_ids)
+    job = r.Job(
+        id=number if id is None else id,
+        token=number,
+        tube=arguments.tube(tube),
+        body=b"" if body is None and json is UNSET else arguments.body("body", body, json),
+        pri=PRIORITY,
+        ttr_ms=arguments.milliseconds("ttr", TTR_S),
+        failures=attempts,
+        reserves=attempts + 1,
+        headers=arguments.headers(headers),
+        time_limit_ms=arguments.positive_milliseconds("time_limit", time_limit),
+    )
+    return FakeJob(job)
+
+
+def make_async_job(body: Body | None = None, **options: Any) -> FakeAsyncJob:
+    """Return a job for an `async def` function. The arguments are those of `make_job`."""
+    return FakeAsyncJob(make_job(body, **options)._reservation.job)

@@ -1,0 +1,97 @@
+"""Run the ready jobs of a tube in the thread of a test."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Any
+
+import msgspec
+
+from raftd.client.blocking import Client, Job
+from raftd.client.verdicts import Bury, Retry, Snooze
+from raftd.schema.operations import Operation
+from raftd.testing.fake_jobs import OUTCOMES
+from raftd.work.bridge import run_blocking
+from raftd.work.burst import Burst
+from raftd.work.options import is_async
+from raftd.work.outcome import Attempt, OutcomeName
+from raftd.work.policies import PolicyReader
+
+
+class JobRun(msgspec.Struct, frozen=True):
+    """An attempt of the job `id`, with the function's return value or its exception."""
+
+    id: int
+    outcome: OutcomeName
+    result: Any
+    error: BaseException | None
+
+
+class _ObservedJob(Job):
+    """A job that remembers how it was finished, because the function can finish it itself."""
+
+    outcome: OutcomeName | None = None
+
+    def _apply(self, operation: Operation, wait: bool) -> None:
+        super()._apply(operation, wait)
+        self.outcome = OUTCOMES.get(type(operation), self.outcome)
+
+
+def run_jobs(
+    url: str, tube: str, handler: Callable[[Any], Any], *, raise_errors: bool = True
+) -> list[JobRun]:
+    """Call `handler` once for each ready job of `tube`, and finish the jobs as `raftd work` does.
+
+    This includes the jobs that `handler` puts into the tube. A failed job is ready for the next
+    call, unless it has a delay from `Retry` or from the tube's backoff. An unexpected exception
+    fails its job and is then raised, unless `raise_errors` is false.
+
+    An `async def` handler runs in a new event loop. In a running loop, use `run_async_jobs`.
+    """
+    runs = run_async_jobs(url, tube, handler, raise_errors=raise_errors)
+    if not is_async(handler):
+        return run_blocking(runs)
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        pass  # run outside of this block, which would become the context of all errors
+    else:
+        runs.close()
+        raise RuntimeError("an event loop is running; use `await run_async_jobs(...)`")
+    return asyncio.run(runs)
+
+
+async def run_async_jobs(
+    url: str, tube: str, handler: Callable[[Any], Any], *, raise_errors: bool = True
+) -> list[JobRun]:
+    """Run jobs as `run_jobs` does, in the running event loop."""
+    runs: dict[int, JobRun] = {}
+    with Client(url) as client:
+        burst = Burst(client, [tube], PolicyReader(client))
+        while (job := await burst.reserve()) is not None:
+            if job.id in runs:
+                burst.set_aside(job)  # closing the client releases it
+            else:
+                observed = _ObservedJob(client, job._reservation)
+                runs[job.id] = await _run_job(observed, handler, raise_errors)
+    return list(runs.values())
+
+
+async def _run_job(job: _ObservedJob, handler: Callable[[Any], Any], raise_errors: bool) -> JobRun:
+    attempt = Attempt(job)
+    if is_async(handler):
+        await asyncio.create_task(attempt.call_bridged(handler))  # a task that can be cancelled
+    else:
+        attempt.call(handler)
+    attempt.conclude(retry_delay_s=0)
+    attempt.log_outcome(await attempt.commit(), with_traceback=False)
+    error = attempt.error
+    is_stopped = isinstance(error, asyncio.CancelledError) and (job.lost or job.cancelled)
+    is_expected = is_stopped or isinstance(error, Retry | Snooze | Bury)
+    # Exceptions such as KeyboardInterrupt and those of `pytest.fail` always end the test.
+    is_tolerated = not raise_errors and isinstance(error, Exception | SystemExit)
+    if error is not None and not (is_expected or is_tolerated):
+        raise error
+    outcome = job.outcome if attempt.was_finished_by_function else None
+    return JobRun(job.id, outcome or attempt.outcome.name, attempt.value, error)

@@ -1,0 +1,59 @@
+"""Jobs for calling a worker function directly."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from raftd.client import AsyncJob, Job, LostReservation, Refused
+from raftd.testing import make_async_job, make_job
+from raftd.work import Bury, DeadLetter, Retry, Snooze
+
+
+def test_job_has_the_given_attributes():
+    job = make_job(json={"to": "ada"}, headers={"tenant": "17"}, attempts=2, tube="mail")
+    assert isinstance(job, Job)
+    assert (job.json, job.headers, job.attempts) == ({"to": "ada"}, {"tenant": "17"}, 2)
+    assert (job.tube, job.outcome, job.is_held) == ("mail", None, True)
+    assert (make_job("é").text, make_job().body) == ("é", b"")
+
+
+@pytest.mark.parametrize(
+    ("error", "expected"),
+    [
+        (Snooze(5), ("snoozed", "", 5)),
+        (Retry(7, "busy"), ("failed", "busy", 7)),
+        (Bury("invalid"), ("buried", "invalid", 0)),
+        (DeadLetter("invalid"), ("dead-lettered", "invalid", 0)),
+    ],
+)
+def test_job_records_how_it_was_finished(error, expected):
+    with make_job() as job:
+        raise error
+    assert (job.outcome, job.error, job.delay) == expected
+    with pytest.raises(Refused, match="already finished"):
+        job.delete()
+
+
+def test_async_job_records_progress_and_result():
+    async def handle(job):
+        job.report_progress(0.5, "half")
+        await job.touch()
+        await job.delete(json=[1])
+
+    job = make_async_job("a")
+    asyncio.run(handle(job))
+    assert isinstance(job, AsyncJob)
+    assert (job.outcome, job.result, job.progress) == ("done", b"[1]", (0.5, "half"))
+
+
+def test_job_can_be_cancelled_and_time_out():
+    job, calls = make_job(time_limit=2), []
+    job.on_lost(lambda: calls.append("lost"))
+    job.cancel()
+    job.on_cancelled(lambda: calls.append("cancelled"))
+    job.time_out()
+    assert (job.cancelled, job.timed_out, calls) == (True, True, ["cancelled", "lost"])
+    with pytest.raises(LostReservation, match="time limit of 2 s"):
+        job.delete()
