@@ -33,13 +33,6 @@ STEPS: dict[str, dict[str, Step]] = {
         "ruff": _TESTS,
         ".ci/run": _TESTS,
     },
-    "docs/client.md": {
-        "raftd work": Step(
-            before="""start_node; raftd put mail '{"to": "nobody"}'
-                raftd docs client workers | sed -n '/^# tasks.py/,/^```/p' | sed '$d' >tasks.py""",
-            until="grep 'no such address' $OUTPUT",
-        ),
-    },
     "docs/console.md": {"printf": _NODE},
     "docs/dashboard.md": {
         "raftd tls client": Step(before="configure a b c; raftd tls init --config cluster.yaml"),
@@ -128,5 +121,17 @@ STEPS: dict[str, dict[str, Step]] = {
         ),
         "kill -9": Step(after="wait $NODE1 || true"),
         "raftd work": Step(until="raftd peek --tube mail.dead", after="kill $PID; wait $PID"),
+    },
+    "docs/workers.md": {
+        "raftd work": Step(
+            before="""start_node; raftd put mail '{"to": "nobody"}'
+                raftd docs workers | sed -n '/^# tasks.py/,/^```/p' | sed '$d' >tasks.py""",
+            until="grep 'no such address' $OUTPUT",
+        ),
+        "pytest": Step(
+            # A checkout that is not installed has no entry point for the plugin.
+            before="""export PYTEST_PLUGINS=raftd.testing
+                raftd docs workers | sed -n '/^# test_tasks/,/^```/p' | sed '$d' >test_tasks.py""",
+        ),
     },
 }
