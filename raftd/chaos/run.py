@@ -15,6 +15,7 @@ import subprocess
 import time
 from collections import Counter
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from hashlib import blake2b
 from pathlib import Path
 from random import Random
@@ -370,9 +371,7 @@ class Chaos:
                 _RECOVERY_TIMEOUT_S,
                 "the end of every wait and hanging handler after the last fault",
             )
-            self._python_clients.close()
-            self._policies.close()
-            self._control.close()
+            self._close_workloads()
             final_clients = [
                 SinglePutClient(
                     reactor,
@@ -403,6 +402,19 @@ class Chaos:
         except LocalError as error:
             self._cluster.check()  # if a node has exited, report that instead
             self._problems.append(f"liveness: {error}")
+
+    def _close_workloads(self) -> None:
+        """Close the Python clients in threads, because ending a session needs the proxy."""
+        workloads = (self._python_clients, self._policies, self._control)
+        with ThreadPoolExecutor(len(workloads)) as executor:
+            closing = [executor.submit(workload.close) for workload in workloads]
+            self._wait_for(
+                lambda: all(future.done() for future in closing),
+                _RECOVERY_TIMEOUT_S,
+                "the Python clients to close",
+            )
+        for future in closing:
+            future.result()
 
     def _nodes_agree(self) -> bool:
         statuses = self._statuses()
