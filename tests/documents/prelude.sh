@@ -23,6 +23,16 @@ retry() {
 
 is_ready() { curl --fail "http://$1/readyz"; }
 
+has_progress() { curl --fail "http://localhost:11303/v1/jobs/$1" | grep rows; }
+
+# Save the code blocks of a page that start with a comment with their file name.
+save_files() {
+  raftd docs "$1" | awk '
+    /^```/ { name = "" }
+    /^# [a-z_]+\.(py|yaml)$/ { name = $2 }
+    name { print >name }'
+}
+
 serve() { raftd serve "$@" >>~/nodes.log 2>&1 & }
 
 stop_all() { kill $(jobs -p) && wait; }

@@ -102,7 +102,7 @@ STEPS: dict[str, dict[str, Step]] = {
     "docs/performance.md": {"raftd bench": _BENCHMARK},
     "docs/queues.md": {
         "raftd tube set": _NODE,
-        "raftd put": Step(before="echo report >body"),
+        "raftd put reports": Step(before="echo report >body"),
     },
     "docs/security.md": {
         "raftd tls init --config cluster.yaml": Step(
@@ -116,22 +116,24 @@ STEPS: dict[str, dict[str, Step]] = {
     },
     "docs/testing.md": {"raftd sim --seed 42 --minimise": _FAILURE, "raftd sim --plan": _FAILURE},
     "docs/tutorial.md": {
+        # The plugins of raftd's own test suite would only slow pytest down.
+        "pytest": Step(
+            before="""mkdir ~/shop; cd ~/shop; save_files tutorial
+                export PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 PYTEST_PLUGINS=raftd.testing"""
+        ),
+        "raftd serve 2>": Step(after="retry is_ready localhost:11303"),
+        "raftd peek": Step(before="retry has_progress 3"),
         "export RAFTD_URL": Step(
             after="for n in 1 2 3; do retry is_ready localhost:113${n}4; done"
         ),
         "kill -9": Step(after="wait $NODE1 || true"),
-        "raftd work": Step(until="raftd peek --tube mail.dead", after="kill $PID; wait $PID"),
     },
     "docs/workers.md": {
         "raftd work": Step(
-            before="""start_node; raftd put mail '{"to": "nobody"}'
-                raftd docs workers | sed -n '/^# tasks.py/,/^```/p' | sed '$d' >tasks.py""",
+            before="""start_node; raftd put mail '{"to": "nobody"}'; save_files workers""",
             until="grep 'no such address' $OUTPUT",
         ),
-        "pytest": Step(
-            # A checkout that is not installed has no entry point for the plugin.
-            before="""export PYTEST_PLUGINS=raftd.testing
-                raftd docs workers | sed -n '/^# test_tasks/,/^```/p' | sed '$d' >test_tasks.py""",
-        ),
+        # A checkout that is not installed has no entry point for the plugin.
+        "pytest": Step(before="export PYTEST_PLUGINS=raftd.testing"),
     },
 }
