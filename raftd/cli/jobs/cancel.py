@@ -16,7 +16,7 @@ from raftd.client.errors import NotFound
 def cancel(ids: tuple[int, ...], cluster: ClusterClient) -> None:
     """Cancel jobs. A job that is not reserved is removed immediately.
 
-    The worker of a reserved job is told to stop, and the job is removed when its attempt ends. Use
+    The worker of a reserved job is notified, and the job is removed when its attempt ends. Use
     `raftd wait` to learn whether that attempt still succeeded.
 
     Exit with status 1 if a job does not exist. The other jobs are still cancelled.

@@ -46,7 +46,7 @@ class HistoryEvent(NamedTuple):
 
 
 class JobReport(NamedTuple):
-    """What is known about a job. `coverage` says which events may be missing.
+    """The state and history of a job. `coverage` describes the range of available events.
 
     `job` is None if the job has ended, or if the report comes from a log. `ending` describes the
     outcome of a job that has ended recently.

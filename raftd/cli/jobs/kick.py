@@ -35,7 +35,7 @@ def kick(
     """Make buried or delayed jobs in TUBE ready, and print the count.
 
     Without --buried or --delayed, kick buried jobs, or delayed jobs if none are buried. Standard
-    error says which kind was kicked. Jobs that are buried while the command runs stay buried.
+    error shows the kind. Jobs that are buried while the command runs stay buried.
     """
     if (tube is None) == (not ids):
         raise click.UsageError("specify either TUBE or --job")
