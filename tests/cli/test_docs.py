@@ -41,7 +41,7 @@ def test_section_is_shown_with_its_subsections(arguments):
 
 
 def test_comment_in_an_example_does_not_end_a_section():
-    assert "raftd work tasks:send" in run("client", "workers").output
+    assert "pytest test_tasks.py" in run("workers", "testing").output
 
 
 @pytest.mark.parametrize(
