@@ -17,9 +17,9 @@ contains no rules of the queue. The packages group the commands by topic:
 The rules:
 
 - A command and its options are declared in the file that has its name or the name of its group:
-  `raftd log dump` is in `offline/log.py`. `raftd tubes` and `raftd jobs` are in `tube.py` and
-  `job.py`. Files with other names hold what is too large for that file, or what several commands
-  share.
+  `raftd log dump` is in `offline/log.py`. The exceptions are `raftd tubes`, in `queue/tube.py`, and
+  `raftd jobs`, in `jobs/job.py`. Files with other names hold shared code, or code that is too large
+  for the command's file.
 - Every start imports all declarations. Commands therefore import large modules (Rich, YAML,
   OpenSSL, Twisted and the state machine) and modules that need Unix only when they run.
   `support/platforms.py` disables the commands that the operating system cannot run.
