@@ -606,9 +606,10 @@ class TwistedClient(TwistedDriver):
     ) -> Deferred[list[JobInfo]]:
         """Return the jobs in a tube that meet all conditions, in id order, reading in steps.
 
-        `body`, `error` and the values of `headers` match a substring, ignoring case. `state` is
-        `ready`, `delayed`, `reserved`, `buried` or `dead`, which includes the jobs that died in the
-        tube and were moved. `origin` selects the dead letters from that tube."""
+        Case is ignored. `body` and `error` match a substring. A header matches its whole value, or
+        any value if it is "". `state` is `ready`, `delayed`, `reserved`, `buried` or `dead`, which
+        includes the jobs that died in the tube and were moved. `origin` selects the dead letters
+        from that tube."""
         search = job_calls.check_search(tube, state, body, error, headers, origin)
         return self._paginate(partial(job_calls.find, search), 0)
 

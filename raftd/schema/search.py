@@ -15,9 +15,9 @@ SearchState = Literal["", "ready", "delayed", "reserved", "buried", "dead"]
 class Search(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
     """The jobs in `tube` that meet all conditions that are not empty.
 
-    `body`, `error` and the values of `headers` match a substring, ignoring case. The state "dead"
-    selects the dead jobs that are in `tube` or died there. `origin` selects the dead jobs that died
-    in that tube.
+    Case is ignored. `body` and `error` match a substring. A header matches its whole value, or any
+    value if it is empty. The state "dead" selects the dead jobs that are in `tube` or died there.
+    `origin` selects the dead jobs that died in that tube.
     """
 
     since = 8

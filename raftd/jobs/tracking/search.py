@@ -96,7 +96,8 @@ def _has_texts(queue: Queue, job: Job, search: Search) -> bool:
     if search.headers:
         headers = dict(queue.tracking.find_details(job.id).headers)
         if not all(
-            name in headers and _contains(headers[name], value) for name, value in search.headers
+            name in headers and value.casefold() in ("", headers[name].casefold())
+            for name, value in search.headers
         ):
             return False
     return isinstance(job.body, StoredBody) or body_contains(job.body, search.body)

@@ -63,7 +63,7 @@ _SEARCHES = (
     Search("", "dead"),
     Search("", "ready", body="SESSION 1"),
     Search("", error="Failed"),
-    Search("", headers=(("Tenant", "oN"),)),
+    Search("", headers=(("Tenant", "oNE"),)),
     Search("", "reserved", body="Job 1"),
     Search("dead", origin="tube0"),
 )

@@ -151,7 +151,7 @@ const TEXT = { kind: "search", maxlength: MAX_TEXT_LENGTH, autocomplete: "off" }
 const FIELDS = [
   { name: "body", label: "Body contains", ...TEXT },
   { name: "error", label: "Error contains", ...TEXT },
-  { name: "header", label: "Header", placeholder: "name=text", ...TEXT },
+  { name: "header", label: "Header", placeholder: "name=value", ...TEXT },
 ];
 const DEATH_FIELDS = [
   { name: "origin", label: "Source tube", list: "origins", ...TEXT },

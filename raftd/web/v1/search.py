@@ -62,7 +62,7 @@ class _SearchQuery(s.Input):
     body: _Text = ""
     error: _Text = ""
     header: list[
-        Annotated[str, Meta(description="`NAME=TEXT`: the header contains the text, in any case.")]
+        Annotated[str, Meta(description="`NAME=VALUE`, in any case, or `NAME` for any value.")]
     ] = field(default_factory=list)
     origin: TubeName | UnsetType = UNSET
     after: s.NonNegative = 0

@@ -47,8 +47,10 @@ def find(queue, search, readable=TUBES):
         (Search("dead", origin="other"), []),
         (Search("mail", body="zoë"), [5]),
         (Search("mail", body="ELL", error="TIME"), [2]),
-        (Search("mail", headers=(("tenant", "1"),)), [3, 4]),
-        (Search("mail", headers=(("tenant", ""), ("Ünï", "ÇO"))), [3]),
+        (Search("mail", headers=(("tenant", "1"),)), []),
+        (Search("mail", headers=(("tenant", "18"),)), [4]),
+        (Search("mail", headers=(("tenant", ""),)), [3, 4]),
+        (Search("mail", headers=(("tenant", ""), ("Ünï", "ÇO∂É"))), [3]),
     ],
 )
 def test_a_job_must_meet_all_conditions(queue, search, ids):
