@@ -219,7 +219,7 @@ def test_search_combines_its_conditions_and_continues_after_empty_steps(listener
     for tube, query, bodies in [
         ("t", "body=ANN", ["Joanna", "Hanna"]),
         ("t", "body=ann&state=ready", ["Joanna"]),
-        ("t", "header=tenant=a=1&body_bytes=3", ["Han"]),
+        ("t", "header=tenant=a=17&body_bytes=3", ["Han"]),
         ("t", "header=tenant&body_bytes=0", [None]),
         ("t", "state=dead&error=keyerror", ["Ann"]),
         ("dead", "origin=t", ["Ann"]),

@@ -104,7 +104,7 @@ def _read_report(
 )
 @click.option("--body", default="", help="Select jobs whose body contains this text.")
 @click.option("--error", default="", help="Select jobs whose last error contains this text.")
-@header_option("Select jobs whose header NAME contains VALUE.")
+@header_option("Select jobs whose header NAME is VALUE, or has any value if VALUE is empty.")
 @click.option(
     "--origin", default="", metavar="TUBE", help="Select dead letters with this source tube."
 )
