@@ -196,9 +196,8 @@ def _dump_reserved(session: AnySession, max_items: int) -> Iterator[p.Piece]:
 
 
 def _dump_clients(clients: Clients, max_items: int, piece_bytes: int) -> Iterator[p.Piece]:
-    if not clients.last_number:
-        return
-    yield p.ClientsPiece(clients.last_number, list(clients.detaching))
+    if clients.last_number:
+        yield p.ClientsPiece(clients.last_number, list(clients.detaching))
     for session in clients.sessions.values():
         fields = (session.epoch, session.attached_to, session.until_ms, session.last_id)
         yield p.ClientPiece(

@@ -6,12 +6,14 @@ import msgspec
 import pytest
 
 from raftd.jobs.budget import COSTS
+from raftd.jobs.snapshot.read import load
+from raftd.jobs.snapshot.write import dump
 from raftd.schema import commands as c
 from raftd.schema import operations
 from raftd.schema import replies as r
 from raftd.schema.levels import ATTEMPTS_LEVEL, FEATURE_LEVEL
 from raftd.schema.policy import Policy
-from tests.jobs.harness import Policies
+from tests.jobs.harness import Policies, Queue, put
 
 SESSION_TIMEOUT_MS = 5_000
 #: Step limits with which an entry closes no session, but the next one does.
@@ -174,3 +176,9 @@ def test_session_without_a_connection_receives_no_jobs():
     queue.machine._costs_since_level_2 = COSTS
     queue.do()
     assert queue.where(id) == ("mail", "ready")
+
+
+def test_a_snapshot_keeps_errors_if_no_client_session_has_existed():
+    queue = Queue()
+    queue.do(put(1), c.Reserve(1, 0), c.Perform(1, operations.Fail([(1, 0)], 0, "it broke")))
+    assert load(dump(queue.machine)).clients.errors == {1: "it broke"}
