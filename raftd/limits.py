@@ -161,6 +161,8 @@ MAX_OLD_RESULT_BYTES = 4_096
 
 #: Duration of a pause without an end, in milliseconds: the longest duration, 136 years.
 ENDLESS_PAUSE_MS = 0xFFFF_FFFF * 1_000
+#: Such a pause also counts down. It is reported as endless while more than this time remains.
+MIN_ENDLESS_PAUSE_MS = ENDLESS_PAUSE_MS * 3 // 4
 
 #: Maximum time in milliseconds for which one request waits for the end of a job.
 MAX_WAIT_MS = 60_000

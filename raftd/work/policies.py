@@ -1,4 +1,4 @@
-"""What a worker learns from the policies of its tubes, if its user may read them."""
+"""Reading the policies of a worker's tubes, if its user has the permission."""
 
 from __future__ import annotations
 

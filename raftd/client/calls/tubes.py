@@ -14,7 +14,7 @@ from raftd.client.core.requests import ignore
 from raftd.client.errors import NotFound, Refused, version_conflict
 from raftd.client.results import CountStep, JobInfo, Stats, Step
 from raftd.client.retry import Duration
-from raftd.limits import ENDLESS_PAUSE_MS, MAX_POLICIES, MAX_REPLAY_JOBS
+from raftd.limits import ENDLESS_PAUSE_MS, MAX_POLICIES, MAX_REPLAY_JOBS, MIN_ENDLESS_PAUSE_MS
 from raftd.schema import operations
 from raftd.schema import replies as r
 from raftd.schema.policy import MAX_DEAD_LETTER_CHAIN, PolicyChange
@@ -92,9 +92,7 @@ def _to_stats(tube: w.TubeInfo) -> Stats:
         tube.deletes,
     )
     # The remaining time of a pause without an end decreases like any other.
-    pause_left = (
-        inf if tube.pause_left_ms > ENDLESS_PAUSE_MS * 3 // 4 else tube.pause_left_ms / 1000
-    )
+    pause_left = inf if tube.pause_left_ms > MIN_ENDLESS_PAUSE_MS else tube.pause_left_ms / 1000
     return Stats(tube.name, *counts, pause_left, tube.bytes, tube.policy_version)
 
 

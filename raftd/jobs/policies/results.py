@@ -18,8 +18,8 @@ MAX_OLD_FINISHED_BYTES = 16 << 20
 
 #: Maximum number of results evicted per insertion, to bound the work per entry.
 MAX_EVICTIONS = 16
-#: While the total size is too high, a large result evicts one more result for every so many bytes
-#: above `MAX_OLD_RESULT_BYTES`.
+#: While the total size is too high, a large result evicts one more result per this number of
+#: bytes above `MAX_OLD_RESULT_BYTES`.
 _BYTES_PER_EVICTION = MAX_OLD_RESULT_BYTES // MAX_EVICTIONS
 
 

@@ -1,6 +1,6 @@
-"""What the queue knows about a job besides its body and state. Since feature level 8.
+"""Headers, time limits, failures, progress and outcomes of jobs. Since feature level 8.
 
-Most jobs have no such data, so it is kept in tables beside the jobs, and costs them no memory.
+Most jobs have no such data, so it is stored in separate tables, and adds nothing to their size.
 
 Read `tables.py` first. `attempts.py` applies time limits, cancellations and the history of failures
 to reservations, and `endings.py` remembers how recent jobs ended, for clients that wait for them.

@@ -50,7 +50,7 @@ def reservation_ended(queue: Queue, job: Job) -> None:
 
 
 def notify_worker(queue: Queue, job: Job, reason: r.StopReason) -> None:
-    """Tell the client session that has reserved `job`, if any, to stop working on it."""
+    """Send a `StopNotice` to the client session that has reserved `job`, if any."""
     holder = queue.holder(job)
     if isinstance(holder, ClientSession) and holder.holds(job):
         queue.send_reply(holder, r.RequestReply(0, r.StopNotice(job.id, job.token, reason)))

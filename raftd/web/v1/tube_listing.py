@@ -20,7 +20,7 @@ import msgspec
 from raftd.common.clock import Clock
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import Job, Tube
-from raftd.limits import ENDLESS_PAUSE_MS
+from raftd.limits import MIN_ENDLESS_PAUSE_MS
 from raftd.node.monitoring.series import NodeHistory
 from raftd.web.http.routing import BadRequest
 from raftd.web.v1 import types as s
@@ -203,7 +203,7 @@ class TubeTable:
             tube.watching,
             len(tube.waiters),
             pause_left_ms / 1000,
-            pause_left_ms > ENDLESS_PAUSE_MS * 3 // 4,  # an endless pause also counts down
+            pause_left_ms > MIN_ENDLESS_PAUSE_MS,
             tube.bytes,
             tube.version,
             tube.dead,
