@@ -6,7 +6,7 @@ import os
 import sys
 from collections.abc import Callable, Iterator
 from functools import partial
-from itertools import islice
+from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, get_args
 
 import click
@@ -30,7 +30,7 @@ from raftd.limits import MAX_REPLAY_JOBS
 from raftd.schema.search import SearchState
 
 if TYPE_CHECKING:
-    from raftd.client import JobInfo
+    from raftd.client import Client, JobInfo
 
 #: Default number of rows in the table of jobs.
 _TABLE_ROWS = 100
@@ -114,7 +114,11 @@ def _read_report(
     type=ID,
     help=f"Maximum number of jobs.  [default: {_TABLE_ROWS} in the table, otherwise no limit]",
 )
-@click.option("--replay", is_flag=True, help="Retry the matching jobs that are dead or buried.")
+@click.option(
+    "--replay",
+    is_flag=True,
+    help="Retry the matching jobs that are dead or buried, also in the dead letter tube.",
+)
 @click.option(
     "--to",
     metavar="TUBE",
@@ -156,8 +160,11 @@ def jobs(
     if (cancel or delete) and not (state or any(conditions.values()) or select_all or dry_run):
         raise click.UsageError("specify a condition, or --all to select every job in the tube")
     client = cluster.client
-    found = client.find(tube, state=state or "", **conditions)
-    if replay:
+    found = client.find(tube, state=state or ("dead" if replay else ""), **conditions)
+    if replay and state is None:
+        buried = client.find(tube, state="buried", **conditions)
+        found = chain(found, (job for job in buried if not job.death))
+    elif replay:
         found = (job for job in found if job.death or job.state == "buried")
     elif delete:
         found = (job for job in found if job.state != "reserved")
@@ -179,8 +186,19 @@ def jobs(
         )
     elif form is not None:
         stream_rows(map(job_fields, selected), form)
-    else:
-        _print_jobs(found, limit or _TABLE_ROWS)
+    elif not _print_jobs(found, limit or _TABLE_ROWS):
+        click.echo(_explain_no_match(client, tube, state), err=True)
+
+
+def _explain_no_match(client: Client, tube: str, state: SearchState | None) -> str:
+    if client.stats(tube) is None:
+        return f"no jobs match: tube {tube!r} is empty or does not exist"
+    found = client.policy(tube)
+    if state is None and found is not None and found.policy.dead_letter:
+        return (
+            f"no jobs match; --state dead searches the dead letters in {found.policy.dead_letter!r}"
+        )
+    return "no jobs match"
 
 
 def _change(
@@ -197,15 +215,16 @@ def _change(
         raise RaftdError(f"jobs skipped: {count - done}. {skip_reason}")
 
 
-def _print_jobs(found: Iterator[JobInfo], max_rows: int) -> None:
+def _print_jobs(found: Iterator[JobInfo], max_rows: int) -> bool:
+    """Print a table of jobs. Return False if it would be empty."""
     rows = [_job_row(job) for job in islice(found, max_rows)]
     if not rows:
-        click.echo("no jobs match", err=True)
-        return
+        return False
     headings = ("id", "state", "age", "failures", "body", "error")
     print_table(build_table(headings, rows, right=("id", "age", "failures"), gap=2))
     if next(found, None) is not None:
         click.echo("more jobs match: use --limit to list them", err=True)
+    return True
 
 
 def _job_row(job: JobInfo) -> list[str]:

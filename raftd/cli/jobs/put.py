@@ -156,7 +156,8 @@ def put(
     if (run_at is not None or unique is not None) and not is_single:
         raise click.UsageError("--run-at and --unique cannot be used with multiple jobs")
     if wait and (copy_to or not is_single):
-        raise click.UsageError("--wait requires a single job; for a timeout, use --wait-timeout")
+        hint = "; for a timeout, use --wait-timeout" if wait_timeout is None else ""
+        raise click.UsageError(f"--wait requires a single job{hint}")
     if wait_timeout is not None and not wait:
         raise click.UsageError("--wait-timeout requires --wait")
     if lines is None and not has_bodies and sys.stdin.isatty():

@@ -20,7 +20,7 @@ def replay(id: int, to: str | None, cluster: ClusterClient) -> None:
     """
     job = cluster.client.peek(id)
     if job is None:
-        raise CommandRefused(f"job {id} does not exist")
+        raise CommandRefused(f"job {id} has ended or does not exist")
     if job.state == "reserved" or not (job.death or job.state == "buried"):
         raise CommandRefused(f"job {id} is {job.state}: only dead or buried jobs can be replayed")
     if not cluster.client.replay_jobs([job], to or ""):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -108,6 +109,8 @@ def add(
     cluster.client.set_schedule(
         name, {field: value for field, value in fields.items() if value is not None}, version
     )
+    if at is not None and fields["at"] < datetime.now(UTC):
+        click.echo(f"{format_time(fields['at'])} is in the past, so the job is put now", err=True)
 
 
 @schedule.command("list", short_help="List the schedules.")

@@ -41,6 +41,12 @@ OUTCOME_TEXTS = {
     "expired": "has expired",
     "removed": "was removed",
 }
+_DEAD_REASONS = {
+    "attempts": "too many failed attempts",
+    "expired": "its time to live expired",
+    "overflow": "its tube was full",
+    "rejected": "rejected by its worker",
+}
 
 
 def job_fields(job: JobInfo) -> dict[str, Any]:
@@ -63,9 +69,16 @@ def print_attributes(job: JobInfo) -> None:
     fields = asdict(job)
     for name in ("body", "traceback", "failed_attempts", "progress_text"):
         del fields[name]
-    if not job.death:
-        for name in ("death", "origin", "death_attempts", "dead_for"):
-            del fields[name]
+    for name in ("death", "origin", "death_attempts", "dead_for"):
+        del fields[name]
+    if job.death:
+        fields |= {
+            "state": f"dead, and {job.state} in this tube",
+            "dead_reason": _DEAD_REASONS.get(job.death, job.death),
+            "source_tube": job.origin or None,
+            "attempts_at_death": job.death_attempts,
+            "dead_for": job.dead_for,
+        }
     fields |= {
         "headers": format_headers(job.headers) or None,
         "time_limit": job.time_limit or None,

@@ -130,7 +130,9 @@ def test_exit_status_of_wait_gives_the_outcome(raftd, queue, tube):
 def test_cancel_continues_after_an_unknown_job(raftd, queue, tube):
     running, ready = queue.put_many(tube, ["a", "b"])
     job = queue.reserve(tube)
-    assert "999999 does not exist" in raftd(f"cancel {running} 999999 {ready}", 1).stderr
+    assert (
+        "999999 has ended or does not exist" in raftd(f"cancel {running} 999999 {ready}", 1).stderr
+    )
     assert queue.peek(ready) is None
     assert "cancelled yes" in words(raftd(f"peek {running}").stdout)
     assert "reserved, cancelled" in raftd(f"jobs {tube}").stdout
@@ -140,6 +142,12 @@ def test_cancel_continues_after_an_unknown_job(raftd, queue, tube):
     assert [line.split()[3] for line in text.splitlines()[2:]] == [
         *("put,", "reserved,", "released,", "cancelled,")
     ]
+
+
+def test_schedule_in_the_past_causes_a_warning(raftd, queue, tube):
+    result = raftd(f"schedule add {tube} {tube} a --at 2020-01-01T09:00")
+    assert "in the past" in result.stderr
+    assert queue.reserve(tube, timeout=30).text == "a"
 
 
 def test_peek_shows_the_running_attempt(raftd, queue, tube):
@@ -189,8 +197,12 @@ def test_matches_and_single_jobs_are_replayed(raftd, queue, tube):
     buried = queue.put(tube, "e")
     queue.reserve(tube).bury()
     assert f"dead in {dead}" in raftd(f"jobs {tube} --state dead").stdout
-    assert raftd(f"jobs {tube} --state dead --body a --replay").stdout == "1\n"
-    assert raftd(f"jobs {tube} --replay").stdout == "1\n"
+    assert "state dead, and ready in this tube" in words(raftd(f"job {first}").stdout)
+    assert "--state dead searches" in raftd(f"jobs {tube} --body a").stderr
+    assert "empty or does not exist" in raftd(f"jobs {tube}x --state dead").stderr
+    assert raftd(f"jobs {tube} --replay --dry-run").stdout == "5\n"
+    assert raftd(f"jobs {tube} --body a --replay").stdout == "1\n"
+    assert raftd(f"jobs {tube} --body e --replay").stdout == "1\n"
     raftd(f"replay {second}")
     assert find_ids(raftd, f"{tube} --state ready") == [first, second, buried]
     assert "is ready: only dead or buried" in raftd(f"replay {second}", 1).stderr
