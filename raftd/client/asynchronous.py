@@ -506,7 +506,7 @@ class AsyncClient(AsyncDriver):
         operation = o.DeadLetter(arguments.job(id, token), arguments.error(error))
         await self._call(job_calls.change(operation))
 
-    async def delete_many(self, ids: Iterable[int]) -> int:
+    async def delete_many(self, ids: Iterable[int | JobInfo]) -> int:
         """Delete the jobs that exist and are not reserved, in steps. Return their number."""
         return await self._count_changes(job_calls.delete_many(ids))
 
@@ -516,9 +516,9 @@ class AsyncClient(AsyncDriver):
         A job that is not reserved is removed at once. A reserved job is marked, and its worker is
         notified. If the worker then deletes the job, it counts as done; otherwise it is removed."""
         operation = o.CancelJobs([arguments.whole_number("id", id)])
-        await self._call(job_calls.change(operation, "does not exist"))
+        await self._call(job_calls.change(operation, "has ended or does not exist"))
 
-    async def cancel_many(self, ids: Iterable[int]) -> int:
+    async def cancel_many(self, ids: Iterable[int | JobInfo]) -> int:
         """Cancel the jobs that exist, in steps. Return their number. See `cancel`."""
         return await self._count_changes(job_calls.cancel_many(ids))
 

@@ -503,7 +503,7 @@ class Client(ThreadDriver):
         operation = o.DeadLetter(arguments.job(id, token), arguments.error(error))
         self._call(job_calls.change(operation))
 
-    def delete_many(self, ids: Iterable[int]) -> int:
+    def delete_many(self, ids: Iterable[int | JobInfo]) -> int:
         """Delete the jobs that exist and are not reserved, in steps. Return their number."""
         return self._count_changes(job_calls.delete_many(ids))
 
@@ -513,9 +513,9 @@ class Client(ThreadDriver):
         A job that is not reserved is removed at once. A reserved job is marked, and its worker is
         notified. If the worker then deletes the job, it counts as done; otherwise it is removed."""
         operation = o.CancelJobs([arguments.whole_number("id", id)])
-        self._call(job_calls.change(operation, "does not exist"))
+        self._call(job_calls.change(operation, "has ended or does not exist"))
 
-    def cancel_many(self, ids: Iterable[int]) -> int:
+    def cancel_many(self, ids: Iterable[int | JobInfo]) -> int:
         """Cancel the jobs that exist, in steps. Return their number. See `cancel`."""
         return self._count_changes(job_calls.cancel_many(ids))
 

@@ -79,6 +79,15 @@ class JobResult(_Body, msgspec.Struct, frozen=True):
     outcome: r.JobOutcome = "done"
     error: str = ""
 
+    @property
+    def json(self) -> Any:
+        """The decoded JSON value of the result. Raises msgspec.DecodeError."""
+        if not self.body:
+            raise msgspec.DecodeError(
+                f"job {self.id} has no stored result; its outcome is {self.outcome!r}"
+            )
+        return msgspec.json.decode(self.body)
+
 
 #: Former name.
 Finished = JobResult

@@ -8,11 +8,17 @@ from __future__ import annotations
 from raftd.client.retry import Duration, to_seconds
 
 
+def _check_delay(delay: Duration) -> float:
+    if isinstance(delay, str | BaseException):
+        raise TypeError(f"the first argument must be a delay in seconds, not {delay!r:.60}")
+    return to_seconds(delay)
+
+
 class Snooze(Exception):
     """A request to run the job again after `seconds`, without counting this attempt."""
 
     def __init__(self, seconds: Duration) -> None:
-        self.seconds = to_seconds(seconds)
+        self.seconds = _check_delay(seconds)
         super().__init__(f"retry in {self.seconds:g} s")
 
 
@@ -20,7 +26,7 @@ class Retry(Exception):
     """A failed attempt, with an optional `error`. The job is retried after `seconds`."""
 
     def __init__(self, seconds: Duration, error: BaseException | str = "") -> None:
-        self.seconds = to_seconds(seconds)
+        self.seconds = _check_delay(seconds)
         self.error = error
         super().__init__(str(error) or f"retry in {self.seconds:g} s")
 

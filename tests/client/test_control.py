@@ -11,6 +11,7 @@ from datetime import timedelta
 from random import Random
 from uuid import uuid4
 
+import msgspec
 import pytest
 from opentelemetry import trace
 from opentelemetry.sdk.trace import TracerProvider
@@ -311,6 +312,23 @@ def test_durations_can_be_timedeltas(queue, tube):
     ):
         queue.set_policy(tube, policy)
         assert queue.policy(tube).policy == expected
+
+
+def test_backoff_can_be_a_list_of_timedeltas(queue, tube):
+    queue.set_policy(tube, {"backoff": [timedelta(seconds=2), HOUR]})
+    assert queue.policy(tube).policy.backoff == [2, 3600]
+
+
+def test_jobs_from_a_search_can_be_cancelled_and_have_no_result(queue, tube):
+    id = queue.put(tube, "a")
+    assert queue.cancel_many(queue.find(tube)) == 1
+    with pytest.raises(msgspec.DecodeError, match="no stored result; its outcome is 'cancelled'"):
+        _ = queue.wait(id).json
+
+
+def test_retry_rejects_an_error_in_place_of_its_delay():
+    with pytest.raises(TypeError, match="must be a delay in seconds, not 'gateway down'"):
+        Retry("gateway down")
 
 
 def test_client_settings_can_be_timedeltas(cluster):

@@ -18,6 +18,7 @@ from uuid import UUID
 import msgspec
 
 from raftd.client.errors import Refused, describe_error
+from raftd.client.results import JobInfo
 from raftd.client.retry import Duration
 from raftd.limits import MAX_CREDIT, MAX_ERROR_LENGTH, MAX_PROGRESS_LENGTH, MAX_TRACEBACK_LENGTH
 from raftd.schema import operations
@@ -116,11 +117,12 @@ def job(id: int, token: int) -> list[operations.JobAndToken]:
     return [(whole_number("id", id), whole_number("token", token))]
 
 
-def id_batches(ids: Iterable[int], size: int) -> list[list[int]]:
+def id_batches(ids: Iterable[int | JobInfo], size: int) -> list[list[int]]:
     """Return the distinct job ids in lists of at most `size`."""
     if isinstance(ids, str | bytes) or not isinstance(ids, Iterable):
         _reject("ids", "a list of job ids", ids)
-    found = list(dict.fromkeys(whole_number("id", id) for id in ids))
+    numbers = (id.id if isinstance(id, JobInfo) else whole_number("id", id) for id in ids)
+    found = list(dict.fromkeys(numbers))
     return [found[start : start + size] for start in range(0, len(found), size)]
 
 
@@ -160,6 +162,8 @@ def with_seconds(document: Any) -> Any:
             name: value if name == "json" else with_seconds(value)
             for name, value in document.items()
         }
+    if isinstance(document, list | tuple):
+        return [with_seconds(item) for item in document]
     return document
 
 

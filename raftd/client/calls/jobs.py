@@ -224,13 +224,13 @@ def change_reserved(
     return Call(operation, r.UnchangedJobs, ignore, reservation=reservation, is_background=not wait)
 
 
-def cancel_many(ids: Iterable[int]) -> list[Call[int]]:
+def cancel_many(ids: Iterable[int | JobInfo]) -> list[Call[int]]:
     """Return the calls that cancel jobs. Each returns the number of changed jobs."""
     batches = arguments.id_batches(ids, MAX_JOBS_PER_OPERATION)
     return [_count_changes(operations.CancelJobs(batch)) for batch in batches]
 
 
-def delete_many(ids: Iterable[int]) -> list[Call[int]]:
+def delete_many(ids: Iterable[int | JobInfo]) -> list[Call[int]]:
     """Return the calls that delete jobs. Each returns the number of deleted jobs."""
     batches = arguments.id_batches(ids, MAX_JOBS_PER_OPERATION)
     return [_count_changes(operations.Delete([(id, 0) for id in batch])) for batch in batches]
