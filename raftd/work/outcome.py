@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import AsyncGenerator, Awaitable, Coroutine, Generator
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator
 from typing import Any, Literal
 
 import msgspec
@@ -92,12 +92,20 @@ class Attempt:
         except BaseException as error:  # sys.exit() must fail the job, not stop the worker
             self.error = remove_own_frames(error)
 
-    async def call_async(self, function: JobFunction, job: AsyncJob) -> None:
-        """Await `function(job)`. Cancel the current task if the job is lost or cancelled."""
+    async def call_async(
+        self, function: JobFunction, job: AsyncJob, on_stop: Callable[[Attempt], None]
+    ) -> None:
+        """Await `function(job)`. Call `on_stop` if the job is lost or cancelled in the meantime."""
         self.task = asyncio.current_task()
+        running: Attempt | None = self
+
+        def stop() -> None:
+            if running is not None:
+                on_stop(running)
+
         try:
-            job.on_lost(self.interrupt)
-            job.on_cancelled(self.interrupt)
+            job.on_lost(stop)
+            job.on_cancelled(stop)
             if job.lost or job.cancelled:
                 await asyncio.sleep(0)  # receive the cancellation before the function begins
             with ProcessSpan(job):
@@ -105,11 +113,11 @@ class Attempt:
         except BaseException as error:  # as in `call`
             self.error = remove_own_frames(error)
         finally:
-            self.task = None
+            self.task = running = None  # the job's callbacks must not keep a reference cycle
 
     async def call_bridged(self, function: JobFunction) -> None:
-        """Run `call_async` for a job of the blocking client."""
-        await self.call_async(function, BridgedJob(self.job))
+        """Run `call_async` for a job of the blocking client, and cancel it when the job stops."""
+        await self.call_async(function, BridgedJob(self.job), Attempt.interrupt)
 
     def interrupt(self) -> None:
         """Cancel the `async def` function if it is still running."""
@@ -194,7 +202,8 @@ class Attempt:
         """Report the outcome, and wait for its commit. Return the error that prevented it."""
         try:
             try:
-                await resolve(self.report(wait=True))
+                if (request := self.report(wait=True)) is not None:
+                    await request
             except RaftdError as problem:
                 if not self.drop_result(problem):
                     raise

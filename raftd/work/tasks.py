@@ -169,10 +169,7 @@ class Tasks:
         attempt = Attempt(job)
         current_attempt.set(attempt)
         self._calls.add(attempt)
-        start_stop_timeout = partial(self._start_stop_timeout, attempt)
-        job.on_lost(start_stop_timeout)
-        job.on_cancelled(start_stop_timeout)
-        await attempt.call_async(function, job)
+        await attempt.call_async(function, job, self._stop_call)
         if attempt not in self._calls:
             return  # abandoned
         self._calls.remove(attempt)
@@ -199,7 +196,8 @@ class Tasks:
             await job.release()
         attempt.warn("released because the worker is stopping")
 
-    def _start_stop_timeout(self, attempt: Attempt) -> None:
+    def _stop_call(self, attempt: Attempt) -> None:
+        attempt.interrupt()
         if attempt.stop_reason:
             loop = asyncio.get_running_loop()
             loop.call_later(self._options.stop_timeout_s, attempt.interrupt)
