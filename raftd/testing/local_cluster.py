@@ -6,6 +6,7 @@ command, which then stops its nodes.
 
 from __future__ import annotations
 
+import atexit
 import signal
 import socket
 import subprocess
@@ -38,6 +39,13 @@ RESERVED_PORTS = 500
 _reserved: deque[socket.socket] = deque(maxlen=RESERVED_PORTS)
 
 _T = TypeVar("_T")
+
+
+@atexit.register
+def _release_ports() -> None:
+    """Close the reserved sockets, which would otherwise cause a ResourceWarning."""
+    while _reserved:
+        _reserved.pop().close()
 
 
 def free_ports(count: int) -> list[int]:
