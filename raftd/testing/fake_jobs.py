@@ -85,7 +85,7 @@ class _Fake:
 
     @property
     def outcome(self) -> OutcomeName | None:
-        """How a method or `with job:` has finished the job, or None if it is not finished."""
+        """The outcome after a method or `with job:` has finished the job, otherwise None."""
         return OUTCOMES.get(type(self._recorder.operation))
 
     @property

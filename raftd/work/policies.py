@@ -39,7 +39,7 @@ class PolicyReader:
         return found.policy if found is not None else PolicyDocument()
 
     async def log_consequences(self, failures: Iterable[Attempt]) -> None:
-        """Log the jobs that these failed attempts have killed, or suggest a limit for them."""
+        """Log the jobs that have used their last attempt, or suggest a limit for their tube."""
         policies: dict[str, PolicyDocument | None] = {}
         for attempt in failures:
             job, count = attempt.job, attempt.job.attempts + 1

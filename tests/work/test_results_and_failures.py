@@ -1,4 +1,4 @@
-"""What `raftd work` stores with a job, and what it logs about failures."""
+"""Results, tracebacks and log messages of `raftd work`."""
 
 from __future__ import annotations
 
@@ -45,6 +45,31 @@ def test_failure_has_a_traceback_and_the_name_of_the_worker(function, queue, wor
     assert [attempt.worker for attempt in queue.peek(failed).failed_attempts] == ["mailer"] * 2
     assert log.count(": dead after") == 1
     assert f"job {failed} in tube {workers.tube}: dead after attempt 2 (max_attempts is 2)" in log
+
+
+TRACED = """
+from opentelemetry import trace
+from opentelemetry.sdk.trace import TracerProvider
+
+trace.set_tracer_provider(TracerProvider())
+
+def find_trace(job):
+    span = trace.get_current_span()
+    return [span.name, span.get_span_context().trace_id]
+
+async def find_trace_async(job):
+    return find_trace(job)
+"""
+
+
+def test_function_runs_in_a_span_of_the_trace_of_its_put(queue, workers):
+    pytest.importorskip("opentelemetry.sdk")
+    (workers.directory / "traced.py").write_text(TRACED)
+    tubes = workers.tube, f"{workers.tube}.async"
+    queue.set_policies({tube: {"retain_s": 600} for tube in tubes})
+    ids = [queue.put(tube, "", headers={"traceparent": f"00-{7:032}-{1:016}-01"}) for tube in tubes]
+    workers.run_burst("traced:find_trace", f"{tubes[1]}=traced:find_trace_async")
+    assert [queue.result(id).json for id in ids] == [[f"process {tube}", 7] for tube in tubes]
 
 
 def test_log_suggests_a_limit_once(queue, workers):

@@ -1,4 +1,4 @@
-"""How `raftd work` reacts to time limits and cancellations."""
+"""Time limits and cancellations in `raftd work`."""
 
 from __future__ import annotations
 
