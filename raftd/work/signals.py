@@ -44,6 +44,12 @@ def ignore_stop_signals() -> None:
     _on_stop_request = _exit_immediately
 
 
+def leave_signals_to_main_thread() -> None:
+    """Block stop signals in this thread. There, they would not interrupt a blocked main thread."""
+    if hasattr(signal, "pthread_sigmask"):  # Windows has no signal masks
+        signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
+
+
 def _exit_immediately(number: int) -> None:
     os._exit(0)
 

@@ -26,7 +26,7 @@ from raftd.work.options import (
 )
 from raftd.work.outcome import Attempt
 from raftd.work.policies import PolicyReader
-from raftd.work.signals import handle_stop_signals
+from raftd.work.signals import handle_stop_signals, leave_signals_to_main_thread
 
 #: Seconds to wait for cancelled tasks after the grace period, and after a second signal.
 _CANCEL_TIMEOUT_S = 3.0
@@ -115,6 +115,7 @@ class Tasks:
 
     def _watch_loop(self, loop: asyncio.AbstractEventLoop) -> None:
         """Exit if the event loop stays blocked after a time limit. This runs in its own thread."""
+        leave_signals_to_main_thread()
         timeout_s = max(self._options.stop_timeout_s, _LOOP_CHECK_S)
         while not loop.is_closed():
             time.sleep(_LOOP_CHECK_S)  # a blocked loop sends no event

@@ -130,8 +130,8 @@ async def work_async(job):
                 await asyncio.sleep(600)
             except asyncio.CancelledError:
                 note("not cancelled")
-    if verb == "block":
-        time.sleep(600)
+    while verb == "block":
+        time.sleep(0.5)  # Python handles a signal that arrives just before a sleep only after it
     if verb in ("wait", "lost"):
         try:
             while f"go {argument}" not in notes():

@@ -118,7 +118,7 @@ def test_process_with_a_blocked_event_loop_is_replaced(queue, workers):
     process = workers.start("tasks:work_async", "--processes", "2", "--stop-timeout", "0")
     log = process.read_until("restarting it")
     assert "the event loop is still blocked" in log
-    assert "time.sleep(600)" in log
+    assert "time.sleep(0.5)" in log
 
 
 @pytest.mark.load
