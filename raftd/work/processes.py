@@ -11,10 +11,9 @@ import traceback
 from collections.abc import Callable
 from contextlib import suppress
 from queue import Empty, SimpleQueue
-from typing import NoReturn
 
 from raftd.work.abandoned import STUCK_STATUS
-from raftd.work.options import exit_now
+from raftd.work.options import exit_later, exit_now
 from raftd.work.signals import STOP_SIGNALS, ignore_stop_signals, request_stop, signal_name
 
 #: Time in seconds before a worker process is restarted.
@@ -22,6 +21,8 @@ _RESTART_DELAY_S = 1.0
 #: Maximum time in seconds that the supervisor blocks. If a signal arrives just before a blocking
 #: call, Python does not run the handler until the call returns.
 _MAX_WAIT_S = 1.0
+#: Maximum time in seconds for the exit handlers and remaining threads of a worker process.
+_EXIT_TIMEOUT_S = 10.0
 #: Exit status for a usage error. Restarting would not help, so all workers are stopped.
 USAGE_STATUS = 2
 _SIGNALS = (*STOP_SIGNALS, signal.SIGCHLD)
@@ -130,13 +131,17 @@ class Processes:
         try:
             for pipe in (writer, *self._running.values()):
                 os.close(pipe)
-            self._run_worker(reader)
-        except BaseException:
+            status = self._run_worker(reader)
+        except BaseException:  # a child process must never return to the supervisor's loop
             traceback.print_exc()
-        finally:
-            os._exit(1)
+            status = 1
+        if status:
+            exit_now(status)
+        # Exit normally, so that exit handlers run, such as the one that exports spans.
+        exit_later(_EXIT_TIMEOUT_S, 0)
+        raise SystemExit(0)
 
-    def _run_worker(self, reader: int) -> NoReturn:
+    def _run_worker(self, reader: int) -> int:
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         ignore_stop_signals()
         signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS)
@@ -159,4 +164,4 @@ class Processes:
             status = (
                 exiting.code if isinstance(exiting.code, int) else int(exiting.code is not None)
             )
-        exit_now(status)
+        return status

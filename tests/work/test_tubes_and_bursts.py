@@ -56,3 +56,11 @@ def test_burst_does_not_restart_a_failed_process(workers):
     (workers.directory / "broken.py").write_text("print(undefined)")
     status, log = workers.wait(workers.start("broken:work", "--processes", "2", "--burst"))
     assert (status, log.count("exited with status 1\n")) == (1, 2)
+
+
+def test_worker_processes_run_their_exit_handlers(workers):
+    (workers.directory / "hooked.py").write_text(
+        "import atexit\nfrom tasks import note, work\natexit.register(note, 'exited')\n"
+    )
+    workers.run_burst("hooked:work", "--processes", "2")
+    assert workers.notes() == "exited\nexited\n"
