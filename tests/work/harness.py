@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 import signal
 import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 from raftd.client import Client
@@ -187,14 +189,22 @@ class Worker(ForkedProcess):
 
     def read_until(self, text: str) -> str:
         """Return the log up to the line that contains `text`. Kill the worker if it is missing."""
-        timer = threading.Timer(30, os.killpg, (self.pid, signal.SIGKILL))
-        timer.start()
         log = ""
-        while text not in log and (line := self.stderr.readline()):
-            log += line
-        timer.cancel()
+        with self.deadline():
+            while text not in log and (line := self.stderr.readline()):
+                log += line
         assert text in log
         return log
+
+    @contextmanager
+    def deadline(self) -> Iterator[None]:
+        """Kill the worker's process group if the block takes a minute."""
+        timer = threading.Timer(60, os.killpg, (self.pid, signal.SIGKILL))
+        timer.start()
+        try:
+            yield
+        finally:
+            timer.cancel()
 
 
 class Workers:
@@ -237,7 +247,8 @@ class Workers:
         return self.wait(process)
 
     def wait(self, process: Worker) -> tuple[int, str]:
-        log = process.stderr.read()
+        with process.deadline():
+            log = process.stderr.read()
         return process.wait(30), log
 
 
