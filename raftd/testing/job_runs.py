@@ -20,7 +20,10 @@ from raftd.work.policies import PolicyReader
 
 
 class JobRun(msgspec.Struct, frozen=True):
-    """An attempt of the job `id`, with the function's return value or its exception."""
+    """An attempt of the job `id`, with the function's return value or its exception.
+
+    After a time limit, `error` is a TimeoutError.
+    """
 
     id: int
     outcome: OutcomeName
@@ -93,5 +96,7 @@ async def _run_job(job: _ObservedJob, handler: Callable[[Any], Any], raise_error
     is_tolerated = not raise_errors and isinstance(error, Exception | SystemExit)
     if error is not None and not (is_expected or is_tolerated):
         raise error
+    if job.timed_out and attempt.outcome.name == "failed":
+        error = TimeoutError(attempt.outcome.error)
     outcome = job.outcome if attempt.was_finished_by_function else None
     return JobRun(job.id, outcome or attempt.outcome.name, attempt.value, error)

@@ -9,6 +9,7 @@ import pytest
 
 from raftd.client import Client
 from raftd.testing import run_async_jobs, run_jobs
+from raftd.testing.local_cluster import wait_for
 from raftd.work import Bury, Snooze
 
 
@@ -67,3 +68,17 @@ def test_jobs_run_in_the_event_loop_of_the_test(node, queue):
     job = queue.put("mail", "a")
     assert [run.outcome for run in asyncio.run(test())] == ["cancelled"]
     assert queue.wait(job, 20).outcome == "cancelled"
+
+
+def test_error_names_the_time_limit(node, queue):
+    def wait_for_limit(job):
+        wait_for(lambda: job.timed_out, 20, "the time limit")
+
+    def run():
+        # If the limit expires during the delivery, the handler is not called.
+        return run_jobs(node.url, "mail", wait_for_limit)
+
+    queue.put("mail", "a", time_limit=0.1)
+    (failed,) = wait_for(run, 20, "a call of the handler")
+    assert failed.outcome == "failed"
+    assert repr(failed.error) == "TimeoutError('the time limit of 0.1 s was exceeded')"
