@@ -14,7 +14,7 @@ import click
 from raftd.cli.support.values import Callback, Decorator, Number, parse_endpoint
 from raftd.client.admin_connection import AdminConnection, connect_to_any
 from raftd.client.credentials import CredentialFiles, parse_credentials
-from raftd.client.tls import parse_tls_files
+from raftd.client.tls import TlsFiles, parse_tls_files
 from raftd.client.url import DEFAULT_PORT, HostPort, parse_addresses, url_or_default
 from raftd.client.url_parameters import SCHEME, SECURE_SCHEME, parse_parameters
 from raftd.common.addresses import format_address
@@ -42,22 +42,40 @@ class ClusterClient(ExitStack):
     def __init__(
         self, url: str | None = None, config: str | None = None, timeout_s: float = _TIMEOUT_S
     ) -> None:
-        """Parse the options. Raises UsageError or ConfigError."""
+        """Raises UsageError."""
         super().__init__()
         if url is not None and config is not None:
             raise click.UsageError("--url and --config cannot be combined")
-        try:
-            if config is not None:
-                url = _read_url(config)
-            elif url is not None and "://" not in url and "?" not in url:
-                url = _replace_hosts(url)
-            self.url = url_or_default(url)
-            self.addresses = parse_addresses(self.url)
-            self.tls = parse_tls_files(self.url)
-        except ValueError as error:
-            raise click.BadParameter(str(error)) from None
+        self._url_option = url
         self.config = config
         self.timeout_s = timeout_s
+
+    @cached_property
+    def url(self) -> str:
+        """The validated URL. Raises UsageError or ConfigError.
+
+        It is determined on first use, because `raftd job` also works without a cluster.
+        """
+        url = self._url_option
+        try:
+            if self.config is not None:
+                url = _read_url(self.config)
+            elif url is not None and "://" not in url and "?" not in url:
+                url = _replace_hosts(url)
+            url = url_or_default(url)
+            parse_addresses(url)
+            parse_tls_files(url)
+        except ValueError as error:
+            raise click.BadParameter(str(error)) from None
+        return url
+
+    @property
+    def addresses(self) -> list[HostPort]:
+        return parse_addresses(self.url)
+
+    @property
+    def tls(self) -> TlsFiles | None:
+        return parse_tls_files(self.url)
 
     def find_credentials(self) -> CredentialFiles:
         """Return the credentials in the URL or in $RAFTD_TOKEN. Raises ConfigError."""
