@@ -11,6 +11,7 @@ from raftd.jobs.auth.users import Access, User
 from raftd.jobs.handlers import schedules
 from raftd.jobs.state import Queue
 from raftd.schema import users
+from raftd.schema.replies import AccessRefused
 from raftd.sim.mutants.registry import mutant
 
 # -- rights (I34) -------------------------------------------------------------------------------
@@ -97,15 +98,15 @@ def _password_counts_without_tls(original: Any) -> Any:
 # -- changes (I37) ------------------------------------------------------------------------------
 
 
-@mutant("rejected change of users takes effect", User, "copy")
+@mutant("rejected change of users takes effect", Access, "change")
 def _rejected_change_of_users_takes_effect(original: Any) -> Any:
-    def copy(self: User) -> Any:
-        user = original(self)
-        if not self.is_allowed_everywhere(users.Right.OPERATE):
-            user.grants = self.grants
-        return user
+    def change(self: Access, changes: list[users.Change], *arguments: Any) -> Any:
+        reply = original(self, changes, *arguments)
+        if isinstance(reply, AccessRefused):
+            original(self, changes[:1], *arguments)
+        return reply
 
-    return copy
+    return change
 
 
 # -- schedules ----------------------------------------------------------------------------------
