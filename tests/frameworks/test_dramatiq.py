@@ -51,18 +51,18 @@ def test_failed_messages_are_repeated_with_a_native_delay(broker, worker, raftd)
 
 
 def test_time_limit_of_the_tube_starts_with_the_actor(broker, worker, raftd):
-    raftd.set_policy("limited", SHORT_TIME_LIMIT)
+    raftd.set_policy("timed", SHORT_TIME_LIMIT)
     may_return = threading.Event()
     actor = dramatiq.actor(
-        lambda: may_return.wait(60), actor_name="limited", broker=broker, queue_name="limited"
+        lambda: may_return.wait(60), actor_name="timed", broker=broker, queue_name="timed"
     )
     for _ in range(3):
         actor.send()
     try:
-        wait_for_states(raftd, "limited", "buried", "buried", "reserved")
+        wait_for_states(raftd, "timed", "buried", "buried", "reserved")
     finally:
         may_return.set()
-    broker.join("limited", timeout=WAIT_MS)
+    broker.join("timed", timeout=WAIT_MS)
 
 
 def test_rejected_messages_are_buried_with_their_error(broker, worker, raftd):

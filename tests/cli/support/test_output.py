@@ -79,11 +79,10 @@ def test_member_states_have_the_names_of_the_http_api():
     ]
 
 
-def test_tube_and_job_fields_have_the_names_of_the_http_api(capsys):
+def test_tube_and_job_fields_have_the_names_of_the_http_api():
     fields = job_output.tube_fields(Stats("mail", *range(11)))
     assert (fields["name"], fields["pause_left_s"]) == ("mail", fields["pause_left"])
-    job_output.print_job({"ttr": 60.0, "age": 1.5, "body": b"text"})
-    assert json.loads(capsys.readouterr().out) == {
+    assert job_output.to_json_fields({"ttr": 60.0, "age": 1.5, "body": b"text"}) == {
         "ttr": 60.0,
         "ttr_s": 60.0,
         "age": 1.5,
