@@ -129,7 +129,8 @@ def test_estimate_is_a_close_upper_bound(kind):
     load(pieces)  # fill the caches of the decoder
     loaded, size_bytes = measure(lambda: load(pieces))
     assert estimate_bytes(loaded) == estimate_bytes(queue.machine)
-    assert size_bytes <= estimate_bytes(loaded) <= 1.4 * size_bytes
+    max_ratio = 1.7 if "headers" in kind else 1.4  # short strings are smaller in newer Pythons
+    assert size_bytes <= estimate_bytes(loaded) <= max_ratio * size_bytes
 
 
 def test_the_table_of_endings_is_bounded():
