@@ -63,6 +63,7 @@ def decide(job):
     if verb == "kill":
         if job.attempts == 0:
             os.kill(os.getpid(), signal.SIGKILL)
+    # An ordinary function can only poll for these conditions.
     if verb == "wait":
         while f"go {argument}" not in notes():
             time.sleep(0.02)

@@ -63,7 +63,7 @@ async def find_trace_async(job):
 
 
 def test_function_runs_in_a_span_of_the_trace_of_its_put(queue, workers):
-    pytest.importorskip("opentelemetry.sdk")
+    pytest.importorskip("opentelemetry.sdk", reason="the extra `test` is not installed")
     (workers.directory / "traced.py").write_text(TRACED)
     tubes = workers.tube, f"{workers.tube}.async"
     queue.set_policies({tube: {"retain_s": 600} for tube in tubes})

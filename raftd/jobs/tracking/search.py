@@ -1,6 +1,6 @@
 """Searching for jobs in bounded steps.
 
-There is no index: each step scans the next jobs in id order. A job that matches during the whole
+Each step scans the next jobs in id order, without an index. A job that matches during the whole
 search is therefore found exactly once.
 """
 

@@ -1,4 +1,4 @@
-"""One step of a search for jobs, for the client protocol and HTTP."""
+"""Run one step of a search for jobs, for the client protocol and HTTP."""
 
 from __future__ import annotations
 

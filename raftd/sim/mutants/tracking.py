@@ -37,8 +37,8 @@ def _time_limit_includes_prefetching(original: Any) -> Any:
     return property(lambda self: True)
 
 
-@mutant("worker not told to stop", attempts, "notify_worker")
-def _worker_not_told_to_stop(original: Any) -> Any:
+@mutant("stop notice not sent", attempts, "notify_worker")
+def _stop_notice_not_sent(original: Any) -> Any:
     return lambda queue, job, reason: None
 
 
