@@ -49,6 +49,8 @@ def measure(server: Server, row: Row, options: LoadOptions) -> Round:
 def _measure(server: Server, row: Row, options: LoadOptions) -> Round:
     specs = _prepare(server, row, options)
     with ExitStack() as stack:
+        if row.work == "put":  # in other workloads, the load generators are the workers
+            server.attach_workers(specs[0].tubes[0], stack)
         generators = [_Generator(spec, stack) for spec in specs]
         pids = server.processes()
         for generator in generators:

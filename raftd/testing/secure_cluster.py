@@ -8,6 +8,8 @@ from raftd.client.tls import TlsFiles
 from raftd.pki.authority import new_authority, new_client, new_node, save
 from raftd.testing.local_cluster import LocalCluster
 
+#: The user that the client certificate names.
+CLIENT_USER = "bench"
 _CLUSTER = "local"
 _DAYS = 30
 
@@ -26,7 +28,7 @@ class SecureCluster(LocalCluster):
         files.mkdir(mode=0o700)
         authority = new_authority(_CLUSTER, _DAYS)
         save(files, "ca", authority)
-        save(files, "client", new_client(authority, _CLUSTER, "bench", _DAYS))
+        save(files, "client", new_client(authority, _CLUSTER, CLIENT_USER, _DAYS))
         for node in self.nodes:
             save(files, f"node-{node}", new_node(authority, _CLUSTER, node, ["127.0.0.1"], _DAYS))
         self.tls = TlsFiles(

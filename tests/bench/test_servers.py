@@ -18,6 +18,7 @@ from raftd.bench.servers import COMPARISON_SERVERS
 from raftd.bench.servers.base import NotInstalled
 from raftd.bench.servers.raftd import RaftdServer
 from raftd.cli.testing.bench import bench
+from raftd.client import Client, NotAuthorized
 from raftd.errors import LocalError
 from raftd.testing.local_cluster import free_ports, wait_for
 from tests.bench.harness import receive_until
@@ -65,7 +66,7 @@ def run_load(server, work, **changes):
 
 @pytest.mark.load
 @pytest.mark.parametrize(
-    "server", [name for name in COMPARISON_SERVERS if name != "raftd-tls"], indirect=True
+    "server", sorted(COMPARISON_SERVERS.keys() - {"raftd-production", "raftd-tls"}), indirect=True
 )
 def test_each_server_supports_every_workload(server):
     for work in ("put", "cycle", "handoff"):
@@ -161,6 +162,20 @@ def test_raftd_with_tls(tmp_path):
         assert sum(run_load(server, "cycle").latencies.values()) > 0
         assert server.counts().fsyncs
         assert server.name == "raftd with TLS, 3 nodes"
+
+
+def test_production_has_a_user_a_policy_and_workers(tmp_path):
+    with COMPARISON_SERVERS["raftd-production"](tmp_path) as server, ExitStack() as stack:
+        server.prepare("bench-a")
+        server.attach_workers("bench-a", stack)
+        with Client(server.url) as client:
+            client.put_many("bench-a", [b"job"] * 20)
+            wait_for(lambda: client.stats("bench-a").reserved == 8)
+            assert client.policy("bench-a").policy.dead_letter == "bench-dead"
+            with pytest.raises(NotAuthorized):
+                client.put("other", b"job")
+        options = measurement.LoadOptions(seconds=0.2, warm_up=0.1)
+        assert measurement.measure(server, Row("put", 2, 8, 20), options).operations
 
 
 def test_open_loop_keeps_its_rate(tmp_path):

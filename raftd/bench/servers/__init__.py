@@ -14,6 +14,7 @@ from raftd.bench.servers.base import Server
 from raftd.bench.servers.beanstalkd import BeanstalkdServer
 from raftd.bench.servers.nats import NatsServer
 from raftd.bench.servers.postgresql import PostgresqlServer
+from raftd.bench.servers.production import ProductionServer
 from raftd.bench.servers.rabbitmq import RabbitmqServer
 from raftd.bench.servers.raftd import RaftdServer
 from raftd.bench.servers.redis import RedisServer
@@ -21,6 +22,7 @@ from raftd.testing.secure_cluster import SecureCluster
 
 #: Servers to compare with raftd, keyed by command-line name.
 COMPARISON_SERVERS: dict[str, Callable[[Path | None], Server]] = {
+    "raftd-production": ProductionServer,
     "raftd-tls": partial(RaftdServer, create_cluster=SecureCluster),
     "raftd-http": partial(RaftdServer, protocol="http"),
     "nats-fsync": partial(NatsServer, fsync=True),

@@ -66,6 +66,12 @@ class Server(ABC):
     def prepare(self, tube: str) -> None:  # noqa: B027
         """Prepare `tube` for a measurement, creating it if the server requires that."""
 
+    def attach_workers(self, tube: str, stack: ExitStack) -> None:  # noqa: B027
+        """Connect the server's own workers, if it has any, until `stack` closes.
+
+        Each waits for a job from `tube`, and then stays busy with it.
+        """
+
     @abstractmethod
     def count_jobs(self, tube: str) -> int:
         """Return the number of ready and reserved jobs in a tube."""

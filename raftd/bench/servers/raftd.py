@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Callable
 from contextlib import ExitStack, closing
 from pathlib import Path
+from urllib.parse import urlencode
 from urllib.request import HTTPSHandler, ProxyHandler, build_opener
 
 from raftd.bench.loaders.beanstalkd import BeanstalkdConnection
@@ -60,7 +61,10 @@ class RaftdServer(Server):
     def url(self) -> str:
         """The URL for Python clients."""
         addresses = self._find_addresses("client")
-        return "raftd://" + ",".join(format_address(*address) for address in addresses)
+        hosts = ",".join(format_address(*address) for address in addresses)
+        if self.tls is None:
+            return f"raftd://{hosts}"
+        return f"raftds://{hosts}?{urlencode(self.tls._asdict())}"
 
     def count_jobs(self, tube: str) -> int:
         address = self._find_addresses("line")[0]

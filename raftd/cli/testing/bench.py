@@ -17,7 +17,7 @@ _WORK_HELP = (
 )
 _AGAINST_HELP = (
     "Another server to measure in alternating rounds. Can be repeated. Servers that are not "
-    "installed are skipped."
+    "installed are skipped. raftd-production has TLS, a user with a quota, a policy and workers."
 )
 _OTHER_SYSTEMS = (
     *("nats-fsync", "rabbitmq", "postgresql-standby", "redis-wait"),
@@ -110,7 +110,7 @@ _DATA = click.option(
 )
 @click.option(
     "--against",
-    type=click.Choice([*_OTHER_SYSTEMS, "raftd-tls", "raftd-http", "all"]),
+    type=click.Choice([*_OTHER_SYSTEMS, "raftd-production", "raftd-tls", "raftd-http", "all"]),
     multiple=True,
     help=_AGAINST_HELP,
 )
@@ -162,7 +162,7 @@ def bench(context: click.Context, /, **arguments: Any) -> None:
             raise click.UsageError(f"{path}: directory {path.parent} does not exist")
     if options.to == "followers" and options.nodes == 1:
         raise click.UsageError("`--to followers` requires at least two nodes")
-    unsupported = set(options.against) - {"beanstalkd", "raftd-tls"}
+    unsupported = set(options.against) - {"beanstalkd", "raftd-production", "raftd-tls"}
     if unsupported and (options.tubes > 1 or options.waiting or options.idle):
         raise click.UsageError(
             f"--tubes, --waiting and --idle cannot be combined with --against {min(unsupported)}"
