@@ -34,7 +34,11 @@ USED = [
         "twisted.protocols.tls:TLSMemoryBIOProtocol",
         ("_appSendBuffer",),
     ),
-    ("raftd.server.tls", "twisted.protocols.tls:TLSMemoryBIOProtocol", ("wrappedProtocol",)),
+    (
+        "raftd.server.tls",
+        "twisted.protocols.tls:TLSMemoryBIOProtocol",
+        ("_flushSendBIO", "wrappedProtocol"),
+    ),
     ("raftd.server.peer.protocol", "twisted.application.internet:ClientService", ("_log",)),
     (
         "raftd.web.http.site",

@@ -30,6 +30,7 @@ from raftd.server.runtime.sockets import is_tls_handshake
 #: can temporarily have twice as many, while connections are closing.
 MAX_HANDSHAKES = 256
 MAX_PEER_HANDSHAKES = 32
+_MAX_RECORD_BYTES = 32 << 10
 
 
 def find_remote_uris(transport: Any) -> frozenset[str] | None:
@@ -55,8 +56,30 @@ class SecureTransport(TLSMemoryBIOProtocol):
     `verify_error` is the reason why the remote certificate is not trusted, or "".
     """
 
+    transport: Any
     is_secure = True  # used by `runtime/sockets.py`
     verify_error = ""
+    _records: list[bytes] | None = None  # the output so far, during `encrypt`
+
+    def encrypt(self, data: bytes) -> bytes:
+        """Like `write`, but return the output instead of passing it to the underlying transport."""
+        records: list[bytes] = []
+        self._records = records
+        try:
+            self.write(data)
+        finally:
+            self._records = None
+        return b"".join(records)
+
+    def _flushSendBIO(self) -> None:
+        try:
+            record = self.getHandle().bio_read(_MAX_RECORD_BYTES)
+        except SSL.WantReadError:
+            return
+        if self._records is None:
+            self.transport.write(record)
+        else:
+            self._records.append(record)
 
 
 @implementer(interfaces.IOpenSSLServerConnectionCreator, interfaces.IOpenSSLClientConnectionCreator)

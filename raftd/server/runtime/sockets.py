@@ -54,16 +54,7 @@ def write_immediately(transport: Any, data: bytes) -> None:
     connection, or already has queued data.
     """
     if is_secure(transport):
-        transport.write(data)
-        inner = transport.transport
-        if (
-            isinstance(inner, tcp.Connection)
-            and inner.connected
-            and not inner.disconnecting
-            and unsent(inner)
-        ):
-            inner.doWrite()  # errors can be ignored: the reactor will encounter them again
-        return
+        data, transport = transport.encrypt(data), transport.transport
     if (
         isinstance(transport, tcp.Connection)
         and not transport.TLS
