@@ -8,8 +8,8 @@ from contextlib import suppress
 from functools import partial
 from hashlib import blake2b
 from queue import Empty
+from secrets import token_hex
 from typing import Any, NamedTuple
-from uuid import uuid4
 
 from kombu.exceptions import ChannelError
 from kombu.transport import virtual
@@ -146,7 +146,7 @@ class Channel(virtual.Channel):
         self._inplace_augment_message(message, exchange, routing_key)
         move_options_to_headers(message)
         # kombu retries a publish with the same properties. The key prevents a duplicate.
-        key = message["properties"].setdefault("raftd_key", str(uuid4()))
+        key = message["properties"].setdefault("raftd_key", token_hex(16))
         # The tasks of a chord's callback share a key.
         key = [
             key,

@@ -34,7 +34,7 @@ class BoundedClient(Client):
         self._client._flush()
 
     def _call(self, call: Call[T]) -> T:
-        changes: dict[str, Any] = {}
+        changes: dict[str, Any] = {"is_checked": True}
         if self._limit_s is not None and call.wait_s is not None:
             changes["wait_s"] = call.wait_s + self._limit_s - self._client._timeout_s
         put = call.fallback or call.operation

@@ -51,9 +51,11 @@ class Call(msgspec.Struct, Generic[T_co], frozen=True):
     is_background: bool = False
     #: The operation to send instead if the cluster's feature level is too low for `operation`.
     fallback: operations.Operation | None = None
+    #: Whether the operation is known to be valid, because it comes from another call.
+    is_checked: bool = False
 
     def __post_init__(self) -> None:
-        if not callable(self.operation) and not isinstance(self.operation, AwaitedJob):
+        if not (self.is_checked or callable(self.operation) or type(self.operation) is AwaitedJob):
             check(self.operation)
 
     def interrupted(self) -> None:

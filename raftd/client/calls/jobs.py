@@ -136,7 +136,7 @@ def _reject_put(put: operations.Put, reply: object) -> None:
 def put_one(tube: str, body: bytes, *options: Any, **named: Any) -> Call[int]:
     """Put one job with the `options` of `put`, and return its id."""
     call: Call[Any] = put(tube, [body], *options, **named)
-    return msgspec.structs.replace(call, convert=lambda reply: reply.first)
+    return msgspec.structs.replace(call, convert=lambda reply: reply.first, is_checked=True)
 
 
 def put_unique(

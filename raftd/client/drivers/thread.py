@@ -23,7 +23,8 @@ from raftd.client.tls import SecureSocket, describe_connection_error
 from raftd.client.url import HostPort
 from raftd.common.addresses import format_address
 
-_RECV_BYTES = 256 << 10
+#: malloc() would allocate a larger buffer with mmap(), which is slow.
+_RECV_BYTES = 120 << 10
 #: Minimum time in seconds that the thread waits for I/O, even if a tick is due.
 _MIN_WAIT_S = 0.001
 
@@ -223,16 +224,19 @@ class ThreadDriver(Driver):
                 if self.core.is_closed:
                     self._drop("the client is closed")
                     break
-                self._wake_at_s = self.core.next_tick()
-                wait_s = max(0.0, self._wake_at_s - self._now_s)
+                # Keep an earlier time, so that the next call need not wake the thread.
+                tick_s, now_s = self.core.next_tick(), self._now_s
+                if not now_s < self._wake_at_s < tick_s:
+                    self._wake_at_s = tick_s
+                wait_s = max(0.0, self._wake_at_s - now_s)
                 events = {self._wake_in.fileno(): READ}
                 if self._socket is not None:
                     events[self._socket.fileno()] = self._events(self._socket)
             ready = wait_until_ready(events, wait_s + _MIN_WAIT_S)
             with self._lock:
-                with suppress(BlockingIOError):
-                    while self._wake_in.fileno() in ready and self._wake_in.recv(4096):
-                        pass
+                if self._wake_in.fileno() in ready:
+                    with suppress(BlockingIOError):
+                        self._wake_in.recv(4096)
                 if self._fileno() in ready:
                     self._socket_ready(ready[self._fileno()])
                 now_s = self._now_s
