@@ -48,8 +48,8 @@ def run_seed(seed: int, mutant: str | None = None, has_slots: bool = False) -> S
         with apply_mutant(mutant):
             return SeedRun(plan.options, plan.events).run()
     finally:
+        gc.collect(0)  # all objects of the run are still in the youngest generation
         gc.enable()
-        gc.collect()
 
 
 def find_detecting_seed(mutant: str, max_seeds: int) -> tuple[int, SeedOutcome | None]:
