@@ -197,14 +197,15 @@ class RaftdService(service.MultiService):
             member.setServiceParent(self)
         super().startService()
         repeat(self._reactor, CLOCK_CHECK_S, node.compare_clocks).setServiceParent(self)
-        CycleCollector(self._reactor, lambda: node.machine.items).setServiceParent(self)
+        collector = CycleCollector(self._reactor, lambda: node.machine.items)
+        collector.setServiceParent(self)
         if isinstance(self._reactor, IterationReactor):
             self._reactor.pauses = self._context.pauses = Pauses(
-                lambda: self._reactor.seconds() - self._snapshot_writer.forked_s,
+                self._reactor.seconds,
                 lambda: time.thread_time() - self._snapshot_writer.fork_cpu_s,
                 lambda: self._snapshot_writer.forked_s,
             )
-        self._ticks = task.LoopingCall(self._tick, node)
+        self._ticks = task.LoopingCall(self._tick, node, collector)
         self._ticks.clock = self._reactor
         self._ticks.start(TICK_MS / 1000, now=False).addErrback(self._tick_failed)
 
@@ -224,8 +225,9 @@ class RaftdService(service.MultiService):
             self._ticks.interval = delay_s
             self._ticks.reset()
 
-    def _tick(self, node: Node) -> None:
+    def _tick(self, node: Node, collector: CycleCollector) -> None:
         assert self._ticks is not None
+        collector.collect_young()
         self._ticks.interval = node.tick() * TICK_MS / 1000
         # Measure the interval from now. LoopingCall would align it to the original start time.
         self._ticks.starttime = self._reactor.seconds()

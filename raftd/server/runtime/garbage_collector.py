@@ -28,6 +28,9 @@ _SMALL_QUEUE_ITEMS = 50_000
 #: default, a few dozen pending HTTP requests would trigger a collection. A collection of the next
 #: generation visits ten times as many objects, so a higher value lengthens pauses.
 _YOUNG_THRESHOLD = 2_000
+#: Seconds between collections of the young generations. The threshold alone does not bound them:
+#: freed objects count against it, and a page of 512 jobs counts as one object.
+_YOUNG_INTERVAL_S = 0.2
 #: The threshold that disables automatic full collections.
 _DISABLED_THRESHOLD = 1 << 30
 
@@ -40,6 +43,7 @@ class CycleCollector(internet.TimerService):
         self.clock = reactor
         self._items = items
         self._previous_item_count = 0  # the size at the previous call
+        self._collect_young_at_s = 0.0
 
     def startService(self) -> None:
         _, second, _ = gc.get_threshold()
@@ -48,6 +52,12 @@ class CycleCollector(internet.TimerService):
         gc.freeze()
         self._previous_item_count = self._items()
         super().startService()
+
+    def collect_young(self) -> None:
+        """Collect the young generations if that is due. Call this at each of the node's ticks."""
+        if (now_s := self.clock.seconds()) >= self._collect_young_at_s:
+            self._collect_young_at_s = now_s + _YOUNG_INTERVAL_S
+            gc.collect(1)
 
     def collect(self) -> None:
         items = self._items()

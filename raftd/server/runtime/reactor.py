@@ -31,10 +31,9 @@ _Call = tuple[Callable[..., object], tuple[object, ...]]
 
 class Pauses:
     """The longest timer delay (`longest_s`), and the most CPU time used during one delay
-    (`longest_work_s`). The clocks return elapsed time and CPU time in seconds, without forks.
+    (`longest_work_s`). Neither includes forks, unlike `longest_with_fork_s`.
 
-    `fork_clock` returns the total duration of all forks, for the longest delay with a fork
-    (`longest_with_fork_s`).
+    The clocks return seconds: elapsed time, CPU time without forks, and the duration of all forks.
     """
 
     def __init__(
@@ -50,7 +49,7 @@ class Pauses:
         self.longest_work_s = 0.0
         self._clock = clock
         self._cpu_clock = cpu_clock
-        self._began_s = self._cpu_read_at_s = clock()
+        self._began_s = self._read_at_s = clock()
         self._cpu_s = cpu_clock()
 
     def begin(self) -> None:
@@ -60,15 +59,16 @@ class Pauses:
     def end(self) -> None:
         """Stop measuring after all due timers have run."""
         now_s = self._clock()
-        if (forked_s := self._fork_clock()) != self._forked_s:
-            pause_s = now_s - self._began_s + forked_s - self._forked_s
-            self.longest_with_fork_s = max(self.longest_with_fork_s, pause_s)
-            self._forked_s = forked_s
-        if now_s - self._cpu_read_at_s >= _CPU_CLOCK_INTERVAL_S:
-            pause_s, cpu_s = now_s - self._began_s, self._cpu_clock()
+        if now_s - self._read_at_s < _CPU_CLOCK_INTERVAL_S:
+            return
+        pause_s, cpu_s, forked_s = now_s - self._began_s, self._cpu_clock(), self._fork_clock()
+        if fork_s := forked_s - self._forked_s:
+            self.longest_with_fork_s = max(self.longest_with_fork_s, pause_s, fork_s)
+            pause_s -= fork_s
+        if pause_s > self.longest_work_s:
             self.longest_s = max(self.longest_s, pause_s)
             self.longest_work_s = max(self.longest_work_s, min(pause_s, cpu_s - self._cpu_s))
-            self._cpu_read_at_s, self._cpu_s = now_s, cpu_s
+        self._read_at_s, self._cpu_s, self._forked_s = now_s, cpu_s, forked_s
 
 
 class IterationReactor(EPollReactor):
@@ -101,33 +101,37 @@ class IterationReactor(EPollReactor):
         return 0 if self._call_soon or self._call_last else super().timeout()
 
     def doPoll(self, timeout: float | None) -> None:
-        selectables = self._selectables
-        wait_s = -1 if timeout is None else timeout
-        until_s = 0.0
         if self.pauses is not None:
             self.pauses.end()
-        for number in range(MAX_POLLS):
-            events = self._poller.poll(wait_s, len(selectables))
-            if number == 0 and self.pauses is not None:
-                self.pauses.begin()
+        selectables, poll = self._selectables, self._poller.poll
+        events = poll(-1 if timeout is None else timeout, len(selectables))
+        if self.pauses is not None:
+            self.pauses.begin()
+        polls, until_s = 1, 0.0
+        while events:
             for descriptor, event in events:
                 selectable = selectables.get(descriptor)
                 if selectable is not None:  # an earlier event may have closed it
                     self._doReadOrWrite(selectable, descriptor, event)
-            if not events or not self._call_soon:
+            if not self._call_soon or polls == MAX_POLLS:
                 break
-            wait_s = 0  # only check for more data
             now_s = self.seconds()
             until_s = until_s or now_s + MAX_POLLS_S
             if now_s >= until_s:
                 break
-        for calls in (self._call_soon, self._call_last):
-            for _ in range(len(calls)):
-                call, arguments = calls.popleft()
-                try:
-                    call(*arguments)
-                except Exception:  # as with Twisted's timers, the other calls must still run
-                    self._log.failure("internal error; the process is still running")
+            events, polls = poll(0, len(selectables)), polls + 1
+        if self._call_soon:
+            self._run_calls(self._call_soon)
+        if self._call_last:
+            self._run_calls(self._call_last)
+
+    def _run_calls(self, calls: deque[_Call]) -> None:
+        for _ in range(len(calls)):
+            call, arguments = calls.popleft()
+            try:
+                call(*arguments)
+            except Exception:  # as with Twisted's timers, the other calls must still run
+                self._log.failure("internal error; the process is still running")
 
     doIteration = doPoll
 

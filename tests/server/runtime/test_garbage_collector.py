@@ -7,6 +7,7 @@ import gc
 import weakref
 
 import pytest
+from twisted.internet.task import Clock
 
 from raftd.server.runtime.garbage_collector import CycleCollector
 from raftd.web.http.exchange import Exchange
@@ -22,7 +23,7 @@ class Collected:
         for name in ("collect", "freeze"):
             monkeypatch.setattr(
                 f"raftd.server.runtime.garbage_collector.gc.{name}",
-                lambda name=name: self.calls.append(name),
+                lambda *generation, name=name: self.calls.append(name),
             )
 
     def take_calls(self) -> list[str]:
@@ -42,6 +43,16 @@ def test_objects_of_large_queue_are_frozen(monkeypatch):
     items = 210_000
     collector.collect()
     assert collected.take_calls() == ["collect", "freeze"]
+
+
+def test_young_objects_are_collected_periodically(monkeypatch):
+    """A backlog adds few objects, but a collection visits each of their jobs."""
+    collected, clock = Collected(monkeypatch), Clock()
+    collector = CycleCollector(clock, lambda: 0)
+    for _ in range(10):
+        collector.collect_young()
+        clock.advance(0.125)
+    assert collected.take_calls() == ["collect"] * 5
 
 
 @pytest.mark.parametrize("ending", ["hangs up", "quits", "is lost"])

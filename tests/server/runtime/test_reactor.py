@@ -144,7 +144,7 @@ def test_pauses_do_not_include_waiting_for_events(reactor):
         reader.own_socket.recv(1)
         seconds, work_s, fork_s = next(work)
         clocks[2] += fork_s
-        clocks[0] += seconds
+        clocks[0] += seconds + fork_s
         clocks[1] += work_s
 
     class Poller:
