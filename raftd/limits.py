@@ -268,8 +268,9 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True):
     #: Minimum log growth between snapshots, in bytes.
     snapshot_min_bytes: int = 16 << 20
     #: A snapshot is written when the log has grown by this multiple of the previous snapshot's
-    #: size. The threshold is clamped between `snapshot_min_bytes` and `snapshot_log_bytes`. This
-    #: keeps the cost of snapshots proportional to log growth.
+    #: size, or of the small bodies if they are larger. The threshold is clamped between
+    #: `snapshot_min_bytes` and `snapshot_log_bytes`. This keeps the cost of snapshots proportional
+    #: to log growth.
     snapshot_factor: int = 2
     #: Ticks to keep a backup snapshot after it was last read (one minute).
     backup_hold_ticks: int = 6_000

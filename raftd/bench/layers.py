@@ -161,7 +161,7 @@ def _run_raft() -> int:
         while has_messages:
             has_messages = False
             for node, core in cores.items():
-                if not core.has_work:
+                if not core.has_work():
                     continue
                 has_messages = True
                 ready = core.ready()

@@ -51,6 +51,7 @@ from raftd.raft.messages import (
     Message,
     Position,
     TransferLeadership,
+    total_bytes,
 )
 from raftd.raft.ready import Ready
 from raftd.schema.levels import ATTEMPTS_LEVEL
@@ -85,11 +86,15 @@ _Method = TypeVar("_Method", bound=Callable[..., None])
 
 
 def guarded(method: _Method) -> _Method:
-    """Decorate a `Node` method so that any exception is fatal."""
+    """Decorate a `Node` method so that any exception, which is a bug, is fatal."""
 
     @wraps(method)
     def run(node: Node, *args: object) -> None:
-        node._call_or_abort(method, node, *args)
+        if not node._stopped:
+            try:
+                method(node, *args)
+            except Exception as error:
+                node._abort(error)
 
     return cast(_Method, run)
 
@@ -182,7 +187,7 @@ class Node(NodeState):
         """Schedule a loop iteration after the reactor has delivered all available input."""
         if not self._is_scheduled and not self._stopped:
             self._is_scheduled = True
-            self._environment.call_soon(self._call_or_abort, self._run_iteration)
+            self._environment.call_soon(self._run_iteration)
 
     def call_at_iteration_end(self, function: Callable[[], None]) -> None:
         """Call `function` once, after the current or next iteration has produced its replies."""
@@ -340,25 +345,21 @@ class Node(NodeState):
         self._timers.stop()
         self.store.close(stopped)
 
+    @guarded
     def _call_or_abort(self, function: Callable[..., None], *args: object) -> None:
-        """Call `function`. Any exception is a bug and terminates the process (R35).
+        function(*args)
 
-        Continuing could violate Raft's safety guarantees.
-        """
-        if self._stopped:
-            return
-        try:
-            function(*args)
-        except Exception as error:
-            self._stopped = True
-            self._environment.fail(error)
+    def _abort(self, error: Exception) -> None:
+        """Terminate the process: continuing could violate Raft's safety guarantees (R35)."""
+        self._stopped = True
+        self._environment.fail(error)
 
     @property
     def _max_idle_ticks(self) -> int:
         """The number of ticks that can pass before a tick has any effect."""
         return (
             1
-            if self._forwards.has_delayed or self.gateway.is_backing_off
+            if self._forwards.delayed or self.gateway.retry_at_ms is not None
             else min(self.raft.idle_ticks, FREE_SPACE_TICKS)
         )
 
@@ -385,9 +386,10 @@ class Node(NodeState):
 
     def _has_work(self, now_ms: int) -> bool:
         """Return whether an iteration is needed now, even without further input."""
-        if self.raft.has_work or self.gateway.reads or self.gateway.has_deferred:
+        gateway = self.gateway
+        if self.raft.has_work() or gateway.reads or gateway.deferred or gateway.abandoned:
             return True
-        return self._known_leader is not None and self.gateway.has_work(now_ms)
+        return self._known_leader is not None and gateway.has_work(now_ms)
 
     @guarded
     def receive(self, sender: int, message: PeerMessage) -> None:
@@ -400,15 +402,16 @@ class Node(NodeState):
                 self._transport.send(sender, removal)
                 self.wake()
                 return
+        if type(message) is AppendEntries or type(message) is AppendEntriesReply:
+            self.raft.step(sender, message)
+            # Most messages are acknowledgements that do not advance the commit index.
+            if not self._is_scheduled and self._has_work(now_ms):
+                self.wake()
+            return
         match message:
-            case AppendEntries() | AppendEntriesReply():
-                self.raft.step(sender, message)
-                # Most messages are acknowledgements that do not advance the commit index.
-                if self._is_scheduled or not self._has_work(now_ms):
-                    return
             case Forward():
                 self._forwards.add(sender, message)
-                if self._forwards.has_delayed and self.ticks.remaining <= 1:
+                if self._forwards.delayed and self.ticks.remaining <= 1:
                     return  # the next commit or tick proposes the batch
             case ForwardRefused():
                 self.gateway.batch_refused(message, now_ms)
@@ -431,6 +434,7 @@ class Node(NodeState):
 
     # -- loop iteration -----------------------------------------------------------------------
 
+    @guarded
     def _run_iteration(self) -> None:
         assert not self._in_iteration, "loop iterations do not nest"
         self._is_scheduled = False
@@ -439,20 +443,27 @@ class Node(NodeState):
         # Timeouts started in this iteration must not be based on a stale tick count.
         now_ms = self.ticks.advance()
         self.budgets.begin()
-        self.gateway.begin_iteration()
-        applied_bytes = 0
+        raft, gateway, forwards = self.raft, self.gateway, self._forwards
+        if gateway.deferred or gateway.abandoned:
+            gateway.resume_sessions()
+        applied_bytes, has_new_role = 0, False
         for _ in range(_ROUNDS_PER_ITERATION):
-            self._resend_if_leader_changed()
-            self._send_forwards(now_ms)
-            self._forwards.propose_delayed()
-            if self._known_leader is not None:
+            leader = (raft.leader, raft.term) if raft.leader else None
+            if leader != self._known_leader:
+                self._leader_changed(leader)
+            if leader is not None and gateway.has_work(now_ms):
+                self._send_forwards(leader[0], now_ms)
+            if forwards.delayed:
+                forwards.propose_delayed()
+            if leader is not None and gateway.reads:
                 self._reads.start_round(now_ms)
-            ready = self.raft.ready()
+            ready = raft.ready()
+            has_new_role = has_new_role or bool(ready.changes)
             self._process(ready)
-            is_proposed = self._timers.poll(self.machine, now_ms)
+            is_proposed = raft.is_leader and self._timers.poll(self.machine, now_ms)
             if not (ready.apply or ready.reads or is_proposed) or not self._has_work(now_ms):
                 break
-            applied_bytes += sum(entry.size_bytes for entry in ready.apply)
+            applied_bytes += total_bytes(ready.apply)
             # Yield to the reactor, because more rounds of this size would delay other work.
             if applied_bytes >= MAX_APPLY_BYTES or self.budgets.entries.remaining <= 0:
                 self.wake()
@@ -466,12 +477,14 @@ class Node(NodeState):
         self.levels.poll()
         self._members.poll()
         self._in_iteration = False
-        callbacks, self._iteration_callbacks = self._iteration_callbacks, []
-        for callback in callbacks:
-            callback()
-        if self.gateway.has_deferred:
+        if callbacks := self._iteration_callbacks:
+            self._iteration_callbacks = []
+            for callback in callbacks:
+                callback()
+        if gateway.deferred or gateway.abandoned:
             self.wake()
-        if self.ticks.remaining > 1:
+        # Nothing else in an iteration starts a timeout that expires before the next tick.
+        if has_new_role or forwards.delayed or gateway.retry_at_ms is not None:
             self.ticks.limit(self._max_idle_ticks, now_ms)
         self._transport.flush()
 
@@ -500,7 +513,7 @@ class Node(NodeState):
             self._transport.flush()
             self.compaction.applied(self._replica.apply(ready.apply))
             self.memory.update_gateway()
-        if self._reads.pending:
+        if self._reads.confirmed_rounds:
             self._reads.run(self.machine, self.is_gateway_open)
 
     @guarded
@@ -523,23 +536,17 @@ class Node(NodeState):
 
     # -- messages to the leader ---------------------------------------------------------------
 
-    def _resend_if_leader_changed(self) -> None:
-        """Resend all pending commands and reads if the leader or term has changed."""
-        known_leader = (self.raft.leader, self.raft.term) if self.raft.leader else None
-        if known_leader == self._known_leader:
-            return
-        self._known_leader = known_leader
+    def _leader_changed(self, leader: tuple[int, int] | None) -> None:
+        """Resend all pending commands and reads, because the leader or term has changed."""
+        self._known_leader = leader
         self._forwards.leader_changed()
         self._proposals.leader_changed(self.machine)
         self._schedules.leader_changed()
-        if known_leader is not None:
+        if leader is not None:
             self.gateway.leader_changed()
             self._reads.leader_changed()
 
-    def _send_forwards(self, now_ms: int) -> None:
-        if self._known_leader is None:
-            return
-        leader = self._known_leader[0]
+    def _send_forwards(self, leader: int, now_ms: int) -> None:
         for forward in self.gateway.collect(now_ms):
             if leader == self.config.node:
                 self._forwards.add(leader, forward)

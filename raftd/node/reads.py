@@ -42,19 +42,17 @@ class Reads:
         #: Pending ReadIndex requests, by number.
         self._rounds: dict[int, _Round] = {}
         #: Heap of (index, number, log time, reads) for confirmed requests.
-        self._ready: list[tuple[int, int, int, list[Read]]] = []
+        self.confirmed_rounds: list[tuple[int, int, int, list[Read]]] = []
         # Late replies to an earlier process must not match this process's requests.
         self._number = node.raft.incarnation << 32
 
     @property
     def pending(self) -> int:
         """The number of requests awaiting a reply or waiting for their index to be applied."""
-        return len(self._rounds) + len(self._ready)
+        return len(self._rounds) + len(self.confirmed_rounds)
 
     def start_round(self, now_ms: int) -> None:
         """Request a read index from the leader for all waiting reads."""
-        if not self._gateway.reads:
-            return
         reads = list(self._gateway.reads.values())
         self._gateway.reads.clear()
         self._number += 1
@@ -77,21 +75,23 @@ class Reads:
         """Process a read index. The reads run when entry `state.index` has been applied."""
         round_ = self._rounds.pop(state.context, None)
         if round_ is not None:
-            heappush(self._ready, (state.index, state.context, state.clock_ms, round_.reads))
+            heappush(
+                self.confirmed_rounds, (state.index, state.context, state.clock_ms, round_.reads)
+            )
 
     def run(self, machine: StateMachine, is_open: bool) -> None:
         """Run the reads whose index has been applied, within this iteration's budget.
 
         `is_open` indicates whether `machine` contains this process's sessions.
         """
-        while self._ready and self._ready[0][0] <= machine.applied_index:
-            index, number, clock_ms, reads = heappop(self._ready)
+        while self.confirmed_rounds and self.confirmed_rounds[0][0] <= machine.applied_index:
+            index, number, clock_ms, reads = heappop(self.confirmed_rounds)
             now_ms = max(clock_ms, machine.now_ms)
             at_index = max(index, machine.applied_index)
             for position, read in enumerate(reads):
                 # The next iteration runs the rest, with the same or a newer state.
                 if self._budget.remaining <= 0:
-                    heappush(self._ready, (index, number, clock_ms, reads[position:]))
+                    heappush(self.confirmed_rounds, (index, number, clock_ms, reads[position:]))
                     self._wake()
                     return
                 result = read.query(

@@ -15,6 +15,8 @@ from raftd.raft.membership import decode
 from raftd.raft.messages import Entry, EntryKind
 from raftd.schema.levels import VERSION_0_3_LEVEL
 
+_BATCH = EntryKind.BATCH  # avoids a slow enum lookup
+
 
 class Replica:
     """Updates the replicated state on `node` and handles the side effects.
@@ -52,12 +54,11 @@ class Replica:
             # After a restart, the log also contains commands from earlier incarnations, whose
             # replies must not be delivered.
             is_own = node.is_gateway_open
-            if entry.kind is EntryKind.CONFIG and not store.identity.cluster_id:
+            if not store.identity.cluster_id and entry.kind is EntryKind.CONFIG:
                 store.update_identity(self._wake, cluster_id=decode(entry.data).cluster_id)
             can_hold = bool(machine.bodies.files or self._held_replies.waiting)
-            effects = machine.apply(
-                entry.index, entry.time_ms, entry.data if entry.kind is EntryKind.BATCH else b""
-            )
+            data = entry.data if entry.kind is _BATCH else b""
+            effects = machine.apply(entry.index, entry.time_ms, data)
             check_level(machine.level, node.config.level)
             if not is_own:
                 node.job_events.outcomes.pending.clear()  # old entries would inflate the rates
@@ -75,8 +76,8 @@ class Replica:
                 gateway.resend()
         budget.spend(machine.steps - steps_before)
         node.raft.applied(machine.applied_index)
-        if node.raft.is_leader:
-            node.raft.notify_commit(affected - {number})
+        if node.raft.is_leader and (others := affected - {number}):
+            node.raft.notify_commit(others)
         self._state_changed()
         if number in affected:
             gateway.applied(machine, node.raft.now_ms)

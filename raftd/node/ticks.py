@@ -54,8 +54,8 @@ class Ticks:
         `early_ms` is the tolerance for early ticks. Return the monotonic time.
         """
         now_ms = self.set_time()
-        ticks = min(self.remaining, (now_ms + early_ms - self._counted_ms) // TICK_MS)
-        if ticks > 0:
+        if now_ms + early_ms - self._counted_ms >= TICK_MS and self.remaining:
+            ticks = min(self.remaining, (now_ms + early_ms - self._counted_ms) // TICK_MS)
             self.remaining -= ticks
             self._counted_ms += ticks * TICK_MS
             self._raft.tick(ticks)

@@ -54,6 +54,8 @@ from raftd.raft.reconfigure import Leadership
 from raftd.raft.replication import Replication
 from raftd.raft.state import RaftConfig, RaftState
 
+_CANDIDATE = Role.CANDIDATE  # avoids a slow enum lookup
+
 
 class Raft(RaftState):
     """Raft on one node: input, output, and the current role."""
@@ -133,7 +135,8 @@ class Raft(RaftState):
         `now_ms` is the caller's monotonic time. `wall_ms` is log time derived from the system
         clocks.
         """
-        self.now_ms = max(self.now_ms, now_ms)
+        if now_ms > self.now_ms:
+            self.now_ms = now_ms
         self.wall_ms = wall_ms
 
     def tick(self, ticks: int = 1) -> None:
@@ -170,11 +173,14 @@ class Raft(RaftState):
         if sender == self.node:
             return
         election, leader = self.election, self._leader
+        # Class patterns are slow, so test for the frequent messages first.
+        if type(message) is AppendEntries:
+            self._follower.append_entries_received(sender, message)
+            return
+        if type(message) is AppendEntriesReply and leader is not None and message.term == self.term:
+            leader.append_reply_received(sender, message)
+            return
         match message:
-            case AppendEntries():
-                self._follower.append_entries_received(sender, message)
-            case AppendEntriesReply() if leader is not None and message.term == self.term:
-                leader.append_reply_received(sender, message)
             case (
                 AppendEntriesReply()
                 | InstallSnapshotReply()
@@ -310,7 +316,7 @@ class Raft(RaftState):
         """Record that all writes up to `number` are durable."""
         self.writes.completed(number)
         self.log.persisted(number)
-        if self.role is Role.CANDIDATE and self.writes.is_hard_state_durable:
+        if self.role is _CANDIDATE and self.writes.is_hard_state_durable:
             self.election.own_vote_persisted()
         if self._leader is not None and self.log.durable_index > self.log.commit_index:
             self._leader.advance_commit()
@@ -318,20 +324,19 @@ class Raft(RaftState):
 
     # -- output -------------------------------------------------------------------------------
 
-    @property
     def has_work(self) -> bool:
-        """Whether `ready` has pending work."""
+        """Return whether `ready` has pending work."""
         output, log = self.output, self.log
         return bool(
-            output.send_now
+            log.submitted_index < log.last_index
+            or (log.applied_index < log.commit_index and not (self.is_installing or log.fetching))
+            or output.send_now
             or output.send_after_persist
             or output.reads
             or output.changes
             or output.chunks
             or self.writes.is_hard_state_new
-            or log.submitted_index < log.last_index
-            or (log.applied_index < log.commit_index and not (self.is_installing or log.fetching))
-            or (self._leader is not None and self._leader.has_work)
+            or (self._leader is not None and self._leader.has_work())
         )
 
     def ready(self) -> Ready:

@@ -12,6 +12,8 @@ from raftd.raft.messages import (
 from raftd.raft.ready import Role
 from raftd.raft.state import RaftState
 
+_FOLLOWER = Role.FOLLOWER  # avoids a slow enum lookup
+
 
 class Follower:
     """Handlers for AppendEntries and InstallSnapshot."""
@@ -28,7 +30,7 @@ class Follower:
             raft.adopt_term(term, f"node {sender} is the leader of a higher term")
         if raft.is_leader:
             raise AssertionError(f"term {raft.term} has two leaders: {raft.node} and {sender}")
-        if raft.leader != sender or raft.role is not Role.FOLLOWER:
+        if raft.leader != sender or raft.role is not _FOLLOWER:
             raft.become(Role.FOLLOWER, sender, f"node {sender} is the leader")
         raft.elapsed_ticks = 0
 

@@ -148,23 +148,25 @@ class Leader:
         if index <= before or log.term_at(index) != raft.term:
             return
         log.commit_to(index)
-        committed = log.slice(max(before + 1, raft.first_index_in_term), index)
-        self.uncommitted_bytes -= total_bytes(committed)
+        if index == log.last_index:
+            self.uncommitted_bytes = 0
+        else:
+            committed = log.slice(max(before + 1, raft.first_index_in_term), index)
+            self.uncommitted_bytes -= total_bytes(committed)
         assert self.uncommitted_bytes >= 0, "only entries of this term are counted (R19)"
         raft.clear_uncertain_tail()
         self.leadership.commit_advanced()
 
     # -- output -------------------------------------------------------------------------------
 
-    @property
     def has_work(self) -> bool:
-        """Whether `advance` may have an effect."""
+        """Return whether `advance` may have an effect."""
         leadership = self.leadership
         return bool(
             self.reads.count
             or leadership.successor
             or leadership.must_step_down
-            or self.replication.has_work
+            or self.replication.has_work()
         )
 
     def advance(self) -> None:

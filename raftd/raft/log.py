@@ -40,11 +40,10 @@ class _Run(NamedTuple):
 
 def _limit_size(entries: list[Entry], size_bytes: int) -> list[Entry]:
     """Return the first entry, and as many of the following entries as fit in `size_bytes`."""
-    if len(entries) > 1:
-        for count, entry in enumerate(entries):
-            size_bytes -= entry.size_bytes
-            if count and size_bytes < 0:
-                return entries[:count]
+    for count, entry in enumerate(entries):
+        size_bytes -= entry.size_bytes
+        if count and size_bytes < 0:
+            return entries[:count]
     return entries
 
 
@@ -135,8 +134,9 @@ class Log:
         The result has at least one entry, unless `first` is greater than `last`. `first` must be in
         memory.
         """
-        entries = self.slice(first, min(last, first + _MAX_SLICE_ENTRIES - 1))
-        return _limit_size(entries, size_bytes)
+        if first == last:
+            return self.slice(first, last)
+        return _limit_size(self.slice(first, min(last, first + _MAX_SLICE_ENTRIES - 1)), size_bytes)
 
     def select_current(self, first: int, entries: Sequence[Entry]) -> list[Entry]:
         """Return the consecutive entries, starting at `first`, from entries that were fetched.
@@ -177,6 +177,9 @@ class Log:
 
         Existing entries are skipped. The log is truncated only on a term conflict (R10).
         """
+        if entries and entries[0].index == self.last_index + 1:  # the common case
+            self.append(entries)
+            return entries
         for position, entry in enumerate(entries):
             if entry.index <= self.offset:
                 continue
@@ -224,7 +227,8 @@ class Log:
         (R15), and never includes entries that were truncated in the meantime (R14).
         """
         while self._writes and self._writes[0][0] <= number:
-            self.durable_index = max(self.durable_index, self._writes.popleft()[1])
+            if (index := self._writes.popleft()[1]) > self.durable_index:
+                self.durable_index = index
 
     def commit_to(self, index: int) -> bool:
         """Advance the commit index. Return whether it changed."""

@@ -35,7 +35,9 @@ class LogClock:
         """Return the estimated log time, or None if no log time has been received yet."""
         if self._received_ms is None:
             return None
-        return max(self._min_ms, self._received_ms + max(0, now_ms - self._received_at_ms))
+        elapsed_ms = now_ms - self._received_at_ms
+        estimate_ms = self._received_ms + elapsed_ms if elapsed_ms > 0 else self._received_ms
+        return estimate_ms if estimate_ms > self._min_ms else self._min_ms
 
     def leader_clock_received(self, term: int, clock_ms: int, now_ms: int) -> None:
         """Update the estimate with the log time in an AppendEntries. Older values are ignored."""

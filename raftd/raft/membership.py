@@ -20,6 +20,7 @@ from raftd.raft.admin_results import AdminOutcome, AdminRefused
 from raftd.raft.messages import Configuration, Entry, EntryKind, MemberAddress
 
 #: A host name, or an IPv4 or IPv6 address.
+_CONFIG = EntryKind.CONFIG  # avoids a slow enum lookup
 _HOST = re.compile(r"[A-Za-z0-9_.:%-]{1,255}")
 _decoder = msgspec.msgpack.Decoder(Configuration)
 encode = msgspec.msgpack.Encoder().encode
@@ -34,7 +35,7 @@ def is_valid_sequence(prev: int, entries: Iterable[Entry]) -> bool:
     for index, entry in enumerate(entries, prev + 1):
         if entry.index != index:
             return False
-        if entry.kind is EntryKind.CONFIG:
+        if entry.kind is _CONFIG:
             try:
                 if not decode(entry.data).voters:
                     return False
@@ -107,7 +108,7 @@ class Membership:
         """
         has_changed = False
         for entry in entries:
-            if entry.kind is EntryKind.CONFIG:
+            if entry.kind is _CONFIG:
                 self._history.append((entry.index, decode(entry.data)))
                 self._update()
                 has_changed = True

@@ -30,6 +30,9 @@ class ReplicationState(Enum):
     SNAPSHOT = "snapshot"
 
 
+_PROBE, _REPLICATE, _SNAPSHOT = ReplicationState  # avoids slow enum lookups
+
+
 class SnapshotTransfer:
     """The transfer of a snapshot to one follower."""
 
@@ -96,7 +99,7 @@ class Progress:
 
     def __init__(self, next_index: int, limits: Limits) -> None:
         self._limits = limits
-        self.state = ReplicationState.PROBE
+        self.state = _PROBE
         self.match_index = 0
         self.next_index = next_index
         #: The latest incarnation of the follower that has replied (0 if none has), and the leader's
@@ -131,8 +134,8 @@ class Progress:
     @property
     def can_send(self) -> bool:
         """Whether entries may be sent now."""
-        if self.state is not ReplicationState.REPLICATE:
-            return self.state is ReplicationState.PROBE and not self._probe_sent
+        if self.state is not _REPLICATE:
+            return self.state is _PROBE and not self._probe_sent
         return (
             len(self._in_flight) < self._limits.window_messages
             and self._bytes_in_flight < self._limits.window_bytes
@@ -140,7 +143,7 @@ class Progress:
 
     def sent(self, last_index: int, size_bytes: int) -> None:
         """Record that entries up to `last_index` were sent."""
-        if self.state is ReplicationState.PROBE:
+        if self.state is _PROBE:
             self._probe_sent = True
             return
         self.next_index = last_index + 1
@@ -149,7 +152,7 @@ class Progress:
 
     def probe(self, next_index: int) -> None:
         """Search for the last common entry, starting at `next_index`."""
-        self.state = ReplicationState.PROBE
+        self.state = _PROBE
         self.next_index = max(next_index, self.match_index + 1)
         self._clear()
 
@@ -163,7 +166,7 @@ class Progress:
 
     def send_snapshot(self, snapshot: Snapshot) -> SnapshotTransfer:
         """Start sending a snapshot, because the log no longer has the next entries."""
-        self.state = ReplicationState.SNAPSHOT
+        self.state = _SNAPSHOT
         self._clear()
         self.transfer = SnapshotTransfer(snapshot, self._limits.snapshot_chunk_bytes)
         self.next_index = snapshot.index + 1
@@ -195,22 +198,23 @@ class Progress:
         has_advanced = index > self.match_index
         if has_advanced:
             self.match_index = index
-        if self.state is ReplicationState.PROBE or (
-            self.state is ReplicationState.SNAPSHOT and self.match_index + 1 >= first_index
+        if self.state is _PROBE or (
+            self.state is _SNAPSHOT and self.match_index + 1 >= first_index
         ):
             self._clear()
-            self.state = ReplicationState.REPLICATE
+            self.state = _REPLICATE
             self.next_index = self.match_index + 1
-        self.next_index = max(self.next_index, self.match_index + 1)
+        elif self.next_index <= self.match_index:
+            self.next_index = self.match_index + 1
         while self._in_flight and self._in_flight[0][0] <= index:
             self._bytes_in_flight -= self._in_flight.popleft()[1]
         return has_advanced
 
     def is_new_refusal(self, refused_index: int) -> bool:
         """Return whether a refusal at `refused_index` is current rather than stale (R12)."""
-        if self.state is ReplicationState.PROBE:
+        if self.state is _PROBE:
             return refused_index == self.next_index - 1
-        return self.state is ReplicationState.REPLICATE and refused_index > self.match_index
+        return self.state is _REPLICATE and refused_index > self.match_index
 
     def restarted(self, incarnation: int, last_index: int) -> None:
         """Reset the progress for a new incarnation. Earlier acknowledgements no longer count."""

@@ -15,6 +15,7 @@ that has the entry.
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
+from itertools import repeat
 
 VoterSets = Sequence[Collection[int]]
 
@@ -31,7 +32,7 @@ def majority_value(voter_sets: VoterSets, values: Mapping[int, int]) -> int:
     """
     reached = []
     for voters in voter_sets:
-        ranked = sorted([values.get(voter, 0) for voter in voters])
+        ranked = sorted(map(values.get, voters, repeat(0)))
         reached.append(ranked[-majority(voters)])
     return min(reached)
 

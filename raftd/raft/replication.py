@@ -16,6 +16,8 @@ from raftd.raft.progress import Progress, ReplicationState
 from raftd.raft.ready import ChunkFetch, EntriesFetch
 from raftd.raft.state import RaftState
 
+_SNAPSHOT = ReplicationState.SNAPSHOT  # avoids a slow enum lookup
+
 
 class Replication:
     """The replication progress of all followers in one term."""
@@ -60,14 +62,13 @@ class Replication:
             if progress is not None and progress.sent_commit_index < self._log.commit_index:
                 progress.is_message_due = True
 
-    @property
     def has_work(self) -> bool:
-        """Whether `replicate` may send or fetch data. Always true during a snapshot transfer."""
+        """Return whether `replicate` may send or fetch data, as always in a snapshot transfer."""
         log = self._log
         for progress in self.progress.values():
             if (
                 progress.is_message_due
-                or progress.state is ReplicationState.SNAPSHOT
+                or progress.state is _SNAPSHOT
                 or progress.next_index <= log.offset
             ):
                 return True
@@ -83,7 +84,7 @@ class Replication:
         """Send each follower as many entries or snapshot chunks as its window allows."""
         log = self._log
         for peer, progress in self.progress.items():
-            if progress.state is ReplicationState.SNAPSHOT or progress.next_index <= log.offset:
+            if progress.state is _SNAPSHOT or progress.next_index <= log.offset:
                 self._send_snapshot(peer, progress)
             while progress.next_index <= log.last_index and progress.can_send:
                 entries = self._next_entries(peer, progress)
@@ -113,7 +114,7 @@ class Replication:
         self, peer: int, progress: Progress, entries: tuple[Entry, ...], read_round: int
     ) -> None:
         # Heartbeats sent during a snapshot transfer use previous index 0, which matches any log.
-        prev = progress.next_index - 1 if progress.state is not ReplicationState.SNAPSHOT else 0
+        prev = progress.next_index - 1 if progress.state is not _SNAPSHOT else 0
         prev_term = self._log.term_at(prev) if prev else 0
         if prev_term is None:
             raise AssertionError(
@@ -169,7 +170,8 @@ class Replication:
     def append_reply_received(self, progress: Progress, message: AppendEntriesReply) -> bool:
         """Handle an AppendEntriesReply. Return whether the follower's match_index advanced."""
         log = self._log
-        progress.read_round = max(progress.read_round, message.read_round)
+        if message.read_round > progress.read_round:
+            progress.read_round = message.read_round
         progress.is_low_on_disk = message.is_low_on_disk
         if message.success:
             return message.index <= log.last_index and progress.acknowledged(

@@ -164,7 +164,8 @@ class RaftState:
         The leader appended that entry after its first contact with this process, so this node has
         received all earlier entries too.
         """
-        log, index = self.log, self.tail_certain_index
-        if self.uncertain and 0 < index <= min(log.commit_index, log.durable_index):
+        if not self.uncertain:
+            return
+        if 0 < self.tail_certain_index <= min(self.log.commit_index, self.log.durable_index):
             self.uncertain = False
             self.writes.is_hard_state_new = True

@@ -139,7 +139,10 @@ def _assemble_batch(header: bytes, entries: Sequence[Entry], end_mark: bytes) ->
 
 
 def _measure_records(entries: Sequence[Entry]) -> int:
-    return sum([_RECORD_HEADER_BYTES + len(entry.data) for entry in entries])
+    size = 0
+    for entry in entries:
+        size += _RECORD_HEADER_BYTES + len(entry.data)
+    return size
 
 
 def find_batch_end(offset: int, entries: Sequence[Entry]) -> int:

@@ -108,7 +108,6 @@ class Events:
         self._pending: dict[EventListener, None] = {}  # streams with unsent events
         #: Encoded recent events by position, shared by all streams.
         self._encoded: dict[int, bytes] = {}
-        node.job_events.on_next_event = self._events_added
         reporter.listeners.append(self._send_to_all)
         self._heartbeat = task.LoopingCall(self._send_heartbeats)
         self._heartbeat.clock = clock
@@ -152,6 +151,7 @@ class Events:
             return
         call.on_login_ended = listener.end
         self._listeners[listener] = None
+        recent.on_next_event = self._events_added
         status: Any = self._node.status()
         role = RoleEvent(status["node"], status["role"], status["term"], status["leader"], "")
         listener.send("role", role)
@@ -192,7 +192,8 @@ class Events:
         self._node.call_at_iteration_end(self._iteration_ended)
 
     def _iteration_ended(self) -> None:
-        self._node.job_events.on_next_event = self._events_added
+        if self._listeners:
+            self._node.job_events.on_next_event = self._events_added
         for listener in self._listeners:
             self.resume(listener)
 

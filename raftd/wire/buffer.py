@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import struct
 
 #: Data is appended to the last chunk until the chunk reaches this size.
 _SMALL_CHUNK_BYTES = 4096
@@ -42,6 +43,21 @@ class Buffer:
             self._advance()
         return data
 
+    def take_sized(self, length: struct.Struct, max_bytes: int) -> bytes | None:
+        """Consume a length and that many bytes, up to `max_bytes`. Return those bytes.
+
+        Return None, and remove nothing, if the buffer lacks some of them or has several chunks.
+        """
+        chunk, start = self._chunk, self._position + length.size
+        if self._next_chunks or len(chunk) < start:
+            return None
+        (count,) = length.unpack_from(chunk, self._position)
+        if count > max_bytes or len(chunk) < start + count:
+            return None
+        self._position = start + count
+        self.size = len(chunk) - self._position
+        return chunk[start : self._position]
+
     def skip(self, count: int) -> None:
         """Remove the next `count` bytes without copying them."""
         self.size -= count
@@ -71,6 +87,27 @@ class Buffer:
         if self._next_chunks:
             self._advance()
         return chunk[start:end]
+
+    def take_bodies(
+        self, head: re.Pattern[bytes], prefix: bytes, max_count: int, max_bytes: int
+    ) -> list[bytes]:
+        """Like `take_body`, but for consecutive bodies of up to `max_bytes` that end with CRLF.
+
+        The first group of each `head` must equal `prefix`, and the second is the size of the body.
+        """
+        chunk, position = self._chunk, self._position
+        bodies = []
+        for _ in range(max_count):
+            match = head.match(chunk, position)
+            if match is None or match[1] != prefix or (size := int(match[2])) > max_bytes:
+                break
+            end = match.end() + size
+            if chunk[end : end + 2] != b"\r\n":
+                break
+            bodies.append(chunk[end - size : end])
+            position = end + 2
+        self.skip(position - self._position)
+        return bodies
 
     def find(self, pattern: bytes, max_bytes: int | None = None) -> int:
         """Return the offset of `pattern` in the first `max_bytes` bytes, or -1 if not found."""

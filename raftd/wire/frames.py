@@ -71,6 +71,8 @@ class FrameDecoder:
         if self._body_size is None:
             if self._buffer.size < _LENGTH.size:
                 return None
+            if (body := self._buffer.take_sized(_LENGTH, self._limit)) is not None:
+                return body
             (size,) = _LENGTH.unpack(self._buffer.take(_LENGTH.size))
             if size >> 16 == _TLS and self._limit == MAX_HELLO_FRAME_BYTES:
                 raise FrameError(

@@ -41,10 +41,10 @@ def test_node_has_no_work_while_entries_are_fetched():
     raft = restarted(log).raft
     raft.step(2, append(2, 4, 2, commit=4))
     (fetch,) = raft.ready().fetches
-    assert not raft.has_work
+    assert not raft.has_work()
     assert raft.ready().fetches == []
     raft.entries_fetched(fetch, log[:2])
-    assert raft.has_work
+    assert raft.has_work()
     assert raft.ready().apply == log[:2]
     raft.applied(1)
     assert raft.ready().apply == log[1:2]

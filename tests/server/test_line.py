@@ -6,9 +6,8 @@ import itertools
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from raftd.jobs.budget import COSTS, LINE_STEPS, READ_ITEM_STEPS, READ_STEPS
+from raftd.jobs.budget import COSTS, LINE_STEPS, READ_ITEM_STEPS, READ_STEPS, LoopBudgets
 from raftd.limits import LIMITS, MAX_JOB_BYTES_CEILING, MAX_UNSENT_BYTES
-from raftd.node.gateway.batches import Gateway
 from raftd.schema.commands import Perform, SetPolicies, Settings
 from raftd.schema.levels import FEATURE_LEVEL
 from raftd.schema.operations import KickJobs
@@ -279,15 +278,15 @@ class LineListenerTests(SynchronousTestCase):
         for listener in listeners:
             listener.send(b"reserve-with-timeout 1\r\n" + b"nonsense\r\n" * 100, ms=1)
         totals: list[int] = []
-        begin = Gateway.begin_iteration
+        begin = LoopBudgets.begin
 
-        def count_and_begin(gateway: Gateway) -> bool:
+        def count_and_begin(budgets: LoopBudgets) -> None:
             totals.append(
                 sum(listener.transport.value().count(b"UNKNOWN") for listener in listeners)
             )
-            return begin(gateway)
+            begin(budgets)
 
-        self.patch(Gateway, "begin_iteration", count_and_begin)
+        self.patch(LoopBudgets, "begin", count_and_begin)
         self.listeners.cluster.run(1_500)
         self.assertLessEqual(
             max(after - before for before, after in itertools.pairwise(totals)),
@@ -304,13 +303,13 @@ class LineListenerTests(SynchronousTestCase):
         for listener in listeners:
             listener.protocol.dataReceived(b"list-tubes\r\n")
         totals: list[int] = []
-        begin = Gateway.begin_iteration
+        begin = LoopBudgets.begin
 
-        def count_and_begin(gateway: Gateway) -> bool:
+        def count_and_begin(budgets: LoopBudgets) -> None:
             totals.append(sum(bool(listener.transport.value()) for listener in listeners))
-            return begin(gateway)
+            begin(budgets)
 
-        self.patch(Gateway, "begin_iteration", count_and_begin)
+        self.patch(LoopBudgets, "begin", count_and_begin)
         self.listeners.cluster.run(500)
         self.assertEqual(totals[-1], 300)
         self.assertLessEqual(

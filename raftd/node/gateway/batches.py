@@ -15,7 +15,8 @@ from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Iterable
 from itertools import islice
 from math import inf
-from typing import NamedTuple
+
+import msgspec
 
 from raftd.common.histogram import COUNTS, LATENCIES, Histogram
 from raftd.jobs.budget import ABANDON_SESSION_STEPS, BASE_COST_COMMANDS, Costs, StepBudget
@@ -53,9 +54,10 @@ _MAX_RETRY_MS = 500
 #: Upper bound on the resend timeout, which starts at the gateway's `timeout_ms` and doubles each
 #: time it expires without a batch being applied.
 _MAX_TIMEOUT_MS = 4_000
+_USED = ChannelState.USED  # avoids a slow enum lookup
 
 
-class _UnappliedBatch(NamedTuple):
+class _UnappliedBatch(msgspec.Struct, gc=False):
     seq: int  # 0 for the OpenGateway command
     payload: bytes
     created_ms: int | None = None
@@ -101,9 +103,9 @@ class Gateway:
         #: Number of commands in a batch.
         self.batch_commands = Histogram(COUNTS)
         #: Sessions yet to be notified that the outcome of their commands is unknown.
-        self._abandoned: deque[CommandQueue] = deque()
+        self.abandoned: deque[CommandQueue] = deque()
         #: Sessions with local replies that exceeded the budget of an earlier loop iteration.
-        self._deferred: OrderedDict[OrderedChannel, None] = OrderedDict()
+        self.deferred: OrderedDict[OrderedChannel, None] = OrderedDict()
         self._reply_budget = reply_budget
         self._timeout_ms = timeout_ms
         self._next_session = 1
@@ -120,7 +122,8 @@ class Gateway:
         self._last_seq = 0
         self._attempt = 1
         self._sent = 0  # number of unapplied batches sent in this attempt
-        self._retry_at_ms: int | None = None
+        #: The time at which refused batches are resent, or None.
+        self.retry_at_ms: int | None = None
         self._retry_ms = _MIN_RETRY_MS
         self._resend_at_ms = inf  # the deadline for the next batch to be applied
         self._resend_after_ms = self._timeout_ms
@@ -142,25 +145,15 @@ class Gateway:
             - sum(session.pending_bytes for session in self.sessions.values()),
         }
 
-    @property
-    def has_deferred(self) -> bool:
-        """Whether any sessions were deferred to the next iteration because the budget ran out."""
-        return bool(self._deferred or self._abandoned)
-
-    @property
-    def is_backing_off(self) -> bool:
-        """Whether the gateway is backing off before resending refused batches."""
-        return self._retry_at_ms is not None
-
-    def begin_iteration(self) -> None:
+    def resume_sessions(self) -> None:
         """Resume deferred sessions and notify abandoned sessions, within the reply budget."""
-        while self._abandoned and self._reply_budget.remaining > 0:
+        while self.abandoned and self._reply_budget.remaining > 0:
             self._reply_budget.spend(ABANDON_SESSION_STEPS)
-            self._abandoned.popleft().abandon()
-        for _ in range(len(self._deferred)):
-            if self._reply_budget.remaining <= 0 or not self._deferred:
+            self.abandoned.popleft().abandon()
+        for _ in range(len(self.deferred)):
+            if self._reply_budget.remaining <= 0 or not self.deferred:
                 break
-            session, _ = self._deferred.popitem(last=False)
+            session, _ = self.deferred.popitem(last=False)
             session.resume()
 
     def try_consume_reply_budget(self, session: OrderedChannel, steps: int) -> bool:
@@ -169,7 +162,7 @@ class Gateway:
         If the budget is exhausted, return False and defer the session to the next iteration.
         """
         if self._reply_budget.remaining <= 0:
-            self._deferred[session] = None
+            self.deferred[session] = None
             return False
         self._reply_budget.spend(steps)
         return True
@@ -238,7 +231,7 @@ class Gateway:
         self.sessions.pop(session.number, None)
         self._sessions_with_commands.pop(session, None)
         if isinstance(session, OrderedChannel):
-            self._deferred.pop(session, None)
+            self.deferred.pop(session, None)
             self.reads.pop(session, None)
         if close_command is not None:
             self._close_commands.append(close_command)
@@ -253,26 +246,27 @@ class Gateway:
         """Return whether `collect` would return any batches now."""
         if self.is_closed:
             return False
-        if self._retry_at_ms is not None:
-            return now_ms >= self._retry_at_ms
-        return self._sent < len(self._unapplied) or self._can_batch or now_ms >= self._resend_at_ms
+        if self.retry_at_ms is not None:
+            return now_ms >= self.retry_at_ms
+        if self._sent < len(self._unapplied) or now_ms >= self._resend_at_ms:
+            return True
+        return bool(self._sessions_with_commands or self._close_commands) and self._has_room
 
     @property
-    def _can_batch(self) -> bool:
-        has_room = len(self._unapplied) < self._limits.gateway_in_flight
-        return has_room and bool(self._sessions_with_commands or self._close_commands)
+    def _has_room(self) -> bool:
+        return len(self._unapplied) < self._limits.gateway_in_flight
 
     def collect(self, now_ms: int) -> list[Forward]:
         """Return the batches to send to the leader now. The leader must be known."""
         if not self.has_work(now_ms):
             return []
-        if self._retry_at_ms is not None:
+        if self.retry_at_ms is not None:
             self.resend()
         if now_ms >= self._resend_at_ms:
             self._resend_after_ms = min(2 * self._resend_after_ms, _MAX_TIMEOUT_MS)
             self._resend_at_ms = now_ms + self._resend_after_ms
             self.resend()
-        while self._can_batch:
+        while (self._sessions_with_commands or self._close_commands) and self._has_room:
             self._make_batch(now_ms)
         unsent = islice(self._unapplied, self._sent, None)
         self._sent = len(self._unapplied)
@@ -308,7 +302,7 @@ class Gateway:
                 commands.append(command)
                 queued.popleft()
                 is_served = True
-            if is_served and session.state is ChannelState.USED:
+            if is_served and session.state is _USED:
                 session.batched()
             if not queued:
                 del self._sessions_with_commands[session]
@@ -329,15 +323,15 @@ class Gateway:
 
     def resend(self) -> None:
         """Resend all unapplied batches in order."""
-        self._retry_at_ms = None
+        self.retry_at_ms = None
         self._attempt += 1
         self._sent = 0
 
     def batch_refused(self, refusal: ForwardRefused, now_ms: int) -> None:
         """Schedule a retry after the leader refuses a batch, and hence all later batches."""
         is_current = refusal.incarnation == self.incarnation and refusal.attempt == self._attempt
-        if is_current and self._retry_at_ms is None:
-            self._retry_at_ms = now_ms + self._retry_ms
+        if is_current and self.retry_at_ms is None:
+            self.retry_at_ms = now_ms + self._retry_ms
             self._retry_ms = min(2 * self._retry_ms, _MAX_RETRY_MS)
 
     # -- applied entries ----------------------------------------------------------------------
@@ -399,7 +393,7 @@ class Gateway:
         if session.number in self.sessions:
             is_replicated = session.state is ChannelState.REPLICATED
             self.forget(session, session.close_command if is_replicated else None)
-            self._abandoned.append(session)
+            self.abandoned.append(session)
 
     def await_read_index(self, reads: Iterable[Read]) -> None:
         """Queue reads to wait for a read index. Reads from closed sessions are dropped."""
@@ -409,7 +403,7 @@ class Gateway:
 
     def _abandon_sessions(self) -> None:
         """Abandon all sessions after the cluster closes this gateway."""
-        self._abandoned.extend(self.sessions.values())
+        self.abandoned.extend(self.sessions.values())
         self.sessions = {}
         self.reads = {}
         self._reset()

@@ -28,24 +28,20 @@ class ForwardProposals:
         self._refuse = refuse
         #: For each node, the (incarnation, attempt) whose remaining batches are refused.
         self._refused_attempts: dict[int, tuple[int, int]] = {}
-        self._delayed: list[tuple[int, Forward]] = []
+        #: Batches that wait for a commit or a tick, with their senders.
+        self.delayed: list[tuple[int, Forward]] = []
 
     def leader_changed(self) -> None:
         """Discard all batches after a leader or term change. The gateways resend them."""
         self._refused_attempts.clear()
-        self._delayed.clear()
+        self.delayed.clear()
 
     def add(self, sender: int, forward: Forward) -> None:
         """Propose a batch from `sender`, now or once the pending entries commit."""
-        if self._raft.is_leader and (self._delayed or self._has_uncommitted):
-            self._delayed.append((sender, forward))
+        if self._raft.is_leader and (self.delayed or self._has_uncommitted):
+            self.delayed.append((sender, forward))
         else:
             self._propose(sender, forward)
-
-    @property
-    def has_delayed(self) -> bool:
-        """Whether any batches are waiting for a commit or a tick."""
-        return bool(self._delayed)
 
     @property
     def _has_uncommitted(self) -> bool:
@@ -53,12 +49,12 @@ class ForwardProposals:
 
     def propose_delayed(self) -> None:
         """Propose the delayed batches if all entries are committed."""
-        if self._delayed and not self._has_uncommitted:
+        if not self._has_uncommitted:
             self.propose_all()
 
     def propose_all(self) -> None:
         """Propose the delayed batches, even if entries are still being replicated."""
-        delayed, self._delayed = self._delayed, []
+        delayed, self.delayed = self.delayed, []
         for sender, forward in delayed:
             self._propose(sender, forward)
 

@@ -44,7 +44,7 @@ class MemoryMonitor:
     def update_gateway(self) -> None:
         """Let the gateway reject puts while memory is low. Call this when the state has changed."""
         node = self._node
-        is_low = node.machine.is_memory_low or node.raft.is_low_on_memory
+        is_low = node.machine.low_memory.is_low or node.raft.is_low_on_memory
         if is_low != node.gateway.is_memory_low:
             node.gateway.is_memory_low = is_low
             text = (

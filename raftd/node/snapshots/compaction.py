@@ -29,7 +29,7 @@ from raftd.node.snapshots.backups import Backups, OnBackup
 from raftd.node.snapshots.disk_space import DiskSpaceMonitor
 from raftd.node.snapshots.idle import IdleCheck
 from raftd.node.state import NodeState
-from raftd.raft.messages import Entry, InstallSnapshot, Snapshot
+from raftd.raft.messages import Entry, InstallSnapshot, Snapshot, total_bytes
 from raftd.raft.ready import ChunkFetch, EntriesFetch
 from raftd.storage.bodies import BodyFile
 from raftd.storage.snapshots import Meta
@@ -163,17 +163,20 @@ class Compaction:
 
     def applied(self, entries: Iterable[Entry]) -> None:
         """Count the size of applied entries towards the next snapshot."""
-        size = sum(entry.size_bytes for entry in entries)
+        size = total_bytes(entries)
         self._log_bytes += size
         self._bytes_since_regular_snapshot += size
         self._idle.applied(size)
 
     def poll(self, machine: StateMachine) -> None:
         """Take a snapshot or write bodies if either is due. Called in each iteration."""
-        if not self._raft.is_installing:
-            self._incoming.discard(self._raft.log.commit_index)
-            if self._raft.tick_count >= self._next_poll_tick:
-                self._poll_snapshot(machine)
+        raft = self._raft
+        if raft.is_installing:
+            return
+        if is_due := raft.tick_count >= self._next_poll_tick:
+            self._incoming.discard(raft.log.commit_index)
+            self._poll_snapshot(machine)
+        if is_due or machine.bodies.resident:
             self._bodies.poll()
 
     def _poll_snapshot(self, machine: StateMachine) -> None:
@@ -241,7 +244,10 @@ class Compaction:
         if state_bytes > SNAPSHOT_LOG_BYTES:
             # With a fixed interval, the total size of all snapshots would grow quadratically.
             max_bytes = max(max_bytes, state_bytes // 2)
-        size_bytes = newest.size_bytes if newest is not None else 0
+        # While a backlog grows, a snapshot would be as large as the log that it replaces.
+        bodies = self._node.machine.bodies
+        small_bytes = bodies.inline_bytes - bodies.resident_bytes
+        size_bytes = max(small_bytes, newest.size_bytes if newest is not None else 0)
         return min(max(limits.snapshot_min_bytes, limits.snapshot_factor * size_bytes), max_bytes)
 
     def take(self, machine: StateMachine, is_due: bool, body_files: tuple[BodyFile, ...]) -> None:

@@ -5,7 +5,7 @@ Each side first sends a hello. Messages follow once both hellos have been accept
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable
 from enum import Enum
 from functools import partial
@@ -57,7 +57,8 @@ class PeerState(Enum):
     CLOSED = "closed"
 
 
-_READING = (PeerState.GREETING, PeerState.OPEN)
+_OPEN = PeerState.OPEN  # avoids a slow enum lookup
+_READING = (PeerState.OPEN, PeerState.GREETING)
 
 
 class PeerProtocol(Protocol):
@@ -90,16 +91,17 @@ class PeerProtocol(Protocol):
 
     def _read(self) -> None:
         try:
-            while self._decoder.is_in_frame and self._state in _READING:
-                body = self._decoder.next_frame()
-                if body is None:
-                    if self._state is PeerState.OPEN:
-                        self._peers.node.partial_message_received(self.peer)
-                    break
-                if self._state is PeerState.GREETING:
+            while self._state in _READING and (body := self._decoder.next_frame()) is not None:
+                if self._state is not _OPEN:
                     self._greet(body)
+                elif type(message := decode(body)) is Refusal:
+                    self._peers.was_refused(self.peer, message)
+                    self.close()
                 else:
-                    self._message(decode(body))
+                    self._peers.message_received(self.peer)
+                    self._peers.node.receive(self.peer, message)
+            if self._state is _OPEN and self._decoder.is_in_frame:
+                self._peers.node.partial_message_received(self.peer)
         except FrameError as error:
             self._refuse(Refusal(RefusalCode.INVALID_MESSAGE, str(error)))
 
@@ -149,14 +151,6 @@ class PeerProtocol(Protocol):
         self.transport.resumeProducing()
         self._peers.opened(self)
         self._read()
-
-    def _message(self, message: PeerMessage) -> None:
-        if isinstance(message, Refusal):
-            self._peers.was_refused(self.peer, message)
-            self.close()
-        else:
-            self._peers.message_received(self.peer)
-            self._peers.node.receive(self.peer, message)
 
     def _refuse(self, refusal: Refusal) -> None:
         """Log the refusal, send it to the peer and close the connection."""
@@ -267,7 +261,7 @@ class PeerTransport:
         self.refusals: Counter[tuple[str, str]] = Counter()
         #: The number of connections that other nodes have refused.
         self.refusals_received = 0
-        self._dirty: list[PeerProtocol] = []
+        self._dirty: deque[PeerProtocol] = deque()
         #: The last logged refusal by node or host, so that retries are not logged again.
         self._logged_reasons: dict[object, str] = {}
         #: Why the last connection with a member failed, by node.
@@ -311,8 +305,8 @@ class PeerTransport:
             connection.outbox.append(encode(message))
 
     def flush(self) -> None:
-        dirty, self._dirty = self._dirty, []
-        for connection in dirty:
+        while self._dirty:
+            connection = self._dirty.popleft()
             frames, connection.outbox = connection.outbox, []
             if len(frames) > 1 and sum(map(len, frames)) <= _JOINED_BYTES:
                 frames = [b"".join(frames)]

@@ -120,11 +120,11 @@ def _memory_not_released(original: Any) -> Any:
 def _read_one_entry_early(original: Any) -> Any:
     def run(self: Reads, machine: StateMachine, is_open: bool) -> None:
         """Run a read one entry early, and report the later index."""
-        for place, (index, number, clock_ms, reads) in enumerate(self._ready):
+        for place, (index, number, clock_ms, reads) in enumerate(self.confirmed_rounds):
             if index == machine.applied_index + 1:
                 queued = [read._replace(done=_report_index(read.done, index)) for read in reads]
-                self._ready[place] = (index - 1, number, clock_ms, queued)
-        self._ready.sort(key=lambda ready: ready[:2])
+                self.confirmed_rounds[place] = (index - 1, number, clock_ms, queued)
+        self.confirmed_rounds.sort(key=lambda ready: ready[:2])
         original(self, machine, is_open)
 
     return run
@@ -142,10 +142,10 @@ def _read_at_applied_index(original: Any) -> Any:
                 pending = list(self.gateway.reads.values())
                 self.gateway.reads.clear()
                 reads._number += 1
-                reads._ready.append(
+                reads.confirmed_rounds.append(
                     (self.machine.applied_index, reads._number, self.raft.clock_ms() or 0, pending)
                 )
-                reads._ready.sort(key=lambda ready: ready[:2])
+                reads.confirmed_rounds.sort(key=lambda ready: ready[:2])
 
         reads: Any = self._reads
         reads.start_round = start_round
@@ -157,7 +157,7 @@ def _read_at_applied_index(original: Any) -> Any:
 @mutant("interrupted read reports its first index", Reads, "run")
 def _interrupted_read_reports_first_index(original: Any) -> Any:
     def run(self: Reads, machine: StateMachine, is_open: bool) -> None:
-        self._ready[:] = [
+        self.confirmed_rounds[:] = [
             (
                 index,
                 number,
@@ -169,7 +169,7 @@ def _interrupted_read_reports_first_index(original: Any) -> Any:
                     for read in reads
                 ],
             )
-            for index, number, clock_ms, reads in self._ready
+            for index, number, clock_ms, reads in self.confirmed_rounds
         ]
         original(self, machine, is_open)
 

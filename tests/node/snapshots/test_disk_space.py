@@ -113,6 +113,18 @@ def test_new_leader_keeps_disk_space_state():
     assert cluster.run(3_000, lambda: scarce(cluster) == {False})
 
 
+def test_snapshot_of_a_growing_backlog_is_postponed_until_it_frees_space():
+    cluster = started(1, limits=Limits(snapshot_min_bytes=2_000))
+    client = Client(cluster, 1)
+    for _ in range(50):
+        client.put(b"x" * 400)
+        cluster.run(20)
+    assert cluster[1].raft.snapshot is None
+    for reply in list(client.results):
+        client.submit(c.Delete(client.session.number, reply.id))
+    assert cluster.run(1_000, lambda: cluster[1].raft.snapshot is not None)
+
+
 def test_low_disk_space_causes_earlier_compaction_and_purges_log():
     cluster = SimCluster(1, limits=Limits(segment_bytes=2_000, snapshot_min_bytes=100_000))
     cluster.config = msgspec.structs.replace(cluster.config, snapshot_log_bytes=100_000)
