@@ -193,7 +193,7 @@ class WorstCaseQueue:
         found = (
             id
             for id, job in self.machine.jobs.items()
-            if job.state is state and holder in (None, job.holder)
+            if job.state is state and holder in (None, job.activity.holder)
         )
         return (
             list(islice(found, 0, None, 7))[:max_count]

@@ -51,6 +51,11 @@ class Costs(msgspec.Struct, frozen=True):
 
     def command_cost(self, command: c.Command, watched: int) -> int:
         """Return the cost of `command` in a session that watches up to `watched` tubes."""
+        # A class pattern that fails is slow, so test for the frequent commands first.
+        if type(command) is c.PutRun:
+            return len(command.bodies) * self.command
+        if type(command) is c.SessionRequest:
+            return self.command + self.operation_cost(command.what)
         if type(command) is c.Perform:
             steps = self.operation_cost(command.what)
             if type(command.what) is o.Reserve:  # it may replace the watch list and wait
@@ -59,7 +64,7 @@ class Costs(msgspec.Struct, frozen=True):
         match command:
             case c.Reserve():
                 steps = self.reservation + 2 * watched * self.tube
-            case c.SessionRequest() | c.Replay():
+            case c.Replay():
                 steps = self.operation_cost(command.what)
             case c.ReserveJob():
                 steps = self.reservation

@@ -8,7 +8,7 @@ another entry.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from hashlib import sha256
 from typing import cast
 
@@ -16,7 +16,15 @@ import msgspec
 
 from raftd.jobs import placement, reservations
 from raftd.jobs.containers.timers import Kind, Timer
-from raftd.jobs.handlers import control, parents, requests, schedules, transitions, tube_operations
+from raftd.jobs.handlers import (
+    control,
+    parents,
+    requests,
+    runs,
+    schedules,
+    transitions,
+    tube_operations,
+)
 from raftd.jobs.model import GatewayState, JobEventKind
 from raftd.jobs.policies import enforcement
 from raftd.jobs.sessions import clients, connections, subscriptions, waits
@@ -66,14 +74,16 @@ class StateMachine(Queue):
         self.select_costs()
         costs = self.costs
         self.step_limit = self.steps + costs.carryover
-        reservations.dispatch_remaining(self)
-        fire_timers(self)
-        connections.close_sessions(self)
+        if (due_ms := self.next_due_ms()) is not None and due_ms <= time_ms:
+            reservations.dispatch_remaining(self)
+            fire_timers(self)
+            connections.close_sessions(self)
         # Steps charged by `charge_to_batch` are already included in the limit.
         self.step_limit += costs.entry - costs.commands - costs.carryover
         if data:
             self._apply_payload(c.decode_payload(data), effects)
-            connections.close_sessions(self)
+            if self.closing or self.clients.detaching:
+                connections.close_sessions(self)
         # The transitions of groups and parents defer this work (`workflows/`).
         if (timer := self.timers.min()) is not None and timer[1] >= _PARENT:
             fire_timers(self)
@@ -85,11 +95,12 @@ class StateMachine(Queue):
         return effects
 
     def _apply_payload(self, payload: c.Payload | None, effects: Effects) -> None:
+        if type(payload) is c.Batch:
+            effects.notified_nodes.add(payload.node)
+            if self._apply_batch(payload):
+                effects.gaps.add(payload.node)
+            return
         match payload:
-            case c.Batch() as batch:
-                effects.notified_nodes.add(batch.node)
-                if self._apply_batch(batch):
-                    effects.gaps.add(batch.node)
             case c.OpenGateway(node, incarnation):
                 effects.notified_nodes.add(node)
                 connections.open_gateway(self, node, incarnation)
@@ -128,7 +139,10 @@ class StateMachine(Queue):
             return True
         gateway.seq = batch.seq
         command_count, table, replies = 0, transitions.TRANSITIONS, self.replies
-        for command in batch.commands:
+        commands: Iterable[c.Command] = batch.commands
+        if len(batch.commands) >= runs.MIN_RUN:
+            commands = runs.apply_runs(self, gateway, batch.commands)
+        for command in commands:
             row = table.get(type(command))
             if row is None:
                 if type(command) in _SESSION_COMMANDS:
@@ -138,7 +152,7 @@ class StateMachine(Queue):
                     command_count += 1
                     requests.apply_request(self, gateway, command)
                     continue
-            command_count += 1
+            command_count += len(command.bodies) if type(command) is c.PutRun else 1
             number = command.session
             session = gateway.sessions.get(number)
             if session is None:
@@ -253,7 +267,7 @@ def fire(queue: Queue, timer: Timer) -> None:
         placement.make_ready(queue, job, JobEventKind.DELAY_EXPIRED, None)
     elif kind is Kind.TTR:
         job = queue.jobs[cast(int, id)]
-        job.timeouts += 1
+        queue.edit_activity(job).timeouts += 1
         queue.job_timeouts += 1
         is_failure = waits.job_timed_out(queue, job)
         reservations.end_reservation(queue, job)
@@ -262,7 +276,7 @@ def fire(queue: Queue, timer: Timer) -> None:
             attempts.record_failure(queue, job, worker, "the time to run expired")
             enforcement.job_failed(queue, job, 0, JobEventKind.TIMED_OUT, None)
         else:
-            job.releases += 1
+            queue.edit_activity(job).releases += 1
             enforcement.requeue(queue, job, 0, JobEventKind.TIMED_OUT, None)
     elif kind is Kind.TIME_LIMIT:
         control.time_limit_expired(queue, queue.jobs[cast(int, id)])

@@ -13,21 +13,23 @@ The operations that change a job's state are listed in `handlers/transitions.py`
                                        kick   │ └ delete ▶ removed     │
                                      buried ──┘◀──────── bury ─────────┘
 
-Queues are `SortedPages` of plain tuples. Jobs form no reference cycles and are not tracked by the
-garbage collector, which would otherwise scan up to a million of them.
+Queues are `SortedPages` of jobs or plain tuples. Jobs are not tracked by the garbage collector,
+which would otherwise scan up to a million of them.
 """
 
 from __future__ import annotations
 
 from collections import OrderedDict, deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum, StrEnum
-from typing import Literal
+from functools import lru_cache
+from operator import attrgetter
+from typing import Literal, Protocol
 
 from msgspec import Struct
 
-from raftd.jobs.containers.sorted_pages import MergedPages, SortedPages
+from raftd.jobs.containers.sorted_pages import KeysOfPages, MergedPages, SortedPages
 from raftd.jobs.workflows.tables import TubeGroups
 from raftd.limits import MAX_DELIVERED_BYTES
 from raftd.schema.policy import DeadReason, Policy
@@ -43,9 +45,11 @@ _MAX_UNSORTED_RESERVATIONS = 16
 #: Jobs as sorted (key, job id) pairs.
 JobIndex = SortedPages[tuple[int, int]]
 #: A `JobIndex` that is only read.
-ReadableIndex = JobIndex | MergedPages[tuple[int, int]]
+ReadableIndex = JobIndex | KeysOfPages[tuple[int, int]] | MergedPages[tuple[int, int]]
 #: (node id, session number)
 SessionKey = tuple[int, int]
+#: For each job of a run, the session that has put it, or None for a schedule.
+RunSessions = Sequence[SessionKey | None]
 #: Node id in the key of a client session, which belongs to no node.
 NO_NODE = 0
 
@@ -78,37 +82,53 @@ class StoredBody(Struct, array_like=True, gc=False, forbid_unknown_fields=True):
         return self.size_bytes
 
 
-class Job(Struct, gc=False):
-    """A job.
+class Activity(Struct, gc=False):
+    """The fields of a job that are 0 until it is delayed or reserved.
 
-    `deadline_ms` is the log time at which the delay or the time to run expires. For a buried job it
-    is the job's position in burial order. Since feature level 6 this position also encodes the
-    burial time: each millisecond of log time has `BURIALS_PER_MS` positions. `holder` and `token`
-    identify the last reservation. Replies contain `body` as it is, and the client's node replaces
-    a `StoredBody` with its content.
+    `delay_ms` is the last delay, and `holder` is the session of the last reservation.
     """
 
-    id: int
-    tube: Tube
-    pri: int
-    delay_ms: int
-    ttr_ms: int
-    body: bytes | StoredBody
-    created_ms: int
-    state: JobState = JobState.READY
-    deadline_ms: int = 0
-    holder: tuple[int, int] = (0, 0)
-    token: int = 0
+    delay_ms: int = 0
+    holder: SessionKey = (0, 0)
     reserves: int = 0
     timeouts: int = 0
     releases: int = 0
     buries: int = 0
     kicks: int = 0
 
+
+#: Shared by all jobs without activity, and never modified (`Queue.edit_activity`).
+NO_ACTIVITY = Activity()
+
+
+class Job(Struct, gc=False, order=True):
+    """A job. Jobs sort by priority and id.
+
+    `deadline_ms` is the log time at which the delay or the time to run expires. For a buried job it
+    is the job's position in burial order. Since feature level 6 this position also encodes the
+    burial time: each millisecond of log time has `BURIALS_PER_MS` positions. `token` identifies the
+    last reservation. Replies contain `body` as it is, and the client's node replaces a `StoredBody`
+    with its content.
+
+    An additional field would cost 16 bytes for each job of a backlog.
+    """
+
+    pri: int
+    id: int
+    tube: Tube
+    ttr_ms: int
+    body: bytes | StoredBody
+    created_ms: int
+    activity: Activity
+    state: JobState = JobState.READY
+    deadline_ms: int = 0
+    token: int = 0
+
     @property
     def started_attempts(self) -> int:
         """Number of reservations not ended by a release or bury, including the current one."""
-        return self.reserves - self.releases - self.buries
+        activity = self.activity
+        return activity.reserves - activity.releases - activity.buries
 
     @property
     def failures(self) -> int:
@@ -140,6 +160,13 @@ class Job(Struct, gc=False):
     def has_deadline(self) -> bool:
         """Whether a delay or a time to run is in progress."""
         return self.state is JobState.DELAYED or self.state is JobState.RESERVED
+
+
+PRI_AND_ID: Callable[[Job], tuple[int, int]] = attrgetter("pri", "id")
+
+#: Returns an equal number that is already in use, if there is one. Each decoded number is otherwise
+#: an object of 32 bytes.
+share_number: Callable[[int], int] = lru_cache(256)(int)
 
 
 class PolicyRecord(Struct, gc=False):
@@ -196,9 +223,16 @@ class JobEventKind(StrEnum):
     RESTORED = "put-back"  # restored: the reply to the delete could not be sent
 
 
-#: Called with each event, the job after the event, and the session that caused it (None for
-#: timers).
-JobListener = Callable[[JobEventKind, Job, SessionKey | None], None]
+class JobListener(Protocol):
+    """Called with each event, the job after the event, and the session that caused it (None for
+    timers).
+
+    For a run of new jobs with consecutive ids, `job` is the first, and `run` has their sessions.
+    """
+
+    def __call__(
+        self, kind: JobEventKind, job: Job, session: SessionKey | None, run: RunSessions = (), /
+    ) -> None: ...
 
 
 @dataclass(slots=True)
@@ -234,10 +268,8 @@ class Tube:
     """A named queue. It exists as long as something refers to it."""
 
     name: str
-    #: The ready jobs, including the blocked ones, as (priority, id). Without groups, this is the
-    #: same object as `ungrouped`.
-    ready: ReadableIndex = field(init=False)
-    ungrouped: JobIndex = field(default_factory=SortedPages)
+    #: The ready jobs that belong to no group.
+    ungrouped: SortedPages[Job] = field(default_factory=SortedPages)
     groups: TubeGroups | None = None
     delayed: JobIndex = field(default_factory=SortedPages)  # (deadline_ms, id)
     #: (position in burial order, id)
@@ -266,12 +298,16 @@ class Tube:
     #: Log time at which the next token is available, or 0 if the tube is not throttled.
     limited_until_ms: int = 0
 
-    def __post_init__(self) -> None:
-        self.ready = self.ungrouped
+    @property
+    def ready(self) -> ReadableIndex:
+        """The ready jobs, including the blocked ones, as (priority, id)."""
+        keys = KeysOfPages(self.ungrouped, PRI_AND_ID)
+        return keys if self.groups is None else MergedPages(keys, self.groups.ready)
 
     def find_next(self) -> tuple[int, int] | None:
         """Return the (priority, id) of the ready job whose turn it is, or None."""
-        first = self.ungrouped.min()
+        job = self.ungrouped.min()
+        first = (job.pri, job.id) if job is not None else None
         return first if self.groups is None else self.groups.select_next(first)
 
     @property
@@ -280,11 +316,15 @@ class Tube:
         return self.groups.blocked if self.groups is not None else 0
 
     @property
+    def unblocked(self) -> int:
+        """Number of ready jobs that are not blocked."""
+        groups = self.groups
+        return len(self.ungrouped) + (len(groups.ready) - groups.blocked if groups else 0)
+
+    @property
     def counts(self) -> Counts:
-        ready, blocked = len(self.ready) - self.blocked, self.blocked
-        return Counts(
-            self.urgent, ready, self.reserved, len(self.delayed), len(self.buried), blocked
-        )
+        delayed, buried = len(self.delayed), len(self.buried)
+        return Counts(self.urgent, self.unblocked, self.reserved, delayed, buried, self.blocked)
 
     @property
     def is_limited(self) -> bool:

@@ -2,17 +2,24 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from itertools import repeat
+
 from raftd.jobs import reservations
 from raftd.jobs.containers.timers import Kind
 from raftd.jobs.model import (
     BURIALS_PER_MS,
+    NO_ACTIVITY,
     URGENT_PRI,
     WAITING_MS,
+    Activity,
     Job,
     JobEventKind,
     JobState,
+    RunSessions,
     SessionKey,
     Tube,
+    share_number,
 )
 from raftd.jobs.policies import records
 from raftd.jobs.state import Queue
@@ -28,6 +35,9 @@ from raftd.schema.replies import JobOutcome
 _MIN_TTR_MS = 1_000
 _READY, _PUT = JobState.READY, JobEventKind.PUT  # avoids slow enum lookups
 
+#: The priority, delay and time to run of new jobs.
+Template = c.Put | c.PutRun | NewJob
+
 
 def make_ready(queue: Queue, job: Job, event: JobEventKind, session: SessionKey | None) -> None:
     """Put the job into the ready queue. The job listener receives `event` and `session`."""
@@ -35,7 +45,7 @@ def make_ready(queue: Queue, job: Job, event: JobEventKind, session: SessionKey 
     tube, counts, pri = job.tube, queue.counts, job.pri
     counts.ready += 1
     if tube.groups is None:
-        tube.ungrouped.add((pri, job.id))
+        tube.ungrouped.add(job)
     else:
         groups.add_ready(queue, job)
     if pri < URGENT_PRI:
@@ -87,6 +97,8 @@ def add(queue: Queue, job: Job) -> None:
     """Add a job with an unused id to the job table and the totals, but not to a queue."""
     tube, size_bytes = job.tube, len(job.body)
     queue.jobs.add(job.id, job)
+    if job.activity is not NO_ACTIVITY:
+        queue.activities += 1
     tube.jobs += 1
     tube.bytes += size_bytes
     queue.bodies.total_bytes += size_bytes
@@ -105,6 +117,8 @@ def remove(queue: Queue, job: Job, outcome: JobOutcome | None) -> None:
     if outcome and (workflows.parent_ids.count or workflows.parents.count or workflows.successors):
         dependencies.job_removed(queue, job, outcome)
     del queue.jobs[id]
+    if job.activity is not NO_ACTIVITY:
+        queue.activities -= 1
     ended_in = tube.name
     if queue.clients.errors:
         queue.clients.remove_error(id)
@@ -133,26 +147,71 @@ def to_details(put: Put | Plan | c.PutBack) -> JobDetails | None:
     return JobDetails(put.headers, put.time_limit_ms) if put.headers or put.time_limit_ms else None
 
 
-def to_job(id: int, tube: Tube, new: c.Put | NewJob, created_ms: int) -> Job:
-    ttr_ms = new.ttr_ms if new.ttr_ms > _MIN_TTR_MS else _MIN_TTR_MS
-    return Job(id, tube, new.pri, new.delay_ms, ttr_ms, new.body, created_ms)
+def to_job(id: int, tube: Tube, new: Template, body: bytes, created_ms: int) -> Job:
+    ttr_ms = share_number(new.ttr_ms) if new.ttr_ms > _MIN_TTR_MS else _MIN_TTR_MS
+    activity = Activity(new.delay_ms) if new.delay_ms else NO_ACTIVITY
+    return Job(share_number(new.pri), id, tube, ttr_ms, body, created_ms, activity)
 
 
 def insert(
     queue: Queue,
     tube: Tube,
-    new: c.Put | NewJob,
-    session: SessionKey | None,
+    new: Template,
+    bodies: Sequence[bytes],
+    sessions: RunSessions,
     put: Put | None = None,
     details: JobDetails | None = None,
     is_waiting: bool = False,
 ) -> int:
-    """Create a job, and return its id. See `place` for the arguments."""
-    id = queue.last_id = queue.last_id + 1
-    queue.total_jobs += 1
-    tube.total_jobs += 1
-    place(queue, to_job(id, tube, new, queue.now_ms), _PUT, session, put, details, is_waiting)
-    return id
+    """Create a run of jobs, which differ only in their bodies, and return the first id.
+
+    `sessions` has the session that puts each job; see `place` for the other arguments. The jobs are
+    placed one at a time while they need individual work, for example while a worker is waiting, and
+    the rest in bulk (I51).
+    """
+    first_id, count = queue.last_id + 1, len(bodies)
+    queue.last_id += count
+    queue.total_jobs += count
+    tube.total_jobs += count
+    is_bulk = count > 1 and not (new.delay_ms or details or is_waiting or _has_options(tube, put))
+    for index in range(count):
+        job = to_job(first_id + index, tube, new, bodies[index], queue.now_ms)
+        if is_bulk and not tube.waiters:
+            _place_in_bulk(queue, job, bodies[index:], sessions[index:])
+            break
+        place(queue, job, _PUT, sessions[index], put, details, is_waiting)
+    return first_id
+
+
+def _has_options(tube: Tube, put: Put | None) -> bool:
+    """Return whether `place` stores more for a new job than the job itself."""
+    if tube.policy is not None and tube.policy.ttl_ms:
+        return True
+    return put is not None and any((put.ttl_ms, put.unique, put.group, put.parent, put.open_ms))
+
+
+def _place_in_bulk(
+    queue: Queue, first: Job, bodies: Sequence[bytes], sessions: RunSessions
+) -> None:
+    """Add a ready copy of `first` for each body. No bytecode runs for a job with a small body."""
+    tube, count, sizes = first.tube, len(bodies), list(map(len, bodies))
+    ids = list(range(first.id, first.id + count))
+    pris, ttrs, times = repeat(first.pri), repeat(first.ttr_ms), repeat(first.created_ms)
+    jobs = list(map(Job, pris, ids, repeat(tube), ttrs, bodies, times, repeat(NO_ACTIVITY)))
+    queue.jobs.add_all(ids, jobs)
+    tube.jobs += count
+    tube.bytes += sum(sizes)
+    queue.bodies.total_bytes += sum(sizes)
+    if max(sizes) >= MIN_STORED_BODY_BYTES:
+        for job in jobs:
+            if len(job.body) >= MIN_STORED_BODY_BYTES:
+                queue.bodies.add(job)
+    tube.ungrouped.add_all(jobs)
+    queue.counts.ready += count
+    if first.pri < URGENT_PRI:
+        tube.urgent += count
+        queue.counts.urgent += count
+    queue.on_job_event(_PUT, jobs[0], sessions[0], sessions)
 
 
 def place(
@@ -173,13 +232,14 @@ def place(
         queue.tracking.set_details(job.id, details)
     if put is not None:
         _apply_options(queue, job, put)
+    delay_ms, policy = job.activity.delay_ms, job.tube.policy
     if is_waiting:
-        make_delayed(queue, job, WAITING_MS + job.delay_ms, event, session)
+        make_delayed(queue, job, WAITING_MS + delay_ms, event, session)
         return
-    if job.tube.policy is not None or (put is not None and put.ttl_ms):
+    if (policy is not None and policy.ttl_ms) or (put is not None and put.ttl_ms):
         records.start_ttl(queue, job)
-    if job.delay_ms > 0:
-        make_delayed(queue, job, job.delay_ms, event, session)
+    if delay_ms > 0:
+        make_delayed(queue, job, delay_ms, event, session)
     else:
         make_ready(queue, job, event, session)
 
@@ -202,7 +262,7 @@ def restore(queue: Queue, put: c.PutBack, session: SessionKey) -> None:
     assert put.id not in queue.jobs, "job ids are unique (I18)"
     tube = queue.tube(put.tube)
     ttr_ms = max(put.ttr_ms, _MIN_TTR_MS)
-    job = Job(put.id, tube, put.pri, 0, ttr_ms, put.body, queue.now_ms)
+    job = Job(put.pri, put.id, tube, ttr_ms, put.body, queue.now_ms, NO_ACTIVITY)
     add(queue, job)
     if (details := to_details(put)) is not None:
         queue.tracking.set_details(job.id, details)
@@ -212,42 +272,3 @@ def restore(queue: Queue, put: c.PutBack, session: SessionKey) -> None:
         groups.join(queue, job, put.group)
     records.start_ttl(queue, job, put.expires_ms)
     make_ready(queue, job, JobEventKind.RESTORED, session)
-
-
-def insert_ready(queue: Queue, tube: Tube, puts: list[NewJob], session: SessionKey) -> None:
-    """Insert ready jobs in bulk. The tube must have no waiters and no policy.
-
-    This takes half the time of calling `insert` for each job.
-    """
-    now_ms, first, count = queue.now_ms, queue.last_id + 1, len(puts)
-    jobs = [
-        Job(
-            id,
-            tube,
-            put.pri,
-            put.delay_ms,
-            put.ttr_ms if put.ttr_ms > _MIN_TTR_MS else _MIN_TTR_MS,
-            put.body,
-            now_ms,
-        )
-        for id, put in enumerate(puts, first)
-    ]
-    queue.last_id += count
-    queue.jobs.add_all(first, jobs)
-    queue.total_jobs += count
-    tube.total_jobs += count
-    tube.jobs += count
-    size_bytes = sum([len(put.body) for put in puts])
-    tube.bytes += size_bytes
-    queue.bodies.total_bytes += size_bytes
-    for job in [job for job in jobs if len(job.body) >= MIN_STORED_BODY_BYTES]:
-        queue.bodies.add(job)
-    items = [(put.pri, id) for id, put in enumerate(puts, first)]
-    tube.ungrouped.add_all(items)
-    queue.counts.ready += count
-    urgent = sum(pri < URGENT_PRI for pri, _ in items)
-    tube.urgent += urgent
-    queue.counts.urgent += urgent
-    event, on_job_event = JobEventKind.PUT, queue.on_job_event
-    for job in jobs:
-        on_job_event(event, job, session)

@@ -87,15 +87,15 @@ def stats_job(id: int) -> Query:
             ("state", job.state.name.lower()),
             ("pri", job.pri),
             ("age", max(0, now_ms - job.created_ms) // 1000),
-            ("delay", job.delay_ms // 1000),
+            ("delay", job.activity.delay_ms // 1000),
             ("ttr", job.ttr_ms // 1000),
             ("time-left", job.time_left_ms(now_ms) // 1000),
             ("file", 0),
-            ("reserves", job.reserves),
-            ("timeouts", job.timeouts),
-            ("releases", job.releases),
-            ("buries", job.buries),
-            ("kicks", job.kicks),
+            ("reserves", job.activity.reserves),
+            ("timeouts", job.activity.timeouts),
+            ("releases", job.activity.releases),
+            ("buries", job.activity.buries),
+            ("kicks", job.activity.kicks),
         ]
 
     return query

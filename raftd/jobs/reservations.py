@@ -29,6 +29,9 @@ from raftd.schema.users import Right
 _US_PER_MS = 1_000
 #: `Policy.rate` is in thousandths of a job per second.
 _RATE_UNIT_US = 1_000_000_000
+# Looking up an enum member is slow.
+_READY, _RESERVED = JobState.READY, JobState.RESERVED
+_TTR, _RESERVED_EVENT = Kind.TTR, JobEventKind.RESERVED
 
 
 def dispatch(queue: Queue, tube: Tube) -> None:
@@ -185,8 +188,9 @@ def reserve(queue: Queue, session: AnySession, job: Job, wait: Wait | None = Non
     queue.steps += queue.costs.reservation
     queue.last_token += 1
     job.token = queue.last_token
-    job.holder = session.key
-    job.reserves += 1
+    activity = queue.edit_activity(job)
+    activity.holder = session.key
+    activity.reserves += 1
     job.deadline_ms = queue.now_ms + job.ttr_ms
     tube = job.tube
     tube.reserved += 1
@@ -196,15 +200,16 @@ def reserve(queue: Queue, session: AnySession, job: Job, wait: Wait | None = Non
     session.add_reservation(job, queue.jobs)
     if queue.access.is_enabled:
         permissions.job_reserved(queue, session, job)
-    queue.timers.add((job.deadline_ms, Kind.TTR, job.id))
-    if tube.policy is not None:
+    queue.timers.add((job.deadline_ms, _TTR, job.id))
+    policy = tube.policy
+    if policy is not None and policy.rate:
         consume_rate_token(queue, tube)
-    can_have_limit = tube.policy is not None or queue.tracking.details
+    can_have_limit = (policy is not None and policy.time_limit_ms) or queue.tracking.details
     if can_have_limit and (wait is None or wait.starts_next_job):
         attempts.start_time_limit(queue, job)
     if queue.policies.policy_records:
         records.job_reserved(queue, job)
-    queue.on_job_event(JobEventKind.RESERVED, job, session.key)
+    queue.on_job_event(_RESERVED_EVENT, job, session.key)
 
 
 def end_reservation(queue: Queue, job: Job) -> None:
@@ -215,7 +220,7 @@ def end_reservation(queue: Queue, job: Job) -> None:
     queue.counts.reserved -= 1
     if job.tube.groups is not None:
         groups.reservation_ended(queue, job)
-    queue.timers.remove((job.deadline_ms, Kind.TTR, job.id))
+    queue.timers.remove((job.deadline_ms, _TTR, job.id))
     if queue.tracking.attempts:
         attempts.reservation_ended(queue, job)
     queue.clients.prefetched.discard(job.token)
@@ -228,11 +233,11 @@ def end_reservation(queue: Queue, job: Job) -> None:
 def dequeue(queue: Queue, job: Job) -> None:
     """Remove a ready, delayed or buried job from its queue."""
     tube = job.tube
-    state, job.state = job.state, JobState.RESERVED
-    if state is JobState.READY:
+    state, job.state = job.state, _RESERVED
+    if state is _READY:
         queue.counts.ready -= 1
         if tube.groups is None:
-            tube.ungrouped.remove((job.pri, job.id))
+            tube.ungrouped.remove(job)
         else:
             groups.remove_ready(queue, job)
         if job.pri < URGENT_PRI:
@@ -261,8 +266,7 @@ def consume_rate_token(queue: Queue, tube: Tube) -> None:
     again.
     """
     policy = tube.policy
-    if policy is None or not policy.rate:
-        return
+    assert policy is not None
     token_us = _RATE_UNIT_US // policy.rate
     tube.bucket_full_us = max(tube.bucket_full_us, queue.now_ms * _US_PER_MS) + token_us
     until_ms = (tube.bucket_full_us - (policy.burst - 1) * token_us) // _US_PER_MS

@@ -13,8 +13,10 @@ from raftd.jobs.containers.schedule_table import Schedules
 from raftd.jobs.containers.text_size import text_bytes
 from raftd.jobs.containers.timers import Kind, Timers
 from raftd.jobs.model import (
+    NO_ACTIVITY,
     NO_NODE,
     NO_POLICY_RECORD,
+    Activity,
     AnySession,
     ClientSession,
     ConnectionSession,
@@ -24,6 +26,7 @@ from raftd.jobs.model import (
     JobEventKind,
     JobListener,
     PolicyRecord,
+    RunSessions,
     SessionKey,
     Tube,
 )
@@ -42,7 +45,9 @@ _ERROR_BYTES = 160
 AddressedReply = tuple[int, int, r.Reply]  # node, session, reply
 
 
-def ignore_job_event(event: JobEventKind, job: Job, session: SessionKey | None) -> None:
+def ignore_job_event(
+    kind: JobEventKind, job: Job, session: SessionKey | None, run: RunSessions = ()
+) -> None:
     pass
 
 
@@ -138,6 +143,7 @@ class Queue:
         #: Number of watched tubes, summed over all watch lists.
         self.watches = 0
         self.last_id = 0
+        self.activities = 0  # number of jobs that have an `Activity` of their own
         self.last_token = 0
         self.total_jobs = 0
         self.job_timeouts = 0
@@ -158,6 +164,11 @@ class Queue:
         self.costs = COSTS_BEFORE_LEVEL_2
         #: Replies to the current entry, in order. Not part of the state.
         self.replies: list[AddressedReply] = []
+
+    def __del__(self) -> None:
+        """Break the cycles between tubes and jobs, which the garbage collector cannot see."""
+        for tube in self.tubes.values():
+            del tube.ungrouped
 
     @property
     def items(self) -> int:
@@ -209,11 +220,18 @@ class Queue:
 
     def holder(self, job: Job) -> AnySession | None:
         """Return the session that reserved `job`, or None if it has ended."""
-        node, number = job.holder
+        node, number = job.activity.holder
         gateway = self.gateways.get(node)
         if gateway is not None:
             return gateway.sessions.get(number)
         return self.clients.sessions.get(number) if node == NO_NODE else None
+
+    def edit_activity(self, job: Job) -> Activity:
+        """Return the job's activity, which the caller may modify."""
+        if job.activity is NO_ACTIVITY:
+            job.activity = Activity()
+            self.activities += 1
+        return job.activity
 
     def policy_record(self, job: Job) -> PolicyRecord:
         """Return the job's policy record. The caller must not modify it."""

@@ -307,8 +307,24 @@ class Perform(_Command, frozen=True, tag=32):
     what: operations.ConnectionOperation
 
 
+class PutRun(_Command, frozen=True, tag=33):
+    """Consecutive puts into the session's current tube that differ only in their bodies.
+
+    The effect is that of one `Put` for each body. The reply is `InsertedMany` if all succeed, an
+    error that applies to all of them, or `Replies`.
+    """
+
+    since = 8
+
+    pri: int
+    delay_ms: int
+    ttr_ms: int
+    bodies: list[bytes]
+
+
 Command = (
     Put
+    | PutRun
     | Use
     | Watch
     | Ignore

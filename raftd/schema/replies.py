@@ -5,6 +5,7 @@ Tags 40 to 52 and 57 to 59 are reserved for `wire/client.py`.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Literal
 
 import msgspec
@@ -330,6 +331,17 @@ class RequestReply(_Reply, frozen=True, tag=30):
     reply: OperationReply
 
 
+PutReply = Inserted | JobTooBig | OutOfMemory | OverQuota | TubeFull
+
+
+class Replies(_Reply, frozen=True, tag=65):
+    """The reply to each put of a `PutRun`, of which at least one was rejected."""
+
+    since = 8
+
+    replies: list[PutReply]
+
+
 OperationReply = (
     InsertedMany
     | KeyReused
@@ -362,6 +374,7 @@ OperationReply = (
 Reply = (
     OperationReply
     | Inserted
+    | Replies
     | Buried
     | Using
     | Watching
@@ -379,6 +392,14 @@ Reply = (
     | AccessRefused
     | MayOperate
 )
+
+
+def split_run_reply(reply: Reply, count: int) -> Sequence[Reply]:
+    """Return the reply to each of the `count` puts of a `PutRun`."""
+    if type(reply) is InsertedMany:
+        return list(map(Inserted, range(reply.first, reply.first + count)))
+    return reply.replies if type(reply) is Replies else [reply] * count
+
 
 #: Replies to operations on schedules.
 ScheduleReply = (

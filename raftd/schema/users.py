@@ -58,14 +58,12 @@ class Patterns:
 
     def matches(self, tube: str) -> bool:
         """Return whether the name matches one of the patterns."""
-        return (
-            tube in self._exact_names
-            or tube.startswith(self._prefix_patterns)
-            or any(
-                tube.startswith(first) and tube.endswith(last) and len(tube) >= min_length
-                for first, last, min_length in self._suffix_patterns
-            )
-        )
+        if tube in self._exact_names or tube.startswith(self._prefix_patterns):
+            return True
+        for first, last, min_length in self._suffix_patterns:
+            if tube.startswith(first) and tube.endswith(last) and len(tube) >= min_length:
+                return True
+        return False
 
 
 class Tubes:
@@ -76,11 +74,12 @@ class Tubes:
     def __init__(self, grants: Iterable[Grant], right: Right) -> None:
         own = [grant for grant in grants if grant.right is right]
         self._granted = Patterns(grant.tubes for grant in own if not grant.is_denied)
-        self._denied = Patterns(grant.tubes for grant in own if grant.is_denied)
+        denied = [grant.tubes for grant in own if grant.is_denied]
+        self._denied = Patterns(denied) if denied else None
 
     def __contains__(self, tube: object) -> bool:
         assert isinstance(tube, str)
-        return self._granted.matches(tube) and not self._denied.matches(tube)
+        return self._granted.matches(tube) and not (self._denied and self._denied.matches(tube))
 
 
 #: Authentication method. `token`, `password`: `proof` is a hash to compare with the stored one.

@@ -15,11 +15,11 @@ from raftd.jobs import queries as q
 from raftd.jobs.budget import LONG_REPLY_STEPS
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import Job
-from raftd.node.gateway.ordered_channel import Done, scan_nothing
+from raftd.node.gateway.ordered_channel import Done, scan_nothing, size_of
 from raftd.node.node import Node
 from raftd.schema import commands as c
 from raftd.schema import replies as r
-from raftd.schema.levels import required_level
+from raftd.schema.levels import VERSION_0_3_LEVEL, required_level
 from raftd.schema.users import Login
 from raftd.server.auth.permissions import (
     PermissionsGetter,
@@ -31,7 +31,7 @@ from raftd.server.auth.permissions import (
     require_used_tube,
     submit_login,
 )
-from raftd.server.connection import ClientConnection, ConnectionFactory
+from raftd.server.connection import MAX_PENDING_REQUESTS, ClientConnection, ConnectionFactory
 from raftd.server.context import ServerContext
 from raftd.server.limiter import ConnectionLimiter
 from raftd.server.stats import stats
@@ -47,6 +47,7 @@ from raftd.wire.line import (
     encode_found,
     encode_list,
     encode_reply,
+    encode_run_reply,
     encode_stats,
 )
 
@@ -142,11 +143,11 @@ class LineProtocol(ClientConnection):
             self._log_in(str(user), str(token))
             return
         has_users = self.node.has_users
-        if self._has_unsent_login or has_users:
+        if self._has_unsent_login:
             self._submit_login()
-            if self.is_unauthenticated() and verb not in _WITHOUT_LOGIN:
-                verb, args = "error", (NOT_AUTHORIZED,)
-                self.refused(request.verb)
+        if has_users and self.session.login is None and verb not in _WITHOUT_LOGIN:
+            verb, args = "error", (NOT_AUTHORIZED,)
+            self.refused(request.verb)
         if verb in COMMANDS:
             self._context.counters.commands[verb] += 1
             done = partial(self._replied_to, verb, args) if has_users else self._replied
@@ -159,9 +160,9 @@ class LineProtocol(ClientConnection):
             self._handle_locally(verb, args)
 
     def _submit_login(self) -> None:
-        """Submit the connection's login if it has not been submitted yet."""
+        """Submit the connection's login as soon as the cluster supports users."""
         login = self.session.login
-        if self._has_unsent_login and login is not None and self.node.supports_users:
+        if login is not None and self.node.supports_users:
             self._has_unsent_login = False
             submit_login(self.session, self.permissions, self._reject_node)
 
@@ -234,6 +235,8 @@ class LineProtocol(ClientConnection):
             if self._context.draining:
                 self._handle_locally("error", (DRAINING,))
                 return
+            if self._parser.has_input and self._submit_run(command):
+                return
         elif type(command) is c.Reserve or type(command) is c.ReserveJob:
             size += self.node.expected_job_size
             if not self._is_worker:
@@ -245,6 +248,28 @@ class LineProtocol(ClientConnection):
         self.request_started(size)
         self.session.submit(command, done)
         self.node.wake()
+
+    def _submit_run(self, put: c.Put) -> bool:
+        """Submit `put` and the similar puts behind it as one command, if there are any."""
+        if self.node.machine.level < VERSION_0_3_LEVEL:
+            return False
+        more = self._parser.take_similar_puts(put, MAX_PENDING_REQUESTS - self._in_flight - 1)
+        if not more:
+            return False
+        run = c.PutRun(put.session, put.pri, put.delay_ms, put.ttr_ms, [put.body, *more])
+        self._context.counters.commands["put"] += len(more)
+        self._in_flight += len(more)
+        self.request_started(size_of(run))
+        self.session.submit(run, partial(self._run_replied, len(run.bodies)))
+        self.node.wake()
+        return True
+
+    def _run_replied(self, count: int, reply: Any, index: int) -> None:
+        if type(reply) is r.NotAuthorized:
+            for _ in range(count):
+                self.refused("put")
+        self._in_flight -= count - 1
+        self._reply(encode_run_reply(reply, count))
 
     def _handle_read(self, verb: str, query: q.Query, encode: Callable[[Any], bytes]) -> None:
         size = _REQUEST_BYTES + self.node.expected_job_size

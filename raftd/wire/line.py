@@ -42,6 +42,7 @@ _AUTH = re.compile(rb"([!-~]+) +([!-~]+)")
 _PUT = re.compile(rb" *([0-9]+) +([0-9]+) +([0-9]+) +([0-9]+)")
 #: The usual format of a put. Numbers of up to nine digits are always in range.
 _COMMON_PUT = re.compile(rb"put ([0-9]{1,9}) ([0-9]{1,9}) ([0-9]{1,9}) ([0-9]{1,9})\r\n")
+_PUT_AND_SIZE = re.compile(rb"(put [0-9]+ [0-9]+ [0-9]+ )([0-9]{1,9})\r\n")
 
 
 class Request(msgspec.Struct, frozen=True, gc=False):
@@ -274,6 +275,11 @@ class LineParser:
             return _parse_command(match[1], match[2])
         return None
 
+    def take_similar_puts(self, put: c.Put, max_puts: int) -> list[bytes]:
+        """Remove the puts that follow `put` and differ only in their bodies. Return the bodies."""
+        prefix = b"put %d %d %d " % (put.pri, put.delay_ms // 1000, put.ttr_ms // 1000)
+        return self._buffer.take_bodies(_PUT_AND_SIZE, prefix, max_puts, self.max_job_size)
+
     def _line(self) -> bytes | None:
         """Return the next line without its CRLF, or None.
 
@@ -367,6 +373,13 @@ def encode_reply(reply: r.Reply) -> bytes:
         case r.UnchangedJobs(jobs=unchanged):
             return NOT_FOUND if unchanged else b"DONE\r\n"
     raise AssertionError(f"cannot encode {reply!r} in the line protocol")
+
+
+def encode_run_reply(reply: r.Reply, count: int) -> bytes:
+    """Encode the replies to the `count` puts of a `PutRun`."""
+    if type(reply) is r.InsertedMany:
+        return b"INSERTED %d\r\n" * count % tuple(range(reply.first, reply.first + count))
+    return b"".join(map(encode_reply, r.split_run_reply(reply, count)))
 
 
 def encode_found(id: int, body: bytes) -> bytes:

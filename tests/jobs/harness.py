@@ -95,8 +95,8 @@ class Policies(Measured):
         super().__init__()
         self.asked = 0
         self.events: list[tuple[JobEventKind, int, str]] = []
-        self.machine.on_job_event = lambda what, job, who: self.events.append(
-            (what, job.id, job.tube.name)
+        self.machine.on_job_event = lambda what, job, who, run=(): self.events.extend(
+            (what, id, job.tube.name) for id in range(job.id, job.id + max(1, len(run)))
         )
         self.do(c.Attach(11, b"worker"))
         if policies:

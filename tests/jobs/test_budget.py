@@ -135,7 +135,7 @@ def test_waiting_sessions_of_a_closed_gateway_receive_no_job():
     assert len(queue.machine.closing) > 50
     queue.entry(c.Batch(2, 1, 2, [c.Put(2, 1, 0, 60_000, b"for the living", "t1")]))
     queue.settle()
-    assert queue.machine.jobs[1].holder == (2, 1)
+    assert queue.machine.jobs[1].activity.holder == (2, 1)
 
 
 def test_a_new_incarnation_can_start_while_the_old_one_is_closed():

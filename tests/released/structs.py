@@ -22,8 +22,9 @@ from msgspec import inspect
 
 from raftd.jobs.containers.idempotency_keys import KeyUse
 from raftd.jobs.containers.schedule_table import Schedule
-from raftd.jobs.model import Job, PolicyRecord
+from raftd.jobs.model import PolicyRecord
 from raftd.jobs.policies.results import FinishedJob
+from raftd.jobs.snapshot.format import JobRow
 from raftd.storage.snapshots import Meta
 from raftd.storage.vote import Identity
 
@@ -31,7 +32,7 @@ EXAMPLES = Path(__file__).parent / "recorded/structs.json"
 _PACKAGES = ("raftd.jobs", "raftd.schema", "raftd.raft", "raftd.wire", "raftd.storage")
 
 #: Written to snapshots as tuples of their fields (`raftd/jobs/snapshot/read.py`).
-TUPLES: tuple[type[Any], ...] = (Job, PolicyRecord, Schedule, FinishedJob, KeyUse)
+TUPLES: tuple[type[Any], ...] = (JobRow, PolicyRecord, Schedule, FinishedJob, KeyUse)
 #: Stored with the names of their fields, which therefore must not change.
 NAMED: tuple[type[Any], ...] = (Identity, Meta)
 

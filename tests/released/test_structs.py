@@ -121,7 +121,7 @@ PIECES = {
 def check_fields(piece, loaded, **expected):
     """Check the fields of an object that was loaded from a piece of a snapshot."""
     for name, value in expected.items():
-        found = getattr(loaded, name)
+        found = getattr(loaded if hasattr(loaded, name) else loaded.activity, name)
         assert found == value, (
             f"raftd.jobs.snapshot.read.{piece}: {name} is {found} now, it was {value}"
         )

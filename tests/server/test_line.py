@@ -45,6 +45,36 @@ class LineListenerTests(SynchronousTestCase):
             b"INSERTED 2\r\n",
         )
 
+    def test_similar_pipelined_puts_are_one_command(self) -> None:
+        histogram = self.listeners.cluster[self.node].gateway.batch_commands
+        self.listeners.cluster.run(300)
+        before = histogram.sum
+        similar = b"put 10 0 60 1\r\na\r\nput 10 0 60 0\r\n\r\nput 10 0 60 4\r\nb\r\nc\r\n"
+        self.expect(
+            similar + b"put 1 0 60 1\r\nd\r\n" + similar,
+            b"".join(b"INSERTED %d\r\n" % id for id in range(1, 8)),
+        )
+        self.assertEqual(histogram.sum - before, 3)
+        self.expect(b"peek 7\r\nreserve\r\n", b"FOUND 7 4\r\nb\r\nc\r\nRESERVED 4 1\r\nd\r\n")
+        self.assertIn(b"cmd-put: 7\n", self.listener.send(b"stats\r\n"))
+
+    def test_each_put_of_a_run_has_its_own_reply(self) -> None:
+        self.set_policy(Policy(max_bytes=3))
+        puts = [b"put 0 0 60 %d\r\n%b\r\n" % (size, bytes(size)) for size in (1, 3, 2, 1)]
+        self.expect(
+            b"".join(puts) + b"put 0 0 60 1\r\nabc" + b"list-tube-used\r\n",
+            b"INSERTED 1\r\nOUT_OF_MEMORY\r\nINSERTED 2\r\nOUT_OF_MEMORY\r\n"
+            b"EXPECTED_CRLF\r\nUSING default\r\n",
+        )
+        self.listeners.cluster[self.node].gateway.pending_bytes += LIMITS.gateway_bytes
+        self.expect(puts[0] * 3, b"OUT_OF_MEMORY\r\n" * 3)
+
+    def test_puts_are_separate_commands_until_the_cluster_supports_runs(self) -> None:
+        self.patch(line_listener, "VERSION_0_3_LEVEL", FEATURE_LEVEL + 1)
+        histogram = self.listeners.cluster[self.node].gateway.batch_commands
+        self.expect(b"put 0 0 60 0\r\n\r\n" * 2, b"INSERTED 1\r\nINSERTED 2\r\n")
+        self.assertEqual(histogram.sum, 2)
+
     def test_job_without_attempts_left_is_buried_until_kicked(self) -> None:
         self.set_policy(Policy(max_attempts=1))
         self.expect(

@@ -136,7 +136,7 @@ def test_gap_event_reports_dropped_events(monkeypatch):
     cluster = started()
     listener = Listener(cluster, cluster.leader)
     recent = listener.node.job_events
-    recent._ring = [None] * 4
+    recent._ring = [()] * 5  # room for four events
     put(cluster, *(b"%d" % number for number in range(8)))
     stream = listener.listen(**{"Last-Event-ID": "1.1"})
     cluster.run(50)
@@ -148,7 +148,7 @@ def test_gap_event_reports_dropped_events(monkeypatch):
 def test_gap_event_reports_dropped_events_of_same_log_entry():
     cluster = started()
     listener = Listener(cluster, cluster.leader)
-    listener.node.job_events._ring = [None] * 4
+    listener.node.job_events._ring = [()] * 5  # room for four events
     client = Client(cluster, cluster.leader)
     client.submit(
         c.PutMany(client.session.number, "t", [operations.NewJob(1, 0, 60_000, b"x")] * 6)
@@ -184,7 +184,7 @@ def test_other_websites_cannot_open_stream():
 def test_slow_client_receives_gap_and_stalled_client_is_disconnected():
     cluster = started()
     listener = Listener(cluster, cluster.leader)
-    listener.node.job_events._ring = [None] * 4
+    listener.node.job_events._ring = [()] * 5  # room for four events
     stream = listener.listen()
     event_listener = listener.last
     event_listener.pauseProducing()

@@ -17,7 +17,15 @@ from raftd.cli.support.job_output import format_children, format_headers
 from raftd.cli.support.times import format_log_time
 from raftd.errors import CommandRefused
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.model import NO_NODE, WAITING_MS, Job, JobEventKind, JobState, SessionKey
+from raftd.jobs.model import (
+    NO_NODE,
+    WAITING_MS,
+    Job,
+    JobEventKind,
+    JobState,
+    RunSessions,
+    SessionKey,
+)
 from raftd.jobs.tracking.tables import NO_DETAILS
 from raftd.storage.filesystem import FileSystem
 from raftd.storage.inspect import read_consistently, read_log
@@ -47,7 +55,11 @@ class _Recorder:
             )
             self._add("; ".join([summary, *self._describe_workflow()]))
 
-    def _job_changed(self, kind: JobEventKind, job: Job, client: SessionKey | None) -> None:
+    def _job_changed(
+        self, kind: JobEventKind, job: Job, client: SessionKey | None, run: RunSessions = ()
+    ) -> None:
+        if job.id < self._id < job.id + len(run):
+            job, client = self._machine.jobs[self._id], run[self._id - job.id]
         if job.id != self._id:
             return
         before = self.details
@@ -99,7 +111,7 @@ def _describe_client(key: SessionKey) -> str:
 
 def _describe_state(job: Job) -> str:
     if job.state is JobState.RESERVED:
-        client = _describe_client(job.holder)
+        client = _describe_client(job.activity.holder)
         return f"reserved by {client} until {format_log_time(job.deadline_ms)}, token {job.token}"
     if job.is_waiting:
         return f"waiting for other jobs in {job.tube.name!r}"

@@ -124,7 +124,7 @@ class _UsedTubes:
             key = (payload.node, payload.incarnation, command.session)
             if isinstance(command, c.Use):
                 self._used[key] = command.tube
-            if isinstance(command, (c.Put, c.Kick)):
+            if isinstance(command, c.Put | c.PutRun | c.Kick):
                 tube = getattr(command, "tube", "") or self._used.get(key, "default")
                 tubes.append({tube})
             else:

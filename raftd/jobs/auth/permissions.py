@@ -21,10 +21,13 @@ Refusal = r.NotAuthorized | r.NotFound
 #: Returns an error reply if a command or operation is not permitted, otherwise None.
 Check = Callable[[Queue, Any, Any], Refusal | None]
 
+_PUT, _WORK, _RESERVED = Right.PUT, Right.WORK, JobState.RESERVED  # avoids slow enum lookups
+
 
 def has_right(queue: Queue, session: AnySession, right: Right, tube: Tube) -> bool:
     """Return whether the session has `right` on the tube."""
-    return queue.access.allows(session.login, right, tube.name, queue.now_ms)
+    access = queue.access
+    return not access.is_enabled or access.has_right(session.login, right, tube.name, queue.now_ms)
 
 
 def identity(queue: Queue, session: AnySession) -> str:
@@ -85,10 +88,10 @@ def find_reserved_job(queue: Queue, session: AnySession, id: int, token: int) ->
 
     The session must hold the reservation, or belong to the same user and supply its `token`.
     """
-    job = find_job(queue, session, id, Right.WORK)
+    job = find_job(queue, session, id, _WORK)
     if not isinstance(job, Job):
         return job
-    if job.state is not JobState.RESERVED or token not in (0, job.token):
+    if job.state is not _RESERVED or token not in (0, job.token):
         return r.NotFound()
     if not token:
         return job if session.holds(job) else r.NotFound()
@@ -111,7 +114,7 @@ def refuse_job(queue: Queue, session: AnySession, job: Job) -> Refusal:
 def job_reserved(queue: Queue, session: AnySession, job: Job) -> None:
     """Store the user that reserved `job`."""
     if queue.level >= RESERVATION_OWNER_LEVEL:
-        queue.access.holders[job.id] = identity(queue, session)
+        queue.access.holders[job.id] = queue.access.identity(session.login, queue.now_ms)
 
 
 def has_reserved(queue: Queue, session: AnySession, job: Job) -> bool:
@@ -129,9 +132,10 @@ def _require(
     queue: Queue, session: AnySession, *required: tuple[Right, str]
 ) -> r.NotAuthorized | None:
     access, login = queue.access, session.login
-    if all(access.has_right(login, right, tube, queue.now_ms) for right, tube in required):
-        return None
-    return r.NotAuthorized()
+    for right, tube in required:
+        if not access.has_right(login, right, tube, queue.now_ms):
+            return r.NotAuthorized()
+    return None
 
 
 def require_user(queue: Queue, session: AnySession, command: Any) -> None:
@@ -148,8 +152,10 @@ def require(right: Right) -> Check:
     return check
 
 
-def require_put(queue: Queue, session: ConnectionSession, put: c.Put) -> Refusal | None:
-    return _require(queue, session, (Right.PUT, put.tube or session.used.name))
+def require_put(queue: Queue, session: ConnectionSession, put: c.Put | c.PutRun) -> Refusal | None:
+    tube = (type(put) is c.Put and put.tube) or session.used.name
+    is_permitted = queue.access.has_right(session.login, _PUT, tube, queue.now_ms)
+    return None if is_permitted else r.NotAuthorized()
 
 
 def require_successors(queue: Queue, session: AnySession, step: o.DeleteAndPut) -> Refusal | None:

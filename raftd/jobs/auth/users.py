@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import Counter, deque
 from collections.abc import Collection
 from itertools import chain
+from math import inf
 
 import msgspec
 
@@ -27,6 +28,7 @@ MAX_AUDIT_RECORDS = 10_000
 QUOTA_BURST_S = 5
 
 _US = 1_000_000
+_BURST_US = QUOTA_BURST_S * _US
 _ALL = Tubes([Grant(Right.READ, ALL_TUBES)], Right.READ)
 _NONE = Tubes([], Right.READ)
 
@@ -74,9 +76,30 @@ class User(msgspec.Struct, gc=False):
             or ("certificate" in methods and login == Login("certificate", self.name))
         )
 
+    def refill_times_us(self, jobs_us: int, bytes_us: int, now_ms: int) -> tuple[int, int]:
+        """Return the times at which the quotas would be replenished after these charges."""
+        now_us = now_ms * 1_000
+        jobs_at_us, bytes_at_us = self.jobs_refilled_us, self.bytes_refilled_us
+        return (
+            (jobs_at_us if jobs_at_us > now_us else now_us) + jobs_us,
+            (bytes_at_us if bytes_at_us > now_us else now_us) + bytes_us,
+        )
+
     def copy(self) -> User:
         """Return a copy that can be modified independently."""
         return msgspec.structs.replace(self, grants=list(self.grants), tokens=dict(self.tokens))
+
+
+class _Principal(msgspec.Struct, gc=False):
+    """The user of a login, which is valid before `expires_ms`. A node has no `user`."""
+
+    name: str
+    identity: str
+    user: User | None
+    expires_ms: float = inf
+
+
+_INVALID = _Principal("", "", None, -inf)
 
 
 class Access:
@@ -102,6 +125,8 @@ class Access:
         self._operators: set[str] = set()
         #: Cache of the tubes for which a user has a permission.
         self._tubes: dict[tuple[str, Right], Tubes] = {}
+        #: Cache of the logins that have been valid. It is cleared when any user changes.
+        self._principals: dict[Login | None, _Principal] = {}
 
     def replace(self, name: str, user: User | None) -> None:
         """Add or replace the user `name`, or remove that user if `user` is None."""
@@ -112,6 +137,7 @@ class Access:
                 del self._by_digest[token.digest]
         self._operators.discard(name)
         self.generation += 1
+        self._principals.clear()
         for right in Right:
             self._tubes.pop((name, right), None)
         if user is None:
@@ -124,29 +150,37 @@ class Access:
                 self._operators.add(name)
         self.is_enabled = bool(self.users)
 
-    def find_user(self, login: Login | None, now_ms: int) -> str | None:
-        """Return the name of the user, or None if the login is invalid, revoked or expired."""
+    def _find_principal(self, login: Login | None, now_ms: int) -> _Principal:
+        """Return the user of a login, or `_INVALID` if it is invalid, revoked or expired."""
+        principal = self._principals.get(login)
+        if principal is None:
+            principal = self._check_login(login)
+            if principal is not _INVALID:
+                self._principals[login] = principal
+        return principal if now_ms < principal.expires_ms else _INVALID
+
+    def _check_login(self, login: Login | None) -> _Principal:
         if login is None:
-            return None
-        match login.how:
-            case "node":
-                return login.user
-            case "token":
-                name, token = self._by_digest.get(login.proof, ("", None))
-                is_valid = (
-                    token is not None
-                    and (not token.expires_ms or now_ms < token.expires_ms)
-                    and login.user in ("", name)
-                )
-                return name if is_valid else None
-        user = self.users.get(login.user)
+            return _INVALID
+        name, expires_ms = login.user, 0
+        if login.how == "token":
+            name, token = self._by_digest.get(login.proof, ("", None))
+            if token is None or login.user not in ("", name):
+                return _INVALID
+            expires_ms = token.expires_ms
+        user = self.users.get(name)
         if user is None:
-            return None
+            return _Principal(name, name, None) if login.how == "node" else _INVALID
         if login.how == "password" and (
             user.password is None or user.password.digest != login.proof
         ):
-            return None
-        return user.name
+            return _INVALID
+        return _Principal(name, f"{name} {user.since}", user, expires_ms or inf)
+
+    def find_user(self, login: Login | None, now_ms: int) -> str | None:
+        """Return the name of the user, or None if the login is invalid, revoked or expired."""
+        principal = self._find_principal(login, now_ms)
+        return principal.name if principal is not _INVALID else None
 
     def has_right(self, login: Login | None, right: Right, tube: str, now_ms: int) -> bool:
         """Return whether the login has `right` on the tube. Assumes authentication is enabled."""
@@ -162,11 +196,12 @@ class Access:
 
     def tubes(self, login: Login | None, right: Right, now_ms: int) -> Tubes:
         """Return the set of tubes on which the login has `right`."""
-        name = self.find_user(login, now_ms)
-        if name is None or login is None:
+        principal = self._find_principal(login, now_ms)
+        if principal is _INVALID or login is None:
             return _NONE
         if login.how == "node":
             return _ALL
+        name = principal.name
         found = self._tubes.get((name, right))
         if found is None:
             found = self._tubes[name, right] = Tubes(self.users[name].grants, right)
@@ -174,9 +209,7 @@ class Access:
 
     def identity(self, login: Login | None, now_ms: int) -> str:
         """Return a unique, never reused identifier for the user, or "" for an invalid login."""
-        name = self.find_user(login, now_ms)
-        user = self.users.get(name or "")
-        return f"{name} {user.since}" if user is not None else name or ""
+        return self._find_principal(login, now_ms).identity
 
     def scope_key(self, login: Login | None, key: str, now_ms: int) -> str:
         """Return the stored form of an idempotency key, which is scoped to the user."""
@@ -263,7 +296,7 @@ class Access:
 
     def can_declare_tube(self, login: Login | None, now_ms: int) -> bool:
         """Return whether the user's quota allows declaring another tube."""
-        user = self.users.get(self.find_user(login, now_ms) or "")
+        user = self._find_principal(login, now_ms).user
         return (
             user is None
             or not user.quota.tubes
@@ -272,30 +305,41 @@ class Access:
 
     def has_quota(self, login: Login | None, jobs: int, size_bytes: int, now_ms: int) -> bool:
         """Return whether the user's quota allows putting `jobs` jobs of `size_bytes` in total."""
-        user = self._find_limited_user(login, now_ms)
+        user = self._find_principal(login, now_ms).user
         if user is None:
             return True
-        now_us = now_ms * 1_000
-        before = user.jobs_refilled_us, user.bytes_refilled_us
-        after = _find_refill_times_us(user, jobs, size_bytes, now_us)
         # A put larger than the burst size is accepted if the quota is fully replenished.
-        latest_us = now_us + QUOTA_BURST_S * _US
-        return all(
-            old <= now_us or new <= latest_us for old, new in zip(before, after, strict=True)
+        now_us, quota = now_ms * 1_000, user.quota
+        jobs_us, bytes_us = user.jobs_refilled_us - now_us, user.bytes_refilled_us - now_us
+        return (jobs_us <= 0 or jobs_us + _to_us(jobs, quota.jobs_per_s) <= _BURST_US) and (
+            bytes_us <= 0 or bytes_us + _to_us(size_bytes, quota.bytes_per_s) <= _BURST_US
         )
 
     def charge_quota(self, login: Login | None, jobs: int, size_bytes: int, now_ms: int) -> None:
         """Charge jobs and bytes to the user's quota."""
-        user = self._find_limited_user(login, now_ms)
-        if user is not None:
-            user.jobs_refilled_us, user.bytes_refilled_us = _find_refill_times_us(
-                user, jobs, size_bytes, now_ms * 1_000
+        user = self._find_principal(login, now_ms).user
+        if user is not None and ((quota := user.quota).jobs_per_s or quota.bytes_per_s):
+            jobs_us, bytes_us = (
+                _to_us(jobs, quota.jobs_per_s),
+                _to_us(size_bytes, quota.bytes_per_s),
+            )
+            user.jobs_refilled_us, user.bytes_refilled_us = user.refill_times_us(
+                jobs_us, bytes_us, now_ms
             )
 
-    def _find_limited_user(self, login: Login | None, now_ms: int) -> User | None:
-        """Return the user if their put rate is limited, otherwise None."""
-        user = self.users.get(self.find_user(login, now_ms) or "")
-        return user if user and (user.quota.jobs_per_s or user.quota.bytes_per_s) else None
+    def try_charge_each(self, login: Login | None, sizes: list[int], now_ms: int) -> bool:
+        """Charge one put for each size, if they all fit in the burst. Return whether they do."""
+        user = self._find_principal(login, now_ms).user
+        if user is None or not (sizes and ((quota := user.quota).jobs_per_s or quota.bytes_per_s)):
+            return True
+        # The cost of each put is rounded down.
+        jobs_us, rate = len(sizes) * _to_us(1, quota.jobs_per_s), quota.bytes_per_s
+        bytes_us = sum([size * _US // rate for size in sizes]) if rate else 0
+        times_us = user.refill_times_us(jobs_us, bytes_us, now_ms)
+        if max(times_us) > now_ms * 1_000 + _BURST_US:
+            return False
+        user.jobs_refilled_us, user.bytes_refilled_us = times_us
+        return True
 
 
 def removes_access(change: g.Change) -> bool:
@@ -308,15 +352,8 @@ def removes_access(change: g.Change) -> bool:
     return False
 
 
-def _find_refill_times_us(user: User, jobs: int, size_bytes: int, now_us: int) -> tuple[int, int]:
-    """Return the times at which the job and byte quotas would be replenished after a put."""
-    return (
-        max(user.jobs_refilled_us, now_us) + _refill_time_us(jobs, user.quota.jobs_per_s),
-        max(user.bytes_refilled_us, now_us) + _refill_time_us(size_bytes, user.quota.bytes_per_s),
-    )
-
-
-def _refill_time_us(amount: int, per_second: int) -> int:
+def _to_us(amount: int, per_second: int) -> int:
+    """Return the time in which a quota replenishes `amount`."""
     return amount * _US // per_second if per_second else 0
 
 

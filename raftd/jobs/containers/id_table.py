@@ -7,9 +7,11 @@ Growing a page takes microseconds. A page is removed when it becomes empty.
 from __future__ import annotations
 
 from collections.abc import Iterator, MutableMapping
+from itertools import chain
 from typing import TypeVar
 
-_PAGE_BITS = 14
+#: The capacity of a dict with 2¹⁴ slots, so that a full page wastes no memory.
+_PAGE_IDS = 10_922
 
 T = TypeVar("T")
 
@@ -28,48 +30,47 @@ class IdTable(MutableMapping[int, T]):
 
     # Omitting the `default` argument saves a branch.
     def get(self, id: int) -> T | None:  # type: ignore[override]
-        page = self._pages.get(id >> _PAGE_BITS)
+        page = self._pages.get(id // _PAGE_IDS)
         return page.get(id) if page is not None else None
 
     def __getitem__(self, id: int) -> T:
-        return self._pages[id >> _PAGE_BITS][id]
+        return self._pages[id // _PAGE_IDS][id]
 
     def __contains__(self, id: object) -> bool:
-        return isinstance(id, int) and id in self._pages.get(id >> _PAGE_BITS, ())
+        return isinstance(id, int) and id in self._pages.get(id // _PAGE_IDS, ())
 
     def __setitem__(self, id: int, value: T) -> None:
-        page = self._pages.get(id >> _PAGE_BITS)
+        page = self._pages.get(id // _PAGE_IDS)
         if page is None:
-            page = self._pages[id >> _PAGE_BITS] = {}
+            page = self._pages[id // _PAGE_IDS] = {}
         self.count += id not in page
         page[id] = value
 
     def add(self, id: int, value: T) -> None:
         """Add a value whose id does not exist yet."""
-        page = self._pages.get(id >> _PAGE_BITS)
+        page = self._pages.get(id // _PAGE_IDS)
         if page is None:
-            page = self._pages[id >> _PAGE_BITS] = {}
+            page = self._pages[id // _PAGE_IDS] = {}
         self.count += 1
         page[id] = value
 
-    def add_all(self, first_id: int, values: list[T]) -> None:
-        """Add several values with consecutive ids from `first_id`."""
-        id, end = first_id, first_id + len(values)
-        while id < end:
-            page_number = id >> _PAGE_BITS
-            page_end = min(end, (page_number + 1) << _PAGE_BITS)
-            self._pages.setdefault(page_number, {}).update(
-                zip(range(id, page_end), values[id - first_id : page_end - first_id], strict=True)
-            )
-            id = page_end
-        self.count += len(values)
+    def add_all(self, ids: list[int], values: list[T]) -> None:
+        """Add several values with consecutive `ids`, which do not exist yet."""
+        start = 0
+        while start < len(ids):
+            number, offset = divmod(ids[start], _PAGE_IDS)
+            end = start + _PAGE_IDS - offset
+            items = zip(ids[start:end], values[start:end], strict=True)
+            self._pages.setdefault(number, {}).update(items)
+            start = end
+        self.count += len(ids)
 
     def __delitem__(self, id: int) -> None:
-        page = self._pages[id >> _PAGE_BITS]
+        page = self._pages[id // _PAGE_IDS]
         del page[id]
         self.count -= 1
         if not page:
-            del self._pages[id >> _PAGE_BITS]
+            del self._pages[id // _PAGE_IDS]
 
     def __len__(self) -> int:
         return self.count
@@ -78,10 +79,15 @@ class IdTable(MutableMapping[int, T]):
         for number in sorted(self._pages):
             yield from self._pages[number]
 
+    def sorted_values(self) -> Iterator[T]:
+        """Return the values in id order."""
+        pages = map(self._pages.__getitem__, sorted(self._pages))
+        return chain.from_iterable(map(page.__getitem__, sorted(page)) for page in pages)
+
     def ids_after(self, id: int, max_ids: int) -> list[int]:
         """Return up to `max_ids` ids greater than `id`, in order. This scans whole pages."""
         found: list[int] = []
-        for number in sorted(number for number in self._pages if number >= (id + 1) >> _PAGE_BITS):
+        for number in sorted(number for number in self._pages if number >= (id + 1) // _PAGE_IDS):
             found += sorted(job_id for job_id in self._pages[number] if job_id > id)
             if len(found) >= max_ids:
                 break

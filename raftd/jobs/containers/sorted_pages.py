@@ -10,10 +10,10 @@ thousand pages hold up to half a million items.
 from __future__ import annotations
 
 from bisect import bisect_left, insort
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from heapq import merge
 from itertools import chain, islice
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, Protocol, TypeVar
 
 #: Moving half a page takes about 0.1 µs. Larger pages take longer; smaller ones lengthen the page
 #: list.
@@ -23,8 +23,16 @@ _SMALL_PAGE = PAGE_ITEMS // 4
 
 _NONE: list[Any] = []
 
-#: Type of the items, which must be comparable and distinct.
-T = TypeVar("T", bound=tuple[Any, ...])
+
+class _Ordered(Protocol):
+    def __lt__(self, other: Any, /) -> bool: ...
+
+    def __le__(self, other: Any, /) -> bool: ...
+
+
+#: Types of the items, which must be distinct, and of their keys.
+T = TypeVar("T", bound=_Ordered)
+K = TypeVar("K", bound=_Ordered)
 
 
 class SortedPages(Generic[T]):
@@ -63,23 +71,23 @@ class SortedPages(Generic[T]):
         """Return the greatest item, or None if the collection is empty."""
         return self._lasts[-1] if self._lasts else None
 
-    def from_item(self, item: T) -> Iterator[T]:
-        """Yield the items that are not less than `item`, in order.
+    def from_item(self, item: _Ordered, key: Callable[[T], Any] | None = None) -> Iterator[T]:
+        """Yield the items that are not less than `item`, in order. `key` is as in `bisect`.
 
         The collection must not change during the iteration.
         """
-        page_index = bisect_left(self._lasts, item)
+        page_index = bisect_left(self._lasts, item, key=key)
         if page_index < len(self._pages):
             page = self._pages[page_index]
-            yield from islice(page, bisect_left(page, item), None)
+            yield from islice(page, bisect_left(page, item, key=key), None)
             yield from chain.from_iterable(islice(self._pages, page_index + 1, None))
 
-    def before(self, item: T) -> T | None:
-        """Return the greatest item that is less than `item`, or None."""
-        page_index = bisect_left(self._lasts, item)
+    def before(self, item: _Ordered, key: Callable[[T], Any] | None = None) -> T | None:
+        """Return the greatest item that is less than `item`, or None. `key` is as in `bisect`."""
+        page_index = bisect_left(self._lasts, item, key=key)
         if page_index < len(self._pages):
             page = self._pages[page_index]
-            index = bisect_left(page, item)
+            index = bisect_left(page, item, key=key)
             if index:
                 return page[index - 1]
         return self._lasts[page_index - 1] if page_index else None
@@ -91,7 +99,7 @@ class SortedPages(Generic[T]):
         if pages is _NONE:
             self._pages, self._lasts = [[item]], [item]
             return
-        if not lasts or item > lasts[-1]:  # the common case: later deadlines, newer ids
+        if not lasts or lasts[-1] < item:  # the common case: later deadlines, newer ids
             if pages and len(pages[-1]) < PAGE_ITEMS:
                 pages[-1].append(item)
                 lasts[-1] = item
@@ -109,8 +117,7 @@ class SortedPages(Generic[T]):
             lasts.insert(page_index, page[-1])
 
     def add_all(self, items: list[T]) -> None:
-        """Add several items. This is fast if they are greater than all existing items."""
-        items = sorted(items)
+        """Add ascending items. This is fast if they are greater than all existing items."""
         index = 0
         while index < len(items):
             self.add(items[index])
@@ -175,16 +182,47 @@ class SortedPages(Generic[T]):
                 return
 
 
+class KeysOfPages(Generic[K]):
+    """A read-only view of the keys of a collection's items. Keys must sort like their items."""
+
+    __slots__ = ("_items", "_key")
+
+    def __init__(self, items: SortedPages[T], key: Callable[[T], K]) -> None:
+        self._items: SortedPages[Any] = items
+        self._key: Callable[[Any], K] = key
+
+    def __len__(self) -> int:
+        return len(self._items)
+
+    def __iter__(self) -> Iterator[K]:
+        return map(self._key, self._items)
+
+    def min(self) -> K | None:
+        return self._to_key(self._items.min())
+
+    def max(self) -> K | None:
+        return self._to_key(self._items.max())
+
+    def from_item(self, item: K) -> Iterator[K]:
+        return map(self._key, self._items.from_item(item, self._key))
+
+    def before(self, item: K) -> K | None:
+        return self._to_key(self._items.before(item, self._key))
+
+    def _to_key(self, item: object) -> K | None:
+        return self._key(item) if item is not None else None
+
+
 class MergedPages(Generic[T]):
     """A read-only view of the items of two collections, which have no item in common."""
 
     __slots__ = ("_parts",)
 
-    def __init__(self, first: SortedPages[T], second: SortedPages[T]) -> None:
+    def __init__(self, first: KeysOfPages[T], second: SortedPages[T]) -> None:
         self._parts = (first, second)
 
     def __len__(self) -> int:
-        return sum(map(len, self._parts))
+        return len(self._parts[0]) + len(self._parts[1])
 
     def __iter__(self) -> Iterator[T]:
         return iter(merge(*self._parts))

@@ -5,5 +5,5 @@ unless the request has to wait for a job.
 
 Start with `transitions.py`, which maps each request to its handler and permission. `requests.py`
 ensures that a client session's request is applied only once. The other modules have the
-handlers; read `puts.py` and `job_operations.py` first.
+handlers; read `puts.py`, `runs.py` and `job_operations.py` first.
 """

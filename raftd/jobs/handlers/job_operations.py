@@ -20,6 +20,8 @@ from raftd.schema.levels import BACKOFF_LEVEL, VERSION_0_3_LEVEL
 from raftd.schema.policy import DEFAULT_BACKOFF
 from raftd.schema.users import Right
 
+_DELETED = JobEventKind.DELETED  # avoids a slow enum lookup
+
 # -- reserved jobs ------------------------------------------------------------------------------
 
 
@@ -43,8 +45,8 @@ def delete(
     tube = job.tube
     placement.remove(queue, job, outcome)
     tube.cmd_delete += 1
-    queue.on_job_event(JobEventKind.DELETED, job, session.key)
-    if tube.policy is not None:
+    queue.on_job_event(_DELETED, job, session.key)
+    if tube.waiters:
         reservations.reservation_ended(queue, tube)
     if not tube.jobs:
         queue.drop_if_unused(tube)
@@ -60,7 +62,7 @@ def _find_queued_job(queue: Queue, session: AnySession, id: int) -> Job | Refusa
     if permissions.has_right(queue, session, Right.MANAGE, job.tube):
         return r.NotFound() if is_reserved else job
     # Workers expect "not found" after their reservation has expired.
-    may_have_expired = is_reserved or job.holder == session.key
+    may_have_expired = is_reserved or job.activity.holder == session.key
     if may_have_expired and permissions.has_right(queue, session, Right.WORK, job.tube):
         return r.NotFound()
     return permissions.refuse_job(queue, session, job)
@@ -74,8 +76,9 @@ def release(
         return job
     reservations.end_reservation(queue, job)
     job.pri = job.pri if pri is None else pri
-    job.delay_ms = delay_ms
-    job.releases += 1
+    activity = queue.edit_activity(job)
+    activity.delay_ms = delay_ms
+    activity.releases += 1
     enforcement.requeue(queue, job, delay_ms, JobEventKind.RELEASED, session.key)
     return r.Released()
 
@@ -100,7 +103,7 @@ def fail(
         delay_ms = 0 if unless_backoff else delay_ms
     elif default_backoff and not delay_ms and queue.level >= BACKOFF_LEVEL:
         delay_ms = DEFAULT_BACKOFF.delay_ms(id, records.failed_attempts(queue, job))
-    job.delay_ms = delay_ms
+    queue.edit_activity(job).delay_ms = delay_ms
     _store_failure(queue, job, error, traceback)
     enforcement.job_failed(queue, job, delay_ms, JobEventKind.FAILED, session.key)
     return r.Released()
@@ -132,7 +135,7 @@ def bury(
         return job
     reservations.end_reservation(queue, job)
     job.pri = job.pri if pri is None else pri
-    job.buries += 1
+    queue.edit_activity(job).buries += 1
     if error:
         _store_failure(queue, job, error, traceback)
     if not enforcement.remove_if_cancelled(queue, job, JobEventKind.BURIED, session.key):
@@ -202,7 +205,7 @@ def kick_job(queue: Queue, session: AnySession, id: int) -> r.Kicked | Refusal:
 def _kick(queue: Queue, session: AnySession, job: Job) -> None:
     queue.steps += queue.costs.kick
     reservations.dequeue(queue, job)
-    job.kicks += 1
+    queue.edit_activity(job).kicks += 1
     records.job_kicked(queue, job)
     placement.make_ready(queue, job, JobEventKind.KICKED, session.key)
 

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from itertools import groupby
+from operator import attrgetter
+
 from msgspec.structs import replace
 
 from raftd.jobs import placement, reservations
@@ -17,8 +20,10 @@ from raftd.schema import operations as o
 from raftd.schema import replies as r
 from raftd.schema.policy import NO_POLICY
 
+_TEMPLATE, _BODY = attrgetter("pri", "delay_ms", "ttr_ms"), attrgetter("body")
 
-def put_job(queue: Queue, session: ConnectionSession, put: c.Put) -> r.Reply:
+
+def put_job(queue: Queue, session: ConnectionSession, put: c.Put) -> r.PutReply:
     size_bytes = len(put.body)
     if size_bytes > queue.settings.max_job_size:
         return r.JobTooBig()
@@ -31,7 +36,7 @@ def put_job(queue: Queue, session: ConnectionSession, put: c.Put) -> r.Reply:
         return r.TubeFull()
     if queue.access.is_enabled:
         permissions.jobs_created(queue, session, 1, size_bytes)
-    return r.Inserted(placement.insert(queue, tube, put, session.key))
+    return r.Inserted(placement.insert(queue, tube, put, (put.body,), (session.key,)))
 
 
 def put_jobs(queue: Queue, session: AnySession, put: o.Put | c.PutMany) -> r.OperationReply:
@@ -56,7 +61,7 @@ def _put_new(queue: Queue, session: AnySession, put: o.Put) -> r.OperationReply:
         return r.NotFound()
     if put.parent and (refusal := _check_parent(queue, session, put.parent)):
         return refusal
-    sizes = [len(job.body) for job in put.jobs]
+    sizes = list(map(len, map(_BODY, put.jobs)))
     if sizes and max(sizes) > queue.settings.max_job_size:
         return r.JobTooBig()
     if queue.is_disk_space_low or queue.low_memory.is_low:
@@ -92,13 +97,12 @@ def _check_parent(queue: Queue, session: AnySession, id: int) -> Refusal | None:
 
 def _insert_jobs(queue: Queue, session: AnySession, tube: Tube, put: o.Put) -> None:
     details = placement.to_details(put)
-    has_options = put.unique or put.ttl_ms or details or put.group or put.parent or put.open_ms
-    has_rules = has_options or tube.policy is not None
-    if len(put.jobs) == 1 or has_rules or tube.waiters or any(job.delay_ms > 0 for job in put.jobs):
-        for job in put.jobs:
-            placement.insert(queue, tube, job, session.key, put, details, put.open_ms > 0)
-    else:
-        placement.insert_ready(queue, tube, put.jobs, session.key)
+    runs = [put.jobs]
+    if len(put.jobs) != 1:
+        runs = [list(run) for _, run in groupby(put.jobs, _TEMPLATE)]
+    for run in runs:
+        bodies, sessions = list(map(_BODY, run)), [session.key] * len(run)
+        placement.insert(queue, tube, run[0], bodies, sessions, put, details, put.open_ms > 0)
     if not put.jobs:
         queue.drop_if_unused(tube)
 
@@ -132,7 +136,9 @@ def _put_replacing(
         records.free_unique_key(queue, old)
         queue.workflows.successors[old.id] = queue.last_id + 1
     details = placement.to_details(put)
-    id = placement.insert(queue, tube, new, session.key, put, details, old is not None)
+    id = placement.insert(
+        queue, tube, new, [new.body], [session.key], put, details, old is not None
+    )
     return r.InsertedMany(id, 1, False)
 
 
@@ -151,7 +157,7 @@ def _replace(
     is_waiting = old.is_waiting
     reservations.dequeue(queue, old)
     placement.remove(queue, old, None)
-    job = placement.to_job(old.id, tube, new, old.created_ms)
+    job = placement.to_job(old.id, tube, new, new.body, old.created_ms)
     details = placement.to_details(put)
     placement.place(queue, job, JobEventKind.REPLACED, session.key, put, details, is_waiting)
     return r.InsertedMany(job.id, 1, True)

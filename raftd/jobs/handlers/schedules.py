@@ -114,7 +114,8 @@ def _put(queue: Queue, schedule: Schedule) -> bool:
         queue.drop_if_unused(tube)
         return False
     job = with_defaults(queue, schedule).plan.job
-    schedule.last_job = placement.insert(queue, tube, job, None, details=placement.to_details(plan))
+    details = placement.to_details(plan)
+    schedule.last_job = placement.insert(queue, tube, job, [job.body], [None], details=details)
     return True
 
 

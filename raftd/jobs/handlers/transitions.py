@@ -26,7 +26,7 @@ from raftd.jobs.auth.permissions import (
     require_user,
 )
 from raftd.jobs.handlers import job_operations as jobs
-from raftd.jobs.handlers import puts, replay, schedules
+from raftd.jobs.handlers import puts, replay, runs, schedules
 from raftd.jobs.handlers import tube_operations as tubes
 from raftd.jobs.model import AnySession, ClientSession, ConnectionSession
 from raftd.jobs.sessions import clients, connections, subscriptions
@@ -134,6 +134,7 @@ TRANSITIONS: dict[type, tuple[Transition, Check | None]] = {
     o.End: (_end, require_user),
     # Connection commands. Single-job commands are frequent and have their own reply types.
     c.Put: (puts.put_job, require_put),
+    c.PutRun: (runs.put_run, require_put),
     c.PutMany: (puts.put_jobs, require(Right.PUT)),
     c.PutBack: (puts.put_back, None),  # sent by the node if the reply to a delete could not be sent
     c.Delete: (lambda q, s, x: jobs.delete(q, s, x.id, x.token), require_user),
@@ -171,7 +172,7 @@ def check_permission(queue: Queue, session: AnySession, command: object) -> Refu
         return None
     if queue.access.find_user(session.login, queue.now_ms) is None:
         return r.NotAuthorized()
-    return check(queue, session, command)
+    return check(queue, session, command) if check is not require_user else None
 
 
 def apply_command(queue: Queue, session: ConnectionSession, command: c.Command) -> r.Reply | None:

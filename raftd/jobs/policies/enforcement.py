@@ -85,6 +85,14 @@ def resume_tube(queue: Queue, tube: Tube) -> None:
 # -- size limits --------------------------------------------------------------------------------
 
 
+def has_room(tube: Tube, jobs: int, size_bytes: int) -> bool:
+    """Return whether `jobs` new jobs of `size_bytes` in total fit without removing a job."""
+    policy = tube.policy
+    return policy is None or not (
+        0 < policy.max_jobs < tube.jobs + jobs or 0 < policy.max_bytes < tube.bytes + size_bytes
+    )
+
+
 def make_room(queue: Queue, tube: Tube, jobs: int, size_bytes: int) -> bool:
     """Make room for `jobs` new jobs of `size_bytes` in total. Return whether they fit.
 
@@ -92,6 +100,8 @@ def make_room(queue: Queue, tube: Tube, jobs: int, size_bytes: int) -> bool:
     new job is always allowed; further removals are limited by the entry's step budget. If that does
     not make enough room, no job is removed.
     """
+    if has_room(tube, jobs, size_bytes):
+        return True
     evicted = _select_evicted(queue, tube, jobs, size_bytes)
     return evicted is not None and _evict(queue, tube, evicted)
 
@@ -99,6 +109,8 @@ def make_room(queue: Queue, tube: Tube, jobs: int, size_bytes: int) -> bool:
 def make_room_in_all(queue: Queue, growth: Mapping[str, tuple[int, int]]) -> bool:
     """Make room for (jobs, bytes) in each named tube. Return whether they fit in all of them."""
     tubes = [tube for name in growth if (tube := queue.policies.tubes.get(name))]
+    if all(has_room(tube, *growth[tube.name]) for tube in tubes):
+        return True
     # Dead letters are moved first, because their destination may be one of these tubes. The other
     # tubes evict jobs only after all of them have been checked.
     if not all(
@@ -181,8 +193,7 @@ def _make_dead_letter_room(queue: Queue, tube: Tube, jobs: list[Job]) -> bool:
     policy, size_bytes = target.policy, sum(len(job.body) for job in jobs)
     if policy.overflow == "drop_oldest":
         return make_room(queue, target, len(jobs), size_bytes)
-    fits = not policy.max_jobs or target.jobs + len(jobs) <= policy.max_jobs
-    return fits and (not policy.max_bytes or target.bytes + size_bytes <= policy.max_bytes)
+    return has_room(target, len(jobs), size_bytes)
 
 
 # -- job events ---------------------------------------------------------------------------------
@@ -206,7 +217,7 @@ def job_failed(
         if policy.max_attempts and attempts >= policy.max_attempts:
             last_attempt_failed(queue, job, "attempts", event, session)
             return
-        job.delay_ms = delay_ms = delay_ms or policy.delay_ms(job.id, attempts)
+        queue.edit_activity(job).delay_ms = delay_ms = delay_ms or policy.delay_ms(job.id, attempts)
     requeue(queue, job, delay_ms, event, session)
 
 

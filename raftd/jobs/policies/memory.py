@@ -14,7 +14,8 @@ from raftd.jobs.workflows.tables import Workflows
 from raftd.limits import MAX_PROGRESS_LENGTH
 
 # Bytes for each item, without the bodies and strings that are counted by their length.
-_JOB_BYTES = 460
+_JOB_BYTES = 350
+_ACTIVITY_BYTES = 150
 _LARGE_BODY_BYTES = 120
 _TIMER_BYTES = 110
 _RESERVATION_BYTES = 90
@@ -50,6 +51,7 @@ def estimate_bytes(queue: Queue) -> int:
         connections += len(gateway.sessions)
     return (
         len(queue.jobs) * _JOB_BYTES
+        + queue.activities * _ACTIVITY_BYTES
         + bodies.inline_bytes
         + (len(bodies.resident) + bodies.stored_jobs) * _LARGE_BODY_BYTES
         + len(queue.timers) * _TIMER_BYTES

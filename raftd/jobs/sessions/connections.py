@@ -238,7 +238,7 @@ def close_sessions(queue: Queue) -> None:
             is_released = session.releases or token in queue.clients.prefetched
             reservations.end_reservation(queue, job)
             if is_released:
-                job.releases += 1
+                queue.edit_activity(job).releases += 1
                 enforcement.requeue(queue, job, 0, JobEventKind.RELEASED, None)
             else:
                 attempts.record_failure(queue, job, session.name, "the worker disconnected")

@@ -127,5 +127,5 @@ def activate_wait(queue: Queue, wait: Wait) -> None:
     if wait.accepts_jobs:
         waits.join_queues(wait)
         for tube in wait.tubes:
-            if len(tube.ready):
+            if tube.unblocked or tube.blocked:
                 reservations.dispatch(queue, tube)

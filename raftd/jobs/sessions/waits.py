@@ -32,7 +32,7 @@ def describe_job(queue: Queue, job: Job) -> r.Job:
         job.pri,
         job.ttr_ms,
         queue.attempts(job),
-        job.reserves,
+        job.activity.reserves,
         tracking.find_details(job.id).headers,
         attempts.find_time_limit_ms(queue, job),
         job.id in tracking.cancelled,
@@ -171,7 +171,7 @@ def _is_prefetched(queue: Queue, job: Job) -> bool:
 
 def _find_subscription(queue: Queue, job: Job) -> Wait | None:
     """Return the subscription that has delivered a reserved job, if its concurrency is known."""
-    node, number = job.holder
+    node, number = job.activity.holder
     session = queue.clients.sessions.get(number) if node == NO_NODE else None
     waits = session.waits.values() if session is not None else ()
     return next((wait for wait in waits if job.token in wait.unfinished), None)

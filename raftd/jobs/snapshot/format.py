@@ -49,25 +49,27 @@ class HeadPiece(Piece, frozen=True, tag=1):
 
 #: name, pause_ms, pause_until_ms, total_jobs, cmd_delete, cmd_pause_tube
 TubeRow = tuple[str, int, int, int, int, int]
-#: The fields of `Job`. The tube is stored as its index in creation order.
-JobRow = tuple[
-    int,
-    int,
-    int,
-    int,
-    int,
-    bytes | StoredBody,
-    int,
-    JobState,
-    int,
-    tuple[int, int],
-    int,
-    int,
-    int,
-    int,
-    int,
-    int,
-]
+
+
+class JobRow(msgspec.Struct, array_like=True, gc=False, forbid_unknown_fields=True):
+    """The fields of a job and its activity. The tube is stored as its index in creation order."""
+
+    id: int
+    tube: int
+    pri: int
+    delay_ms: int
+    ttr_ms: int
+    body: bytes | StoredBody
+    created_ms: int
+    state: JobState
+    deadline_ms: int
+    holder: tuple[int, int]
+    token: int
+    reserves: int
+    timeouts: int
+    releases: int
+    buries: int
+    kicks: int
 
 
 class TubesPiece(Piece, frozen=True, tag=2):

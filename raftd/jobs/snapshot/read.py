@@ -18,8 +18,10 @@ from raftd.jobs.containers.text_size import text_bytes
 from raftd.jobs.containers.timers import Kind
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import (
+    NO_ACTIVITY,
     NO_NODE,
     URGENT_PRI,
+    Activity,
     AnySession,
     ClientSession,
     ConnectionSession,
@@ -29,6 +31,7 @@ from raftd.jobs.model import (
     PolicyRecord,
     Tube,
     Wait,
+    share_number,
 )
 from raftd.jobs.policies import records
 from raftd.jobs.sessions import waits
@@ -204,12 +207,17 @@ class Loader:
 
     def _load_job(self, row: p.JobRow) -> None:
         machine = self._machine
-        id, tube = row[0], self._tubes[row[1]]
-        job = Job(id, tube, *row[2:])
+        id, tube, activity = row.id, self._tubes[row.tube], NO_ACTIVITY
+        if row.reserves or row.delay_ms or row.kicks:
+            counters = (row.reserves, row.timeouts, row.releases, row.buries, row.kicks)
+            activity = Activity(row.delay_ms, row.holder, *counters)
+        pri, ttr_ms = share_number(row.pri), share_number(row.ttr_ms)
+        job = Job(pri, id, tube, ttr_ms, row.body, share_number(row.created_ms), activity)
+        job.state, job.deadline_ms, job.token = row.state, row.deadline_ms, row.token
         placement.add(machine, job)
         counts = machine.counts
         if job.state is JobState.READY:
-            tube.ungrouped.add((job.pri, id))
+            tube.ungrouped.add(job)
             counts.ready += 1
             if job.pri < URGENT_PRI:
                 tube.urgent += 1

@@ -14,7 +14,7 @@ from zlib import crc32
 import msgspec
 
 from raftd.jobs.containers.timers import Kind
-from raftd.jobs.model import AnySession, ConnectionSession, Job, JobState, StoredBody, Tube, Wait
+from raftd.jobs.model import AnySession, ConnectionSession, JobState, StoredBody, Tube, Wait
 from raftd.jobs.snapshot import format as p
 from raftd.jobs.state import Clients, Policies, Queue
 from raftd.jobs.tracking.tables import Tracking
@@ -24,10 +24,8 @@ from raftd.schema.levels import downgrade
 
 _T = TypeVar("_T")
 _ITEM_BYTES = 64  # per-item overhead
-
-#: Indexes of `body` and `deadline_ms` in a row, after the id and the tube.
-_BODY = Job.__struct_fields__.index("body") - 2
-_DEADLINE = Job.__struct_fields__.index("deadline_ms") - 2
+#: Integers encode faster than members of an enum.
+_STATE_NUMBERS = tuple(map(int, JobState))
 
 
 def dump(
@@ -135,17 +133,24 @@ def _dump_jobs(queue: Queue, piece_bytes: int, omit_locations: bool) -> Iterator
     numbers = {name: number for number, name in enumerate(queue.tubes)}
     rows: list[Any] = []
     size_bytes = 0
-    for id in sorted(queue.jobs):
-        job = queue.jobs[id]
-        _, tube, *row = msgspec.structs.astuple(job)
+    ready, buried = JobState.READY, JobState.BURIED
+    for job in queue.jobs.sorted_values():
+        state, body, activity = job.state, job.body, job.activity
         # Normalize `deadline_ms`: unused values and old burial positions can differ between nodes.
-        if not job.has_deadline:
-            row[_DEADLINE] = job.burial_position if job.state is JobState.BURIED else 0
-        body = job.body
+        deadline_ms = 0
+        if state is not ready:
+            deadline_ms = job.burial_position if state is buried else job.deadline_ms
         if omit_locations and len(body) >= MIN_STORED_BODY_BYTES:
             crc = body.crc if isinstance(body, StoredBody) else crc32(body)
-            body = row[_BODY] = StoredBody(0, 0, len(body), crc)
-        rows.append((id, numbers[tube.name], *row))
+            body = StoredBody(0, 0, len(body), crc)
+        # This is a `JobRow`. A tuple is created faster.
+        row = (
+            job.id, numbers[job.tube.name], job.pri, activity.delay_ms, job.ttr_ms, body,
+            job.created_ms, _STATE_NUMBERS[state], deadline_ms, activity.holder, job.token,
+            activity.reserves, activity.timeouts, activity.releases, activity.buries,
+            activity.kicks,
+        )  # fmt: skip
+        rows.append(row)
         size_bytes += _ITEM_BYTES + (len(body) if type(body) is bytes else _ITEM_BYTES)
         if size_bytes >= piece_bytes:
             yield p.JobsPiece(rows)

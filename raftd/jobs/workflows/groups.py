@@ -7,7 +7,7 @@ group does not affect the others.
 
 from __future__ import annotations
 
-from raftd.jobs.containers.sorted_pages import MergedPages, SortedPages
+from raftd.jobs.containers.sorted_pages import SortedPages
 from raftd.jobs.containers.text_size import text_bytes
 from raftd.jobs.containers.timers import Kind
 from raftd.jobs.model import Job, JobState, Tube
@@ -65,7 +65,6 @@ def is_blocked(queue: Queue, job: Job) -> bool:
 def add_groups(tube: Tube, turn: int) -> TubeGroups:
     """Give a tube an empty table of groups."""
     tube.groups = TubeGroups(GroupRules.from_policy(tube.policy), turn)
-    tube.ready = MergedPages(tube.ungrouped, tube.groups.ready)
     return tube.groups
 
 
@@ -87,7 +86,7 @@ def _drop_if_empty(queue: Queue, tube: Tube, group: Group) -> None:
     queue.workflows.group_name_bytes -= text_bytes(group.name)
     if not groups.by_name:
         set_timer(queue, tube, None)
-        tube.groups, tube.ready = None, tube.ungrouped
+        tube.groups = None
 
 
 def _enter_group(queue: Queue, tube: Tube, name: str) -> Group:
@@ -157,7 +156,7 @@ def restore(queue: Queue, job: Job, name: str, position: int, holds: str) -> Non
         member.group.line.add((position, job.id))
     member.group.reserved += job.state is JobState.RESERVED
     if job.state is JobState.READY:
-        job.tube.ungrouped.remove((job.pri, job.id))
+        job.tube.ungrouped.remove(job)
         add_ready(queue, job)
     else:
         _refresh(queue, job.tube, member.group)
@@ -168,7 +167,7 @@ def add_ready(queue: Queue, job: Job) -> None:
     tube, item = job.tube, (job.pri, job.id)
     member = queue.workflows.members.get(job.id)
     if member is None:
-        tube.ungrouped.add(item)
+        tube.ungrouped.add(job)
         return
     if not member.position:
         _enter_line(queue, job, member)
@@ -182,7 +181,7 @@ def remove_ready(queue: Queue, job: Job) -> None:
     tube, item = job.tube, (job.pri, job.id)
     member = queue.workflows.members.get(job.id)
     if member is None:
-        tube.ungrouped.remove(item)
+        tube.ungrouped.remove(job)
         return
     _groups(tube).ready.remove(item)
     member.group.ready.remove(item)

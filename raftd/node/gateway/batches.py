@@ -39,6 +39,7 @@ from raftd.schema.commands import (
     OpenGateway,
     Put,
     PutMany,
+    PutRun,
     PutUnique,
     ReleaseSessions,
     decode_payload,
@@ -177,9 +178,9 @@ class Gateway:
         if not (is_full or self.is_disk_space_low or self.is_memory_low):
             return False
         put = getattr(command, "what", command)
-        if not isinstance(put, Put | PutMany | PutUnique | operations.Put):
+        if not isinstance(put, Put | PutRun | PutMany | PutUnique | operations.Put):
             return False
-        has_key = not isinstance(put, Put) and bool(put.key)
+        has_key = not isinstance(put, Put | PutRun) and bool(put.key)
         return is_full or not has_key
 
     # -- sessions -----------------------------------------------------------------------------

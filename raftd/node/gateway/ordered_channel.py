@@ -27,6 +27,7 @@ from raftd.schema.commands import (
     Perform,
     Put,
     PutMany,
+    PutRun,
     Reserve,
     SessionRequest,
     Touch,
@@ -50,8 +51,10 @@ def size_of(command: Command) -> int:
     """Estimate the memory that a command uses, in bytes."""
     if type(command) is Put:
         return _COMMAND_BYTES + len(command.body)
-    if type(command) in BASE_COST_COMMANDS:
+    if type(command) in BASE_COST_COMMANDS or type(command) is Reserve:
         return _COMMAND_BYTES
+    if type(command) is PutRun:
+        return _COMMAND_BYTES * len(command.bodies) + sum(map(len, command.bodies))
     operation = (
         command.what if type(command) is SessionRequest or type(command) is Perform else command
     )

@@ -12,11 +12,11 @@ from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.model import WAITING_MS, Job, JobEventKind, JobState, SessionKey
+from raftd.jobs.model import WAITING_MS, Job, JobEventKind, JobState, RunSessions, SessionKey
 from raftd.jobs.state import ignore_job_event
 from raftd.node.monitoring.job_counts import Outcomes
 
-#: Number of job events that each node keeps (about 20 MB).
+#: Number of job events that each node keeps (up to 12 MB).
 RECENT_EVENTS = 65_536
 
 EventId = tuple[int, int]
@@ -52,15 +52,24 @@ class JobEvent(NamedTuple):
         return self.entry, self.number
 
 
+class _Run(NamedTuple):
+    """The sessions of a run's events, of which the first has the position `start`."""
+
+    start: int
+    sessions: RunSessions
+
+
 class JobEventBuffer:
     """A ring buffer of job events.
 
     An event's position is its sequence number since startup, starting at 0. The buffer is optimized
-    for adding events, not for searching.
+    for adding events, not for searching. A row has the fields of a `JobEvent`, but its number and
+    job id are relative to the position, so the events of a run of jobs share one row.
     """
 
     def __init__(self, machine: StateMachine, max_events: int = RECENT_EVENTS) -> None:
-        self._ring: list[tuple[Any, ...] | None] = [None] * max_events  # the fields of job events
+        # The additional row is the last event that is no longer available.
+        self._ring: list[tuple[Any, ...]] = [()] * (max_events + 1)
         #: Position of the next event.
         self.end = 0
         #: One-shot callback for the next event. It must re-register to be called again.
@@ -79,57 +88,64 @@ class JobEventBuffer:
         machine.on_job_event = self._add
         self._begin = self.end
         self._last_unrecorded: EventId = (machine.applied_index, _MAX_NUMBER)
-        #: The last event that was overwritten.
-        self._overwritten: tuple[Any, ...] | None = None
-        self._entry = self._number = 0  # id of the last event
+        self._entry = 0  # of the last event
+        self._number_offset = 0  # the number of an event in that entry, minus its position
 
-    def _add(self, kind: JobEventKind, job: Job, session: SessionKey | None) -> None:
+    def _add(
+        self, kind: JobEventKind, job: Job, session: SessionKey | None, run: RunSessions = ()
+    ) -> None:
         machine, ring, end, state = self._machine, self._ring, self.end, job.state
-        entry = machine.applied_index
-        if entry == self._entry:
-            self._number += 1
-        else:
-            self._entry = entry
-            self._number = 1
-        deadline_ms = job.deadline_ms if state is _RESERVED or state is _DELAYED else 0
-        if deadline_ms >= WAITING_MS:
-            deadline_ms = 0
+        entry, tube, deadline_ms = machine.applied_index, job.tube.name, 0
+        if entry != self._entry:
+            self._entry, self._number_offset = entry, 1 - end
         if kind is _DELETED:
-            deadline_ms = 0
             if state is _RESERVED:
-                self.outcomes.pending[job.tube.name].completed += 1
-        elif kind in _FAILURES:
-            self.outcomes.pending[job.tube.name].failed += 1
-        slot = end % len(ring)
-        self._overwritten = ring[slot]
-        ring[slot] = (
-            entry,
-            self._number,
-            machine.now_ms,
-            kind,
-            job.id,
-            job.tube.name,
-            session,
-            job.token,
-            deadline_ms,
-        )
-        self.end = end + 1
+                self.outcomes.pending[tube].completed += 1
+        else:
+            if (state is _RESERVED or state is _DELAYED) and job.deadline_ms < WAITING_MS:
+                deadline_ms = job.deadline_ms
+            if kind in _FAILURES:
+                self.outcomes.pending[tube].failed += 1
+        number, id, now_ms = self._number_offset, job.id - end, machine.now_ms
+        source = _Run(end, run) if run else session
+        row = (entry, number, now_ms, kind, id, tube, source, job.token, deadline_ms)
+        if run:
+            self._fill(row, len(run))
+        else:
+            ring[end % len(ring)] = row
+            self.end = end + 1
         if self.on_next_event is not None:
             call, self.on_next_event = self.on_next_event, None
             call()
 
+    def _fill(self, row: tuple[Any, ...], count: int) -> None:
+        """Add `count` events that share a row."""
+        ring, end = self._ring, self.end + count
+        while self.end < end:  # the events can wrap around
+            slot = self.end % len(ring)
+            rows = [row] * min(end - self.end, len(ring) - slot)
+            ring[slot : slot + len(rows)] = rows
+            self.end += len(rows)
+
+    def _read(self, position: int) -> JobEvent:
+        entry, number, time_ms, kind, id, tube, source, *rest = self._ring[
+            position % len(self._ring)
+        ]
+        session = source.sessions[position - source.start] if type(source) is _Run else source
+        return JobEvent(
+            entry, number + position, time_ms, kind, id + position, tube, session, *rest
+        )
+
     @property
     def _last_unavailable(self) -> EventId:
         """The (entry, number) of the latest event that is no longer available."""
-        if self._overwritten is None or self.end - len(self._ring) <= self._begin:
-            return self._last_unrecorded
-        entry, number, *_ = self._overwritten
-        return entry, number
+        begin = self.begin
+        return self._read(begin - 1).event_id if begin > self._begin else self._last_unrecorded
 
     @property
     def begin(self) -> int:
         """The position of the oldest available event."""
-        return max(self._begin, self.end - len(self._ring))
+        return max(self._begin, self.end - len(self._ring) + 1)
 
     @property
     def first_complete_entry(self) -> int:
@@ -141,10 +157,9 @@ class JobEventBuffer:
         return event_id < self._last_unavailable
 
     def __getitem__(self, position: int) -> JobEvent:
-        fields = self._ring[position % len(self._ring)]
-        if fields is None or not self.begin <= position < self.end:
+        if not self.begin <= position < self.end:
             raise IndexError(position)
-        return JobEvent(*fields)
+        return self._read(position)
 
     def after(self, event_id: EventId) -> int:
         """Return the position of the first available event after `event_id`."""
@@ -152,19 +167,13 @@ class JobEventBuffer:
 
     def tubes(self, begin: int, end: int) -> Iterator[str]:
         """Yield the tube name of each event whose position is in [`begin`, `end`)."""
-        ring, max_events = self._ring, len(self._ring)
-        for position in range(begin, end):
-            fields = ring[position % max_events]
-            if fields is not None:
-                yield fields[_TUBE]
+        ring = self._ring
+        return (ring[position % len(ring)][_TUBE] for position in range(begin, end))
 
     def job_ids(self, begin: int, end: int) -> Iterator[int]:
         """Yield the job id of each event whose position is in [`begin`, `end`)."""
-        ring, max_events = self._ring, len(self._ring)
-        for position in range(begin, end):
-            fields = ring[position % max_events]
-            if fields is not None:
-                yield fields[_JOB]
+        ring = self._ring
+        return (ring[position % len(ring)][_JOB] + position for position in range(begin, end))
 
     def find_workers(self, tube: str, since_ms: int, max_events: int) -> set[SessionKey]:
         """Return the sessions that have reserved a job from `tube` since log time `since_ms`.
@@ -173,17 +182,16 @@ class JobEventBuffer:
         """
         ring, workers = self._ring, set()
         for position in range(self.end - 1, max(self.begin, self.end - max_events) - 1, -1):
-            fields = ring[position % len(ring)]
-            if fields is None or fields[_TIME] < since_ms:
+            row = ring[position % len(ring)]
+            if row[_TIME] < since_ms:
                 break
-            if fields[_KIND] is JobEventKind.RESERVED and fields[_TUBE] == tube:
-                workers.add(fields[_SESSION])
+            if row[_KIND] is JobEventKind.RESERVED and row[_TUBE] == tube:
+                workers.add(row[_SESSION])
         return workers
 
     def find_job_events(self, id: int) -> Iterator[JobEvent]:
         """Yield a job's available events, newest first. This scans all events."""
-        ring, max_events = self._ring, len(self._ring)
+        ring, size = self._ring, len(self._ring)
         for position in range(self.end - 1, self.begin - 1, -1):
-            fields = ring[position % max_events]
-            if fields is not None and fields[_JOB] == id:
-                yield JobEvent(*fields)
+            if ring[position % size][_JOB] + position == id:
+                yield self._read(position)

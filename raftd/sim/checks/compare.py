@@ -53,11 +53,11 @@ def describe_machine(machine: StateMachine) -> list[Description]:
             if job.state in (JobState.DELAYED, JobState.RESERVED)
             else None,
             "buried since": job.buried_ms if job.state is JobState.BURIED else None,
-            "holder": job.holder
+            "holder": job.activity.holder
             if job.state is JobState.RESERVED and _has_holder(machine, job)
             else None,
             "token": job.token,
-            "counts": [getattr(job, name) for name in _JOB_COUNTERS],
+            "counts": [getattr(job.activity, name) for name in _JOB_COUNTERS],
             "policy record": list(
                 msgspec.structs.astuple(
                     machine.policies.policy_records.get(job.id, NO_POLICY_RECORD)

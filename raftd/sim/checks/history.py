@@ -20,13 +20,17 @@ from raftd.sim.model.queue import (
     BATCH,
     CLOSE_SESSION,
     DETACH,
+    INSERTED,
+    INSERTED_MANY,
     JOB_TOO_BIG,
     LEAVE,
     OUT_OF_MEMORY,
     PERFORM,
     PUT,
     PUT_MANY,
+    PUT_RUN,
     RELEASE_SESSIONS,
+    REPLIES,
     RESERVE,
     SESSION_REQUEST,
     TOUCH,
@@ -236,6 +240,22 @@ class _Command(NamedTuple):
         return self.session[0], self.session[2]
 
 
+def _split_command(command: list[Any]) -> list[list[Any]]:
+    """Return the requests of a client that a command contains."""
+    if command[0] != PUT_RUN:
+        return [command]
+    return [[PUT, *command[1:-1], body, ""] for body in command[-1]]
+
+
+def _split_reply(command: list[Any], reply: list[Any]) -> list[list[Any]]:
+    """Return the reply to each request that a command contains."""
+    if command[0] != PUT_RUN:
+        return [reply]
+    if reply[0] == INSERTED_MANY:
+        return [[INSERTED, reply[1] + offset] for offset in range(reply[2])]
+    return list(reply[1]) if reply[0] == REPLIES else [reply] * len(command[-1])
+
+
 def _replay(
     model: Model, entries: Sequence[LogEntry], reads: list[RecordedCall], problems: list[str]
 ) -> tuple[dict[int, list[_ModelReply]], list[_Command]]:
@@ -252,18 +272,22 @@ def _replay(
         batches_before = len(model.batches)
         model_replies = model.apply_entry(entry.time_ms, entry.data)
         replies_by_index[entry.index] = [
-            _ModelReply((node, session), _command_key(command), _key(reply))
+            _ModelReply((node, session), _command_key(single), _key(single_reply))
             for (node, session, reply), command in zip(
                 model_replies, model.reply_commands, strict=True
+            )
+            for single, single_reply in zip(
+                _split_command(command), _split_reply(command, reply), strict=True
             )
         ]
         if len(model.batches) > batches_before:
             tag, node, incarnation, _, batch = msgspec.msgpack.decode(entry.data)
             assert tag == BATCH
             commands += [
-                _Command(entry.index, (node, incarnation, session), [verb, *args])
+                _Command(entry.index, (node, incarnation, session), single)
                 for verb, session, *args in batch
                 if verb not in _CONNECTION_COMMANDS and not (verb == TOUCH and args[0] == 0)
+                for single in _split_command([verb, *args])
             ]
     while reads and reads[-1].index <= len(entries):
         _check_read(model, reads.pop(), problems)

@@ -18,7 +18,7 @@ from raftd.jobs.budget import LONG_REPLY_STEPS
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import Job
 from raftd.limits import MIN_STORED_BODY_BYTES
-from raftd.node.gateway.ordered_channel import OrderedChannel
+from raftd.node.gateway.ordered_channel import Done, OrderedChannel
 from raftd.schema import commands as c
 from raftd.schema import operations
 from raftd.schema import replies as r
@@ -52,6 +52,11 @@ def _flood(session: OrderedChannel) -> None:
     """Submit many requests that the node handles locally."""
     for _ in range(40):
         session.local(lambda: None, lambda result, index: None, LONG_REPLY_STEPS)
+
+
+def _to_lists(struct: object) -> Any:
+    """Convert a command or reply to the model's format."""
+    return msgspec.msgpack.decode(msgspec.msgpack.encode(struct))
 
 
 def _convert_result(result: object) -> Any:
@@ -158,6 +163,8 @@ class SimClient:
             connection.send_request(_flood)
         elif verb == "reserve" and self.uses_operations and connection.has_level:
             self._submit(connection, c.Perform(connection.session.number, self._reserve(numbers)))
+        elif verb == "put" and numbers[3] % 5 == 4:
+            self._submit_run(connection, numbers)
         elif verb == "expensive":
             for command in self._expensive_commands(connection.session.number, numbers):
                 self._submit(connection, command)
@@ -355,12 +362,39 @@ class SimClient:
         return call
 
     def _submit(self, connection: _Connection, command: c.Command) -> None:
-        tag, _, *args = msgspec.msgpack.decode(msgspec.msgpack.encode(command))
-        call = self._start_call(connection, [tag, *args])
-        done = self._make_callback(
-            connection, call, lambda reply: msgspec.msgpack.decode(msgspec.msgpack.encode(reply))
-        )
+        done = self._start_command(connection, command)
         connection.send_request(lambda session: session.submit(command, done))
+
+    def _start_command(self, connection: _Connection, command: c.Command) -> Done:
+        tag, _, *args = _to_lists(command)
+        return self._make_callback(
+            connection, self._start_call(connection, [tag, *args]), _to_lists
+        )
+
+    def _submit_run(self, connection: _Connection, numbers: tuple[int, ...]) -> None:
+        """Pipeline similar puts. Like the line listener, submit most of them as one command."""
+        node, target, variant, detail = numbers
+        delay_ms = _DELAYS_MS[detail % len(_DELAYS_MS)] if variant % 7 == 0 else 0
+        is_one_command = connection.has_level and node % 3
+        session, bodies, callbacks = connection.session.number, [], []
+        for position in range(2 + target % 5):
+            put = self._put(session, (node, target + position, variant, detail), delay_ms)
+            if not is_one_command:
+                self._submit(connection, put)
+                continue
+            bodies.append(put.body)
+            callbacks.append(self._start_command(connection, put))
+        if not is_one_command:
+            return
+        run = c.PutRun(session, put.pri, put.delay_ms, put.ttr_ms, bodies)
+
+        def done(reply: Any, index: int) -> None:
+            for callback, single in zip(
+                callbacks, r.split_run_reply(reply, len(bodies)), strict=True
+            ):
+                callback(single, index)
+
+        connection.send_request(lambda session: session.submit(run, done))
 
     def _choose_query(self, numbers: tuple[int, ...]) -> list[Any]:
         """Return a random query."""
@@ -461,7 +495,7 @@ class SimClient:
 
     def _make_callback(
         self, connection: _Connection, call: RecordedCall, describe: Callable[[object], object]
-    ) -> Callable[[object, int], None]:
+    ) -> Done:
         acknowledged_index = self._world.checks.acknowledged
 
         def done(reply: object, index: int) -> None:

@@ -29,10 +29,11 @@ KICK, KICK_JOB, PAUSE_TUBE, CLOSE_SESSION, DECLARE, RESTORED, PUT_MANY, LEAVE = 
 UNDECLARE, ATTACH, DETACH, SESSION_REQUEST, SET_POLICIES, PUT_UNIQUE, REPLAY, SCHEDULE_OPERATION = (
     range(19, 27)
 )
-ATTACH_AS, LOG_IN, CHANGE_ACCESS, RELEASE_SESSIONS, PERFORM = 27, 28, 30, 31, 32
+ATTACH_AS, LOG_IN, CHANGE_ACCESS, RELEASE_SESSIONS, PERFORM, PUT_RUN = 27, 28, 30, 31, 32, 33
 INSERTED, BURIED, USING, WATCHING, NOT_IGNORED, RESERVED, TIMED_OUT = range(1, 8)
 DEADLINE_SOON, DELETED, NOT_FOUND, RELEASED, TOUCHED, KICKED, PAUSED = range(8, 15)
 JOB_TOO_BIG, OUT_OF_MEMORY, DECLARED, INSERTED_MANY, KEY_REUSED, NOT_EMPTY = range(15, 21)
+REPLIES = 65
 
 # Kinds of timers. Timers with the same time fire in this order.
 _DELAY_END, _PAUSE_END, _TTR_END, _DEADLINE_WARNING, _RESERVE_TIMEOUT = range(5)
@@ -686,7 +687,7 @@ class Model:
                 clients.detach(self, client)
             self._close_sessions()
             return
-        self.steps += self.cost["command"]
+        self.steps += self.cost["command"] * (len(args[-1]) if tag == PUT_RUN else 1)
         if tag == SESSION_REQUEST:
             clients.apply_request(self, node, number, *args)
             self.drop_unused_tubes()
@@ -739,6 +740,14 @@ class Model:
             return [policies.TUBE_FULL]
         access.jobs_created(self, key, 1, len(body))
         return [INSERTED, self.insert(PutFields(tube), pri, delay_ms, ttr_ms, body)]
+
+    def _put_run(self, key: Key, session: dict[str, Any], *fields: Any) -> list[Any]:
+        pri, delay_ms, ttr_ms, bodies = fields
+        first = self.last_id + 1
+        replies = [self._put(key, session, pri, delay_ms, ttr_ms, body, "") for body in bodies]
+        if all(reply[0] == INSERTED for reply in replies):
+            return [INSERTED_MANY, first, len(bodies), False]
+        return [REPLIES, replies]
 
     def _put_unique(
         self,
@@ -1093,6 +1102,7 @@ class Model:
 
 _LINE_COMMANDS: dict[int, Any] = {
     PUT: Model._put,
+    PUT_RUN: Model._put_run,
     USE: Model._use,
     WATCH: Model._watch,
     IGNORE: Model._ignore,

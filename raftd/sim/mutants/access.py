@@ -34,7 +34,17 @@ def _revoked_right_stays_cached(original: Any) -> Any:
     return replace
 
 
-@mutant("expired token accepted", Access, "find_user")
+@mutant("revoked login stays cached", Access, "replace")
+def _revoked_login_stays_cached(original: Any) -> Any:
+    def replace(self: Any, name: str, user: User | None) -> None:
+        cached = dict(self._principals)
+        original(self, name, user)
+        self._principals.update(cached)
+
+    return replace
+
+
+@mutant("expired token accepted", Access, "_find_principal")
 def _expired_token_accepted(original: Any) -> Any:
     return lambda self, login, now_ms: original(self, login, 0)
 
@@ -56,6 +66,11 @@ def _waiting_worker_keeps_a_revoked_right(original: Any) -> Any:
 
 @mutant("put rate not limited", Access, "has_quota", seed=29)
 def _put_rate_not_limited(original: Any) -> Any:
+    return lambda *args: True
+
+
+@mutant("run of puts not charged", Access, "try_charge_each")
+def _run_of_puts_not_charged(original: Any) -> Any:
     return lambda *args: True
 
 

@@ -11,10 +11,10 @@ from raftd.jobs import machine, placement, reservations
 from raftd.jobs.auth import permissions
 from raftd.jobs.containers.idempotency_keys import IdempotencyKeys
 from raftd.jobs.containers.sorted_pages import SortedPages
-from raftd.jobs.handlers import transitions
+from raftd.jobs.handlers import runs, transitions
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import ConnectionSession as JobSession
-from raftd.jobs.model import JobState
+from raftd.jobs.model import JobState, Tube
 from raftd.jobs.sessions import connections
 from raftd.jobs.state import Queue
 from raftd.schema import commands as c
@@ -54,6 +54,35 @@ def _waiting_sessions_not_notified_of_a_ready_job(original: Any) -> Any:
     return make_ready
 
 
+@mutant("run of puts passes waiting sessions", placement, "insert")
+def _run_of_puts_passes_waiting_sessions(original: Any) -> Any:
+    def insert(queue: Queue, tube: Any, new: Any, bodies: Any, *args: Any, **names: Any) -> Any:
+        waiters = tube.waiters
+        if len(bodies) > 1:
+            tube.waiters = type(waiters)()
+        try:
+            return original(queue, tube, new, bodies, *args, **names)
+        finally:
+            tube.waiters = waiters
+
+    return insert
+
+
+@mutant("run of puts ignores the time to live", placement, "_has_options")
+def _run_of_puts_ignores_the_time_to_live(original: Any) -> Any:
+    return lambda tube, put: original(Tube(tube.name), put)
+
+
+@mutant("run of puts overfills a tube", runs, "_admit")
+def _run_of_puts_overfills_a_tube(original: Any) -> Any:
+    return lambda queue, session, tube, bodies: original(queue, session, Tube(tube.name), bodies)
+
+
+@mutant("run of puts mixes the tubes of sessions", runs, "_SESSION_FIELDS")
+def _run_of_puts_mixes_the_tubes_of_sessions(original: Any) -> Any:
+    return lambda session: original(session)[1:]
+
+
 @mutant("job reserved for a closed session", reservations, "dispatch")
 def _job_reserved_for_a_closed_session(original: Any) -> Any:
     def dispatch(queue: Queue, tube: Any) -> None:
@@ -85,7 +114,7 @@ def _job_reserved_twice(original: Any) -> Any:
     def dequeue(queue: Queue, job: Any) -> None:
         if job.state is JobState.READY and job.id % 10 == 0:
             original(queue, job)
-            job.tube.ungrouped.add((job.pri, job.id))
+            job.tube.ungrouped.add(job)
         else:
             original(queue, job)
 
@@ -268,7 +297,7 @@ def _puts_accepted_while_the_disk_space_is_low(original: Any) -> Any:
         finally:
             queue.is_disk_space_low = before
 
-    return replace_transition(original, put, c.Put)
+    return replace_transition(original, put, c.Put, c.PutRun)
 
 
 @mutant("reserve operation waits on the old watch list", connections, "wait_for_job", seed=52)

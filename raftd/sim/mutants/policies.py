@@ -29,7 +29,7 @@ def _maximum_number_of_attempts_ignored(original: Any) -> Any:
 def _release_counted_as_a_failed_attempt(original: Any) -> Any:
     def requeue(machine: Any, job: Any, delay_ms: int, event: Any, session: Any) -> None:
         if event is JobEventKind.RELEASED:
-            job.releases -= 1
+            job.activity.releases -= 1
         original(machine, job, delay_ms, event, session)
 
     return requeue

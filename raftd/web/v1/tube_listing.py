@@ -18,8 +18,9 @@ from typing import Annotated, Any, Literal, NamedTuple
 import msgspec
 
 from raftd.common.clock import Clock
+from raftd.jobs.containers.sorted_pages import KeysOfPages
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.model import Job, Tube
+from raftd.jobs.model import PRI_AND_ID, Job, Tube
 from raftd.jobs.workflows.groups import is_blocked
 from raftd.limits import MIN_ENDLESS_PAUSE_MS
 from raftd.node.monitoring.series import NodeHistory
@@ -84,7 +85,7 @@ _SortedRun = list[_SortKey]
 _Order = list[_SortedRun]
 
 TUBE_VALUES: dict[str, Callable[[Tube], float]] = {
-    "ready": lambda tube: len(tube.ready) - tube.blocked,
+    "ready": lambda tube: tube.unblocked,
     "blocked": lambda tube: tube.blocked,
     "reserved": lambda tube: tube.reserved,
     "delayed": lambda tube: len(tube.delayed),
@@ -200,7 +201,7 @@ class TubeTable:
             tube.name,
             tube.is_declared,
             tube.urgent,
-            len(tube.ready) - tube.blocked,
+            tube.unblocked,
             tube.reserved,
             len(tube.delayed),
             len(tube.buried),
@@ -234,7 +235,7 @@ def find_oldest_ready(machine: StateMachine, tube: Tube) -> Job | None:
     """
     indexes: list[Any] = [tube.ready]
     if tube.groups is not None and tube.blocked:
-        indexes += [tube.ungrouped, tube.groups.heads]
+        indexes += [KeysOfPages(tube.ungrouped, PRI_AND_ID), tube.groups.heads]
     oldest: Job | None = None
     for index in indexes:
         first = index.min()

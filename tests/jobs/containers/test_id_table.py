@@ -7,17 +7,15 @@ from random import Random
 import pytest
 
 from raftd.jobs.containers.id_table import IdTable
-from raftd.jobs.model import Job, Tube
 
 
 def test_same_items_as_a_dict():
     random = Random(1)
     table, plain = IdTable(), {}
-    tube = Tube("default")
     for _ in range(20_000):
         id = random.choice((random.randrange(1, 60), random.randrange(1, 1 << 20)))
         if random.random() < 0.6:
-            table[id] = plain[id] = Job(id, tube, 0, 0, 1, b"", 0)
+            table[id] = plain[id] = [id]
         elif id in plain:
             del table[id], plain[id]
         else:
@@ -36,6 +34,7 @@ def test_same_items_as_a_dict():
                 == [id for id in sorted(plain) if id > after][:max_ids]
             )
     assert dict(table.items()) == plain
+    assert list(table.sorted_values()) == sorted(plain.values())
     for id in list(table):
         del table[id]
     assert len(table) == 0
@@ -43,14 +42,13 @@ def test_same_items_as_a_dict():
 
 
 def test_add_all_across_pages():
-    tube = Tube("default")
     table, plain = IdTable(), IdTable()
     first = 1
     for count in (1, 3, 1 << 14, 0, (3 << 14) + 5, 2):
-        jobs = [Job(id, tube, 0, 0, 1, b"", 0) for id in range(first, first + count)]
-        table.add_all(first, jobs)
+        jobs = [[id] for id in range(first, first + count)]
+        table.add_all([id for (id,) in jobs], jobs)
         for job in jobs:
-            plain.add(job.id, job)
+            plain.add(job[0], job)
         first += count
         assert len(table) == len(plain)
     assert list(table.items()) == list(plain.items())
@@ -59,7 +57,6 @@ def test_add_all_across_pages():
 
 def test_new_jobs_are_in_order_of_their_ids():
     table = IdTable()
-    tube = Tube("default")
     for id in range(1, 100_000):
-        table[id] = Job(id, tube, 0, 0, 1, b"", 0)
+        table[id] = [id]
     assert list(table) == list(range(1, 100_000))

@@ -62,8 +62,8 @@ def test_default_backoff(level, policy, delay_ms, expected):
     for expected_ms in expected:
         queue.take()
         queue.request(operations.Fail([(job.id, 0)], delay_ms, default_backoff=True))
-        assert job.delay_ms == pytest.approx(expected_ms, rel=0.1)
-        queue.later(job.delay_ms)
+        assert job.activity.delay_ms == pytest.approx(expected_ms, rel=0.1)
+        queue.later(job.activity.delay_ms)
 
 
 def test_a_job_is_dead_lettered_after_the_maximum_number_of_attempts():
@@ -200,9 +200,12 @@ def test_backoff_with_a_list_of_delays_and_jitter():
             assert queue.take() == [(id, queue.machine.attempts(queue.machine.jobs[id]))]
             queue.fail(id)
             job = queue.machine.jobs[id]
-            delays.append(job.delay_ms)
-            assert (job.state, job.deadline_ms) == (JobState.DELAYED, queue.now + job.delay_ms)
-            queue.later(job.delay_ms)
+            delays.append(job.activity.delay_ms)
+            assert (job.state, job.deadline_ms) == (
+                JobState.DELAYED,
+                queue.now + job.activity.delay_ms,
+            )
+            queue.later(job.activity.delay_ms)
         queue.request(operations.Delete([(id, 0)]))
     first, second, third = delays[::3], delays[1::3], delays[2::3]
     assert all(900 <= delay <= 1_100 for delay in first)
@@ -224,15 +227,15 @@ def test_the_worker_can_override_the_backoff():
     id = queue.put()
     queue.take()
     queue.fail(id, delay=5)
-    assert queue.machine.jobs[id].delay_ms == 5
+    assert queue.machine.jobs[id].activity.delay_ms == 5
     queue.later(5)
     queue.take()
     queue.request(operations.Fail([(id, 0)], 5, "", True))  # used only if the tube has no backoff
-    assert queue.machine.jobs[id].delay_ms > 50_000
+    assert queue.machine.jobs[id].activity.delay_ms > 50_000
     other = queue.put("other")
     queue.take("other")
     queue.request(operations.Fail([(other, 0)], 5, "", True))
-    assert queue.machine.jobs[other].delay_ms == 5
+    assert queue.machine.jobs[other].activity.delay_ms == 5
 
 
 # -- time to live -------------------------------------------------------------------------------

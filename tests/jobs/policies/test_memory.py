@@ -9,8 +9,10 @@ import pytest
 
 from raftd.jobs.model import StoredBody
 from raftd.jobs.policies.memory import estimate_bytes
+from raftd.jobs.snapshot import read
 from raftd.jobs.snapshot.read import load
 from raftd.jobs.snapshot.write import dump
+from raftd.jobs.state import ignore_job_event
 from raftd.jobs.tracking.endings import GENERATION_SIZE, Endings
 from raftd.limits import MAX_HEADERS
 from raftd.schema import commands as c
@@ -91,6 +93,7 @@ FILLS = {
     "many headers": lambda queue: put(queue, count=40, headers=MANY_HEADERS),
     "time limits": lambda queue: put(queue, time_limit_ms=5_000),
     "reserved jobs": reserve,
+    "released jobs": lambda queue: queue.request(o.Release(reserve(queue), 0, None)),
     "progress": lambda queue: queue.request(o.ReportProgress(reserve(queue), 0.5, "p" * 200)),
     "cancelled jobs": lambda queue: queue.request(o.CancelJobs([id for id, _ in reserve(queue)])),
     "tracebacks": lambda queue: queue.request(o.Bury(reserve(queue), 0, "failed", "t" * 4_000)),
@@ -138,7 +141,8 @@ def measure(make):
 
 
 @pytest.mark.parametrize("kind", FILLS)
-def test_estimate_is_a_close_upper_bound(kind):
+def test_estimate_is_a_close_upper_bound(kind, monkeypatch):
+    monkeypatch.setattr(read, "share_number", int)  # as if all numbers differed
     queue = Policies()
     queue.machine.last_id = queue.machine.last_token = IDS[0] - 1
     FILLS[kind](queue)
@@ -149,6 +153,17 @@ def test_estimate_is_a_close_upper_bound(kind):
     assert estimate_bytes(loaded) == estimate_bytes(queue.machine)
     max_ratio = 1.7 if "headers" in kind else 1.4  # short strings are smaller in newer Pythons
     assert size_bytes <= estimate_bytes(loaded) <= max_ratio * size_bytes
+
+
+@pytest.mark.parametrize("priorities", [1, 2], ids=["runs", "single puts"])
+def test_a_plain_job_takes_about_160_bytes_without_its_body(priorities):
+    queue, count = Policies(), 21_800  # two pages of the job table
+    queue.machine.on_job_event = ignore_job_event
+    # All empty bodies are one object.
+    puts = [c.Put(1, 2_000 + number % priorities, 0, 60_000, b"") for number in range(100)]
+    _, size_bytes = measure(lambda: all(queue.do(*puts) for _ in range(count // 100)))
+    assert len(queue.machine.jobs) == count
+    assert size_bytes / count < 170
 
 
 def test_the_table_of_endings_is_bounded():

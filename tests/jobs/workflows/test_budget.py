@@ -77,6 +77,6 @@ def test_a_plain_job_has_no_field_and_no_record_for_workflows():
     queue = Flows()
     queue.add(count=3)
     queue.ids(count=1)
-    assert len(Job.__struct_fields__) == 16
+    assert len(Job.__struct_fields__) == 10
     assert not any(vars(queue.machine.workflows).values())
     assert queue.machine.tubes["mail"].groups is None
