@@ -164,8 +164,8 @@ class Job(Struct, gc=False, order=True):
 
 PRI_AND_ID: Callable[[Job], tuple[int, int]] = attrgetter("pri", "id")
 
-#: Returns an equal number that is already in use, if there is one. Each decoded number is otherwise
-#: an object of 32 bytes.
+#: Replaces a number with an equal, recently used object. Each decoded number otherwise takes 32
+#: bytes.
 share_number: Callable[[int], int] = lru_cache(256)(int)
 
 

@@ -59,7 +59,7 @@ class SecureTransport(TLSMemoryBIOProtocol):
     transport: Any
     is_secure = True  # used by `runtime/sockets.py`
     verify_error = ""
-    _records: list[bytes] | None = None  # the output so far, during `encrypt`
+    _records: list[bytes] | None = None  # collects the output during `encrypt`
 
     def encrypt(self, data: bytes) -> bytes:
         """Like `write`, but return the output instead of passing it to the underlying transport."""

@@ -91,7 +91,7 @@ class Buffer:
     def take_bodies(
         self, head: re.Pattern[bytes], prefix: bytes, max_count: int, max_bytes: int
     ) -> list[bytes]:
-        """Like `take_body`, but for consecutive bodies of up to `max_bytes` that end with CRLF.
+        """Repeat `take_body` with CRLF as the terminator, for bodies of up to `max_bytes`.
 
         The first group of each `head` must equal `prefix`, and the second is the size of the body.
         """

@@ -72,18 +72,18 @@ def apply_runs(queue: Queue, gateway: GatewayState, batch: list[c.Command]) -> I
         fields = zip(map(_PUT_FIELDS, commands), map(_SESSION_FIELDS, sessions), strict=True)
         for _, run in groupby(fields):
             end = start + len(list(run))
-            if end - start < MIN_RUN or not _put_all(
-                queue, commands[start:end], sessions[start:end]
-            ):
-                yield from commands[start:end]
+            part = commands[start:end]
+            if len(part) < MIN_RUN or not _put_all(queue, part, sessions[start:end]):
+                yield from part
             start = end
 
 
 def _put_all(queue: Queue, run: list[c.Put], sessions: list[ConnectionSession]) -> bool:
-    """Apply the puts of `sessions` and reply to them, or do nothing. Return whether they apply."""
+    """Apply the puts of `sessions` and reply to them. Return False if that is not possible."""
     put, session, bodies = run[0], sessions[0], list(map(_BODY, run))
     tube = queue.tubes.get(put.tube) if put.tube else session.used
-    if tube is None or session.waiting or tube.waiters:  # other replies would come in between
+    # With waiting sessions, other replies would come between those of the run.
+    if tube is None or session.waiting or tube.waiters:
         return False
     if queue.access.is_enabled and permissions.require_put(queue, session, put):
         return False
