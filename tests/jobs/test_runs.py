@@ -100,6 +100,12 @@ def test_runs_give_the_same_replies_events_and_state_as_single_puts(has_users, s
         assert describe(together) == describe(pipelined) == describe(alone)
 
 
+def test_puts_of_sessions_with_different_tubes_are_different_runs():
+    queue = create_queue(has_users=False)
+    queue.do(c.Use(3, "mail"), *[put(1), put(4)] * 2, *[put(3)] * 4)
+    assert [job.tube.name for job in queue.machine.jobs.values()] == ["default"] * 4 + ["mail"] * 4
+
+
 def test_runs_are_placed_in_bulk_with_users_a_quota_a_policy_and_a_waiting_worker():
     queue = create_queue(has_users=True)
     policy = Policy(max_attempts=3, dead_letter="dead", max_jobs=1_000)

@@ -130,6 +130,9 @@ CAUGHT_BY = {
     "remaining tubes dispatched in the wrong order": find_test(
         "tests/jobs/test_budget.py", "test_remaining_tubes_are_dispatched_in_order"
     ),
+    "run of puts mixes the tubes of sessions": find_test(
+        "tests/jobs/test_runs.py", "test_puts_of_sessions_with_different_tubes_are_different_runs"
+    ),
     "new session mistaken for the old one": find_test(
         "tests/client/core/test_core.py", "test_new_session_is_recognized_by_its_number"
     ),

@@ -69,7 +69,7 @@ def _put_rate_not_limited(original: Any) -> Any:
     return lambda *args: True
 
 
-@mutant("run of puts not charged", Access, "try_charge_each")
+@mutant("run of puts not charged", Access, "try_charge_each", seed=25)
 def _run_of_puts_not_charged(original: Any) -> Any:
     return lambda *args: True
 

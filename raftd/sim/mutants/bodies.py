@@ -12,7 +12,7 @@ from raftd.storage.bodies import BodyFile, BodyFileWriter
 from raftd.storage.incoming import IncomingSnapshot
 
 
-@mutant("body file deleted while a snapshot needs it", Compaction, "_remove_older", seed=2)
+@mutant("body file deleted while a snapshot needs it", Compaction, "_remove_older")
 def _file_deleted_too_early(original: Any) -> Any:
     def remove_older(self: Compaction) -> None:
         self._store.bodies.drop_unused(self._node.machine.bodies.files)()

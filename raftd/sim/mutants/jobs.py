@@ -68,7 +68,7 @@ def _run_of_puts_passes_waiting_sessions(original: Any) -> Any:
     return insert
 
 
-@mutant("run of puts ignores the time to live", placement, "_has_options")
+@mutant("run of puts ignores the time to live", placement, "_has_options", seed=29)
 def _run_of_puts_ignores_the_time_to_live(original: Any) -> Any:
     return lambda tube, put: original(Tube(tube.name), put)
 
@@ -78,7 +78,20 @@ def _run_of_puts_overfills_a_tube(original: Any) -> Any:
     return lambda queue, session, tube, bodies: original(queue, session, Tube(tube.name), bodies)
 
 
-@mutant("run of puts mixes the tubes of sessions", runs, "_SESSION_FIELDS")
+@mutant("run of single puts costs no steps", runs, "_put_all")
+def _run_of_single_puts_costs_no_steps(original: Any) -> Any:
+    def put_all(queue: Queue, *args: Any) -> Any:
+        before = queue.steps, queue.step_limit
+        is_applied = original(queue, *args)
+        queue.steps, queue.step_limit = before
+        return is_applied
+
+    return put_all
+
+
+@mutant(
+    "run of puts mixes the tubes of sessions", runs, "_SESSION_FIELDS", detected_by_simulator=False
+)
 def _run_of_puts_mixes_the_tubes_of_sessions(original: Any) -> Any:
     return lambda session: original(session)[1:]
 
@@ -283,7 +296,7 @@ def _undeclared_tube_not_removed(original: Any) -> Any:
     return replace_transition(original, undeclare, o.Undeclare)
 
 
-@mutant("no dispatch after the concurrency falls", reservations, "reservation_ended", seed=29)
+@mutant("no dispatch after the concurrency falls", reservations, "reservation_ended", seed=35)
 def _no_dispatch_after_the_concurrency_falls(original: Any) -> Any:
     return lambda queue, tube: None
 

@@ -122,7 +122,7 @@ def _time_to_live_of_a_job_ignored(original: Any) -> Any:
     return lambda machine, job: job.tube.policy.ttl_ms if job.tube.policy else 0
 
 
-@mutant("size limit ignored for copies", enforcement, "make_room_in_all")
+@mutant("size limit ignored for copies", enforcement, "make_room_in_all", seed=8)
 def _size_limit_ignored_for_copies(original: Any) -> Any:
     return lambda machine, growth: original(machine, dict(list(growth.items())[:1]))
 
@@ -132,7 +132,7 @@ def _full_tube_accepts_one_more_job(original: Any) -> Any:
     return lambda machine, tube, jobs, size_bytes: original(machine, tube, jobs - 1, size_bytes)
 
 
-@mutant("newest job dropped from a full tube", enforcement, "_least_urgent_jobs", seed=15)
+@mutant("newest job dropped from a full tube", enforcement, "_least_urgent_jobs")
 def _newest_job_dropped_from_a_full_tube(original: Any) -> Any:
     return lambda machine, tube: iter(list(original(machine, tube))[::-1])
 
@@ -142,14 +142,14 @@ def _temporary_tube_expires_while_its_session_exists(original: Any) -> Any:
     return property(lambda tube: bool(tube.watching or tube.reserved))
 
 
-@mutant("use of a tube does not postpone its expiration", tube_expiry, "renew", seed=15)
+@mutant("use of a tube does not postpone its expiration", tube_expiry, "renew")
 def _use_of_a_tube_does_not_postpone_its_expiration(original: Any) -> Any:
     return lambda machine, tubes: original(
         machine, [tube for tube in tubes if tube.lease and not tube.lease.timer_ms]
     )
 
 
-@mutant("rate limit ignored", reservations, "consume_rate_token")
+@mutant("rate limit ignored", reservations, "consume_rate_token", seed=22)
 def _rate_limit_ignored(original: Any) -> Any:
     return lambda machine, tube: None
 
@@ -193,7 +193,7 @@ def _unique_key_freed_by_any_reservation(original: Any) -> Any:
     return lambda machine, job: records.free_unique_key(machine, job)
 
 
-@mutant("result of a finished job never expires", FinishedJobs, "find")
+@mutant("result of a finished job never expires", FinishedJobs, "find", seed=22)
 def _result_of_a_finished_job_never_expires(original: Any) -> Any:
     return lambda self, id, now_ms: self.jobs.get(id)
 

@@ -22,7 +22,7 @@ from raftd.raft.state import RaftState
 from raftd.sim.mutants.registry import mutant
 
 
-@mutant("index compared before term", Log, "is_up_to_date", seed=639)
+@mutant("index compared before term", Log, "is_up_to_date", seed=39)
 def _index_before_term(original: Any) -> Any:
     return lambda self, index, term: (index, term) >= (self.last_index, self.last_term)
 
@@ -75,7 +75,7 @@ def _candidates_disrupt_an_active_leader(original: Any) -> Any:
     return lambda self, sender: False
 
 
-@mutant("votes with an uncertain log tail count in full", Election, "vote_reply_received", seed=45)
+@mutant("votes with an uncertain log tail count in full", Election, "vote_reply_received")
 def _uncertain_votes_count_in_full(original: Any) -> Any:
     return lambda self, sender, message: original(
         self, sender, msgspec.structs.replace(message, uncertain=False)
@@ -173,7 +173,7 @@ def _commit_after_the_message(original: Any) -> Any:
     return append_entries_received
 
 
-@mutant("stale AppendEntries truncates", Log, "merge", seed=450)
+@mutant("stale AppendEntries truncates", Log, "merge")
 def _stale_append_truncates(original: Any) -> Any:
     def merge(self: Log, entries: Any) -> None:
         original(self, entries)
@@ -296,7 +296,7 @@ def _replaced_entries_sent(original: Any) -> Any:
     return select_current
 
 
-@mutant("replaced entries applied from the disk", Log, "entries_fetched", seed=121)
+@mutant("replaced entries applied from the disk", Log, "entries_fetched", seed=55)
 def _replaced_entries_applied(original: Any) -> Any:
     def entries_fetched(self: Log, fetch: Any, entries: Any) -> None:
         original(self, fetch, entries)
@@ -338,7 +338,7 @@ def _learner_counts(original: Any) -> Any:
     return advance
 
 
-@mutant("old and new voters counted together", Membership, "_update", seed=33)
+@mutant("old and new voters counted together", Membership, "_update")
 def _old_and_new_voters_counted_together(original: Any) -> Any:
     def update(self: Membership) -> None:
         original(self)

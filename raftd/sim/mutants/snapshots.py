@@ -119,7 +119,7 @@ def _session_replies_missing_from_the_snapshot(original: Any) -> Any:
     return load
 
 
-@mutant("token bucket full after loading a snapshot", Loader, "_load_policy", seed=2584)
+@mutant("token bucket full after loading a snapshot", Loader, "_load_policy", seed=39)
 def _token_bucket_full_after_loading_a_snapshot(original: Any) -> Any:
     return lambda self, row: original(self, (*row[:3], 0, row[4]))
 
