@@ -26,26 +26,26 @@ def _groups(tube: Tube) -> TubeGroups:
 def _refresh(queue: Queue, tube: Tube, group: Group) -> None:
     """Recompute which job of the group is next, and how many are blocked."""
     rules, ready = group.rules, len(group.ready)
-    first, available = group.ready.min(), ready
-    if rules.is_ordered and ready:
-        available = 0
-        if not group.reserved and not group.held_by and (oldest := group.line.min()):
-            first = (queue.jobs[oldest[1]].pri, oldest[1])
-            available = int(first in group.ready)
-    elif rules.concurrency:
-        available = min(ready, max(0, rules.concurrency - group.reserved))
-    groups = _groups(tube)
+    first, available = None, 0
+    if not rules.is_ordered:
+        first, available = group.ready.min(), ready
+        if rules.concurrency:
+            available = min(ready, max(0, rules.concurrency - group.reserved))
+    elif ready and not group.reserved and not group.held_by and (oldest := group.line.min()):
+        first = (queue.jobs[oldest[1]].pri, oldest[1])
+        available = first in group.ready
     head = (first[0], group.turn, first[1]) if first and available else None
     if head != group.head:
+        heads = _groups(tube).heads
         if group.head is not None:
-            groups.heads.remove(group.head)
+            heads.remove(group.head)
         if head is not None:
-            groups.heads.add(head)
+            heads.add(head)
             queue.workflows.unblocked.add(tube.name)
         group.head = head
     if change := ready - available - group.blocked:
         group.blocked += change
-        groups.blocked += change
+        _groups(tube).blocked += change
         queue.counts.blocked += change
         queue.counts.ready -= change
 
