@@ -248,7 +248,12 @@ class Compaction:
         bodies = self._node.machine.bodies
         small_bytes = bodies.inline_bytes - bodies.resident_bytes
         size_bytes = max(small_bytes, newest.size_bytes if newest is not None else 0)
-        return min(max(limits.snapshot_min_bytes, limits.snapshot_factor * size_bytes), max_bytes)
+        size_bytes = max(limits.snapshot_min_bytes, limits.snapshot_factor * size_bytes)
+        size_bytes = min(size_bytes, max_bytes)
+        # With equal intervals, all members would be slowed down by a snapshot at the same time.
+        members, node = self._raft.membership.members, self._config.node
+        rank = sum(member < node for member in members)
+        return size_bytes - size_bytes * rank // (3 * len(members))
 
     def take(self, machine: StateMachine, is_due: bool, body_files: tuple[BodyFile, ...]) -> None:
         """Write a snapshot of `machine`, whose stored bodies are in `body_files`.

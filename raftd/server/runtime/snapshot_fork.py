@@ -36,6 +36,8 @@ _NICE = 5  # give priority to serving clients
 #: If memory runs out, the kernel kills the child instead of the node, which retries the snapshot.
 _OOM_SCORE_ADJ = b"1000"
 _REPORT_BYTES = 4_096
+#: Bytes between syncs. Syncing a large file at once would stall the log's writes to the same disk.
+_SYNC_BYTES = 8 << 20
 
 
 class _ChildPipe(FileDescriptor):
@@ -190,7 +192,12 @@ class ForkSnapshotWriter:
                 os.nice(_NICE)
             descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
             with open(descriptor, "wb", buffering=1 << 20) as file:
-                file.writelines(parts())
+                unsynced_bytes = 0
+                for part in parts():
+                    unsynced_bytes += file.write(part)
+                    if unsynced_bytes >= _SYNC_BYTES:
+                        os.fdatasync(descriptor)
+                        unsynced_bytes = 0
                 file.flush()
                 os.fsync(file.fileno())
             os.write(write_fd, _find_private_memory().encode())

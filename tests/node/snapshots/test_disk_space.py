@@ -125,6 +125,15 @@ def test_snapshot_of_a_growing_backlog_is_postponed_until_it_frees_space():
     assert cluster.run(1_000, lambda: cluster[1].raft.snapshot is not None)
 
 
+def test_members_take_snapshots_at_different_times():
+    cluster = started(3, limits=Limits(snapshot_min_bytes=20_000, snapshot_factor=0))
+    client = Client(cluster, 1)
+    for _ in range(45):
+        client.put(b"x" * 400)
+        cluster.run(20)
+    assert len({cluster[node].raft.snapshot.index for node in (1, 2, 3)}) == 3
+
+
 def test_low_disk_space_causes_earlier_compaction_and_purges_log():
     cluster = SimCluster(1, limits=Limits(segment_bytes=2_000, snapshot_min_bytes=100_000))
     cluster.config = msgspec.structs.replace(cluster.config, snapshot_log_bytes=100_000)
