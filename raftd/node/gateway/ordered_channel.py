@@ -6,6 +6,7 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from enum import Enum, auto
+from operator import attrgetter
 from typing import Any, NamedTuple, Protocol
 
 from raftd.jobs.budget import (
@@ -45,6 +46,7 @@ _NO_JOB = 0  # no job has this id, so a command for it has no effect
 _COMMAND_BYTES = 64
 #: Memory used per job id in a request.
 _JOB_REFERENCE_BYTES = 16
+_BODY = attrgetter("body")
 
 
 def size_of(command: Command) -> int:
@@ -59,7 +61,8 @@ def size_of(command: Command) -> int:
         command.what if type(command) is SessionRequest or type(command) is Perform else command
     )
     if type(operation) is PutMany or (type(operation) is operations.Put and not operation.headers):
-        return _COMMAND_BYTES + sum(_COMMAND_BYTES + len(job.body) for job in operation.jobs)
+        bodies = map(_BODY, operation.jobs)
+        return _COMMAND_BYTES * (1 + len(operation.jobs)) + sum(map(len, bodies))
     if type(operation) is operations.Put:
         return _COMMAND_BYTES * (1 + len(operation.jobs)) + len(encode_payload(operation))
     jobs = len(operation.jobs) if isinstance(operation, operations.JobsOperation) else 0
