@@ -22,9 +22,9 @@ The newest segment may end with preallocated zeros. Its data ends where a batch 
 and only zeros follow. A file is preallocated if and only if its size is a multiple of the sector
 size. This rule makes it possible to detect a sealed segment that has lost its last sectors.
 
-A sector of zeros proves a torn write, because a complete batch never contains one. If a batch would
-contain a zeroed sector, for example in a job body, its records are masked with the segment id, and
-a flag in the batch header is set.
+A sector of zeros proves a torn write, because a complete batch never contains one, even after a bit
+has flipped. If a batch would contain half a sector of zeros, for example in a job body, its records
+are masked with the segment id, and a flag in the batch header is set.
 """
 
 from __future__ import annotations
@@ -52,7 +52,8 @@ _BATCH_HEADER_BYTES = _BATCH.size + _CRC.size
 _RECORD_HEADER_BYTES = _RECORD.size + _CRC.size
 _ENTRY = 1
 _MASKED = 1
-_ZEROS = bytes(64)  # a fast test before searching a batch for sectors of zeros
+#: Any sector that contains at most one set bit contains this many zeros in a row.
+_ZEROS = bytes(SECTOR_BYTES // 2 - 1)
 _END_MARK = b"\x01"  # at least one byte, so that no batch ends with zeros
 #: Number of bytes that are searched or masked at a time. It is a multiple of `ID_BYTES`.
 _BLOCK_BYTES = 64 << 10
@@ -173,7 +174,7 @@ def encode_batch(
     end_mark = _END_MARK * (end - offset - _BATCH_HEADER_BYTES - size)
     fields = (segment_id, offset, end, len(entries), chain)
     data, crc = _assemble_batch(_BATCH.pack(*fields, 0), entries, end_mark)
-    if _ZEROS in data and _zero_sectors(data, offset, offset, end):
+    if _ZEROS in data:
         data, crc = _assemble_batch(_BATCH.pack(*fields, _MASKED), entries, end_mark)
         first, last = _BATCH_HEADER_BYTES, _BATCH_HEADER_BYTES + size
         data = data[:first] + _mask(data[first:last], segment_id) + end_mark
@@ -345,7 +346,12 @@ def _read_batch(
             raise record_error("is damaged", record_end)
         entries.append(Entry(term, index, time_ms, EntryKind(kind), payload))
         position = record_end
-    if body_bytes <= position or body[position:] != _END_MARK * (body_bytes - position):
+    end_mark = _END_MARK * (body_bytes - position)
+    if body[-1:] == b"\0" and not any(data[(end - 1) // SECTOR_BYTES * SECTOR_BYTES : end]):
+        # The last sector was either never written or has lost its only bit. The records are intact,
+        # and discarding them as torn would be wrong in the second case.
+        end_mark = end_mark[:-1] + b"\0"
+    if body_bytes <= position or body[position:] != end_mark:
         first = body_offset + position
         raise _ScanError("the batch end mark is damaged", first, max(end, first + 1))
     return entries, crc, end

@@ -171,8 +171,22 @@ def test_no_written_sector_contains_only_zeros():
         for start, stop in zip(sectors, [*sectors[1:], len(data)], strict=True):
             assert any(data[start:stop])
             result = scan(data[:start] + bytes(stop - start) + data[stop:])
-            assert result.damage is Damage.TORN
-            assert result.entries == [entry(0)]
+            is_complete = data[start:stop] == b"\x01"  # only the end mark was not written
+            assert result.damage is (Damage.NONE if is_complete else Damage.TORN)
+            assert result.entries == [entry(0), *(bodies if is_complete else [])]
+
+
+@pytest.mark.parametrize("zero_sectors", ZERO_SECTORS)
+@pytest.mark.parametrize("ending", [b"", bytes(3), bytes(500) + b"\x01" + bytes(500) + b"z"])
+def test_flipping_the_only_bit_of_a_sector_is_not_mistaken_for_a_torn_write(ending, zero_sectors):
+    for size in range(1, SECTOR_BYTES + 1):
+        entries = [entry(1, data=b"a" * size + ending)]
+        data, _ = encode_segment([entries])
+        for place in (len(data) - 1, max(0, len(data) - 503)):
+            damaged = data[:place] + bytes([data[place] ^ 1]) + data[place + 1 :]
+            result = scan(with_preallocated_zeros(damaged, zero_sectors))
+            assert result.damage is not Damage.TORN, (size, place)
+            assert result.damage is not Damage.NONE or result.entries == entries
 
 
 def test_zeros_elsewhere_in_the_batch_do_not_explain_damage():
