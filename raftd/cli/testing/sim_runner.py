@@ -49,6 +49,7 @@ def run_seed(seed: int, mutant: str | None = None, has_slots: bool = False) -> S
             return SeedRun(plan.options, plan.events).run()
     finally:
         gc.collect(0)  # all objects of the run are still in the youngest generation
+        gc.collect(1)  # tubes become unreachable only when their jobs have been freed
         gc.enable()
 
 
