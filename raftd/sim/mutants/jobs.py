@@ -73,12 +73,12 @@ def _run_of_puts_ignores_the_time_to_live(original: Any) -> Any:
     return lambda tube, put: original(Tube(tube.name), put)
 
 
-@mutant("run of puts overfills a tube", runs, "_admit")
+@mutant("run of puts overfills a tube", runs, "_admit", seed=8)
 def _run_of_puts_overfills_a_tube(original: Any) -> Any:
     return lambda queue, session, tube, bodies: original(queue, session, Tube(tube.name), bodies)
 
 
-@mutant("run of single puts costs no steps", runs, "_put_all")
+@mutant("run of single puts costs no steps", runs, "_put_all", seed=5)
 def _run_of_single_puts_costs_no_steps(original: Any) -> Any:
     def put_all(queue: Queue, *args: Any) -> Any:
         before = queue.steps, queue.step_limit
@@ -191,7 +191,7 @@ def _buried_jobs_sorted_by_id(original: Any) -> Any:
     return replace_transition(original, bury, c.Bury)
 
 
-@mutant("deadline of a touched job not updated", JobSession, "job_touched", seed=27)
+@mutant("deadline of a touched job not updated", JobSession, "job_touched", seed=21)
 def _deadline_of_a_touched_job_not_updated(original: Any) -> Any:
     def job_touched(self: JobSession, job: Any, before_ms: int) -> None:
         if self.deadlines is not None:

@@ -279,6 +279,6 @@ def _low_memory_never_ends(original: Any) -> Any:
     return lambda machine, limit: None if machine.is_memory_low else original(machine, limit)
 
 
-@mutant("memory limits of followers ignored", Positions, "find_min_memory_bytes")
+@mutant("memory limits of followers ignored", Positions, "find_min_memory_bytes", seed=26)
 def _memory_limits_of_followers_ignored(original: Any) -> Any:
     return lambda positions: positions._node.config.max_memory_bytes

@@ -52,7 +52,7 @@ def _backoff_of_the_next_attempt_used(original: Any) -> Any:
     return lambda self, job, attempts: original(self, job, attempts + 1)
 
 
-@mutant("default backoff does not grow", job_operations, "DEFAULT_BACKOFF")
+@mutant("default backoff does not grow", job_operations, "DEFAULT_BACKOFF", seed=8)
 def _default_backoff_does_not_grow(original: Any) -> Any:
     return Policy(backoff_ms=original.backoff_ms)
 

@@ -22,7 +22,7 @@ from raftd.raft.state import RaftState
 from raftd.sim.mutants.registry import mutant
 
 
-@mutant("index compared before term", Log, "is_up_to_date", seed=39)
+@mutant("index compared before term", Log, "is_up_to_date", seed=1228020807)
 def _index_before_term(original: Any) -> Any:
     return lambda self, index, term: (index, term) >= (self.last_index, self.last_term)
 
@@ -56,7 +56,7 @@ def _vote_reset_within_a_term(original: Any) -> Any:
     return become
 
 
-@mutant("vote without a log check", Log, "is_up_to_date", seed=639)
+@mutant("vote without a log check", Log, "is_up_to_date")
 def _vote_without_a_log_check(original: Any) -> Any:
     return lambda self, index, term: True
 
@@ -338,7 +338,7 @@ def _learner_counts(original: Any) -> Any:
     return advance
 
 
-@mutant("old and new voters counted together", Membership, "_update")
+@mutant("old and new voters counted together", Membership, "_update", seed=23)
 def _old_and_new_voters_counted_together(original: Any) -> Any:
     def update(self: Membership) -> None:
         original(self)

@@ -75,7 +75,7 @@ def _tubes_to_dispatch_missing_from_the_snapshot(original: Any) -> Any:
     return finish
 
 
-@mutant("order of burying missing from the snapshot", Loader, "_load_buried", seed=1287)
+@mutant("order of burying missing from the snapshot", Loader, "_load_buried", seed=5)
 def _order_of_burying_missing_from_the_snapshot(original: Any) -> Any:
     return lambda self, tube, ids: original(self, tube, sorted(ids))
 
