@@ -55,8 +55,9 @@ class Call(msgspec.Struct, Generic[T_co], frozen=True):
     is_checked: bool = False
 
     def __post_init__(self) -> None:
-        if not (self.is_checked or callable(self.operation) or type(self.operation) is AwaitedJob):
-            check(self.operation)
+        operation = self.operation
+        if not (self.is_checked or callable(operation) or isinstance(operation, AwaitedJob)):
+            check(operation)
 
     def interrupted(self) -> None:
         """Handle the end of a call whose caller has stopped waiting for the reply."""

@@ -40,7 +40,7 @@ class CycleCollector(internet.TimerService):
 
     def __init__(self, reactor: Reactor, items: Callable[[], int]) -> None:
         super().__init__(_INTERVAL_S, self.collect)
-        self.clock = reactor
+        self.clock = self._reactor = reactor
         self._items = items
         self._previous_item_count = 0  # the size at the previous call
         self._collect_young_at_s = 0.0
@@ -55,7 +55,7 @@ class CycleCollector(internet.TimerService):
 
     def collect_young(self) -> None:
         """Collect the young generations if that is due. Call this at each of the node's ticks."""
-        if (now_s := self.clock.seconds()) >= self._collect_young_at_s:
+        if (now_s := self._reactor.seconds()) >= self._collect_young_at_s:
             self._collect_young_at_s = now_s + _YOUNG_INTERVAL_S
             gc.collect(1)
 
