@@ -93,7 +93,7 @@ def guarded(method: _Method) -> _Method:
         if not node._stopped:
             try:
                 method(node, *args)
-            except Exception as error:
+            except Exception as error:  # any exception is a bug, and must stop the node (R35)
                 node._abort(error)
 
     return cast(_Method, run)

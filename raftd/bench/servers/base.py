@@ -66,6 +66,7 @@ class Server(ABC):
     def prepare(self, tube: str) -> None:  # noqa: B027
         """Prepare `tube` for a measurement, creating it if the server requires that."""
 
+    # This method is empty instead of abstract, because most servers have no workers.
     def attach_workers(self, tube: str, stack: ExitStack) -> None:  # noqa: B027
         """Connect the server's own workers, if it has any, until `stack` closes.
 
