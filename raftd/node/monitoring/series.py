@@ -7,8 +7,9 @@ computed from existing counters, which are read at fixed intervals.
 from __future__ import annotations
 
 from array import array
+from collections import OrderedDict
 from collections.abc import Callable, Iterator
-from heapq import nsmallest
+from itertools import filterfalse
 from math import isnan
 from typing import NamedTuple
 
@@ -36,6 +37,8 @@ _MISSING = float("nan")
 _MAX_COUNT = (1 << 32) - 1
 #: Number of job events processed before yielding (about 1 ms).
 _EVENTS_PER_SLICE = 10_000
+#: Number of tubes sampled before yielding (about 2 ms).
+_TUBES_PER_SLICE = 500
 
 
 class Totals(NamedTuple):
@@ -203,7 +206,7 @@ class NodeHistory:
         self._machine = machine
         self._commit, self._fsync = _Quantiles(commit_s), _Quantiles(fsync_s)
         self._previous = (machine(), _totals(machine()))
-        self._tubes: dict[str, TubeSeries] = {}
+        self._tubes: OrderedDict[str, TubeSeries] = OrderedDict()  # least recently used first
         self._events = events
         self._position = events.end  # next event to process
 
@@ -254,25 +257,27 @@ class NodeHistory:
                 events.tubes(max(position, events.begin), min(position + _EVENTS_PER_SLICE, end))
             )
             yield
-        for name in changed:
-            tube, series = machine.tubes.get(name), known.get(name)
-            if tube is None:
-                known.pop(name, None)
-            elif series is None:
-                known[name] = TubeSeries(tube, sample)
-            else:
-                series.update(tube, sample)
-        self._remove_old_series(machine)
-
-    def _remove_old_series(self, machine: StateMachine) -> None:
-        """Drop deleted tubes' series, then evict the least recently used down to the limit."""
-        known = self._tubes
         for name in [name for name in known if name not in machine.tubes]:
             del known[name]
-        excess = len(known) - MAX_SAMPLED_TUBES
-        if excess > 0:
-            for name in nsmallest(excess, known, key=lambda name: known[name].used):
-                del known[name]
+        # Known tubes come first, so that a new tube does not evict one that is in use.
+        names = [*filter(known.__contains__, changed), *filterfalse(known.__contains__, changed)]
+        for start in range(0, len(names), _TUBES_PER_SLICE):
+            yield
+            for name in names[start : start + _TUBES_PER_SLICE]:
+                self._sample_tube(name, machine.tubes.get(name), sample)
+
+    def _sample_tube(self, name: str, tube: Tube | None, sample: int) -> None:
+        known = self._tubes
+        if tube is None:
+            known.pop(name, None)
+        elif (series := known.get(name)) is not None:
+            series.update(tube, sample)
+            if series.used == sample:
+                known.move_to_end(name)
+        else:
+            known[name] = TubeSeries(tube, sample)
+            if len(known) > MAX_SAMPLED_TUBES:
+                known.popitem(last=False)
 
     def rates(self, tube: str) -> tuple[float, float]:
         """Return a tube's rates of added and removed jobs, per second, in the last sample."""

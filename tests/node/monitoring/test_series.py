@@ -127,19 +127,24 @@ def test_old_points_of_unused_tube_do_not_reappear():
 
 
 def test_series_of_deleted_and_excess_tubes_are_removed(monkeypatch):
+    monkeypatch.setattr("raftd.node.monitoring.series.MAX_SAMPLED_TUBES", 2)
     queue = Queue()
-    for name in "abc":
+    for name in "babc":
         queue.put(name, 1)
         queue.sample()
-    queue.put("c", 1)
-    queue.sample()
-    assert set(queue.history._tubes) == set("abc")
-    monkeypatch.setattr("raftd.node.monitoring.series.MAX_SAMPLED_TUBES", 2)
-    queue.sample()
     assert set(queue.history._tubes) == {"b", "c"}
     del queue.machine.tubes["b"]
     queue.sample()
     assert "b" not in queue.history._tubes
+
+
+def test_many_new_tubes_are_sampled_in_slices(monkeypatch):
+    monkeypatch.setattr("raftd.node.monitoring.series._TUBES_PER_SLICE", 10)
+    queue = Queue()
+    for number in range(35):
+        queue.put(f"t{number}", 1)
+    sampled = [len(queue.history._tubes) for _ in queue.history.sample()]
+    assert (sampled[-3:], len(queue.history._tubes)) == ([10, 20, 30], 35)
 
 
 def test_busy_tube_has_series_among_many_idle_tubes(monkeypatch):
