@@ -184,19 +184,19 @@ def reserve_and_reply(queue: Queue, session: ConnectionSession, job: Job) -> r.R
 
 def reserve(queue: Queue, session: AnySession, job: Job, wait: Wait | None = None) -> None:
     """Reserve `job` for `session`. `wait` is the wait that receives it, if any."""
-    dequeue(queue, job)
+    tube = job.tube
     queue.steps += queue.costs.reservation
     queue.last_token += 1
     job.token = queue.last_token
+    if tube.groups is not None:
+        groups.job_reserved(queue, job)
+    dequeue(queue, job)
     activity = queue.edit_activity(job)
     activity.holder = session.key
     activity.reserves += 1
     job.deadline_ms = queue.now_ms + job.ttr_ms
-    tube = job.tube
     tube.reserved += 1
     queue.counts.reserved += 1
-    if tube.groups is not None:
-        groups.job_reserved(queue, job)
     session.add_reservation(job, queue.jobs)
     if queue.access.is_enabled:
         permissions.job_reserved(queue, session, job)

@@ -41,16 +41,16 @@ class SortedPages(Generic[T]):
     `add`, `remove`, `in` and `min` are O(log n) and take about a microsecond with a million items.
     """
 
-    __slots__ = ("_count", "_lasts", "_pages")
+    __slots__ = ("_lasts", "_pages", "count")
 
     def __init__(self) -> None:
         # The lists are created lazily: each tube has three collections, most of which stay empty.
         self._pages: list[list[T]] = _NONE  # no page is ever empty
         self._lasts: list[T] = _NONE  # last item of each page
-        self._count = 0
+        self.count = 0  # the length, which is faster to read than calling `len`
 
     def __len__(self) -> int:
-        return self._count
+        return self.count
 
     def __iter__(self) -> Iterator[T]:
         return chain.from_iterable(self._pages)
@@ -95,7 +95,7 @@ class SortedPages(Generic[T]):
     def add(self, item: T) -> None:
         """Add an item, which must not exist yet."""
         pages, lasts = self._pages, self._lasts
-        self._count += 1
+        self.count += 1
         if pages is _NONE:
             self._pages, self._lasts = [[item]], [item]
             return
@@ -127,13 +127,17 @@ class SortedPages(Generic[T]):
             ):
                 page += batch
                 self._lasts[-1] = batch[-1]
-                self._count += len(batch)
+                self.count += len(batch)
                 index += len(batch)
 
     def remove(self, item: T) -> None:
         """Remove an item. Raises KeyError if it does not exist."""
         lasts = self._lasts
         if lasts and (page := self._pages[0])[0] == item:  # the common case: first in, first out
+            if page[-1] is not page[0]:
+                del page[0]
+                self.count -= 1
+                return
             page_index = index = 0
         else:
             page_index = bisect_left(lasts, item)
@@ -144,7 +148,7 @@ class SortedPages(Generic[T]):
             if page[index] != item:
                 raise KeyError(item)
         del page[index]
-        self._count -= 1
+        self.count -= 1
         if not page:
             del self._pages[page_index], lasts[page_index]
             return
@@ -156,7 +160,7 @@ class SortedPages(Generic[T]):
         """Remove and return the smallest item. Raises IndexError if the collection is empty."""
         page = self._pages[0]
         item = page.pop(0)
-        self._count -= 1
+        self.count -= 1
         if not page:
             del self._pages[0], self._lasts[0]
         return item
@@ -167,7 +171,7 @@ class SortedPages(Generic[T]):
             del self._pages[-32:]
             yield
         self._lasts = self._pages = _NONE
-        self._count = 0
+        self.count = 0
 
     def _merge_small_page(self, page_index: int) -> None:
         """Merge a small page with a neighbor to limit the page count."""

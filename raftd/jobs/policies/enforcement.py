@@ -108,9 +108,14 @@ def make_room(queue: Queue, tube: Tube, jobs: int, size_bytes: int) -> bool:
 
 def make_room_in_all(queue: Queue, growth: Mapping[str, tuple[int, int]]) -> bool:
     """Make room for (jobs, bytes) in each named tube. Return whether they fit in all of them."""
+    for name, (jobs, size_bytes) in growth.items():
+        if (tube := queue.policies.tubes.get(name)) and not has_room(tube, jobs, size_bytes):
+            return _evict_in_all(queue, growth)
+    return True
+
+
+def _evict_in_all(queue: Queue, growth: Mapping[str, tuple[int, int]]) -> bool:
     tubes = [tube for name in growth if (tube := queue.policies.tubes.get(name))]
-    if all(has_room(tube, *growth[tube.name]) for tube in tubes):
-        return True
     # Dead letters are moved first, because their destination may be one of these tubes. The other
     # tubes evict jobs only after all of them have been checked.
     if not all(

@@ -16,6 +16,7 @@ from raftd.jobs.workflows.tables import LARGE_GROUP_JOBS, Group, GroupRules, Mem
 
 #: The position of a job that returns to the group that it held.
 _FRONT = -1
+_READY = JobState.READY  # avoids a slow enum lookup
 
 
 def _groups(tube: Tube) -> TubeGroups:
@@ -25,35 +26,39 @@ def _groups(tube: Tube) -> TubeGroups:
 
 def _refresh(queue: Queue, tube: Tube, group: Group) -> None:
     """Recompute which job of the group is next, and how many are blocked."""
-    rules, ready = group.rules, len(group.ready)
-    first, available = None, 0
+    rules, ready = group.rules, group.ready.count
+    head, available = None, 0
     if not rules.is_ordered:
-        first, available = group.ready.min(), ready
-        if rules.concurrency:
-            available = min(ready, max(0, rules.concurrency - group.reserved))
+        available = min(ready, rules.concurrency - group.reserved) if rules.concurrency else ready
+        if available > 0 and (first := group.ready.min()):
+            head = (first[0], group.turn, first[1])
     elif ready and not group.reserved and not group.held_by and (oldest := group.line.min()):
-        first = (queue.jobs[oldest[1]].pri, oldest[1])
-        available = first in group.ready
-    head = (first[0], group.turn, first[1]) if first and available else None
+        job = queue.jobs[oldest[1]]
+        if job.state is _READY:
+            head, available = (job.pri, group.turn, job.id), 1
+    change = (ready - available if head else ready) - group.blocked
+    if head == group.head and not change:
+        return
+    groups, counts = tube.groups, queue.counts
+    assert groups is not None  # as in `_groups`, without the call
     if head != group.head:
-        heads = _groups(tube).heads
         if group.head is not None:
-            heads.remove(group.head)
+            groups.heads.remove(group.head)
         if head is not None:
-            heads.add(head)
+            groups.heads.add(head)
             queue.workflows.unblocked.add(tube.name)
         group.head = head
-    if change := ready - available - group.blocked:
+    if change:
         group.blocked += change
-        _groups(tube).blocked += change
-        queue.counts.blocked += change
-        queue.counts.ready -= change
+        groups.blocked += change
+        counts.blocked += change
+        counts.ready -= change
 
 
 def is_blocked(queue: Queue, job: Job) -> bool:
     """Return whether `job` is ready, but must wait for another job of its group."""
     member = queue.workflows.members.get(job.id)
-    if member is None or job.state is not JobState.READY:
+    if member is None or job.state is not _READY:
         return False
     head = member.group.head
     return head is None or (member.group.rules.is_ordered and head[2] != job.id)
@@ -107,7 +112,8 @@ def _leave_group(queue: Queue, job: Job, member: Member) -> None:
     if group.jobs == LARGE_GROUP_JOBS:
         del _groups(tube).large[group.name]
     group.jobs -= 1
-    _drop_if_empty(queue, tube, group)
+    if not group.jobs:
+        _drop_if_empty(queue, tube, group)
 
 
 # -- the line and holds -------------------------------------------------------------------------
@@ -155,7 +161,7 @@ def restore(queue: Queue, job: Job, name: str, position: int, holds: str) -> Non
     if position:
         member.group.line.add((position, job.id))
     member.group.reserved += job.state is JobState.RESERVED
-    if job.state is JobState.READY:
+    if job.state is _READY:
         job.tube.ungrouped.remove(job)
         add_ready(queue, job)
     else:
@@ -189,16 +195,20 @@ def remove_ready(queue: Queue, job: Job) -> None:
 
 
 def job_reserved(queue: Queue, job: Job) -> None:
-    """Count the reservation, and move the job's group behind the other groups."""
+    """Count the reservation, and move the job's group behind the other groups.
+
+    Call this before the job is dequeued, which refreshes the group of a ready job.
+    """
     member = queue.workflows.members.get(job.id)
     if member is None:
         _groups(job.tube).turn = job.token
         return
     member.group.turn = job.token
     member.group.reserved += 1
-    if not member.position:
-        _enter_line(queue, job, member)
-    _refresh(queue, job.tube, member.group)
+    if job.state is not _READY:
+        if not member.position:
+            _enter_line(queue, job, member)
+        _refresh(queue, job.tube, member.group)
 
 
 def reservation_ended(queue: Queue, job: Job) -> None:
