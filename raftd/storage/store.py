@@ -19,7 +19,7 @@ from raftd.common.histogram import LATENCIES, Histogram
 from raftd.common.note import Note
 from raftd.errors import ADVICE, CorruptionError
 from raftd.limits import LIMITS, Limits
-from raftd.raft.messages import Entry, Snapshot, total_bytes
+from raftd.raft.messages import ENTRY_OVERHEAD_BYTES, Entry, Snapshot, total_bytes
 from raftd.raft.ready import NO_BASE, Base, Persist
 from raftd.storage.bodies import BodyFiles
 from raftd.storage.filesystem import FileSystem
@@ -385,7 +385,10 @@ class Store:
             for callback in waiting:
                 callback()
 
-        is_small = size_bytes <= SMALL_WRITE_BYTES and not (is_identity_changed or next_identity)
+        # Empty entries only fire timers. No client waits for them, so they do not justify the risk
+        # of blocking the reactor.
+        is_small = len(entries) * ENTRY_OVERHEAD_BYTES < size_bytes <= SMALL_WRITE_BYTES
+        is_small = is_small and not (is_identity_changed or next_identity)
         # Even a small write can block behind the I/O for snapshots and bodies.
         is_shared = self.snapshots.is_busy or self.incoming.is_receiving or self.bodies.is_busy
         self._run(write_all, written, is_small and not is_shared)

@@ -35,6 +35,7 @@ class ManualWorker:
         )
 
     def run(self, job, done, is_small=False) -> None:
+        self.was_small = is_small
         self.jobs.append((job, done))
         if not self.hold:
             self.step()
