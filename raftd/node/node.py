@@ -380,7 +380,8 @@ class Node(NodeState):
             self.memory.poll()
             self._proposals.poll(self.machine)
             self._schedules.poll(self.machine)
-        if is_poll or self._has_work(now_ms):
+        # A scheduled iteration does this work. A second one in a row would double the pause.
+        if not self._is_scheduled and (is_poll or self._has_work(now_ms)):
             self._run_iteration()
         self.ticks.remaining = self._max_idle_ticks
 

@@ -17,6 +17,7 @@ from raftd.jobs.snapshot.read import load
 from raftd.jobs.snapshot.write import dump
 from raftd.limits import HEARTBEAT_MS, LIMITS, SESSION_TIMEOUT_MS, Limits
 from raftd.node.gateway.batches import Gateway
+from raftd.node.node import POLL_TICKS
 from raftd.node.snapshots.compaction import MAX_DEFERRED_PURGES
 from raftd.raft.admin_results import DONE, AdminOutcome, AdminResult
 from raftd.raft.messages import (
@@ -889,6 +890,18 @@ def test_loop_iteration_ends_when_entry_budget_is_exhausted():
     assert (
         LIMITS.apply_steps < max(used) <= LIMITS.apply_steps + 20 * dearest
     )  # the maximum number in one batch
+
+
+def test_tick_adds_no_iteration_to_a_scheduled_one():
+    """Two full iterations without a poll between them would double the pause."""
+    cluster = started()
+    node = cluster[cluster.leader]
+    node.wake()
+    iterations = node.iterations
+    for _ in range(POLL_TICKS):
+        node.tick()
+    assert node.iterations == iterations
+    assert cluster.run(100, lambda: node.iterations > iterations)
 
 
 def pipelined_watches(client: Client) -> None:
