@@ -64,7 +64,7 @@ def _waiting_worker_keeps_a_revoked_right(original: Any) -> Any:
 # -- quotas (I35) -------------------------------------------------------------------------------
 
 
-@mutant("put rate not limited", Access, "has_quota", seed=29)
+@mutant("put rate not limited", Access, "has_quota", seed=25)
 def _put_rate_not_limited(original: Any) -> Any:
     return lambda *args: True
 

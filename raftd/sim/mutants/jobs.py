@@ -296,7 +296,7 @@ def _undeclared_tube_not_removed(original: Any) -> Any:
     return replace_transition(original, undeclare, o.Undeclare)
 
 
-@mutant("no dispatch after the concurrency falls", reservations, "reservation_ended", seed=35)
+@mutant("no dispatch after the concurrency falls", reservations, "reservation_ended", seed=55)
 def _no_dispatch_after_the_concurrency_falls(original: Any) -> Any:
     return lambda queue, tube: None
 

@@ -249,7 +249,7 @@ def _read_without_confirmation(original: Any) -> Any:
     )
 
 
-@mutant("read round reused", PendingReads, "start_round", seed=12)
+@mutant("read round reused", PendingReads, "start_round", seed=67)
 def _read_round_reused(original: Any) -> Any:
     def start_round(self: PendingReads, commit_index: int) -> bool:
         if not original(self, commit_index):
