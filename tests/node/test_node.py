@@ -754,6 +754,22 @@ def test_r35_exception_in_any_entry_point_stops_node(entry_point, monkeypatch):
     assert [str(error) for _, error in cluster.failures] == ["a bug"]
 
 
+def test_deferred_sessions_take_turns_with_one_reply_each():
+    budget = StepBudget()
+    gateway = Gateway(1, 1, 500, budget, COSTS, LIMITS)
+    replies = []
+    for name, count in [("a", 4), ("b", 2), ("c", 1)]:
+        session = gateway.open_session(lambda: None)
+        for _ in range(count):
+            session.local(name.upper, lambda reply, index: replies.append(reply), steps=1)
+    for expected in ["AB", "CA", "BA", "A"]:
+        replies.clear()
+        budget.remaining = 2
+        gateway.resume_sessions()
+        assert "".join(replies) == expected
+    assert not gateway.deferred
+
+
 def test_clients_of_closed_gateway_are_notified_over_several_iterations():
     cluster = started()
     node = cluster[follower(cluster)]

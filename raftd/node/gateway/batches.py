@@ -107,6 +107,7 @@ class Gateway:
         self.abandoned: deque[CommandQueue] = deque()
         #: Sessions with local replies that exceeded the budget of an earlier loop iteration.
         self.deferred: OrderedDict[OrderedChannel, None] = OrderedDict()
+        self._resumed: OrderedChannel | None = None  # the deferred session whose turn it is
         self._reply_budget = reply_budget
         self._timeout_ms = timeout_ms
         self._next_session = 1
@@ -151,18 +152,19 @@ class Gateway:
         while self.abandoned and self._reply_budget.remaining > 0:
             self._reply_budget.spend(ABANDON_SESSION_STEPS)
             self.abandoned.popleft().abandon()
-        for _ in range(len(self.deferred)):
-            if self._reply_budget.remaining <= 0 or not self.deferred:
-                break
-            session, _ = self.deferred.popitem(last=False)
-            session.resume()
+        while self.deferred and self._reply_budget.remaining > 0:
+            self._resumed, _ = self.deferred.popitem(last=False)
+            self._resumed.resume()
+        self._resumed = None
 
     def try_consume_reply_budget(self, session: OrderedChannel, steps: int) -> bool:
         """Charge a local reply for `session` to this iteration's budget.
 
-        If the budget is exhausted, return False and defer the session to the next iteration.
+        Return False and defer the session if the budget is exhausted or other sessions are
+        deferred. They take turns with one reply each, so that pipelining delays no other client.
         """
-        if self._reply_budget.remaining <= 0:
+        has_turn, self._resumed = session is self._resumed or not self.deferred, None
+        if self._reply_budget.remaining <= 0 or not has_turn:
             self.deferred[session] = None
             return False
         self._reply_budget.spend(steps)

@@ -335,7 +335,7 @@ class OrderedChannel(CommandQueue):
         self._start_requests()
 
     def resume(self) -> None:
-        """Resume in a new loop iteration after `try_consume_reply_budget` returned False."""
+        """Resume after `try_consume_reply_budget` returned False."""
         self._start_requests()
 
     def _start_requests(self) -> None:
