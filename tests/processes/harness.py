@@ -106,6 +106,10 @@ class ProcessCluster(LocalCluster):
         super().__enter__()
         return self
 
+    def wait_for_stats(self, node: int) -> dict[str, str]:
+        """Return the statistics of a node, which may be too busy to answer the first request."""
+        return wait_for(lambda: self.stats(node), description=f"the statistics of node {node}")
+
     def wait_for_followers(self) -> int:
         """Wait until every running node follows the leader, and return the leader.
 

@@ -8,8 +8,7 @@ ATTEMPTS = 3
 
 
 def get_role_and_term(cluster: ProcessCluster, node: int) -> tuple[str, str]:
-    stats = cluster.stats(node)
-    assert stats is not None
+    stats = cluster.wait_for_stats(node)
     return stats["role"], stats["term"]
 
 

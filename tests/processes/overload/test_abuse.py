@@ -149,7 +149,7 @@ def test_leader_serves_64_busy_and_2000_idle_connections(tmp_path, capsys):
                 timeout=60,
             )
             result = msgspec.json.decode(load.stdout, type=LoadResult)
-            stats = cluster.stats(leader)
+            stats = cluster.wait_for_stats(leader)
             after = get_role_and_term(cluster, leader)
             idle_clients.communicate(timeout=30)
         cycles = sum(result.latencies.values()) / result.seconds

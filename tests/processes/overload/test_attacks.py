@@ -241,7 +241,7 @@ def test_closing_many_waiting_reads_is_cheap(tmp_path, capsys):
             before = measure_cpu_s(cluster.running[survivor])
             stats_client.start()
         wait_for(
-            lambda: int((cluster.stats(survivor) or {})["current-connections"]) <= 2,
+            lambda: int(cluster.wait_for_stats(survivor)["current-connections"]) <= 2,
             description="the end of the connections",
         )
         stats_client.stop()
