@@ -1,6 +1,6 @@
 """`raftd bench workflows`: the fairness and the cost of groups, and the pauses of a large parent.
 
-Each of the three measurements uses a fresh cluster of three nodes.
+Each of the three measurements uses a fresh cluster of three nodes, with TLS, a user and policies.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from functools import partial
+from operator import truediv
 from pathlib import Path
 from statistics import median
 from typing import Any
@@ -23,9 +24,11 @@ from raftd.bench.capacity.usage import SlowestPing
 from raftd.bench.host import show_python
 from raftd.bench.loaders.connection import REPLY_TIMEOUT_S
 from raftd.bench.loaders.raftd import BATCH, RaftdConnection
+from raftd.bench.servers.production import POLICY, ProductionServer
 from raftd.bench.servers.raftd import RaftdServer
 from raftd.client.admin_connection import AdminConnection
 from raftd.client.blocking import Client
+from raftd.client.tls import TlsFiles
 from raftd.common.console_width import ensure_width
 from raftd.errors import LoadError
 from raftd.limits import MAX_JOBS_PER_OPERATION, MAX_JOBS_PER_PUT
@@ -33,6 +36,12 @@ from raftd.schema import operations as o
 from raftd.schema import replies as r
 from raftd.wire import client as w
 
+_PLAIN, _ORDERED = "bench-plain", "bench-ordered"
+_PARENTS, _CHILDREN = "bench-parents", "bench-children"
+_POLICIES = {
+    **dict.fromkeys((_PLAIN, _PARENTS, _CHILDREN), POLICY),
+    _ORDERED: {**POLICY, "ordered": True},
+}
 _BODY = b"x" * 200
 _JOB = o.NewJob(0, 0, 3_600_000, _BODY)
 _CONNECTIONS_PER_NODE = 2
@@ -69,7 +78,7 @@ def _run_connections(server: RaftdServer, work: Callable[[RaftdConnection], int]
     """Run `work` on several connections to each node, and return the sum of its results."""
 
     def run(address: tuple[str, int]) -> int:
-        with closing(RaftdConnection(address, "", _BODY)) as connection:
+        with closing(RaftdConnection(address, "", _BODY, server.tls)) as connection:
             return work(connection)
 
     addresses = server.addresses * _CONNECTIONS_PER_NODE
@@ -87,9 +96,9 @@ def _reserve(connection: RaftdConnection, tube: str, batches: int = 1) -> list[r
 
 def _measure_fairness(server: RaftdServer, options: WorkflowOptions) -> Iterator[_Row]:
     with Client(server.url) as client:
-        _put_jobs(client, "fair", options.jobs, group="busy")
-        quiet = client.put("fair", _BODY, group="quiet")
-        ids = [job.id for job in client.reserve_many("fair", count=_MAX_POSITION, timeout=0)]
+        _put_jobs(client, _PLAIN, options.jobs, group="busy")
+        quiet = client.put(_PLAIN, _BODY, group="quiet")
+        ids = [job.id for job in client.reserve_many(_PLAIN, count=_MAX_POSITION, timeout=0)]
     position = str(ids.index(quiet) + 1) if quiet in ids else f"over {_MAX_POSITION}"
     yield f"position of a quiet group behind {options.jobs:,} jobs", position
 
@@ -116,11 +125,10 @@ def _cycle(tube: str, until_s: float, connection: RaftdConnection) -> int:
 
 def _measure_groups(server: RaftdServer, options: WorkflowOptions) -> Iterator[_Row]:
     with Client(server.url) as client:
-        client.set_policy("ordered", {"ordered": True})
-        _put_jobs(client, "plain", options.groups * _JOBS_PER_GROUP)
-    with closing(RaftdConnection(server.addresses[0], "", _BODY)) as connection:
-        _fill(connection, "ordered", [f"group-{number}" for number in range(options.groups)])
-    rates: dict[str, list[float]] = {"plain": [], "ordered": []}
+        _put_jobs(client, _PLAIN, options.groups * _JOBS_PER_GROUP)
+    with closing(RaftdConnection(server.addresses[0], "", _BODY, server.tls)) as connection:
+        _fill(connection, _ORDERED, [f"group-{number}" for number in range(options.groups)])
+    rates: dict[str, list[float]] = {_PLAIN: [], _ORDERED: []}
     for _ in range(options.rounds):
         for tube, values in rates.items():
             started_s = time.monotonic()
@@ -129,7 +137,9 @@ def _measure_groups(server: RaftdServer, options: WorkflowOptions) -> Iterator[_
     plain, ordered = map(median, rates.values())
     yield "cycles/s without groups", f"{plain:,.0f}"
     yield f"cycles/s with {options.groups:,} ordered groups", f"{ordered:,.0f}"
-    yield "ratio of these rates", f"{ordered / plain:.0%}"
+    # The machine's speed changes less between adjacent rounds than during the whole run.
+    ratio = median(map(truediv, rates[_ORDERED], rates[_PLAIN]))
+    yield "median ratio of adjacent rounds", f"{ratio:.0%}"
 
 
 # -- a large parent -----------------------------------------------------------------------------
@@ -137,31 +147,31 @@ def _measure_groups(server: RaftdServer, options: WorkflowOptions) -> Iterator[_
 
 def _delete_children(connection: RaftdConnection) -> int:
     count = 0
-    while jobs := _reserve(connection, "children", MAX_JOBS_PER_OPERATION // BATCH):
+    while jobs := _reserve(connection, _CHILDREN, MAX_JOBS_PER_OPERATION // BATCH):
         connection.perform([o.Delete([(job.id, job.token) for job in jobs])])
         count += len(jobs)
     return count
 
 
 def _put_parent(client: Client, children: int) -> None:
-    with client.parent("parents", _BODY) as parent:
-        _put_jobs(client, "children", children, parent=parent.id)
+    with client.parent(_PARENTS, _BODY) as parent:
+        _put_jobs(client, _CHILDREN, children, parent=parent.id)
 
 
 def _finish_parent(server: RaftdServer, client: Client, children: int) -> None:
     _run_connections(server, _delete_children)
-    job = client.reserve("parents", timeout=0)
+    job = client.reserve(_PARENTS, timeout=0)
     if job is None or job.children is None or job.children.done != children:
         raise LoadError(f"the parent did not become ready after its {children:,} children")
     job.delete()
 
 
 def _cancel_parent(client: Client) -> None:
-    parent = client.peek_next("parents", "delayed")
+    parent = client.peek_next(_PARENTS, "delayed")
     assert parent is not None
     client.cancel(parent.id)
     deadline_s = time.monotonic() + _CANCEL_TIMEOUT_S
-    while client.stats("children") is not None:  # an empty tube is removed
+    while (stats := client.stats(_CHILDREN)) and stats.ready:
         if time.monotonic() > deadline_s:
             raise LoadError(f"the children were not cancelled within {_CANCEL_TIMEOUT_S} s")
         time.sleep(_POLL_INTERVAL_S)  # no reply reports the end of the cancellation
@@ -178,15 +188,15 @@ def _measure_parent(server: RaftdServer, options: WorkflowOptions) -> Iterator[_
         }
         for name, step in steps.items():
             started_s = time.monotonic()
-            with SlowestPing(server.addresses[0]) as ping:
+            with SlowestPing(server.addresses[0], server.tls) as ping:
                 step()
             yield name, f"{time.monotonic() - started_s:.1f} s, longest pause {ping.ms:.0f} ms"
-    work_ms = max(_find_longest_work_ms(address) for address in server.addresses)
+    work_ms = max(_find_longest_work_ms(address, server.tls) for address in server.addresses)
     yield "most CPU time in a pause of any node", f"{work_ms:.0f} ms"
 
 
-def _find_longest_work_ms(address: tuple[str, int]) -> float:
-    with AdminConnection(address, REPLY_TIMEOUT_S) as connection:
+def _find_longest_work_ms(address: tuple[str, int], tls: TlsFiles | None) -> float:
+    with AdminConnection(address, REPLY_TIMEOUT_S, tls) as connection:
         status = connection.send_request(w.StatusRequest(1)).reply
     assert isinstance(status, w.Status)
     return status.longest_work_ms
@@ -198,11 +208,13 @@ _PARTS = {"fairness": _measure_fairness, "groups": _measure_groups, "parent": _m
 def run(options: WorkflowOptions, console: Console) -> None:
     """Run the measurements, and print the results. Raises LocalError, LoadError or OSError."""
     show_python(console)
-    table = Table(caption=f"{len(_BODY)}-byte jobs, three nodes.", box=box.SIMPLE)
+    table = Table(caption=f"{len(_BODY)}-byte jobs, three nodes with TLS.", box=box.SIMPLE)
     table.add_column("measurement")
     table.add_column("result", justify="right")
     for part in options.parts or _PARTS:
-        with RaftdServer(options.data, protocol="raftd") as server, console.status(f"{part} …"):
+        with ProductionServer(options.data, "raftd") as server, console.status(f"{part} …"):
+            with Client(server.url) as client:
+                client.set_policies(_POLICIES)
             for row in _PARTS[part](server, options):
                 table.add_row(*row)
     ensure_width(console).print(table)

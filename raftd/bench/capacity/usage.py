@@ -15,6 +15,7 @@ from typing import Any, Self
 
 from raftd.bench.capacity.load import TIMEOUT_S, Address
 from raftd.client.admin_connection import AdminConnection
+from raftd.client.tls import TlsFiles
 from raftd.wire.client import PingRequest
 
 _PING_INTERVAL_S = 0.001
@@ -68,9 +69,9 @@ class SlowestPing:
     This is an upper bound for the node's pauses. Nodes report only the longest since startup.
     """
 
-    def __init__(self, address: Address) -> None:
+    def __init__(self, address: Address, tls: TlsFiles | None = None) -> None:
         self.ms = 0.0
-        self._connection = AdminConnection(address, TIMEOUT_S)
+        self._connection = AdminConnection(address, TIMEOUT_S, tls)
         self._stopped = threading.Event()
         self._executor = ThreadPoolExecutor(1)
 

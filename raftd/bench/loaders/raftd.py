@@ -6,6 +6,7 @@ import os
 from collections.abc import Sequence
 
 from raftd.bench.loaders.connection import LoadConnection, unexpected_reply
+from raftd.client.tls import TlsFiles
 from raftd.errors import LoadError
 from raftd.limits import SESSION_TOKEN_BYTES
 from raftd.schema import operations
@@ -27,8 +28,10 @@ class RaftdConnection(LoadConnection):
     Each job is deleted by a separate request. The first call to `reserve` sets the prefetch limit.
     """
 
-    def __init__(self, address: tuple[str, int], tube: str, body: bytes) -> None:
-        super().__init__(address, tube, body)
+    def __init__(
+        self, address: tuple[str, int], tube: str, body: bytes, tls: TlsFiles | None = None
+    ) -> None:
+        super().__init__(address, tube, body, tls)
         if len(body) > _MAX_BODY_BYTES:
             raise LoadError(f"the body must be at most {_MAX_BODY_BYTES} bytes")
         self._tube = tube

@@ -6,6 +6,7 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 
 from raftd.bench.loaders.beanstalkd import BeanstalkdConnection
+from raftd.bench.loaders.generator import Protocol
 from raftd.bench.servers.raftd import RaftdServer
 from raftd.client.admin_connection import AdminConnection
 from raftd.client.blocking import Client
@@ -18,7 +19,7 @@ from raftd.wire.client import ChangeAccessRequest
 
 _TIMEOUT_S = 5.0
 _WORKERS = 8
-_POLICY = {"max_attempts": 5, "backoff": [1, 10, 60], "dead_letter": "bench-dead"}
+POLICY = {"max_attempts": 5, "backoff": [1, 10, 60], "dead_letter": "bench-dead"}
 #: A quota that is checked and charged for each put, but that no load reaches.
 _QUOTA = users.Quota(jobs_per_s=1_000_000, bytes_per_s=10_000_000_000)
 _CHANGES: list[users.Change] = [
@@ -35,8 +36,8 @@ _CHANGES: list[users.Change] = [
 class ProductionServer(RaftdServer):
     """A cluster of three nodes, whose clients log in with a certificate."""
 
-    def __init__(self, data: Path | None) -> None:
-        super().__init__(data, create_cluster=SecureCluster)
+    def __init__(self, data: Path | None, protocol: Protocol = "beanstalkd") -> None:
+        super().__init__(data, protocol=protocol, create_cluster=SecureCluster)
 
     def _start(self, directory: Path, stack: ExitStack) -> None:
         super()._start(directory, stack)
@@ -53,7 +54,7 @@ class ProductionServer(RaftdServer):
     def prepare(self, tube: str) -> None:
         super().prepare(tube)
         with Client(self.url) as client:
-            client.set_policy(tube, _POLICY)
+            client.set_policy(tube, POLICY)
 
     def attach_workers(self, tube: str, stack: ExitStack) -> None:
         for number in range(_WORKERS):

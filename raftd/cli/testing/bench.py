@@ -348,11 +348,11 @@ def bench_worker(jobs: int, prefetch: int, rounds: int, data: Path | None) -> No
     "--groups", default=100_000, type=click.IntRange(1, 10_000_000), help="Number of groups."
 )
 @click.option(
-    "--seconds", default=3.0, type=Number(0.1, 600), help="Duration of a round in seconds."
+    "--seconds", default=1.0, type=Number(0.1, 600), help="Duration of a round in seconds."
 )
 @click.option(
     "--rounds",
-    default=5,
+    default=40,
     type=click.IntRange(1, 100),
     help="Number of rounds with and without groups.",
 )
