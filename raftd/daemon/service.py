@@ -197,7 +197,7 @@ class RaftdService(service.MultiService):
             member.setServiceParent(self)
         super().startService()
         repeat(self._reactor, CLOCK_CHECK_S, node.compare_clocks).setServiceParent(self)
-        collector = CycleCollector(self._reactor, lambda: node.machine.items)
+        collector = CycleCollector(self._reactor, lambda: node.machine)
         collector.setServiceParent(self)
         if isinstance(self._reactor, IterationReactor):
             self._reactor.pauses = self._context.pauses = Pauses(

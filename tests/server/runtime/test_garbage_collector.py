@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import gc
 import weakref
+from types import SimpleNamespace
 
 import pytest
 from twisted.internet.task import Clock
@@ -32,23 +33,45 @@ class Collected:
 
 
 def test_objects_of_large_queue_are_frozen(monkeypatch):
-    collected = Collected(monkeypatch)
-    items = 1_000
-    collector = CycleCollector(None, lambda: items)
+    collected, queue = Collected(monkeypatch), SimpleNamespace(items=1_000, total_jobs=0)
+    collector = CycleCollector(None, lambda: queue)
     collector.collect()
     assert collected.take_calls() == ["collect"]
-    items = 200_000
+    queue.items = 200_000
     collector.collect()
     assert collected.take_calls() == ["freeze"]
-    items = 210_000
+    queue.items = 210_000
     collector.collect()
     assert collected.take_calls() == ["collect", "freeze"]
+
+
+def test_large_queue_from_a_snapshot_is_frozen_without_a_collection(monkeypatch):
+    collected, queue = Collected(monkeypatch), SimpleNamespace(items=200_000, total_jobs=0)
+    collector = CycleCollector(None, lambda: queue)
+    queue = SimpleNamespace(items=200_000, total_jobs=0)
+    collector.collect()
+    assert collected.take_calls() == ["freeze"]
+
+
+@pytest.mark.parametrize(("items", "freezes"), [(1_000, 0), (1_000_000, 4)])
+def test_new_jobs_of_a_large_queue_are_frozen_although_it_does_not_grow(
+    monkeypatch, items, freezes
+):
+    collected, clock = Collected(monkeypatch), Clock()
+    queue = SimpleNamespace(items=items, total_jobs=0)
+    collector = CycleCollector(clock, lambda: queue)
+    for _ in range(20):
+        clock.advance(1)
+        queue.total_jobs += 10_000
+        collector.collect_young()
+    calls = collected.take_calls()
+    assert (calls.count("collect"), calls.count("freeze")) == (20 + freezes, freezes)
 
 
 def test_young_objects_are_collected_periodically(monkeypatch):
     """A backlog adds few objects, but a collection visits each of their jobs."""
     collected, clock = Collected(monkeypatch), Clock()
-    collector = CycleCollector(clock, lambda: 0)
+    collector = CycleCollector(clock, lambda: SimpleNamespace(items=0, total_jobs=0))
     for _ in range(10):
         collector.collect_young()
         clock.advance(0.125)
