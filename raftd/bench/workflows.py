@@ -8,7 +8,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 from operator import truediv
 from pathlib import Path
@@ -56,6 +56,7 @@ _CANCEL_TIMEOUT_S = 600
 
 #: The description and the result of a measurement.
 _Row = tuple[str, str]
+_Work = Callable[[RaftdConnection], int]
 
 
 class WorkflowOptions(msgspec.Struct, frozen=True):
@@ -74,16 +75,19 @@ def _put_jobs(client: Client, tube: str, count: int, **options: Any) -> None:
         client.put_many(tube, [_BODY] * min(left, MAX_JOBS_PER_PUT), ttr=3_600, **options)
 
 
-def _run_connections(server: RaftdServer, work: Callable[[RaftdConnection], int]) -> int:
-    """Run `work` on several connections to each node, and return the sum of its results."""
+@contextmanager
+def _connect(server: RaftdServer) -> Iterator[Callable[[_Work], int]]:
+    """Open several connections to each node.
 
-    def run(address: tuple[str, int]) -> int:
-        with closing(RaftdConnection(address, "", _BODY, server.tls)) as connection:
-            return work(connection)
-
-    addresses = server.addresses * _CONNECTIONS_PER_NODE
-    with ThreadPoolExecutor(len(addresses)) as executor:
-        return sum(executor.map(run, addresses))
+    Yield a function that runs its argument on all connections, and returns the sum of the results.
+    """
+    with ExitStack() as stack:
+        connections = [
+            stack.enter_context(closing(RaftdConnection(address, "", _BODY, server.tls)))
+            for address in server.addresses * _CONNECTIONS_PER_NODE
+        ]
+        executor = stack.enter_context(ThreadPoolExecutor(len(connections)))
+        yield lambda work: sum(executor.map(work, connections))
 
 
 def _reserve(connection: RaftdConnection, tube: str, batches: int = 1) -> list[r.Job]:
@@ -115,12 +119,13 @@ def _fill(connection: RaftdConnection, tube: str, groups: list[str]) -> None:
 def _cycle(tube: str, until_s: float, connection: RaftdConnection) -> int:
     """Reserve jobs, delete each, and put another into its group. Return the number of cycles."""
     cycles = 0
-    while time.monotonic() < until_s:
+    while True:
         jobs = _reserve(connection, tube)
         deletes = [o.Delete([(job.id, job.token)]) for job in jobs]
         connection.perform([*deletes, *(o.Put(tube, [_JOB], group=job.group) for job in jobs)])
         cycles += len(jobs)
-    return cycles
+        if time.monotonic() >= until_s:
+            return cycles
 
 
 def _measure_groups(server: RaftdServer, options: WorkflowOptions) -> Iterator[_Row]:
@@ -129,11 +134,12 @@ def _measure_groups(server: RaftdServer, options: WorkflowOptions) -> Iterator[_
     with closing(RaftdConnection(server.addresses[0], "", _BODY, server.tls)) as connection:
         _fill(connection, _ORDERED, [f"group-{number}" for number in range(options.groups)])
     rates: dict[str, list[float]] = {_PLAIN: [], _ORDERED: []}
-    for _ in range(options.rounds):
-        for tube, values in rates.items():
-            started_s = time.monotonic()
-            cycles = _run_connections(server, partial(_cycle, tube, started_s + options.seconds))
-            values.append(cycles / (time.monotonic() - started_s))
+    with _connect(server) as run_on_all:
+        for _ in range(options.rounds):
+            for tube, values in rates.items():
+                started_s = time.monotonic()
+                cycles = run_on_all(partial(_cycle, tube, started_s + options.seconds))
+                values.append(cycles / (time.monotonic() - started_s))
     plain, ordered = map(median, rates.values())
     yield "cycles/s without groups", f"{plain:,.0f}"
     yield f"cycles/s with {options.groups:,} ordered groups", f"{ordered:,.0f}"
@@ -159,7 +165,8 @@ def _put_parent(client: Client, children: int) -> None:
 
 
 def _finish_parent(server: RaftdServer, client: Client, children: int) -> None:
-    _run_connections(server, _delete_children)
+    with _connect(server) as run_on_all:
+        run_on_all(_delete_children)
     job = client.reserve(_PARENTS, timeout=0)
     if job is None or job.children is None or job.children.done != children:
         raise LoadError(f"the parent did not become ready after its {children:,} children")
