@@ -30,7 +30,8 @@ _WORKERS = 9
 #: interruptions that outlast the restart.
 _LOAD_BEFORE_KILL_S = 3.0
 _LOAD_AFTER_KILL_S = 4.0
-_TIMEOUT_S = 15.0
+#: Jobs are put faster than they are processed, so draining can take longer than the load ran.
+_TIMEOUT_S = 60.0
 _REFRESH_INTERVAL_S = 0.1
 _JOB_STATES = ("ready", "reserved", "delayed", "buried")
 
