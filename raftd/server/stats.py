@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import platform
 import resource
-from typing import TYPE_CHECKING
 
 import raftd
 from raftd.jobs.queries import Stats, job_counts
@@ -13,9 +12,6 @@ from raftd.node.node import Node
 from raftd.server.context import ServerContext
 from raftd.wire.client import Status
 from raftd.wire.peer import PeerStatusReply
-
-if TYPE_CHECKING:
-    pass
 
 _COMMANDS = (
     "put",
