@@ -484,7 +484,7 @@ def test_memory_of_an_open_page_is_bounded(cluster, queue, open_page):
     send_summaries(10_000)
     after = measure_page()
     print(f"elements {before[0]} -> {after[0]}, heap {before[1] >> 10} -> {after[1] >> 10} KiB")
-    assert after[0] == before[0]
+    assert after[0] < before[0] + 100  # the tubes of other tests can change meanwhile
     assert after[1] < before[1] + (8 << 20)
 
 
