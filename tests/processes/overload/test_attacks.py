@@ -35,7 +35,7 @@ SIZES = {
     "kick": (60_000, 2),
     "hold": (10_000, 2),
     "delete": (60_000, 2),
-    "watch": (200, 2),
+    "watch": (100, 2),
 }
 #: Factor and seconds by which a second pass can cost more, as processor time is measured coarsely.
 NOISE = 1.6
