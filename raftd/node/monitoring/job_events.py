@@ -11,6 +11,8 @@ from bisect import bisect_right
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
+import msgspec
+
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import WAITING_MS, Job, JobEventKind, JobState, RunSessions, SessionKey
 from raftd.jobs.state import ignore_job_event
@@ -20,7 +22,6 @@ from raftd.node.monitoring.job_counts import Outcomes
 RECENT_EVENTS = 65_536
 
 EventId = tuple[int, int]
-_TIME, _KIND, _JOB, _TUBE, _SESSION = 2, 3, 4, 5, 6  # positions of these fields in a JobEvent
 _MAX_NUMBER = 1 << 62  # greater than the number of any event in an entry
 _DELAYED, _RESERVED, _DELETED = JobState.DELAYED, JobState.RESERVED, JobEventKind.DELETED
 #: Events that count as failures in the metrics.
@@ -59,17 +60,36 @@ class _Run(NamedTuple):
     sessions: RunSessions
 
 
+class _Row(msgspec.Struct, gc=False):
+    """A stored event. Unlike tuples, rows do not lengthen garbage collections.
+
+    `number` and `job` are relative to the position, so the events of a run of jobs share one row.
+    """
+
+    entry: int
+    number: int
+    time_ms: int
+    kind: JobEventKind
+    job: int
+    tube: str
+    source: Any  # the session, None or a `_Run`
+    token: int
+    deadline_ms: int
+
+
+_UNUSED_ROW = _Row(0, 0, 0, _DELETED, 0, "", None, 0, 0)
+
+
 class JobEventBuffer:
     """A ring buffer of job events.
 
     An event's position is its sequence number since startup, starting at 0. The buffer is optimized
-    for adding events, not for searching. A row has the fields of a `JobEvent`, but its number and
-    job id are relative to the position, so the events of a run of jobs share one row.
+    for adding events, not for searching.
     """
 
     def __init__(self, machine: StateMachine, max_events: int = RECENT_EVENTS) -> None:
         # The additional row is the last event that is no longer available.
-        self._ring: list[tuple[Any, ...]] = [()] * (max_events + 1)
+        self._ring = [_UNUSED_ROW] * (max_events + 1)
         #: Position of the next event.
         self.end = 0
         #: One-shot callback for the next event. It must re-register to be called again.
@@ -108,7 +128,7 @@ class JobEventBuffer:
                 self.outcomes.pending[tube].failed += 1
         number, id, now_ms = self._number_offset, job.id - end, machine.now_ms
         source = _Run(end, run) if run else session
-        row = (entry, number, now_ms, kind, id, tube, source, job.token, deadline_ms)
+        row = _Row(entry, number, now_ms, kind, id, tube, source, job.token, deadline_ms)
         if run:
             self._fill(row, len(run))
         else:
@@ -118,7 +138,7 @@ class JobEventBuffer:
             call, self.on_next_event = self.on_next_event, None
             call()
 
-    def _fill(self, row: tuple[Any, ...], count: int) -> None:
+    def _fill(self, row: _Row, count: int) -> None:
         """Add `count` events that share a row."""
         ring, end = self._ring, self.end + count
         while self.end < end:  # the events can wrap around
@@ -128,12 +148,18 @@ class JobEventBuffer:
             self.end += len(rows)
 
     def _read(self, position: int) -> JobEvent:
-        entry, number, time_ms, kind, id, tube, source, *rest = self._ring[
-            position % len(self._ring)
-        ]
-        session = source.sessions[position - source.start] if type(source) is _Run else source
+        row = self._ring[position % len(self._ring)]
+        source = row.source
         return JobEvent(
-            entry, number + position, time_ms, kind, id + position, tube, session, *rest
+            row.entry,
+            row.number + position,
+            row.time_ms,
+            row.kind,
+            row.job + position,
+            row.tube,
+            source.sessions[position - source.start] if type(source) is _Run else source,
+            row.token,
+            row.deadline_ms,
         )
 
     @property
@@ -168,12 +194,12 @@ class JobEventBuffer:
     def tubes(self, begin: int, end: int) -> Iterator[str]:
         """Yield the tube name of each event whose position is in [`begin`, `end`)."""
         ring = self._ring
-        return (ring[position % len(ring)][_TUBE] for position in range(begin, end))
+        return (ring[position % len(ring)].tube for position in range(begin, end))
 
     def job_ids(self, begin: int, end: int) -> Iterator[int]:
         """Yield the job id of each event whose position is in [`begin`, `end`)."""
         ring = self._ring
-        return (ring[position % len(ring)][_JOB] + position for position in range(begin, end))
+        return (ring[position % len(ring)].job + position for position in range(begin, end))
 
     def find_workers(self, tube: str, since_ms: int, max_events: int) -> set[SessionKey]:
         """Return the sessions that have reserved a job from `tube` since log time `since_ms`.
@@ -183,15 +209,15 @@ class JobEventBuffer:
         ring, workers = self._ring, set()
         for position in range(self.end - 1, max(self.begin, self.end - max_events) - 1, -1):
             row = ring[position % len(ring)]
-            if row[_TIME] < since_ms:
+            if row.time_ms < since_ms:
                 break
-            if row[_KIND] is JobEventKind.RESERVED and row[_TUBE] == tube:
-                workers.add(row[_SESSION])
+            if row.kind is JobEventKind.RESERVED and row.tube == tube:
+                workers.add(row.source)
         return workers
 
     def find_job_events(self, id: int) -> Iterator[JobEvent]:
         """Yield a job's available events, newest first. This scans all events."""
         ring, size = self._ring, len(self._ring)
         for position in range(self.end - 1, self.begin - 1, -1):
-            if ring[position % size][_JOB] + position == id:
+            if ring[position % size].job + position == id:
                 yield self._read(position)

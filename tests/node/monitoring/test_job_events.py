@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import gc
+
 import pytest
 
 from raftd.jobs.model import JobEventKind
@@ -15,6 +17,18 @@ def remembered(recent: JobEventBuffer) -> list[tuple[JobEventKind, int]]:
         (recent[position].kind, recent[position].job)
         for position in range(recent.begin, recent.end)
     ]
+
+
+def test_events_do_not_lengthen_garbage_collections():
+    queue = Queue()
+    recent = JobEventBuffer(queue.machine)
+    gc.collect(1)
+    before = len(gc.get_objects(2))
+    for _ in range(1_000):
+        queue.do(put())
+    gc.collect(1)
+    assert recent.end == 1_000
+    assert len(gc.get_objects(2)) < before + 500
 
 
 def test_job_events_are_reported_once_and_in_order():
