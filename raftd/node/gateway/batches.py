@@ -161,7 +161,7 @@ class Gateway:
         """Charge a local reply for `session` to this iteration's budget.
 
         Return False and defer the session if the budget is exhausted or other sessions are
-        deferred. They take turns with one reply each, so that pipelining delays no other client.
+        deferred. They take turns with one reply each, however many requests they have pipelined.
         """
         has_turn, self._resumed = session is self._resumed or not self.deferred, None
         if self._reply_budget.remaining <= 0 or not has_turn:
