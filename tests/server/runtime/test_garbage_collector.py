@@ -152,4 +152,5 @@ def test_completed_http_request_is_in_no_reference_cycle(make_request):
 
 
 def exchanges() -> list[Exchange]:
-    return [item for item in gc.get_objects() if isinstance(item, Exchange)]
+    # `isinstance` would evaluate the lazy objects that Django has created in other tests.
+    return [item for item in gc.get_objects() if issubclass(type(item), Exchange)]
