@@ -31,6 +31,7 @@ _DERIVED = Absent("computed from the other fields")
 _STEPS = Absent("the command repeats the steps until all jobs are processed")
 _NO_SESSION = Absent("requires a client session, and an HTTP request has none")
 _AUTOMATIC = Absent("the client sends it automatically")
+_FRAMEWORKS = Absent("only the result backends of the frameworks use it")
 _POLLS = Absent("HTTP clients use long polls instead")
 
 #: The counterparts of each field: in HTTP, and on the command line.
@@ -51,6 +52,8 @@ COUNTERPARTS: dict[type, dict[str, tuple[Counterpart, Counterpart]]] = {
         "group": ("put:group", "put:group"),
         "parent": ("put:parent", "put:parent"),
         "open_ms": ("put:open_s", "parent open:close_within"),
+        "is_follow_up": (Absent("HTTP workers put successors with the delete"), _AUTOMATIC),
+        "is_pinned": (_FRAMEWORKS, _FRAMEWORKS),
     },
     o.NewJob: {
         "pri": ("put:priority", "put:priority"),

@@ -24,7 +24,7 @@ _T = TypeVar("_T")
 #: The newest feature level that this version supports. A feature that an older version would reject
 #: or apply differently is assigned a level, and is used only when the cluster has reached it
 #: (docs/operations.md: Upgrade).
-FEATURE_LEVEL = 8
+FEATURE_LEVEL = 9
 
 #: Minimum feature level for client sessions.
 CLIENTS_LEVEL = 3
@@ -62,6 +62,9 @@ BACKOFF_LEVEL = 7
 
 #: Minimum feature level for the log entries, fields and effects that are new in version 0.3.
 VERSION_0_3_LEVEL = 8
+
+#: Minimum feature level for the log entries, fields and effects that are new in version 0.4.
+VERSION_0_4_LEVEL = 9
 
 
 class Since(NamedTuple):

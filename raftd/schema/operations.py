@@ -77,6 +77,11 @@ class Put(_Operation, frozen=True, tag=1):
     With `open_ms`, the job is a parent: it is removed unless `CloseParents` follows within that
     time, and becomes ready when its children have ended. The jobs are children of `parent`, which
     must still be waiting.
+
+    `is_follow_up` says whether a running task needs the put in order to finish. Such a put has a
+    further allowance when memory or disk space is low. If it is None, a put counts as a follow-up
+    while its session has a reservation. `is_pinned` says whether a framework's stored value is
+    exempt from eviction (`tube_purposes.py`).
     """
 
     tube: str
@@ -94,6 +99,8 @@ class Put(_Operation, frozen=True, tag=1):
     group: Annotated[str, Since(8)] = ""
     parent: Annotated[int, Since(8)] = 0
     open_ms: Annotated[int, Since(8)] = 0
+    is_follow_up: Annotated[bool | None, Since(9, is_optional=True)] = None
+    is_pinned: Annotated[bool | None, Since(9, is_optional=True)] = None
 
     @property
     def tubes(self) -> tuple[str, ...]:

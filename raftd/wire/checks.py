@@ -125,7 +125,9 @@ def _find_checks(kind: type[msgspec.Struct]) -> list[tuple[str, object, _Check]]
         for name, hint in get_type_hints(kind).items()
         # Skip booleans and literals (validated by the decoder), and bodies and results (their size
         # limit is configurable).
-        if hint is not bool and get_origin(hint) is not Literal and name not in ("body", "result")
+        if hint not in (bool, bool | None)
+        and get_origin(hint) is not Literal
+        and name not in ("body", "result")
     ]
 
 

@@ -595,9 +595,14 @@ class FinishedInfo(_Message, frozen=True):
 
 
 class JobFound(_Message, frozen=True, tag=46):
-    """A job, or None if it does not exist."""
+    """A job, or None if it does not exist.
+
+    `is_evicted` means that a framework's value with the requested unique key was evicted before it
+    expired.
+    """
 
     job: JobInfo | None
+    is_evicted: Annotated[bool, Since(9)] = False
 
 
 class JobsFound(_Message, frozen=True, tag=61):

@@ -36,6 +36,8 @@ class PutFields(NamedTuple):
     group: str = ""
     parent: int = 0
     open_ms: int = 0
+    is_follow_up: bool | None = None
+    is_pinned: bool | None = None
 
 
 def put_many(model: Model, key: Key, put: PutFields, only_topic: bool = False) -> list[Any]:
