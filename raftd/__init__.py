@@ -9,4 +9,4 @@ and `daemon/` make a node into a server. Programs use `client/`, `work/` or one 
 (`kombu`, `celery`, `django`, `dramatiq.py`, `taskiq.py`).
 """
 
-__version__ = "0.3.0"
+__version__ = "0.4.0"

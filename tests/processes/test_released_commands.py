@@ -17,7 +17,9 @@ from tests.released.record_program import VARIANTS, find_recorded, run_program
 from tests.released.versions import RELEASED, extract_source
 
 #: The released levels that have Python clients. Only the oldest is tested by default, to save time.
-CLIENT_LEVELS = [6, pytest.param(7, marks=pytest.mark.load)]
+CLIENT_LEVELS = [6, *(pytest.param(level, marks=pytest.mark.load) for level in (7, 8))]
+#: The version number of each released level.
+VERSIONS = {1: "0.1.0", 6: "0.1.0", 7: "0.2.0", 8: "0.3.0"}
 
 
 def make_environment(source, url=""):
@@ -56,7 +58,7 @@ def test_current_commands_work_with_a_released_node(tmp_path, tmp_path_factory, 
     source = extract_source(level, tmp_path_factory.mktemp("released"))
     with SourceCluster(tmp_path, source) as cluster:
         cluster.leader()
-        assert f"{'0.1.0' if level < 7 else '0.2.0'} ({level})" in cluster.run(ROOT, "status")
+        assert f"{VERSIONS[level]} ({level})" in cluster.run(ROOT, "status")
         for options in ("", " --config cluster.yaml"):
             (row,) = json.loads(cluster.run(ROOT, f"status --json{options}"))
             status = row["status"]
@@ -79,7 +81,7 @@ def test_released_commands_work_with_a_current_node(tmp_path, tmp_path_factory, 
 
         (row,) = json.loads(run("status --json"))
         assert row["status"]["feature_level"] == FEATURE_LEVEL
-        assert f"0.3.0 ({FEATURE_LEVEL})" in run("status --config cluster.yaml")
+        assert f"0.4.0 ({FEATURE_LEVEL})" in run("status --config cluster.yaml")
         assert json.loads(run("member list --json"))["members"][0]["as"] == "voter"
         assert run("put mail hello").split() == ["1"]
         assert json.loads(run("tubes --json").splitlines()[1])["ready"] == 1

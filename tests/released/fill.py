@@ -14,6 +14,10 @@ from collections.abc import Callable
 from typing import Any
 
 CENTURY_S = 3_155_760_000
+#: A body that is large enough for a body file.
+LARGE_BODY = b"in a body file " * 40
+#: The values in the result store `tasks`, by key.
+STORED_VALUES = {"small": b"42", "large": LARGE_BODY, "replaced": b"second"}
 
 Call = Callable[..., list[Any]]
 
@@ -126,6 +130,31 @@ def fill_lifetimes(queue: Any) -> None:
     queue.clear("cleared", "ready")
 
 
+def fill_workflows(queue: Any) -> None:
+    """Create large bodies, headers, outcomes, groups, a parent job and stored values (feature
+    level 8)."""
+    from raftd.client.brokers.store import ResultStore
+
+    queue.put("large", LARGE_BODY, key="large-1", headers={"trace": "7"}, time_limit=CENTURY_S)
+    queue.set_policy("outcomes", {"retain_s": CENTURY_S})
+    queue.put("outcomes", "succeeds")
+    queue.reserve("outcomes").delete(b"large result " * 400)
+    queue.cancel(queue.put("outcomes", "cancelled"))
+    queue.put("outcomes", "fails")
+    queue.reserve("outcomes").bury("invalid address", traceback="line 1 of the handler")
+    queue.set_policy("ordered", {"ordered": True, "on_dead": "hold"})
+    queue.put_many("ordered", ["holds", "blocked"], group="order-7")
+    queue.reserve("ordered").bury()
+    queue.set_policy("children", {"retain_s": CENTURY_S})
+    with queue.parent("parents", "waits") as parent:
+        parent.put_many("children", ["ends", "remains"])
+    queue.reserve("children").delete(b"result of a child")
+    store = ResultStore(queue, "tasks")
+    store.set("replaced", b"first", None)
+    for key, value in STORED_VALUES.items():
+        store.set(key, value, CENTURY_S if key == "small" else None)
+
+
 def hold_connections(
     address: tuple[str, int], login: bytes, take_snapshot: Callable[[], object]
 ) -> None:
@@ -166,5 +195,10 @@ if __name__ == "__main__":
     if step == "sessions":
         hold_sessions(url, lambda: subprocess.run(backup, check=True))
     else:
+        steps = {
+            "policies": fill_policies,
+            "lifetimes": fill_lifetimes,
+            "workflows": fill_workflows,
+        }
         with Client(url) as client:
-            {"policies": fill_policies, "lifetimes": fill_lifetimes}[step](client)
+            steps[step](client)

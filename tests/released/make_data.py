@@ -51,7 +51,7 @@ NODE_COMMANDS = {
         *("schedule list --json", "schedule show report --json"),
     ),
 }
-NODE_COMMANDS[7] = NODE_COMMANDS[6]
+NODE_COMMANDS[7] = NODE_COMMANDS[8] = NODE_COMMANDS[6]
 
 
 class Released:
@@ -137,6 +137,8 @@ def fill(version: Released, level: int) -> None:
         version.run("python", script, "policies", version.url)
         if level > 6:
             version.run("python", script, "lifetimes", version.url)
+        if level > 7:
+            version.run("python", script, "workflows", version.url)
         make_users(version)
         version.call("PUT", "/topic", {"topic": "owned"})
         login = f"auth root {version.node.token}\r\n".encode()
@@ -194,6 +196,9 @@ def list_requests(version: Released, level: int) -> Iterator[str]:
         yield f"GET /v1/tubes/{tube}/dead"
         for state in ("ready", "reserved", "delayed", "buried"):
             yield f"GET /v1/tubes/{tube}/jobs?state={state}"
+    if level > 7:
+        yield "GET /v1/tubes/ordered/groups"
+        yield from (f"GET /v1/jobs/{id}/children/results" for id in range(1, last + 1))
 
 
 def run_node_command(version: Released, command: str) -> str:

@@ -36,7 +36,10 @@ ERRORS = (
     *("OverQuota", "RaftdError", "Refused", "TimedOut", "TooLarge", "TubeFull", "Unreachable"),
 )
 #: Fields that differ between runs. Only the types of their values are printed.
-TIMES = {"age", "left", "pause_left", "dead_for", "buried_for", "next", "last"}
+VARYING = {
+    *("age", "left", "pause_left", "dead_for", "buried_for", "next", "last"),
+    *("running_for", "worker"),
+}
 
 
 def show(name: str, value: object) -> None:
@@ -52,7 +55,7 @@ def plain(value: Any) -> Any:
     if isinstance(value, msgspec.Struct):
         fields = {name: getattr(value, name) for name in value.__struct_fields__}
         return {
-            name: type(field).__name__ if name in TIMES else plain(field)
+            name: type(field).__name__ if name in VARYING else plain(field)
             for name, field in fields.items()
             if field is not msgspec.UNSET
         }
@@ -245,6 +248,39 @@ async def use_level_7(queue: Any) -> None:
     show("last_error", queue.last_error)
 
 
+async def use_level_8(queue: Any) -> None:
+    await get(queue.set_policy("steps", {"retain_s": 600, "ordered": True}))
+    options = {"headers": {"trace": "7"}, "time_limit": 600, "group": "order-7"}
+    first, second = await get(queue.put_many("steps", ["1", "2"], **options))
+    show("groups", await get_all(queue.groups("steps")))
+    show("find", [job.id for job in await get_all(queue.find("steps", headers={"trace": "7"}))])
+    await show_error("wait for a ready job", lambda: queue.wait(first, timeout=0.01))
+    job = await get(queue.reserve("steps"))
+    show("headers and group", [dict(job.headers), job.group])
+    await get(job.delete("done", put=[client.Successor("next", "step")]))
+    show("wait", await get(queue.wait(first, timeout=10)))
+    show("successor", (await get(queue.peek_next("next"))).body)
+    show("cancel", await get(queue.cancel(second)))
+    show("wait for a cancelled job", await get(queue.wait(second, timeout=10)))
+
+    for body in ("old", "new"):
+        show("replace", [*await get(queue.put_unique("latest", body, "key", replace=True))])
+    job = await get(queue.peek(tube="latest", unique="key"))
+    show("peek by unique key", job)
+    show("delete_many", await get(queue.delete_many([job.id])))
+
+    await get(queue.set_policy("children", {"retain_s": 600}))
+    parent = await get(queue.open_parent("parents", "sum"))
+    await get(queue.put("children", "part", parent=parent))
+    await get(queue.close_parent(parent))
+    show("reserve of a waiting parent", await get(queue.reserve("parents", timeout=0)))
+    job = await get(queue.reserve("children"))
+    await get(job.delete("42"))
+    job = await get(queue.reserve("parents", timeout=10))
+    show("child_results", await get_all(job.child_results()))
+    await get(job.delete())
+
+
 async def use_all(queue: Any) -> None:
     await use_jobs(queue)
     await use_policies(queue)
@@ -253,6 +289,8 @@ async def use_all(queue: Any) -> None:
     show("trouble", queue.trouble)
     if int(sys.argv[2]) >= 7:
         await use_level_7(queue)
+    if int(sys.argv[2]) >= 8:
+        await use_level_8(queue)
     await get(queue.put("held", "until the client is closed"))
     show("reserve without a timeout", (await get(queue.reserve("held"))).id)
 

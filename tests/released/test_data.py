@@ -19,14 +19,18 @@ from twisted.internet.threads import deferToThread
 from raftd import config
 from raftd.cli.backups import backup_file
 from raftd.cli.main import main
+from raftd.client import Client
+from raftd.client.brokers.store import ResultStore
 from raftd.common import exit_signals
 from raftd.daemon.service import RaftdService
+from raftd.jobs.model import StoredBody
 from raftd.jobs.snapshot.read import load
 from raftd.raft.messages import MemberAddress
 from raftd.storage.filesystem import RealFileSystem
 from raftd.storage.snapshots import SnapshotReader
 from raftd.testing.local_cluster import free_ports, wait_for
 from raftd.wire import client as w
+from tests.released.fill import LARGE_BODY, STORED_VALUES
 from tests.released.gaps import find_closed, find_lost
 from tests.released.make_data import CLUSTER, OPERATE, PASSPHRASE
 from tests.released.node_requests import Node, find_json_keys, read_output, send
@@ -51,6 +55,7 @@ EXCLUDED_OF = {
 GROWING = {
     *("age", "age_s", "age_ms", "ago_ms", "oldest_s", "finished_ms"),
     *("dead_ms", "dead_for", "dead_for_s", "buried_ms", "buried_for", "buried_for_s"),
+    *("running_ms", "running_for", "running_for_s"),
 }
 SHRINKING = {
     *("left", "left_s", "left_ms", "time-left"),
@@ -172,6 +177,18 @@ class Version:
             found += [f"{request}: {lost}" for lost in differences(before, now, excluded)]
         return found
 
+    def check_stored_values(self):
+        """Check that the current client finds a large body and the values of a result store."""
+        if self.level < 8:
+            return
+        token = self.directory / "token"
+        token.write_text(self.token)
+        token.chmod(0o600)
+        with Client(f"raftd://127.0.0.1:{self.node.client}?token={token}") as client:
+            store = ResultStore(client, "tasks")
+            assert {key: store.get(key) for key in STORED_VALUES} == STORED_VALUES
+            assert client.peek_next("large").body == LARGE_BODY
+
 
 @pytest.fixture(params=RELEASED)
 def version(request, tmp_path, monkeypatch):
@@ -188,6 +205,7 @@ async def test_a_data_directory_opens_with_all_data(version):
     async with version.served():
         requests = [request for request in version.replies if request not in files]
         found += await deferToThread(version.compare, requests)
+        await deferToThread(version.check_stored_values)
     keys = find_json_keys(version.current)
     found += [f"{key} is missing" for key in sorted(find_lost(version.level, "json", keys))]
     if version.level == 1:
@@ -205,11 +223,22 @@ def test_a_snapshot_is_loaded_with_all_data(version):
     clients = int(version.level > 1)
     assert [job.body for job in held] == [b"held", b"for the client", b"pushed"][: 1 + 2 * clients]
     assert len(machine.tubes["nothing"].waiters) == 1 + clients
+    if version.level >= 8:
+        (large,) = (job for job in machine.jobs.values() if job.tube.name == "large")
+        assert isinstance(large.body, StoredBody)
+        assert machine.keys.used["large-1"][2:4] == (large.id, 1)
 
 
 @pytest.mark.parametrize(
     ("version", "name"),
-    [(1, "backup"), (6, "backup"), (6, "encrypted"), (7, "encrypted")],
+    [
+        (1, "backup"),
+        (6, "backup"),
+        (6, "encrypted"),
+        (7, "encrypted"),
+        (8, "backup"),
+        (8, "encrypted"),
+    ],
     indirect=["version"],
 )
 @pytest_twisted.ensureDeferred
@@ -238,5 +267,6 @@ async def test_a_backup_is_restored_with_all_data(version, name):
     async with version.served():
         found = await deferToThread(version.compare, requests)
         bodies = await deferToThread(lambda: [version.send(job)[1]["body"] for job in reserved])
+        await deferToThread(version.check_stored_values)
     assert not found, "\n".join(found)
     assert bodies == [jobs[request]["body"] for request in reserved] != []
