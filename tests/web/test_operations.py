@@ -9,7 +9,7 @@ from raftd.common.passwords import hash_token
 from raftd.limits import MAX_DELIVERED_BYTES
 from raftd.schema import commands as c
 from raftd.schema import users as g
-from raftd.schema.levels import FEATURE_LEVEL
+from raftd.schema.levels import FEATURE_LEVEL, VERSION_0_3_LEVEL
 from raftd.sim.cluster import SimCluster
 from tests.server.harness import Listeners, change_access, make_users
 from tests.web.calls import JSON
@@ -34,7 +34,7 @@ def start(level: int = FEATURE_LEVEL) -> tuple[Listener, set[type]]:
     return Listener(cluster, 1), submitted
 
 
-@pytest.mark.parametrize("level", [6, 7, FEATURE_LEVEL])
+@pytest.mark.parametrize("level", [6, 7, 8, FEATURE_LEVEL])
 def test_requests_have_the_same_effect_at_each_level(level):
     listener, submitted = start(level)
     request, key = listener.request, {"Content-Type": "application/json", "Idempotency-Key": "k"}
@@ -70,7 +70,7 @@ def test_requests_have_the_same_effect_at_each_level(level):
     assert request("PUT", "/v1/schedules/s", {"tube": "t", "every_s": 900})[0] == 200
 
     submitted -= {c.Put, c.CloseSession, c.Leave}
-    if level == FEATURE_LEVEL:
+    if level >= VERSION_0_3_LEVEL:
         assert submitted == {c.Perform}
     elif level == c.Perform.since:
         assert submitted == {c.Perform, c.Watch, c.Ignore, c.Reserve}

@@ -192,7 +192,7 @@ def test_a_restored_node_has_the_same_replies_and_state(seed):
     assert refused > 0
 
 
-@pytest.mark.parametrize("level", [7, FEATURE_LEVEL])
+@pytest.mark.parametrize("level", [7, 8, FEATURE_LEVEL])
 @pytest.mark.parametrize("seed", range(3))
 def test_the_model_of_the_simulator_has_the_same_replies_and_state(seed, level):
     life, now_ms = Life(seed), NOW
