@@ -11,6 +11,7 @@ from raftd.jobs.policies import enforcement
 from raftd.jobs.state import Queue
 from raftd.jobs.workflows import dependencies
 from raftd.schema import replies as r
+from raftd.schema.levels import VERSION_0_4_LEVEL
 from raftd.schema.users import Right
 
 
@@ -18,6 +19,20 @@ def find_parent(queue: Queue, session: AnySession, id: int) -> Job | Refusal:
     """Return a parent job, or an error reply if the session may not put jobs into its tube."""
     job = permissions.find_job(queue, session, id, Right.PUT)
     return r.NotFound() if isinstance(job, Job) and id not in queue.workflows.parents else job
+
+
+def is_abandoned(queue: Queue, id: int) -> bool:
+    """Return whether a parent has expired or been deleted, so that new children have no parent.
+
+    Its children continue, and must be able to put their successors and siblings. This also applies
+    if the parent's outcome is no longer known.
+    """
+    if queue.level < VERSION_0_4_LEVEL or id > queue.last_id:
+        return False
+    if id in queue.jobs or id in queue.workflows.parents:
+        return False
+    ending = queue.tracking.endings.find(id)
+    return ending is None or ending[1] in ("expired", "removed")
 
 
 def close(queue: Queue, session: AnySession, id: int) -> r.Touched | Refusal:

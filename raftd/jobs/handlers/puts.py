@@ -92,7 +92,7 @@ def _check_parent(queue: Queue, session: AnySession, id: int) -> Refusal | None:
     job = parents.find_parent(queue, session, id)
     if isinstance(job, Job):
         return None if job.is_waiting else r.NotFound()
-    return job
+    return None if parents.is_abandoned(queue, id) else job
 
 
 def _insert_jobs(queue: Queue, session: AnySession, tube: Tube, put: o.Put) -> None:

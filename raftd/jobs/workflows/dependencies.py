@@ -26,8 +26,12 @@ def open_parent(queue: Queue, job: Job, open_ms: int) -> None:
 
 
 def add_child(queue: Queue, job: Job, parent_id: int) -> None:
+    """Make `job` a child of `parent_id`, unless that job has expired or been deleted."""
     workflows = queue.workflows
-    workflows.parents[parent_id].children.append(job.id)
+    parent = workflows.parents.get(parent_id)
+    if parent is None:
+        return
+    parent.children.append(job.id)
     workflows.child_count += 1
     workflows.parent_ids.add(job.id, parent_id)
 

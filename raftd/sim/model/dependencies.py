@@ -13,6 +13,7 @@ from raftd.sim.model import users as access
 from raftd.sim.model.users import NOT_FOUND, Key, Refusal
 
 WAITING_MS = 1 << 60
+_VERSION_0_4_LEVEL = 9
 _OUTCOMES = ("done", "dead", "cancelled", "expired", "removed")
 
 Model = Any  # avoids a circular import
@@ -38,7 +39,7 @@ def describe_children(model: Model, id: int) -> list[Any] | None:
 
 
 def job_created(model: Model, job: Job, parent: int, open_ms: int) -> None:
-    if parent:
+    if parent in model.parents:
         job["parent"] = parent
         model.parents[parent]["children"].append(job["id"])
     if open_ms:
@@ -48,6 +49,10 @@ def job_created(model: Model, job: Job, parent: int, open_ms: int) -> None:
 
 def check_parent(model: Model, key: Key, id: int) -> Refusal:
     """Return an error reply unless the session can add a child to the job `id`."""
+    is_gone = id <= model.last_id and id not in model.jobs and id not in model.parents
+    is_abandoned = id not in model.endings or model.endings[id][1] in ("expired", "removed")
+    if model.level >= _VERSION_0_4_LEVEL and is_gone and is_abandoned:
+        return None
     refusal = access.require_job(model, key, "put", id) if model.users else None
     can_add = id in model.parents and id in model.jobs and is_waiting(model.jobs[id])
     return refusal or (None if can_add else [NOT_FOUND])

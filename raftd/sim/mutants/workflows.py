@@ -66,6 +66,11 @@ def _children_outlive_a_cancelled_parent(original: Any) -> Any:
     return dependencies.drop_parent
 
 
+@mutant("children of an expired parent rejected", parents, "is_abandoned")
+def _children_of_an_expired_parent_rejected(original: Any) -> Any:
+    return lambda queue, id: False
+
+
 @mutant("waiting job treated as delayed", Job, "is_waiting")
 def _waiting_job_treated_as_delayed(original: Any) -> Any:
     return property(lambda self: False)

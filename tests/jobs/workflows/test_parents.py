@@ -122,6 +122,37 @@ def test_a_parent_that_is_not_closed_expires_and_its_children_run():
     assert queue.is_empty()
 
 
+@pytest.mark.parametrize("end", [lambda queue: queue.later(100), lambda queue: queue.finish(1)])
+def test_a_child_puts_jobs_without_a_parent_after_its_parent_has_expired_or_been_deleted(end):
+    queue = Flows()
+    queue.add(parent=queue.add(tube="parents", open_ms=100))
+    job = queue.reserve()
+    end(queue)
+    assert queue.send(parent=job.parent) == r.InsertedMany(3, 1, False)
+    step = o.DeleteAndPut((job.id, job.token), [o.Put("mail", [JOB], parent=job.parent)])
+    assert queue.request(step) == r.InsertedMany(4, 1, False)
+    queue.restarted()
+    assert [queue.reserve().parent for _ in range(2)] == [0, 0]
+    queue.finish(3, 4)
+    assert queue.is_empty()
+
+
+def test_a_cancelled_or_finished_parent_accepts_no_children():
+    queue = with_child()
+    queue.reserve()
+    queue.cancel(1)
+    queue.close(finished := queue.open())
+    assert queue.drain("parents") == [finished]
+    assert [queue.send(parent=id) for id in (1, finished)] == [r.NotFound()] * 2
+
+
+def test_a_deleted_parent_accepts_no_children_at_level_8():
+    queue = with_child()
+    queue.machine.level = 8
+    queue.finish(1)
+    assert queue.send(parent=1) == r.NotFound()
+
+
 def test_a_waiting_parent_looks_delayed_and_cannot_be_made_ready():
     queue = with_child()
     assert (queue.job(1)["state"], queue.job(1)["time-left"]) == ("delayed", 0)
