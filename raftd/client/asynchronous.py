@@ -808,7 +808,7 @@ class AsyncClient(AsyncDriver):
         any value if it is "". `state` is `ready`, `delayed`, `reserved`, `buried` or `dead`, which
         includes the jobs that died in the tube and were moved. `origin` selects the dead letters
         from that tube. `group` must match exactly, and `parent` selects the children of that job
-        that have not ended."""
+        that have not ended, or its dead children if `state` is `dead`."""
         search = job_calls.check_search(tube, state, body, error, headers, origin, group, parent)
         return self._paginate(partial(job_calls.find, search), 0)
 

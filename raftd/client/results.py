@@ -141,7 +141,7 @@ class JobInfo(HasBody, msgspec.Struct, frozen=True):
 
     `unique` is the job's unique key. `waits_for` is `group` for a ready job that is blocked, and
     `children` or `predecessor` for a delayed job that waits for other jobs. `parent` is 0 unless
-    the job is a child that has not ended, and `children` is None unless it is a parent.
+    the job is a child that is dead or has not ended, and `children` is None unless it is a parent.
     """
 
     id: int

@@ -18,7 +18,8 @@ class Search(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkn
     Case is ignored. `body` and `error` match a substring. A header matches its whole value, or any
     value if it is empty. The state "dead" selects the dead jobs that are in `tube` or died there.
     `origin` selects the dead jobs that died in that tube. `group` must match exactly, and
-    `parent` selects the children of that job that have not ended.
+    `parent` selects the children of that job that have not ended, or its dead children in a
+    search for dead jobs.
     """
 
     since = 8

@@ -60,6 +60,14 @@ def test_a_parent_shows_its_progress_and_the_results_of_its_children(monkeypatch
     assert read(client, w.ChildResultsRequest(99, 3)).results is None
 
 
+def test_a_dead_child_shows_its_parent():
+    client = connect(max_attempts=1)
+    parent = replace(put(b"x", tube="parents"), open_ms=60_000)
+    client.submit(parent, replace(put(b"a"), parent=1), RESERVE, o.Fail([(2, 0)]))
+    found = read(client, w.FindRequest(99, Search("mail", "dead", parent=1))).jobs
+    assert [(job.id, job.parent) for job in found] == [(2, 1)]
+
+
 def test_a_job_is_found_by_its_unique_key():
     client, key = connect(), o.Unique("key", replaces=True)
     client.submit(replace(put(b"old"), unique=key), RESERVE, replace(put(b"new"), unique=key))

@@ -114,7 +114,8 @@ def _read_report(
     type=ID,
     metavar="ID",
     callback=lambda context, option, id: id or 0,
-    help="Select the children of this job that have not ended.",
+    help="Select the children of this job that have not ended, or its dead children if the state "
+    "is dead.",
 )
 @click.option(
     "--limit",

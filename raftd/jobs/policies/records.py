@@ -154,6 +154,8 @@ def job_removed(queue: Queue, job: Job) -> None:
     cancel_expiry(queue, job)
     free_unique_key(queue, job)
     queue.policies.ttls.pop(job.id, None)
+    if queue.workflows.former_parent_ids.count:
+        queue.workflows.former_parent_ids.pop(job.id, None)
     record = queue.policies.policy_records.pop(job.id)
     add_to_dead_count(queue, job.tube, -(record.dead_reason != ""))
 

@@ -466,8 +466,16 @@ class SuccessorsPiece(Piece, frozen=True, tag=49):
     rows: list[tuple[int, int]]
 
 
+class FormerParentIdsPiece(Piece, frozen=True, tag=50):
+    """Children that have died: (job, parent)."""
+
+    since = 9
+
+    rows: list[tuple[int, int]]
+
+
 GroupPiece = GroupsPiece | OutdatedGroupsPiece | MembersPiece
-DependencyPiece = ParentPiece | ParentIdsPiece | SuccessorsPiece
+DependencyPiece = ParentPiece | ParentIdsPiece | SuccessorsPiece | FormerParentIdsPiece
 TrackingPiece = DetailsPiece | AttemptsPiece | CancelledPiece | EndingsPiece
 #: Pieces that hold session state.
 SessionStatePiece = (

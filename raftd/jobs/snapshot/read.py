@@ -164,7 +164,12 @@ class Loader:
                 self._load_tracking(piece)
             case p.GroupsPiece() | p.OutdatedGroupsPiece() | p.MembersPiece():
                 self._load_groups(piece)
-            case p.ParentPiece() | p.ParentIdsPiece() | p.SuccessorsPiece():
+            case (
+                p.ParentPiece()
+                | p.ParentIdsPiece()
+                | p.FormerParentIdsPiece()
+                | p.SuccessorsPiece()
+            ):
                 self._load_dependencies(piece)
             case p.EndPiece():
                 machine.clients.detaching.update(
@@ -293,6 +298,8 @@ class Loader:
                     workflows.parent_ids.add(id, parent_id)
                     if machine.jobs[id].state is JobState.BURIED:
                         dependencies.count_buried(machine, machine.jobs[id], 1)
+            case p.FormerParentIdsPiece():
+                workflows.former_parent_ids.update(piece.rows)
             case p.SuccessorsPiece():
                 workflows.successors.update(piece.rows)
 

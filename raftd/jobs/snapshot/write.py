@@ -218,6 +218,8 @@ def _dump_dependencies(workflows: Workflows, max_items: int) -> Iterator[p.Piece
             yield p.ParentPiece(*fields, parent.children[start : start + max_items].tolist())
     links = ((id, workflows.parent_ids[id]) for id in sorted(workflows.parent_ids))
     yield from map(p.ParentIdsPiece, _batches(links, max_items))
+    links = ((id, workflows.former_parent_ids[id]) for id in sorted(workflows.former_parent_ids))
+    yield from map(p.FormerParentIdsPiece, _batches(links, max_items))
     yield from map(p.SuccessorsPiece, _batches(sorted(workflows.successors.items()), max_items))
 
 

@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from raftd.jobs.model import Job, StoredBody
 from raftd.jobs.state import Queue
+from raftd.jobs.workflows import dependencies
 from raftd.limits import MAX_SEARCHED_BYTES, MAX_SEARCHED_JOBS
 from raftd.schema.search import Search
 
@@ -81,11 +82,18 @@ def _has_state(queue: Queue, job: Job, search: Search) -> bool:
         return False
     if search.group and queue.workflows.find_group_name(job.id) != search.group:
         return False
-    if search.parent and queue.workflows.parent_ids.get(job.id) != search.parent:
+    if search.parent and _find_parent_id(queue, job, search) != search.parent:
         return False
     if search.state == "dead":
         return queue.policy_record(job).dead_reason != ""
     return not search.state or search.state == job.state.name.lower()
+
+
+def _find_parent_id(queue: Queue, job: Job, search: Search) -> int | None:
+    """Return the job's parent. Only a search for dead jobs includes children that have ended."""
+    if search.state == "dead" or search.origin:
+        return dependencies.find_parent_id(queue, job)
+    return queue.workflows.parent_ids.get(job.id)
 
 
 def _count_text(queue: Queue, job: Job, search: Search) -> int:

@@ -16,6 +16,7 @@ from raftd.jobs.model import WAITING_MS, Job
 from raftd.jobs.policies import records
 from raftd.jobs.state import Queue
 from raftd.jobs.workflows.tables import Parent
+from raftd.schema.levels import VERSION_0_4_LEVEL
 from raftd.schema.replies import JobOutcome
 
 
@@ -34,6 +35,15 @@ def add_child(queue: Queue, job: Job, parent_id: int) -> None:
     parent.children.append(job.id)
     workflows.child_count += 1
     workflows.parent_ids.add(job.id, parent_id)
+
+
+def find_parent_id(queue: Queue, job: Job) -> int:
+    """Return the parent of a child that has not ended or is dead, or 0."""
+    workflows = queue.workflows
+    former_id = workflows.former_parent_ids.get(job.id)
+    if former_id is not None and queue.policy_record(job).dead_reason:
+        return former_id
+    return workflows.parent_ids.get(job.id) or 0
 
 
 def set_timer(queue: Queue, id: int, due_ms: int | None) -> None:
@@ -71,6 +81,8 @@ def job_ended(queue: Queue, job: Job, outcome: JobOutcome) -> None:
     if parent_id is None:
         return
     del workflows.parent_ids[job.id]
+    if outcome == "dead" and queue.level >= VERSION_0_4_LEVEL:
+        workflows.former_parent_ids.add(job.id, parent_id)
     parent = workflows.parents.get(parent_id)
     if parent is not None:
         parent.outcomes[outcome] = parent.outcomes.get(outcome, 0) + 1

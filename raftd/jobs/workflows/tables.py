@@ -143,6 +143,8 @@ class Workflows:
         self.child_count = 0  # total length of `Parent.children`
         #: The parent of each child that has not ended.
         self.parent_ids: IdTable[int] = IdTable()
+        #: The parent of each child that has died, until the child is removed.
+        self.former_parent_ids: IdTable[int] = IdTable()
         #: For a job that was replaced while it was reserved, the job that waits for its end.
         self.successors: dict[int, int] = {}
 

@@ -19,6 +19,7 @@ from raftd.jobs.policies.records import read_unique_job
 from raftd.jobs.queries import Query
 from raftd.jobs.sessions.waits import find_running_since_ms
 from raftd.jobs.tracking import attempts
+from raftd.jobs.workflows import dependencies
 from raftd.jobs.workflows.tables import MAX_COMPARED_GROUPS
 from raftd.limits import MAX_CHILDREN_SCANNED, MAX_COUNTED_JOBS
 from raftd.node.gateway.ordered_channel import scan_nothing
@@ -171,7 +172,7 @@ def describe_job(
         ),
         record.unique,
         machine.workflows.find_group_name(job.id),
-        machine.workflows.parent_ids.get(job.id) or 0,
+        dependencies.find_parent_id(machine, job),
         machine.workflows.describe_children(job.id),
         find_wait_reason(machine, job),
     )

@@ -72,6 +72,7 @@ def describe_machine(machine: StateMachine) -> list[Description]:
                 workflows.parent_ids.get(job.id) or 0,
                 workflows.successors.get(job.id, 0),
             ],
+            "former parent": workflows.former_parent_ids.get(job.id) or 0,
         }
         for job in machine.jobs.values()
     }
@@ -227,6 +228,7 @@ def describe_machine(machine: StateMachine) -> list[Description]:
             *machine.tracking.details,
             *workflows.members,
             *workflows.parent_ids,
+            *workflows.former_parent_ids,
             *workflows.successors,
         }
         - jobs.keys(),
@@ -304,6 +306,7 @@ def describe_model(model: Model) -> list[Description]:
             "details": msgspec.msgpack.encode([job[name] for name in _DETAILS]),
             "attempt": [job[name] for name in _ATTEMPT] if job["state"] == "reserved" else None,
             "group, parent, successor": [job["group"], job["parent"], job["successor"]],
+            "former parent": job["former parent"],
         }
         for id, job in model.jobs.items()
     }

@@ -1,7 +1,8 @@
 """Reference model of parent jobs and successors, used by `queue.py`.
 
-A job has the id of its `parent` and of its `successor` until it ends, or 0. A job that waits for
-other jobs is delayed, and `WAITING_MS` is added to its deadline.
+A job has the id of its `parent` and of its `successor` until it ends, or 0. A child that has died
+has a `former parent`. A job that waits for other jobs is delayed, and `WAITING_MS` is added to its
+deadline.
 """
 
 from __future__ import annotations
@@ -72,6 +73,8 @@ def job_ended(model: Model, job: Job, outcome: str) -> None:
         _end_wait(model, model.jobs[job["successor"]])
     id = job["parent"]
     job |= {"parent": 0, "successor": 0}
+    if id and outcome == "dead" and model.level >= _VERSION_0_4_LEVEL:
+        job["former parent"] = id
     if (parent := model.parents.get(id)) is not None:
         parent["outcomes"].append(outcome)
         if parent["due"] is None and not _find_pending(model, id):

@@ -837,6 +837,7 @@ class Model:
             "position": None,
             "holds": "",
             "parent": 0,
+            "former parent": 0,
             "successor": 0,
             "state": "new",
             "deadline": 0,

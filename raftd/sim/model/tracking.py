@@ -151,7 +151,7 @@ def find_jobs(model: Model, search: list[Any], after: int, up_to: int) -> list[i
         )
         and origin in ("", job["origin"])
         and group in ("", job["group"])
-        and parent in (0, job["parent"])
+        and parent in (0, job["parent"], job["former parent"] if state == "dead" or origin else 0)
         and body.lower().encode() in job["body"].lower()
         and error.lower() in model.errors.get(id, "").lower()
         and all(

@@ -160,9 +160,9 @@ class JobView(Struct):
     first. `traceback` belongs to the last failure.
 
     `unique`, `group`: the unique key and the group, or empty. `parent`: null unless the job is a
-    child that has not ended. `children`: null unless it is a parent. `waits_for`: `group` for a
-    ready job that is blocked, `children` or `predecessor` for a delayed job that waits for other
-    jobs, or empty.
+    child that is dead or has not ended. `children`: null unless it is a parent. `waits_for`:
+    `group` for a ready job that is blocked, `children` or `predecessor` for a delayed job that
+    waits for other jobs, or empty.
     """
 
     id: JobId

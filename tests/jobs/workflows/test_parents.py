@@ -5,10 +5,12 @@ from __future__ import annotations
 import pytest
 
 from raftd.jobs.model import JobEventKind
+from raftd.jobs.tracking.search import select_jobs
 from raftd.schema import commands as c
 from raftd.schema import operations as o
 from raftd.schema import replies as r
 from raftd.schema.policy import Policy
+from raftd.schema.search import Search
 from tests.jobs.harness import JOB
 from tests.jobs.tracking.harness import CHANGED
 from tests.jobs.workflows.harness import OPEN_MS, Flows
@@ -88,6 +90,41 @@ def test_a_replay_does_not_reopen_a_parent():
     assert queue.where(1) == ("parents", "ready")
     assert queue.drain() == [2]
     assert queue.children(1) == r.Children(False, 1, 0, 0, dead=1)
+
+
+def find(queue, state, tube="mail", parent=1):
+    queue.restarted()
+    search = Search(tube, state, parent=parent)
+    return [job.id for job in select_jobs(queue.machine, search, queue.machine.tubes, 0, 9).jobs]
+
+
+@pytest.mark.parametrize("dead_letter", ["", "dead"])
+def test_a_search_finds_the_dead_children_of_a_parent_even_after_it_has_run(dead_letter):
+    queue = with_child(Policy(1, dead_letter=dead_letter))
+    queue.add()
+    queue.change(o.Fail, *queue.ids())
+    assert (queue.children(1).dead, find(queue, "dead")) == (1, [2])
+    assert queue.drain("parents") == [1]
+    assert (find(queue, "dead"), find(queue, "dead", parent=3)) == ([2], [])
+    assert find(queue, "", dead_letter or "mail") == []
+    queue.finish(2, 3)
+    assert queue.is_empty()
+
+
+def test_a_replayed_child_is_found_if_it_dies_again():
+    queue = with_child(Policy(1, dead_letter="dead"))
+    queue.fail(*queue.ids())
+    queue.request(o.Replay(o.Selection("dead"), "move"))
+    assert (find(queue, "dead"), find(queue, ""), queue.reserve().parent) == ([], [], 0)
+    queue.fail(2)
+    assert (queue.children(1).dead, find(queue, "dead")) == (1, [2])
+
+
+def test_a_dead_child_forgets_its_parent_at_level_8():
+    queue = with_child(Policy(1))
+    queue.machine.level = 8
+    queue.fail(*queue.ids())
+    assert find(queue, "dead") == []
 
 
 def test_children_can_be_added_only_while_the_parent_waits():
