@@ -33,6 +33,7 @@ _EVENT_TEXTS = {
     "given-back": "released because its client disconnected",
     "dead": "declared dead",
     "dropped": "removed from a full tube",
+    "superseded": "removed, because its replacement runs instead",
     "put-back": "put back",
 }
 

@@ -156,6 +156,8 @@ def _describe(kind: JobEventKind, job: Job, client: SessionKey | None) -> str:
             return "removed: its time to live expired"
         case JobEventKind.CANCELLED:
             return "removed: it was cancelled"
+        case JobEventKind.SUPERSEDED:
+            return "removed: its replacement runs instead"
         case JobEventKind.DROPPED:
             return "removed: it was the oldest job of a full tube"
 

@@ -26,6 +26,7 @@ from raftd.schema.policy import NO_POLICY, DeadReason, Policy, PolicyChange, for
 _OUTCOMES: dict[JobEventKind, r.JobOutcome] = {
     JobEventKind.EXPIRED: "expired",
     JobEventKind.DROPPED: "removed",
+    JobEventKind.SUPERSEDED: "removed",
     JobEventKind.CANCELLED: "cancelled",
 }
 
@@ -244,18 +245,25 @@ def requeue(
     event: JobEventKind,
     session: SessionKey | None,
 ) -> None:
-    """Return `job` to its tube, or expire it if its time to live elapsed while it was reserved."""
+    """Return `job` to its tube, or expire it if its time to live elapsed while it was reserved.
+
+    If its replacement is waiting, the job is removed, so that the replacement runs instead.
+    """
     if remove_if_cancelled(queue, job, event, session):
         return
     if queue.policy_record(job).has_expired and records.find_ttl_ms(queue, job):
         _report_event(queue, job, event, session)
         _expire(queue, job)
+    elif queue.workflows.successors and dependencies.is_superseded(queue, job):
+        _report_event(queue, job, event, session)
+        discard(queue, job, JobEventKind.SUPERSEDED)
+        reservations.reservation_ended(queue, job.tube)
     else:
         placement.enqueue(queue, job, delay_ms, event, session)
 
 
 def discard(queue: Queue, job: Job, event: JobEventKind) -> None:
-    """Remove a dequeued job that has expired, or was evicted or cancelled."""
+    """Remove a dequeued job that has expired, or was evicted, superseded or cancelled."""
     placement.remove(queue, job, _OUTCOMES[event])
     _report_event(queue, job, event, None)
 

@@ -68,6 +68,12 @@ def count_buried(queue: Queue, job: Job, change: int) -> None:
         parent.buried += change
 
 
+def is_superseded(queue: Queue, job: Job) -> bool:
+    """Return whether a replacement is waiting for `job`, and runs instead of its next attempt."""
+    successor = queue.jobs.get(queue.workflows.successors.get(job.id, 0))
+    return queue.level >= VERSION_0_4_LEVEL and successor is not None and successor.is_waiting
+
+
 def job_ended(queue: Queue, job: Job, outcome: JobOutcome) -> None:
     """Inform the jobs that wait for `job`, which has died or is being removed.
 

@@ -68,6 +68,11 @@ def close(model: Model, key: Key, id: int) -> Refusal:
     return None
 
 
+def is_superseded(model: Model, job: Job) -> bool:
+    has_successor = job["successor"] in model.jobs and is_waiting(model.jobs[job["successor"]])
+    return has_successor and model.level >= _VERSION_0_4_LEVEL
+
+
 def job_ended(model: Model, job: Job, outcome: str) -> None:
     if job["successor"] in model.jobs and is_waiting(model.jobs[job["successor"]]):
         _end_wait(model, model.jobs[job["successor"]])

@@ -382,6 +382,10 @@ def requeue(model: Model, job: Job, delay_ms: int) -> None:
         return
     if job["expired"] and _find_ttl(model, job):
         _expire(model, job)
+    elif dependencies.is_superseded(model, job):
+        model.remove(job, "removed")
+        if job["tube"] in model.policies:
+            model.dispatch(job["tube"])
     else:
         model.enqueue(job, delay_ms)
 

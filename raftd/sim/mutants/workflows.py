@@ -81,6 +81,11 @@ def _maximum_delay_of_a_replaced_job_restarts(original: Any) -> Any:
     return lambda new, unique, age_ms: original(new, unique, 0)
 
 
+@mutant("stale job retried before its replacement", dependencies, "is_superseded")
+def _stale_job_retried_before_its_replacement(original: Any) -> Any:
+    return lambda queue, job: False
+
+
 @mutant("successors put after a lost reservation", transitions, "TRANSITIONS")
 def _successors_put_after_a_lost_reservation(original: Any) -> Any:
     def delete_and_put(original: Any, queue: Queue, session: Any, step: o.DeleteAndPut) -> Any:

@@ -263,6 +263,7 @@ const CAUSES = {
   expired: "policy",
   failed: "time limit",
   released: "end of the session",
+  superseded: "replacement",
   "given-back": "end of the session",
 };
 

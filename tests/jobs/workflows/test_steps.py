@@ -105,14 +105,59 @@ def test_the_postponement_is_limited():
 
 
 @pytest.mark.parametrize("end", [o.Delete, o.DeadLetter])
-def test_a_reserved_job_keeps_one_successor(end):
+def test_a_reserved_job_keeps_one_successor_across_retries_at_level_8(end):
     queue = Flows()
+    queue.machine.level = 8
     queue.add("reserved", unique=KEY)
     assert [queue.send(new_job(body), unique=KEY).first for body in (b"a", b"b")] == [2, 2]
     queue.fail(1)
     assert queue.ids() == [1]
     queue.change(end, 1)
     assert queue.reserve().body == b"b"
+
+
+def with_replacement(**policies):
+    """Return a queue in which job 2 waits for the reserved job 1, which it replaces."""
+    queue = Flows(**policies)
+    queue.add("reserved", unique=KEY)
+    assert [queue.send(new_job(body), unique=KEY).first for body in (b"a", b"b")] == [2, 2]
+    assert queue.ids() == []
+    return queue
+
+
+@pytest.mark.parametrize("policy", [None, Policy(5, backoff_ms=(60_000,), concurrency=1)])
+@pytest.mark.parametrize(
+    ("end", "outcome"),
+    [
+        (lambda queue: queue.fail(1), "removed"),
+        (lambda queue: queue.later(TTR_MS), "removed"),
+        (lambda queue: (queue.lose_worker(), queue.do(c.Attach(11, b"other"))), "removed"),
+        (lambda queue: queue.change(o.Release, 1), "removed"),
+        (lambda queue: (queue.cancel(1), queue.fail(1)), "cancelled"),
+        (lambda queue: queue.finish(1), "done"),
+    ],
+)
+def test_a_replacement_runs_instead_of_the_next_attempt(policy, end, outcome):
+    queue = with_replacement(mail=policy)
+    end(queue)
+    assert queue.outcome(1) == outcome
+    job = queue.reserve()
+    assert (job.id, job.body, job.failures) == (2, b"b", 0)
+    queue.finish(2)
+    assert queue.is_empty()
+
+
+def test_a_replaced_job_dies_after_its_last_attempt():
+    queue = with_replacement(mail=Policy(1))
+    queue.fail(1)
+    assert (queue.outcome(1), queue.drain()) == ("dead", [2])
+
+
+def test_a_replaced_job_is_retried_if_its_replacement_was_deleted():
+    queue = with_replacement()
+    queue.finish(2)
+    queue.fail(1)
+    assert queue.drain() == [1]
 
 
 def test_replacing_obeys_the_size_limit_and_never_evicts():
