@@ -45,6 +45,15 @@ def test_groups_are_listed_by_size_with_what_blocks_them():
     assert [(job.id, job.state, job.waits_for) for job in found] == [(2, "ready", "group")]
 
 
+def test_a_listing_marks_the_jobs_that_exceed_the_concurrency_of_their_group():
+    client = connect(group_concurrency=3)
+    client.submit(replace(put(*[b"x"] * 5), group="g"), RESERVE)
+    client.submit(o.Put("mail", [o.NewJob(0, 0, 60_000, b"urgent")], group="g"))
+    found = read(client, w.FindRequest(99, Search("mail", "ready"))).jobs
+    assert [job.id for job in found if job.waits_for == "group"] == [3, 4, 5]
+    assert read(client, w.TubeRequest(99, "mail")).tubes[0].blocked == 3
+
+
 def test_a_parent_shows_its_progress_and_the_results_of_its_children(monkeypatch):
     monkeypatch.setattr(workflows, "MAX_CHILDREN_SCANNED", 2)
     client = connect(retain_ms=60_000)

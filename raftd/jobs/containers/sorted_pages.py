@@ -71,6 +71,14 @@ class SortedPages(Generic[T]):
         """Return the greatest item, or None if the collection is empty."""
         return self._lasts[-1] if self._lasts else None
 
+    def at(self, index: int) -> T:
+        """Return the item at a position. This scans the pages before it. Raises IndexError."""
+        for page in self._pages:
+            if index < len(page):
+                return page[index]
+            index -= len(page)
+        raise IndexError(index)
+
     def from_item(self, item: _Ordered, key: Callable[[T], Any] | None = None) -> Iterator[T]:
         """Yield the items that are not less than `item`, in order. `key` is as in `bisect`.
 

@@ -60,8 +60,13 @@ def is_blocked(queue: Queue, job: Job) -> bool:
     member = queue.workflows.members.get(job.id)
     if member is None or job.state is not _READY:
         return False
-    head = member.group.head
-    return head is None or (member.group.rules.is_ordered and head[2] != job.id)
+    group = member.group
+    if group.head is None:
+        return True
+    if group.rules.is_ordered:
+        return group.head[2] != job.id
+    available = group.ready.count - group.blocked
+    return group.blocked > 0 and (job.pri, job.id) >= group.ready.at(available)
 
 
 # -- groups -------------------------------------------------------------------------------------
