@@ -269,6 +269,8 @@ def restore(queue: Queue, put: c.PutBack, session: SessionKey) -> None:
     if put.ttl_ms:
         records.set_ttl(queue, job, put.ttl_ms)
     if put.group:
-        groups.join(queue, job, put.group)
+        groups.rejoin(queue, job, put.group)
+    if put.parent:
+        dependencies.restore_child(queue, job, put.parent)
     records.start_ttl(queue, job, put.expires_ms)
     make_ready(queue, job, JobEventKind.RESTORED, session)

@@ -123,7 +123,8 @@ class PutBack(_Command, frozen=True, tag=16):
     """Restore a deleted job if the reply to the delete could not be sent in time.
 
     `ttl_ms` is the job's own time to live, and `expires_ms` is its original expiry in log time.
-    `time_limit_ms` is its own time limit.
+    `time_limit_ms` is its own time limit. From level 9, the job returns to the front of its group,
+    and to its `parent` if that job still waits.
     """
 
     id: int
@@ -136,6 +137,7 @@ class PutBack(_Command, frozen=True, tag=16):
     headers: Annotated[Headers, Since(8)] = ()
     time_limit_ms: Annotated[int, Since(8)] = 0
     group: Annotated[str, Since(8)] = ""
+    parent: Annotated[int, Since(9, is_optional=True)] = 0
 
 
 class PutMany(_Command, frozen=True, tag=17):

@@ -237,7 +237,8 @@ class Topics:
             expiry = machine.policies.ttls.get(job.id, 0), machine.policy_record(job).expires_ms
             details = machine.tracking.find_details(job.id)
             group = machine.workflows.find_group_name(job.id)
-            options = (*expiry, details.headers, details.time_limit_ms, group)
+            parent = machine.workflows.parent_ids.get(job.id) or 0
+            options = (*expiry, details.headers, details.time_limit_ms, group, parent)
             restore = c.PutBack(
                 exchange.number, job.id, name, job.pri, job.ttr_ms, jobs[0].body, *options
             )

@@ -7,6 +7,7 @@ import pytest
 from raftd.raft.messages import AppendEntries
 from raftd.schema import commands as c
 from raftd.schema import operations
+from raftd.schema.policy import Policy, PolicyChange
 from raftd.server.context import ServerContext
 from raftd.sim.cluster import SimCluster
 from raftd.web.topics import Topics
@@ -103,6 +104,36 @@ def test_message_deleted_after_timeout_is_restored_in_order(pri):
     ]
     cluster.run(200)
     assert not listener.node.gateway.sessions
+
+
+def perform(cluster: SimCluster, *requests: operations.ConnectionOperation) -> None:
+    other = Client(cluster, follower(cluster))
+    for request in requests:
+        other.submit(c.Perform(other.session.number, request))
+    assert cluster.run(1_000, lambda: len(other.results) == len(requests))
+    other.session.close()
+    cluster.run(100)
+
+
+def test_restored_message_keeps_its_place_in_an_ordered_group():
+    cluster, listener = create_listener()
+    jobs = [operations.NewJob(5, 0, 60_000, body) for body in (b"first", b"second")]
+    ordered = operations.SetPolicies([PolicyChange("t", Policy(is_ordered=True))])
+    perform(cluster, ordered, operations.Put("t", jobs, group="g"))
+    time_out_deletion(cluster, listener)
+    messages = [listener.request("GET", "/message/t")[1]["message"] for _ in range(2)]
+    assert messages == ["first", "second"]
+
+
+def test_restored_message_keeps_its_parent():
+    cluster, listener = create_listener()
+    first, second = (operations.NewJob(5, 0, 60_000, body) for body in (b"first", b"second"))
+    parent = operations.Put("parents", [second], open_ms=60_000)
+    perform(cluster, parent, operations.Put("t", [first], parent=1))
+    time_out_deletion(cluster, listener)
+    workflows = listener.node.machine.workflows
+    assert workflows.parent_ids.get(2) == 1
+    assert (workflows.describe_children(1).pending, workflows.describe_children(1).done) == (1, 0)
 
 
 @pytest.mark.parametrize("ttl_ms", [500, 10_000])

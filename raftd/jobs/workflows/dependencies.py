@@ -10,6 +10,7 @@ ready, or cancels the next child of a cancelled parent (`handlers/parents.py`).
 from __future__ import annotations
 
 from array import array
+from bisect import bisect_left
 
 from raftd.jobs.containers.timers import Kind
 from raftd.jobs.model import WAITING_MS, Job
@@ -35,6 +36,17 @@ def add_child(queue: Queue, job: Job, parent_id: int) -> None:
     parent.children.append(job.id)
     workflows.child_count += 1
     workflows.parent_ids.add(job.id, parent_id)
+
+
+def restore_child(queue: Queue, job: Job, parent_id: int) -> None:
+    """Make a parent that still waits count a finished child that is put back as pending again."""
+    parent, parent_job = queue.workflows.parents.get(parent_id), queue.jobs.get(parent_id)
+    if parent is None or parent_job is None or not parent_job.is_waiting:
+        return
+    index = bisect_left(parent.children, job.id)
+    if job.id in parent.children[index : index + 1] and parent.outcomes.get("done"):
+        parent.outcomes["done"] -= 1
+        queue.workflows.parent_ids.add(job.id, parent_id)
 
 
 def find_parent_id(queue: Queue, job: Job) -> int:

@@ -13,8 +13,9 @@ from raftd.jobs.containers.timers import Kind
 from raftd.jobs.model import Job, JobState, Tube
 from raftd.jobs.state import Queue
 from raftd.jobs.workflows.tables import LARGE_GROUP_JOBS, Group, GroupRules, Member, TubeGroups
+from raftd.schema.levels import VERSION_0_4_LEVEL
 
-#: The position of a job that returns to the group that it held.
+#: The position of a job that returns to the group that it held, or is put back.
 _FRONT = -1
 _READY = JobState.READY  # avoids a slow enum lookup
 
@@ -157,6 +158,15 @@ def _release_hold(queue: Queue, job: Job, member: Member) -> None:
 def join(queue: Queue, job: Job, name: str) -> None:
     """Add a job that is not yet queued to a group."""
     queue.workflows.members.add(job.id, Member(_enter_group(queue, job.tube, name)))
+
+
+def rejoin(queue: Queue, job: Job, name: str) -> None:
+    """Add a job that is put back, and is not yet queued, to the front of its group."""
+    join(queue, job, name)
+    if queue.level >= VERSION_0_4_LEVEL:
+        member = queue.workflows.members[job.id]
+        member.position = _FRONT
+        member.group.line.add((_FRONT, job.id))
 
 
 def restore(queue: Queue, job: Job, name: str, position: int, holds: str) -> None:

@@ -48,6 +48,17 @@ def job_created(model: Model, job: Job, parent: int, open_ms: int) -> None:
         model.parents[job["id"]] = new | {"due": model.now_ms + open_ms}
 
 
+def job_restored(model: Model, job: Job, id: int) -> None:
+    """Return a job that is put back to the front of its group, and to its parent `id`."""
+    if job["group"] and model.level >= _VERSION_0_4_LEVEL:
+        job["position"] = -1
+    if id in model.parents and id in model.jobs and is_waiting(model.jobs[id]):
+        parent = model.parents[id]
+        if job["id"] in parent["children"] and "done" in parent["outcomes"]:
+            parent["outcomes"].remove("done")
+            job["parent"] = id
+
+
 def check_parent(model: Model, key: Key, id: int) -> Refusal:
     """Return an error reply unless the session can add a child to the job `id`."""
     is_gone = id <= model.last_id and id not in model.jobs and id not in model.parents

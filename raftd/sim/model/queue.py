@@ -886,6 +886,7 @@ class Model:
         headers: Any = (),
         time_limit_ms: int = 0,
         group: str = "",
+        parent: int = 0,
     ) -> list[Any]:
         if id in self.jobs or id in self.parents or id < 1 or id > self.last_id:
             return [NOT_FOUND]
@@ -893,6 +894,7 @@ class Model:
             tube, ttl_ms=ttl_ms, headers=headers, time_limit_ms=time_limit_ms, group=group
         )
         job = self.new_job(id, put, pri, ttr_ms, body)
+        dependencies.job_restored(self, job, parent)
         self.endings.pop(id, None)
         self.finished.pop(id, None)
         policies.start_ttl(self, job)

@@ -138,6 +138,41 @@ def test_children_can_be_added_only_while_the_parent_waits():
     assert queue.close(plain) == r.UnchangedJobs([plain])
 
 
+def put_back(queue, id, **options):
+    command = c.PutBack(1, id, "mail", JOB.pri, JOB.ttr_ms, JOB.body, **options)
+    assert queue.do(command) == [(1, r.Inserted(id))]
+
+
+def test_a_parent_waits_again_for_a_child_that_is_put_back():
+    queue = with_child(count=2)
+    queue.finish(*queue.ids(count=1))
+    put_back(queue, 2, parent=1)
+    assert queue.children(1) == r.Children(False, 2, 2, 0)
+    queue.finish(queue.ids()[1])
+    assert queue.ids("parents") == []
+    queue.finish(2)
+    assert queue.children(1) == r.Children(False, 2, 0, 0, done=2)
+    assert queue.drain("parents") == [1]
+
+
+def test_a_child_that_is_put_back_does_not_reopen_a_parent():
+    queue = with_child()
+    queue.drain()
+    put_back(queue, 2, parent=1)
+    assert queue.children(1) == r.Children(False, 1, 0, 0, done=1)
+    assert queue.drain("parents") + queue.drain() == [1, 2]
+
+
+@pytest.mark.parametrize(("level", "order"), [(8, [2, 1]), (9, [1, 2])])
+def test_a_job_that_is_put_back_returns_to_the_front_of_its_group(level, order):
+    queue = Flows(mail=Policy(is_ordered=True))
+    queue.machine.level = level
+    queue.add(count=2, group="g")
+    queue.finish(*queue.ids())
+    put_back(queue, 1, group="g")
+    assert queue.drain() == order
+
+
 def test_a_child_can_be_a_parent():
     queue = Flows()
     queue.add(parent=queue.open(parent=queue.open()))
