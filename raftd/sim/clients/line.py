@@ -283,6 +283,8 @@ class SimClient:
                 )
                 has_level = self._connection is not None and self._connection.has_level
                 has_details = has_level and variant % 3 == 0
+                if has_level and variant % 2:
+                    put = replace(put, group="a", parent=max(0, put.id - 1))
                 return (
                     replace(put, headers=(("a", "b"),), time_limit_ms=700) if has_details else put
                 )

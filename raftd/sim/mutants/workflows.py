@@ -41,6 +41,11 @@ def _buried_job_keeps_its_place_in_its_group(original: Any) -> Any:
     return lambda queue, job: None
 
 
+@mutant("job put back at the end of its group", groups, "rejoin")
+def _job_put_back_at_the_end_of_its_group(original: Any) -> Any:
+    return groups.join
+
+
 @mutant("groups keep their earlier policy", groups, "policy_changed")
 def _groups_keep_their_earlier_policy(original: Any) -> Any:
     return lambda queue, tube: None
