@@ -229,10 +229,9 @@ MAX_APPLY_BYTES = 64 << 10
 #: Size in bytes of the bodies at which an HTTP reserve stops adding jobs to its reply.
 MAX_REPLY_BYTES = 4 << 20
 
-#: Maximum size in bytes of unsent replies before a connection is closed. A single job may exceed
-#: the limit. The node stops reading earlier, when the transport's buffer (64 KiB) is full, but the
-#: jobs for pending reserves and for the 16 subscriptions of a session can still follow.
-MAX_UNSENT_BYTES = 32 << 20
+#: Size in bytes at which the write buffer of a Twisted transport is full. The node then stops
+#: reading from the connection, and counts its replies toward `Limits.unsent_bytes`.
+WRITE_BUFFER_BYTES = 64 << 10
 
 # -- limits that tests can lower ----------------------------------------------------------------
 
@@ -318,6 +317,9 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True):
     #: Seconds without progress after which a client that does not read its replies is disconnected.
     #: Its jobs are requeued when its session ends.
     no_progress_s: float = 10.0
+    #: Total size in bytes of the unsent replies on all listeners, plus one job, above which the
+    #: slowest connections are closed (`server/reply_budget.py`).
+    unsent_bytes: int = 64 << 20
 
 
 LIMITS = Limits()

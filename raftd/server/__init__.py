@@ -13,14 +13,15 @@ Invariants:
   a snapshot, runs in another thread or process.
 - Each client connection has limits on its pending requests and unsent replies. At a limit, the node
   stops reading from it.
+- The unsent replies of all clients share a memory budget. Above it, the slowest are disconnected.
 - All clients share a time budget per reactor iteration. Peer connections are exempt.
 - With TLS, no data reaches a protocol before the handshake is complete.
 - A peer's messages reach the node only after its hello has been accepted.
 
 Read the files in this order:
 
-1. `context.py`, `connection.py` and `limiter.py`: the state and behavior that the client listeners
-   share.
+1. `context.py`, `connection.py`, `limiter.py` and `reply_budget.py`: the state and behavior that
+   the client listeners share.
 2. `line.py`, `native/` and `peer/`: the line, client and peer listeners.
 3. `network.py`, `tls.py` and `auth/`: ports, encryption and authentication.
 4. `stats.py`, `health.py` and `reporter.py`: information for operators.

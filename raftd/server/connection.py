@@ -2,7 +2,8 @@
 
 Each connection writes its replies once, at the end of each loop iteration. It stops reading while
 too many requests are pending or too much data is unsent. This limits the memory and CPU time used
-by clients that send too many requests or do not read replies.
+by clients that send too many requests or do not read replies. `reply_budget.py` limits the unsent
+data of all connections together.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from raftd.common.clock import Clock, Reactor
-from raftd.limits import MAX_UNSENT_BYTES
+from raftd.limits import WRITE_BUFFER_BYTES
 from raftd.node.gateway.ordered_channel import OrderedChannel
 from raftd.node.node import Node
 from raftd.schema.users import Login
@@ -172,10 +173,12 @@ class ClientConnection(Protocol, ABC):
             self.node.call_at_iteration_end(self._finish_if_done)
 
     def send(self, data: bytes) -> None:
-        """Write `data` at the end of the iteration."""
+        """Write `data` at the end of the iteration, or immediately if it is large."""
         if not self._out:
             self.node.call_at_iteration_end(self._iteration_ended)
         self._out.append(data)
+        if len(data) > WRITE_BUFFER_BYTES:  # the reply budget does not count `_out`
+            self._flush()
 
     def set_paused(self, is_paused: bool) -> None:
         """Pause or resume handling requests."""
@@ -300,6 +303,7 @@ class ClientConnection(Protocol, ABC):
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         self._advance(ConnectionEvent.CLOSE)
         self._limiter.forget(self)
+        self._limiter.replies.release(self)
         self._limiter.cancel_login_timeout(self)
         self._limiter.release(self.host)
         self.authentication.log_out(self)
@@ -334,6 +338,7 @@ class ClientConnection(Protocol, ABC):
     def resumeProducing(self) -> None:
         """Resume once all data is sent."""
         self._output_full = False
+        self._limiter.replies.release(self)
         self.session.pause(False)
         self.node.wake()
         self._read()
@@ -476,16 +481,14 @@ class ClientConnection(Protocol, ABC):
 
     def _flush(self) -> None:
         if self._state is _CLOSED or not self._out:
+            self._out.clear()
             return
         data = b"".join(self._out)
         self._out.clear()
-        # The limit leaves room for one reply of the maximum size.
-        if self._output_full and unsent(self.transport) > MAX_UNSENT_BYTES + self.node.max_job_size:
-            self._log.info("closed a connection: the client is not reading its replies")
-            self.abort()
-            return
         self._written += len(data)
         write_immediately(self.transport, data)
+        if self._output_full:
+            self._limiter.replies.charge(self, len(data), self.node)
 
 
 class ConnectionFactory(Factory):

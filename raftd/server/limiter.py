@@ -17,6 +17,7 @@ from twisted.logger import Logger
 from raftd.common.addresses import is_loopback
 from raftd.common.clock import Clock
 from raftd.limits import MAX_DESCRIPTORS
+from raftd.server.reply_budget import ReplyBudget, ReplyConnection
 from raftd.server.runtime.reactor import find_call_soon
 from raftd.server.runtime.sockets import source_key
 
@@ -149,6 +150,7 @@ class ConnectionLimiter:
         #: The number of failed logins, and of refused requests and connections, by listener and
         #: reason.
         self.refusals: Counter[tuple[str, str]] = Counter()
+        self.replies = ReplyBudget(clock, self._slow_reader_closed)
         #: The end of this iteration's time slice for clients, or None if it has not started.
         self._slice_ends_s: float | None = None
 
@@ -211,6 +213,17 @@ class ConnectionLimiter:
                 del self._by_host[host]
         # Log again only after the number has fallen below 90 %, not for each refused connection.
         self._is_full = self._is_full and self.connections > self.max_connections * 9 // 10
+
+    def _slow_reader_closed(self, connection: ReplyConnection) -> None:
+        self.refusals[connection.listener, "slow-reader"] += 1
+        if self.can_log(connection.host):
+            self._log.warn(
+                "closed a connection from {host} to the {listener} listener: unsent replies exceed "
+                "the node's limit, and the client reads too slowly "
+                "(see `raftd docs operations memory`)",
+                host=connection.host or "the Unix socket",
+                listener=connection.listener,
+            )
 
     # -- unauthenticated clients --------------------------------------------------------------
 

@@ -9,7 +9,7 @@ from raftd.limits import DEFAULT_JOB_BYTES, MAX_JOB_BYTES, SESSION_TIMEOUT_MS
 from raftd.raft.messages import TransferLeadership
 from raftd.schema.commands import Settings
 from raftd.schema.levels import VERSION_0_3_LEVEL
-from raftd.server import connection
+from raftd.server import reply_budget
 from raftd.sim.cluster import SimCluster
 from tests.server.harness import Client, Listeners, put
 
@@ -87,7 +87,7 @@ def test_http_reserves_many_small_jobs_in_one_log_entry(listeners):
 
 def test_slow_client_can_receive_a_job_for_each_pending_reserve(listeners, monkeypatch):
     line = listeners.line()
-    monkeypatch.setattr(connection, "unsent", lambda transport: 16 * DEFAULT_JOB_BYTES)
+    monkeypatch.setattr(reply_budget, "buffered", lambda transport: 16 * DEFAULT_JOB_BYTES)
     line.protocol.pauseProducing()
     line.protocol.send(b"x")
     assert line.wait(10) == b"x"

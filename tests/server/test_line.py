@@ -7,14 +7,14 @@ import itertools
 from twisted.trial.unittest import SynchronousTestCase
 
 from raftd.jobs.budget import COSTS, LINE_STEPS, READ_ITEM_STEPS, READ_STEPS, LoopBudgets
-from raftd.limits import LIMITS, MAX_JOB_BYTES_CEILING, MAX_UNSENT_BYTES
+from raftd.limits import LIMITS, MAX_JOB_BYTES_CEILING
 from raftd.schema.commands import Perform, SetPolicies, Settings
 from raftd.schema.levels import FEATURE_LEVEL
 from raftd.schema.operations import KickJobs
 from raftd.schema.policy import Policy, PolicyChange
 from raftd.schema.replies import PoliciesSet
-from raftd.server import connection
 from raftd.server import line as line_listener
+from raftd.server import reply_budget
 from raftd.server.connection import MAX_PENDING_REQUESTS
 from tests.server.harness import Listener, Listeners
 
@@ -282,9 +282,9 @@ class LineListenerTests(SynchronousTestCase):
         self.listener.protocol.resumeProducing()
         self.assertEqual(self.listener.wait(30), b"INSERTED 1\r\n")
         self.patch(
-            connection,
-            "unsent",
-            lambda transport: MAX_UNSENT_BYTES + self.listener.protocol.node.max_job_size + 1,
+            reply_budget,
+            "buffered",  # the size includes the byte that is sent below
+            lambda transport: LIMITS.unsent_bytes + self.listener.protocol.node.max_job_size + 2,
         )
         self.listener.protocol.pauseProducing()
         self.listener.protocol.send(b"x")

@@ -127,6 +127,12 @@ class FakeCall:
     def fail(self) -> None:
         self.problem("internal")
 
+    def try_hold(self, size_bytes: int) -> bool:
+        return True
+
+    def end_hold(self) -> None:
+        pass
+
     def when_sent(self, on_sent: Callable[[bool], None]) -> None:
         self.on_sent = on_sent
 

@@ -20,6 +20,7 @@ _PROCESS_BYTES = 96 << 20
 #: Address space for connections and threads, in addition to the size at startup.
 _ADDRESS_SPACE_MARGIN_BYTES = 32 << 20
 #: Total size of the buffers in `_BUFFERS` with the default limits. Some of them exist twice.
+#: Unsent replies are not included: they use the room for the last of the `_STATE_COPIES`.
 _BUFFER_BYTES = 224 << 20
 #: The buffers, and their minimum sizes in bytes. Those that hold batches need room for a whole put.
 _BUFFERS = {
@@ -28,7 +29,11 @@ _BUFFERS = {
     "uncommitted_bytes": 2 << 20,
     "window_bytes": 2 << 20,
     "resident_body_bytes": 0,
+    "unsent_bytes": 16 << 20,  # a job for each subscription of a session
 }
+#: The memory limit above which the budget for replies grows in proportion. A larger node can have
+#: more clients, and exceeding this budget closes connections.
+_REPLY_GROWTH_BYTES = 512 << 20
 #: Copies of the state that must fit: the state itself, the pages that the snapshot process copies,
 #: and a second state while a leader's snapshot is installed.
 _STATE_COPIES = 3
@@ -69,9 +74,12 @@ def find_memory_limit(configured_bytes: int | None, proc: Path = Path("/proc")) 
 
 
 def scale_buffers(limits: Limits, max_memory_bytes: int) -> Limits:
-    """Return `limits` with buffers whose total size is at most about `max_memory_bytes`."""
+    """Return `limits` with buffers whose total size is proportionate to `max_memory_bytes`."""
     factor = min(1, max_memory_bytes / _BUFFER_BYTES)
     sizes = {name: getattr(limits, name) for name in _BUFFERS}
+    sizes["unsent_bytes"] = int(
+        limits.unsent_bytes * max(1, max_memory_bytes / _REPLY_GROWTH_BYTES)
+    )
     return replace(
         limits,
         **{

@@ -67,8 +67,19 @@ def write_immediately(transport: Any, data: bytes) -> None:
         if isinstance(written, int):  # otherwise an error, which the reactor will encounter again
             if written == len(data):
                 return
-            data = data[written:]
+            data = _write_rest(transport, data, written)
     transport.write(data)
+
+
+def _write_rest(transport: Any, data: bytes, offset: int) -> bytes:
+    """Write `data` from `offset` until the socket is full, and return the rest.
+
+    `writeSomeData` writes at most 128 KiB, even if the socket has room for more.
+    """
+    rest = memoryview(data)[offset:]
+    while rest and isinstance(written := transport.writeSomeData(rest), int) and written:
+        rest = rest[written:]
+    return bytes(rest)
 
 
 def unsent(transport: Any) -> int:
@@ -78,6 +89,24 @@ def unsent(transport: Any) -> int:
     if not isinstance(transport, tcp.Connection):
         return 0
     return len(transport.dataBuffer) - transport.offset + transport._tempDataLen
+
+
+def buffered(transport: Any) -> int:
+    """Return the size of the transport's write buffers in bytes.
+
+    Unlike `unsent`, this includes the sent part of a buffer, which is freed only as a whole.
+    """
+    inner = transport.transport if is_secure(transport) else transport
+    return unsent(transport) + (inner.offset if isinstance(inner, tcp.Connection) else 0)
+
+
+def discard_unsent(transport: Any) -> None:
+    """Free the write buffers of an aborted transport."""
+    if is_secure(transport):
+        transport._appSendBuffer, transport = [], transport.transport
+    if isinstance(transport, tcp.Connection):
+        transport.dataBuffer, transport.offset = b"", 0
+        transport._tempDataBuffer, transport._tempDataLen = [], 0
 
 
 def remove_stale_socket(path: str) -> str | None:

@@ -146,9 +146,11 @@ class Exchange:
     async def reserve(self, operation: o.Reserve) -> list[r.Job | r.Reserved]:
         """Reserve jobs. The list is empty after a timeout. Raises Rejected."""
         reply = await self.perform(operation)
+        # Drop the references to the bodies, because the exchange lasts until the reply is sent.
+        replies, self._replies, self._waiting = self._replies, [], None
         if isinstance(reply, r.Jobs):
             return list(reply.jobs)
-        return [reply for reply in self._replies if isinstance(reply, r.Reserved)]
+        return [reply for reply in replies if isinstance(reply, r.Reserved)]
 
     def submit(self, *commands: c.Command) -> Deferred[Any]:
         """Run the commands. Return the reply to the last one. Raises Rejected."""

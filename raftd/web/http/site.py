@@ -120,7 +120,18 @@ class HttpRequest:
             self.transport.write(data)
         else:
             write_immediately(self.transport, data)
+        self.channel.count_write(len(data))
         self.channel.finish_reply()
+
+    def try_hold(self, size_bytes: int) -> bool:
+        """Return whether an incomplete reply of `size_bytes` can grow. If so, it counts toward the
+        node's budget for replies until `end_hold` is called."""
+        site = self.channel.site
+        return site.limiter.replies.try_hold(self.channel, size_bytes, site.node)
+
+    def end_hold(self) -> None:
+        """Undo `try_hold`."""
+        self.channel.site.limiter.replies.end_hold(self.channel)
 
     def reply_json(
         self, status: int, value: object, headers: Mapping[str, str] | None = None
@@ -218,6 +229,7 @@ class StreamedReply:
     def write(self, data: bytes) -> None:
         if data:  # an empty chunk would end the reply
             self._channel.writeSequence(http.toChunk(data) if self._is_chunked else [data])
+            self._channel.count_write(len(data))
 
     @property
     def unsent(self) -> int:
@@ -322,6 +334,7 @@ class SiteConnection(http.HTTPChannel):
         self._request_timeout_call: Any = None
         self._is_receiving = False  # whether a request is incomplete
         self._is_lost = False
+        self._is_cut_off = False  # whether the connection was aborted with an unsent reply
         self._was_all_sent = False  # whether all replies had been sent when the connection was lost
         self._dropped = 0  # bytes of pipelined requests that were discarded
 
@@ -359,6 +372,15 @@ class SiteConnection(http.HTTPChannel):
         if not self.persistent:
             headers = {**headers, "Connection": "close"}
         return encode_head(self.version, status, kind, length, headers)
+
+    def count_write(self, size_bytes: int) -> None:
+        """Charge a write to the node's budget for replies if the transport's buffer is full."""
+        if self._waitingForTransport and not (self._is_lost or self._is_cut_off):
+            self.site.limiter.replies.charge(self, size_bytes, self.site.node)
+
+    def resumeProducing(self) -> None:
+        self.site.limiter.replies.release(self)
+        super().resumeProducing()
 
     def finish_reply(self) -> None:
         """Read the next request, or close the connection if it is not persistent."""
@@ -409,6 +431,7 @@ class SiteConnection(http.HTTPChannel):
 
     def abort(self) -> None:
         """See `UnauthenticatedConnection.abort`."""
+        self._is_cut_off = self._is_cut_off or unsent(self.transport) > 0
         self.transport.abortConnection()
 
     def login_ended(self) -> None:
@@ -427,7 +450,9 @@ class SiteConnection(http.HTTPChannel):
         """Check whether the reply has been sent. `before` is the number of unsent bytes at the last
         check, and `idle_s` the time without progress."""
         now = unsent(self.transport)
-        if self._is_lost or not now:
+        if self._is_cut_off:
+            on_sent(False)
+        elif self._is_lost or not now:
             on_sent(not self._is_lost or self._was_all_sent)
         elif idle_s >= self.site.node.config.limits.no_progress_s and now >= before:
             self.transport.abortConnection()
@@ -506,6 +531,7 @@ class SiteConnection(http.HTTPChannel):
         self.site.authentication.log_out(self)
         self.site.limiter.cancel_login_timeout(self)
         self.site.limiter.forget(self)
+        self.site.limiter.replies.release(self)
         self.site.channels.discard(self)
         super().connectionLost(reason)
         self.stopProducing()

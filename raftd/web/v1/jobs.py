@@ -27,12 +27,13 @@ from raftd.limits import (
     MAX_PROGRESS_LENGTH,
     MAX_REPLY_BYTES,
     MAX_TRACEBACK_LENGTH,
+    WRITE_BUFFER_BYTES,
 )
 from raftd.schema import operations
 from raftd.schema import replies as r
 from raftd.schema.users import Right
 from raftd.server.runtime.deferreds import wait_for
-from raftd.web.http.exchange import has_missed
+from raftd.web.http.exchange import Exchange, has_missed
 from raftd.web.http.problems import Rejected
 from raftd.web.http.routing import BadRequest, RequiredPermission, RoutedRequest, route
 from raftd.web.v1 import types as s
@@ -245,9 +246,23 @@ class JobApi(QueueApi):
         options: Reserve = request.body
         with self._exchange(request, options.timeout_s + HTTP_REPLY_TIMEOUT_S) as exchange:
             exchange.cancel_on_logout()
-            found: list[Reservation] = []
-            size, timeout_ms, has_more = 0, s.ms(options.timeout_s), True
+            found = await self._reserve_batch(request, exchange)
+            exchange.cancel_deadline()
+            sent = wait_for(request.call.when_sent)
+            request.call.reply_json(200, Reservations(found))
+            del found  # only the encoded reply stays in memory for a slow client
+            if await sent:
+                exchange.session.leave()  # keep the reservations after the session ends
+
+    async def _reserve_batch(self, request: RoutedRequest, exchange: Exchange) -> list[Reservation]:
+        """Reserve as many of the requested jobs as fit in the reply. Raises Rejected."""
+        options: Reserve = request.body
+        found: list[Reservation] = []
+        size, timeout_ms, has_more = 0, s.ms(options.timeout_s), True
+        try:
             while has_more and len(found) < options.count and size < MAX_REPLY_BYTES:
+                if size > WRITE_BUFFER_BYTES and not request.call.try_hold(size):
+                    break
                 # When waiting, reserve one job. Otherwise reserve as many as are expected to fit.
                 # The size of the reply is limited, because it may be buffered for a slow client.
                 fitting = max(1, (MAX_REPLY_BYTES - size) // self._node.expected_job_size)
@@ -264,11 +279,10 @@ class JobApi(QueueApi):
                         size += len(reserved.body) + sum(map(len, chain(*view.headers.items())))
                 is_cut_short = sum(len(reserved.body) for reserved in batch) >= MAX_DELIVERED_BYTES
                 timeout_ms, has_more = 0, is_cut_short or len(batch) == operation.count
-            exchange.cancel_deadline()
-            sent = wait_for(request.call.when_sent)
-            request.call.reply_json(200, Reservations(found))
-            if await sent:
-                exchange.session.leave()  # keep the reservations after the session ends
+        finally:
+            if size > WRITE_BUFFER_BYTES:
+                request.call.end_hold()
+        return found
 
     @route("GET", "/v1/jobs/{id}", problems=("no-such-job",))
     async def _show_job(self, request: RoutedRequest) -> s.JobView:

@@ -71,3 +71,8 @@ def test_buffers_shrink_only_for_a_small_limit():
     assert scale_buffers(LIMITS, 56 * MIB).gateway_bytes == LIMITS.gateway_bytes // 4
     assert scale_buffers(LIMITS, MIB).uncommitted_bytes > LIMITS.batch_bytes
     assert scale_buffers(LIMITS, MIB).resident_body_bytes < MIB // 10
+
+
+def test_budget_for_replies_follows_the_limit():
+    sizes = [scale_buffers(LIMITS, size * MIB).unsent_bytes for size in (1, 112, 500, 8192)]
+    assert sizes == [16 * MIB, 32 * MIB, 64 * MIB, 1024 * MIB]
