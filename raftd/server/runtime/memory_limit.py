@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ctypes
 import os
+import re
 import resource
 import threading
 from collections.abc import Iterator
@@ -39,6 +40,8 @@ _REPLY_GROWTH_BYTES = 512 << 20
 _STATE_COPIES = 3
 #: Lower bound of the default limit, so that a node with very little memory still accepts jobs.
 _MIN_LIMIT_BYTES = 4 << 20
+
+_HIERARCHICAL_LIMIT = re.compile(r"^hierarchical_memory_limit (\d+)$", re.MULTILINE)
 
 _THREAD_STACK_BYTES = 1 << 20
 _M_ARENA_MAX = -8  # from glibc's malloc.h
@@ -120,10 +123,20 @@ def _read_cgroup_limits(proc: Path) -> Iterator[int]:
             path, names = paths.get("memory"), ["memory.limit_in_bytes"]
         else:
             continue
+        root, mount_point = _unescape(root), _unescape(mount_point)
         if path is None or not path.is_relative_to(root):
             continue
         group = path.relative_to(root)
+        # In version 1, this includes parents above the mount's root, such as the task on ECS.
+        with suppress(OSError):
+            statistics = Path(mount_point, group, "memory.stat").read_text()
+            yield from map(int, _HIERARCHICAL_LIMIT.findall(statistics))
         for directory in (group, *group.parents):
             for name in names:
                 with suppress(OSError, ValueError):  # "max" means unlimited
                     yield int(Path(mount_point, directory, name).read_text())
+
+
+def _unescape(path: str) -> str:
+    """Decode a path in `mountinfo`, which has octal escapes for white space and backslashes."""
+    return re.sub(r"\\([0-7]{3})", lambda match: chr(int(match[1], 8)), path)

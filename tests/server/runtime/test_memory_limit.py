@@ -47,6 +47,20 @@ def test_default_is_a_third_of_the_memory_that_remains(proc):
             {"a/b/memory.limit_in_bytes": 1 << 62, "a/memory.limit_in_bytes": 2048 * MIB},
         ),
         ("5:cpu:/b\n4:memory:/docker/a", "/docker/a", V1, {"memory.limit_in_bytes": 2048 * MIB}),
+        pytest.param(
+            "4:memory:/ecs/task/a",
+            "/ecs/task/a",
+            V1,
+            {
+                "memory.limit_in_bytes": 1 << 62,
+                "memory.stat": f"rss 1\nhierarchical_memory_limit {2048 * MIB}\n"
+                "hierarchical_memsw_limit 1",
+            },
+            id="hierarchical",
+        ),
+        pytest.param(
+            r"0::/a\x2db c/d", r"/a\134x2db\040c", V2, {"d/memory.max": 2048 * MIB}, id="escapes"
+        ),
     ],
 )
 def test_smallest_cgroup_limit_applies(proc, group, root, kind, files):
@@ -58,6 +72,14 @@ def test_smallest_cgroup_limit_applies(proc, group, root, kind, files):
         (proc / "fs" / name).parent.mkdir(parents=True, exist_ok=True)
         (proc / "fs" / name).write_text(f"{value}\n")
     assert find_memory_limit(None, proc) == (576 * MIB, "derived from the cgroup limit of 2048 MiB")
+
+
+def test_mount_point_can_contain_a_space(proc):
+    (proc / "self/cgroup").write_text("0::/\n")
+    (proc / "self/mountinfo").write_text(f"2 1 0:2 / {proc}/f\\040s rw - {V2}\n")
+    (proc / "f s").mkdir()
+    (proc / "f s/memory.max").write_text(f"{2048 * MIB}\n")
+    assert find_memory_limit(None, proc).size_bytes == 576 * MIB
 
 
 def test_address_space_limit_excludes_the_size_of_the_process(proc, monkeypatch):
