@@ -61,7 +61,8 @@ spec:
             httpGet: {path: /readyz, port: health}
             periodSeconds: 2
             timeoutSeconds: 2
-          # The memory limit determines max_memory_bytes. A CPU limit would delay heartbeats.
+          # Change max_memory_bytes in raftd.yaml together with the memory limit. A CPU limit would
+          # delay heartbeats.
           resources:
             requests: {cpu: 500m, memory: 2Gi}
             limits: {memory: 2Gi}

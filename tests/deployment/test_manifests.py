@@ -11,6 +11,8 @@ import yaml
 
 from raftd.cli.main import main
 from raftd.config import LISTENERS, load
+from raftd.limits import LIMITS
+from raftd.server.runtime.memory_limit import scale_buffers
 from tests.paths import ROOT
 
 CONF = ROOT / "conf"
@@ -67,6 +69,15 @@ def test_stateful_set_has_the_names_ports_and_volumes_of_its_configuration():
     for ordinal, address in enumerate(config.nodes.values()):
         assert address.host == f"raftd-{ordinal}.{spec['serviceName']}.{domain}."
         assert {name: getattr(address, name) for name in LISTENERS} == ports
+
+
+def test_container_has_room_for_snapshots_of_the_largest_state():
+    limit_bytes = load(str(CONF / "kubernetes/raftd.yaml")).max_memory_bytes
+    assert limit_bytes is not None, "the default has no margin for the allowances"
+    (container,) = read_manifest("statefulset.yaml")["spec"]["template"]["spec"]["containers"]
+    container_bytes = int(container["resources"]["limits"]["memory"].removesuffix("Gi")) << 30
+    reply_bytes = scale_buffers(LIMITS, limit_bytes).unsent_bytes
+    assert 3 * 1.5 * limit_bytes + (320 << 20) + reply_bytes <= container_bytes
 
 
 def test_applying_the_base_keeps_the_number_of_pods():

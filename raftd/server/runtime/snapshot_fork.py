@@ -34,6 +34,7 @@ _PR_SET_PDEATHSIG = 1
 _PR_SET_DUMPABLE = 4
 _NICE = 5  # give priority to serving clients
 #: If memory runs out, the kernel kills the child instead of the node, which retries the snapshot.
+#: In a cgroup with `memory.oom.group`, as on Kubernetes, it kills both.
 _OOM_SCORE_ADJ = b"1000"
 _REPORT_BYTES = 4_096
 #: Bytes between syncs. Syncing a large file at once would stall the log's writes to the same disk.
