@@ -141,7 +141,8 @@ class AsyncJob(JobView):
 
         `result`, or `json` encoded as JSON, is stored temporarily if the tube's policy retains
         finished jobs. Raises TooLarge, and keeps the job, if the result is larger than a job can
-        be.
+        be. Raises OverQuota or TubeFull if there is no room for the result. The job then stays
+        reserved, but with `wait=False`, the attempt fails.
 
         The successors in `put`, up to 1,000, are created in the same atomic operation, and their
         ids are returned. If it is rejected, for example with TubeFull, the job stays reserved. The
@@ -170,15 +171,20 @@ class AsyncJob(JobView):
         if not self.parent:
             raise Refused(f"job {self.id} has no parent")
         body = arguments.body("body", body, json)
-        return await self._call(children.put(self.parent, tube, body, options))
+        with job_calls.mark_puts(as_follow_ups=True):
+            call = children.put(self.parent, tube, body, options)
+        return await self._call(call)
 
     async def child_results(self) -> list[JobResult]:
-        """Return the retained results of this job's children, in id order. Raises NotFound."""
+        """Return the retained results of this job's children, in id order. Raises NotFound.
+
+        A warning is logged if done children have no result, because their tube retains none."""
         results: list[JobResult] = []
         after: int | None = 0
         while after is not None:
             page, after = await self._call(workflows.child_results(self.id, after))
             results += page
+        workflows.warn_of_missing_results(self.id, self.children, len(results))
         return results
 
     async def release(
@@ -630,11 +636,20 @@ class AsyncClient(AsyncDriver):
         """Let a parent job become ready when its children have ended. Raises NotFound."""
         await self._call(workflows.close_parent(id))
 
-    def child_results(self, id: int) -> AsyncIterator[JobResult]:
+    async def child_results(self, id: int) -> AsyncIterator[JobResult]:
         """Return the retained results of a parent's children in id order, reading in steps.
 
-        Call this before you delete the parent. Raises NotFound."""
-        return self._paginate(partial(workflows.child_results, id), 0)
+        Call this before you delete the parent. Raises NotFound. A warning is logged if done
+        children have no result, because their tube retains none."""
+        parent = await self._call(job_calls.peek(id))  # more children can end between the steps
+        found = 0
+        after: int | None = 0
+        while after is not None:
+            page, after = await self._call(workflows.child_results(id, after))
+            found += len(page)
+            for result in page:
+                yield result
+        workflows.warn_of_missing_results(id, parent.children if parent else None, found)
 
     async def reserve(self, *tubes: str, timeout: Duration | None = None) -> AsyncJob | None:
         """Reserve the ready job with the highest priority.

@@ -29,6 +29,10 @@ class NotFound(Refused):
     """The job, tube or schedule does not exist."""
 
 
+class ResultGone(NotFound):
+    """The cluster has evicted the result of a framework's task before it expired."""
+
+
 class TooLarge(Refused):
     """A job or its result exceeds the cluster's size limit."""
 
@@ -39,6 +43,10 @@ class TubeFull(Refused):
 
 class OverQuota(Refused):
     """The user's quota is exhausted: too many recent puts, or too many tubes."""
+
+
+#: The exceptions for a request that can succeed when the cluster or the user has room again.
+NO_ROOM_ERRORS = (TubeFull, OverQuota)
 
 
 class NotAuthorized(Refused):
@@ -65,6 +73,13 @@ class StaleToken(LostReservation, NotFound):
 
     This also subclasses `NotFound` for backward compatibility.
     """
+
+
+#: The reason and the remedy if the cluster has no room for a request of a running task.
+ALLOWANCE_USED_UP = (
+    "the cluster is low on memory or disk space, and the allowance for running tasks is used up "
+    "(raise max_memory_bytes, free disk space, or delete jobs; see `raftd docs operations memory`)"
+)
 
 
 def version_conflict(name: str, version: int) -> Conflict:

@@ -88,7 +88,8 @@ class JobResult(HasBody, msgspec.Struct, frozen=True):
 
     `outcome` is `done`, `dead`, `cancelled`, `expired` or `removed`. `body` is empty unless the job
     is done and its tube retains results. `attempts` is the number of failed attempts, and `error`
-    the last error of a dead job. `age` is the time since the job ended; `wait` sets it to 0.
+    the last error of a dead job, or the reason for `result_gone`. `age` is the time since the job
+    ended; `wait` sets it to 0.
     """
 
     id: int
@@ -100,8 +101,15 @@ class JobResult(HasBody, msgspec.Struct, frozen=True):
     error: str = ""
 
     @property
+    def result_gone(self) -> bool:
+        """Whether the job is done, but its retained result has expired or was evicted."""
+        return self.outcome == "done" and bool(self.error)
+
+    @property
     def json(self) -> Any:
         """The decoded JSON value of the result. Raises msgspec.DecodeError."""
+        if self.result_gone:
+            raise msgspec.DecodeError(f"job {self.id} is done, but has no result: {self.error}")
         if not self.body:
             raise msgspec.DecodeError(
                 f"job {self.id} has no stored result; its outcome is {self.outcome!r}"

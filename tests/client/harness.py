@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from raftd.client import Client
+from raftd.client.core.core import Core
+from raftd.schema import operations
 from raftd.testing.local_cluster import LocalCluster, wait_for
 
 
@@ -18,3 +20,29 @@ SHORT_TIME_LIMIT = {"time_limit_s": 0.05, "max_attempts": 1}
 def wait_for_states(queue: Client, tube: str, *states: str) -> None:
     """Wait until the jobs in a tube have these states, in any order."""
     wait_for(lambda: sorted(job.state for job in queue.find(tube)) == sorted(states), 30)
+
+
+def record_puts(monkeypatch):
+    """Return a list that receives each put of the clients in this process."""
+    puts, submit = [], Core.submit
+
+    def record(core, operation, *arguments):
+        if isinstance(operation, operations.Put):
+            puts.append(operation)
+        submit(core, operation, *arguments)
+
+    monkeypatch.setattr(Core, "submit", record)
+    return puts
+
+
+def reject_operations(monkeypatch, find_reply):
+    """Answer each operation for which `find_reply` returns a reply, instead of sending it."""
+    submit = Core.submit
+
+    def reject(core, operation, now_s, deadline_s, done, *arguments):
+        if (reply := find_reply(operation)) is None:
+            submit(core, operation, now_s, deadline_s, done, *arguments)
+        else:
+            done(reply)
+
+    monkeypatch.setattr(Core, "submit", reject)

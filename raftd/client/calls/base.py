@@ -12,7 +12,7 @@ import msgspec
 
 from raftd.client.core.requests import ignore
 from raftd.client.core.reservations import Reservation
-from raftd.client.errors import Refused, TooLarge
+from raftd.client.errors import ALLOWANCE_USED_UP, Refused, TooLarge, TubeFull
 from raftd.errors import RaftdError
 from raftd.schema import operations
 from raftd.schema import replies as r
@@ -72,6 +72,8 @@ class Call(msgspec.Struct, Generic[T_co], frozen=True):
         if isinstance(reply, r.JobTooBig):
             raise TooLarge("a job exceeds the cluster's size limit (max_job_size)")
         if isinstance(reply, r.OutOfMemory):
+            if isinstance(self.operation, operations.Delete) and self.operation.result:
+                raise TubeFull(f"cannot store the result: {ALLOWANCE_USED_UP}")
             raise Refused("the cluster is low on memory; nothing was changed")
         if isinstance(reply, r.TooMany):
             raise Refused(

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
 from datetime import datetime
 from functools import partial
 from hashlib import blake2b
@@ -20,10 +22,17 @@ from raftd.client.calls.arguments import (
     text,
     whole_number,
 )
-from raftd.client.calls.base import AwaitedJob, Call, Page, check
+from raftd.client.calls.base import AwaitedJob, Call, Page, T, check
 from raftd.client.core.requests import ignore
 from raftd.client.core.reservations import Reservation
-from raftd.client.errors import KeyReused, NotFound, Refused, StaleToken, TubeFull
+from raftd.client.errors import (
+    ALLOWANCE_USED_UP,
+    KeyReused,
+    NotFound,
+    Refused,
+    StaleToken,
+    TubeFull,
+)
 from raftd.client.results import FailedAttempt, JobInfo, JobResult, UniquePutResult
 from raftd.client.retry import Duration
 from raftd.limits import (
@@ -49,7 +58,21 @@ _TRACE_HEADERS = ("traceparent", "tracestate", "baggage")
 
 Until = Literal["deleted", "reserved"]
 
+#: Whether a running task needs the puts of this thread or asyncio task, which the cluster then
+#: accepts at its limits. With None, a put is a follow-up if its session has a reservation.
+is_follow_up: ContextVar[bool | None] = ContextVar("raftd_is_follow_up", default=None)
+
 # -- put ----------------------------------------------------------------------------------------
+
+
+@contextmanager
+def mark_puts(*, as_follow_ups: bool) -> Iterator[None]:
+    """Set `is_follow_up` for the puts in the block."""
+    previous = is_follow_up.set(as_follow_ups)
+    try:
+        yield
+    finally:
+        is_follow_up.reset(previous)
 
 
 def put(
@@ -69,6 +92,7 @@ def put(
     parent: int = 0,
     unique: operations.Unique | None = None,
     open_ms: int = 0,
+    is_pinned: bool | None = None,
 ) -> Call[list[int]]:
     """Put jobs and return their ids."""
     tube, key = text("tube", tube), None if key is None else arguments.key("key", key)
@@ -108,6 +132,8 @@ def put(
         group,
         parent,
         open_ms,
+        is_follow_up.get(),
+        is_pinned,
     )
 
     return Call(operation, r.InsertedMany, to_ids, partial(_reject_put, operation))
@@ -125,6 +151,8 @@ def _reject_put(put: operations.Put, reply: object) -> None:
             if put.only_existing or not causes:
                 causes.append(f"tube {name} does not exist")
             raise NotFound(f"{', or '.join(causes)}; no job was put")
+        case r.OutOfMemory() if put.is_follow_up:
+            raise TubeFull(f"cannot put jobs: {ALLOWANCE_USED_UP}")
         case r.OutOfMemory():
             raise TubeFull("cannot put jobs: the cluster is low on memory or disk space")
         case r.TubeFull():
@@ -149,6 +177,7 @@ def put_unique(
     group: str = "",
     replace: bool = False,
     max_delay: Duration | None = None,
+    **named: Any,
 ) -> Call[UniquePutResult]:
     """Put a job with the `options` of `put`, unless the tube has a job with the unique `key`."""
     arguments.check_choice("until", until, "deleted", "reserved")
@@ -157,7 +186,7 @@ def put_unique(
     unique = operations.Unique(
         arguments.key("unique", key), until == "reserved", for_ms, bool(replace), max_delay_ms
     )
-    call: Call[Any] = put_one(tube, body, *options, group=group, unique=unique)
+    call: Call[Any] = put_one(tube, body, *options, group=group, unique=unique, **named)
     return msgspec.structs.replace(
         call, convert=lambda reply: UniquePutResult(reply.first, not reply.is_repeat)
     )
@@ -303,9 +332,13 @@ def peek(job: int) -> Call[JobInfo | None]:
 
 
 def peek_unique(tube: str, key: Key) -> Call[JobInfo | None]:
+    return read_unique(tube, key, _to_info)
+
+
+def read_unique(tube: str, key: Key, convert: Callable[[w.JobFound], T]) -> Call[T]:
     tube, key = arguments.tube(tube), arguments.key("unique", key)
     check(operations.Unique(key))
-    return Call(lambda id: w.UniqueRequest(id, tube, key), w.JobFound, _to_info)
+    return Call(lambda id: w.UniqueRequest(id, tube, key), w.JobFound, convert)
 
 
 def peek_next(tube: str, state: str) -> Call[JobInfo | None]:

@@ -13,8 +13,9 @@ from msgspec.structs import astuple
 from raftd.client.calls import arguments, jobs
 from raftd.client.calls.arguments import Body, Key, whole_number
 from raftd.client.calls.base import Call, Page
+from raftd.client.core.link import log
 from raftd.client.core.reservations import Reservation
-from raftd.client.errors import NotFound, Refused, TubeFull
+from raftd.client.errors import ALLOWANCE_USED_UP, NotFound, Refused, TubeFull
 from raftd.client.results import GroupStats, HasBody, JobResult
 from raftd.client.retry import Duration
 from raftd.limits import MAX_GROUPS_LISTED
@@ -127,7 +128,7 @@ def _reject_step(step: operations.DeleteAndPut, reply: object) -> None:
             kind: type[Refused] = NotFound
             problem = f"job {' or '.join(parents)} is not a parent that still waits"
         case r.OutOfMemory():
-            kind, problem = TubeFull, "the cluster is low on memory or disk space"
+            kind, problem = TubeFull, ALLOWANCE_USED_UP
         case r.TubeFull():
             tubes = dict.fromkeys(repr(put.tube) for put in step.puts)
             kind, problem = TubeFull, f"tube {' or '.join(tubes)} is full (policy limit reached)"
@@ -162,6 +163,18 @@ def child_results(job: int, after: int) -> Call[Page[JobResult, int]]:
         return list(map(jobs.convert_result, reply.results)), None if reply.is_done else reply.after
 
     return Call(lambda id: w.ChildResultsRequest(id, job, after), w.ChildResults, convert)
+
+
+def warn_of_missing_results(job: int, children: r.Children | None, found: int) -> None:
+    """Log a warning if a parent has more done children than the `found` results."""
+    if children is not None and found < children.done:
+        log.warning(
+            "%d of the %d done children of job %d have no result, because their tube retains no "
+            "results (set its retain_s) or the user cannot read it",
+            children.done - found,
+            children.done,
+            job,
+        )
 
 
 # -- groups -------------------------------------------------------------------------------------

@@ -23,7 +23,7 @@ from raftd.client.core.requests import Done, Requests, ignore
 from raftd.client.core.reservations import Reservation as Reservation
 from raftd.client.core.reservations import Subscription as Subscription
 from raftd.client.core.reservations import find_expired_reservations, lost_reservation
-from raftd.client.errors import OutcomeUnknown, Refused, TimedOut, Unreachable
+from raftd.client.errors import OutcomeUnknown, OverQuota, Refused, TimedOut, Unreachable
 from raftd.client.retry import Retry
 from raftd.client.url import HostPort
 from raftd.errors import RaftdError
@@ -42,8 +42,10 @@ _PROGRESS_INTERVAL_S = 1.0
 _APPLIED = (r.UnchangedJobs, r.InsertedMany)
 
 
-def _is_rejected_step(operation: operations.Operation, result: object) -> bool:
-    """Return whether the failure `result` shows that a delete with successors had no effect."""
+def _stays_reserved(operation: operations.Operation, result: object) -> bool:
+    """Return whether the failure `result` is the rejection of a job's result or successors."""
+    if isinstance(operation, operations.Delete):
+        return bool(operation.result) and isinstance(result, OverQuota | r.OutOfMemory)
     return isinstance(operation, operations.DeleteAndPut) and not isinstance(
         result, OutcomeUnknown | TimedOut
     )
@@ -211,7 +213,7 @@ class Core(Requests):
             if isinstance(result, r.UnchangedJobs) and result.jobs:
                 reservation.mark_lost(self._link.received_s)
                 result = lost_reservation(reservation)
-            elif reservation.can_retry and _is_rejected_step(operation, result):
+            elif reservation.can_retry and _stays_reserved(operation, result):
                 self._hold_again(reservation)
             done(result)
 

@@ -77,6 +77,8 @@ class Reservation(msgspec.Struct, eq=False):
     can_retry: bool = False
     #: Whether the program has tried a delete with successors, which a plain delete would lose.
     needs_successors: bool = False
+    #: Whether `on_finished` repeats a delete for whose result the cluster has no room.
+    repeats_delete: bool = False
     #: Called when the reservation is lost, unless a call that finishes the job detects the loss.
     on_lost: Callbacks = ()
     #: Time at which the time limit expires, once it has started.

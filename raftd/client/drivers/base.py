@@ -25,6 +25,7 @@ from raftd.client.core.requests import ignore
 from raftd.client.core.reservations import Reservation, Subscription, notify
 from raftd.client.credentials import parse_credentials
 from raftd.client.drivers.resolver import start_lookup
+from raftd.client.errors import NO_ROOM_ERRORS
 from raftd.client.retry import Duration, Retry, to_seconds
 from raftd.client.tls import TlsFiles, parse_tls_files
 from raftd.client.url import parse_addresses, url_or_default
@@ -185,9 +186,10 @@ class Driver(ABC):
         try:
             call.parse(reply)
         except RaftdError as error:
-            if isinstance(call.operation, operations.DeleteAndPut) and self.core.is_held(
-                reservation
-            ):
+            must_fail = isinstance(call.operation, operations.DeleteAndPut) or (
+                isinstance(error, NO_ROOM_ERRORS) and not reservation.repeats_delete
+            )
+            if must_fail and self.core.is_held(reservation):
                 # No caller awaits the result, so the job would otherwise be renewed forever.
                 failure = conclude([reservation.key], error.with_traceback(None))
                 self.core.finish(reservation, failure, self._now_s, inf, ignore)
