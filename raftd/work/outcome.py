@@ -6,6 +6,8 @@ import asyncio
 import logging
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator
+from contextlib import suppress
+from random import SystemRandom
 from typing import Any, Literal
 
 import msgspec
@@ -13,9 +15,11 @@ import msgspec
 from raftd.client.admin_connection import printable
 from raftd.client.asynchronous import AsyncJob
 from raftd.client.calls import arguments
+from raftd.client.calls.jobs import mark_puts
 from raftd.client.calls.tracing import ProcessSpan
 from raftd.client.calls.workflows import FAILED_STEP
-from raftd.client.errors import LostReservation, Refused, describe_error
+from raftd.client.errors import NO_ROOM_ERRORS, LostReservation, Refused, describe_error
+from raftd.client.retry import Retry as Backoff
 from raftd.client.verdicts import Bury, DeadLetter, Retry, Snooze, limit_delay_s
 from raftd.errors import RaftdError
 from raftd.work.bridge import BridgedJob, resolve
@@ -27,6 +31,8 @@ OutcomeName = Literal["done", "snoozed", "failed", "buried", "dead-lettered", "c
 #: Tubes for which a dropped result was logged as a warning. A function can return a value by
 #: accident, so further results are logged at the level of their jobs.
 _warned_tubes: set[str] = set()
+#: The delays between the deletes of a job for whose result the cluster has no room.
+_DELETE_BACKOFF = Backoff(initial_s=0.2, longest_s=5.0)
 
 
 class CommandFailed(Exception):
@@ -72,6 +78,10 @@ class Attempt:
         #: Why the return value is not stored.
         self._result_problem: BaseException | None = None
         self.was_finished_by_function = False
+        #: Number of deletes that were rejected because there was no room for the result.
+        self._rejections = 0
+        #: The last such rejection, if the worker has stopped waiting and released the job.
+        self.final_rejection: RaftdError | None = None
 
     @property
     def is_overdue(self) -> bool:
@@ -88,7 +98,7 @@ class Attempt:
 
     def call(self, function: JobFunction) -> None:
         try:
-            with ProcessSpan(self.job):
+            with ProcessSpan(self.job), mark_puts(as_follow_ups=True):
                 self.value = _check_value(function(self.job))
         except BaseException as error:  # sys.exit() must fail the job, not stop the worker
             self.error = remove_own_frames(error)
@@ -109,7 +119,7 @@ class Attempt:
             job.on_cancelled(stop)
             if job.lost or job.cancelled:
                 await asyncio.sleep(0)  # receive the cancellation before the function begins
-            with ProcessSpan(job):
+            with ProcessSpan(job), mark_puts(as_follow_ups=True):
                 self.value = await function(job)
         except BaseException as error:  # as in `call`
             self.error = remove_own_frames(error)
@@ -194,6 +204,17 @@ class Attempt:
             return self.error.output
         return arguments.traceback(self.outcome.error) or arguments.traceback(self.error or "")
 
+    def needs_room(self, problem: RaftdError | None) -> bool:
+        """Return whether the cluster has no room for the result yet. The job is still reserved."""
+        return bool(self._result) and isinstance(problem, NO_ROOM_ERRORS)
+
+    def delete_rejected(self, problem: RaftdError) -> float:
+        """Log the first rejection of the result. Return the seconds until the next `report`."""
+        if not self._rejections:
+            self.warn("waiting for room for the result", problem)
+        self._rejections += 1
+        return _DELETE_BACKOFF.wait_s(self._rejections, SystemRandom())
+
     def drop_result(self, problem: RaftdError | None) -> bool:
         """Return whether the cluster has rejected the result. If so, delete the job without it."""
         if not (self._result and isinstance(problem, Refused)):
@@ -201,16 +222,34 @@ class Attempt:
         self._result, self._result_problem = b"", problem
         return True
 
-    async def commit(self) -> RaftdError | None:
-        """Report the outcome, and wait for its commit. Return the error that prevented it."""
+    async def commit(self, stopping: asyncio.Event | None = None) -> RaftdError | None:
+        """Report the outcome, and wait for its commit. Return the error that prevented it.
+
+        If there is no room for the result, repeat the report until `stopping` is set, and then
+        release the job. Without `stopping`, release it immediately.
+        """
+        while (problem := await self._try_report()) is not None:
+            if self.needs_room(problem):
+                if stopping is None or stopping.is_set():
+                    self.final_rejection = problem
+                    with suppress(RaftdError):
+                        await resolve(self.job.release())
+                    break
+                with suppress(TimeoutError):
+                    await asyncio.wait_for(stopping.wait(), self.delete_rejected(problem))
+            elif self.drop_result(problem):
+                try:
+                    await resolve(self.job.delete())
+                except RaftdError as error:
+                    return error
+                return None
+            else:
+                break
+        return problem
+
+    async def _try_report(self) -> RaftdError | None:
         try:
-            try:
-                if (request := self.report(wait=True)) is not None:
-                    await request
-            except RaftdError as problem:
-                if not self.drop_result(problem):
-                    raise
-                await resolve(self.job.delete())
+            await resolve(self.report(wait=True))
         except RaftdError as problem:
             return problem
         return None

@@ -61,6 +61,10 @@ class Threads:
         self._calls: dict[Attempt, threading.Thread] = {}
         #: Times by which the functions that must stop have to return.
         self._deadlines_s: dict[Attempt, float] = {}
+        #: Times at which the deletes are repeated for whose results the cluster had no room.
+        self._repeats_s: dict[Attempt, float] = {}
+        #: Whether a job was released because there was no room for its result.
+        self._has_released_jobs = False
         self._abandoned = AbandonedCalls()
         self._log_slots = threading.Semaphore(_MAX_UNLOGGED)
         self._events: SimpleQueue[_Event] = SimpleQueue()
@@ -74,6 +78,10 @@ class Threads:
     def has_stuck_calls(self) -> bool:
         """Whether an abandoned function is still running."""
         return self._abandoned.is_any_stuck
+
+    @property
+    def _is_stopping(self) -> bool:
+        return bool(self._signals) or self._abandoned.is_full
 
     def run(self) -> int:
         """Run until a stop signal arrives or the burst ends. Return the exit status.
@@ -90,7 +98,7 @@ class Threads:
             stop_reserving = self._start_reserving()
             for _ in range(options.concurrency):
                 self._start_thread()
-            self._wait(lambda: bool(self._signals) or self._abandoned.is_full)
+            self._wait(lambda: self._is_stopping)
             stop_reserving()
             options.log_stop(len(self._running))
             deadline_s = time.monotonic() + options.grace_s
@@ -135,6 +143,7 @@ class Threads:
             if (now_s := time.monotonic()) >= check_s:
                 check_s = now_s + _CHECK_INTERVAL_S
                 self._replace_stuck_threads(now_s)
+                self._repeat_deletes(now_s)
             try:
                 event = self._events.get(timeout=check_s - now_s)
             except Empty:
@@ -150,13 +159,34 @@ class Threads:
                     self._outcome_reported(attempt, problem)
 
     def _outcome_reported(self, attempt: Attempt, problem: RaftdError | None) -> None:
-        if attempt.drop_result(problem):
+        if attempt.final_rejection is not None:  # the release has ended
+            problem = attempt.final_rejection
+        elif problem is not None and attempt.needs_room(problem):
+            self._result_rejected(attempt, problem)
+            return
+        elif attempt.drop_result(problem):
             attempt.job.delete(wait=False)  # its `on_finished` callback runs again
             return
         if attempt.log_outcome(problem, self._options.log_tracebacks):
             self._failures.put(attempt)
         self._running.discard(attempt)
         self._log_slots.release()
+
+    def _result_rejected(self, attempt: Attempt, problem: RaftdError) -> None:
+        if self._is_stopping:
+            attempt.final_rejection, self._has_released_jobs = problem, True
+            attempt.job.release(wait=False)  # its `on_finished` callback runs again
+        else:
+            self._repeats_s[attempt] = time.monotonic() + attempt.delete_rejected(problem)
+
+    def _repeat_deletes(self, now_s: float) -> None:
+        for attempt, due_s in list(self._repeats_s.items()):
+            if now_s >= due_s or self._is_stopping:
+                del self._repeats_s[attempt]
+                try:
+                    attempt.report(wait=False)  # the job's `on_finished` callback runs again
+                except RaftdError as problem:
+                    self._outcome_reported(attempt, problem)
 
     def _replace_stuck_threads(self, now_s: float) -> None:
         timeout_s = self._options.stop_timeout_s
@@ -180,7 +210,7 @@ class Threads:
             return 128 + self._signals[1]
         if self._abandoned.is_full and not self._signals:
             return STUCK_STATUS
-        return 1 if self._running else 0
+        return 1 if self._running or self._has_released_jobs else 0
 
     def _log_consequences(self) -> None:
         """Read policies in this thread, because the main thread must not wait for the cluster."""
@@ -225,6 +255,7 @@ class Threads:
         attempt.conclude(self._options.retry_delay_s, has_returned)
         self._log_slots.acquire()
         if is_reserved := attempt.job.is_held:
+            attempt.job._reservation.repeats_delete = True
             attempt.job.on_finished(reported)
         try:
             attempt.report(wait=False)
