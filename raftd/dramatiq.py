@@ -36,6 +36,7 @@ from raftd.client.brokers.attempts import (
     publish,
     record_errors,
     report_unpublished,
+    set_attempt,
 )
 from raftd.client.brokers.store import ResultStore
 from raftd.client.brokers.support import (
@@ -99,7 +100,7 @@ class RaftdBroker(Broker):
         if signal == "worker_boot":
             self._worker_threads = min(arguments[0].worker_threads, MAX_PREFETCH)
         elif signal == "process_message" and isinstance(arguments[0], _Message):
-            current_attempt.set(arguments[0].attempt)
+            set_attempt(arguments[0].attempt)
             arguments[0].job.start()
         super().emit_before(signal, *arguments, **options)
 
@@ -108,7 +109,7 @@ class RaftdBroker(Broker):
             self._actor_ended(arguments[0], options.get("exception"))
         super().emit_after(signal, *arguments, **options)
         if signal in ("ack", "nack"):
-            current_attempt.set(None)
+            set_attempt(None)
 
     def _actor_ended(self, message: _Message, exception: BaseException | None) -> None:
         message.attempt.has_actor_ended = True
@@ -308,7 +309,10 @@ class RaftdResultBackend(ResultBackend):
     def get_result(
         self, message: Message, *, block: bool = False, timeout: int | None = None
     ) -> Any:
-        """Return the result of a message. With `block`, wait for up to `timeout` milliseconds."""
+        """Return the result of a message. With `block`, wait for up to `timeout` milliseconds.
+
+        A wait raises ResultGone if the result was evicted.
+        """
         store = ResultStore(shared_client(self.url), self.namespace)
         key = self.build_message_key(message)
         timeout_ms = DEFAULT_TIMEOUT if timeout is None else timeout

@@ -28,7 +28,7 @@ from taskiq import (
 from taskiq.depends.progress_tracker import TaskProgress
 from taskiq.exceptions import ResultGetError
 
-from raftd.client import AsyncClient, AsyncJob
+from raftd.client import AsyncClient, AsyncJob, ResultGone
 from raftd.client.brokers.attempts import (
     TaskAttempt,
     current_attempt,
@@ -36,6 +36,7 @@ from raftd.client.brokers.attempts import (
     persist_async,
     publish_async,
     report_unpublished,
+    set_attempt,
 )
 from raftd.client.brokers.store import AsyncResultStore
 from raftd.client.brokers.support import SILENCE_LIMIT_S, TASK_TTR_S, check_ttl
@@ -69,7 +70,7 @@ class _Attempt(TaskAttempt):
         if self._runner is None and (runner := asyncio.current_task()) is not None:
             self._runner = runner
             runner.add_done_callback(self._runner_ended)
-            current_attempt.set(self)
+            set_attempt(self)
             self._job.start()
 
     async def acknowledge(self) -> None:
@@ -250,11 +251,22 @@ class RaftdResultBackend(AsyncResultBackend):
         await self._set(f"result {task_id}", result.model_dump_json())
 
     async def is_result_ready(self, task_id: str) -> bool:
-        return await self._get(f"result {task_id}") is not None
+        """Return whether a task has ended, even if its result was evicted."""
+        try:
+            return await self._get(f"result {task_id}", raise_if_evicted=True) is not None
+        except ResultGone:
+            return True
 
     async def get_result(self, task_id: str, with_logs: bool = False) -> TaskiqResult[Any]:
-        """Return the result of a task. Raises ResultGetError if it is not stored."""
-        if (data := await self._get(f"result {task_id}")) is None:
+        """Return the result of a task. Raises ResultGetError if it is not stored.
+
+        If the result was evicted, the cause of that error is ResultGone.
+        """
+        try:
+            data = await self._get(f"result {task_id}", raise_if_evicted=True)
+        except ResultGone as error:
+            raise ResultGetError from error
+        if data is None:
             raise ResultGetError
         result = TaskiqResult.model_validate_json(data)
         if not with_logs:
@@ -268,8 +280,9 @@ class RaftdResultBackend(AsyncResultBackend):
         data = await self._get(f"progress {task_id}")
         return None if data is None else TaskProgress.model_validate_json(data)
 
-    async def _get(self, key: str) -> bytes | None:
-        return await AsyncResultStore(await self._clients.get(), self._namespace).get(key)
+    async def _get(self, key: str, raise_if_evicted: bool = False) -> bytes | None:
+        store = AsyncResultStore(await self._clients.get(), self._namespace)
+        return await store.get(key, raise_if_evicted=raise_if_evicted)
 
     async def _set(self, key: str, text: str) -> None:
         client = await self._clients.get()

@@ -2,8 +2,8 @@
 
     app = Celery(broker="raftd://a,b,c:11301", backend="raftd://a,b,c:11301")
 
-Celery finds the backend through an entry point. The transport in `raftd.kombu` imports the signal
-handlers. Each works without the other.
+Celery finds the backend through an entry point. The backend and the transport in `raftd.kombu` both
+import the signal handlers, and each works without the other.
 
 Read the files in this order:
 

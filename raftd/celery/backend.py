@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import re
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from math import inf
@@ -14,7 +15,8 @@ from celery.canvas import maybe_signature
 from celery.result import GroupResult, allow_join_result, result_from_tuple
 from kombu.utils.encoding import ensure_bytes
 
-from raftd.celery.chords import ChordState
+from raftd.celery import signals  # noqa: F401 - marks the puts of tasks as follow-ups
+from raftd.celery.chords import DEFAULT_NAMESPACE, ChordState
 from raftd.client import Client
 from raftd.client.brokers.attempts import persist
 from raftd.client.brokers.bounded import bound_outside_worker
@@ -31,13 +33,25 @@ Meta = dict[str, Any]
 #: Minimum time in seconds for which a chord keeps its finished members. Unlike with Redis, later
 #: members do not extend that time.
 _MIN_CHORD_S = 7 * 86_400
+#: A namespace is part of a tube name. With a semicolon, it could match the grants of another one.
+_NAMESPACE = re.compile(r"[A-Za-z0-9_.-]{1,100}")
 
 
 class RaftdBackend(KeyValueStoreBackend):
-    """Task results, groups and chords in the tube `results;celery`."""
+    """Task results, groups and chords in the tube `results;NAMESPACE`."""
 
     supports_autoexpire = supports_native_join = True
     supports_failure_expires = supports_result_compression = True
+
+    def __init__(self, *args: Any, **options: Any) -> None:
+        super().__init__(*args, **options)
+        transport_options = self.app.conf.get("result_backend_transport_options") or {}
+        self._namespace = transport_options.get("namespace", DEFAULT_NAMESPACE)
+        if not (isinstance(self._namespace, str) and _NAMESPACE.fullmatch(self._namespace)):
+            raise exceptions.ImproperlyConfigured(
+                f"invalid namespace {self._namespace!r} in result_backend_transport_options: must "
+                "be 1 to 100 letters, digits, periods, hyphens or underscores"
+            )
 
     def __reduce__(self, args: tuple[Any, ...] = (), kwargs: Meta | None = None) -> Any:
         return super().__reduce__(args, {**(kwargs or {}), "url": self.url})
@@ -56,7 +70,7 @@ class RaftdBackend(KeyValueStoreBackend):
 
     @property
     def _values(self) -> ResultStore:
-        return ResultStore(self._client, "celery")
+        return ResultStore(self._client, self._namespace)
 
     def _read(self, call: Callable[[], T]) -> T:
         """Return the result of `call`. A task waits for the cluster."""
@@ -80,7 +94,9 @@ class RaftdBackend(KeyValueStoreBackend):
     def _set_with_state(self, key: bytes, value: bytes | str, state: str) -> None:
         own = self.app.conf.get("result_failure_expires") if state == states.FAILURE else None
         ttl_s = self.expires if own is None else self.prepare_expires(own)
-        self._write(partial(self._values.set, key.decode(), ensure_bytes(value), ttl_s or None))
+        # Readers would take the eviction of an unfinished task's state for that of its result.
+        store = partial(self._values.set, is_pinned=state not in states.READY_STATES)
+        self._write(partial(store, key.decode(), ensure_bytes(value), ttl_s or None))
 
     def delete(self, key: bytes) -> None:
         self._read(partial(self._values.delete, key.decode()))
@@ -99,7 +115,8 @@ class RaftdBackend(KeyValueStoreBackend):
     ) -> Iterator[tuple[str, Meta]]:
         """Yield the id and the result of each task as it finishes. Raises TimeoutError.
 
-        `interval` only determines how often `on_interval` is called.
+        Raises ResultGone if a result was evicted. `interval` only determines how often
+        `on_interval` is called.
         """
         pending = {self.get_key_for_task(id).decode(): id for id in task_ids}
         changes = self._values.watch(
@@ -137,7 +154,8 @@ class RaftdBackend(KeyValueStoreBackend):
     def _chord(self, group_id: str) -> ChordState:
         ttl_s = self.prepare_expires(self.app.conf.get("result_chord_expires"))
         key = self.get_key_for_chord(group_id).decode()
-        return ChordState(self._client, key, max(ttl_s, _MIN_CHORD_S) if ttl_s else None)
+        ttl_s = max(ttl_s, _MIN_CHORD_S) if ttl_s else None
+        return ChordState(self._client, self._namespace, key, ttl_s)
 
     def apply_chord(self, header_result_args: tuple[str, Any], body: Any, **options: Any) -> None:
         """Start a chord. If its header has nested groups, store their structure."""
@@ -171,7 +189,8 @@ class RaftdBackend(KeyValueStoreBackend):
         callback = maybe_signature(request.chord, app=self.app)
         header = self._read(chord.get_header)
         try:
-            results = self._unpack(completion.outcomes) if header is None else self._join(header)
+            outcomes = completion.outcomes
+            results = self._unpack(outcomes) if header is None else self._join(header, outcomes)
         except Exception as error:  # a member has raised it
             self._fail(request.group, callback, error, "Join error")
         else:
@@ -194,10 +213,26 @@ class RaftdBackend(KeyValueStoreBackend):
             results.append(value)
         return results
 
-    def _join(self, header: bytes) -> list[Any]:
-        group = result_from_tuple(self.decode(header), self.app)
-        with allow_join_result():
-            return group.join_native(timeout=self.app.conf.result_chord_join_timeout)
+    def _join(self, header: bytes, outcomes: list[bytes]) -> list[Any]:
+        """Return the results in the structure of the header. Raises the error of a failed member.
+
+        The results come from the chord's outcomes, because the tasks' own results can be evicted.
+        """
+        members = {id: (state, result) for _, id, state, result in map(self.decode, outcomes)}
+
+        def resolve(node: Any) -> Any:
+            if isinstance(node, GroupResult):
+                return [resolve(child) for child in node.results]
+            if node.id not in members:  # the task has not reported to this chord under its id
+                with allow_join_result():
+                    return node.get(timeout=self.app.conf.result_chord_join_timeout)
+            state, result = members[node.id]
+            value = self.exception_to_python(result) if state in states.EXCEPTION_STATES else result
+            if state in states.PROPAGATE_STATES:
+                raise value
+            return value
+
+        return [resolve(node) for node in result_from_tuple(self.decode(header), self.app).results]
 
     def _fail(self, group_id: str, callback: Any, error: Exception, step: str) -> None:
         log.error("chord %r has failed: %r", group_id, error)

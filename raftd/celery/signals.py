@@ -1,4 +1,4 @@
-"""Signal handlers for Celery workers that use raftd. `raftd.kombu` imports this module.
+"""Signal handlers for Celery workers that use raftd. The transport and the backend import them.
 
 A task runs in a pool process, but the main process acknowledges it. To keep a task that could not
 publish a message, the pool process fails or buries the job with its token, before it reports the
@@ -27,10 +27,12 @@ from raftd.client.brokers.attempts import (
 )
 from raftd.client.brokers.support import (
     MAX_PREFETCH,
+    celery_worker_created,
     celery_worker_started,
     event_exchanges,
     fail_job,
 )
+from raftd.client.calls.jobs import is_follow_up
 
 
 class _JobKey(NamedTuple):
@@ -62,10 +64,16 @@ def _worker_created(**options: Any) -> None:
     from celery.worker.consumer import Mingle  # only workers need this large package
 
     Mingle.compatible_transports.add("raftd")
+    celery_worker_created.set()
+
+
+def _beat_started(**options: Any) -> None:
+    is_follow_up.set(False)  # the scheduler is a producer, even if it is embedded in a worker
 
 
 def _worker_started(sender: Any, **options: Any) -> None:
     event_exchanges.add(sender.app.conf.event_exchange)
+    celery_worker_created.set()  # with another broker, this module is imported after `worker_init`
     celery_worker_started.set()
 
 
@@ -108,6 +116,8 @@ def _time_limit_exceeded(find_request: Callable[[], Any], soft: bool, timeout: f
 
 
 def _task_started(sender: Any, **options: Any) -> None:
+    if not sender.request.is_eager:  # a task from another broker can also store values in raftd
+        is_follow_up.set(True)
     if _find_job(sender.request):
         current_attempt.set(
             TaskAttempt(can_repeat=sender.acks_late and not _completes_chord(sender))
@@ -115,6 +125,8 @@ def _task_started(sender: Any, **options: Any) -> None:
 
 
 def _task_ended(sender: Any, state: str | None, retval: object, **options: Any) -> None:
+    if not sender.request.is_eager:
+        is_follow_up.set(None)
     job, attempt = _find_job(sender.request), current_attempt.get()
     if job is None or attempt is None:
         return
@@ -152,6 +164,7 @@ def _keep(task: Any, job: _JobKey, error: BaseException) -> None:
 
 
 signals.worker_init.connect(_worker_created)
+signals.beat_init.connect(_beat_started)
 signals.worker_ready.connect(_worker_started)
 signals.task_received.connect(_task_received)
 signals.task_prerun.connect(_task_started)

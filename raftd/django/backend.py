@@ -14,6 +14,7 @@ from django.apps import apps
 from django.core import checks
 
 from raftd.client import Client, Refused
+from raftd.client.brokers.attempts import mark_broker_puts
 from raftd.client.calls import arguments
 from raftd.client.calls.jobs import PRIORITY
 from raftd.client.tls import parse_tls_files
@@ -75,13 +76,14 @@ class RaftdBackend(BaseTaskBackend):
             run_after=run_at and run_at.timestamp(),
             enqueued_at=time.time(),
         )
-        job_id = self.client.put(
-            task.queue_name,
-            encode(call),
-            run_at=run_at,
-            priority=PRIORITY - _PRIORITY_STEP * call.priority,
-            **find_job_options(task),
-        )
+        with mark_broker_puts():
+            job_id = self.client.put(
+                task.queue_name,
+                encode(call),
+                run_at=run_at,
+                priority=PRIORITY - _PRIORITY_STEP * call.priority,
+                **find_job_options(task),
+            )
         result = TaskRecord(call).to_result(job_id, task)
         signals.task_enqueued.send(type(self), task_result=result)
         return result

@@ -12,6 +12,7 @@ from asgiref.sync import async_to_sync
 from django.db import close_old_connections, reset_queries
 
 from raftd.client import Job, JobInfo, NotAuthorized
+from raftd.client.calls.jobs import mark_puts
 from raftd.django.api import Task, normalize_json, signals
 from raftd.django.records import TaskCall, TaskRecord, decode, encode
 from raftd.django.task import RaftdTaskContext
@@ -29,6 +30,7 @@ def run_task_like_request(job: Job) -> bytes:
         close_old_connections()
 
 
+@mark_puts(as_follow_ups=True)
 def run_task(job: Job) -> bytes:
     """Run the task in a job, and return the job's result. This is a handler for `raftd work`."""
     try:

@@ -13,7 +13,11 @@ celery = pytest.importorskip("celery", reason="requires Celery: pip install 'raf
 from celery.app.task import Context  # noqa: E402
 
 from raftd.celery.chords import ChordState  # noqa: E402
+from raftd.client import ResultGone  # noqa: E402
+from raftd.client.brokers.support import celery_worker_created  # noqa: E402
 from raftd.testing.local_cluster import wait_for  # noqa: E402
+from tests.client.harness import record_puts  # noqa: E402
+from tests.frameworks.harness import evict_values  # noqa: E402
 
 WAIT_S = 20
 
@@ -173,3 +177,74 @@ def test_chord_waits_for_added_members(app):
     assert take_requests(app) == []
     finish(app, added)
     assert [request.args for request in take_requests(app)] == [[[0, 1]]]
+
+
+def test_only_values_of_unfinished_work_are_pinned(app, monkeypatch):
+    puts = record_puts(monkeypatch)
+    _, (member,) = start_chord(app, 1)
+    app.backend.mark_as_started(member.id)
+    app.backend.add_to_chord(member.group, app.AsyncResult("extra"))
+    finish(app, member, Context(vars(member), id="extra", args=[1]))
+    pins = [(put.unique.key.split()[-1], put.is_pinned) for put in puts if put.unique]
+    assert pins == [
+        ("size", True),
+        (f"celery-task-meta-{member.id}", True),
+        ("extra", True),
+        (f"celery-task-meta-{member.id}", False),
+        ("0", True),
+        ("celery-task-meta-extra", False),
+        ("0", True),
+        ("claim", True),
+        ("claim", False),
+    ]
+
+
+def test_nested_chord_needs_no_stored_results(app):
+    members = [app.signature("member", [n]) for n in range(4)]
+    header = celery.group([members[0], members[1] | celery.group(members[2:], app=app)], app=app)
+    celery.chord(header, app.signature("callback"), app=app).delay()
+    first, second = take_requests(app)
+    app.signature(second.chain[0]).delay()
+    for request in (*reversed(take_requests(app)), first):
+        app.backend.mark_as_done(request.id, request.args[0], request, store_result=False)
+    assert [request.args for request in take_requests(app)] == [[[0, [2, 3]]]]
+
+
+def test_get_of_an_evicted_result_fails(app, monkeypatch):
+    evict_values(monkeypatch)
+    result = app.AsyncResult("evicted")
+    for waiting in (result, app.GroupResult("group", [result])):
+        with pytest.raises(ResultGone, match="celery-task-meta-evicted"):
+            waiting.get(timeout=WAIT_S)
+    assert result.state == "PENDING"
+
+
+def test_only_puts_of_workers_are_follow_ups(app, monkeypatch):
+    puts = record_puts(monkeypatch)
+    app.send_task("producer")
+    task = Mock(request=Context())
+    celery.signals.task_prerun.send(task)
+    app.send_task("task")
+    celery.signals.task_postrun.send(task, state="SUCCESS", retval=None)
+    app.send_task("producer")
+    monkeypatch.setattr(celery_worker_created, "is_set", lambda: True)
+    app.send_task("errback")
+    assert [put.is_follow_up for put in puts] == [False, True, False, True]
+
+
+@pytest.mark.parametrize("prefix", ["", "not:a:tube:name"])
+def test_namespace_contains_all_values(app, monkeypatch, prefix):
+    app.conf.result_backend_transport_options = {"namespace": "shop", "global_keyprefix": prefix}
+    puts = record_puts(monkeypatch)
+    _, requests = start_chord(app, 2)
+    finish(app, *requests)
+    assert [request.args for request in take_requests(app)] == [[[0, 1]]]
+    values, members = sorted({put.tube for put in puts if put.unique})
+    assert (values, members[:13]) == ("results;shop", "results;shop;")
+
+
+@pytest.mark.parametrize("namespace", ["", "a;b", "a b", 1])
+def test_invalid_namespace_is_rejected(app, namespace):
+    app.conf.result_backend_transport_options = {"namespace": namespace}
+    with pytest.raises(celery.exceptions.ImproperlyConfigured, match="invalid namespace"):
+        _ = app.backend

@@ -28,6 +28,7 @@ from raftd.django.api import InvalidTask, TaskResultDoesNotExist, signals  # noq
 from raftd.django.worker import run_task_like_request  # noqa: E402
 from raftd.testing import run_jobs  # noqa: E402
 from raftd.testing.local_cluster import wait_for  # noqa: E402
+from tests.client.harness import record_puts  # noqa: E402
 from tests.frameworks.harness import kill  # noqa: E402
 from tests.frameworks.shop import settings as shop  # noqa: E402
 
@@ -296,3 +297,10 @@ def test_command_runs_tasks_in_processes_until_it_is_stopped(tasks, project, nod
         kill(worker)
     assert [result.return_value for result in (*orders, count)] == [False] * 6 + [6]
     assert capfd.readouterr().err.count("state=SUCCESSFUL") == 7
+
+
+def test_only_puts_of_tasks_are_follow_ups(tasks, work, monkeypatch):
+    puts = record_puts(monkeypatch)
+    tasks.enqueue_echo.enqueue()
+    work()
+    assert [put.is_follow_up for put in puts] == [False, True]

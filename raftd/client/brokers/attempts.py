@@ -11,7 +11,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
@@ -19,17 +19,17 @@ from math import inf
 from random import SystemRandom
 from typing import TYPE_CHECKING, Any
 
+from raftd.client.brokers.support import celery_worker_created
 from raftd.client.calls import jobs as job_calls
 from raftd.client.calls.base import T
 from raftd.client.drivers.base import Driver
 from raftd.client.errors import (
     CONNECTION_ERRORS,
+    NO_ROOM_ERRORS,
     KeyReused,
     NotFound,
-    OverQuota,
     RaftdError,
     Refused,
-    TubeFull,
     describe_error,
 )
 from raftd.client.retry import Retry
@@ -42,7 +42,6 @@ log = logging.getLogger("raftd.client")
 #: Seconds that a task waits for room in a tube. The wait is limited because the jobs of waiting
 #: tasks count toward the tube's limits, and their workers run no other tasks.
 ROOM_TIMEOUT_S = 10.0
-_NO_ROOM = (TubeFull, OverQuota)
 _RETRY = Retry(longest_s=0.5)
 
 
@@ -61,9 +60,27 @@ class TaskAttempt:
 current_attempt: ContextVar[TaskAttempt | None] = ContextVar("raftd_attempt", default=None)
 
 
+def set_attempt(attempt: TaskAttempt | None) -> None:
+    """Start or end the attempt of this thread or asyncio task. Its puts are follow-ups."""
+    current_attempt.set(attempt)
+    job_calls.is_follow_up.set(None if attempt is None else True)
+
+
+def mark_broker_puts() -> AbstractContextManager[None]:
+    """Mark puts outside of a task as those of a producer, although their session may have jobs.
+
+    A Celery worker is not a producer: outside of tasks, it stores failures and calls errbacks, and
+    it cannot start without sending control messages.
+    """
+    marked = job_calls.is_follow_up.get()
+    return job_calls.mark_puts(
+        as_follow_ups=celery_worker_created.is_set() if marked is None else marked
+    )
+
+
 def is_temporary(error: BaseException) -> bool:
     """Return whether a task should run again after this publish error, rather than be buried."""
-    return isinstance(error, (*_NO_ROOM, *CONNECTION_ERRORS))
+    return isinstance(error, (*NO_ROOM_ERRORS, *CONNECTION_ERRORS))
 
 
 def report_unpublished(id: int, error: BaseException) -> str:
@@ -100,7 +117,7 @@ class _Backoff:
         can_clear = is_temporary(error) or (self._is_valid_put and type(error) is Refused)
         if attempt is None or not can_clear or self._client.core.is_closed:
             raise error
-        if isinstance(error, _NO_ROOM) and attempt.can_repeat:
+        if isinstance(error, NO_ROOM_ERRORS) and attempt.can_repeat:
             now_s = time.monotonic()
             self._room_until_s = min(self._room_until_s, now_s + ROOM_TIMEOUT_S)
             if now_s >= self._room_until_s:
@@ -126,7 +143,7 @@ def persist(client: Driver, call: Callable[[], T], is_valid_put: bool = False) -
     In a task, repeat the call after temporary errors, and record any other error.
     """
     backoff = _Backoff(client, is_valid_put)
-    with record_errors():
+    with record_errors(), mark_broker_puts():
         while True:
             try:
                 return call()
@@ -139,7 +156,7 @@ async def persist_async(
 ) -> T:
     """Return the result of an idempotent `call`. See `persist`."""
     backoff = _Backoff(client, is_valid_put)
-    with record_errors():
+    with record_errors(), mark_broker_puts():
         while True:
             try:
                 return await call()

@@ -8,11 +8,15 @@ waits for the end of the signal. A writer stores the value, and then deletes the
 one. Either the reader sees the value, or the writer sees the signal. If the writer fails between
 its two steps, the signal expires.
 
+The cluster evicts the oldest values and signals when it needs their memory, except for pinned
+values, which count as part of the queue. A wait for an evicted value raises ResultGone.
+
 All methods are idempotent. Times are in seconds, and a `ttl` of None means no expiration.
 """
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
@@ -20,14 +24,18 @@ from hashlib import blake2b
 from itertools import islice
 from math import inf
 from queue import Empty, SimpleQueue
-from time import monotonic
+from time import monotonic, sleep
 from typing import TYPE_CHECKING, Any
 
 from raftd.client.calls import jobs as job_calls
-from raftd.client.errors import CONNECTION_ERRORS, NotFound, TimedOut
+from raftd.client.calls.base import Call
+from raftd.client.calls.tracing import trace_put
+from raftd.client.errors import CONNECTION_ERRORS, NotFound, ResultGone, TimedOut
+from raftd.client.results import UniquePutResult
 from raftd.limits import MAX_UNIQUE_KEY_LENGTH
 from raftd.schema.search import Search
 from raftd.schema.tube_purposes import RESULT_TUBE_PREFIX
+from raftd.wire.client import JobFound
 from raftd.wire.line import is_tube_name
 
 if TYPE_CHECKING:
@@ -37,6 +45,9 @@ if TYPE_CHECKING:
 _NEVER_S = 100 * 365 * 86_400
 #: The time to live of a signal, after which its readers read the value again.
 _SIGNAL_S = 60
+#: Minimum time between a reader's signals for an unchanged value. At the memory limit, a signal can
+#: be evicted immediately.
+_MIN_SIGNAL_INTERVAL_S = 0.1
 
 IsFinal = Callable[[bytes], bool]
 
@@ -54,6 +65,12 @@ def _to_tube(name: str) -> str:
     return tube if is_tube_name(tube) else RESULT_TUBE_PREFIX + _digest(name)
 
 
+def to_nested_name(name: str, part: str) -> str:
+    """Return the name of a store whose tube matches the grants for `results;NAME;*`."""
+    nested = f"{name};{part}"
+    return nested if is_tube_name(RESULT_TUBE_PREFIX + nested) else f"{name};{_digest(part)}"
+
+
 def _unique(key: str, kind: str = "value") -> str:
     unique = f"{kind} {key}"
     return unique if len(unique) <= MAX_UNIQUE_KEY_LENGTH else f"{kind}#{_digest(key)}"
@@ -63,26 +80,56 @@ def _signal(key: str) -> str:
     return _unique(key, "signal")
 
 
+def _put(
+    tube: str,
+    unique: str,
+    value: bytes,
+    ttl: float | None,
+    *,
+    replace: bool = False,
+    is_pinned: bool = False,
+) -> Call[UniquePutResult]:
+    options: dict[str, Any] = {"delay": _NEVER_S, "ttl": ttl, "is_pinned": is_pinned}
+    return trace_put(
+        job_calls.put_unique(tube, value, unique, "deleted", None, replace=replace, **options)
+    )
+
+
+def _read(tube: str, key: str, raise_if_evicted: bool) -> Call[bytes | None]:
+    def convert(reply: JobFound) -> bytes | None:
+        if reply.job is not None:
+            return reply.job.body
+        if reply.is_evicted and raise_if_evicted:
+            raise ResultGone(
+                f"the result {key!r} is gone: the cluster has evicted it to free memory; read "
+                "results sooner, or raise max_memory_bytes (see `raftd docs operations memory`)"
+            )
+        return None
+
+    return job_calls.read_unique(tube, _unique(key), convert)
+
+
 class ResultStore:
     """The values in the tube `results;NAME`."""
 
     def __init__(self, client: Client, name: str) -> None:
         self._client = client
         self._tube = _to_tube(name)
-        self._put = partial(client.put_unique, self._tube, delay=_NEVER_S)
 
-    def set(self, key: str, value: bytes, ttl: float | None) -> None:
+    def set(self, key: str, value: bytes, ttl: float | None, *, is_pinned: bool = False) -> None:
         """Store a value, and wake its readers."""
-        self._put(value, _unique(key), ttl=ttl, replace=True)
+        self._client._call(
+            _put(self._tube, _unique(key), value, ttl, replace=True, is_pinned=is_pinned)
+        )
         self._remove(_signal(key))
 
-    def add(self, key: str, value: bytes, ttl: float | None) -> bool:
+    def add(self, key: str, value: bytes, ttl: float | None, *, is_pinned: bool = False) -> bool:
         """Store a value unless the key has one, and return whether it did. No reader is woken."""
-        return self._put(value, _unique(key), ttl=ttl).is_new
+        call = _put(self._tube, _unique(key), value, ttl, is_pinned=is_pinned)
+        return self._client._call(call).is_new
 
-    def get(self, key: str) -> bytes | None:
-        job = self._client.peek(tube=self._tube, unique=_unique(key))
-        return None if job is None else job.body
+    def get(self, key: str, *, raise_if_evicted: bool = False) -> bytes | None:
+        return self._client._call(_read(self._tube, key, raise_if_evicted))
 
     def delete(self, key: str) -> None:
         self._remove(_unique(key))
@@ -134,6 +181,7 @@ class ResultStore:
         changed: SimpleQueue[str] = SimpleQueue()
         waits: dict[str, Callable[[Any], None]] = {}
         seen: dict[str, bytes | None] = dict.fromkeys(keys)
+        read_s: dict[str, float] = {}  # the time of the last read that found no change
         for key in seen:
             changed.put(key)
         try:
@@ -144,8 +192,12 @@ class ResultStore:
                         on_interval()
                 try:
                     key = changed.get(timeout=max(0, min(until_s, interval_s) - monotonic()))
-                    if key in waits and monotonic() >= until_s:
+                    if (is_repeated := key in waits) and monotonic() >= until_s:
                         return  # each value is read at least once
+                    if (
+                        pause_s := read_s.pop(key, -inf) + _MIN_SIGNAL_INTERVAL_S - monotonic()
+                    ) > 0:
+                        sleep(pause_s)
                     value = self._read_and_wait(key, is_final, changed, waits)
                 except Empty:
                     if monotonic() >= until_s:
@@ -156,6 +208,8 @@ class ResultStore:
                         raise
                     changed.put(key)
                     continue
+                if is_repeated and value == seen[key]:
+                    read_s[key] = monotonic()
                 if value is not None and value != seen[key]:
                     seen[key] = value
                     yield key, value
@@ -174,10 +228,10 @@ class ResultStore:
     ) -> bytes | None:
         """Return a value. Unless it is final, arrange that its next change is put in `changed`."""
         waits.pop(key, None)
-        if (value := self.get(key)) is not None and is_final(value):
+        if (value := self.get(key, raise_if_evicted=True)) is not None and is_final(value):
             return value
-        signal = self._put(b"", _signal(key), ttl=_SIGNAL_S)
-        if (value := self.get(key)) is None or not is_final(value):
+        signal = self._client._call(_put(self._tube, _signal(key), b"", _SIGNAL_S))
+        if (value := self.get(key, raise_if_evicted=True)) is None or not is_final(value):
             # If the wait fails, the next read reports the cause.
             waits[key] = done = lambda reply: changed.put(key)
             with self._client._lock:
@@ -191,18 +245,16 @@ class AsyncResultStore:
     def __init__(self, client: AsyncClient, name: str) -> None:
         self._client = client
         self._tube = _to_tube(name)
-        self._put = partial(client.put_unique, self._tube, delay=_NEVER_S)
 
     async def set(self, key: str, value: bytes, ttl: float | None) -> None:
-        await self._put(value, _unique(key), ttl=ttl, replace=True)
+        await self._client._call(_put(self._tube, _unique(key), value, ttl, replace=True))
         await self._remove(_signal(key))
 
     async def add(self, key: str, value: bytes, ttl: float | None) -> bool:
-        return (await self._put(value, _unique(key), ttl=ttl)).is_new
+        return (await self._client._call(_put(self._tube, _unique(key), value, ttl))).is_new
 
-    async def get(self, key: str) -> bytes | None:
-        job = await self._client.peek(tube=self._tube, unique=_unique(key))
-        return None if job is None else job.body
+    async def get(self, key: str, *, raise_if_evicted: bool = False) -> bytes | None:
+        return await self._client._call(_read(self._tube, key, raise_if_evicted))
 
     async def delete(self, key: str) -> None:
         await self._remove(_unique(key))
@@ -215,12 +267,14 @@ class AsyncResultStore:
         self, key: str, timeout: float | None, is_final: IsFinal = _any_value
     ) -> bytes | None:
         until_s = monotonic() + (inf if timeout is None else timeout)
-        signal = None
-        while (value := await self.get(key)) is None or not is_final(value):
+        signal, signal_s = None, -inf
+        while (value := await self.get(key, raise_if_evicted=True)) is None or not is_final(value):
             if (left_s := until_s - monotonic()) <= 0:
                 return None
             if signal is None:
-                signal = await self._put(b"", _signal(key), ttl=_SIGNAL_S)
+                await asyncio.sleep(max(0, signal_s + _MIN_SIGNAL_INTERVAL_S - monotonic()))
+                signal_s = monotonic()
+                signal = await self._client._call(_put(self._tube, _signal(key), b"", _SIGNAL_S))
                 continue
             with suppress(TimedOut, NotFound):
                 await self._client.wait(signal.id, min(left_s, _SIGNAL_S))

@@ -29,6 +29,8 @@ _USERS_PER_CLIENT = 8
 
 #: The exchanges for Celery's monitoring events.
 event_exchanges = {"celeryev"}
+#: Set in a Celery worker before it connects. Forked pool processes inherit it.
+celery_worker_created = Event()
 #: Set in the main process of a Celery worker, which reports the start of each task.
 celery_worker_started = Event()
 #: The connections and consumers that share each client, by URL and client number.

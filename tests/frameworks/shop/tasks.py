@@ -63,3 +63,8 @@ def order(item):
 @task(queue_name="mail")
 async def count_orders(item):
     return await Order.objects.filter(item=item).acount()
+
+
+@task
+async def enqueue_echo():
+    await echo.aenqueue()
