@@ -100,9 +100,6 @@ UNTRUSTED_TEXT_CHARACTERS = 200
 #: Maximum HTTP request body size in bytes, or twice the job size limit if that is larger.
 MAX_HTTP_BODY_BYTES = 1 << 20
 
-#: Maximum number of stored idempotency keys. They use about 30 MB of memory on each node.
-MAX_IDEMPOTENCY_KEYS = 100_000
-
 #: Maximum length of an idempotency key in characters.
 MAX_KEY_LENGTH = 255
 

@@ -50,7 +50,9 @@ tests:
       - {series: 'raftd_draining{instance="1"}', values: '1x30 0x39 1x70'}
       - {series: 'raftd_disk_low{instance="1"}', values: '0x70 1x70'}
       - {series: 'raftd_disk_free_bytes{instance="1"}', values: '1000x70 1000-10x70'}
-      - {series: 'raftd_memory_bytes{instance="1"}', values: '70x70 90x70'}
+      - {series: 'raftd_memory_bytes{instance="1"}', values: '95x140'}
+      - {series: 'raftd_kept_bytes{instance="1"}', values: '25x70 5x70'}
+      - {series: 'raftd_evictions_total{instance="1", kind="value"}', values: '0x100 1x40'}
       - {series: 'raftd_memory_limit_bytes{instance="1"}', values: '100x140'}
       - {series: 'raftd_snapshot_failing_seconds{instance="1"}', values: '0x70 0+60x70'}
       - {series: 'raftd_damaged_body_files_total{instance="1"}', values: '0x100 1x40'}
@@ -69,6 +71,7 @@ tests:
         eval_time: 140m
         exp_samples:
           - {labels: '{alertname="RaftdNodeRefused", instance="1"}', value: 1}
+          - {labels: '{alertname="RaftdEarlyEvictions", instance="1"}', value: 1}
           - {labels: '{alertname="RaftdNodeDraining", instance="1"}', value: 1}
           - {labels: '{alertname="RaftdDiskLow", instance="1"}', value: 1}
           - {labels: '{alertname="RaftdDiskFillsUp", instance="1"}', value: 1}

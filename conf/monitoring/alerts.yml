@@ -88,8 +88,17 @@ groups:
         annotations:
           summary: "The disk of {{ $labels.instance }} will be full within six hours"
           description: "Delete jobs or free disk space (see `raftd docs operations disk`)."
+      - alert: RaftdEarlyEvictions
+        expr: sum without (kind) (increase(raftd_evictions_total[1h])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} evicts results or idempotency keys before they expire"
+          description: >-
+            Add memory, or keep fewer results (see `raftd docs operations memory`).
       - alert: RaftdMemoryNearLimit
-        expr: raftd_memory_bytes / raftd_memory_limit_bytes > 0.8
+        expr: >-
+          (raftd_memory_bytes - raftd_kept_bytes or raftd_memory_bytes)
+          / raftd_memory_limit_bytes > 0.8
         for: 1m
         labels: {severity: warning}
         annotations:

@@ -19,9 +19,10 @@ from rich.console import Console
 from rich.table import Table
 
 from raftd.jobs.budget import COSTS
+from raftd.jobs.capacity.space import MAX_KEPT_DIVISOR
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import JobState
-from raftd.jobs.policies.results import MAX_FINISHED_BYTES, FinishedJob
+from raftd.jobs.policies.results import FinishedJob
 from raftd.jobs.state import AddressedReply
 from raftd.jobs.tracking.search import select_jobs
 from raftd.limits import (
@@ -600,8 +601,9 @@ def _store_large_result(queue: WorstCaseQueue) -> Iterator[tuple[int, float]]:
     small = FinishedJob("tracked", 0, queue.now_ms, queue.now_ms + _TTR_MS, b"")
     for id in range(10_000):
         finished.add(-id, small)
-    while finished.bytes < MAX_FINISHED_BYTES:
+    while finished.bytes < 128 * len(result):
         finished.add(-len(finished.jobs), small._replace(result=result))
+    queue.apply(c.MemoryLimit(queue.machine.kept.size_bytes * MAX_KEPT_DIVISOR, 1))
     for job in _reserve_first(queue, "tracked")[:2]:
         yield _perform(queue, operations.Delete([job], result))
 

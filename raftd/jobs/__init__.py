@@ -22,7 +22,8 @@ Read the files in this order:
 1. `model.py` and `state.py`: the data.
 2. `machine.py` and `budget.py`: how an entry is applied, and how its work is limited.
 3. `handlers/`, `placement.py` and `reservations.py`: the transitions of a job.
-4. `sessions/`, `policies/`, `tracking/`, `workflows/` and `auth/`: the features.
+4. `capacity/`, `sessions/`, `policies/`, `tracking/`, `workflows/` and `auth/`: the limits and the
+   features.
 5. `queries.py`, `snapshot/`, `bodies.py` and `containers/`: reads, snapshots, the locations of
    bodies, and data structures.
 """

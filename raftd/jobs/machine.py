@@ -15,6 +15,8 @@ from typing import cast
 import msgspec
 
 from raftd.jobs import placement, reservations
+from raftd.jobs.capacity import upkeep, values
+from raftd.jobs.capacity.space import Space
 from raftd.jobs.containers.timers import Kind, Timer
 from raftd.jobs.handlers import (
     control,
@@ -35,6 +37,7 @@ from raftd.jobs.tracking import attempts
 from raftd.jobs.workflows import groups
 from raftd.schema import commands as c
 from raftd.schema import replies as r
+from raftd.schema.levels import VERSION_0_4_LEVEL
 
 #: Step limit for work outside of entries.
 _NO_LIMIT = 1 << 62
@@ -72,7 +75,7 @@ class StateMachine(Queue):
         self.applied_index = index
         self.now_ms = time_ms
         self.select_costs()
-        costs = self.costs
+        costs, kept_bytes = self.costs, self.kept.size_bytes
         self.step_limit = self.steps + costs.carryover
         if (due_ms := self.next_due_ms()) is not None and due_ms <= time_ms:
             reservations.dispatch_remaining(self)
@@ -89,6 +92,8 @@ class StateMachine(Queue):
             fire_timers(self)
         if self.workflows.unblocked:
             reservations.dispatch_unblocked(self)
+        if self.level >= VERSION_0_4_LEVEL:
+            upkeep.end_entry(self, kept_bytes)
         counts = self.counts
         queued = counts.ready + counts.blocked + counts.delayed + counts.buried
         assert queued + counts.reserved == self.jobs.count, "each job is in one state (I17, I24)"
@@ -109,14 +114,19 @@ class StateMachine(Queue):
                 connections.close_gateway(self, node, incarnation)
             case c.Settings() as settings:
                 self.settings, self.settings_index = settings, self.applied_index
-            case c.DiskSpace(is_scarce):
-                self.is_disk_space_low = is_scarce
-            case c.LowMemory() as low_memory:
+            case c.DiskSpace() as disk:
+                upkeep.set_disk_space(self, disk)
+            case c.MemoryLimit() as limit:
+                upkeep.set_memory_limit(self, limit)
+            case c.LowMemory() as low_memory if self.level < VERSION_0_4_LEVEL:
                 self.low_memory = low_memory
-            case c.Evict(keys, results):
+            case c.Evict(keys, results) if self.level < VERSION_0_4_LEVEL:
                 self.keys.evict(keys)
                 self.policies.finished.evict(results)
             case c.Features(level):
+                if self.level < VERSION_0_4_LEVEL <= level:
+                    values.start_conversion(self)
+                    self.tracking.endings.set_aside()
                 self.level = max(self.level, level)
             case c.Tick() as tick:
                 self.charge_to_batch(self.costs.command + self.costs.job)
@@ -199,7 +209,8 @@ class StateMachine(Queue):
         if self.closing or self.undispatched or self.clients.detaching:
             return self.now_ms
         first = self.timers.min()
-        return first[0] if first is not None else None
+        due_ms = self.upkeep_due_ms
+        return first[0] if first is not None and (due_ms is None or first[0] < due_ms) else due_ms
 
     def close_all_sessions(self) -> None:
         """Close all gateways and sessions, and release their jobs.
@@ -220,6 +231,8 @@ class StateMachine(Queue):
         self.directories.clear()
         self.is_disk_space_low = False
         self.low_memory = c.LowMemory(False)
+        self.space = Space()
+        upkeep.restore(self)
 
     def clear_in_steps(self) -> Iterator[None]:
         """Clear the state incrementally after it has been replaced."""

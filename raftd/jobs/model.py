@@ -162,6 +162,21 @@ class Job(Struct, gc=False, order=True):
         return self.state is JobState.DELAYED or self.state is JobState.RESERVED
 
 
+class Value(Job, gc=False):
+    """A value that a framework has stored (`capacity/values.py`). It expires at `deadline_ms`.
+
+    `key` is its unique key in UTF-8. `owner` is the user who stored it, or None if it is pinned.
+    """
+
+    key: bytes = b""
+    owner: str | None = None
+
+    @property
+    def is_waiting(self) -> bool:
+        """Always true, so that a value can be neither kicked nor reserved."""
+        return True
+
+
 PRI_AND_ID: Callable[[Job], tuple[int, int]] = attrgetter("pri", "id")
 
 #: Replaces a number with an equal, recently used object. Each decoded number otherwise takes 32

@@ -19,10 +19,12 @@ from raftd.jobs.model import (
     RunSessions,
     SessionKey,
     Tube,
+    Value,
     share_number,
 )
 from raftd.jobs.policies import records
 from raftd.jobs.state import Queue
+from raftd.jobs.tracking.endings import Ending
 from raftd.jobs.tracking.tables import JobDetails
 from raftd.jobs.workflows import dependencies, groups
 from raftd.limits import MIN_STORED_BODY_BYTES
@@ -106,10 +108,13 @@ def add(queue: Queue, job: Job) -> None:
         queue.bodies.add(job)
 
 
-def remove(queue: Queue, job: Job, outcome: JobOutcome | None) -> None:
+def remove(
+    queue: Queue, job: Job, outcome: JobOutcome | None, owner: str = "", is_retained: bool = False
+) -> None:
     """Remove a dequeued job. The caller must call `drop_if_unused` on its tube.
 
-    A dead job keeps the outcome "dead". A job that is being replaced has no outcome.
+    A dead job keeps the outcome "dead". A job that is being replaced has no outcome. `owner` is the
+    user who has finished the job, and `is_retained` says whether its result was stored.
     """
     id, tube, tracking, workflows = job.id, job.tube, queue.tracking, queue.workflows
     if tube.groups is not None:
@@ -127,7 +132,10 @@ def remove(queue: Queue, job: Job, outcome: JobOutcome | None) -> None:
             ended_in, outcome = origin, "dead"
         records.job_removed(queue, job)
     if outcome and queue.level >= VERSION_0_3_LEVEL:
-        tracking.endings.add(id, ended_in, outcome)
+        ending: Ending = "retained" if is_retained and outcome == "done" else outcome
+        tracking.endings.add(id, ended_in, ending, owner)
+    if type(job) is Value:
+        queue.values.remove(job)
     if tracking.details or tracking.cancelled:
         tracking.remove_details(id)
         tracking.cancelled.discard(id)

@@ -246,7 +246,7 @@ def dequeue(queue: Queue, job: Job) -> None:
     elif state is JobState.DELAYED:
         tube.delayed.remove((job.deadline_ms, job.id))
         queue.counts.delayed -= 1
-        if job.deadline_ms < WAITING_MS:
+        if job.deadline_ms < WAITING_MS and type(job) is Job:
             queue.timers.remove((job.deadline_ms, Kind.DELAY, job.id))
     else:
         assert state is JobState.BURIED, "a reserved job is not in any queue (I19)"

@@ -7,11 +7,14 @@ from collections import OrderedDict, deque
 from raftd.jobs.auth.users import Access
 from raftd.jobs.bodies import Bodies
 from raftd.jobs.budget import COSTS, COSTS_BEFORE_LEVEL_2, Costs
+from raftd.jobs.capacity.kept import Kept
+from raftd.jobs.capacity.space import Space, Usage
 from raftd.jobs.containers.id_table import IdTable
 from raftd.jobs.containers.idempotency_keys import IdempotencyKeys
 from raftd.jobs.containers.schedule_table import Schedules
 from raftd.jobs.containers.text_size import text_bytes
 from raftd.jobs.containers.timers import Kind, Timers
+from raftd.jobs.containers.value_table import Values
 from raftd.jobs.model import (
     NO_ACTIVITY,
     NO_NODE,
@@ -84,7 +87,7 @@ class Clients:
 class Policies:
     """Replicated state of all policies."""
 
-    def __init__(self) -> None:
+    def __init__(self, kept: Kept) -> None:
         #: Tubes with a policy, in the order in which they first received one.
         self.tubes: dict[str, Tube] = {}
         self.last_version = 0
@@ -95,7 +98,7 @@ class Policies:
         #: Jobs with a unique key, by tube and key.
         self.unique: dict[tuple[str, str], Job] = {}
         self.unique_key_bytes = 0  # total size of the keys in `policy_records`
-        self.finished = FinishedJobs()
+        self.finished = FinishedJobs(kept)
         #: Job totals since the cluster was created.
         self.died = self.expired = self.dropped = 0
         #: Current number of dead jobs across all tubes.
@@ -120,9 +123,15 @@ class Queue:
         #: Declared tubes in order of declaration, and the users that declared them
         #: (`Access.identity`, "" without authentication).
         self.declarations: dict[str, str] = {}
-        self.keys = IdempotencyKeys()
+        self.space = Space()
+        #: Derived from the state after each entry, since feature level 9 (`capacity/upkeep.py`).
+        self.usage = Usage()
+        self.upkeep_due_ms: int | None = None
+        self.kept = Kept()
+        self.keys = IdempotencyKeys(self.kept)
+        self.values = Values(self.kept)
         self.clients = Clients()
-        self.policies = Policies()
+        self.policies = Policies(self.kept)
         self.tracking = Tracking()
         self.workflows = Workflows()
         self.schedules = Schedules()

@@ -8,6 +8,7 @@ from random import Random
 from raftd.common.histogram import Histogram
 from raftd.errors import CorruptionError
 from raftd.jobs.budget import LoopBudgets
+from raftd.jobs.capacity import values
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.policies.memory import estimate_bytes
 from raftd.jobs.snapshot.read import check_level, load
@@ -20,7 +21,8 @@ from raftd.node.monitoring.job_events import JobEventBuffer
 from raftd.raft.core import Raft
 from raftd.raft.log import Log
 from raftd.raft.ready import HardState
-from raftd.schema.levels import ACCESS_LEVEL, CLIENTS_LEVEL, VERSION_0_3_LEVEL
+from raftd.schema import operations
+from raftd.schema.levels import ACCESS_LEVEL, CLIENTS_LEVEL, VERSION_0_3_LEVEL, VERSION_0_4_LEVEL
 from raftd.storage.store import Opened, Store
 
 
@@ -69,6 +71,20 @@ class NodeState:
             lambda: self.machine.level,
         )
         self.gateway.is_disk_space_low = self.machine.is_disk_space_low
+        self.gateway.may_pass_limits = self._may_pass_limits
+
+    def _may_pass_limits(self, number: int, put: object) -> bool:
+        """Return whether a put may be started work or kept data, which have allowances."""
+        if self.machine.level < VERSION_0_4_LEVEL:
+            return False
+        if isinstance(put, operations.Put):
+            if put.unique is not None and values.is_value(put):
+                return True
+            if put.is_follow_up is not None:
+                return put.is_follow_up
+        row = self.machine.gateways.get(self.config.node)
+        session = None if row is None else row.sessions.get(number) or row.attached.get(number)
+        return session is not None and session.reserved.count > 0
 
     @property
     def is_gateway_open(self) -> bool:

@@ -401,9 +401,13 @@ class Settings(_Payload, frozen=True, tag=4):
 
 
 class DiskSpace(_Payload, frozen=True, tag=5):
-    """Whether puts are rejected because too many disks in the cluster are nearly full."""
+    """Whether puts are rejected because too many disks in the cluster are nearly full.
+
+    The work that has started can then still add `allowance_bytes` to the queue.
+    """
 
     is_scarce: bool
+    allowance_bytes: Annotated[int, Since(9)] = 0
 
 
 class Features(_Payload, frozen=True, tag=6):
@@ -459,6 +463,15 @@ class Evict(_Payload, frozen=True, tag=10):
     results: int
 
 
+class MemoryLimit(_Payload, frozen=True, tag=11):
+    """Set the memory limit of the cluster to that of `node`. Replaces `LowMemory` and `Evict`."""
+
+    since = 9
+
+    size_bytes: int
+    node: int
+
+
 #: The data of an entry. An entry without data only advances log time.
 Payload = (
     Batch
@@ -471,6 +484,7 @@ Payload = (
     | Tick
     | LowMemory
     | Evict
+    | MemoryLimit
 )
 
 _payload_encoder = msgspec.msgpack.Encoder()

@@ -411,4 +411,5 @@ ScheduleReply = (
     | TubeFull
     | OverQuota
     | OutOfMemory
+    | JobTooBig
 )

@@ -9,6 +9,11 @@ RESULT_TUBE_PREFIX = "results;"
 #: The prefix of the empty tubes that bind Kombu's queues to exchanges.
 BINDING_TUBE_PREFIX = "kombu;"
 
+#: The delay with which a unique job in a result tube is put to make it a value: a hundred years.
+VALUE_DELAY_S = 100 * 365 * 86_400
+#: Part of the keys and tubes in which Celery stores the state of a chord.
+_CHORD = "chord-unlock-"
+
 Purpose = Literal["jobs", "results", "bindings"]
 
 
@@ -16,3 +21,11 @@ def find_purpose(tube: str) -> Purpose:
     if tube.startswith(RESULT_TUBE_PREFIX):
         return "results"
     return "bindings" if tube.startswith(BINDING_TUBE_PREFIX) else "jobs"
+
+
+def is_needed_by_chord(tube: str, key: str, body_bytes: int) -> bool:
+    """Return whether to pin a value from a client that does not set `Put.is_pinned`.
+
+    An empty value outside a chord's own tubes marks a chord that has ended.
+    """
+    return _CHORD in tube or (_CHORD in key and body_bytes > 0)

@@ -126,7 +126,13 @@ class NodeCollector(Collector):
         yield _gauge("raftd_disk_low", text, raft.is_low_on_disk)
         text = "Estimated memory that the queue uses on this node."
         yield _gauge("raftd_memory_bytes", text, node.memory_bytes)
-        text = "Value of raftd_memory_bytes at which new jobs are rejected (max_memory_bytes)."
+        text = "Part of raftd_memory_bytes for results and idempotency keys that can be evicted."
+        yield _gauge("raftd_kept_bytes", text, node.machine.kept.size_bytes)
+        text = "Idempotency keys, results and framework values evicted before they expired."
+        yield _counter("raftd_evictions", text, node.machine.kept.evicted, "kind")
+        text = "1 while running tasks have used up their allowance of memory or disk space."
+        yield _gauge("raftd_allowance_used_up", text, node.machine.space.is_exhausted)
+        text = "Memory for the queue at which new jobs are rejected (max_memory_bytes)."
         yield _gauge("raftd_memory_limit_bytes", text, node.config.max_memory_bytes)
         text = "1 while new jobs are rejected for lack of disk space or memory."
         is_refused = node.machine.is_disk_space_low or node.gateway.is_memory_low

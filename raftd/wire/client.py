@@ -447,6 +447,10 @@ class SnapshotFailures(_Message, frozen=True, tag=59):
     nodes report neither. `is_memory_low` means that puts are rejected for lack of memory.
     `longest_fork_pause_ms` is the longest event loop stall that included the fork for a snapshot.
     `blocked_jobs` counts the jobs that their groups withhold, which `Status.jobs` omits.
+
+    `kept_bytes` is the part of `memory_bytes` that can be evicted. The cluster applies the memory
+    limit of `limit_node`, `limit_bytes`. `is_allowance_used_up` means that even the requests of
+    running tasks are rejected.
     """
 
     count: int
@@ -457,6 +461,10 @@ class SnapshotFailures(_Message, frozen=True, tag=59):
     is_memory_low: Annotated[bool, Since(8)] = False
     longest_fork_pause_ms: Annotated[float, Since(8)] = 0.0
     blocked_jobs: Annotated[int, Since(8)] = 0
+    kept_bytes: Annotated[int, Since(9)] = 0
+    limit_node: Annotated[int, Since(9)] = 0
+    limit_bytes: Annotated[int, Since(9)] = 0
+    is_allowance_used_up: Annotated[bool, Since(9)] = False
 
 
 class Members(_Message, frozen=True, tag=43):
@@ -620,6 +628,7 @@ class Waited(_Message, frozen=True, tag=62):
 
     `result` is None unless the job is done and its tube retains results. `attempts` is the number
     of failed attempts, if it is known. `error` is the last error of a dead job that still exists.
+    For a done job, it says that the result was retained, and has since expired or been evicted.
     """
 
     since = 8

@@ -78,6 +78,10 @@ class DetailedStatus(Status, frozen=True, array_like=True, tag=40):
     max_memory_bytes: int | None = None
     is_memory_low: bool = False
     blocked_jobs: int = 0
+    kept_bytes: int = 0
+    limit_node: int = 0
+    limit_bytes: int = 0
+    is_allowance_used_up: bool = False
 
 
 #: The status of each node, or the reason why it is not available.
@@ -202,6 +206,10 @@ def _with_failures(status: Status, failures: object) -> DetailedStatus:
         max_memory_bytes=failures.max_memory_bytes,
         is_memory_low=failures.is_memory_low,
         blocked_jobs=failures.blocked_jobs,
+        kept_bytes=failures.kept_bytes,
+        limit_node=failures.limit_node,
+        limit_bytes=failures.limit_bytes,
+        is_allowance_used_up=failures.is_allowance_used_up,
     )
 
 
@@ -271,9 +279,16 @@ def render(results: Results, width: int) -> RenderableType:
             "new jobs are rejected: too few nodes have free disk space"
             f"{'' if is_upgraded else ' or memory'}. Delete jobs or free up space"
         )
-    if any(status.is_memory_low for status in replies):
+    if low := next((status for status in replies if status.is_memory_low), None):
+        cause = "a node has reached its memory limit"
+        if low.limit_node and low.limit_bytes:
+            size = format_size(low.limit_bytes)
+            cause = f"the queue has reached the memory limit of node {low.limit_node} ({size})"
+        warnings.append(f"new jobs are rejected: {cause}. Delete jobs or add memory")
+    if any(status.is_allowance_used_up for status in replies):
         warnings.append(
-            "new jobs are rejected: a node has reached its memory limit. Delete jobs or add memory"
+            "running tasks cannot finish: their next steps and results have used up the allowance. "
+            "Raise max_memory_bytes, free up disk space, or delete jobs"
         )
     if replies and not any(status.leader for status in replies):
         warnings.append(

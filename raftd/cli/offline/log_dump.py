@@ -142,6 +142,7 @@ _PAYLOADS: dict[type, str] = {
     c.Directory: "directory",
     c.Tick: "tick",
     c.LowMemory: "low-memory",
+    c.MemoryLimit: "memory-limit",
     c.Evict: "evict",
 }
 KINDS = ("noop", "config", "time", *_PAYLOADS.values(), "unreadable")

@@ -14,7 +14,7 @@ from raftd.jobs.state import Queue
 from raftd.schema import commands as c
 from raftd.schema import operations as o
 from raftd.schema import replies as r
-from raftd.schema.levels import RESERVATION_OWNER_LEVEL, VERSION_0_3_LEVEL
+from raftd.schema.levels import RESERVATION_OWNER_LEVEL
 from raftd.schema.users import ALL_TUBES, Right
 
 Refusal = r.NotAuthorized | r.NotFound
@@ -33,26 +33,6 @@ def has_right(queue: Queue, session: AnySession, right: Right, tube: Tube) -> bo
 def identity(queue: Queue, session: AnySession) -> str:
     """Return the session's user (`Access.identity`)."""
     return queue.access.identity(session.login, queue.now_ms)
-
-
-def admit_put(queue: Queue, session: AnySession, jobs: int, size_bytes: int) -> bool:
-    """Return whether the user's quota allows a put. Call `jobs_created` if the put succeeds.
-
-    Before `VERSION_0_3_LEVEL`, the put is charged here, even if it then creates no job.
-    """
-    access = queue.access
-    if not access.is_enabled:
-        return True
-    is_admitted = access.has_quota(session.login, jobs, size_bytes, queue.now_ms)
-    if is_admitted and queue.level < VERSION_0_3_LEVEL:
-        access.charge_quota(session.login, jobs, size_bytes, queue.now_ms)
-    return is_admitted
-
-
-def jobs_created(queue: Queue, session: AnySession, jobs: int, size_bytes: int) -> None:
-    """Charge the jobs of an admitted put to the user's quota."""
-    if queue.access.is_enabled and queue.level >= VERSION_0_3_LEVEL:
-        queue.access.charge_quota(session.login, jobs, size_bytes, queue.now_ms)
 
 
 def permitted_tubes(queue: Queue, session: ConnectionSession) -> list[Tube]:

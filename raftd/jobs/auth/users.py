@@ -58,6 +58,11 @@ class User(msgspec.Struct, gc=False):
     jobs_refilled_us: int = 0
     bytes_refilled_us: int = 0
 
+    @property
+    def identity(self) -> str:
+        """An identifier that is never reused."""
+        return f"{self.name} {self.since}"
+
     def is_allowed_everywhere(self, right: Right) -> bool:
         """Return whether the user has the permission for all existing and future tubes."""
         grants = [grant for grant in self.grants if grant.right is right]
@@ -84,6 +89,38 @@ class User(msgspec.Struct, gc=False):
             (jobs_at_us if jobs_at_us > now_us else now_us) + jobs_us,
             (bytes_at_us if bytes_at_us > now_us else now_us) + bytes_us,
         )
+
+    def has_quota(self, jobs: int, size_bytes: int, now_ms: int) -> bool:
+        """Return whether the quota allows putting `jobs` jobs of `size_bytes` in total."""
+        # A put larger than the burst size is accepted if the quota is fully replenished.
+        now_us, quota = now_ms * 1_000, self.quota
+        jobs_us, bytes_us = self.jobs_refilled_us - now_us, self.bytes_refilled_us - now_us
+        # A result creates no job, so a debt of jobs does not delay it.
+        has_jobs = not jobs or jobs_us <= 0 or jobs_us + _to_us(jobs, quota.jobs_per_s) <= _BURST_US
+        return has_jobs and (
+            bytes_us <= 0 or bytes_us + _to_us(size_bytes, quota.bytes_per_s) <= _BURST_US
+        )
+
+    def charge_quota(self, jobs: int, size_bytes: int, now_ms: int) -> None:
+        """Charge jobs and bytes to the quota."""
+        quota = self.quota
+        jobs_us, bytes_us = _to_us(jobs, quota.jobs_per_s), _to_us(size_bytes, quota.bytes_per_s)
+        self.jobs_refilled_us, self.bytes_refilled_us = self.refill_times_us(
+            jobs_us, bytes_us, now_ms
+        )
+
+    def try_charge_each(self, sizes: list[int], now_ms: int) -> bool:
+        """Charge one put for each size, if they all fit in the burst. Return whether they do."""
+        if not sizes:
+            return True
+        # The cost of each put is rounded down.
+        jobs_us, rate = len(sizes) * _to_us(1, self.quota.jobs_per_s), self.quota.bytes_per_s
+        bytes_us = sum([size * _US // rate for size in sizes]) if rate else 0
+        times_us = self.refill_times_us(jobs_us, bytes_us, now_ms)
+        if max(times_us) > now_ms * 1_000 + _BURST_US:
+            return False
+        self.jobs_refilled_us, self.bytes_refilled_us = times_us
+        return True
 
     def copy(self) -> User:
         """Return a copy that can be modified independently."""
@@ -175,7 +212,7 @@ class Access:
             user.password is None or user.password.digest != login.proof
         ):
             return _INVALID
-        return _Principal(name, f"{name} {user.since}", user, expires_ms or inf)
+        return _Principal(name, user.identity, user, expires_ms or inf)
 
     def find_user(self, login: Login | None, now_ms: int) -> str | None:
         """Return the name of the user, or None if the login is invalid, revoked or expired."""
@@ -303,43 +340,22 @@ class Access:
             or self.declared_counts[self.identity(login, now_ms)] < user.quota.tubes
         )
 
-    def has_quota(self, login: Login | None, jobs: int, size_bytes: int, now_ms: int) -> bool:
-        """Return whether the user's quota allows putting `jobs` jobs of `size_bytes` in total."""
+    def find_payer(self, login: Login | None, now_ms: int) -> User | None:
+        """Return the user of a login if they have a quota for puts, otherwise None."""
         user = self._find_principal(login, now_ms).user
-        if user is None:
-            return True
-        # A put larger than the burst size is accepted if the quota is fully replenished.
-        now_us, quota = now_ms * 1_000, user.quota
-        jobs_us, bytes_us = user.jobs_refilled_us - now_us, user.bytes_refilled_us - now_us
-        return (jobs_us <= 0 or jobs_us + _to_us(jobs, quota.jobs_per_s) <= _BURST_US) and (
-            bytes_us <= 0 or bytes_us + _to_us(size_bytes, quota.bytes_per_s) <= _BURST_US
+        return user if user and (user.quota.jobs_per_s or user.quota.bytes_per_s) else None
+
+    def find_by_identity(self, identity: str) -> User | None:
+        """Return the user with this `identity`, or None if they have been removed."""
+        user = self.users.get(identity.partition(" ")[0])
+        return user if user is not None and user.identity == identity else None
+
+    def may_work(self, login: Login | None, now_ms: int) -> bool:
+        """Return whether the login has been granted the right to work on any tube."""
+        user = self._find_principal(login, now_ms).user
+        return user is None or any(
+            grant.right is Right.WORK and not grant.is_denied for grant in user.grants
         )
-
-    def charge_quota(self, login: Login | None, jobs: int, size_bytes: int, now_ms: int) -> None:
-        """Charge jobs and bytes to the user's quota."""
-        user = self._find_principal(login, now_ms).user
-        if user is not None and ((quota := user.quota).jobs_per_s or quota.bytes_per_s):
-            jobs_us, bytes_us = (
-                _to_us(jobs, quota.jobs_per_s),
-                _to_us(size_bytes, quota.bytes_per_s),
-            )
-            user.jobs_refilled_us, user.bytes_refilled_us = user.refill_times_us(
-                jobs_us, bytes_us, now_ms
-            )
-
-    def try_charge_each(self, login: Login | None, sizes: list[int], now_ms: int) -> bool:
-        """Charge one put for each size, if they all fit in the burst. Return whether they do."""
-        user = self._find_principal(login, now_ms).user
-        if user is None or not (sizes and ((quota := user.quota).jobs_per_s or quota.bytes_per_s)):
-            return True
-        # The cost of each put is rounded down.
-        jobs_us, rate = len(sizes) * _to_us(1, quota.jobs_per_s), quota.bytes_per_s
-        bytes_us = sum([size * _US // rate for size in sizes]) if rate else 0
-        times_us = user.refill_times_us(jobs_us, bytes_us, now_ms)
-        if max(times_us) > now_ms * 1_000 + _BURST_US:
-            return False
-        user.jobs_refilled_us, user.bytes_refilled_us = times_us
-        return True
 
 
 def removes_access(change: g.Change) -> bool:

@@ -1,7 +1,7 @@
 """Recently used idempotency keys and their replies.
 
 Keys are replicated, so any node recognizes a retried request, even after an election or a restart.
-Retention is limited by age (in log time) and by count.
+A key expires after an hour of log time, unless it is evicted earlier (`capacity/upkeep.py`).
 """
 
 from __future__ import annotations
@@ -9,14 +9,16 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import NamedTuple
 
+from raftd.jobs.capacity import sizes
+from raftd.jobs.capacity.kept import Kept
 from raftd.jobs.containers.text_size import text_bytes
-from raftd.limits import MAX_IDEMPOTENCY_KEYS
 from raftd.schema.replies import InsertedMany, KeyReused
 
 #: Lifetime of an idempotency key in milliseconds of log time (one hour). Producers retry within
 #: seconds or minutes.
 KEY_WINDOW_MS = 3_600_000
-#: Maximum number of keys evicted per insertion, to bound the work per entry.
+#: Below feature level 9: the maximum number of keys, and of keys evicted per insertion.
+MAX_OLD_KEYS = 100_000
 MAX_EVICTIONS = 16
 
 
@@ -33,12 +35,12 @@ class KeyUse(NamedTuple):
 
 
 class IdempotencyKeys:
-    """Keys in order of use. `max_keys` must be the same on all nodes."""
+    """Keys in order of use, in the form that `Access.scope_key` returns."""
 
-    def __init__(self, max_keys: int = MAX_IDEMPOTENCY_KEYS) -> None:
-        self._max_keys = max_keys
+    def __init__(self, kept: Kept) -> None:
+        self._kept = kept
         self.used: OrderedDict[str, KeyUse] = OrderedDict()
-        self.bytes = 0  # total size of the keys and their fingerprints
+        self.bytes = 0  # memory that the keys use
 
     def find(self, key: str, now_ms: int) -> KeyUse | None:
         """Return the record for `key` if it has not expired."""
@@ -56,26 +58,47 @@ class IdempotencyKeys:
             else KeyReused()
         )
 
-    def remember(self, key: str, used: KeyUse) -> None:
-        """Add a key, and evict old keys that have expired or exceed the limit."""
-        if key in self.used:
-            self._forget(key)  # a reused key moves to the end
-        self.add(key, used)
-        for _ in range(MAX_EVICTIONS):
-            oldest = next(iter(self.used.values()))
-            if len(self.used) <= self._max_keys and used.time_ms - oldest.time_ms < KEY_WINDOW_MS:
-                return
-            self.evict(1)
-
     def add(self, key: str, used: KeyUse) -> None:
-        """Append a new key without evicting older ones."""
+        """Append a key. A reused key moves to the end."""
+        if key in self.used:
+            self.forget(key)
         self.used[key] = used
-        self.bytes += text_bytes(key) + len(used.fingerprint)
+        owner, size_bytes = _describe(key, used)
+        self.bytes += size_bytes
+        self._kept.add(owner, "key", (used.time_ms, key), size_bytes)
+
+    def forget(self, key: str) -> None:
+        used = self.used.pop(key)
+        owner, size_bytes = _describe(key, used)
+        self.bytes -= size_bytes
+        self._kept.remove(owner, "key", (used.time_ms, key), size_bytes)
+
+    def remove_expired(self, now_ms: int) -> bool:
+        """Remove the oldest key if it has expired. Return whether it has."""
+        key = next(iter(self.used), None)
+        if key is None or self.find(key, now_ms):
+            return False
+        self.forget(key)
+        return True
+
+    # -- below feature level 9 ----------------------------------------------------------------
+
+    def trim(self, now_ms: int) -> None:
+        """Evict old keys that have expired or exceed `MAX_OLD_KEYS`."""
+        for _ in range(MAX_EVICTIONS):
+            if len(self.used) > MAX_OLD_KEYS:
+                self.evict(1)
+            elif not self.remove_expired(now_ms):
+                return
 
     def evict(self, count: int) -> None:
         """Remove up to `count` of the oldest keys."""
         for _ in range(min(count, len(self.used))):
-            self._forget(next(iter(self.used)))
+            self.forget(next(iter(self.used)))
 
-    def _forget(self, key: str) -> None:
-        self.bytes -= text_bytes(key) + len(self.used.pop(key).fingerprint)
+
+def _describe(key: str, used: KeyUse) -> tuple[str, int]:
+    """Return the owner of a key, and the memory that the key uses."""
+    owner, separator, _ = key.partition("\n")
+    size_bytes = sizes.IDEMPOTENCY_KEY + text_bytes(key) + len(used.fingerprint)
+    return owner if separator else "", size_bytes

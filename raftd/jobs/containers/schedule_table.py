@@ -50,6 +50,8 @@ class Schedules:
     def __init__(self) -> None:
         self.by_name: dict[str, Schedule] = {}  # least recently changed first
         self.last_version = 0
+        #: The user (`Access.identity`) who has set each schedule, since feature level 9.
+        self.owners: dict[str, str] = {}
         self.body_bytes = 0  # total size of the job bodies and headers
         #: (next_ms, name) of the schedules that are not paused.
         self.due: SortedPages[tuple[int, str]] = SortedPages()

@@ -13,10 +13,11 @@ from raftd.jobs.model import AnySession, Job, JobEventKind, JobState
 from raftd.jobs.policies import enforcement, records
 from raftd.jobs.state import Queue
 from raftd.jobs.tracking import attempts
+from raftd.jobs.workflows import dependencies
 from raftd.limits import MAX_KICKED_JOBS
 from raftd.schema import operations as o
 from raftd.schema import replies as r
-from raftd.schema.levels import BACKOFF_LEVEL, VERSION_0_3_LEVEL
+from raftd.schema.levels import BACKOFF_LEVEL, VERSION_0_3_LEVEL, VERSION_0_4_LEVEL
 from raftd.schema.policy import DEFAULT_BACKOFF
 from raftd.schema.users import Right
 
@@ -31,10 +32,15 @@ def delete(
     """Delete a job. Deleting an unreserved job requires manage permission on its tube."""
     job = permissions.find_reserved_job(queue, session, id, token)
     outcome: r.JobOutcome = "done"
+    is_current, owner, is_retained = queue.level >= VERSION_0_4_LEVEL, "", False
     if isinstance(job, Job):
+        if is_current and queue.access.is_enabled:
+            owner = queue.access.holders.get(id, "")
         reservations.end_reservation(queue, job)
-        if job.tube.policy is not None:
-            records.job_finished(queue, job, result)
+        if job.tube.policy is not None and job.tube.policy.retain_ms:
+            parent = dependencies.find_result_reader(queue, job)
+            records.retain_result(queue, job, result, owner, parent)
+            is_retained = is_current and result != b""
     else:
         job = job if token else _find_queued_job(queue, session, id)
         if not isinstance(job, Job):
@@ -43,7 +49,7 @@ def delete(
         job.state = JobState.READY  # otherwise the job listener would count the job as completed
         outcome = "removed"
     tube = job.tube
-    placement.remove(queue, job, outcome)
+    placement.remove(queue, job, outcome, owner, is_retained)
     tube.cmd_delete += 1
     queue.on_job_event(_DELETED, job, session.key)
     if tube.waiters:

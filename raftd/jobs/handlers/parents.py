@@ -31,7 +31,7 @@ def is_abandoned(queue: Queue, id: int) -> bool:
         return False
     if id in queue.jobs or id in queue.workflows.parents:
         return False
-    ending = queue.tracking.endings.find(id)
+    ending = queue.tracking.endings.find_replicated(id)
     return ending is None or ending[1] in ("expired", "removed")
 
 

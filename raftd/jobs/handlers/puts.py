@@ -10,33 +10,44 @@ from msgspec.structs import replace
 from raftd.jobs import placement, reservations
 from raftd.jobs.auth import permissions
 from raftd.jobs.auth.permissions import Refusal
+from raftd.jobs.capacity import admission, costs, sizes, values
+from raftd.jobs.capacity.costs import Cost
 from raftd.jobs.containers.idempotency_keys import KeyUse
+from raftd.jobs.containers.text_size import text_bytes
+from raftd.jobs.containers.value_table import value_bytes
 from raftd.jobs.handlers import job_operations, parents
 from raftd.jobs.model import AnySession, ConnectionSession, Job, JobEventKind, JobState, Tube
-from raftd.jobs.policies import enforcement, records
+from raftd.jobs.policies import records
 from raftd.jobs.state import Queue
 from raftd.schema import commands as c
 from raftd.schema import operations as o
 from raftd.schema import replies as r
+from raftd.schema.levels import VERSION_0_3_LEVEL, VERSION_0_4_LEVEL
 from raftd.schema.policy import NO_POLICY
 
 _TEMPLATE, _BODY = attrgetter("pri", "delay_ms", "ttr_ms"), attrgetter("body")
 
 
 def put_job(queue: Queue, session: ConnectionSession, put: c.Put) -> r.PutReply:
-    size_bytes = len(put.body)
-    if size_bytes > queue.settings.max_job_size:
-        return r.JobTooBig()
-    if queue.is_disk_space_low or queue.low_memory.is_low:
-        return r.OutOfMemory()
-    if queue.access.is_enabled and not permissions.admit_put(queue, session, 1, size_bytes):
-        return r.OverQuota()
-    tube = queue.tube(put.tube) if put.tube else session.used
-    if tube.policy is not None and not enforcement.make_room(queue, tube, 1, size_bytes):
-        return r.TubeFull()
-    if queue.access.is_enabled:
-        permissions.jobs_created(queue, session, 1, size_bytes)
-    return r.Inserted(placement.insert(queue, tube, put, (put.body,), (session.key,)))
+    cost, name = Cost(), put.tube or session.used.name
+    cost.add_bodies(queue, name, (len(put.body),), put.delay_ms)
+    if rejection := admit_put(queue, session, cost):
+        return rejection
+    return r.Inserted(placement.insert(queue, queue.tube(name), put, (put.body,), (session.key,)))
+
+
+def admit_put(
+    queue: Queue,
+    session: AnySession,
+    cost: Cost,
+    is_follow_up: bool | None = None,
+    run: list[int] | None = None,
+) -> admission.Rejection | None:
+    """Admit a session's put. See `admission.admit`."""
+    is_started = queue.level >= VERSION_0_4_LEVEL and admission.is_follow_up(
+        queue, session, is_follow_up
+    )
+    return admission.admit(queue, admission.find_payer(queue, session), cost, is_started, run)
 
 
 def put_jobs(queue: Queue, session: AnySession, put: o.Put | c.PutMany) -> r.OperationReply:
@@ -50,7 +61,9 @@ def put_jobs(queue: Queue, session: AnySession, put: o.Put | c.PutMany) -> r.Ope
         put = o.Put(put.tube, put.jobs, put.key, put.fingerprint)
     reply = _put_new(queue, session, put)
     if key and type(reply) is r.InsertedMany:
-        queue.keys.remember(key, KeyUse(now_ms, put.fingerprint, reply.first, reply.count))
+        queue.keys.add(key, KeyUse(now_ms, put.fingerprint, reply.first, reply.count))
+        if queue.level < VERSION_0_4_LEVEL:
+            queue.keys.trim(now_ms)
     return reply
 
 
@@ -61,26 +74,19 @@ def _put_new(queue: Queue, session: AnySession, put: o.Put) -> r.OperationReply:
         return r.NotFound()
     if put.parent and (refusal := _check_parent(queue, session, put.parent)):
         return refusal
-    sizes = list(map(len, map(_BODY, put.jobs)))
-    if sizes and max(sizes) > queue.settings.max_job_size:
-        return r.JobTooBig()
-    if queue.is_disk_space_low or queue.low_memory.is_low:
-        return r.OutOfMemory()
-    count, size_bytes = len(put.jobs) * len(names), sum(sizes)
+    cost = costs.of_put(queue, put, names)
+    count = cost.jobs
     queue.charge_to_batch(count * queue.costs.job)
-    if not permissions.admit_put(queue, session, count, size_bytes * len(names)):
-        return r.OverQuota()
     if put.unique is not None:
         existing = records.find_unique_job(queue, put.tube, put.unique.key)
+        if existing is None and queue.level >= VERSION_0_4_LEVEL and values.is_value(put):
+            return _put_value(queue, session, put, put.unique, cost)
         if put.unique.replaces:
-            return _put_replacing(queue, session, put, put.unique, existing)
+            return _put_replacing(queue, session, put, put.unique, existing, cost)
         if existing is not None:
-            return r.InsertedMany(existing.id, 1, True)
-    if queue.policies.tubes and not enforcement.make_room_in_all(
-        queue, dict.fromkeys(names, (len(put.jobs), size_bytes))
-    ):
-        return r.TubeFull()
-    permissions.jobs_created(queue, session, count, size_bytes * len(names))
+            return _put_duplicate(queue, session, put, existing, cost)
+    if rejection := admit_put(queue, session, cost, put.is_follow_up):
+        return rejection
     first_id = queue.last_id + 1
     for name in names:
         _insert_jobs(queue, session, queue.tube(name), put)
@@ -111,27 +117,75 @@ def put_back(queue: Queue, session: AnySession, put: c.PutBack) -> r.Reply:
     if put.id in queue.jobs or put.id in queue.workflows.parents or not 0 < put.id <= queue.last_id:
         return r.NotFound()
     queue.policies.finished.forget(put.id)
-    queue.tracking.endings.forget(put.id)
     placement.restore(queue, put, session.key)
     return r.Inserted(put.id)
 
 
-# -- replacing ----------------------------------------------------------------------------------
+# -- unique keys --------------------------------------------------------------------------------
+
+
+def _put_duplicate(
+    queue: Queue, session: AnySession, put: o.Put, existing: Job, cost: Cost
+) -> r.OperationReply:
+    """Return the id of the job that has the put's unique key. Only an idempotency key is stored."""
+    rejection: admission.Rejection | None = None
+    if queue.level < VERSION_0_4_LEVEL:
+        rejection = _check_old_put(queue, session, cost)
+    elif put.key:
+        rejection = admit_put(queue, session, Cost(jobs=1, other_bytes=text_bytes(put.key)))
+    return rejection or r.InsertedMany(existing.id, 1, True)
+
+
+def _check_old_put(queue: Queue, session: AnySession, cost: Cost) -> admission.Rejection | None:
+    """Check a put that creates no job. Below feature level 9, it is rejected like any other put."""
+    payer = admission.find_payer(queue, session)
+    cost.growth = {}
+    if payer is not None and queue.level >= VERSION_0_3_LEVEL:
+        payer = payer.copy()  # the put is free
+    return admission.admit(queue, payer, cost, is_started=False)
+
+
+def _put_value(
+    queue: Queue, session: AnySession, put: o.Put, unique: o.Unique, cost: Cost
+) -> r.OperationReply:
+    """Store a framework's value. Only a pinned value counts as part of the queue."""
+    key, old = unique.key.encode(), values.find(queue, put.tube, unique.key, queue.now_ms)
+    if old is not None and not unique.replaces:
+        return _put_duplicate(queue, session, put, old, cost)
+    is_pinned, size_bytes = values.is_pinned(put, unique.key), len(put.jobs[0].body)
+    cost.memory_bytes = cost.disk_bytes = 0
+    if is_pinned:
+        cost.memory_bytes = value_bytes(key, size_bytes) + sizes.TUBE * (
+            put.tube not in queue.tubes
+        )
+        cost.disk_bytes = size_bytes
+        if old is not None and old.owner is None:
+            cost.memory_bytes -= value_bytes(key, len(old.body))
+            cost.disk_bytes -= len(old.body)
+    if old is not None:
+        cost.growth = (
+            {put.tube: (0, size_bytes - len(old.body))} if size_bytes > len(old.body) else {}
+        )
+    # A released worker does not mark the bookkeeping of a chord as a follow-up.
+    is_follow_up = True if put.is_follow_up is None else put.is_follow_up
+    if rejection := admit_put(queue, session, cost, is_follow_up):
+        return rejection
+    owner = None if is_pinned else permissions.identity(queue, session)
+    return r.InsertedMany(values.store(queue, session.key, put, key, owner), 1, old is not None)
 
 
 def _put_replacing(
-    queue: Queue, session: AnySession, put: o.Put, unique: o.Unique, old: Job | None
-) -> r.InsertedMany | r.TubeFull:
+    queue: Queue, session: AnySession, put: o.Put, unique: o.Unique, old: Job | None, cost: Cost
+) -> r.OperationReply:
     """Put a job in place of `old`, the job with its unique key.
 
     A reserved job passes its key to the new job, which waits for its end.
     """
     if old is not None and old.state is not JobState.RESERVED:
-        return _replace(queue, session, put, unique, old)
+        return _replace(queue, session, put, unique, old, cost)
+    if rejection := admit_put(queue, session, cost, put.is_follow_up):
+        return rejection
     tube, new = queue.tube(put.tube), _limit_delay(put.jobs[0], unique, 0)
-    if not enforcement.make_room(queue, tube, 1, len(new.body)):
-        return r.TubeFull()
-    permissions.jobs_created(queue, session, 1, len(new.body))
     if old is not None:
         records.free_unique_key(queue, old)
         queue.workflows.successors[old.id] = queue.last_id + 1
@@ -143,8 +197,8 @@ def _put_replacing(
 
 
 def _replace(
-    queue: Queue, session: AnySession, put: o.Put, unique: o.Unique, old: Job
-) -> r.InsertedMany | r.TubeFull:
+    queue: Queue, session: AnySession, put: o.Put, unique: o.Unique, old: Job, cost: Cost
+) -> r.OperationReply:
     """Replace a queued job with a new one that has the same id and age. No job is evicted.
 
     The new job is another object, so that a body file never receives the wrong body for it.
@@ -152,8 +206,12 @@ def _replace(
     tube, new = old.tube, _limit_delay(put.jobs[0], unique, queue.now_ms - old.created_ms)
     growth_bytes = len(new.body) - len(old.body)
     if growth_bytes > 0 and 0 < (tube.policy or NO_POLICY).max_bytes < tube.bytes + growth_bytes:
-        return r.TubeFull()
-    permissions.jobs_created(queue, session, 1, len(new.body))
+        is_old = queue.level < VERSION_0_4_LEVEL
+        return (is_old and _check_old_put(queue, session, cost)) or r.TubeFull()
+    cost.remove_job(queue, old)
+    cost.growth = {}
+    if rejection := admit_put(queue, session, cost, put.is_follow_up):
+        return rejection
     is_waiting = old.is_waiting
     reservations.dequeue(queue, old)
     placement.remove(queue, old, None)
@@ -180,30 +238,35 @@ def delete_and_put(queue: Queue, session: AnySession, step: o.DeleteAndPut) -> r
     for put in step.puts:
         if put.parent and (refusal := _check_parent(queue, session, put.parent)):
             return refusal
-    sizes = [len(new.body) for put in step.puts for new in put.jobs]
-    if max(sizes, default=0) > queue.settings.max_job_size:
-        return r.JobTooBig()
-    # A step that takes no additional space helps to drain the queue.
-    is_growing = len(sizes) > 1 or sum(sizes) > len(job.body)
-    if is_growing and (queue.is_disk_space_low or queue.is_memory_low):
-        return r.OutOfMemory()
-    if not permissions.admit_put(queue, session, len(sizes), sum(sizes)):
-        return r.OverQuota()
-    if not enforcement.make_room_in_all(queue, _count_growth(job, step.puts)):
-        return r.TubeFull()
-    permissions.jobs_created(queue, session, len(sizes), sum(sizes))
+    cost = Cost()
+    for put in step.puts:
+        cost.add_put(queue, put, (put.tube,))
+    cost.add_result(queue, job, step.result)
+    cost.remove_job(queue, job)
+    # Below feature level 9, only a step that is no larger than its job passes a limit.
+    is_started = queue.level >= VERSION_0_4_LEVEL or (
+        cost.jobs <= 1 and cost.body_bytes <= len(job.body)
+    )
+    if rejection := admission.admit(queue, admission.find_payer(queue, session), cost, is_started):
+        return rejection
     first_id = queue.last_id + 1
     for put in step.puts:
         _insert_jobs(queue, session, queue.tube(put.tube), put)
     job_operations.delete(queue, session, *step.job, step.result)
-    return r.InsertedMany(first_id, len(sizes), False)
+    return r.InsertedMany(first_id, cost.jobs, False)
 
 
-def _count_growth(job: Job, puts: list[o.Put]) -> dict[str, tuple[int, int]]:
-    """Return the jobs and bytes that the tubes of `puts` gain if `job` is deleted, if any."""
-    growth: dict[str, tuple[int, int]] = {}
-    for put in puts:
-        start = (-1, -len(job.body)) if put.tube == job.tube.name else (0, 0)
-        jobs, size_bytes = growth.get(put.tube, start)
-        growth[put.tube] = jobs + len(put.jobs), size_bytes + sum(len(new.body) for new in put.jobs)
-    return {name: gain for name, gain in growth.items() if max(gain) > 0}
+def admit_results(
+    queue: Queue, session: AnySession, delete: o.Delete
+) -> admission.Rejection | None:
+    """Admit the results of a delete. After a rejection, all its jobs stay reserved."""
+    if not delete.result or queue.level < VERSION_0_4_LEVEL:
+        return None
+    cost = Cost()
+    found = (permissions.find_reserved_job(queue, session, *held) for held in delete.jobs)
+    for job in {job.id: job for job in found if isinstance(job, Job)}.values():
+        cost.add_result(queue, job, delete.result)
+        cost.remove_job(queue, job)
+    if not cost.other_bytes:
+        return None
+    return admission.admit(queue, admission.find_payer(queue, session), cost, is_started=True)

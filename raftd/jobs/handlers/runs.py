@@ -1,6 +1,6 @@
 """Runs: consecutive puts that differ only in their bodies, from one connection or from several.
 
-Permissions, the quota and the policy are checked once for a run. If a put might be rejected or
+Permissions are checked once for a run, and it is admitted as a whole. If a put might be rejected or
 evict a job, the puts are applied one at a time instead, so a run never changes the result (I51).
 """
 
@@ -13,9 +13,9 @@ from typing import Any
 
 from raftd.jobs import placement
 from raftd.jobs.auth import permissions
+from raftd.jobs.capacity.costs import Cost
 from raftd.jobs.handlers import puts
 from raftd.jobs.model import ConnectionSession, GatewayState, Tube
-from raftd.jobs.policies import enforcement
 from raftd.jobs.state import Queue
 from raftd.schema import commands as c
 from raftd.schema import replies as r
@@ -28,21 +28,20 @@ _PUT_FIELDS = attrgetter("pri", "delay_ms", "ttr_ms", "tube")
 _SESSION_FIELDS = attrgetter("used", "login", "waiting")
 
 
-def _admit(queue: Queue, session: ConnectionSession, tube: Tube, bodies: list[bytes]) -> bool:
-    """Charge the puts to the user's quota if all of them fit. Return whether they do."""
-    sizes = list(map(len, bodies))
-    return (
-        max(sizes, default=0) <= queue.settings.max_job_size
-        and not (queue.is_disk_space_low or queue.low_memory.is_low)
-        and enforcement.has_room(tube, len(sizes), sum(sizes))
-        and queue.access.try_charge_each(session.login, sizes, queue.now_ms)
-    )
+def _admit(
+    queue: Queue, session: ConnectionSession, tube: Tube, bodies: list[bytes], delay_ms: int
+) -> bool:
+    """Admit the puts if all of them fit. Return whether they do."""
+    cost, lengths = Cost(), list(map(len, bodies))
+    cost.add_bodies(queue, tube.name, lengths, delay_ms)
+    # Sessions can differ in their reservations, so follow-ups are admitted one at a time.
+    return puts.admit_put(queue, session, cost, is_follow_up=False, run=lengths) is None
 
 
 def put_run(queue: Queue, session: ConnectionSession, run: c.PutRun) -> r.InsertedMany | r.Replies:
     """Apply the pipelined puts of one connection."""
     first_id, count = queue.last_id + 1, len(run.bodies)
-    if _admit(queue, session, session.used, run.bodies):
+    if _admit(queue, session, session.used, run.bodies, run.delay_ms):
         placement.insert(queue, session.used, run, run.bodies, [session.key] * count)
     else:
         singles = (
@@ -87,7 +86,7 @@ def _put_all(queue: Queue, run: list[c.Put], sessions: list[ConnectionSession]) 
         return False
     if queue.access.is_enabled and permissions.require_put(queue, session, put):
         return False
-    if not _admit(queue, session, tube, bodies):
+    if not _admit(queue, session, tube, bodies, put.delay_ms):
         return False
     first_id = placement.insert(queue, tube, put, bodies, list(map(_KEY, sessions)))
     replies = map(r.Inserted, range(first_id, first_id + len(run)))

@@ -11,15 +11,17 @@ from msgspec.structs import replace
 
 from raftd.jobs import placement
 from raftd.jobs.auth import audit, permissions
+from raftd.jobs.auth.users import User
+from raftd.jobs.capacity import admission, costs, sizes
+from raftd.jobs.capacity.costs import Cost
 from raftd.jobs.containers.schedule_table import Schedule, plan_bytes
 from raftd.jobs.model import AnySession, JobState
-from raftd.jobs.policies import enforcement
 from raftd.jobs.policies.defaults import apply_defaults
 from raftd.jobs.state import Queue
 from raftd.schema import operations as o
 from raftd.schema import replies as r
 from raftd.schema.commands import Tick
-from raftd.schema.levels import SCHEDULES_LEVEL
+from raftd.schema.levels import SCHEDULES_LEVEL, VERSION_0_3_LEVEL, VERSION_0_4_LEVEL
 
 
 def tick(queue: Queue, tick: Tick) -> None:
@@ -46,13 +48,20 @@ def tick(queue: Queue, tick: Tick) -> None:
         if tick.puts or not supports_corrections:
             schedule.last_ms = tick.due_ms
         overlaps = schedule.plan.skips_overlap and _is_unfinished(queue, schedule.last_job)
-        if tick.puts and not overlaps and _put(queue, schedule):
+        if tick.puts and not overlaps and not _put(queue, schedule, _find_owner(queue, schedule)):
             schedule.put += 1
         else:
             schedule.skipped += 1
     schedule.next_ms = tick.next_ms
     if tick.next_ms:
         schedules.add(schedule)
+    else:
+        schedules.owners.pop(schedule.name, None)
+
+
+def _find_owner(queue: Queue, schedule: Schedule) -> User | None:
+    """Return the user who has set the schedule. Its occurrences count toward their quota."""
+    return queue.access.find_by_identity(queue.schedules.owners.get(schedule.name, ""))
 
 
 def _is_unfinished(queue: Queue, id: int) -> bool:
@@ -70,17 +79,30 @@ def set_schedule(queue: Queue, session: AnySession, operation: o.SetSchedule) ->
     name, plan = operation.name, operation.plan
     existing = queue.schedules.by_name.get(name)
     exists = existing is not None
-    if (
-        queue.is_memory_low
-        and plan is not None
-        and (existing is None or plan_bytes(plan) > plan_bytes(existing.plan))
-    ):
-        return r.OutOfMemory()
+    if plan is not None and (rejection := _admit_plan(queue, session, plan, existing)):
+        return rejection
     reply = queue.schedules.set(name, plan, operation.version)
+    if type(reply) is r.ScheduleSet:
+        queue.schedules.owners.pop(name, None)
+        if plan is not None and queue.level >= VERSION_0_4_LEVEL and queue.access.is_enabled:
+            queue.schedules.owners[name] = permissions.identity(queue, session)
     if type(reply) is r.ScheduleSet and (exists or plan is not None):
         action = "set-schedule" if plan is not None else "remove-schedule"
         audit.record(queue, session, action, name)
     return reply
+
+
+def _admit_plan(
+    queue: Queue, session: AnySession, plan: o.Plan, existing: Schedule | None
+) -> admission.Rejection | None:
+    """Admit the growth of the table of schedules. A plan that does not grow always passes."""
+    growth_bytes = plan_bytes(plan) + (-plan_bytes(existing.plan) if existing else sizes.SCHEDULE)
+    if queue.level < VERSION_0_4_LEVEL:
+        return r.OutOfMemory() if queue.is_memory_low and growth_bytes > 0 else None
+    if growth_bytes <= 0:
+        return None
+    cost = Cost(other_bytes=plan_bytes(plan), memory_bytes=growth_bytes)
+    return admission.admit(queue, admission.find_payer(queue, session), cost, is_started=False)
 
 
 def pause(queue: Queue, session: AnySession, operation: o.PauseSchedule) -> r.ScheduleReply:
@@ -94,29 +116,40 @@ def pause(queue: Queue, session: AnySession, operation: o.PauseSchedule) -> r.Sc
 def run(queue: Queue, session: AnySession, operation: o.RunSchedule) -> r.ScheduleReply:
     """Put a schedule's job now, without affecting its occurrences."""
     schedule = queue.schedules.by_name.get(operation.name)
-    size_bytes = len(schedule.plan.job.body) if schedule is not None else 0
-    if not permissions.admit_put(queue, session, 1, size_bytes):
-        return r.OverQuota()
     if schedule is None:
         return r.NotFound()
-    if not _put(queue, schedule):
-        return r.TubeFull()
-    permissions.jobs_created(queue, session, 1, size_bytes)
+    payer = admission.find_payer(queue, session)
+    if queue.level < VERSION_0_4_LEVEL:
+        # The quota comes first, and any other rejection is reported as a full tube.
+        size_bytes = len(schedule.plan.job.body)
+        if payer is not None and not payer.has_quota(1, size_bytes, queue.now_ms):
+            return r.OverQuota()
+        is_rejected = _put(queue, schedule, None) is not None
+        if payer is not None and not (is_rejected and queue.level >= VERSION_0_3_LEVEL):
+            payer.charge_quota(1, size_bytes, queue.now_ms)
+        if is_rejected:
+            return r.TubeFull()
+    elif rejection := _put(queue, schedule, payer):
+        # Released clients expect no other rejections here.
+        return rejection if type(rejection) is r.OverQuota else r.TubeFull()
     audit.record(queue, session, "run-schedule", operation.name)
     return r.InsertedMany(schedule.last_job, 1, False)
 
 
-def _put(queue: Queue, schedule: Schedule) -> bool:
-    """Put a schedule's job. Return False if the tube is full or puts are rejected."""
-    plan, tube = schedule.plan, queue.tube(schedule.plan.tube)
-    is_rejected = queue.is_disk_space_low or queue.is_memory_low
-    if is_rejected or not enforcement.make_room(queue, tube, 1, len(plan.job.body)):
-        queue.drop_if_unused(tube)
-        return False
+def _put(queue: Queue, schedule: Schedule, payer: User | None) -> admission.Rejection | None:
+    """Put a schedule's job, or return its rejection."""
+    plan = schedule.plan
+    put = o.Put(plan.tube, [plan.job], headers=plan.headers, time_limit_ms=plan.time_limit_ms)
+    cost = costs.of_put(queue, put, put.tubes)
+    if queue.level < VERSION_0_4_LEVEL:
+        cost.largest_bytes = 0  # the size is checked only when the schedule is set
+    if rejection := admission.admit(queue, payer, cost, is_started=False):
+        return rejection
+    tube = queue.tube(plan.tube)
     job = with_defaults(queue, schedule).plan.job
     details = placement.to_details(plan)
     schedule.last_job = placement.insert(queue, tube, job, [job.body], [None], details=details)
-    return True
+    return None
 
 
 def with_defaults(queue: Queue, schedule: Schedule) -> Schedule:

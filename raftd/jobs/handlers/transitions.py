@@ -90,6 +90,14 @@ def _for_each_job(change: Callable[..., r.Reply]) -> Transition:
     return apply
 
 
+_delete_each = _for_each_job(jobs.delete)
+
+
+def _delete(queue: Queue, session: AnySession, delete: o.Delete) -> r.Reply | None:
+    rejection = delete.result and puts.admit_results(queue, session, delete)
+    return rejection or _delete_each(queue, session, delete)
+
+
 def _get_operation(
     session: ConnectionSession, command: c.Perform | c.Replay | c.ChangeSchedule
 ) -> o.Operation:
@@ -121,6 +129,7 @@ TRANSITIONS: dict[type, tuple[Transition, Check | None]] = {
     o.Flow: (subscriptions.flow, require_user),
     o.Cancel: (subscriptions.cancel, require_user),
     **{kind: (_for_each_job(change), require_user) for kind, change in jobs.JOB_HANDLERS.items()},
+    o.Delete: (_delete, require_user),
     o.Kick: (jobs.kick, require(Right.MANAGE)),
     o.Pause: (tubes.pause, require(Right.MANAGE)),
     o.Declare: (tubes.declare, require(Right.MANAGE)),

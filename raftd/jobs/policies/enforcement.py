@@ -107,12 +107,17 @@ def make_room(queue: Queue, tube: Tube, jobs: int, size_bytes: int) -> bool:
     return evicted is not None and _evict(queue, tube, evicted)
 
 
-def make_room_in_all(queue: Queue, growth: Mapping[str, tuple[int, int]]) -> bool:
-    """Make room for (jobs, bytes) in each named tube. Return whether they fit in all of them."""
+def has_room_in_all(queue: Queue, growth: Mapping[str, tuple[int, int]]) -> bool:
+    """Return whether (jobs, bytes) fit in each named tube without removing a job."""
     for name, (jobs, size_bytes) in growth.items():
         if (tube := queue.policies.tubes.get(name)) and not has_room(tube, jobs, size_bytes):
-            return _evict_in_all(queue, growth)
+            return False
     return True
+
+
+def make_room_in_all(queue: Queue, growth: Mapping[str, tuple[int, int]]) -> bool:
+    """Make room for (jobs, bytes) in each named tube. Return whether they fit in all of them."""
+    return has_room_in_all(queue, growth) or _evict_in_all(queue, growth)
 
 
 def _evict_in_all(queue: Queue, growth: Mapping[str, tuple[int, int]]) -> bool:

@@ -8,7 +8,7 @@ from raftd.jobs.model import Job, PolicyRecord, Tube
 from raftd.jobs.policies.results import MAX_FINISHED_BYTES, MAX_OLD_FINISHED_BYTES, FinishedJob
 from raftd.jobs.state import Queue
 from raftd.jobs.workflows import groups
-from raftd.schema.levels import UNIQUE_LEVEL, VERSION_0_3_LEVEL
+from raftd.schema.levels import UNIQUE_LEVEL, VERSION_0_3_LEVEL, VERSION_0_4_LEVEL
 from raftd.schema.operations import Unique
 from raftd.schema.policy import NO_POLICY, DeadReason
 
@@ -36,6 +36,8 @@ def find_unique_job(queue: Queue, tube: str, key: str) -> Job | None:
 
 def read_unique_job(queue: Queue, tube: str, key: str, now_ms: int) -> Job | None:
     """Return the job that holds the unique key at `now_ms`, without changing the state."""
+    if (value := queue.values.find(tube, key.encode())) is not None:
+        return value if now_ms < value.deadline_ms else None
     job = queue.policies.unique.get((tube, key))
     return None if job is None or 0 < queue.policy_record(job).unique_until_ms <= now_ms else job
 
@@ -137,16 +139,18 @@ def job_kicked(queue: Queue, job: Job) -> None:
     start_ttl(queue, job)
 
 
-def job_finished(queue: Queue, job: Job, result: bytes) -> None:
-    """Store a finished job's result for the tube's retention period."""
-    policy = job.tube.policy
-    if policy is not None and policy.retain_ms:
-        now_ms = queue.now_ms
-        failures = failed_attempts(queue, job) - 1  # the last attempt succeeded
-        finished = FinishedJob(job.tube.name, failures, now_ms, now_ms + policy.retain_ms, result)
-        is_old = queue.level < VERSION_0_3_LEVEL
-        max_bytes = MAX_OLD_FINISHED_BYTES if is_old else MAX_FINISHED_BYTES
-        queue.policies.finished.remember(job.id, finished, max_bytes)
+def retain_result(queue: Queue, job: Job, result: bytes, owner: str, parent: int) -> None:
+    """Store a finished job's result for the tube's retention period, and pin it for `parent`."""
+    now_ms, table = queue.now_ms, queue.policies.finished
+    failures = failed_attempts(queue, job) - 1  # the last attempt succeeded
+    until_ms = now_ms + (job.tube.policy or NO_POLICY).retain_ms
+    finished = FinishedJob(job.tube.name, failures, now_ms, until_ms, result, owner, parent)
+    if queue.level >= VERSION_0_4_LEVEL:
+        table.add(job.id, finished)
+        return
+    table.add(job.id, finished._replace(owner="", parent=0))
+    is_old = queue.level < VERSION_0_3_LEVEL
+    table.trim(finished, MAX_OLD_FINISHED_BYTES if is_old else MAX_FINISHED_BYTES)
 
 
 def job_removed(queue: Queue, job: Job) -> None:

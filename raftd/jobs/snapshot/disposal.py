@@ -16,6 +16,11 @@ def clear_in_steps(queue: Queue) -> Iterator[None]:
     """Clear the state incrementally."""
     yield from queue.jobs.clear_in_steps()
     yield from queue.timers.clear_in_steps()
+    yield from queue.values.expiring.clear_in_steps()
+    yield from queue.policies.finished.expiring.clear_in_steps()
+    for holding in queue.kept.holdings.values():
+        for items in holding.items.values():
+            yield from items.clear_in_steps()
     workflows = queue.workflows
     for by_id in (workflows.members, workflows.parents, workflows.parent_ids):
         yield from by_id.clear_in_steps()
@@ -49,9 +54,13 @@ def clear_in_steps(queue: Queue) -> Iterator[None]:
         policies.ttls,
         policies.finished.jobs,
         queue.keys.used,
+        *queue.values.by_tube.values(),
         queue.tracking.details,
         queue.tracking.attempts,
     ]
+    for shard in queue.tracking.endings.shards:
+        shard.clear()
+        yield
     for table in tables:
         for _ in _pop_in_steps(table):
             yield

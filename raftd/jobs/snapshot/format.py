@@ -11,9 +11,11 @@ from typing import Annotated, Literal
 import msgspec
 
 from raftd.jobs.auth.users import Token
+from raftd.jobs.capacity.space import Space
 from raftd.jobs.containers.idempotency_keys import KeyUse
 from raftd.jobs.model import JobState, Lease, StoredBody
 from raftd.jobs.policies.results import FinishedJob
+from raftd.jobs.tracking.endings import Ending
 from raftd.jobs.tracking.tables import AttemptState, JobDetails
 from raftd.jobs.workflows.tables import GroupRules
 from raftd.schema.commands import LowMemory, Settings
@@ -29,7 +31,7 @@ class Piece(
 ):
     """Base class of pieces.
 
-    Tags up to 49 are used; the next is 50. `dump` yields a piece after the pieces it refers to, and
+    Tags up to 56 are used; the next is 57. `dump` yields a piece after the pieces it refers to, and
     `EndPiece` last.
     """
 
@@ -474,6 +476,42 @@ class FormerParentIdsPiece(Piece, frozen=True, tag=50):
     rows: list[tuple[int, int]]
 
 
+class SpacePiece(Piece, frozen=True, tag=53):
+    """The limits, the numbers of evictions, and the fields that belong to no single item."""
+
+    since = 9
+
+    space: Space
+    evicted: list[int]
+    releasing: list[int]
+    unconverted: list[str]
+
+
+class ValuesPiece(Piece, frozen=True, tag=54):
+    """The delayed jobs that are values: (job, key, owner)."""
+
+    since = 9
+
+    rows: list[tuple[int, bytes, str | None]]
+
+
+class OwnedEndingsPiece(Piece, frozen=True, tag=55):
+    """Endings since level 9: (job, tube, ending, owner), oldest first for each owner."""
+
+    since = 9
+
+    rows: list[tuple[int, str, Ending, str]]
+
+
+class ScheduleOwnersPiece(Piece, frozen=True, tag=56):
+    """The users who have set schedules: (schedule, user)."""
+
+    since = 9
+
+    rows: list[tuple[str, str]]
+
+
+CapacityPiece = SpacePiece | ValuesPiece | OwnedEndingsPiece | ScheduleOwnersPiece
 GroupPiece = GroupsPiece | OutdatedGroupsPiece | MembersPiece
 DependencyPiece = ParentPiece | ParentIdsPiece | SuccessorsPiece | FormerParentIdsPiece
 TrackingPiece = DetailsPiece | AttemptsPiece | CancelledPiece | EndingsPiece
@@ -501,6 +539,7 @@ SessionStatePiece = (
 AnyPiece = (
     SessionStatePiece
     | TrackingPiece
+    | CapacityPiece
     | GroupPiece
     | DependencyPiece
     | HeadPiece

@@ -13,6 +13,8 @@ from collections.abc import Iterable
 from raftd.errors import UNDECODABLE, CorruptionError, TooOld
 from raftd.jobs import placement
 from raftd.jobs.auth.users import User
+from raftd.jobs.capacity import upkeep, values
+from raftd.jobs.capacity.kept import KINDS
 from raftd.jobs.containers.schedule_table import Schedule
 from raftd.jobs.containers.text_size import text_bytes
 from raftd.jobs.containers.timers import Kind
@@ -38,7 +40,7 @@ from raftd.jobs.sessions import waits
 from raftd.jobs.snapshot import format as p
 from raftd.jobs.workflows import dependencies, groups
 from raftd.jobs.workflows.tables import Parent
-from raftd.schema.levels import FEATURE_LEVEL
+from raftd.schema.levels import FEATURE_LEVEL, VERSION_0_4_LEVEL
 
 
 def check_level(level: int, known_level: int) -> None:
@@ -76,6 +78,7 @@ class Loader:
         self._session: AnySession | None = None  # last loaded session
         self._detaching: list[int] = []
         self._is_complete = False
+        self._names: dict[str, str] = {}
 
     def feed(self, piece: bytes) -> None:
         """Load a piece.
@@ -128,7 +131,7 @@ class Loader:
                 policies.ttls.update(piece.rows)
             case p.FinishedPiece():
                 for id, finished in piece.rows:
-                    policies.finished.add(id, finished)
+                    policies.finished.add(id, finished._replace(owner=self._share(finished.owner)))
             case p.SchedulesPiece():
                 schedules.last_version = piece.last_version
                 for schedule_row in piece.rows:
@@ -171,13 +174,20 @@ class Loader:
                 | p.SuccessorsPiece()
             ):
                 self._load_dependencies(piece)
+            case p.SpacePiece() | p.ValuesPiece() | p.OwnedEndingsPiece() | p.ScheduleOwnersPiece():
+                self._load_capacity(piece)
             case p.EndPiece():
+                upkeep.restore(machine)
                 machine.clients.detaching.update(
                     (number, machine.clients.sessions[number]) for number in self._detaching
                 )
                 self._is_complete = True
             case _:
                 self._load_session_piece(piece)
+
+    def _share(self, name: str) -> str:
+        """Return one string for all items that have the same owner or tube."""
+        return self._names.setdefault(name, name)
 
     # -- tubes and jobs -----------------------------------------------------------------------
 
@@ -261,11 +271,29 @@ class Loader:
             case p.CancelledPiece():
                 tracking.cancelled.update(piece.ids)
             case p.EndingsPiece():
-                endings = tracking.endings
-                names: dict[str, str] = {}  # one string for each tube
-                tubes = (endings.newer if piece.is_newer else endings.older)[piece.outcome]
-                tubes.update((id, names.setdefault(tube, tube)) for id, tube in piece.rows)
-                endings.newer_count += piece.is_newer * len(piece.rows)
+                for id, tube in piece.rows:
+                    if self._machine.level >= VERSION_0_4_LEVEL:
+                        tracking.endings.inherited[id] = self._share(tube), piece.outcome
+                    else:
+                        tracking.endings.load(id, tube, piece.outcome, "")
+
+    def _load_capacity(self, piece: p.CapacityPiece) -> None:
+        machine = self._machine
+        match piece:
+            case p.SpacePiece():
+                machine.space = piece.space
+                machine.kept.evicted.update(zip(KINDS, piece.evicted, strict=False))
+                machine.policies.finished.releasing.extend(piece.releasing)
+                machine.values.unconverted = piece.unconverted
+            case p.ValuesPiece():
+                for id, key, owner in piece.rows:
+                    job = machine.jobs[id]
+                    values.convert(machine, job, job.deadline_ms, key, owner and self._share(owner))
+            case p.OwnedEndingsPiece():
+                for row in piece.rows:
+                    machine.tracking.endings.load(*row)
+            case p.ScheduleOwnersPiece():
+                machine.schedules.owners.update(piece.rows)
 
     def _load_groups(self, piece: p.GroupPiece) -> None:
         machine = self._machine

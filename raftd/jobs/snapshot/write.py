@@ -7,20 +7,22 @@ omitted, and newer piece types are written only if their state exists.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from itertools import islice
-from typing import Any, TypeVar
+from itertools import groupby, islice
+from operator import itemgetter
+from typing import Any, TypeVar, cast
 from zlib import crc32
 
 import msgspec
 
 from raftd.jobs.containers.timers import Kind
-from raftd.jobs.model import AnySession, ConnectionSession, JobState, StoredBody, Tube, Wait
+from raftd.jobs.model import AnySession, ConnectionSession, JobState, StoredBody, Tube, Value, Wait
+from raftd.jobs.policies.results import OLD_FIELDS
 from raftd.jobs.snapshot import format as p
 from raftd.jobs.state import Clients, Policies, Queue
 from raftd.jobs.tracking.tables import Tracking
 from raftd.jobs.workflows.tables import Workflows
 from raftd.limits import LIMITS, MAX_ERROR_LENGTH, MAX_KEY_LENGTH, MIN_STORED_BODY_BYTES
-from raftd.schema.levels import downgrade
+from raftd.schema.levels import FEATURE_LEVEL, VERSION_0_4_LEVEL, downgrade
 
 _T = TypeVar("_T")
 _ITEM_BYTES = 64  # per-item overhead
@@ -39,7 +41,8 @@ def dump(
     """
     for piece in _dump(queue, piece_bytes, omit_locations):
         # Jobs have no field to omit, and visiting each of them would be slow.
-        yield p.encode(piece if type(piece) is p.JobsPiece else downgrade(piece, queue.level))
+        is_complete = type(piece) is p.JobsPiece or queue.level >= FEATURE_LEVEL
+        yield p.encode(piece if is_complete else downgrade(piece, queue.level))
 
 
 def _dump(queue: Queue, piece_bytes: int, omit_locations: bool) -> Iterator[p.Piece]:
@@ -61,6 +64,8 @@ def _dump(queue: Queue, piece_bytes: int, omit_locations: bool) -> Iterator[p.Pi
     yield from map(p.TubesPiece, _batches(rows, max_named_items))
     yield from _dump_jobs(queue, piece_bytes, omit_locations)
     yield from _dump_policies(queue.policies, max_named_items, piece_bytes)
+    yield from _dump_results(queue, piece_bytes)
+    yield from _dump_endings(queue, max_named_items)
     yield from _dump_tracking(queue.tracking, max_named_items, piece_bytes)
     yield from _dump_groups(queue, max_named_items)
     yield from _dump_dependencies(queue.workflows, max_items)
@@ -99,6 +104,8 @@ def _dump(queue: Queue, piece_bytes: int, omit_locations: bool) -> Iterator[p.Pi
     yield from map(p.KeysPiece, _batches(queue.keys.used.items(), max_named_items))
     if queue.is_memory_low:
         yield p.LowMemoryPiece(queue.low_memory)
+    if queue.level >= VERSION_0_4_LEVEL:
+        yield from _dump_capacity(queue, max_named_items)
     yield p.EndPiece()
 
 
@@ -176,10 +183,34 @@ def _dump_policies(policies: Policies, max_items: int, piece_bytes: int) -> Iter
     )
     yield from map(p.PolicyRecordsPiece, _batches(records, max_items))
     yield from map(p.TimesToLivePiece, _batches(sorted(policies.ttls.items()), max_items))
-    finished = policies.finished.jobs.items()
-    yield from map(
-        p.FinishedPiece, _sized_batches(finished, lambda row: len(row[1].result), piece_bytes)
-    )
+
+
+def _dump_results(queue: Queue, piece_bytes: int) -> Iterator[p.Piece]:
+    rows: Iterable[tuple[int, Any]] = queue.policies.finished.jobs.items()
+    if queue.level < VERSION_0_4_LEVEL:
+        rows = ((id, job[:OLD_FIELDS]) for id, job in rows)
+    yield from map(p.FinishedPiece, _sized_batches(rows, lambda row: len(row[1][4]), piece_bytes))
+
+
+def _dump_endings(queue: Queue, max_items: int) -> Iterator[p.Piece]:
+    table = queue.tracking.endings
+    old: Iterable[tuple[Any, ...]] = table
+    if queue.level >= VERSION_0_4_LEVEL:
+        yield from map(p.OwnedEndingsPiece, _batches(table, max_items))
+        old = ((id, *ending) for id, ending in table.inherited.items())
+    for outcome, endings in groupby(old, itemgetter(2)):
+        for rows in _batches(map(itemgetter(0, 1), endings), max_items):
+            yield p.EndingsPiece(False, outcome, rows)
+
+
+def _dump_capacity(queue: Queue, max_items: int) -> Iterator[p.Piece]:
+    evicted, releasing = list(queue.kept.evicted.values()), list(queue.policies.finished.releasing)
+    yield p.SpacePiece(queue.space, evicted, releasing, queue.values.unconverted)
+    values = (cast(Value, queue.jobs[id]) for _, id in queue.values.expiring)
+    rows = ((value.id, value.key, value.owner) for value in values)
+    yield from map(p.ValuesPiece, _batches(rows, max_items))
+    owners = sorted(queue.schedules.owners.items())
+    yield from map(p.ScheduleOwnersPiece, _batches(owners, max_items))
 
 
 def _dump_tracking(tracking: Tracking, max_items: int, piece_bytes: int) -> Iterator[p.Piece]:
@@ -189,10 +220,6 @@ def _dump_tracking(tracking: Tracking, max_items: int, piece_bytes: int) -> Iter
     )
     yield from map(p.AttemptsPiece, _batches(sorted(tracking.attempts.items()), max_items))
     yield from map(p.CancelledPiece, _batches(sorted(tracking.cancelled), max_items))
-    for is_newer, generation in ((False, tracking.endings.older), (True, tracking.endings.newer)):
-        for outcome, tubes in generation.items():
-            for rows in _batches(tubes.items(), max_items):
-                yield p.EndingsPiece(is_newer, outcome, rows)
 
 
 def _dump_groups(queue: Queue, max_items: int) -> Iterator[p.Piece]:

@@ -6,47 +6,95 @@ request arrived, or while the client moved to another node.
 
 from __future__ import annotations
 
-from typing import get_args
+from collections import deque
+from collections.abc import Iterator
+from functools import lru_cache
+from typing import Literal
 
 from raftd.schema.replies import JobOutcome
 
-#: Number of endings after which the older generation is discarded. The table therefore has at least
-#: this many of the latest endings, and uses up to 5 MB.
-GENERATION_SIZE = 1 << 15
+#: The outcome of a job, "retained" for a done job whose result was stored, or "evicted" for a value
+#: that was removed early (`capacity/values.py`).
+Ending = JobOutcome | Literal["retained", "evicted"]
 
-#: For each outcome, the tube of each job by id. Most endings thereby need no object of their own.
-Generation = dict[JobOutcome, dict[int, str]]
+#: Number of endings that are kept under any memory limit. They use up to 4 MB.
+MIN_ENDINGS = 1 << 15
+#: Number of endings that are evicted together, so that their owner is selected rarely.
+_EVICTED_TOGETHER = 256
+#: The endings are spread over several dicts, because growing a large dict stalls the node.
+_SHARDS = 16
 
 
-def _new_generation() -> Generation:
-    return {outcome: {} for outcome in get_args(JobOutcome)}
+@lru_cache(1_024)
+def _share(tube: str, ending: Ending) -> tuple[str, Ending]:
+    """Return a recently used, equal tuple. Most endings thereby need no object of their own."""
+    return tube, ending
 
 
 class Endings:
-    """Two generations of endings. Discarding a generation is cheaper than evicting each ending."""
+    """The latest endings. The owner who has the most loses the oldest."""
 
     def __init__(self) -> None:
-        self.older = _new_generation()
-        self.newer = _new_generation()
-        self.newer_count = 0
+        self.shards: list[dict[int, tuple[str, Ending]]] = [{} for _ in range(_SHARDS)]
+        #: The ids by owner (`Access.identity`, or ""), oldest first.
+        self._ids: dict[str, deque[int]] = {}
+        self.count = 0
+        #: The endings from below feature level 9, until the first eviction.
+        self.inherited: dict[int, tuple[str, Ending]] = {}
+        self.resize(0)
 
-    def add(self, id: int, tube: str, outcome: JobOutcome) -> None:
-        if self.newer_count >= GENERATION_SIZE:
-            self.older, self.newer, self.newer_count = self.newer, _new_generation(), 0
-        self.newer[outcome][id] = tube
-        self.newer_count += 1
+    def resize(self, count: int) -> None:
+        """Keep `count` endings from now on, or `MIN_ENDINGS` if that is more."""
+        self._max_count = max(count, MIN_ENDINGS) + _EVICTED_TOGETHER
 
-    def forget(self, id: int) -> None:
-        """Remove the ending of a job that has been restored."""
-        for tubes in self.older.values():
-            tubes.pop(id, None)
-        for tubes in self.newer.values():
-            self.newer_count -= tubes.pop(id, None) is not None
+    def add(self, id: int, tube: str, ending: Ending, owner: str = "") -> None:
+        """Add an ending, and evict old endings if there are too many."""
+        self.load(id, tube, ending, owner)
+        if self.count >= self._max_count:
+            self._evict()
 
-    def find(self, id: int) -> tuple[str, JobOutcome] | None:
-        """Return the tube and outcome of a job, or None if it has not ended recently."""
-        for generation in (self.newer, self.older):
-            for outcome, tubes in generation.items():
-                if id in tubes:
-                    return tubes[id], outcome
-        return None
+    def load(self, id: int, tube: str, ending: Ending, owner: str) -> None:
+        """Add an ending. If a restored job ends again, its ending keeps its place."""
+        shard = self.shards[id % _SHARDS]
+        if id not in shard:
+            self.count += 1
+            try:
+                self._ids[owner].append(id)
+            except KeyError:
+                self._ids[owner] = deque([id])
+        shard[id] = _share(tube, ending)
+
+    def set_aside(self) -> None:
+        """Move all endings to `inherited`, when the cluster reaches feature level 9.
+
+        Older versions evict other endings, so nodes can differ in these, and no transition may
+        depend on them.
+        """
+        self.inherited = {id: (tube, ending) for id, tube, ending, _ in self}
+        self.shards, self._ids, self.count = [{} for _ in range(_SHARDS)], {}, 0
+
+    def _evict(self) -> None:
+        self.inherited.clear()
+        _, owner = max((len(ids), owner) for owner, ids in self._ids.items())
+        ids, shards = self._ids[owner], self.shards
+        count = min(_EVICTED_TOGETHER, len(ids))
+        for _ in range(count):
+            id = ids.popleft()
+            del shards[id % _SHARDS][id]
+        self.count -= count
+        if not ids:
+            del self._ids[owner]
+
+    def find(self, id: int) -> tuple[str, Ending] | None:
+        """Return the tube and ending of a job, or None if it has not ended recently."""
+        return self.find_replicated(id) or self.inherited.get(id)
+
+    def find_replicated(self, id: int) -> tuple[str, Ending] | None:
+        """Like `find`, but all nodes give the same answer."""
+        return self.shards[id % _SHARDS].get(id)
+
+    def __iter__(self) -> Iterator[tuple[int, str, Ending, str]]:
+        """Yield the arguments of `load` that recreate the table."""
+        for owner, ids in sorted(self._ids.items()):
+            for id in ids:
+                yield id, *self.shards[id % _SHARDS][id], owner

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from msgspec import Struct
 
+from raftd.jobs.capacity import sizes
 from raftd.jobs.containers.text_size import header_bytes, text_bytes
 from raftd.jobs.tracking.endings import Endings
 from raftd.schema.operations import Headers
@@ -37,6 +38,13 @@ class JobDetails(Struct, frozen=True, array_like=True, gc=False, forbid_unknown_
             size_bytes += _ITEM_BYTES + text_bytes(worker) + text_bytes(error)
         return size_bytes + text_bytes(self.traceback)
 
+    @property
+    def put_bytes(self) -> int:
+        """The approximate memory that the job's put has added for its details."""
+        if not (self.headers or self.time_limit_ms):
+            return 0
+        return sizes.DETAILS + _ITEM_BYTES * len(self.headers) + header_bytes(self.headers)
+
 
 NO_DETAILS = JobDetails()
 
@@ -62,6 +70,8 @@ class Tracking:
     def __init__(self) -> None:
         self.details: dict[int, JobDetails] = {}
         self.details_bytes = 0
+        #: The memory of the headers and time limits, which puts have added.
+        self.put_bytes = 0
         #: A reserved job has an entry once it is touched, has a time limit or reports progress.
         self.attempts: dict[int, AttemptState] = {}
         #: Ids of the reserved jobs that have been cancelled.
@@ -75,8 +85,10 @@ class Tracking:
         self.remove_details(id)
         self.details[id] = details
         self.details_bytes += details.size_bytes
+        self.put_bytes += details.put_bytes
 
     def remove_details(self, id: int) -> None:
         details = self.details.pop(id, None)
         if details is not None:
             self.details_bytes -= details.size_bytes
+            self.put_bytes -= details.put_bytes

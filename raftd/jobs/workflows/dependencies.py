@@ -58,6 +58,12 @@ def find_parent_id(queue: Queue, job: Job) -> int:
     return workflows.parent_ids.get(job.id) or 0
 
 
+def find_result_reader(queue: Queue, job: Job) -> int:
+    """Return the id of the parent for which the result of `job` must be kept, or 0."""
+    id = queue.workflows.parent_ids.get(job.id)
+    return id if id and id in queue.jobs and id in queue.workflows.parents else 0
+
+
 def set_timer(queue: Queue, id: int, due_ms: int | None) -> None:
     """Set the timer of a parent, or remove it if `due_ms` is None."""
     parent = queue.workflows.parents[id]
@@ -114,6 +120,7 @@ def job_removed(queue: Queue, job: Job, outcome: JobOutcome) -> None:
     parent = queue.workflows.parents.get(job.id)
     if parent is None:
         return
+    queue.policies.finished.parent_removed(job.id)
     if outcome == "cancelled" and parent.pending:
         set_timer(queue, job.id, queue.now_ms)
     else:

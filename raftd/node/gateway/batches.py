@@ -99,6 +99,8 @@ class Gateway:
         self.is_disk_space_low = False
         #: Whether puts are rejected because a node has reached its memory limit.
         self.is_memory_low = False
+        #: Called with a session's number and its put while memory or disk space is low.
+        self.may_pass_limits: Callable[[int, object], bool] = lambda number, put: False
         #: Time from the creation of a batch until it is applied here, in seconds.
         self.commit_s = Histogram(LATENCIES)
         #: Number of commands in a batch.
@@ -174,7 +176,8 @@ class Gateway:
         """Return whether `command` is a put that must be rejected for lack of memory or disk space.
 
         A put with an idempotency key is rejected only if the gateway is full: it may be a retry of
-        a put that already succeeded. Only the state machine can determine that.
+        a put that already succeeded. Only the state machine can determine that. The same applies to
+        a put for which `may_pass_limits` is true.
         """
         is_full = self.pending_bytes >= self._limits.gateway_bytes
         if not (is_full or self.is_disk_space_low or self.is_memory_low):
@@ -183,7 +186,7 @@ class Gateway:
         if not isinstance(put, Put | PutRun | PutMany | PutUnique | operations.Put):
             return False
         has_key = not isinstance(put, Put | PutRun) and bool(put.key)
-        return is_full or not has_key
+        return is_full or not (has_key or self.may_pass_limits(command.session, put))
 
     # -- sessions -----------------------------------------------------------------------------
 

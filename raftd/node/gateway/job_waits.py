@@ -20,6 +20,8 @@ from raftd.node.state import NodeState
 from raftd.schema.replies import TooMany
 from raftd.wire.client import Waited
 
+_RESULT_GONE = "the result is gone: it has expired, or was evicted at the memory limit"
+
 
 def find_outcome(machine: StateMachine, id: int, now_ms: int, readable: Container[str]) -> Waited:
     """Return the outcome of a job. It is unknown unless the job's tube is in `readable`.
@@ -45,7 +47,10 @@ def find_outcome(machine: StateMachine, id: int, now_ms: int, readable: Containe
     # A dead letter that a worker has completed is still dead to the client that put it.
     if job is None and (ending := machine.tracking.endings.find(id)) is not None:
         tube, outcome = ending
-        found = found if found.outcome == outcome else Waited(outcome, tube)
+        if outcome == "retained":
+            found = found if found.outcome == "done" else Waited("done", tube, error=_RESULT_GONE)
+        elif outcome != "evicted" and outcome != found.outcome:
+            found = Waited(outcome, tube)
     return found if found.tube in readable else Waited("unknown")
 
 

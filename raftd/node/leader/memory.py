@@ -6,38 +6,38 @@ down, which could otherwise not catch up when they return.
 
 from __future__ import annotations
 
+from raftd.jobs.capacity import sizes, upkeep
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.policies import memory
+from raftd.jobs.policies.memory import estimate_shared_bytes
 from raftd.node.monitoring.memory import is_near_limit
-from raftd.schema.commands import Evict, LowMemory
+from raftd.schema.commands import Evict, LowMemory, MemoryLimit
+from raftd.schema.levels import VERSION_0_4_LEVEL
 
-#: While memory is low, tubes and errors can each grow by this fraction of the limit, so that
-#: workers can start and the first failures can be diagnosed.
-_ALLOWANCE = 1 / 16
-#: While memory is low, idempotency keys and results are each reduced to this fraction of the limit.
-#: Otherwise only new puts would evict them, and an empty queue could reject puts forever.
+#: Below feature level 9, while memory is low, idempotency keys and results are each reduced to this
+#: fraction of the limit. Otherwise an empty queue could reject puts forever.
 _RETAINED = 1 / 4
 #: Maximum number of keys, and of results, that one entry evicts.
 _MAX_EVICTIONS = 2_000
 
 
-def find_memory_change(machine: StateMachine, limit_bytes: int) -> LowMemory | Evict | None:
-    """Return the entry that the state requires under a limit of `limit_bytes`, or None."""
-    is_low = is_near_limit(memory.estimate_bytes(machine), limit_bytes, machine.is_memory_low)
-    if not is_low:
+def find_memory_change(
+    machine: StateMachine, limit: MemoryLimit
+) -> MemoryLimit | LowMemory | Evict | None:
+    """Return the entry that the state requires under `limit`, or None.
+
+    Since feature level 9, the state machine enforces the limit itself (`raftd/jobs/capacity`).
+    """
+    if machine.level >= VERSION_0_4_LEVEL:
+        is_known = limit == MemoryLimit(machine.space.limit_bytes, machine.space.limit_node)
+        return None if is_known else limit
+    if not is_near_limit(estimate_shared_bytes(machine), limit.size_bytes, machine.is_memory_low):
         return LowMemory(False) if machine.is_memory_low else None
     if not machine.is_memory_low:
-        allowance_bytes = int(limit_bytes * _ALLOWANCE)
-        return LowMemory(
-            True,
-            len(machine.tubes) + memory.count_tubes(allowance_bytes),
-            machine.clients.error_bytes + allowance_bytes,
-        )
-    max_bytes = int(limit_bytes * _RETAINED)
-    keys = _count_excess(len(machine.keys.used), memory.estimate_key_bytes(machine), max_bytes)
-    results = _count_excess(
-        len(machine.policies.finished.jobs), memory.estimate_result_bytes(machine), max_bytes
-    )
+        return upkeep.restrict_growth(machine, limit.size_bytes)
+    max_bytes, finished = int(limit.size_bytes * _RETAINED), machine.policies.finished
+    keys = _count_excess(len(machine.keys.used), machine.keys.bytes, max_bytes)
+    result_bytes = len(finished.jobs) * sizes.RESULT + finished.bytes
+    results = _count_excess(len(finished.jobs), result_bytes, max_bytes)
     return Evict(keys, results) if keys or results else None
 
 

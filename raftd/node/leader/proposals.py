@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 from raftd.errors import Overloaded
 from raftd.jobs.machine import StateMachine
-from raftd.limits import TICK_MS
+from raftd.limits import MIN_FREE_DISK_BYTES, TICK_MS
 from raftd.node.config import NodeConfig
 from raftd.node.leader.memory import find_memory_change
 from raftd.node.peers.admission import Admission
@@ -26,7 +26,11 @@ from raftd.schema.commands import (
     Settings,
     encode_payload,
 )
-from raftd.schema.levels import VERSION_0_3_LEVEL
+from raftd.schema.levels import FEATURE_LEVEL, VERSION_0_3_LEVEL, VERSION_0_4_LEVEL, downgrade
+
+#: While disk space is low, started work may add this fraction of the reserved space to the queue.
+#: The data is written up to three times: to the log, to a body file and to its rewritten copy.
+_DISK_ALLOWANCE_DIVISOR = 8
 
 
 def can_propose(raft: Raft, machine: StateMachine) -> bool:
@@ -152,7 +156,7 @@ class LeaderProposals:
         """Propose the next change that the memory limit requires, once the last one is applied."""
         if machine.level < VERSION_0_3_LEVEL or machine.applied_index < self._memory_index:
             return
-        change = find_memory_change(machine, self._positions.find_min_memory_bytes())
+        change = find_memory_change(machine, self._positions.find_memory_limit())
         if change is not None and try_propose(self._raft, encode_payload(change)):
             self._memory_index = self._raft.log.last_index
 
@@ -161,11 +165,20 @@ class LeaderProposals:
 
         The change must go through the log, because it affects the replies to commands.
         """
+        is_low, allowance_bytes = machine.is_disk_space_low, machine.space.disk_allowance_bytes
+        current = DiskSpace(is_low, allowance_bytes)
         # The last change has been applied, so another can be proposed.
-        self._proposed.discard(DiskSpace(machine.is_disk_space_low))
+        self._proposed.discard(current)
         has_space = not self._raft.is_low_on_memory and self._raft.leadership.has_space
-        if has_space is not None and has_space == machine.is_disk_space_low:
-            self._propose_once(DiskSpace(not has_space))
+        is_low = is_low if has_space is None else not has_space
+        if not is_low or machine.level < VERSION_0_4_LEVEL:
+            allowance_bytes = 0
+        elif not allowance_bytes:
+            config = self._config
+            reserved_bytes = max(config.min_free_disk_bytes, 2 * config.limits.segment_bytes)
+            allowance_bytes = min(reserved_bytes, MIN_FREE_DISK_BYTES) // _DISK_ALLOWANCE_DIVISOR
+        if (change := DiskSpace(is_low, allowance_bytes)) != current:
+            self._propose_once(change, machine.level)
 
     def _propose_level(self, machine: StateMachine) -> None:
         """Raise the cluster's feature level to the highest level that all members support.
@@ -178,9 +191,13 @@ class LeaderProposals:
             self._propose_once(Features(level))
 
     def _propose_once(
-        self, payload: Settings | CloseGateway | DiskSpace | Features | Directory
+        self,
+        payload: Settings | CloseGateway | DiskSpace | Features | Directory,
+        level: int = FEATURE_LEVEL,
     ) -> bool:
-        if payload in self._proposed or not try_propose(self._raft, encode_payload(payload)):
+        if payload in self._proposed:
+            return False
+        if not try_propose(self._raft, encode_payload(downgrade(payload, level))):
             return False
         self._proposed.add(payload)
         return True

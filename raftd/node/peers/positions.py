@@ -19,6 +19,7 @@ from raftd.node.environment import Transport
 from raftd.node.peers.levels import FeatureLevels
 from raftd.node.state import NodeState
 from raftd.raft.messages import Position
+from raftd.schema.commands import MemoryLimit
 from raftd.schema.levels import VERSION_0_3_LEVEL
 from raftd.wire.peer import Hello, Refusal, RefusalCode
 
@@ -90,11 +91,17 @@ class Positions:
                 max_memory_bytes=position.max_memory_bytes or known.max_memory_bytes,
             )
 
-    def find_min_memory_bytes(self) -> int:
-        """Return the smallest known memory limit of a member, or 0 for no limit."""
-        members = self._node.raft.membership.members
-        limits = [known.max_memory_bytes for node, known in self.known.items() if node in members]
-        return min(filter(None, [self._node.config.max_memory_bytes, *limits]), default=0)
+    def find_memory_limit(self) -> MemoryLimit:
+        """Return the smallest known memory limit of a member. Its size is 0 if there is none."""
+        config, space = self._node.config, self._node.machine.space
+        # An earlier leader may have known the limit of a member that has been down since.
+        limits = {space.limit_node: space.limit_bytes}
+        for node, known in self.known.items():
+            limits[node] = known.max_memory_bytes or limits.get(node, 0)
+        limits[config.node] = config.max_memory_bytes
+        members = {config.node, *self._node.raft.membership.members}
+        found = [(size, node) for node, size in limits.items() if size and node in members]
+        return MemoryLimit(*min(found, default=(0, 0)))
 
     def poll(self, now_ms: int) -> None:
         """Report and store positions if that is due. Call this several times per second."""

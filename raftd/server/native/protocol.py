@@ -201,6 +201,10 @@ class ClientProtocol(HelloProtocol):
                     node.gateway.is_memory_low,
                     round(pauses.longest_with_fork_s * 1_000, 1) if pauses is not None else 0.0,
                     node.machine.counts.blocked,
+                    node.machine.kept.size_bytes,
+                    node.machine.space.limit_node,
+                    node.machine.space.limit_bytes,
+                    node.machine.space.is_exhausted,
                 )
                 self._reply_now(id, failures)
             case w.MembersRequest():

@@ -10,11 +10,12 @@ from typing import Any, NamedTuple
 import msgspec
 
 from raftd.jobs.auth.users import User
+from raftd.jobs.capacity.values import was_evicted
 from raftd.jobs.containers.schedule_table import without_body
 from raftd.jobs.handlers import replay
 from raftd.jobs.handlers.schedules import with_defaults
 from raftd.jobs.machine import StateMachine
-from raftd.jobs.model import Job, JobState, Tube
+from raftd.jobs.model import Job, JobState, Tube, Value
 from raftd.jobs.policies.records import read_unique_job
 from raftd.jobs.queries import Query
 from raftd.jobs.sessions.waits import find_running_since_ms
@@ -113,7 +114,10 @@ def _find_next(view: _View, read: w.NextRequest) -> w.JobFound:
 
 
 def _find_unique(view: _View, read: w.UniqueRequest) -> w.JobFound:
-    return _to_job_reply(view, read_unique_job(view.machine, read.tube, read.key, view.now_ms))
+    job = read_unique_job(view.machine, read.tube, read.key, view.now_ms)
+    if job is None and view.permissions.can_read(read.tube):
+        return w.JobFound(None, was_evicted(view.machine, read.tube, read.key))
+    return _to_job_reply(view, job)
 
 
 def _find_child_results(view: _View, read: w.ChildResultsRequest) -> w.ChildResults:
@@ -170,7 +174,7 @@ def describe_job(
             w.FailedAttemptInfo(max(0, now_ms - time_ms), worker, error)
             for time_ms, worker, error in details.failures
         ),
-        record.unique,
+        job.key.decode() if type(job) is Value else record.unique,
         machine.workflows.find_group_name(job.id),
         dependencies.find_parent_id(machine, job),
         machine.workflows.describe_children(job.id),

@@ -13,7 +13,7 @@ from raftd.wire import client as w
 
 
 def find_wait_reason(machine: StateMachine, job: Job) -> w.WaitReason:
-    if job.is_waiting:
+    if job.is_waiting and type(job) is Job:
         return "children" if job.id in machine.workflows.parents else "predecessor"
     return "group" if groups.is_blocked(machine, job) else ""
 

@@ -154,6 +154,14 @@ def describe_machine(machine: StateMachine) -> list[Description]:
     global_values = {
         "disk space is low, level": [machine.is_disk_space_low, machine.level],
         "memory is low": machine.is_memory_low,
+        "space": list(msgspec.structs.astuple(machine.space)),
+        "usage": list(msgspec.structs.astuple(machine.usage)[:3]),
+        "evicted": list(machine.kept.evicted.values()),
+        "values": {
+            value.id: [value.key.decode(), value.owner]
+            for values in machine.values.by_tube.values()
+            for value in values.values()
+        },
         "temporary": {tube.name for tube in machine.tubes.values() if tube.is_temporary},
         "topics": list(machine.declarations.items()),
         "directories": machine.directories,
@@ -233,10 +241,10 @@ def describe_machine(machine: StateMachine) -> list[Description]:
         }
         - jobs.keys(),
         "endings": {
-            id: (tube, outcome)
-            for generation in (machine.tracking.endings.older, machine.tracking.endings.newer)
-            for outcome, tubes_by_id in generation.items()
-            for id, tube in tubes_by_id.items()
+            id: (tube, "done" if ending == "retained" else ending)
+            for table in (machine.tracking.endings.inherited, *machine.tracking.endings.shards)
+            for id, (tube, ending) in table.items()
+            if ending != "evicted"
         },
     }
     return [jobs, tubes, sessions, gateways, global_values, clients]
@@ -327,6 +335,10 @@ def describe_model(model: Model) -> list[Description]:
     global_values = {
         "disk space is low, level": [model.is_disk_space_low, model.level],
         "memory is low": model.is_memory_low,
+        "space": list(model.space.values()),
+        "usage": model.usage,
+        "evicted": model.evicted,
+        "values": {id: job["value"] for id, job in model.jobs.items() if "value" in job},
         "temporary": model.temporary,
         "topics": [(name, model.owners[name]) for name in model.topics],
         "directories": model.directories,
@@ -362,7 +374,9 @@ def describe_model(model: Model) -> list[Description]:
             ]
             for name, schedule in model.schedules.items()
         ],
-        "finished": {id: job for id, job in model.finished.items() if model.now_ms < job[3]},
+        "finished": {
+            id: job for id, job in model.finished.items() if job[6] or model.now_ms < job[3]
+        },
         "unique keys": sorted(
             ((job["tube"], job["unique"]), job["id"])
             for job in model.jobs.values()

@@ -16,13 +16,15 @@ from typing import Any
 
 import msgspec
 
+from raftd.jobs.policies.memory import estimate_shared_bytes
 from raftd.node.leader.schedules import MISSED_AFTER_MS
 from raftd.node.monitoring.memory import SUFFICIENT_FRACTION
 from raftd.raft.messages import EntryKind, TransferLeadership
 from raftd.raft.progress import ReplicationState
 from raftd.raft.quorum import has_majority
-from raftd.schema.levels import CLIENTS_LEVEL, VERSION_0_3_LEVEL
+from raftd.schema.levels import CLIENTS_LEVEL, VERSION_0_3_LEVEL, VERSION_0_4_LEVEL
 from raftd.sim.checks import Violation, history
+from raftd.sim.checks.limits import check_drains
 from raftd.sim.checks.states import compare_states
 from raftd.sim.environment.process import Process
 from raftd.sim.model.queue import RESERVE, Model
@@ -455,11 +457,17 @@ class ConvergenceCheck:
             return not machine.is_memory_low
         if machine.level < VERSION_0_3_LEVEL:
             return machine.is_disk_space_low or used_bytes < leader.node.config.max_memory_bytes
+        # The leader may not know the limit of a member that is down.
+        min_bytes = min(map(options.find_memory_limit, self._sim.checks.members))
+        max_bytes = min(map(options.find_memory_limit, self._alive))
+        used_bytes = estimate_shared_bytes(machine)
+        if machine.level >= VERSION_0_4_LEVEL:
+            if not min_bytes <= machine.space.limit_bytes <= max_bytes:
+                return False
+            used_bytes -= machine.kept.size_bytes
         if machine.is_memory_low:
-            # The leader may not know the limit of a member that is down.
-            limit_bytes = min(map(options.find_memory_limit, self._sim.checks.members))
-            return used_bytes >= limit_bytes * SUFFICIENT_FRACTION
-        return used_bytes < min(map(options.find_memory_limit, self._alive))
+            return used_bytes >= min_bytes * SUFFICIENT_FRACTION
+        return used_bytes < max_bytes
 
     # -- final checks -------------------------------------------------------------------------
 
@@ -467,6 +475,8 @@ class ConvergenceCheck:
         """Check the final state and the client history. Raises Violation."""
         checks = self._sim.checks
         compare_states(checks)
+        for process in list(self._alive.values())[:1]:
+            check_drains(process.node.machine, is_disk_low=self._sim.options.seed % 2 == 1)
         batches = checks.model.batches
         if len(set(batches)) != len(batches):
             raise Violation("I15: a batch took effect twice")

@@ -7,6 +7,7 @@ from zlib import crc32
 
 import msgspec
 
+from raftd.jobs.capacity import sizes
 from raftd.jobs.containers.schedule_table import plan_bytes
 from raftd.jobs.containers.text_size import text_bytes
 from raftd.jobs.machine import Effects, StateMachine
@@ -29,6 +30,7 @@ from raftd.schema.commands import (
 from raftd.sim.checks.access import check_access
 from raftd.sim.checks.bodies import encode_reply, watch_moves
 from raftd.sim.checks.compare import Description, describe_machine, describe_model, difference
+from raftd.sim.checks.limits import check_memory
 from raftd.sim.checks.logs import init_from_snapshot
 from raftd.sim.checks.records import (
     RunRecord,
@@ -38,7 +40,7 @@ from raftd.sim.checks.records import (
 from raftd.sim.checks.steps import check_step
 from raftd.sim.environment.disk import Disk
 from raftd.sim.environment.process import Process
-from raftd.sim.model.sessions import count_error_bytes
+from raftd.sim.model.capacity import count_error_bytes
 from raftd.storage.bodies import BodyFile
 from raftd.storage.snapshots import SnapshotReader
 
@@ -71,8 +73,9 @@ def watch_apply(run: RunRecord, process: Process) -> None:
             f"node {process.node_id} applied an uncommitted version of entry {index}",
         )
         record.applied_index = index
-        steps = machine.steps
+        steps, stored_bytes = machine.steps, machine.usage.stored_bytes
         effects = apply(index, time_ms, data)
+        check_memory(machine, stored_bytes, data)
         check_access(run, machine, effects, process.node_id)
         steps = machine.steps - steps
         max_steps = (
@@ -259,7 +262,10 @@ def _check_memory_counts(machine: StateMachine, node: int) -> None:
         ),
         "idempotency keys": (
             keys.bytes,
-            sum(text_bytes(key) + len(used.fingerprint) for key, used in keys.used.items()),
+            sum(
+                sizes.IDEMPOTENCY_KEY + text_bytes(key) + len(used.fingerprint)
+                for key, used in keys.used.items()
+            ),
         ),
         "results": (
             policies.finished.bytes,

@@ -1,4 +1,4 @@
-"""Random operations on groups, parent jobs, successors and unique keys."""
+"""Random operations on groups, parent jobs, successors, unique keys and values."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from raftd.schema import operations as o
 from raftd.schema.policy import Policy, PolicyChange
+from raftd.schema.tube_purposes import VALUE_DELAY_S
 from raftd.sim.model.policies import GROUP_EXAMPLES
 
 _KINDS = {"group": 8, "parent": 4, "child": 2, "close": 1, "cancel": 1, "replace": 4, "step": 4}
@@ -51,7 +52,21 @@ def choose_operation(
                 _choose_put(random, tubes, b"next"), parent=random.choice((0, parent))
             )
             return o.DeleteAndPut(random.choice(reserved), [sibling, put][: random.randint(1, 2)])
-    return put
+    if random.random() < 0.3:
+        return _choose_value(random, body)
+    return replace(put, is_follow_up=random.choice((None, True, True, False)))
+
+
+def _choose_value(random: Random, body: bytes) -> o.Put:
+    """Return the put of a framework's result, or of the state of a chord."""
+    key = f"{random.choice(('task ', 'task ', 'chord-unlock-'))}{random.randrange(4)}"
+    return o.Put(
+        "results;sim",
+        [o.NewJob(0, VALUE_DELAY_S * 1_000, 60_000, body)],
+        unique=o.Unique(key, replaces=random.random() < 0.7),
+        ttl_ms=random.choice((2_000, 600_000)),
+        is_pinned=random.choice((None, None, True, False)),
+    )
 
 
 def choose_children(

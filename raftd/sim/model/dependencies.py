@@ -22,7 +22,7 @@ Job = dict[str, Any]
 
 
 def is_waiting(job: Job) -> bool:
-    return bool(job["state"] == "delayed" and job["deadline"] >= WAITING_MS)
+    return bool(job["state"] == "delayed" and (job["deadline"] >= WAITING_MS or "value" in job))
 
 
 def _find_pending(model: Model, id: int) -> list[Job]:
@@ -62,7 +62,8 @@ def job_restored(model: Model, job: Job, id: int) -> None:
 def check_parent(model: Model, key: Key, id: int) -> Refusal:
     """Return an error reply unless the session can add a child to the job `id`."""
     is_gone = id <= model.last_id and id not in model.jobs and id not in model.parents
-    is_abandoned = id not in model.endings or model.endings[id][1] in ("expired", "removed")
+    is_unknown = id not in model.endings or id in model.inherited
+    is_abandoned = is_unknown or model.endings[id][1] in ("expired", "removed")
     if model.level >= _VERSION_0_4_LEVEL and is_gone and is_abandoned:
         return None
     refusal = access.require_job(model, key, "put", id) if model.users else None

@@ -269,7 +269,7 @@ def _find_ttl(model: Model, job: Job) -> int:
 
 def start_ttl(model: Model, job: Job) -> None:
     if ttl := _find_ttl(model, job):
-        job["expires"] = model.now_ms + ttl
+        job |= {"expires": model.now_ms + ttl, "has record": True}
 
 
 def job_kicked(model: Model, job: Job) -> None:
@@ -280,6 +280,7 @@ def job_kicked(model: Model, job: Job) -> None:
         "expired": False,
         "ignored_attempts": job["reserves"] - job["releases"] - job["buries"],
     }
+    job["has record"] |= job["ignored_attempts"] != 0
     if job["origin"] == job["tube"]:
         _revive(model, job)
     start_ttl(model, job)
@@ -301,6 +302,7 @@ def find_unique_job(model: Model, tube: str, key: str) -> Job | None:
 
 def set_unique_key(model: Model, job: Job, key: str, until_reserved: bool, for_ms: int) -> None:
     job |= {
+        "has record": True,
         "unique": key,
         "until_reserved": until_reserved,
         "unique_until": model.now_ms + for_ms if for_ms else 0,
@@ -416,6 +418,7 @@ def dead_letter(model: Model, job: Job, reason: str) -> None:
     tube = job["tube"]
     model.ended["died"] += 1
     job |= {"expires": 0, "expired": False, "ttl": 0}
+    job["has record"] = True
     job |= {"dead_reason": reason, "died": model.now_ms, "attempts": attempts(job), "origin": tube}
     if model.level < _UNIQUE_LEVEL:
         free_unique_key(job)
@@ -439,6 +442,7 @@ def _move(model: Model, job: Job, target: str) -> None:
         "expires": 0,
         "expired": False,
     }
+    job["has record"] = True
     groups.job_left(model, job)
     groups.join(model, job)
     model.puts[target] = model.puts.get(target, 0) + 1
@@ -450,12 +454,15 @@ def job_finished(model: Model, job: Job, result: bytes) -> None:
     retain = model.policies[job["tube"]]["retain"] if job["tube"] in model.policies else 0
     if retain:
         failed = job["reserves"] - job["releases"] - job["buries"] - 1 - job["ignored_attempts"]
+        has_parent = job["parent"] in model.jobs.keys() & model.parents
         model.finished[job["id"]] = (
             job["tube"],
             failed,
             model.now_ms,
             model.now_ms + retain,
             result,
+            job["user"] if model.level >= 9 else "",
+            job["parent"] if model.level >= 9 and has_parent else 0,
         )
 
 

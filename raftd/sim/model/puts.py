@@ -5,13 +5,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from raftd.sim.model import dependencies, policies
+from raftd.sim.model import capacity, dependencies, policies
 from raftd.sim.model import users as access
-from raftd.sim.model.policies import OUT_OF_MEMORY, TUBE_FULL
-from raftd.sim.model.users import NOT_AUTHORIZED, NOT_FOUND, OVER_QUOTA, Key
+from raftd.sim.model.capacity import VALUE_DELAY_MS, RequestCost
+from raftd.sim.model.policies import TUBE_FULL
+from raftd.sim.model.users import NOT_AUTHORIZED, NOT_FOUND, Key, Refusal
 
 # Tags of replies (`raftd/schema/replies.py`).
-_JOB_TOO_BIG, _INSERTED_MANY, _KEY_REUSED, _UNCHANGED_JOBS = 15, 18, 19, 26
+_INSERTED_MANY, _KEY_REUSED, _UNCHANGED_JOBS = 18, 19, 26
 _DELETE = 7
 
 Model = Any  # avoids a circular import
@@ -61,22 +62,19 @@ def _put_new(model: Model, key: Key, put: PutFields) -> list[Any]:
         return [NOT_FOUND]
     if put.parent and (refusal := dependencies.check_parent(model, key, put.parent)):
         return refusal
-    if any(len(body) > model.max_job_bytes for *_, body in put.jobs):
-        return [_JOB_TOO_BIG]
-    if model.is_disk_space_low or model.is_memory_low:
-        return [OUT_OF_MEMORY]
-    count, size = len(put.jobs) * len(tubes), sum(len(body) for *_, body in put.jobs)
+    cost = RequestCost().add_put(model, put, tubes)
+    count = cost.jobs
     model.steps += count * model.cost["job"]
-    if not access.admit_put(model, key, count, size * len(tubes)):
-        return [OVER_QUOTA]
     old = policies.find_unique_job(model, put.tube, put.unique[0]) if put.unique else None
+    is_value = put.unique and put.tube.startswith("results;") and put.jobs[0][1] >= VALUE_DELAY_MS
+    if is_value and old is None and model.level >= capacity.LEVEL:
+        return _put_value(model, key, put, cost)
     if put.unique and any(put.unique[3:]):
-        return _put_replacing(model, key, put, old)
+        return _put_replacing(model, key, put, old, cost)
     if old is not None:
-        return [_INSERTED_MANY, old["id"], 1, True]
-    if not policies.make_room_in_all(model, dict.fromkeys(tubes, (len(put.jobs), size))):
-        return [TUBE_FULL]
-    access.jobs_created(model, key, count, size * len(tubes))
+        return _put_duplicate(model, key, put, old, cost)
+    if refusal := admit_put(model, key, cost, put.is_follow_up):
+        return refusal
     first = model.last_id + 1
     for tube in tubes:
         for new in put.jobs:
@@ -84,7 +82,84 @@ def _put_new(model: Model, key: Key, put: PutFields) -> list[Any]:
     return [_INSERTED_MANY, first, count, False]
 
 
-def _put_replacing(model: Model, key: Key, put: PutFields, old: Job | None) -> list[Any]:
+def admit_put(model: Model, key: Key, cost: RequestCost, claim: bool | None = None) -> Refusal:
+    user = access.find_session_user(model, key)
+    return capacity.admit(model, user, cost, capacity.is_follow_up(model, key, claim))
+
+
+def _put_duplicate(
+    model: Model, key: Key, put: PutFields, old: Job, cost: RequestCost
+) -> list[Any]:
+    refusal = _check_old_put(model, key, cost)
+    if model.level >= capacity.LEVEL and put.key:
+        refusal = admit_put(model, key, RequestCost(1, capacity.text_bytes(put.key)))
+    return refusal or [_INSERTED_MANY, old["id"], 1, True]
+
+
+def _check_old_put(model: Model, key: Key, cost: RequestCost) -> Refusal:
+    """Check a put that creates no job, below feature level 9. It is free at level 8."""
+    if model.level >= capacity.LEVEL:
+        return None
+    user, cost.growth = access.find_session_user(model, key), {}
+    return capacity.admit(model, user and dict(user) if model.level == 8 else user, cost, False)
+
+
+def _put_value(model: Model, key: Key, put: PutFields, cost: RequestCost) -> list[Any]:
+    (pri, _, ttr_ms, body), name = put.jobs[0], put.unique[0]
+    values = [job for job in capacity.find_values(model) if job["tube"] == put.tube]
+    stored = next((job for job in values if job["value"][0] == name), None)
+    old = stored if stored and model.now_ms < stored["deadline"] else None
+    if old is not None and not any(put.unique[3:]):
+        return _put_duplicate(model, key, put, old, cost)
+    is_pinned = put.is_pinned
+    if is_pinned is None:
+        is_pinned = capacity.is_needed_by_chord(put.tube, name, body)
+    cost.memory = cost.disk = 0
+    if is_pinned:
+        cost.memory = capacity.value_bytes(name, body) + 900 * (put.tube not in model.tubes())
+        cost.disk = len(body)
+        if old is not None and old["value"][1] is None:
+            cost.memory -= capacity.value_bytes(name, old["body"])
+            cost.disk -= len(old["body"])
+    if old is not None:
+        growth = len(body) - len(old["body"])
+        cost.growth = {put.tube: (0, growth)} if growth > 0 else {}
+    if refusal := admit_put(model, key, cost, put.is_follow_up is not False):
+        return refusal
+    if stored is not None:
+        model.forget(stored)
+    else:
+        model.total += 1
+        model.puts[put.tube] = model.puts.get(put.tube, 0) + 1
+    kept = stored if is_pinned else None
+    model.last_id += kept is None
+    job = model.new_job(
+        kept["id"] if kept else model.last_id, PutFields(put.tube), pri, ttr_ms, body
+    )
+    lifetimes = (put.ttl_ms, policies.policy_field(model, job, "ttl"), VALUE_DELAY_MS // 2)
+    owner = None if is_pinned else access.identity(model, access.find_login(model, key))
+    job |= {"value": [name, owner], "state": "delayed", "created": (kept or job)["created"]}
+    job["deadline"] = model.now_ms + min(filter(None, lifetimes))
+    return [_INSERTED_MANY, job["id"], 1, old is not None]
+
+
+def admit_results(model: Model, key: Key, jobs: list[Any], result: bytes = b"") -> Refusal:
+    cost, found = RequestCost(), {}
+    for id, token in jobs:
+        is_refused = model.users and access.require_reservation(model, key, id, token)
+        if not is_refused and (job := model.find_reserved(key, id, token)) is not None:
+            found[id] = job
+    for job in found.values():
+        cost.add_result(model, job, result)
+        cost.remove_job(model, job)
+    if not cost.other or model.level < capacity.LEVEL:
+        return None
+    return capacity.admit(model, access.find_session_user(model, key), cost, True)
+
+
+def _put_replacing(
+    model: Model, key: Key, put: PutFields, old: Job | None, cost: RequestCost
+) -> list[Any]:
     (pri, delay_ms, ttr_ms, body), max_delay_ms = put.jobs[0], put.unique[4]
     queued = old if old is not None and old["state"] != "reserved" else None
     if max_delay_ms:
@@ -95,16 +170,18 @@ def _put_replacing(model: Model, key: Key, put: PutFields, old: Job | None) -> l
         others = [job for job in model.jobs.values() if job["tube"] == put.tube and job is not old]
         size = len(body) + sum(len(job["body"]) for job in others)
         if max_bytes and size > max_bytes and len(body) > len(queued["body"]):
-            return [TUBE_FULL]
-        access.jobs_created(model, key, 1, len(body))
+            return _check_old_put(model, key, cost) or [TUBE_FULL]
+        cost.remove_job(model, queued)
+        cost.growth = {}
+        if refusal := admit_put(model, key, cost, put.is_follow_up):
+            return refusal
         model.forget(queued)
         job = model.new_job(queued["id"], put, pri, ttr_ms, body)
         job["created"] = queued["created"]
         model.place(job, put, delay_ms, dependencies.is_waiting(queued))
         return [_INSERTED_MANY, job["id"], 1, True]
-    if not policies.make_room(model, put.tube, 1, len(body)):
-        return [TUBE_FULL]
-    access.jobs_created(model, key, 1, len(body))
+    if refusal := admit_put(model, key, cost, put.is_follow_up):
+        return refusal
     if old is not None:
         policies.free_unique_key(old)
         old["successor"] = model.last_id + 1
@@ -124,24 +201,15 @@ def delete_and_put(
     for put in puts:
         if put.parent and (refusal := dependencies.check_parent(model, key, put.parent)):
             return refusal
-    sizes = [(put.tube, len(body)) for put in puts for *_, body in put.jobs]
-    size = sum(size for _, size in sizes)
-    if any(size > model.max_job_bytes for _, size in sizes):
-        return [_JOB_TOO_BIG]
-    is_low = model.is_disk_space_low or model.is_memory_low
-    if is_low and (len(sizes) > 1 or size > len(job["body"])):
-        return [OUT_OF_MEMORY]
-    if not access.admit_put(model, key, len(sizes), size):
-        return [OVER_QUOTA]
-    growth = {}
+    cost = RequestCost()
     for put in puts:
-        added = [size for tube, size in sizes if tube == put.tube]
-        removed = [len(job["body"])] if job["tube"] == put.tube else []
-        if len(added) > len(removed) or sum(added) > sum(removed):
-            growth[put.tube] = (len(added) - len(removed), sum(added) - sum(removed))
-    if not policies.make_room_in_all(model, growth):
-        return [TUBE_FULL]
-    access.jobs_created(model, key, len(sizes), size)
+        cost.add_put(model, put, [put.tube])
+    cost.add_result(model, job, result)
+    cost.remove_job(model, job)
+    is_small = cost.jobs <= 1 and sum(map(len, cost.bodies)) <= len(job["body"])
+    user = access.find_session_user(model, key)
+    if refusal := capacity.admit(model, user, cost, model.level >= capacity.LEVEL or is_small):
+        return refusal
     ids = [model.insert(put, *new) for put in puts for new in put.jobs]
     model.run_line_command(_DELETE, key, id, token, result)
     return [_INSERTED_MANY, ids[0], len(ids), False]

@@ -14,7 +14,7 @@ from typing import Any
 
 import msgspec
 
-from raftd.sim.model import dependencies, groups, policies, puts, schedules, tracking
+from raftd.sim.model import capacity, dependencies, groups, policies, puts, schedules, tracking
 from raftd.sim.model import required_rights as rights
 from raftd.sim.model import sessions as clients
 from raftd.sim.model import tube_expiry as leases
@@ -23,7 +23,7 @@ from raftd.sim.model.puts import PutFields
 
 # Tags of payloads, commands and replies (`raftd/schema/commands.py` and `replies.py`).
 BATCH, OPEN_GATEWAY, CLOSE_GATEWAY, SETTINGS, DISK_SPACE, FEATURES, DIRECTORY, TICK = range(1, 9)
-LOW_MEMORY, EVICT = 9, 10
+LOW_MEMORY, EVICT, MEMORY_LIMIT = 9, 10, 11
 PUT, USE, WATCH, IGNORE, RESERVE, RESERVE_JOB, DELETE, RELEASE, BURY, TOUCH = range(1, 11)
 KICK, KICK_JOB, PAUSE_TUBE, CLOSE_SESSION, DECLARE, RESTORED, PUT_MANY, LEAVE = range(11, 19)
 UNDECLARE, ATTACH, DETACH, SESSION_REQUEST, SET_POLICIES, PUT_UNIQUE, REPLAY, SCHEDULE_OPERATION = (
@@ -121,6 +121,12 @@ class Model:
         self.max_job_bytes = _MAX_JOB_BYTES
         self.is_disk_space_low = False
         self.is_memory_low, self.max_tubes, self.max_error_bytes = False, 0, 0
+        #: The fields of `Space` and `Usage`, and the evictions of keys, results and values.
+        self.space: dict[str, Any] = dict.fromkeys(
+            ("limit", "node", "base", "disk base", "allowance"), 0
+        )
+        self.space["exhausted"] = self.has_rejected = False
+        self.usage, self.evicted = [0, 0, 0], [0, 0, 0]
         self.level = 0
         self.topics: list[str] = []
         #: The user who declared each topic (`access_model.identity`).
@@ -146,10 +152,11 @@ class Model:
         #: Policies by tube.
         self.policies: dict[str, dict[str, Any]] = {}
         self.last_version = 0
-        #: Results of finished jobs: tube, failed attempts, time, expiry and result.
-        self.finished: dict[int, tuple[str, int, int, int, bytes]] = {}
+        #: Results of finished jobs: tube, failed attempts, time, expiry, result, owner and parent.
+        self.finished: dict[int, tuple[str, int, int, int, bytes, str, int]] = {}
         #: Tube and outcome of each job that has been removed.
         self.endings: dict[int, tuple[str, str]] = {}
+        self.inherited: set[int] = set()  # the jobs that ended below feature level 9
         #: The groups by tube (`groups.py`), and the children by parent (`dependencies.py`).
         self.groups: dict[str, dict[str, Any]] = {}
         self.parents: dict[int, dict[str, Any]] = {}
@@ -341,6 +348,8 @@ class Model:
         for tube in sorted({*self.groups, *self.had_groups}):
             self.dispatch(tube)
         self.had_groups.clear()
+        if self.level >= capacity.LEVEL:
+            capacity.end_entry(self)
         return self._replies
 
     def _fire_timers(self) -> None:
@@ -381,8 +390,12 @@ class Model:
                         self._run_command(node, command)
             case [tag, max_job_bytes, session_timeout_ms] if tag == SETTINGS:
                 self.max_job_bytes, self.session_timeout_ms = max_job_bytes, session_timeout_ms
-            case [tag, is_low] if tag == DISK_SPACE:
-                self.is_disk_space_low = is_low
+            case [tag, *args] if tag == DISK_SPACE:
+                capacity.set_disk_space(self, *args)
+            case [tag, limit, node] if tag == MEMORY_LIMIT:
+                capacity.set_memory_limit(self, limit, node)
+            case [tag, *_] if tag in (LOW_MEMORY, EVICT) and self.level >= capacity.LEVEL:
+                pass
             case [tag, is_low, max_tubes, max_error_bytes] if tag == LOW_MEMORY:
                 self.is_memory_low = is_low
                 self.max_tubes, self.max_error_bytes = max_tubes, max_error_bytes
@@ -390,6 +403,9 @@ class Model:
                 del self.keys[:keys]
                 self.finished = dict(list(self.finished.items())[results:])
             case [tag, level] if tag == FEATURES:
+                if self.level < capacity.LEVEL <= level:
+                    capacity.convert_values(self)
+                    self.inherited = set(self.endings)
                 self.level = max(self.level, level)
             case [tag, node, directory_id] if tag == DIRECTORY:
                 self.directories.setdefault(node, directory_id)
@@ -729,16 +745,10 @@ class Model:
         body: bytes,
         tube: str,
     ) -> list[Any]:
-        if len(body) > self.max_job_bytes:
-            return [JOB_TOO_BIG]
-        if self.is_disk_space_low or self.is_memory_low:
-            return [OUT_OF_MEMORY]
         tube = tube or session["used"]
-        if not access.admit_put(self, key, 1, len(body)):
-            return [access.OVER_QUOTA]
-        if not policies.make_room(self, tube, 1, len(body)):
-            return [policies.TUBE_FULL]
-        access.jobs_created(self, key, 1, len(body))
+        put = PutFields(tube, [[pri, delay_ms, ttr_ms, body]])
+        if refusal := puts.admit_put(self, key, capacity.RequestCost().add_put(self, put, [tube])):
+            return refusal
         return [INSERTED, self.insert(PutFields(tube), pri, delay_ms, ttr_ms, body)]
 
     def _put_run(self, key: Key, session: dict[str, Any], *fields: Any) -> list[Any]:
@@ -833,6 +843,7 @@ class Model:
             "created": self.now_ms,
             "delay": 0,
             "ttl": put.ttl_ms,
+            "has record": put.ttl_ms > 0,
             "group": put.group,
             "position": None,
             "holds": "",
@@ -895,7 +906,6 @@ class Model:
         )
         job = self.new_job(id, put, pri, ttr_ms, body)
         dependencies.job_restored(self, job, parent)
-        self.endings.pop(id, None)
         self.finished.pop(id, None)
         policies.start_ttl(self, job)
         if job["expires"] and expires_ms:

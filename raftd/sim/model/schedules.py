@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftd.sim.model import policies, tracking
+from raftd.sim.model import capacity, policies
 from raftd.sim.model import users as access
 from raftd.sim.model.puts import PutFields
 
@@ -17,7 +17,6 @@ NOT_FOUND, PAUSED, INSERTED_MANY, TUBE_FULL, SCHEDULE_SET, SCHEDULE_REFUSED = 10
 _MAX_SCHEDULES = 1_000
 #: The defaults of the fields of a plan that older feature levels omit, from the ninth field on.
 _PLAN_DEFAULTS: tuple[Any, ...] = (False, False, [], 0)
-_HEADER_BYTES = 220
 #: Feature level from which the next occurrence can move to an earlier time, and a dead job no
 #: longer counts as running.
 _CORRECTIONS_LEVEL = 7
@@ -31,9 +30,8 @@ def apply_operation(model: Model, key: tuple[int, int], operation: list[Any]) ->
     if tag == SET:
         plan, version = rest
         plan = plan and [*plan, *_PLAN_DEFAULTS[len(plan) - 8 :]]
-        max_size = count_plan_bytes(schedule["plan"]) if schedule is not None else -1
-        if model.is_memory_low and plan is not None and count_plan_bytes(plan) > max_size:
-            return [policies.OUT_OF_MEMORY]
+        if plan is not None and (refusal := _admit_plan(model, key, plan, schedule)):
+            return refusal
         current_version = schedule["version"] if schedule is not None else 0
         if version is not None and version != current_version:
             return [SCHEDULE_REFUSED, "conflict", current_version]
@@ -45,6 +43,9 @@ def apply_operation(model: Model, key: tuple[int, int], operation: list[Any]) ->
             new = {
                 "version": model.last_schedule,
                 "plan": plan,
+                "owner": access.identity(model, access.find_login(model, key))
+                if model.level >= capacity.LEVEL
+                else "",
                 "paused": False,
                 "next": 0,
                 "last": 0,
@@ -62,18 +63,35 @@ def apply_operation(model: Model, key: tuple[int, int], operation: list[Any]) ->
             schedule |= {"paused": is_paused, "next": 0}
             _move_to_end(model, name)
         return [PAUSED]
-    size = len(schedule["plan"][1][3])
-    if not access.admit_put(model, key, 1, size):
+    user, size = access.find_session_user(model, key), len(schedule["plan"][1][3])
+    if model.level >= capacity.LEVEL:
+        if refusal := _put(model, schedule, user):
+            return refusal if refusal == [access.OVER_QUOTA] else [TUBE_FULL]
+    elif not access.admit_put(model, user, 1, size):
         return [access.OVER_QUOTA]
-    if not _put(model, schedule):
+    elif _put(model, schedule, None):
         return [TUBE_FULL]
-    access.jobs_created(model, key, 1, size)
+    else:
+        access.jobs_created(model, user, 1, size)
     return [INSERTED_MANY, schedule["job"], 1, False]
 
 
-def count_plan_bytes(plan: list[Any]) -> int:
-    headers = plan[10]
-    return len(plan[1][3]) + tracking.count_header_bytes(headers) + _HEADER_BYTES * len(headers)
+def _admit_plan(model: Model, key: tuple[int, int], plan: list[Any], old: Any) -> access.Refusal:
+    size = capacity.count_plan_bytes(plan)
+    growth = size - (capacity.count_plan_bytes(old["plan"]) if old is not None else -900)
+    if growth <= 0:
+        return None
+    if model.level < capacity.LEVEL:
+        return [policies.OUT_OF_MEMORY] if model.is_memory_low else None
+    user = access.find_session_user(model, key)
+    return capacity.admit(model, user, capacity.RequestCost(0, size, growth), False)
+
+
+def _find_owner(model: Model, schedule: dict[str, Any]) -> access.User | None:
+    users = model.users.items()
+    return next(
+        (user for name, user in users if f"{name} {user['since']}" == schedule["owner"]), None
+    )
 
 
 def _move_to_end(model: Model, name: str) -> None:
@@ -101,7 +119,10 @@ def tick(
         if should_put or model.level < _CORRECTIONS_LEVEL:
             schedule["last"] = due_ms
         overlaps = schedule["plan"][7] and _is_running(model, schedule["job"])
-        schedule["put" if should_put and not overlaps and _put(model, schedule) else "skipped"] += 1
+        is_put = (
+            should_put and not overlaps and not _put(model, schedule, _find_owner(model, schedule))
+        )
+        schedule["put" if is_put else "skipped"] += 1
     schedule["next"] = next_ms
     if next_ms:
         _move_to_end(model, name)
@@ -116,7 +137,7 @@ def _is_running(model: Model, id: int) -> bool:
     return job["state"] != "buried" and not job["dead_reason"]
 
 
-def _put(model: Model, schedule: dict[str, Any]) -> bool:
+def _put(model: Model, schedule: dict[str, Any], user: access.User | None) -> access.Refusal:
     tube, (pri, delay_ms, ttr_ms, body), *_ = schedule["plan"]
     takes_pri, takes_ttr, *details = schedule["plan"][8:]
     policy = model.policies.get(tube, {})
@@ -124,9 +145,12 @@ def _put(model: Model, schedule: dict[str, Any]) -> bool:
         pri = policy["default_pri"]
     if takes_ttr and policy.get("default_ttr"):
         ttr_ms = policy["default_ttr"]
-    is_rejected = model.is_disk_space_low or model.is_memory_low
-    if is_rejected or not policies.make_room(model, tube, 1, len(body)):
-        return False
-    put = PutFields(tube, **dict(zip(("headers", "time_limit_ms"), details, strict=False)))
+    options = dict(zip(("headers", "time_limit_ms"), details, strict=False))
+    put = PutFields(tube, [[pri, delay_ms, ttr_ms, body]], **options)
+    cost = capacity.RequestCost().add_put(model, put, [tube])
+    if model.level < capacity.LEVEL:
+        cost.bodies = []  # the size is checked only when the schedule is set
+    if refusal := capacity.admit(model, user, cost, False):
+        return refusal
     schedule["job"] = model.insert(put, pri, delay_ms, ttr_ms, body)
-    return True
+    return None

@@ -20,7 +20,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftd.sim.model import dependencies, groups, policies, puts, schedules, tracking
+from raftd.sim.model import capacity, dependencies, groups, policies, puts, schedules, tracking
 from raftd.sim.model import required_rights as rights
 from raftd.sim.model import users as access
 
@@ -39,7 +39,6 @@ _MAX_SUBSCRIPTIONS = 16
 _MAX_CREDIT = 1_000
 _MAX_TUBES = 256
 _MAX_BYTES = 1 << 20
-_ERROR_BYTES = 160
 _MAX_ERROR = 1_024
 _ATTEMPTS_LEVEL = _BACKOFF_LEVEL = 7
 #: Feature level from which a stored reply is repeated even if the user has lost the right.
@@ -557,6 +556,8 @@ def _for_each_job(tag: int, change: Any) -> Any:
 
     def apply(model: Model, session: Session, id: int, jobs: list[Any], *args: Any) -> list[Any]:
         key, jobs = session["key"], [[job] if isinstance(job, int) else job for job in jobs]
+        if tag == DELETE and (refusal := puts.admit_results(model, key, jobs, *args)):
+            return refusal
         replies = [
             rights.check_job(model, key, tag, *job) or change(model, key, *job, *args)
             for job in jobs
@@ -619,12 +620,8 @@ def _keep_failure(model: Model, job: Job, error: str, traceback: str = "") -> No
     tracking.record_failure(model, job, error, traceback)
     if error:
         model.errors[job["id"]] = error[:_MAX_ERROR]
-        if model.is_memory_low and count_error_bytes(model.errors) > model.max_error_bytes:
+        if model.is_memory_low and capacity.count_error_bytes(model.errors) > model.max_error_bytes:
             del model.errors[job["id"]]
-
-
-def count_error_bytes(errors: dict[int, str]) -> int:
-    return sum(_ERROR_BYTES + len(text) * (1 if text.isascii() else 4) for text in errors.values())
 
 
 def _declare(model: Model, session: Session, id: int, tube: str, temporary: bool = False) -> Any:

@@ -114,6 +114,7 @@ def remove_if_cancelled(model: Model, job: Job) -> bool:
 
 def job_removed(model: Model, job: Job, outcome: str) -> None:
     if model.level >= LEVEL:
+        model.inherited.discard(job["id"])
         is_dead = job["dead_reason"] != ""
         model.endings[job["id"]] = (job["origin"], "dead") if is_dead else (job["tube"], outcome)
 

@@ -169,7 +169,7 @@ def scope_key(model: Model, key: Key, name: str) -> str:
 # -- quotas -------------------------------------------------------------------------------------
 
 
-def _find_session_user(model: Model, key: Key) -> User | None:
+def find_session_user(model: Model, key: Key) -> User | None:
     user: User | None = model.users.get(find_user(model, find_login(model, key)))
     return user
 
@@ -185,13 +185,19 @@ def _refilled_after(model: Model, user: User, jobs: int, size: int) -> list[int]
     ]
 
 
-def admit_put(model: Model, key: Key, jobs: int, size: int) -> bool:
+def may_work(user: User | None) -> bool:
+    return user is None or any(
+        right == "work" and not denied for right, _, denied in user["grants"]
+    )
+
+
+def admit_put(model: Model, user: User | None, jobs: int, size: int) -> bool:
     """Return whether a put is within the burst allowance, or the allowance is unused."""
-    user, now_us = _find_session_user(model, key), model.now_ms * 1_000
+    now_us = model.now_ms * 1_000
     if user is None:
         return True
     after = _refilled_after(model, user, jobs, size)
-    for old, new in zip(user["refilled"], after, strict=True):
+    for old, new in list(zip(user["refilled"], after, strict=True))[not jobs :]:
         if old > now_us and new > now_us + _BURST_US:
             return False
     if model.level < _CHARGE_LEVEL:
@@ -199,14 +205,13 @@ def admit_put(model: Model, key: Key, jobs: int, size: int) -> bool:
     return True
 
 
-def jobs_created(model: Model, key: Key, jobs: int, size: int) -> None:
-    user = _find_session_user(model, key)
+def jobs_created(model: Model, user: User | None, jobs: int, size: int) -> None:
     if user is not None and model.level >= _CHARGE_LEVEL:
         user["refilled"] = _refilled_after(model, user, jobs, size)
 
 
 def can_declare(model: Model, key: Key, tube: str) -> bool:
-    user, owner = _find_session_user(model, key), identity(model, find_login(model, key))
+    user, owner = find_session_user(model, key), identity(model, find_login(model, key))
     if user is None or tube in model.topics:
         return True
     return not 0 < user["quota"][3] <= sum(model.owners[name] == owner for name in model.topics)

@@ -64,12 +64,12 @@ def _waiting_worker_keeps_a_revoked_right(original: Any) -> Any:
 # -- quotas (I35) -------------------------------------------------------------------------------
 
 
-@mutant("put rate not limited", Access, "has_quota", seed=25)
+@mutant("put rate not limited", User, "has_quota", seed=25)
 def _put_rate_not_limited(original: Any) -> Any:
     return lambda *args: True
 
 
-@mutant("run of puts not charged", Access, "try_charge_each", seed=25)
+@mutant("run of puts not charged", User, "try_charge_each", seed=25)
 def _run_of_puts_not_charged(original: Any) -> Any:
     return lambda *args: True
 
@@ -79,20 +79,15 @@ def _declared_tubes_not_limited(original: Any) -> Any:
     return lambda *args: True
 
 
-@mutant("put without a job charged", permissions, "admit_put")
-def _put_charged_when_admitted(original: Any) -> Any:
-    def admit_put(queue: Queue, session: Any, jobs: int, size_bytes: int) -> bool:
-        is_admitted: bool = original(queue, session, jobs, size_bytes)
+@mutant("put charged when its quota is checked", User, "has_quota")
+def _put_charged_when_checked(original: Any) -> Any:
+    def has_quota(user: User, *arguments: int) -> bool:
+        is_admitted: bool = original(user, *arguments)
         if is_admitted:
-            queue.access.charge_quota(session.login, jobs, size_bytes, queue.now_ms)
+            user.charge_quota(*arguments)
         return is_admitted
 
-    return admit_put
-
-
-@mutant("put without a job charged", permissions, "jobs_created")
-def _created_jobs_not_charged_again(original: Any) -> Any:
-    return lambda *args: None
+    return has_quota
 
 
 # -- operators (I36) ----------------------------------------------------------------------------

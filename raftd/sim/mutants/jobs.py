@@ -15,6 +15,7 @@ from raftd.jobs.handlers import runs, transitions
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import ConnectionSession as JobSession
 from raftd.jobs.model import JobState, Tube
+from raftd.jobs.policies import enforcement
 from raftd.jobs.sessions import connections
 from raftd.jobs.state import Queue
 from raftd.schema import commands as c
@@ -73,9 +74,9 @@ def _run_of_puts_ignores_the_time_to_live(original: Any) -> Any:
     return lambda tube, put: original(Tube(tube.name), put)
 
 
-@mutant("run of puts overfills a tube", runs, "_admit", seed=8)
+@mutant("run of puts overfills a tube", enforcement, "has_room_in_all", seed=8)
 def _run_of_puts_overfills_a_tube(original: Any) -> Any:
-    return lambda queue, session, tube, bodies: original(queue, session, Tube(tube.name), bodies)
+    return lambda queue, growth: original(queue, growth) or max(growth.values())[0] > 1
 
 
 @mutant("run of single puts costs no steps", runs, "_put_all", seed=5)

@@ -9,7 +9,6 @@ import msgspec
 from raftd.jobs.machine import StateMachine
 from raftd.node.gateway.batches import Gateway
 from raftd.node.gateway.ordered_channel import OrderedChannel, Read
-from raftd.node.leader import proposals
 from raftd.node.leader.proposals import LeaderProposals
 from raftd.node.leader.schedules import ScheduleProposals
 from raftd.node.monitoring.job_events import JobEventBuffer
@@ -274,11 +273,6 @@ def _feature_level_raised_early(original: Any) -> Any:
     return poll
 
 
-@mutant("low memory never ends", proposals, "find_memory_change", seed=28)
-def _low_memory_never_ends(original: Any) -> Any:
-    return lambda machine, limit: None if machine.is_memory_low else original(machine, limit)
-
-
-@mutant("memory limits of followers ignored", Positions, "find_min_memory_bytes", seed=26)
+@mutant("memory limits of followers ignored", Positions, "find_memory_limit", seed=26)
 def _memory_limits_of_followers_ignored(original: Any) -> Any:
-    return lambda positions: positions._node.config.max_memory_bytes
+    return lambda self: c.MemoryLimit(self._node.config.max_memory_bytes, self._node.config.node)

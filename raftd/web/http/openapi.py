@@ -10,7 +10,6 @@ from typing import Any
 import msgspec
 
 import raftd
-from raftd.limits import MAX_IDEMPOTENCY_KEYS
 from raftd.web.http import problems
 from raftd.web.http.routing import RAW, NoParameters, RequiredPermission, Route
 from raftd.web.http.site import JSON
@@ -71,7 +70,7 @@ _REPLAYED_HEADER = {
 }
 _KEY_DESCRIPTION = (
     "A repeated request with the same key has no effect and returns the original reply. "
-    f"Up to {MAX_IDEMPOTENCY_KEYS:,} keys are kept, each for one hour."
+    "A key is kept for one hour, unless it is evicted at the memory limit."
 )
 _Object = dict[str, Any]
 

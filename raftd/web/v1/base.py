@@ -16,8 +16,8 @@ from raftd.node.node import Node
 from raftd.schema import replies as r
 from raftd.schema.fallback import to_commands
 from raftd.schema.levels import FEATURE_LEVEL, required_level
-from raftd.schema.operations import ConnectionOperation, JobsOperation, Put
-from raftd.schema.replies import OutOfMemory
+from raftd.schema.operations import ConnectionOperation, Delete, JobsOperation, Put, SetSchedule
+from raftd.schema.replies import JobTooBig, OutOfMemory, OverQuota
 from raftd.schema.users import Right
 from raftd.server.context import ServerContext
 from raftd.server.native.reads import select_page
@@ -96,6 +96,11 @@ class QueueApi:
             reply = await exchange.perform(operation)
         if isinstance(reply, OutOfMemory) and not isinstance(operation, Put):
             raise Rejected("overloaded", "The cluster is low on memory. Nothing was changed.")
+        if isinstance(operation, Delete | SetSchedule):
+            if isinstance(reply, OverQuota):
+                raise Rejected("over-quota")
+            if isinstance(reply, JobTooBig):
+                raise Rejected("overloaded", "The request exceeds the memory limit of the cluster.")
         return reply
 
     async def _change_job(

@@ -1,0 +1,13 @@
+"""The limits on memory, disk space and quotas (docs/operations.md: Memory). Since feature level 9.
+
+The leader replicates the smallest memory limit of the members. The size of the state is estimated
+from replicated data alone, after each entry, so all nodes take the same decisions:
+
+1. Every request that adds data passes one admission, with one definition of its cost (I52).
+2. Producers are rejected first. Work that has started has a further allowance (I53).
+3. Results, values and idempotency keys are kept for convenience. They never cause a rejection, and
+   are evicted when they exceed their share.
+
+Read `sizes.py` and `space.py`, then `costs.py` and `admission.py`. `kept.py` records the owner and
+age of kept data, `values.py` stores the results of the frameworks, and `upkeep.py` ends each entry.
+"""

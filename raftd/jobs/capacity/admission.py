@@ -1,0 +1,98 @@
+"""The admission of all requests that add data: size, memory, disk space, quota and room."""
+
+from __future__ import annotations
+
+from raftd.jobs.auth.users import User
+from raftd.jobs.capacity.costs import Cost
+from raftd.jobs.model import AnySession
+from raftd.jobs.policies import enforcement
+from raftd.jobs.state import Queue
+from raftd.schema import replies as r
+from raftd.schema.levels import VERSION_0_3_LEVEL, VERSION_0_4_LEVEL
+
+Rejection = r.JobTooBig | r.OutOfMemory | r.OverQuota | r.TubeFull
+
+
+def find_payer(queue: Queue, session: AnySession) -> User | None:
+    """Return the user whose quota applies to the session's requests, or None."""
+    access = queue.access
+    return access.find_payer(session.login, queue.now_ms) if access.is_enabled else None
+
+
+def is_follow_up(queue: Queue, session: AnySession, claim: bool | None = None) -> bool:
+    """Return whether a put counts as started work. `claim` is `Put.is_follow_up`.
+
+    A claim names no reservation, because Celery deletes a job before its task runs. Any user who
+    may work could obtain a reservation anyway.
+    """
+    if claim is None:
+        return session.reserved.count > 0
+    return claim and queue.access.may_work(session.login, queue.now_ms)
+
+
+def admit(
+    queue: Queue,
+    payer: User | None,
+    cost: Cost,
+    is_started: bool,
+    run: list[int] | None = None,
+) -> Rejection | None:
+    """Charge a request and make room for it in its tubes, or else return its rejection.
+
+    `is_started` selects the allowance for started work. `run` has the sizes of several puts. They
+    are admitted only if each would be admitted without evicting a job, and otherwise nothing
+    changes (I51).
+    """
+    if cost.largest_bytes > queue.settings.max_job_size:
+        return r.JobTooBig()
+    level, space, usage = queue.level, queue.space, queue.usage
+    size_bytes, memory_bytes = cost.body_bytes, cost.memory_bytes
+    if level < VERSION_0_4_LEVEL:
+        if not is_started and (queue.is_disk_space_low or queue.low_memory.is_low):
+            return r.OutOfMemory()
+    else:
+        size_bytes += cost.other_bytes
+        is_near_limit = 0 < space.limit_bytes < usage.queue_bytes + memory_bytes
+        if (is_near_limit or queue.is_disk_space_low or queue.low_memory.is_low) and (
+            rejection := _check_space(queue, cost, is_started, is_trial=run is not None)
+        ):
+            return rejection
+    if run is not None:
+        if not enforcement.has_room_in_all(queue, cost.growth):
+            return r.TubeFull()
+        if payer is not None and not payer.try_charge_each(run, queue.now_ms):
+            return r.OverQuota()
+    else:
+        if payer is not None and not payer.has_quota(cost.jobs, size_bytes, queue.now_ms):
+            return r.OverQuota()
+        fits = not queue.policies.tubes or enforcement.make_room_in_all(queue, cost.growth)
+        if payer is not None and (fits or level < VERSION_0_3_LEVEL):
+            payer.charge_quota(cost.jobs, size_bytes, queue.now_ms)
+        if not fits:
+            return r.TubeFull()
+    usage.queue_bytes += memory_bytes
+    usage.stored_bytes += memory_bytes
+    usage.disk_bytes += memory_bytes + cost.disk_bytes
+    return None
+
+
+def _check_space(queue: Queue, cost: Cost, is_started: bool, is_trial: bool) -> Rejection | None:
+    """Check a request near a limit. A request that needs no further space always passes."""
+    space, usage = queue.space, queue.usage
+    memory_bytes, disk_bytes = cost.memory_bytes, cost.memory_bytes + cost.disk_bytes
+    needs_memory = memory_bytes > 0 and space.limit_bytes > 0
+    needs_disk = disk_bytes > 0 and queue.is_disk_space_low
+    if needs_memory and memory_bytes > space.limit_bytes:
+        return r.JobTooBig()  # it would not even fit in an empty queue
+    if is_started:
+        is_rejected = (
+            needs_memory and usage.stored_bytes + memory_bytes > space.max_stored_bytes
+        ) or (needs_disk and usage.disk_bytes + disk_bytes > space.max_disk_bytes)
+        space.is_exhausted |= is_rejected and not is_trial
+    else:
+        lacks_memory = needs_memory and (
+            queue.low_memory.is_low or usage.queue_bytes + memory_bytes > space.limit_bytes
+        )
+        usage.has_rejected |= lacks_memory and not is_trial
+        is_rejected = lacks_memory or needs_disk
+    return r.OutOfMemory() if is_rejected else None

@@ -1,0 +1,43 @@
+"""The memory of each item of the state in bytes, without its texts and bodies.
+
+Admission depends on these numbers, so changing one requires a feature level.
+`tests/jobs/policies/test_memory.py` checks that they are upper bounds.
+"""
+
+from raftd.limits import MAX_PROGRESS_LENGTH, MIN_STORED_BODY_BYTES
+
+JOB = 350
+ACTIVITY = 150
+LARGE_BODY = 120
+TIMER = 110
+#: A reservation with its attempt and their two timers.
+RESERVATION = 290 + MAX_PROGRESS_LENGTH + 2 * TIMER
+POLICY_RECORD = 290 + TIMER
+UNIQUE_KEY = 80
+TTL = 50
+DETAILS = 200
+MEMBER = 250
+GROUP = 950
+TUBE_GROUPS = 1_000
+PARENT = 500 + TIMER
+PENDING_CHILD = 110
+CHILD = 9
+IDEMPOTENCY_KEY = 510
+RESULT = 610
+#: A result that is kept for a parent. Unless it has a body, it is no larger than the child was.
+PINNED_RESULT = JOB + PENDING_CHILD
+VALUE = 480
+OUTCOME = 120
+TUBE = 900
+POLICY = 350
+WATCH = 100
+CONNECTION = 600
+SESSION = 1_100
+SCHEDULE = 900
+USER = 500
+GRANT_OR_TOKEN = 300
+
+
+def of_body(size_bytes: int) -> int:
+    """Return the memory for a body of `size_bytes`. A large body is moved to a body file."""
+    return size_bytes if size_bytes < MIN_STORED_BODY_BYTES else LARGE_BODY

@@ -1,0 +1,168 @@
+"""The end of each entry: measure the queue, update its restrictions, and trim the kept data."""
+
+from __future__ import annotations
+
+from heapq import heapify, heappop, heappush
+from typing import cast
+
+from raftd.jobs.capacity import sizes, values
+from raftd.jobs.capacity.kept import Holding, Kept
+from raftd.jobs.capacity.space import DIAGNOSIS_DIVISOR, OUTCOMES_DIVISOR, SUFFICIENT_PERCENT
+from raftd.jobs.model import Value
+from raftd.jobs.policies import memory
+from raftd.jobs.state import Queue
+from raftd.schema.commands import DiskSpace, LowMemory, MemoryLimit
+from raftd.schema.levels import VERSION_0_4_LEVEL
+
+#: Number of kept items that an entry removes, unless it has added more. The leader appends further
+#: entries for the rest.
+MAX_REMOVALS = 500
+#: The share of kept data in a cluster without a memory limit, which only tests create.
+_UNLIMITED_SHARE_BYTES = 256 << 20
+
+
+def set_memory_limit(queue: Queue, limit: MemoryLimit) -> None:
+    space = queue.space
+    if limit.size_bytes != space.limit_bytes:
+        # A queue that already exceeds the limit needs the whole allowance in order to drain.
+        space.memory_base_bytes = max(limit.size_bytes, queue.usage.stored_bytes)
+        space.is_exhausted = False
+        queue.low_memory = LowMemory(False)
+    space.limit_bytes, space.limit_node = limit.size_bytes, limit.node
+    _size_outcomes(queue)
+
+
+def restore(queue: Queue) -> None:
+    """Recompute the values that are derived from a loaded state."""
+    if queue.level >= VERSION_0_4_LEVEL:
+        _size_outcomes(queue)
+        memory.measure(queue)
+        _plan_next(queue)
+
+
+def _size_outcomes(queue: Queue) -> None:
+    queue.tracking.endings.resize(queue.space.limit_bytes // OUTCOMES_DIVISOR // sizes.OUTCOME)
+
+
+def set_disk_space(queue: Queue, disk: DiskSpace) -> None:
+    space = queue.space
+    if not (queue.is_disk_space_low and space.disk_allowance_bytes):
+        space.disk_base_bytes = queue.usage.disk_bytes if disk.allowance_bytes else 0
+    space.disk_allowance_bytes = disk.allowance_bytes
+    queue.is_disk_space_low = disk.is_scarce
+
+
+def restrict_growth(queue: Queue, limit_bytes: int) -> LowMemory:
+    """Return the restrictions for a queue that has just reached `limit_bytes`."""
+    allowance_bytes = limit_bytes // DIAGNOSIS_DIVISOR
+    max_tubes = len(queue.tubes) + allowance_bytes // (sizes.TUBE + sizes.POLICY)
+    return LowMemory(True, max_tubes, queue.clients.error_bytes + allowance_bytes)
+
+
+def end_entry(queue: Queue, kept_before_bytes: int) -> None:
+    """End an entry, at whose start the kept data used `kept_before_bytes`."""
+    space, usage = queue.space, queue.usage
+    removals = MAX_REMOVALS
+    if queue.kept.size_bytes or queue.upkeep_due_ms is not None or queue.policies.finished.pinned:
+        while removals and _remove_next_outdated(queue):
+            removals -= 1
+    memory.measure(queue)
+    if usage.queue_bytes * 100 < space.limit_bytes * SUFFICIENT_PERCENT or not space.limit_bytes:
+        if queue.low_memory.is_low and space.limit_bytes:
+            queue.low_memory = LowMemory(False)
+            space.memory_base_bytes = space.limit_bytes
+    elif not queue.low_memory.is_low and (
+        usage.has_rejected or usage.queue_bytes >= space.limit_bytes
+    ):
+        queue.low_memory = restrict_growth(queue, space.limit_bytes)
+    usage.has_rejected = False
+    if space.is_exhausted:
+        space.is_exhausted = _is_allowance_half_used(queue)
+    if queue.kept.size_bytes and _weigh(queue, queue.kept) > _find_share(queue):
+        _evict(queue, removals, kept_before_bytes)
+        memory.measure(queue)  # a tube may have lost its last value
+    _plan_next(queue)
+
+
+def _plan_next(queue: Queue) -> None:
+    """Set the log time at which the next entry is needed to trim the kept data."""
+    table = queue.values
+    if (
+        table.unconverted
+        or queue.policies.finished.releasing
+        or (queue.kept.size_bytes and _weigh(queue, queue.kept) > _find_share(queue))
+    ):
+        queue.upkeep_due_ms = queue.now_ms
+    else:
+        first = table.expiring.min() if table.by_tube else None
+        queue.upkeep_due_ms = first[0] if first is not None else None
+
+
+def _is_allowance_half_used(queue: Queue) -> bool:
+    space, usage = queue.space, queue.usage
+    return (
+        space.limit_bytes > 0
+        and 2 * usage.stored_bytes > space.memory_base_bytes + space.max_stored_bytes
+    ) or (
+        queue.is_disk_space_low
+        and 2 * usage.disk_bytes > space.disk_base_bytes + space.max_disk_bytes
+    )
+
+
+def _remove_next_outdated(queue: Queue) -> bool:
+    """Remove, release or convert one item that is due. Return whether there was one."""
+    now_ms, finished = queue.now_ms, queue.policies.finished
+    if (first := queue.values.expiring.min()) is not None and first[0] <= now_ms:
+        values.expire(queue, queue.jobs[first[1]])
+    elif queue.values.unconverted:
+        values.convert_next(queue)
+    elif finished.releasing:
+        finished.release_next()
+    else:
+        return queue.keys.remove_expired(now_ms) or finished.remove_expired(now_ms)
+    return True
+
+
+def _find_share(queue: Queue) -> int:
+    space = queue.space
+    if not space.limit_bytes:
+        return _UNLIMITED_SHARE_BYTES
+    return space.find_kept_share(queue.usage.queue_bytes)
+
+
+def _weigh(queue: Queue, data: Kept | Holding) -> int:
+    """Return the size of kept data. Its large bodies count only while disk space is low."""
+    return data.size_bytes + (data.disk_bytes if queue.is_disk_space_low else 0)
+
+
+def _evict(queue: Queue, removals: int, before_bytes: int) -> None:
+    """Evict the oldest items of the owners who hold most, until the kept data fits its share.
+
+    After `removals` items, this continues only while the data is larger than `before_bytes`.
+    """
+    kept, share_bytes = queue.kept, _find_share(queue)
+    owners = [(-_weigh(queue, holding), owner) for owner, holding in kept.holdings.items()]
+    heapify(owners)
+    while _weigh(queue, kept) > share_bytes and (removals > 0 or kept.size_bytes > before_bytes):
+        removals -= 1
+        _, owner = heappop(owners)
+        holding = kept.holdings[owner]
+        _evict_oldest(queue, holding)
+        if holding.size_bytes:
+            heappush(owners, (-_weigh(queue, holding), owner))
+
+
+def _evict_oldest(queue: Queue, holding: Holding) -> None:
+    key, result, id = (items.min() for items in holding.items.values())
+    value = cast(Value, queue.jobs[id]) if id is not None else None
+    oldest_ms = min(item[0] for item in (key, result, value and (value.created_ms,)) if item)
+    if key is not None and key[0] == oldest_ms:
+        queue.kept.evicted["key"] += queue.keys.find(key[1], queue.now_ms) is not None
+        queue.keys.forget(key[1])
+    elif result is not None and result[0] == oldest_ms:
+        finished = queue.policies.finished
+        queue.kept.evicted["result"] += finished.find(result[1], queue.now_ms) is not None
+        finished.forget(result[1])
+    elif value is not None:
+        queue.kept.evicted["value"] += queue.now_ms < value.deadline_ms
+        values.evict(queue, value)

@@ -1,0 +1,59 @@
+"""The index of the values that the frameworks store (`capacity/values.py`)."""
+
+from __future__ import annotations
+
+from raftd.jobs.capacity import sizes
+from raftd.jobs.capacity.kept import Kept
+from raftd.jobs.containers.sorted_pages import SortedPages
+from raftd.jobs.model import JobIndex, Value
+from raftd.limits import MIN_STORED_BODY_BYTES
+
+
+def value_bytes(key: bytes, body_bytes: int) -> int:
+    """Return the memory that a value uses."""
+    return sizes.VALUE + len(key) + sizes.of_body(body_bytes)
+
+
+class Values:
+    """All values, by tube and key."""
+
+    def __init__(self, kept: Kept) -> None:
+        self._kept = kept
+        self.by_tube: dict[str, dict[bytes, Value]] = {}
+        #: (deadline_ms, id). The tuples are shared with `Tube.delayed`.
+        self.expiring: JobIndex = SortedPages()
+        self.key_bytes = 0
+        #: Memory of the values that are not pinned.
+        self.evictable_bytes = 0
+        #: The tubes that may have values from before feature level 9, which are ordinary jobs.
+        self.unconverted: list[str] = []
+
+    def find(self, tube: str, key: bytes) -> Value | None:
+        values = self.by_tube.get(tube)
+        return values.get(key) if values is not None else None
+
+    def add(self, value: Value, expiry: tuple[int, int]) -> None:
+        self.by_tube.setdefault(value.tube.name, {})[value.key] = value
+        self.expiring.add(expiry)
+        self.key_bytes += len(value.key)
+        if value.owner is not None:
+            size_bytes, disk_bytes = _measure(value)
+            self.evictable_bytes += size_bytes
+            self._kept.add(value.owner, "value", value.id, size_bytes, disk_bytes)
+
+    def remove(self, value: Value) -> None:
+        values = self.by_tube[value.tube.name]
+        del values[value.key]
+        if not values:
+            del self.by_tube[value.tube.name]
+        self.expiring.remove((value.deadline_ms, value.id))
+        self.key_bytes -= len(value.key)
+        if value.owner is not None:
+            size_bytes, disk_bytes = _measure(value)
+            self.evictable_bytes -= size_bytes
+            self._kept.remove(value.owner, "value", value.id, size_bytes, disk_bytes)
+
+
+def _measure(value: Value) -> tuple[int, int]:
+    size = len(value.body)
+    return value_bytes(value.key, size), size if size >= MIN_STORED_BODY_BYTES else 0
