@@ -14,6 +14,7 @@ from typing import Any, Literal
 import msgspec
 
 from raftd.jobs.budget import COSTS, Costs
+from raftd.schema.levels import FEATURE_LEVEL
 from raftd.sim.environment.network import NetworkConditions
 
 #: Duration of the fault phase in milliseconds, and number of client requests during that time.
@@ -54,7 +55,7 @@ FAULTS: dict[str, float] = {
     "corrupted transfer": 0.3,  # a bit flips in a received snapshot
     "backup": 0.2,  # an operator takes a backup
     "invalid change": 0.2,  # an invalid operator request, which must be rejected
-    "upgrade": 0.3,  # a node restarts with a higher feature level
+    "upgrade": 0.3,  # nodes restart with the next feature level
 }
 #: Each of these faults has its own random number generator, so that adding one does not change the
 #: other choices made for existing seeds.
@@ -110,6 +111,8 @@ class SimOptions(msgspec.Struct, frozen=True):
     has_slots: bool = False
     #: The memory limit of nodes with an odd id, or 0. The other nodes have a higher limit.
     max_memory_bytes: int = 0
+    #: The feature level of the nodes until they are upgraded to the next level.
+    level: int = FEATURE_LEVEL
 
     def find_memory_limit(self, node: int) -> int:
         return self.max_memory_bytes if node % 2 else self.max_memory_bytes * 3 // 2
@@ -302,6 +305,7 @@ def draw(seed: int) -> SimOptions:
         budget=random.choice((0, 0, 1, 2)),
         sessions=random.choice((0, 0, 2, 5)),
         max_memory_bytes=_draw_memory_limit(seed),
+        level=FEATURE_LEVEL - 1 if "upgrade" in fault_rates and seed % 7 == 5 else FEATURE_LEVEL,
     )
     if options.sessions and seed % 4 == 1:
         return msgspec.structs.replace(options, users="plaintext" if seed % 8 == 1 else "tls")

@@ -13,7 +13,6 @@ from raftd.node.config import NodeConfig
 from raftd.node.wall_clock import BootClock
 from raftd.raft.ready import Persist
 from raftd.schema.commands import Settings
-from raftd.schema.levels import FEATURE_LEVEL
 from raftd.sim.checks import Checks, Violation, history
 from raftd.sim.checks.durability import check_message, write_completed
 from raftd.sim.checks.log_time import LogTimeCheck
@@ -84,7 +83,7 @@ class Simulation(TracedWorld):
             SimSession(self, number, options.tubes, self.jobs) for number in range(options.sessions)
         ]
         #: Feature level of each node. An added node has the newest level.
-        self.levels = dict.fromkeys(self.nodes, FEATURE_LEVEL)
+        self.levels = dict.fromkeys(self.nodes, options.level)
         #: Nodes that have stopped because they are no longer members.
         self.removed: set[int] = set()
         #: Nodes that cannot start because their disk is damaged or their machine is lost.

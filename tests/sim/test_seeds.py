@@ -18,6 +18,7 @@ import pytest
 
 from raftd.cli.testing.sim_runner import find_detecting_seed, run_seed
 from raftd.errors import CorruptionError
+from raftd.schema.levels import FEATURE_LEVEL
 from raftd.sim import mutants
 from raftd.sim.minimise import minimise
 from raftd.sim.plan import draw, plan
@@ -38,6 +39,14 @@ def test_seeds_have_no_violations():
     assert sum(outcome.unknown for outcome in outcomes) < 0.2 * sum(
         outcome.operations for outcome in outcomes
     )
+
+
+def test_a_seed_upgrades_a_cluster_from_the_previous_level():
+    options = draw(264)
+    assert options.level == FEATURE_LEVEL - 1
+    run = SeedRun(options, plan(options))
+    assert not run.run().violation
+    assert run._simulation.checks.model.level == FEATURE_LEVEL
 
 
 @pytest.mark.parametrize(

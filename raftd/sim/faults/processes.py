@@ -92,11 +92,25 @@ def restart_gracefully(sim: Simulation, fault: Fault) -> bool:
 
 
 def upgrade(sim: Simulation, fault: Fault) -> bool:
-    """Restart a node with a higher feature level."""
+    """Restart a node with the next feature level.
+
+    While nodes run the previous release, restart a majority of those nodes instead, so that most
+    runs complete the upgrade.
+    """
+    outdated = [node for node in sorted(sim.running) if sim.levels[node] < FEATURE_LEVEL]
+    nodes = outdated[: len(outdated) // 2 + 1] or [fault.node]
+    upgraded = [
+        _upgrade_node(sim, replace(fault, node=node, process=sim.running.get(node)))
+        for node in nodes
+    ]
+    return any(upgraded)
+
+
+def _upgrade_node(sim: Simulation, fault: Fault) -> bool:
     # A suspended process cannot shut down gracefully.
     if fault.process is None or fault.process.stopped:
         return False
-    sim.levels[fault.node] = FEATURE_LEVEL + 1
+    sim.levels[fault.node] = sim.options.level + 1
     if fault.random_values[2] % 2:
         restart_gracefully(sim, replace(fault, duration_ms=10))
     else:

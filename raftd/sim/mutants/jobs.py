@@ -79,7 +79,7 @@ def _run_of_puts_overfills_a_tube(original: Any) -> Any:
     return lambda queue, growth: original(queue, growth) or max(growth.values())[0] > 1
 
 
-@mutant("run of single puts costs no steps", runs, "_put_all", seed=5)
+@mutant("run of single puts costs no steps", runs, "_put_all", seed=8)
 def _run_of_single_puts_costs_no_steps(original: Any) -> Any:
     def put_all(queue: Queue, *args: Any) -> Any:
         before = queue.steps, queue.step_limit
