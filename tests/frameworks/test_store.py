@@ -57,7 +57,7 @@ def test_oversized_value_is_rejected(store):
 
 def test_replaced_values_are_listed(store):
     for key in "abca":
-        store.set(key, key.encode(), None)
+        store.set(key, key.encode(), None, is_pinned=True)  # as the members of a chord are
     assert store.values(3) == [b"a", b"b", b"c"]
 
 
