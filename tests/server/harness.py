@@ -84,9 +84,12 @@ class Listener:
 class Listeners:
     """A cluster, by default with a leader, and listeners on each node."""
 
-    def __init__(self, count: int = 1, has_leader: bool = True) -> None:
-        self.cluster = SimCluster(count)
-        self.cluster.start()
+    def __init__(
+        self, count: int = 1, has_leader: bool = True, cluster: SimCluster | None = None
+    ) -> None:
+        self.cluster = cluster or SimCluster(count)
+        if cluster is None:
+            self.cluster.start()
         if has_leader:
             assert self.cluster.run(5_000, lambda: self.cluster.leader != 0)
             self.cluster.run(100)

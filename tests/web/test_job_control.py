@@ -186,6 +186,18 @@ def test_long_poll_returns_a_result_as_large_as_a_job(listener):
     assert waiting.response == listener.request("GET", OUTCOME) == (200, done)
 
 
+def test_outcome_reports_that_a_result_is_gone(listener):
+    listener.request("PUT", "/v1/tubes/t/policy", {"retain_s": 1})
+    listener.request("POST", PUT, [{"body": "x"}] * 2)
+    for job, completion in zip(listener.reserve(count=2), [{"result": "r"}, {}], strict=True):
+        listener.request("DELETE", f"/v1/jobs/{job['id']}?token={job['token']}", completion)
+    listener.cluster.run(1_500)
+    gone, empty = (listener.request("GET", f"/v1/jobs/{id}/outcome")[1] for id in (1, 2))
+    assert (gone["outcome"], "body" in gone) == ("done", False)
+    assert gone["error"].startswith("the result is gone")
+    assert (empty["outcome"], empty["error"]) == ("done", None)
+
+
 def test_long_poll_survives_a_failover_and_reports_a_dead_job(listener):
     listener.request("POST", PUT, {"body": "x"})
     waiting = listener.begin("GET", f"{OUTCOME}?timeout_s=55")

@@ -61,5 +61,7 @@ def wait_for_result(cluster: ClusterClient, id: int, timeout_s: float | None) ->
         raise SystemExit(_EXIT_STATUSES[result.outcome])
     if result.body:
         print_body(result.body)
+    elif result.result_gone:
+        print_error(f"job {id} is done, but {result.error}")
     else:
         click.echo(f"job {id} is done, and has no stored result", err=True)

@@ -17,7 +17,7 @@ from raftd.schema import replies as r
 from raftd.schema.fallback import to_commands
 from raftd.schema.levels import FEATURE_LEVEL, required_level
 from raftd.schema.operations import ConnectionOperation, Delete, JobsOperation, Put, SetSchedule
-from raftd.schema.replies import JobTooBig, OutOfMemory, OverQuota
+from raftd.schema.replies import JobTooBig, OutOfMemory
 from raftd.schema.users import Right
 from raftd.server.context import ServerContext
 from raftd.server.native.reads import select_page
@@ -95,12 +95,10 @@ class QueueApi:
         with Exchange(self._node, self._clock, request.call, pool=self._pool) as exchange:
             reply = await exchange.perform(operation)
         if isinstance(reply, OutOfMemory) and not isinstance(operation, Put):
-            raise Rejected("overloaded", "The cluster is low on memory. Nothing was changed.")
-        if isinstance(operation, Delete | SetSchedule):
-            if isinstance(reply, OverQuota):
-                raise Rejected("over-quota")
-            if isinstance(reply, JobTooBig):
-                raise Rejected("overloaded", "The request exceeds the memory limit of the cluster.")
+            detail = "The cluster is low on memory or disk space. Nothing was changed."
+            raise Rejected("overloaded", detail)
+        if isinstance(reply, JobTooBig) and isinstance(operation, Delete | SetSchedule):
+            raise Rejected("too-large", "The request exceeds the memory limit of the cluster.")
         return reply
 
     async def _change_job(

@@ -26,7 +26,8 @@ class Outcome(Struct):
     """The outcome of a job, which is `pending` until the job ends.
 
     `attempts`: the number of failed attempts, if it is known. `error`: the last error of a dead or
-    buried job. `body` or `base64`: the result, if the job is done and its tube retains results.
+    buried job, or the reason why the result of a done job is gone. `body` or `base64`: the result,
+    if the job is done and its tube retains results.
     """
 
     id: s.JobId

@@ -114,6 +114,16 @@ def test_exit_status_of_wait_gives_the_outcome(raftd, queue, tube):
     assert "999999" in raftd("wait 999999", 1).stderr
 
 
+def test_wait_reports_that_a_result_is_gone(raftd, queue, tube):
+    raftd(f"tube set {tube} retain_s=0.05")
+    id = queue.put(tube, "a")
+    queue.reserve(tube).delete(b"result")
+    wait_for(lambda: not queue.wait(id).body, 20)
+    result = raftd(f"wait {id}")
+    assert result.stdout == ""
+    assert result.stderr.startswith(f"raftd: job {id} is done, but the result is gone: ")
+
+
 def test_cancel_continues_after_an_unknown_job(raftd, queue, tube):
     running, ready = queue.put_many(tube, ["a", "b"])
     job = queue.reserve(tube)
