@@ -6,6 +6,7 @@ import django
 from django.db import connection
 
 from raftd.work import Bury, DeadLetter, Snooze
+from tests.frameworks.backlog import work
 from tests.frameworks.shop.models import Order
 
 if django.VERSION >= (6,):
@@ -68,3 +69,11 @@ async def count_orders(item):
 @task
 async def enqueue_echo():
     await echo.aenqueue()
+
+
+@task
+def step(name, payload):
+    """Run a step of the workflow in `backlog.py`."""
+    if name.endswith(".1"):
+        step.enqueue(name.replace(".1", ".2"), payload)
+    return work(name, payload)

@@ -1,0 +1,133 @@
+"""Test that real workers drain a backlog that has reached the cluster's limits."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from collections import Counter
+from contextlib import ExitStack, suppress
+
+import pytest
+import yaml
+
+from raftd.client import Client, ResultGone, TubeFull
+from raftd.client.brokers.store import ResultStore
+from raftd.testing.local_cluster import LocalCluster, LocalError, wait_for
+from tests.client.harness import url
+from tests.frameworks import backlog
+from tests.frameworks.harness import kill
+
+for framework in backlog.CREATE:
+    pytest.importorskip(framework, reason=f"requires pip install 'raftd[{framework}]'")
+
+pytestmark = pytest.mark.load
+
+APP = f"{backlog.__name__}:app"
+#: Arguments of Python that start a worker.
+WORKERS = {
+    "celery": f"-m celery -A {APP} worker --concurrency 2",
+    "dramatiq": f"-m dramatiq {APP} --processes 1 --threads 2",
+    "taskiq": f"-m taskiq worker {APP} --workers 1",
+    "django": "-m django raftd_worker --settings tests.frameworks.shop.settings --threads 2",
+}
+TUBES = ("celery", "dramatiq", "taskiq", "default")
+MAX_MEMORY_BYTES = 1 << 20
+WAIT_S = 60
+
+
+def produce(cluster, rounds):
+    """Start `rounds` workflows in each framework, or as many as fit. Return the expected steps."""
+    with Client(url(cluster)) as queue:
+        queue.set_policy("default", {"retain_s": 600})
+    code = f"from {backlog.__name__} import produce; produce({rounds})"
+    environment = os.environ | {"RAFTD_URL": url(cluster)}
+    names = subprocess.check_output(
+        [sys.executable, "-c", code], cwd=cluster.directory, env=environment, text=True
+    ).split()
+    assert len(names) >= 40
+    steps = [f"{name}.{step}" for name in names for step in (1, 2)]
+    members = [f"celery-0.member{number}" for number in range(backlog.CHORD_MEMBERS)]
+    return Counter([*steps, *members, "celery-0.callback"])
+
+
+def is_rejected(queue):
+    try:
+        queue.put("filler", "")
+    except TubeFull:
+        return True
+    return False
+
+
+def drain(cluster, expected):
+    """Run a worker of each framework, and check that each step runs once."""
+    directory = cluster.directory
+    (directory / "ran").touch()
+    with ExitStack() as stack:
+        queue = stack.enter_context(Client(url(cluster)))
+        wait_for(lambda: is_rejected(queue), WAIT_S, "the rejection of producers")
+        for name, arguments in WORKERS.items():
+            own = {} if name == "django" else {"BACKLOG_FRAMEWORK": name}
+            worker = subprocess.Popen(
+                [sys.executable, *arguments.split()],
+                cwd=directory,
+                env=os.environ | {"RAFTD_URL": url(cluster), **own},
+                stdout=stack.enter_context((directory / f"{name}.log").open("w")),
+                stderr=subprocess.STDOUT,
+                start_new_session=True,
+            )
+            stack.callback(kill, worker)
+
+        def count_runs():
+            return Counter((directory / "ran").read_text().split())
+
+        def count_jobs():
+            found = filter(None, map(queue.stats, TUBES))
+            return {s.tube: n for s in found if (n := s.ready + s.reserved + s.delayed + s.buried)}
+
+        with suppress(LocalError):  # the assertions show what is left
+            wait_for(lambda: count_runs() >= expected and not count_jobs(), WAIT_S, interval_s=0.2)
+        assert count_jobs() == {}
+        assert count_runs() == expected
+
+
+def test_backlog_drains_at_the_memory_limit(tmp_path):
+    with LocalCluster(tmp_path, 1, max_memory_bytes=MAX_MEMORY_BYTES) as cluster:
+        cluster.leader()
+        with Client(url(cluster)) as queue:  # a small backlog then reaches the limit
+            ids = []
+            with suppress(TubeFull):
+                while True:
+                    ids += queue.put_many("filler", [""] * 50)
+            queue.delete_many(ids[: len(ids) // 8])
+        drain(cluster, produce(cluster, None))
+
+
+def test_backlog_drains_with_low_disk_space(tmp_path):
+    with LocalCluster(tmp_path, 1, max_memory_bytes=MAX_MEMORY_BYTES) as cluster:
+        cluster.leader()
+        expected = produce(cluster, 40)
+        cluster.running[1].stop()
+        settings = yaml.safe_load(cluster.config.read_text()) | {"min_free_disk_bytes": 1 << 60}
+        cluster.config.write_text(yaml.safe_dump(settings))
+        cluster.start(1)
+        cluster.leader()
+        wait_for(lambda: "disk space is low" in cluster.log(1), WAIT_S)
+        drain(cluster, expected)
+
+
+def test_unread_results_evict_only_unpinned_values(tmp_path):
+    with LocalCluster(tmp_path, 1, max_memory_bytes=MAX_MEMORY_BYTES) as cluster:
+        cluster.leader()
+        with Client(url(cluster)) as queue:
+            store = ResultStore(queue, "celery")
+            for key in ("running", "finished"):
+                store.set(key, b"STARTED", 600, is_pinned=True)
+            store.set("finished", b"SUCCESS", 600)
+            for number in range(5_000):
+                store.set(str(number), bytes(200), 600)
+                if number % 100 == 0 and store.get("finished") is None:
+                    break
+            with pytest.raises(ResultGone):
+                store.wait("finished", 1)
+            assert store.get("running") == b"STARTED"
