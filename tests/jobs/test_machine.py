@@ -11,7 +11,7 @@ import pytest
 
 from raftd.jobs import queries
 from raftd.jobs.budget import COSTS, COSTS_BEFORE_LEVEL_2
-from raftd.jobs.containers.idempotency_keys import KEY_WINDOW_MS, MAX_EVICTIONS, IdempotencyKeys
+from raftd.jobs.containers.idempotency_keys import KEY_WINDOW_MS, MAX_EVICTIONS
 from raftd.limits import MAX_WATCHED_TUBES
 from raftd.schema import commands as c
 from raftd.schema import operations
@@ -473,22 +473,21 @@ def test_a_rejected_put_does_not_use_its_key():
     assert queue.do(many(b"small", key="k")) == [(1, r.InsertedMany(1, 1, False))]
 
 
-def test_idempotency_keys_expire():
-    queue = Queue()
+@pytest.mark.parametrize(("level", "remaining"), [(8, 100 - MAX_EVICTIONS), (9, 1)])
+def test_idempotency_keys_expire(level, remaining):
+    queue = Queue(level)
     queue.do(*(many(b"x", key=f"k{n}") for n in range(100)))
     assert queue.do(many(b"x", key="k0"), later=KEY_WINDOW_MS - 1)[0][1].is_repeat
     assert not queue.do(many(b"x", key="k0"), later=1)[0][1].is_repeat
-    assert (
-        len(queue.machine.keys.used) == 100 - MAX_EVICTIONS + 1 - 1
-    )  # the number that one put can remove; k0 was used last
+    assert len(queue.machine.keys.used) == remaining
     for n in range(100, 110):
         queue.do(many(b"x", key=f"k{n}"))
     assert list(queue.machine.keys.used) == ["k0", *(f"k{n}" for n in range(100, 110))]
 
 
-def test_the_number_of_idempotency_keys_is_limited():
-    queue = Queue()
-    queue.machine.keys = IdempotencyKeys(3)
+def test_the_number_of_idempotency_keys_is_limited_below_level_9(monkeypatch):
+    monkeypatch.setattr("raftd.jobs.containers.idempotency_keys.MAX_OLD_KEYS", 3)
+    queue = Queue(8)
     queue.do(*(many(b"x", key=f"k{n}") for n in range(5)))
     assert list(queue.machine.keys.used) == ["k2", "k3", "k4"]
     assert not queue.do(many(b"x", key="k0"))[0][1].is_repeat

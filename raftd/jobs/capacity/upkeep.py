@@ -63,7 +63,8 @@ def end_entry(queue: Queue, kept_before_bytes: int) -> None:
     """End an entry, at whose start the kept data used `kept_before_bytes`."""
     space, usage = queue.space, queue.usage
     removals = MAX_REMOVALS
-    if queue.kept.size_bytes or queue.upkeep_due_ms is not None or queue.policies.finished.pinned:
+    table, finished = queue.values, queue.policies.finished
+    if queue.kept.size_bytes or table.by_tube or table.unconverted or finished.releasing:
         while removals and _remove_next_outdated(queue):
             removals -= 1
     memory.measure(queue)

@@ -31,6 +31,7 @@ def create_queue(quota: Quota, overflow: str = "reject") -> Secured:
     queue.change(SetQuota("ann", quota))
     queue.do(
         c.SetPolicies(ROOT, [PolicyChange("full", Policy(max_jobs=1, overflow=overflow))]),
+        c.Declare(ROOT, "mail"),  # the name of a new tube would count
         c.PutUnique(ROOT, "full", JOB, o.Unique("report")),
         c.ChangeSchedule(ROOT, o.SetSchedule("beat", o.Plan("full", JOB, every_ms=1_000))),
     )

@@ -333,6 +333,7 @@ def test_quota_of_bytes():
     queue = Secured()
     queue.as_user(1, queue.user("ann", (Right.PUT, "*")))
     queue.change(g.SetQuota("ann", g.Quota(bytes_per_s=100)))
+    queue.do(c.Declare(ROOT, "t"))  # the name of a new tube would count
     many = c.PutMany(1, "t", [operations.NewJob(1, 0, 1_000, b"x" * 300)] * 2)
     assert [type(only(queue.do(many))) for _ in range(2)] == [
         r.InsertedMany,
@@ -519,9 +520,11 @@ def test_all_types_of_puts_count_towards_the_quota():
             1, operations.SetSchedule("beat", operations.Plan("t", job, every_ms=1_000))
         )
     )
+    assert only(queue.do(c.ChangeSchedule(1, operations.RunSchedule("beat")))) == r.OverQuota()
+    queue.later(100_000)
     runs = [only(queue.do(c.ChangeSchedule(1, operations.RunSchedule("beat")))) for _ in range(3)]
     assert [type(reply) for reply in runs] == [r.InsertedMany, r.OverQuota, r.OverQuota]
-    queue.later(100_000)
+    queue.later(100_100)
     unique = [only(queue.do(c.PutUnique(1, "u", job, operations.Unique("only")))) for _ in range(3)]
     assert [type(reply) for reply in unique] == [r.InsertedMany, r.OverQuota, r.OverQuota]
 

@@ -8,6 +8,7 @@ import msgspec
 import pytest
 
 from raftd.jobs.budget import COSTS
+from raftd.jobs.capacity.kept import Kept
 from raftd.jobs.handlers import replay
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import JobEventKind, JobState
@@ -538,7 +539,8 @@ def test_results_of_finished_jobs_are_retained():
     queue.request(operations.Delete([(first, 0)], b"42"))
     queue.do(c.Delete(1, unfinished))
     finished = queue.machine.policies.finished
-    assert finished.find(first, queue.now) == ("mail", 1, queue.now, queue.now + 10_000, b"42")
+    expected = FinishedJob("mail", 1, queue.now, queue.now + 10_000, b"42")
+    assert finished.find(first, queue.now) == expected
     assert finished.find(unfinished, queue.now) is None
     queue.later(5_000)
     queue.request(operations.Delete([(second, 0)]))
@@ -549,25 +551,32 @@ def test_results_of_finished_jobs_are_retained():
     assert finished.find(second, queue.now).result == b""
 
 
-def test_the_number_and_size_of_results_are_limited():
-    jobs = FinishedJobs(max_jobs=100)
+def remember(jobs, id, job, max_bytes):
+    """Store a result as below feature level 9."""
+    jobs.add(id, job)
+    jobs.trim(job, max_bytes)
+
+
+def test_the_number_and_size_of_results_are_limited_below_level_9(monkeypatch):
+    monkeypatch.setattr("raftd.jobs.policies.results.MAX_FINISHED_JOBS", 100)
+    jobs = FinishedJobs(Kept())
     for id in range(1_000):
-        jobs.remember(
-            id, FinishedJob("t", 0, id, id + 1_000_000, bytes(5 if id < 500 else 50)), 1_000
+        remember(
+            jobs, id, FinishedJob("t", 0, id, id + 1_000_000, bytes(5 if id < 500 else 50)), 1_000
         )
         assert len(jobs.jobs) <= 100
         assert jobs.bytes == sum(len(job.result) for job in jobs.jobs.values()) <= 1_000
     assert list(jobs.jobs) == list(range(980, 1_000))
-    jobs.remember(1_000, FinishedJob("t", 0, 10_000_000, 10_000_001, b""), 1_000)
+    remember(jobs, 1_000, FinishedJob("t", 0, 10_000_000, 10_000_001, b""), 1_000)
     assert len(jobs.jobs) == 21 - MAX_EVICTIONS
 
 
 @pytest.mark.parametrize(("max_bytes", "evicted"), [(1_000_000, 500), (2_000_000, MAX_EVICTIONS)])
 def test_a_large_result_evicts_many_results_only_to_make_room(max_bytes, evicted):
-    jobs = FinishedJobs()
+    jobs = FinishedJobs(Kept())
     for id in range(1_000):
         jobs.add(id, FinishedJob("t", 0, 0, 1, bytes(1_000)))
-    jobs.remember(1_000, FinishedJob("t", 0, 5, 6, bytes(500_000)), max_bytes)
+    remember(jobs, 1_000, FinishedJob("t", 0, 5, 6, bytes(500_000)), max_bytes)
     assert list(jobs.jobs) == list(range(evicted, 1_001))
 
 

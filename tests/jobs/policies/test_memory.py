@@ -13,13 +13,14 @@ from raftd.jobs.snapshot import read
 from raftd.jobs.snapshot.read import load
 from raftd.jobs.snapshot.write import dump
 from raftd.jobs.state import ignore_job_event
-from raftd.jobs.tracking.endings import GENERATION_SIZE, Endings
+from raftd.jobs.tracking.endings import MIN_ENDINGS, Endings
 from raftd.limits import MAX_HEADERS
 from raftd.schema import commands as c
 from raftd.schema import operations as o
 from raftd.schema import replies as r
 from raftd.schema import users as g
 from raftd.schema.policy import Policy, PolicyChange
+from raftd.schema.tube_purposes import VALUE_DELAY_S
 from tests.jobs.harness import JOB, Policies, Schedules
 
 COUNT = 400
@@ -82,6 +83,25 @@ def put_children(queue):
     put(queue, parent=IDS[0])
 
 
+def finish_children(queue):
+    queue.set(mail=Policy(retain_ms=60_000))
+    put(queue, count=1, open_ms=60_000)
+    put(queue, parent=IDS[0])
+    for _ in range(COUNT // 100):
+        queue.request(o.Delete([(id, 0) for id, _ in queue.take(count=100)], b"r" * 100))
+
+
+def store_values(queue):
+    job = o.NewJob(0, VALUE_DELAY_S * 1_000, 60_000, bytes(160))
+    for id in IDS:
+        unique = o.Unique(f"value celery-task-meta-{id:036}")
+        queue.request(o.Put("results;celery", [job], unique=unique, ttl_ms=60_000), later=1)
+
+
+def reach_limit(queue):
+    queue.entry(c.MemoryLimit(queue.machine.usage.queue_bytes, 1))
+
+
 FILLS = {
     "jobs": put,
     "large jobs": lambda queue: put(queue, 2_000),
@@ -101,6 +121,8 @@ FILLS = {
     "wide errors": lambda queue: queue.request(o.Bury(reserve(queue), 0, "e" * 999 + "😀")),
     "dead jobs": lambda queue: queue.request(o.DeadLetter(reserve(queue), "failed")),
     "results": finish,
+    "results of children": finish_children,
+    "values": store_values,
     "unique keys": lambda queue: perform_all(
         queue, lambda name: o.Put("mail", [JOB], unique=o.Unique(name * 9))
     ),
@@ -168,13 +190,14 @@ def test_a_plain_job_takes_about_160_bytes_without_its_body(priorities):
 
 def test_the_table_of_endings_is_bounded():
     endings, first = Endings(), IDS[0]
-    ids = range(first, first + 3 * GENERATION_SIZE)
+    ids = range(first, first + 3 * MIN_ENDINGS)
     for id in ids:
         endings.add(id, "mail", "done")
-    assert endings.find(first + GENERATION_SIZE - 1) is None
-    assert endings.find(first + GENERATION_SIZE) == ("mail", "done")
-    tables = [*endings.older.values(), *endings.newer.values()]
-    assert sum(sys.getsizeof(table) + len(table) * sys.getsizeof(first) for table in tables) < 5e6
+    assert endings.find(ids[-2 * MIN_ENDINGS]) is None
+    assert endings.find(ids[-MIN_ENDINGS]) == ("mail", "done")
+    # Each ending also has its id, and an item in the list of its owner.
+    item_bytes = sys.getsizeof(first) + 8
+    assert sum(sys.getsizeof(table) + len(table) * item_bytes for table in endings.shards) < 5e6
 
 
 def test_the_headers_of_schedules_are_counted():
@@ -184,7 +207,8 @@ def test_the_headers_of_schedules_are_counted():
     queue.plan(headers=MANY_HEADERS)
     assert estimate_bytes(queue.machine) > before + 100 * MAX_HEADERS
     queue.plan()
-    queue.entry(c.LowMemory(True))
+    queue.do(*(c.Put(1, 0, 0, 1_000, b"", "mail") for _ in range(60)))
+    reach_limit(queue)
     assert queue.plan(headers=MANY_HEADERS) == r.OutOfMemory()
 
 
@@ -193,33 +217,35 @@ def test_low_memory_rejects_puts_but_not_work():
     queue.plan()
     queue.tick(0, 1_000)
     first, second = queue.put(), queue.put()
-    queue.entry(c.LowMemory(True))
+    reach_limit(queue)
     queue.restarted()
     assert queue.do(c.Put(1, 0, 0, 1_000, b"")) == [(1, r.OutOfMemory())]
-    assert put(queue, key="key") == r.OutOfMemory()
+    assert put(queue, count=1, key="key") == r.OutOfMemory()
     assert queue.tick(1_000, 2_000) == 0
     assert queue.take(count=2) == [(first, 0), (second, 0)]
     queue.fail(first)
     assert queue.request(o.Delete([(second, 0)])) == r.UnchangedJobs([])
-    queue.entry(c.LowMemory(False))
+    queue.entry(c.MemoryLimit(1 << 20, 1))
     assert queue.put()
 
 
 def test_low_memory_bounds_errors():
     queue = Policies()
     ids = [queue.put() for _ in range(5)]
-    queue.entry(c.LowMemory(True, 0, 2_500))
+    queue.do(*(c.Put(1, 0, 0, 1_000, b"", "other") for _ in range(120)))
+    queue.entry(c.MemoryLimit(16 * 2_500, 1))
     queue.take(count=5)
     for id in ids:
         queue.fail(id, "e" * 1_000)
     assert list(queue.machine.clients.errors) == ids[:2]
-    assert queue.machine.counts.ready == 5
+    assert len(queue.machine.tubes["mail"].ready) == 5
     assert not queue.machine.tracking.details
 
 
 def test_low_memory_bounds_tubes():
     queue = Policies(mail=Policy(3))
-    queue.entry(c.LowMemory(True, len(queue.machine.tubes) + 1, 0))
+    queue.do(*(c.Put(1, 0, 0, 1_000, b"", "mail") for _ in range(60)))
+    queue.entry(c.MemoryLimit(20_000, 1))  # its allowance holds one tube
     assert queue.request(o.Declare("worker")) == r.Declared(True)
     assert queue.request(o.Declare("worker")) == r.Declared(False)
     assert queue.request(o.Declare("other")) == r.OutOfMemory()
@@ -232,7 +258,7 @@ def test_low_memory_bounds_tubes():
 def test_low_memory_bounds_schedules():
     queue = Schedules()
     queue.plan()
-    queue.entry(c.LowMemory(True))
+    reach_limit(queue)
     larger = o.Plan("mail", o.NewJob(0, 0, 0, bytes(100)), every_ms=1_000)
     assert queue.plan("other") == r.OutOfMemory()
     assert queue.change(o.SetSchedule("daily", larger)) == r.OutOfMemory()

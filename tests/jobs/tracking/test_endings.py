@@ -113,7 +113,8 @@ def test_a_replayed_job_can_end_again():
 
 
 def test_the_outcome_and_the_result_outlast_each_other(monkeypatch):
-    monkeypatch.setattr(endings, "GENERATION_SIZE", 2)
+    monkeypatch.setattr(endings, "MIN_ENDINGS", 3)
+    monkeypatch.setattr(endings, "_EVICTED_TOGETHER", 1)
     queue = Tracked(mail=Policy(retain_ms=1_000))
     for tube in ("mail", "other", "other", "other", "mail"):
         queue.request(o.Delete([(queue.add("reserved", tube), 0)], b"sent"))
@@ -122,7 +123,9 @@ def test_the_outcome_and_the_result_outlast_each_other(monkeypatch):
     assert [queue.outcome(id) for id in (2, 3)] == ["unknown", "done"]
     queue.later(1_000)
     assert queue.outcome(1) == "unknown"
-    assert find_outcome(queue.machine, 5, queue.now, ["mail"]) == Waited("done", "mail")
+    waited = find_outcome(queue.machine, 5, queue.now, ["mail"])
+    assert waited == Waited("done", "mail", error=waited.error)
+    assert waited.error.startswith("the result is gone")
 
 
 @pytest.mark.parametrize(("state", "kicked"), [("", 1), ("buried", 1), ("delayed", 2)])

@@ -64,8 +64,9 @@ def test_a_step_that_does_not_grow_a_full_tube_is_accepted():
     assert queue.request(step(job, "mail")) == r.InsertedMany(4, 1, False)
 
 
-def test_low_memory_accepts_only_a_step_that_does_not_grow_the_queue():
+def test_low_memory_accepts_only_a_step_that_does_not_grow_the_queue_at_level_8():
     queue, job = with_reserved_job()
+    queue.machine.level = 8
     queue.entry(c.LowMemory(True))
     assert queue.request(step(job, "other", "other")) == r.OutOfMemory()
     assert queue.request(step(job, "other")) == r.InsertedMany(2, 1, False)
