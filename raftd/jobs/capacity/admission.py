@@ -70,9 +70,10 @@ def admit(
             payer.charge_quota(cost.jobs, size_bytes, queue.now_ms)
         if not fits:
             return r.TubeFull()
-    usage.queue_bytes += memory_bytes
-    usage.stored_bytes += memory_bytes
-    usage.disk_bytes += memory_bytes + cost.disk_bytes
+    if level >= VERSION_0_4_LEVEL:
+        usage.queue_bytes += memory_bytes
+        usage.stored_bytes += memory_bytes
+        usage.disk_bytes += memory_bytes + cost.disk_bytes
     return None
 
 

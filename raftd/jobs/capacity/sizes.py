@@ -10,10 +10,11 @@ JOB = 350
 ACTIVITY = 150
 LARGE_BODY = 120
 TIMER = 110
-#: A reservation with its attempt and their two timers.
-RESERVATION = 290 + MAX_PROGRESS_LENGTH + 2 * TIMER
+#: The next three include their timers.
+RESERVATION = 90 + TIMER
+ATTEMPT = 200 + MAX_PROGRESS_LENGTH + TIMER
 POLICY_RECORD = 290 + TIMER
-UNIQUE_KEY = 80
+UNIQUE_KEY = 60
 TTL = 50
 DETAILS = 200
 MEMBER = 250
@@ -24,8 +25,8 @@ PENDING_CHILD = 110
 CHILD = 9
 IDEMPOTENCY_KEY = 510
 RESULT = 610
-#: A result that is kept for a parent. Unless it has a body, it is no larger than the child was.
-PINNED_RESULT = JOB + PENDING_CHILD
+#: A result that is kept for a parent, and is therefore in fewer indexes.
+PINNED_RESULT = 530
 VALUE = 480
 OUTCOME = 120
 TUBE = 900
@@ -36,6 +37,7 @@ SESSION = 1_100
 SCHEDULE = 900
 USER = 500
 GRANT_OR_TOKEN = 300
+AUDIT_RECORD = 300
 
 
 def of_body(size_bytes: int) -> int:

@@ -10,7 +10,15 @@ from __future__ import annotations
 from hashlib import blake2b
 
 from raftd.jobs import placement, reservations
-from raftd.jobs.model import NO_ACTIVITY, Job, JobEventKind, JobState, SessionKey, Value
+from raftd.jobs.model import (
+    NO_ACTIVITY,
+    Job,
+    JobEventKind,
+    JobState,
+    SessionKey,
+    Value,
+    share_number,
+)
 from raftd.jobs.policies import enforcement
 from raftd.jobs.state import Queue
 from raftd.schema.operations import Put
@@ -72,7 +80,8 @@ def convert(queue: Queue, job: Job, expires_ms: int, key: bytes, owner: str | No
 
 
 def _add(queue: Queue, job: Job, expires_ms: int, key: bytes, owner: str | None) -> Value:
-    fields = (job.pri, job.id, job.tube, job.ttr_ms, job.body, job.created_ms, NO_ACTIVITY)
+    pri, ttr_ms = share_number(job.pri), share_number(job.ttr_ms)
+    fields = (pri, job.id, job.tube, ttr_ms, job.body, job.created_ms, NO_ACTIVITY)
     value = Value(*fields, JobState.DELAYED, expires_ms, key=key, owner=owner)
     expiry = (expires_ms, value.id)
     placement.add(queue, value)

@@ -3,7 +3,7 @@
 The resident size of the process is unsuitable for a limit, because it does not fall when jobs are
 deleted. The estimate is an upper bound for a state that was loaded from a snapshot, in which no
 objects are shared. The audit log and the outcomes of removed jobs have bounds of their own, and
-count as part of the process.
+do not count toward the limit.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ def measure(queue: Queue, usage: Usage | None = None) -> Usage:
     other_bytes = (
         queue.activities * sizes.ACTIVITY
         + counts.reserved * sizes.RESERVATION
+        + len(queue.tracking.attempts) * sizes.ATTEMPT
         + len(clients.sessions) * sizes.SESSION
         + queue.watches * sizes.WATCH
         + clients.error_bytes
@@ -85,5 +86,6 @@ def estimate_shared_bytes(queue: Queue) -> int:
 
 
 def estimate_bytes(queue: Queue) -> int:
-    """Return the memory that the state uses on this node, with the bodies not yet on disk."""
-    return estimate_shared_bytes(queue) + queue.bodies.resident_bytes
+    """Return the memory that the state uses on this node, with audit log and buffered bodies."""
+    records = len(queue.access.records) + len(queue.access.tube_audit_records)
+    return estimate_shared_bytes(queue) + records * sizes.AUDIT_RECORD + queue.bodies.resident_bytes

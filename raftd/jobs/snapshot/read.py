@@ -131,7 +131,8 @@ class Loader:
                 policies.ttls.update(piece.rows)
             case p.FinishedPiece():
                 for id, finished in piece.rows:
-                    policies.finished.add(id, finished._replace(owner=self._share(finished.owner)))
+                    tube, owner = self._share(finished.tube), self._share(finished.owner)
+                    policies.finished.add(id, finished._replace(tube=tube, owner=owner))
             case p.SchedulesPiece():
                 schedules.last_version = piece.last_version
                 for schedule_row in piece.rows:

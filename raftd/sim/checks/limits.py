@@ -46,6 +46,8 @@ def check_memory(machine: StateMachine, stored_before_bytes: int, data: bytes) -
     connections = sum(len(gateway.sessions) for gateway in machine.gateways.values())
     dead_bytes = sizes.TUBE + sizes.GROUP + sizes.TUBE_GROUPS + MAX_GROUP_LENGTH
     exempt_bytes = (machine.watches + connections) * sizes.TUBE + machine.policies.dead * dead_bytes
+    # Nor can the empty result of a child, which is slightly larger than the child.
+    exempt_bytes += machine.workflows.child_count * (sizes.PINNED_RESULT - sizes.JOB)
     max_bytes = space.memory_base_bytes + limit_bytes // 4 + limit_bytes // 16 + exempt_bytes
     if usage.stored_bytes > max(max_bytes, stored_before_bytes):
         commands = getattr(c.decode_payload(data), "commands", ())

@@ -81,14 +81,14 @@ class RequestCost:
                 self.memory += 350 + _body_bytes(body)
                 self.memory += _details_bytes(put.headers, put.time_limit_ms)
                 options = (put.jobs[0][1], put.ttl_ms, unique, put.group, put.parent, put.open_ms)
-                sizes = (260, 450, 480 + unique, 250, 119, 610)
+                sizes = (260, 450, 460 + unique, 250, 119, 610)
                 self.memory += sum(size for size, on in zip(sizes, options, strict=True) if on)
         return self
 
     def add_result(self, model: Model, job: Job, result: bytes) -> None:
         if policies.policy_field(model, job, "retain"):
             self.other += len(result)
-            self.memory += 460 + len(result) if find_parent(model, job) else 0
+            self.memory += 530 + len(result) if find_parent(model, job) else 0
 
     def remove_job(self, model: Model, job: Job) -> None:
         self.memory -= 350 + _body_bytes(job["body"]) + 250 * bool(job["group"])
@@ -124,6 +124,8 @@ def admit(model: Model, user: access.User | None, cost: RequestCost, is_started:
     if not policies.make_room_in_all(model, cost.growth):
         return [TUBE_FULL]
     access.jobs_created(model, user, cost.jobs, size)
+    if model.level < LEVEL:
+        return None
     added = (cost.memory, cost.memory, cost.memory + cost.disk)
     model.usage = [used + more for used, more in zip(model.usage, added, strict=True)]
     return None
@@ -196,10 +198,11 @@ def _measure(model: Model) -> list[int]:
         disk += _large_bytes(job["body"])
         stored += 350 + _body_bytes(job["body"]) + 250 * bool(job["group"])
         stored += _details_bytes(job["headers"], job["time_limit"]) + 50 * bool(job["ttl"])
-        stored += text_bytes(job["unique"]) + 80 * bool(job["unique"] and not job["dead_reason"])
+        stored += text_bytes(job["unique"]) + 60 * bool(job["unique"] and not job["dead_reason"])
         stored += 110 * bool(job["parent"])
         other += 150 * bool(job["reserves"] or job["kicks"] or job["delay"])
-        other += {"reserved": 710, "delayed": 110}.get(job["state"], 0) + 400 * job["has record"]
+        other += {"reserved": 200, "delayed": 110}.get(job["state"], 0) + 400 * job["has record"]
+        other += 510 * (job["state"] == "reserved" and job["has attempt"])
         other += 110 * bool(job["former parent"])
         if job["failures"]:
             other += 200 * (not job["headers"] and not job["time_limit"])
@@ -210,7 +213,7 @@ def _measure(model: Model) -> list[int]:
     stored += 900 * tubes + 350 * len(model.policies) + 1_000 * min(tubes, len(groups))
     stored += sum(950 + text_bytes(name) for name in groups)
     stored += sum(610 + 9 * len(parent["children"]) for parent in model.parents.values())
-    stored += sum(460 + len(row[4]) for row in model.finished.values() if row[6])
+    stored += sum(530 + len(row[4]) for row in model.finished.values() if row[6])
     stored += sum(900 + count_plan_bytes(row["plan"]) for row in model.schedules.values())
     watches = sum(len(row["watched"]) for row in [*model.sessions.values(), *model.closing])
     watches += sum(len(wait["tubes"]) for wait in model.client_waits())

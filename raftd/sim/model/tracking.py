@@ -26,6 +26,7 @@ def new_job(headers: Any = (), time_limit_ms: int = 0) -> Job:
         "traceback": "",
         "failures": [],
         # The current attempt: its start, the time at which it fails (or 0), and its progress.
+        "has attempt": False,
         "started": 0,
         "fails_at": 0,
         "progress": None,
@@ -45,21 +46,22 @@ def find_time_limit(model: Model, job: Job) -> int:
 
 
 def job_reserved(model: Model, job: Job, is_started: bool) -> None:
-    job |= {"started": model.now_ms, "fails_at": 0, "progress": None}
+    job |= {"started": model.now_ms, "fails_at": 0, "progress": None, "has attempt": False}
     if is_started:
         start(model, job)
 
 
 def start(model: Model, job: Job) -> None:
     if (limit_ms := find_time_limit(model, job)) and not job["fails_at"]:
-        job |= {"started": model.now_ms, "fails_at": model.now_ms + limit_ms}
+        job |= {"started": model.now_ms, "fails_at": model.now_ms + limit_ms, "has attempt": True}
 
 
 def report_progress(model: Model, job: Job, fraction: float, text: str = "") -> None:
-    job["progress"] = [fraction, text]
+    job |= {"progress": [fraction, text], "has attempt": True}
 
 
 def job_touched(model: Model, job: Job) -> None:
+    job["has attempt"] |= model.level >= LEVEL
     if model.level < LEVEL:
         job["started"] = model.now_ms
     if job["cancelled"]:

@@ -22,7 +22,7 @@ from raftd.schema import users as g
 from raftd.schema.levels import ACCESS_LEVEL, FEATURE_LEVEL, RESERVATION_OWNER_LEVEL
 from raftd.schema.policy import Policy, PolicyChange
 from raftd.schema.users import Grant, Login, Right, Tubes
-from tests.jobs.auth.harness import OPERATOR, Secured, by_token, only, token_of
+from tests.jobs.auth.harness import OPERATOR, ROOT, Secured, by_token, only, token_of
 from tests.jobs.harness import Queue, put
 
 SESSION = b"s" * 16
@@ -525,7 +525,7 @@ def test_all_types_of_puts_count_towards_the_quota():
     runs = [only(queue.do(c.ChangeSchedule(1, operations.RunSchedule("beat")))) for _ in range(3)]
     assert [type(reply) for reply in runs] == [r.InsertedMany, r.OverQuota, r.OverQuota]
     queue.later(100_100)
-    unique = [only(queue.do(c.PutUnique(1, "u", job, operations.Unique("only")))) for _ in range(3)]
+    unique = [only(queue.do(c.PutUnique(1, "u", job, operations.Unique(key)))) for key in "abc"]
     assert [type(reply) for reply in unique] == [r.InsertedMany, r.OverQuota, r.OverQuota]
 
 

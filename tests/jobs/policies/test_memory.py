@@ -93,7 +93,7 @@ def finish_children(queue):
 
 def store_values(queue):
     job = o.NewJob(0, VALUE_DELAY_S * 1_000, 60_000, bytes(160))
-    for id in IDS:
+    for id in range(4 * COUNT):  # the estimate has too little margin to cover an empty state
         unique = o.Unique(f"value celery-task-meta-{id:036}")
         queue.request(o.Put("results;celery", [job], unique=unique, ttl_ms=60_000), later=1)
 
