@@ -13,6 +13,7 @@ import msgspec
 from raftd.jobs.machine import StateMachine
 from raftd.jobs.model import NO_POLICY_RECORD, ConnectionSession, Job, JobState, Tube
 from raftd.jobs.tracking.tables import AttemptState
+from raftd.schema.levels import VERSION_0_4_LEVEL
 from raftd.sim.model import dependencies, groups, policies
 from raftd.sim.model.queue import Model
 from raftd.sim.model.sessions import unfinished
@@ -155,7 +156,9 @@ def describe_machine(machine: StateMachine) -> list[Description]:
         "disk space is low, level": [machine.is_disk_space_low, machine.level],
         "memory is low": machine.is_memory_low,
         "space": list(msgspec.structs.astuple(machine.space)),
-        "usage": list(msgspec.structs.astuple(machine.usage)[:3]),
+        # Below this level, the usage has no effect and is not restored from a snapshot.
+        "usage": machine.level >= VERSION_0_4_LEVEL
+        and list(msgspec.structs.astuple(machine.usage)[:3]),
         "evicted": list(machine.kept.evicted.values()),
         "values": {
             value.id: [value.key.decode(), value.owner]
@@ -336,7 +339,7 @@ def describe_model(model: Model) -> list[Description]:
         "disk space is low, level": [model.is_disk_space_low, model.level],
         "memory is low": model.is_memory_low,
         "space": list(model.space.values()),
-        "usage": model.usage,
+        "usage": model.level >= VERSION_0_4_LEVEL and model.usage,
         "evicted": model.evicted,
         "values": {id: job["value"] for id, job in model.jobs.items() if "value" in job},
         "temporary": model.temporary,

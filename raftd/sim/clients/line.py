@@ -22,7 +22,7 @@ from raftd.node.gateway.ordered_channel import Done, OrderedChannel
 from raftd.schema import commands as c
 from raftd.schema import operations
 from raftd.schema import replies as r
-from raftd.schema.levels import VERSION_0_3_LEVEL
+from raftd.schema.levels import VERSION_0_3_LEVEL, VERSION_0_4_LEVEL
 from raftd.sim.checks import Checks, Violation
 from raftd.sim.checks.history import RecordedCall
 from raftd.sim.clients.users import Users
@@ -284,7 +284,9 @@ class SimClient:
                 has_level = self._connection is not None and self._connection.has_level
                 has_details = has_level and variant % 3 == 0
                 if has_level and variant % 2:
-                    put = replace(put, group="a", parent=max(0, put.id - 1))
+                    assert self._connection is not None
+                    has_parent = self._connection.process.node.machine.level >= VERSION_0_4_LEVEL
+                    put = replace(put, group="a", parent=max(0, put.id - 1) if has_parent else 0)
                 return (
                     replace(put, headers=(("a", "b"),), time_limit_ms=700) if has_details else put
                 )
