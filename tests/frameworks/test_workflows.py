@@ -179,7 +179,9 @@ def tubes_that_stay_full(workers):
         for tube, ids in jobs.items():
             found = [job.error for id in ids if (job := workers.queue.peek(id)) and job.error]
             errors[tube] = found
-        return all(errors[tube] for tube in LATE_WORKERS)
+        # Wait for the chains: a flaky task starts twice, whether it is retried or requeued.
+        chains = [workers.queue.peek(jobs[tube][0]) for tube in LATE_WORKERS]
+        return all(errors[tube] for tube in LATE_WORKERS) and all(c and c.error for c in chains)
 
     first = workers.queue.put("ids", "")
     workers.start("full", *STEPS)
