@@ -30,7 +30,7 @@ from raftd.storage.filesystem import RealFileSystem
 from raftd.storage.snapshots import SnapshotReader
 from raftd.testing.local_cluster import free_ports, wait_for
 from raftd.wire import client as w
-from tests.released.fill import LARGE_BODY, STORED_VALUES
+from tests.released.fill import CENTURY_S, LARGE_BODY, STORED_VALUES
 from tests.released.gaps import find_closed, find_lost
 from tests.released.make_data import CLUSTER, OPERATE, PASSPHRASE
 from tests.released.node_requests import Node, find_json_keys, read_output, send
@@ -46,11 +46,18 @@ EXCLUDED = {
     *("current-using", "current-watching", "title", "detail", "incarnation"),
     *("in_per_s", "out_per_s"),
 }
-#: Also excluded for one command: a text; names that the lists of keys have, and secrets.
+#: Also excluded for one command: a text; names that the lists of keys have; secrets; an estimate.
 EXCLUDED_OF = {
     "raftd job": {"what"},
     "raftd log": {"type", "token", "proof", "salt", "digest"},
+    "raftd status": {"memory_bytes"},
+    # Expired idempotency keys are removed soon after startup. The test of the snapshot finds them.
+    "GET /v1/stats": {"keys"},
 }
+#: At level 9, a job of a result store becomes a value: it has no delay, its remaining time is its
+#: time to live, and its tube is ordered by that time.
+EXCLUDED_OF_VALUES = {"delay", "delay_s", "delay_ms", "left_s", "left_ms", "time-left"}
+VALUE_TUBE = "results;tasks"
 #: Ages and remaining times, in seconds or milliseconds.
 GROWING = {
     *("age", "age_s", "age_ms", "ago_ms", "oldest_s", "finished_ms"),
@@ -174,8 +181,22 @@ class Version:
             reply = self.current[request] = self.send(request)
             before, now = readable(request, self.replies[request], reply)
             excluded = EXCLUDED | EXCLUDED_OF.get(" ".join(request.split()[:2]), set())
+            if self.is_about_values(request):
+                excluded |= EXCLUDED_OF_VALUES
+                if "/jobs?" in request:
+                    for _, listing in (before, now):
+                        listing["jobs"].sort(key=lambda job: job["id"])
+                elif "/next?" in request:
+                    before = self.replies[f"GET /v1/jobs/{now[1]['id']}"]
             found += [f"{request}: {lost}" for lost in differences(before, now, excluded)]
         return found
+
+    def is_about_values(self, request):
+        """Return whether the reply to a request shows jobs of the result store."""
+        pattern = r"(?:GET /v1/jobs/|line stats-job |client \[22, 1, )(\d+)]?"
+        if match := re.fullmatch(pattern, request):
+            return self.replies[f"GET /v1/jobs/{match[1]}"][1].get("tube") == VALUE_TUBE
+        return VALUE_TUBE in request and request.endswith("?state=delayed")
 
     def check_stored_values(self):
         """Check that the current client finds a large body and the values of a result store."""
@@ -187,6 +208,8 @@ class Version:
         with Client(f"raftd://127.0.0.1:{self.node.client}?token={token}") as client:
             store = ResultStore(client, "tasks")
             assert {key: store.get(key) for key in STORED_VALUES} == STORED_VALUES
+            expiring = client.peek(tube=VALUE_TUBE, unique="value small")
+            assert CENTURY_S / 2 < expiring.left <= CENTURY_S
             assert client.peek_next("large").body == LARGE_BODY
 
 
