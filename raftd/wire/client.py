@@ -448,7 +448,7 @@ class SnapshotFailures(_Message, frozen=True, tag=59):
     `longest_fork_pause_ms` is the longest event loop stall that included the fork for a snapshot.
     `blocked_jobs` counts the jobs that their groups withhold, which `Status.jobs` omits.
 
-    `kept_bytes` is the part of `memory_bytes` that can be evicted. The cluster applies the memory
+    `kept_bytes` is the part of `memory_bytes` that can be evicted. This node applies the memory
     limit of `limit_node`, `limit_bytes`. `is_allowance_used_up` means that even the requests of
     running tasks are rejected.
     """

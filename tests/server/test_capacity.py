@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from raftd.cli.cluster import status
 from raftd.limits import LIMITS
+from raftd.node.bodies.writer import BodyWriter
 from raftd.schema import users as g
 from raftd.schema.levels import FEATURE_LEVEL
 from raftd.sim.cluster import SimCluster
@@ -25,10 +26,11 @@ FULL = b"OUT_OF_MEMORY"
 USED_UP = "running tasks cannot finish"
 
 
-def start(*limits, level=FEATURE_LEVEL):
+def start(*limits, level=FEATURE_LEVEL, buffer_bytes=LIMITS.resident_body_bytes):
     """Return the listeners of a cluster whose nodes have these memory limits, and its log."""
     log = []
-    cluster = SimCluster(len(limits), log=log.append)
+    buffers = replace(LIMITS, resident_body_bytes=buffer_bytes)
+    cluster = SimCluster(len(limits), log=log.append, limits=buffers)
     for node, limit in enumerate(limits, 1):
         cluster.config = replace(cluster.config, max_memory_bytes=limit, level=level)
         cluster.start(node)
@@ -83,6 +85,16 @@ def test_status_and_log_name_the_member_whose_limit_applies(is_down):
     fill(listeners.line())
     assert f"memory limit of node 3 ({status.format_size(LIMIT)})" in show_status(listeners)
     assert count_lines(log, "rejecting puts: node 3 has reached its memory limit") == 3 - is_down
+
+
+def test_member_that_cannot_write_its_bodies_names_its_own_limit(monkeypatch):
+    monkeypatch.setattr(BodyWriter, "poll", lambda self: None)
+    listeners, log = start(2 * LIMIT, 10 * LIMIT, LIMIT, buffer_bytes=1_000)
+    line = listeners.line()
+    assert any(put(line, 50_000) == FULL for _ in range(10))
+    assert count_lines(log, "rejecting puts: node 1 has reached its memory limit") == 1
+    assert f"memory limit of node 1 ({status.format_size(2 * LIMIT)})" in show_status(listeners)
+    assert put(listeners.line(2)) == b"INSERTED"
 
 
 # -- the allowance for started work ------------------------------------------------------------

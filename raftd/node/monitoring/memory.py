@@ -8,6 +8,7 @@ from raftd.common.note import Note
 from raftd.jobs.capacity.space import SUFFICIENT_PERCENT
 from raftd.limits import TICK_MS
 from raftd.node.state import NodeState
+from raftd.schema.commands import MemoryLimit
 from raftd.schema.levels import VERSION_0_3_LEVEL, VERSION_0_4_LEVEL
 
 SUFFICIENT_FRACTION = SUFFICIENT_PERCENT / 100
@@ -59,13 +60,20 @@ class MemoryMonitor:
         self._log_allowance()
         self._log_evictions()
 
+    def find_applied_limit(self) -> MemoryLimit:
+        """Return the limit of the cluster, or that of this node if it alone rejects puts."""
+        node, machine = self._node, self._node.machine
+        if node.gateway.is_memory_low and not machine.low_memory.is_low:
+            return MemoryLimit(node.config.max_memory_bytes, node.config.node)
+        return MemoryLimit(machine.space.limit_bytes, machine.space.limit_node)
+
     def update_gateway(self) -> None:
         """Let the gateway reject puts while memory is low. Call this when the state has changed."""
         node, machine = self._node, self._node.machine
         is_low = machine.low_memory.is_low or self._is_behind or node.raft.is_low_on_memory
         if is_low != node.gateway.is_memory_low:
             node.gateway.is_memory_low = is_low
-            member = machine.space.limit_node if machine.low_memory.is_low else node.config.node
+            member = self.find_applied_limit().node
             name = f"node {member}" if member else "a node"
             text = (
                 f"rejecting puts: {name} has reached its memory limit ({_MANUAL})"

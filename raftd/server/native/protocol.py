@@ -191,7 +191,7 @@ class ClientProtocol(HelloProtocol):
                 status = partial(overview, node, self._context)
                 self.session.local(status, self._start_request(id), LONG_REPLY_STEPS)
             case w.SnapshotsRequest():
-                pauses = self._context.pauses
+                pauses, limit = self._context.pauses, node.memory.find_applied_limit()
                 failures = w.SnapshotFailures(
                     node.compaction.failures,
                     int(node.compaction.failing_s * 1_000),
@@ -202,8 +202,8 @@ class ClientProtocol(HelloProtocol):
                     round(pauses.longest_with_fork_s * 1_000, 1) if pauses is not None else 0.0,
                     node.machine.counts.blocked,
                     node.machine.kept.size_bytes,
-                    node.machine.space.limit_node,
-                    node.machine.space.limit_bytes,
+                    limit.node,
+                    limit.size_bytes,
                     node.machine.space.is_exhausted,
                 )
                 self._reply_now(id, failures)
