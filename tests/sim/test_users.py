@@ -11,7 +11,7 @@ from raftd.cli.testing.sim_runner import find_detecting_seed
     ("name", "invariant"),
     [
         ("denial ignored", "I34"),
-        ("put without a job charged", "I35"),
+        ("put charged twice", "I35"),
         ("last credential of an operator removed", "I36"),
         ("rejected change of users takes effect", "I37"),
         ("tube defaults ignored by schedules", "I20"),

@@ -82,8 +82,8 @@ class _Application:
     def perform(self, operation: o.ConnectionOperation) -> Any:
         return self.send(c.Perform(1, operation))
 
-    def put(self, tube: str, delay_ms: int = 0, **options: Any) -> bool:
-        put = o.Put(tube, [o.NewJob(1, delay_ms, 60_000, _BODY)], **options)
+    def put(self, tube: str, delay_ms: int = 0, jobs: int = 1, **options: Any) -> bool:
+        put = o.Put(tube, [o.NewJob(1, delay_ms, 60_000, _BODY)] * jobs, **options)
         return type(self.perform(put)) is r.InsertedMany
 
     def fill(self, **options: Any) -> int:
@@ -131,5 +131,6 @@ def check_drains(original: StateMachine, is_disk_low: bool) -> None:
     application.apply(c.DiskSpace(False))
     require(application.put("first"), "I53", "the drained queue rejects a put")
     # Tasks that multiply must stop at the allowance, which `check_memory` verifies.
-    application.fill(is_follow_up=True, headers=(("padding", "x" * 2_000),))
+    for jobs in (32, 1):
+        application.fill(jobs=jobs, is_follow_up=True, headers=(("padding", "x" * 2_000),))
     require(machine.space.is_exhausted, "I53", "the allowance is used up, but that is not reported")

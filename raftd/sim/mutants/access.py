@@ -79,7 +79,7 @@ def _declared_tubes_not_limited(original: Any) -> Any:
     return lambda *args: True
 
 
-@mutant("put charged when its quota is checked", User, "has_quota")
+@mutant("put charged twice", User, "has_quota")
 def _put_charged_when_checked(original: Any) -> Any:
     def has_quota(user: User, *arguments: int) -> bool:
         is_admitted: bool = original(user, *arguments)
