@@ -41,7 +41,7 @@ def _buried_job_keeps_its_place_in_its_group(original: Any) -> Any:
     return lambda queue, job: None
 
 
-@mutant("job put back at the end of its group", groups, "rejoin")
+@mutant("job put back at the end of its group", groups, "rejoin", seed=81)
 def _job_put_back_at_the_end_of_its_group(original: Any) -> Any:
     return groups.join
 
@@ -86,7 +86,7 @@ def _maximum_delay_of_a_replaced_job_restarts(original: Any) -> Any:
     return lambda new, unique, age_ms: original(new, unique, 0)
 
 
-@mutant("stale job retried before its replacement", dependencies, "is_superseded")
+@mutant("stale job retried before its replacement", dependencies, "is_superseded", seed=83)
 def _stale_job_retried_before_its_replacement(original: Any) -> Any:
     return lambda queue, job: False
 
