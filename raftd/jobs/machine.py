@@ -15,6 +15,7 @@ from typing import cast
 import msgspec
 
 from raftd.jobs import placement, reservations
+from raftd.jobs.budget import COSTS_BEFORE_LEVEL_2
 from raftd.jobs.capacity import upkeep, values
 from raftd.jobs.capacity.space import Space
 from raftd.jobs.containers.timers import Kind, Timer
@@ -74,7 +75,8 @@ class StateMachine(Queue):
         effects = Effects(self.replies, set(), set())
         self.applied_index = index
         self.now_ms = time_ms
-        self.select_costs()
+        if self.costs is COSTS_BEFORE_LEVEL_2:  # the level never decreases
+            self.select_costs()
         costs, kept_bytes = self.costs, self.kept.size_bytes
         self.step_limit = self.steps + costs.carryover
         if (due_ms := self.next_due_ms()) is not None and due_ms <= time_ms:
@@ -88,7 +90,7 @@ class StateMachine(Queue):
             if self.closing or self.clients.detaching:
                 connections.close_sessions(self)
         # The transitions of groups and parents defer this work (`workflows/`).
-        if (timer := self.timers.min()) is not None and timer[1] >= _PARENT:
+        if self.timers.count and (timer := self.timers.min()) and timer[1] >= _PARENT:
             fire_timers(self)
         if self.workflows.unblocked:
             reservations.dispatch_unblocked(self)
@@ -208,7 +210,7 @@ class StateMachine(Queue):
         """Return the log time at which the next entry is needed, or None. It can be in the past."""
         if self.closing or self.undispatched or self.clients.detaching:
             return self.now_ms
-        first = self.timers.min()
+        first = self.timers.min() if self.timers.count else None
         due_ms = self.upkeep_due_ms
         return first[0] if first is not None and (due_ms is None or first[0] < due_ms) else due_ms
 

@@ -150,6 +150,14 @@ def test_occurrences_count_toward_the_quota_of_the_schedules_owner():
     assert (schedule.put, schedule.skipped) == (2, 7)
 
 
+def test_occurrences_do_not_affect_an_owner_without_a_quota():
+    queue = Tenants()
+    queue.perform(o.SetSchedule("beat", o.Plan("mail", JOB, every_ms=100)))
+    for due_ms in range(2):
+        queue.entry(c.Tick("beat", 1, due_ms, due_ms + 1, True))
+    assert (len(queue.machine.jobs), queue.machine.access.users["ann"].jobs_refilled_us) == (1, 0)
+
+
 def test_a_request_that_can_never_fit_is_rejected_for_good():
     put = o.Put("mail", [JOB] * 100, headers=HEADERS)
     assert Tenants().perform(put) == r.JobTooBig()

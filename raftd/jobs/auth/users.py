@@ -63,6 +63,11 @@ class User(msgspec.Struct, gc=False):
         """An identifier that is never reused."""
         return f"{self.name} {self.since}"
 
+    @property
+    def has_put_quota(self) -> bool:
+        """Whether the quota limits the rate of jobs or bytes."""
+        return bool(self.quota.jobs_per_s or self.quota.bytes_per_s)
+
     def is_allowed_everywhere(self, right: Right) -> bool:
         """Return whether the user has the permission for all existing and future tubes."""
         grants = [grant for grant in self.grants if grant.right is right]
@@ -343,7 +348,7 @@ class Access:
     def find_payer(self, login: Login | None, now_ms: int) -> User | None:
         """Return the user of a login if they have a quota for puts, otherwise None."""
         user = self._find_principal(login, now_ms).user
-        return user if user and (user.quota.jobs_per_s or user.quota.bytes_per_s) else None
+        return user if user is not None and user.has_put_quota else None
 
     def find_by_identity(self, identity: str) -> User | None:
         """Return the user with this `identity`, or None if they have been removed."""

@@ -25,6 +25,8 @@ def is_follow_up(queue: Queue, session: AnySession, claim: bool | None = None) -
     A claim names no reservation, because Celery deletes a job before its task runs. Any user who
     may work could obtain a reservation anyway.
     """
+    if queue.level < VERSION_0_4_LEVEL:
+        return False
     if claim is None:
         return session.reserved.count > 0
     return claim and queue.access.may_work(session.login, queue.now_ms)

@@ -37,7 +37,11 @@ class Cost(Struct, gc=False):
 
     def add_bodies(self, queue: Queue, tube: str, lengths: Sequence[int], delay_ms: int) -> None:
         """Add jobs without options, whose bodies have these `lengths`."""
-        count, total, largest = len(lengths), sum(lengths), max(lengths) if lengths else 0
+        count = len(lengths)
+        if count == 1:  # `sum` and `max` are slow
+            total = largest = lengths[0]
+        else:
+            total, largest = sum(lengths), max(lengths, default=0)
         self.jobs += count
         self.body_bytes += total
         self.memory_bytes += count * sizes.JOB + total

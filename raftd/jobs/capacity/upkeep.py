@@ -61,28 +61,45 @@ def restrict_growth(queue: Queue, limit_bytes: int) -> LowMemory:
 
 def end_entry(queue: Queue, kept_before_bytes: int) -> None:
     """End an entry, at whose start the kept data used `kept_before_bytes`."""
-    space, usage = queue.space, queue.usage
-    removals = MAX_REMOVALS
-    table, finished = queue.values, queue.policies.finished
-    if queue.kept.size_bytes or table.by_tube or table.unconverted or finished.releasing:
-        while removals and _remove_next_outdated(queue):
-            removals -= 1
-    memory.measure(queue)
-    if usage.queue_bytes * 100 < space.limit_bytes * SUFFICIENT_PERCENT or not space.limit_bytes:
-        if queue.low_memory.is_low and space.limit_bytes:
-            queue.low_memory = LowMemory(False)
-            space.memory_base_bytes = space.limit_bytes
-    elif not queue.low_memory.is_low and (
-        usage.has_rejected or usage.queue_bytes >= space.limit_bytes
+    table, removals = queue.values, MAX_REMOVALS
+    has_kept_data = (
+        queue.kept.size_bytes
+        or table.by_tube
+        or table.unconverted
+        or queue.policies.finished.releasing
+    )
+    while has_kept_data and removals and _remove_next_outdated(queue):
+        removals -= 1
+    usage = memory.measure(queue)
+    if (
+        usage.has_rejected
+        or queue.low_memory.is_low
+        or 0 < queue.space.limit_bytes <= usage.queue_bytes
     ):
-        queue.low_memory = restrict_growth(queue, space.limit_bytes)
-    usage.has_rejected = False
-    if space.is_exhausted:
-        space.is_exhausted = _is_allowance_half_used(queue)
-    if queue.kept.size_bytes and _weigh(queue, queue.kept) > _find_share(queue):
+        _update_low_memory(queue)
+    if queue.space.is_exhausted:
+        queue.space.is_exhausted = _is_allowance_half_used(queue)
+    if not has_kept_data:
+        queue.upkeep_due_ms = None
+        return
+    if _weigh(queue, queue.kept) > _find_share(queue):
         _evict(queue, removals, kept_before_bytes)
         memory.measure(queue)  # a tube may have lost its last value
     _plan_next(queue)
+
+
+def _update_low_memory(queue: Queue) -> None:
+    """Restrict growth when the queue reaches the limit, and until it is well below the limit."""
+    space, usage = queue.space, queue.usage
+    usage.has_rejected = False
+    if not space.limit_bytes:
+        return  # any restrictions are from below feature level 9, and end with the first limit
+    is_low = usage.queue_bytes * 100 >= space.limit_bytes * SUFFICIENT_PERCENT
+    if is_low and not queue.low_memory.is_low:
+        queue.low_memory = restrict_growth(queue, space.limit_bytes)
+    elif queue.low_memory.is_low and not is_low:
+        queue.low_memory = LowMemory(False)
+        space.memory_base_bytes = space.limit_bytes
 
 
 def _plan_next(queue: Queue) -> None:

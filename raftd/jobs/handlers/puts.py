@@ -33,7 +33,8 @@ def put_job(queue: Queue, session: ConnectionSession, put: c.Put) -> r.PutReply:
     cost.add_bodies(queue, name, (len(put.body),), put.delay_ms)
     if rejection := admit_put(queue, session, cost):
         return rejection
-    return r.Inserted(placement.insert(queue, queue.tube(name), put, (put.body,), (session.key,)))
+    tube = queue.tube(name) if put.tube else session.used
+    return r.Inserted(placement.insert(queue, tube, put, (put.body,), (session.key,)))
 
 
 def admit_put(
@@ -44,10 +45,12 @@ def admit_put(
     run: list[int] | None = None,
 ) -> admission.Rejection | None:
     """Admit a session's put. See `admission.admit`."""
-    is_started = queue.level >= VERSION_0_4_LEVEL and admission.is_follow_up(
+    # Most puts come from a producer without users, for which both calls can be skipped.
+    is_started = (is_follow_up or session.reserved.count > 0) and admission.is_follow_up(
         queue, session, is_follow_up
     )
-    return admission.admit(queue, admission.find_payer(queue, session), cost, is_started, run)
+    payer = admission.find_payer(queue, session) if queue.access.is_enabled else None
+    return admission.admit(queue, payer, cost, is_started, run)
 
 
 def put_jobs(queue: Queue, session: AnySession, put: o.Put | c.PutMany) -> r.OperationReply:

@@ -60,8 +60,9 @@ def tick(queue: Queue, tick: Tick) -> None:
 
 
 def _find_owner(queue: Queue, schedule: Schedule) -> User | None:
-    """Return the user who has set the schedule. Its occurrences count toward their quota."""
-    return queue.access.find_by_identity(queue.schedules.owners.get(schedule.name, ""))
+    """Return the user who has set the schedule. Return None unless they have a quota."""
+    user = queue.access.find_by_identity(queue.schedules.owners.get(schedule.name, ""))
+    return user if user is not None and user.has_put_quota else None
 
 
 def _is_unfinished(queue: Queue, id: int) -> bool:

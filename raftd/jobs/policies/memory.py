@@ -23,17 +23,17 @@ def measure(queue: Queue, usage: Usage | None = None) -> Usage:
         + len(queue.tubes) * sizes.TUBE
     )
     # Sessions, and what jobs gain when they run or fail.
-    other_bytes = (
-        queue.activities * sizes.ACTIVITY
-        + counts.reserved * sizes.RESERVATION
-        + len(queue.tracking.attempts) * sizes.ATTEMPT
-        + len(clients.sessions) * sizes.SESSION
-        + queue.watches * sizes.WATCH
-        + clients.error_bytes
-    )
+    other_bytes = len(clients.sessions) * sizes.SESSION + queue.watches * sizes.WATCH
     for gateway in queue.gateways.values():
         other_bytes += len(gateway.sessions) * sizes.CONNECTION
     # This runs after each entry, so skip the tables that are empty.
+    if queue.activities:
+        other_bytes += (
+            queue.activities * sizes.ACTIVITY
+            + counts.reserved * sizes.RESERVATION
+            + len(queue.tracking.attempts) * sizes.ATTEMPT
+            + clients.error_bytes
+        )
     if large_bytes:
         stored_bytes += (len(bodies.resident) + bodies.stored_jobs) * sizes.LARGE_BODY
     if counts.delayed:
