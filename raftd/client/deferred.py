@@ -172,9 +172,8 @@ class TwistedJob(JobView):
     ) -> Deferred[int]:
         """Add a child to this job's parent, and return its id. The arguments are those of `put`.
 
-        Pass a `key`, so that a retry of this job does not add the child again."""
-        if not self.parent:
-            raise Refused(f"job {self.id} has no parent")
+        Pass a `key`, so that a retry of this job does not add the child again. If this job has no
+        parent, for example because that has expired, the new job has none either."""
         body = arguments.body("body", body, json)
         with job_calls.mark_puts(as_follow_ups=True):
             call = children.put(self.parent, tube, body, options)

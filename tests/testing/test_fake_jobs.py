@@ -66,8 +66,9 @@ def test_job_records_siblings_and_successors():
     (sibling,), (successor,) = job.siblings, job.successors
     assert (sibling.tube, sibling.json, sibling.delay, sibling.parent) == ("resize", [1], 5, 7)
     assert (job.outcome, successor.text, successor.group) == ("done", "hello", "g")
-    with pytest.raises(Refused, match="has no parent"):
-        make_job().put_sibling("resize", "a")
+    orphan = make_job()
+    orphan.put_sibling("resize", "a")
+    assert [sibling.parent for sibling in orphan.siblings] == [0]
 
 
 def test_parent_has_counts_and_results():
