@@ -181,7 +181,11 @@ def insert(
     queue.last_id += count
     queue.total_jobs += count
     tube.total_jobs += count
-    is_bulk = count > 1 and not (new.delay_ms or details or is_waiting or _has_options(tube, put))
+    if count == 1:
+        job = to_job(first_id, tube, new, bodies[0], queue.now_ms)
+        place(queue, job, _PUT, sessions[0], put, details, is_waiting)
+        return first_id
+    is_bulk = not (new.delay_ms or details or is_waiting or _has_options(tube, put))
     for index in range(count):
         job = to_job(first_id + index, tube, new, bodies[index], queue.now_ms)
         if is_bulk and not tube.waiters:

@@ -47,14 +47,14 @@ def admit(
     """
     if cost.largest_bytes > queue.settings.max_job_size:
         return r.JobTooBig()
-    level, space, usage = queue.level, queue.space, queue.usage
+    level, usage = queue.level, queue.usage
     size_bytes, memory_bytes = cost.body_bytes, cost.memory_bytes
     if level < VERSION_0_4_LEVEL:
         if not is_started and (queue.is_disk_space_low or queue.low_memory.is_low):
             return r.OutOfMemory()
     else:
         size_bytes += cost.other_bytes
-        is_near_limit = 0 < space.limit_bytes < usage.queue_bytes + memory_bytes
+        is_near_limit = 0 < queue.space.limit_bytes < usage.queue_bytes + memory_bytes
         if (is_near_limit or queue.is_disk_space_low or queue.low_memory.is_low) and (
             rejection := _check_space(queue, cost, is_started, is_trial=run is not None)
         ):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from heapq import heapify, heappop, heappush
+from math import inf
 from typing import cast
 
 from raftd.jobs.capacity import sizes, values
@@ -17,8 +18,6 @@ from raftd.schema.levels import VERSION_0_4_LEVEL
 #: Number of kept items that an entry removes, unless it has added more. The leader appends further
 #: entries for the rest.
 MAX_REMOVALS = 500
-#: The share of kept data in a cluster without a memory limit, which only tests create.
-_UNLIMITED_SHARE_BYTES = 256 << 20
 
 
 def set_memory_limit(queue: Queue, limit: MemoryLimit) -> None:
@@ -141,11 +140,10 @@ def _remove_next_outdated(queue: Queue) -> bool:
     return True
 
 
-def _find_share(queue: Queue) -> int:
+def _find_share(queue: Queue) -> float:
+    """Return the memory for kept data. Nothing is evicted until the leader has set the limit."""
     space = queue.space
-    if not space.limit_bytes:
-        return _UNLIMITED_SHARE_BYTES
-    return space.find_kept_share(queue.usage.queue_bytes)
+    return space.find_kept_share(queue.usage.queue_bytes) if space.limit_bytes else inf
 
 
 def _weigh(queue: Queue, data: Kept | Holding) -> int:
