@@ -114,7 +114,7 @@ def remove(
     """Remove a dequeued job. The caller must call `drop_if_unused` on its tube.
 
     A dead job keeps the outcome "dead". A job that is being replaced has no outcome. `owner` is the
-    user who has finished the job, and `is_retained` says whether its result was stored.
+    user who has finished the job, and `is_retained` indicates whether its result was stored.
     """
     id, tube, tracking, workflows = job.id, job.tube, queue.tracking, queue.workflows
     if tube.groups is not None:
@@ -181,11 +181,7 @@ def insert(
     queue.last_id += count
     queue.total_jobs += count
     tube.total_jobs += count
-    if count == 1:
-        job = to_job(first_id, tube, new, bodies[0], queue.now_ms)
-        place(queue, job, _PUT, sessions[0], put, details, is_waiting)
-        return first_id
-    is_bulk = not (new.delay_ms or details or is_waiting or _has_options(tube, put))
+    is_bulk = count > 1 and not (new.delay_ms or details or is_waiting or _has_options(tube, put))
     for index in range(count):
         job = to_job(first_id + index, tube, new, bodies[index], queue.now_ms)
         if is_bulk and not tube.waiters:

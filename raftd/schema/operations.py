@@ -78,9 +78,9 @@ class Put(_Operation, frozen=True, tag=1):
     time, and becomes ready when its children have ended. The jobs are children of `parent`, which
     must still be waiting.
 
-    `is_follow_up` says whether a running task needs the put in order to finish. Such a put has a
+    `is_follow_up` indicates whether a running task needs the put to finish. Such a put has a
     further allowance when memory or disk space is low. If it is None, a put counts as a follow-up
-    while its session has a reservation. `is_pinned` says whether a framework's stored value is
+    while its session has a reservation. `is_pinned` indicates whether a framework's value is
     exempt from eviction (`tube_purposes.py`).
     """
 

@@ -1,4 +1,4 @@
-"""What a request adds to the queue: the one definition for all limits."""
+"""The cost of a request, which all limits share."""
 
 from __future__ import annotations
 

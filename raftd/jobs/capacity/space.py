@@ -57,7 +57,7 @@ class Usage(Struct, gc=False):
     """The size of the queue after the last entry, plus the costs that this entry has admitted.
 
     `queue_bytes` is the memory without kept data. `stored_bytes` is the part of it that requests
-    have added: it excludes sessions, errors, and what a job gains when it runs or fails. These
+    have added: it excludes sessions, errors, and the growth of jobs that run or fail. These
     cannot be rejected, so they must not use up the allowance for started work. `disk_bytes` is
     `stored_bytes` plus the large bodies.
     """

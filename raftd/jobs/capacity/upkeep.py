@@ -61,7 +61,7 @@ def restrict_growth(queue: Queue, limit_bytes: int) -> LowMemory:
 def end_entry(queue: Queue, kept_before_bytes: int) -> None:
     """End an entry, at whose start the kept data used `kept_before_bytes`."""
     table, removals = queue.values, MAX_REMOVALS
-    has_kept_data = (
+    has_kept_data = bool(
         queue.kept.size_bytes
         or table.by_tube
         or table.unconverted

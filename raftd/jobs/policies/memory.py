@@ -22,7 +22,7 @@ def measure(queue: Queue, usage: Usage | None = None) -> Usage:
         + (bodies.total_bytes - large_bytes)
         + len(queue.tubes) * sizes.TUBE
     )
-    # Sessions, and what jobs gain when they run or fail.
+    # Sessions, and the growth of jobs that run or fail.
     other_bytes = len(clients.sessions) * sizes.SESSION + queue.watches * sizes.WATCH
     for gateway in queue.gateways.values():
         other_bytes += len(gateway.sessions) * sizes.CONNECTION

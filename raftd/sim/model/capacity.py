@@ -54,7 +54,7 @@ def find_parent(model: Model, job: Job) -> int:
 
 
 class RequestCost:
-    """What a request adds. `other` is the size that a quota counts in addition to the bodies."""
+    """The cost of a request. `other` is the size that a quota counts in addition to the bodies."""
 
     def __init__(self, jobs: int = 0, other: int = 0, memory: int = 0) -> None:
         self.jobs, self.other, self.memory = jobs, other, memory
