@@ -14,10 +14,9 @@ from raftd.schema import users as g
 from raftd.schema.levels import FEATURE_LEVEL
 from raftd.sim.cluster import SimCluster
 from raftd.wire import client as w
-from tests.cli.cluster.test_status import render_table
+from tests.cli.cluster.harness import render_table
 from tests.server.harness import Client, Listeners, change_access, make_users
-from tests.web.harness import PUT, Listener
-from tests.web.test_metrics import scrape
+from tests.web.harness import PUT, Listener, scrape
 from tests.wire.harness import STATUS
 
 LIMIT = 100_000

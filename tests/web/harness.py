@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from raftd.server.context import ServerContext
 from raftd.sim.cluster import SimCluster
+from raftd.web.metrics import NodeCollector
 from tests.node.harness import follower, started
 from tests.web.calls import FakeCall, begin, router_of
 
@@ -49,3 +50,13 @@ class Listener:
 def create_listener() -> tuple[SimCluster, Listener]:
     cluster = started()
     return cluster, Listener(cluster, follower(cluster))
+
+
+def scrape(node, name: str) -> dict[str, float]:
+    """Return the values of a metric by label value."""
+    return {
+        " ".join(sample.labels.values()): sample.value
+        for family in NodeCollector(node, ServerContext()).collect()
+        for sample in family.samples
+        if sample.name == f"raftd_{name}"
+    }

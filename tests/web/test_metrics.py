@@ -9,21 +9,10 @@ import pytest
 from raftd.node.monitoring.job_counts import IDLE_TUBE_MS, MAX_METRIC_TUBES, Outcomes
 from raftd.schema import commands as c
 from raftd.schema import operations as o
-from raftd.server.context import ServerContext
-from raftd.web.metrics import NodeCollector
 from tests.node.harness import Client, started
 from tests.node.monitoring.harness import Queue
 from tests.node.snapshots.harness import Asked, filled, read
-
-
-def scrape(node, name: str) -> dict[str, float]:
-    """Return the values of a metric by label value."""
-    return {
-        " ".join(sample.labels.values()): sample.value
-        for family in NodeCollector(node, ServerContext()).collect()
-        for sample in family.samples
-        if sample.name == f"raftd_{name}"
-    }
+from tests.web.harness import scrape
 
 
 def test_each_job_is_counted_once_and_oldest_ready_job_ages():

@@ -6,26 +6,15 @@ from types import SimpleNamespace
 
 import msgspec
 import pytest
-from rich.console import Console
 
 from raftd.cli.cluster import status
 from raftd.errors import NoReply
 from raftd.raft.admin_results import AdminOutcome
 from raftd.wire.client import Failed, SnapshotFailures
+from tests.cli.cluster.harness import render_table
 from tests.wire.harness import STATUS
 
 ADDRESS = ("127.0.0.1", 11301)
-
-
-def render_table(*replies) -> str:
-    results = {
-        ("127.0.0.1", port): status.DetailedStatus(**msgspec.structs.asdict(reply))
-        for port, reply in enumerate(replies)
-    }
-    console = Console(width=200)
-    with console.capture() as capture:
-        console.print(status.render(results, 200))
-    return capture.get()
 
 
 @pytest.mark.parametrize(
