@@ -268,6 +268,13 @@ def test_an_entry_removes_a_bounded_number_of_items():
     assert queue.machine.kept.size_bytes <= LIMIT / 2
 
 
+def test_the_tubes_of_values_stop_at_the_allowance():
+    queue = Tenants()
+    queue.fill()
+    queue.fill(ANN, is_follow_up=True)
+    assert queue.perform(value("task", tube="results;other")) == r.OutOfMemory()
+
+
 def test_large_values_are_evicted_while_disk_space_is_low():
     queue = Tenants()
     for number in range(10):

@@ -9,7 +9,8 @@ from msgspec import Struct
 
 from raftd.jobs.capacity import sizes
 from raftd.jobs.containers.text_size import header_bytes, text_bytes
-from raftd.jobs.model import Job
+from raftd.jobs.containers.value_table import value_bytes
+from raftd.jobs.model import Job, Value
 from raftd.jobs.state import Queue
 from raftd.jobs.tracking.tables import JobDetails
 from raftd.jobs.workflows import dependencies
@@ -96,6 +97,25 @@ class Cost(Struct, gc=False):
         groups = tube.groups if tube is not None else None
         if groups is None or group not in groups.by_name:
             self.memory_bytes += sizes.GROUP + text_bytes(group) + sizes.TUBE_GROUPS
+
+    def store_as_value(
+        self, queue: Queue, put: Put, key: bytes, is_pinned: bool, old: Value | None
+    ) -> None:
+        """Adjust the cost of `put`, which stores a value in place of `old`.
+
+        A new tube counts as part of the queue, even if its value can be evicted.
+        """
+        size_bytes = self.body_bytes
+        self.memory_bytes, self.disk_bytes = sizes.TUBE * (put.tube not in queue.tubes), 0
+        if is_pinned:
+            self.memory_bytes += value_bytes(key, size_bytes)
+            self.disk_bytes = size_bytes
+            if old is not None and old.owner is None:
+                self.memory_bytes -= value_bytes(key, len(old.body))
+                self.disk_bytes -= len(old.body)
+        if old is not None:
+            growth_bytes = size_bytes - len(old.body)
+            self.growth = {put.tube: (0, growth_bytes)} if growth_bytes > 0 else {}
 
     def add_result(self, queue: Queue, job: Job, result: bytes) -> None:
         """Add the result of `job`, if its tube retains it."""

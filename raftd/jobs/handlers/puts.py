@@ -10,11 +10,10 @@ from msgspec.structs import replace
 from raftd.jobs import placement, reservations
 from raftd.jobs.auth import permissions
 from raftd.jobs.auth.permissions import Refusal
-from raftd.jobs.capacity import admission, costs, sizes, values
+from raftd.jobs.capacity import admission, costs, values
 from raftd.jobs.capacity.costs import Cost
 from raftd.jobs.containers.idempotency_keys import KeyUse
 from raftd.jobs.containers.text_size import text_bytes
-from raftd.jobs.containers.value_table import value_bytes
 from raftd.jobs.handlers import job_operations, parents
 from raftd.jobs.model import AnySession, ConnectionSession, Job, JobEventKind, JobState, Tube
 from raftd.jobs.policies import records
@@ -155,23 +154,13 @@ def _put_value(
     key, old = unique.key.encode(), values.find(queue, put.tube, unique.key, queue.now_ms)
     if old is not None and not unique.replaces:
         return _put_duplicate(queue, session, put, old, cost)
-    is_pinned, size_bytes = values.is_pinned(put, unique.key), len(put.jobs[0].body)
-    cost.memory_bytes = cost.disk_bytes = 0
-    if is_pinned:
-        cost.memory_bytes = value_bytes(key, size_bytes) + sizes.TUBE * (
-            put.tube not in queue.tubes
-        )
-        cost.disk_bytes = size_bytes
-        if old is not None and old.owner is None:
-            cost.memory_bytes -= value_bytes(key, len(old.body))
-            cost.disk_bytes -= len(old.body)
-    if old is not None:
-        cost.growth = (
-            {put.tube: (0, size_bytes - len(old.body))} if size_bytes > len(old.body) else {}
-        )
+    is_pinned = values.is_pinned(put, unique.key)
+    cost.store_as_value(queue, put, key, is_pinned, old)
     # A released worker does not mark the bookkeeping of a chord as a follow-up.
-    is_follow_up = True if put.is_follow_up is None else put.is_follow_up
-    if rejection := admit_put(queue, session, cost, is_follow_up):
+    is_started = not is_pinned or admission.is_follow_up(
+        queue, session, put.is_follow_up is not False
+    )
+    if rejection := admission.admit(queue, admission.find_payer(queue, session), cost, is_started):
         return rejection
     owner = None if is_pinned else permissions.identity(queue, session)
     return r.InsertedMany(values.store(queue, session.key, put, key, owner), 1, old is not None)

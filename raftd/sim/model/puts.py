@@ -114,9 +114,9 @@ def _put_value(model: Model, key: Key, put: PutFields, cost: RequestCost) -> lis
     is_pinned = put.is_pinned
     if is_pinned is None:
         is_pinned = capacity.is_needed_by_chord(put.tube, name, body)
-    cost.memory = cost.disk = 0
+    cost.memory, cost.disk = 900 * (put.tube not in model.tubes()), 0
     if is_pinned:
-        cost.memory = capacity.value_bytes(name, body) + 900 * (put.tube not in model.tubes())
+        cost.memory += capacity.value_bytes(name, body)
         cost.disk = len(body)
         if old is not None and old["value"][1] is None:
             cost.memory -= capacity.value_bytes(name, old["body"])
@@ -124,7 +124,8 @@ def _put_value(model: Model, key: Key, put: PutFields, cost: RequestCost) -> lis
     if old is not None:
         growth = len(body) - len(old["body"])
         cost.growth = {put.tube: (0, growth)} if growth > 0 else {}
-    if refusal := admit_put(model, key, cost, put.is_follow_up is not False):
+    is_started = not is_pinned or capacity.is_follow_up(model, key, put.is_follow_up is not False)
+    if refusal := capacity.admit(model, access.find_session_user(model, key), cost, is_started):
         return refusal
     if stored is not None:
         model.forget(stored)
