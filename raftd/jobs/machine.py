@@ -15,7 +15,6 @@ from typing import cast
 import msgspec
 
 from raftd.jobs import placement, reservations
-from raftd.jobs.budget import COSTS_BEFORE_LEVEL_2
 from raftd.jobs.capacity import upkeep, values
 from raftd.jobs.capacity.space import Space
 from raftd.jobs.containers.timers import Kind, Timer
@@ -75,8 +74,7 @@ class StateMachine(Queue):
         effects = Effects(self.replies, set(), set())
         self.applied_index = index
         self.now_ms = time_ms
-        if self.costs is COSTS_BEFORE_LEVEL_2:  # the level never decreases
-            self.select_costs()
+        self.select_costs()
         costs, kept_bytes = self.costs, self.kept.size_bytes
         self.step_limit = self.steps + costs.carryover
         if (due_ms := self.next_due_ms()) is not None and due_ms <= time_ms:
