@@ -24,7 +24,7 @@ PARENT = 500 + TIMER
 PENDING_CHILD = 110
 CHILD = 9
 IDEMPOTENCY_KEY = 510
-RESULT = 610
+RESULT = 570
 #: A result that is kept for a parent, and is therefore in fewer indexes.
 PINNED_RESULT = 530
 VALUE = 480

@@ -240,7 +240,7 @@ def _find_evictable(model: Model) -> list[_Item]:
         items.append((owner, time_ms, 0, name, 510 + text_bytes(name) + len(fingerprint), 0))
     for id, (_, _, time_ms, _, result, owner, parent) in model.finished.items():
         if not parent:
-            items.append((owner, time_ms, 1, id, 610 + len(result), 0))
+            items.append((owner, time_ms, 1, id, 570 + len(result), 0))
     for job in find_values(model):
         if (owner := job["value"][1]) is not None:
             sizes = value_bytes(job["value"][0], job["body"]), _large_bytes(job["body"])
