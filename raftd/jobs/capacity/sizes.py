@@ -38,6 +38,8 @@ SCHEDULE = 900
 USER = 500
 GRANT_OR_TOKEN = 300
 AUDIT_RECORD = 300
+#: The tables of kept data and outcomes while they are empty.
+EMPTY_TABLES = 1_500
 
 
 def of_body(size_bytes: int) -> int:

@@ -88,4 +88,5 @@ def estimate_shared_bytes(queue: Queue) -> int:
 def estimate_bytes(queue: Queue) -> int:
     """Return the memory that the state uses on this node, with audit log and buffered bodies."""
     records = len(queue.access.records) + len(queue.access.tube_audit_records)
-    return estimate_shared_bytes(queue) + records * sizes.AUDIT_RECORD + queue.bodies.resident_bytes
+    local_bytes = sizes.EMPTY_TABLES + records * sizes.AUDIT_RECORD + queue.bodies.resident_bytes
+    return estimate_shared_bytes(queue) + local_bytes
