@@ -199,6 +199,10 @@ def test_only_values_of_unfinished_work_are_pinned(app, monkeypatch):
     ]
 
 
+@pytest.mark.skipif(
+    celery.VERSION < (5, 4),
+    reason="Celery 5.3 overwrites the size of a chord with that of its nested group",
+)
 def test_nested_chord_needs_no_stored_results(app):
     members = [app.signature("member", [n]) for n in range(4)]
     header = celery.group([members[0], members[1] | celery.group(members[2:], app=app)], app=app)
