@@ -18,9 +18,7 @@ from raftd.work.tracebacks import is_own_frame
 MAX_ABANDONED = 16
 #: Exit status of such a process (EX_TEMPFAIL).
 STUCK_STATUS = 75
-RESTART_ADVICE = (
-    f"exiting with status {STUCK_STATUS} to be restarted by --processes or a service manager"
-)
+RESTART_ADVICE = f"exiting with status {STUCK_STATUS} to be restarted"
 
 _Runner = threading.Thread | asyncio.Task[Any]
 

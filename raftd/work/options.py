@@ -29,7 +29,7 @@ class WorkOptions(msgspec.Struct, frozen=True):
     after a stop signal. `concurrency` limits the number of running jobs. `prefetch` limits the
     number of reserved jobs and must be at least `concurrency`. `stop_timeout_s` is the time that a
     function has to return after a cancellation or a time limit. With `is_burst`, the worker exits
-    when no job is ready.
+    when no job is ready. A process is replaced after `max_jobs` jobs or `max_memory_mib`.
     """
 
     url: str | None
@@ -42,6 +42,8 @@ class WorkOptions(msgspec.Struct, frozen=True):
     stop_timeout_s: float
     is_burst: bool
     name: str
+    max_jobs: int | None
+    max_memory_mib: int | None
 
     def log_start(self) -> None:
         log.info(

@@ -1,4 +1,4 @@
-"""Supervise worker processes: restart them on failure and shut them down together."""
+"""Supervise worker processes: kill frozen processes, replace them, and shut them down together."""
 
 from __future__ import annotations
 
@@ -7,105 +7,179 @@ import signal
 import sys
 import threading
 import time
-import traceback
 from collections.abc import Callable
 from contextlib import suppress
+from math import inf
 from queue import Empty, SimpleQueue
+from typing import Any
 
 from raftd.work.abandoned import STUCK_STATUS
-from raftd.work.options import exit_later, exit_now
-from raftd.work.signals import STOP_SIGNALS, ignore_stop_signals, request_stop, signal_name
+from raftd.work.child import DUMP_SIGNAL, EXIT_TIMEOUT_S, die_with_parent, run_child
+from raftd.work.heartbeat import Heartbeat
+from raftd.work.options import WorkOptions
+from raftd.work.signals import STOP_SIGNALS, accept_stop_requests, signal_name
 
-#: Time in seconds before a worker process is restarted.
+#: Time in seconds before a failed worker process is restarted.
 _RESTART_DELAY_S = 1.0
 #: Maximum time in seconds that the supervisor blocks. If a signal arrives just before a blocking
 #: call, Python does not run the handler until the call returns.
-_MAX_WAIT_S = 1.0
-#: Maximum time in seconds for the exit handlers and remaining threads of a worker process.
-_EXIT_TIMEOUT_S = 10.0
+_MAX_WAIT_S = 0.5
+#: Seconds without a heartbeat after which a process counts as frozen.
+_FROZEN_S = 3.0
+#: Seconds for which a process may be frozen if its jobs have no time limit. With default settings,
+#: the cluster has ended its session by then.
+_MAX_FROZEN_S = 60.0
+#: Seconds after the grace period for a process that is not frozen to release its jobs and exit.
+_SHUTDOWN_TIMEOUT_S = 2 * EXIT_TIMEOUT_S
+#: Seconds that a process has to print its stacks before it receives SIGKILL.
+_DUMP_TIMEOUT_S = 2.0
 #: Exit status for a usage error. Restarting would not help, so all workers are stopped.
 USAGE_STATUS = 2
-_SIGNALS = (*STOP_SIGNALS, signal.SIGCHLD)
+#: Signals for which the application may have installed handlers.
+_FORWARDED_SIGNALS = (signal.SIGUSR1, signal.SIGUSR2)
+_SIGNALS = (*STOP_SIGNALS, *_FORWARDED_SIGNALS, signal.SIGCHLD)
+
+
+class _Child:
+    """A worker process, and the pipe for its stop requests."""
+
+    def __init__(self, pipe: int, heartbeat: Heartbeat) -> None:
+        self.pipe = pipe
+        self.heartbeat = heartbeat
+        #: Seconds since its last heartbeat.
+        self.silent_s = 0.0
+        #: Time at which it receives SIGKILL, once it has received `DUMP_SIGNAL`.
+        self.kill_s: float | None = None
 
 
 class Processes:
     """A pool of `count` processes, each of which calls `run` and exits with its return value.
 
-    With `is_burst`, only a process with stuck functions is restarted. The calling process forks, so
-    it must be single-threaded.
+    A process that retires, is stuck or was killed by the supervisor is always replaced. Other
+    processes are not restarted in a burst. If the only process exits with an error, or the
+    supervisor is killed, both end, as if they were one process.
     """
 
-    def __init__(self, count: int, run: Callable[[], int], is_burst: bool) -> None:
+    def __init__(self, count: int, run: Callable[[Heartbeat], int], options: WorkOptions) -> None:
         self._run = run
-        self._is_burst = is_burst
+        self._options = options
+        self._is_single = count == 1
         self._signals: SimpleQueue[int] = SimpleQueue()
-        self._running: dict[int, int] = {}  # pipes for stop requests, by process id
+        self._former_handlers: dict[int, Any] = {}
+        self._running: dict[int, _Child] = {}  # by process id
         self._stop_count = 0
+        self._grace_end_s = inf
         self._start_times_s = [0.0] * count  # when each pending process is due to start
         self._status = 0
 
     def run(self) -> int:
-        """Run until a stop signal, a usage error or the end of a burst shuts down all workers.
+        """Run until a stop signal, an error or the end of a burst shuts down all workers.
 
         Return the highest worker exit status, or 128 plus the signal number if a second signal was
         received.
         """
+        if others := [item.name for item in threading.enumerate()][1:]:
+            self._log(f"worker processes do not inherit these threads: {', '.join(others)}")
         for signum in _SIGNALS:
-            signal.signal(signum, lambda number, frame: self._signals.put(number))
+            former = signal.signal(signum, lambda number, frame: self._signals.put(number))
+            self._former_handlers[signum] = former or signal.SIG_DFL
         while self._running or self._start_times_s:
             now_s = time.monotonic()
             for start_s in [start_s for start_s in self._start_times_s if start_s <= now_s]:
                 self._start_times_s.remove(start_s)
                 self._start()
-            wake_s = min(self._start_times_s, default=now_s + _MAX_WAIT_S)
-            try:
-                number = self._signals.get(timeout=wake_s - now_s)
-            except Empty:
-                continue
-            if number == signal.SIGCHLD:
-                self._reap()
-            else:
-                self._stop(number)
+            with suppress(Empty):
+                self._signal_received(self._signals.get(timeout=_MAX_WAIT_S))
+            # Time during which the supervisor was suspended too, as after Ctrl-Z, does not count.
+            self._kill_overdue(min(time.monotonic() - now_s, 2 * _MAX_WAIT_S))
         return self._status
+
+    def _signal_received(self, number: int) -> None:
+        if number == signal.SIGCHLD:
+            self._reap()
+        elif number in _FORWARDED_SIGNALS:
+            for pid in self._running:
+                os.kill(pid, number)
+        else:
+            self._stop(number)
 
     def _stop(self, number: int) -> None:
         self._stop_count += 1
         if self._stop_count > 1:
             self._status = 128 + number
+        grace_s = self._options.grace_s if self._stop_count == 1 else 0
+        self._grace_end_s = min(self._grace_end_s, time.monotonic() + grace_s)
         self._start_times_s.clear()
-        for pipe in self._running.values():
+        for child in self._running.values():
             with suppress(OSError):  # the process has just exited
-                os.write(pipe, b"s")
+                os.write(child.pipe, b"s")
+
+    def _kill_overdue(self, elapsed_s: float) -> None:
+        now_s = time.monotonic()
+        for pid, child in self._running.items():
+            child.silent_s = 0.0 if child.heartbeat.take_beat() else child.silent_s + elapsed_s
+            if child.kill_s is not None:
+                if now_s >= child.kill_s:
+                    os.kill(pid, signal.SIGKILL)
+            elif problem := self._find_problem(child, now_s):
+                self._log(f"worker process {pid} {problem}; killing it")
+                os.kill(pid, DUMP_SIGNAL)
+                child.kill_s = now_s + _DUMP_TIMEOUT_S
+
+    def _find_problem(self, child: _Child, now_s: float) -> str:
+        """Return the reason to kill a process, or ""."""
+        if now_s >= self._grace_end_s + _SHUTDOWN_TIMEOUT_S:
+            return f"is still running {_SHUTDOWN_TIMEOUT_S:g} s after the grace period"
+        if child.silent_s < _FROZEN_S:
+            return ""
+        calls = child.heartbeat.read_calls()
+        problem = f"has not responded for {child.silent_s:.0f} s"
+        if calls:
+            problem += f" while running job {', '.join(map(str, sorted(calls)))}"
+        end_s, job = min(((end_s, job) for job, end_s in calls.items()), default=(inf, 0))
+        if now_s >= end_s + self._options.stop_timeout_s:
+            return f"{problem}, and job {job} has exceeded its time limit"
+        if now_s >= self._grace_end_s:
+            return f"{problem}, and the grace period has ended"
+        # Before the first job, the import of a large extension module can hold the GIL.
+        is_hopeless = child.heartbeat.has_run_jobs and child.silent_s >= _MAX_FROZEN_S
+        return problem if is_hopeless and end_s == inf else ""
 
     def _reap(self) -> None:
         while self._running:
             pid, wait_status = os.waitpid(-1, os.WNOHANG)
             if not pid:
                 return
-            if pid not in self._running:
-                continue
-            os.close(self._running.pop(pid))
-            code = os.waitstatus_to_exitcode(wait_status)
-            status = code if code >= 0 else 128 - code
-            if self._status == USAGE_STATUS or self._stop_count > 1:
-                continue
-            if self._stop_count:
-                self._status = max(self._status, status)
-            elif code == USAGE_STATUS:
-                self._status = code
-                self._stop(signal.SIGTERM)
-            else:
-                reason = (
-                    f"exited with status {code}"
-                    if code >= 0
-                    else f"was terminated by {signal_name(-code)}"
-                )
-                if not self._is_burst or code == STUCK_STATUS:
-                    self._log(f"worker process {pid} {reason}; restarting it")
-                    self._start_times_s.append(time.monotonic() + _RESTART_DELAY_S)
-                elif code:
-                    self._log(f"worker process {pid} {reason}")
-                    self._status = max(self._status, status)
+            if (child := self._running.pop(pid, None)) is not None:
+                os.close(child.pipe)
+                self._process_exited(pid, child, os.waitstatus_to_exitcode(wait_status))
+
+    def _process_exited(self, pid: int, child: _Child, code: int) -> None:
+        """Replace a process, or record its status. A negative `code` is a signal number."""
+        if self._status == USAGE_STATUS or self._stop_count > 1:
+            return
+        was_killed = child.kill_s is not None
+        status = 1 if was_killed else code if code >= 0 else 128 - code
+        event = (
+            f"exited with status {code}" if code >= 0 else f"was terminated by {signal_name(-code)}"
+        )
+        event = f"worker process {pid} {'was killed' if was_killed else event}"
+        is_restartable = not self._options.is_burst and (code < 0 or not self._is_single)
+        if self._stop_count:
+            self._status = max(self._status, status)
+        elif code == USAGE_STATUS:
+            self._status = code
+            self._stop(signal.SIGTERM)
+        elif child.heartbeat.is_retiring:
+            self._log(f"{event}; replacing it")
+            self._start_times_s.append(0.0)
+        elif is_restartable or was_killed or code == STUCK_STATUS:
+            self._log(f"{event}; restarting it")
+            self._start_times_s.append(time.monotonic() + _RESTART_DELAY_S)
+        elif code:
+            if code < 0 or not self._is_single:
+                self._log(event)
+            self._status = max(self._status, status)
 
     @staticmethod
     def _log(text: str) -> None:
@@ -113,55 +187,30 @@ class Processes:
 
         The parent leaves logging unconfigured so that worker functions can configure it themselves.
         """
-        print(
-            f"{time.strftime('%Y-%m-%d %H:%M:%S')},000 raftd.work[{os.getpid()}]: {text}",
-            file=sys.stderr,
-            flush=True,
-        )
+        with suppress(OSError):  # the workers do not depend on a reader of the log
+            print(
+                f"{time.strftime('%Y-%m-%d %H:%M:%S')},000 raftd.work[{os.getpid()}]: {text}",
+                file=sys.stderr,
+                flush=True,
+            )
 
     def _start(self) -> None:
+        heartbeat = Heartbeat(self._options.concurrency)
+        with suppress(OSError):
+            sys.stdout.flush()  # each process would otherwise repeat the buffered output
         signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
         reader, writer = os.pipe()
-        pid = os.fork()
-        if pid:
-            self._running[pid] = writer
+        if pid := os.fork():
+            self._running[pid] = _Child(writer, heartbeat)
             os.close(reader)
             signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS)
             return
-        try:
-            for pipe in (writer, *self._running.values()):
-                os.close(pipe)
-            status = self._run_worker(reader)
-        except BaseException:  # a child process must never return to the supervisor's loop
-            traceback.print_exc()
-            status = 1
-        if status:
-            exit_now(status)
-        # Exit normally, so that exit handlers run, such as the one that exports spans.
-        exit_later(_EXIT_TIMEOUT_S, 0)
-        raise SystemExit(0)
-
-    def _run_worker(self, reader: int) -> int:
-        signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-        ignore_stop_signals()
+        if self._is_single:
+            die_with_parent()
+        for pipe in (writer, *(child.pipe for child in self._running.values())):
+            os.close(pipe)
+        for signum, handler in self._former_handlers.items():
+            signal.signal(signum, handler)
+        accept_stop_requests(heartbeat.retire)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS)
-
-        stopping = threading.Event()
-
-        def forward_stop_requests() -> None:
-            while os.read(reader, 1):
-                stopping.set()
-                request_stop()
-            if not stopping.is_set():  # the parent process has exited
-                request_stop()
-
-        threading.Thread(target=forward_stop_requests, daemon=True).start()
-        try:
-            status = self._run()
-        except SystemExit as exiting:
-            if not isinstance(exiting.code, int | None):
-                print(exiting.code, file=sys.stderr)
-            status = (
-                exiting.code if isinstance(exiting.code, int) else int(exiting.code is not None)
-            )
-        return status
+        run_child(self._run, heartbeat, reader)

@@ -15,12 +15,16 @@ STOP_SIGNALS = tuple(
 
 _registered: list[int] = []
 _fork_state = threading.local()
-#: Handles stop requests from the parent process. None in a standalone worker.
+#: Handles the stop requests of a supervised process. None in a standalone worker.
 _on_stop_request: Callable[[int], object] | None = None
+#: Reports a stop signal of a supervised process to the supervisor.
+_retire: Callable[[], object] | None = None
+#: Acquired by the first stop request.
+_first_request = threading.Lock()
 
 
 def handle_stop_signals(on_signal: Callable[[int], object]) -> None:
-    """Call `on_signal` with the signal number whenever a stop signal arrives.
+    """Call `on_signal` with the signal number whenever a stop signal or request arrives.
 
     `on_signal` must be thread-safe. Forked child processes use the default signal handlers.
     """
@@ -28,20 +32,25 @@ def handle_stop_signals(on_signal: Callable[[int], object]) -> None:
     if _on_stop_request is None:
         _handle(on_signal)
     else:
-        _handle(lambda number: None)
+        _handle(_signal_received)  # the application's import may have replaced the handlers
         _on_stop_request = on_signal
 
 
-def ignore_stop_signals() -> None:
-    """Ignore stop signals, so that only `request_stop` stops this worker.
+def accept_stop_requests(on_signal: Callable[[], object]) -> None:
+    """Treat each stop signal as a first stop request, after calling `on_signal`.
 
-    Call this before `handle_stop_signals`. systemd sends SIGTERM to both the parent and its
-    workers, so a worker would otherwise count the parent's stop request as a second signal. The
-    signals get a no-op handler instead of SIG_IGN, which child processes would inherit.
+    A supervised process calls this before `handle_stop_signals`. systemd sends SIGTERM to both the
+    supervisor and its workers, which must not count the supervisor's request as a second signal.
     """
-    global _on_stop_request
-    _handle(lambda number: None)
-    _on_stop_request = _exit_immediately
+    global _on_stop_request, _retire
+    _on_stop_request, _retire = _exit_immediately, on_signal
+    _handle(_signal_received)
+
+
+def _signal_received(number: int) -> None:
+    assert _retire is not None
+    _retire()
+    request_stop(is_repeated=False)
 
 
 def leave_signals_to_main_thread() -> None:
@@ -54,13 +63,14 @@ def _exit_immediately(number: int) -> None:
     os._exit(0)
 
 
-def request_stop() -> None:
-    """Deliver a stop request from the parent process. Any thread can call this.
+def request_stop(is_repeated: bool) -> None:
+    """Stop a supervised process. Any thread can call this. Only a repeated request counts twice.
 
     A signal would not be reliable: two pending signals of the same kind are merged.
     """
     assert _on_stop_request is not None
-    _on_stop_request(signal.SIGTERM)
+    if _first_request.acquire(blocking=False) or is_repeated:
+        _on_stop_request(signal.SIGTERM)
 
 
 def _handle(on_signal: Callable[[int], object]) -> None:

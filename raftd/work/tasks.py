@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
-from collections.abc import Coroutine, Mapping
+from collections.abc import Callable, Coroutine, Mapping
 from contextlib import suppress
 from functools import partial
 from math import inf
@@ -16,6 +16,7 @@ from raftd.errors import RaftdError
 from raftd.work.abandoned import RESTART_ADVICE, STUCK_STATUS, AbandonedCalls, format_stack
 from raftd.work.burst import Burst
 from raftd.work.executor import AttemptExecutor, current_attempt
+from raftd.work.heartbeat import Heartbeat
 from raftd.work.options import (
     REPORT_TIMEOUT_S,
     JobFunction,
@@ -26,6 +27,7 @@ from raftd.work.options import (
 )
 from raftd.work.outcome import Attempt
 from raftd.work.policies import PolicyReader
+from raftd.work.recycling import Recycling
 from raftd.work.signals import handle_stop_signals, leave_signals_to_main_thread
 
 #: Seconds to wait for cancelled tasks after the grace period, and after a second signal.
@@ -45,8 +47,11 @@ class Tasks:
     outlasts the stop timeout is cancelled again, and then abandoned.
     """
 
-    def __init__(self, options: WorkOptions) -> None:
+    def __init__(self, options: WorkOptions, heartbeat: Heartbeat) -> None:
         self._options = options
+        self._heartbeat = heartbeat
+        self._recycling = Recycling(options, heartbeat)
+        self._stop_reserving: Callable[[], None] = lambda: None
         self._client = AsyncClient(options.url, name=options.name, timeout=REPORT_TIMEOUT_S)
         self.policies = PolicyReader(self._client)
         self._abandoned = AbandonedCalls()
@@ -68,9 +73,9 @@ class Tasks:
         return self._abandoned.is_any_stuck or self._executor.has_interrupted_calls
 
     async def run(self, functions: Mapping[str, JobFunction]) -> int:
-        """Run until a stop signal arrives or the burst ends. Return the exit status.
+        """Run until a stop signal arrives, the burst ends or the process is due for recycling.
 
-        Raises RaftdError.
+        Return the exit status. Raises RaftdError.
         """
         loop = asyncio.get_running_loop()
         loop.set_default_executor(self._executor)
@@ -150,18 +155,22 @@ class Tasks:
         options = self._options
         if options.is_burst:
             burst = Burst(self._client, options.tubes, self.policies)
-            reserve, stop = burst.reserve, burst.stop
+            reserve, self._stop_reserving = burst.reserve, burst.stop
         else:
             jobs = self._client.jobs(
                 *options.tubes, prefetch=options.prefetch, concurrency=options.concurrency
             )
-            reserve, stop = jobs.__anext__, jobs.stop
+            reserve, self._stop_reserving = partial(anext, jobs, None), jobs.stop
         try:
-            while await self._slots.acquire() and (job := await reserve()) is not None:
+            while await self._slots.acquire() and self._recycling.allow_reserve():
+                if (job := await reserve()) is None:
+                    break
                 self._start_task(self._run_job(job, functions[job.tube]))
-            await self._wait_for_tasks(inf)  # the end of a burst interrupts no function
+                if self._recycling.check_jobs():
+                    self._stop_reserving()
+            await self._wait_for_tasks(inf)  # only a signal limits the time of running functions
         finally:
-            stop()
+            self._stop_reserving()
 
     def _start_task(self, coroutine: Coroutine[Any, Any, None]) -> None:
         task = asyncio.create_task(coroutine)
@@ -172,11 +181,11 @@ class Tasks:
         attempt = Attempt(job)
         current_attempt.set(attempt)
         self._calls.add(attempt)
+        self._heartbeat.call_started(attempt)
         await attempt.call_async(function, job, self._stop_call)
         if attempt not in self._calls:
             return  # abandoned
-        self._calls.remove(attempt)
-        self._slots.release()  # the next job does not wait for the commit of this outcome
+        self._call_ended(attempt)
         task = asyncio.current_task()
         assert task is not None
         # The function may have replaced the CancelledError with another exception.
@@ -185,6 +194,13 @@ class Tasks:
             await self._job_interrupted(job, attempt)
         else:
             await self._report(attempt, has_returned=True)
+
+    def _call_ended(self, attempt: Attempt) -> None:
+        self._calls.remove(attempt)
+        self._heartbeat.call_ended(attempt)
+        if self._recycling.check_memory():
+            self._stop_reserving()
+        self._slots.release()  # the next job does not wait for the commit of this outcome
 
     async def _report(self, attempt: Attempt, has_returned: bool) -> None:
         attempt.conclude(self._options.retry_delay_s, has_returned)
@@ -214,9 +230,8 @@ class Tasks:
         for thread in self._executor.find_threads(attempt):
             self._abandoned.add(thread, description, partial(self._executor.runs, thread, attempt))
         if (task := attempt.task) is not None and attempt in self._calls:
-            self._calls.remove(attempt)
+            self._call_ended(attempt)
             self._tasks.discard(task)
-            self._slots.release()
             self._abandoned.add(task, description, lambda: not task.done())
             self._start_task(self._report(attempt, has_returned=False))
         if self._abandoned.is_full:

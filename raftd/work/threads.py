@@ -15,9 +15,11 @@ from raftd.errors import RaftdError
 from raftd.work.abandoned import STUCK_STATUS, AbandonedCalls
 from raftd.work.bridge import run_blocking
 from raftd.work.burst import Burst
+from raftd.work.heartbeat import Heartbeat
 from raftd.work.options import REPORT_TIMEOUT_S, JobFunction, WorkOptions, is_async
 from raftd.work.outcome import Attempt
 from raftd.work.policies import PolicyReader
+from raftd.work.recycling import Recycling
 from raftd.work.signals import handle_stop_signals
 
 #: Maximum time in seconds that the main thread blocks, so that it can run signal handlers and find
@@ -46,8 +48,12 @@ class Threads:
     jobs occupies a thread that waits for it.
     """
 
-    def __init__(self, options: WorkOptions, functions: Mapping[str, JobFunction]) -> None:
+    def __init__(
+        self, options: WorkOptions, functions: Mapping[str, JobFunction], heartbeat: Heartbeat
+    ) -> None:
         self._options = options
+        self._heartbeat = heartbeat
+        self._recycling = Recycling(options, heartbeat)
         self._functions = functions
         self._async_tubes = {tube for tube, function in functions.items() if is_async(function)}
         self._loop = asyncio.new_event_loop() if self._async_tubes else None
@@ -55,6 +61,7 @@ class Threads:
         self._policies = PolicyReader(self._client)
         #: Waits for the next job, and returns None when the worker stops.
         self._reserve: Callable[[], Job | None] = lambda: None
+        self._stop_reserving: Callable[[], None] = lambda: None
         #: Attempts whose outcome has not been committed and logged yet.
         self._running: set[Attempt] = set()
         #: Attempts whose function has not returned. The thread that removes an attempt reports it.
@@ -84,9 +91,9 @@ class Threads:
         return bool(self._signals) or self._abandoned.is_full
 
     def run(self) -> int:
-        """Run until a stop signal arrives or the burst ends. Return the exit status.
+        """Run until a stop signal arrives, the burst ends or the process is due for recycling.
 
-        Raises RaftdError if a client operation fails.
+        Return the exit status. Raises RaftdError if a client operation fails.
         """
         handle_stop_signals(self._events.put)
         options = self._options
@@ -95,11 +102,11 @@ class Threads:
         if self._loop is not None:
             _start_daemon(self._loop.run_forever)
         try:
-            stop_reserving = self._start_reserving()
+            self._stop_reserving = self._start_reserving()
             for _ in range(options.concurrency):
                 self._start_thread()
             self._wait(lambda: self._is_stopping)
-            stop_reserving()
+            self._stop_reserving()
             options.log_stop(len(self._running))
             deadline_s = time.monotonic() + options.grace_s
             self._wait(lambda: len(self._signals) > 1 or time.monotonic() >= deadline_s)
@@ -197,6 +204,7 @@ class Threads:
         }
         for attempt, deadline_s in self._deadlines_s.items():
             if now_s >= deadline_s and (thread := self._calls.pop(attempt, None)):
+                self._heartbeat.call_ended(attempt)
                 self._threads.remove(thread)
                 description = attempt.describe_stuck(timeout_s)
                 self._abandoned.add(attempt.task or thread, description, thread.is_alive)
@@ -225,7 +233,7 @@ class Threads:
         try:
             if abandoned is not None:
                 self._report(abandoned, has_returned=False)
-            while not self._abandoned.is_full and (job := self._reserve()) is not None:
+            while (job := self._next_job()) is not None:
                 if not self._run_job(job):
                     return
         except BaseException as error:  # re-raised by `run`: losing a thread is fatal
@@ -233,10 +241,19 @@ class Threads:
         else:
             self._events.put(threading.current_thread())
 
+    def _next_job(self) -> Job | None:
+        if self._abandoned.is_full or not self._recycling.allow_reserve():
+            return None
+        job = self._reserve()
+        if job is not None and self._recycling.check_jobs():
+            self._stop_reserving()
+        return job
+
     def _run_job(self, job: Job) -> bool:
         """Run a job. Return False if this thread was replaced in the meantime."""
         attempt, function = Attempt(job), self._functions[job.tube]
         self._running.add(attempt)
+        self._heartbeat.call_started(attempt)
         self._calls[attempt] = threading.current_thread()
         if self._loop is not None and job.tube in self._async_tubes:
             asyncio.run_coroutine_threadsafe(attempt.call_bridged(function), self._loop).result()
@@ -244,6 +261,7 @@ class Threads:
             attempt.call(function)
         if self._calls.pop(attempt, None) is None:
             return False
+        self._heartbeat.call_ended(attempt)
         self._report(attempt, has_returned=True)
         return True
 
@@ -252,6 +270,8 @@ class Threads:
             # The main thread writes the log, because the client's I/O thread must not block.
             self._events.put((attempt, problem))
 
+        if self._recycling.check_memory():
+            self._stop_reserving()
         attempt.conclude(self._options.retry_delay_s, has_returned)
         self._log_slots.acquire()
         if is_reserved := attempt.job.is_held:

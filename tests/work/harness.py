@@ -273,6 +273,13 @@ def are_deleted(queue: Client, *jobs: int) -> bool:
     return all(queue.peek(job) is None for job in jobs)
 
 
+def has_exited(pid: int) -> bool:
+    try:
+        return " Z " in Path(f"/proc/{pid}/stat").read_text()
+    except (FileNotFoundError, ProcessLookupError):
+        return True
+
+
 def count_workers(queue: Client, workers: Workers) -> int:
     """Return the number of workers that reserve jobs."""
     stats = queue.stats(workers.tube)

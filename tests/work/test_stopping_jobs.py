@@ -2,23 +2,14 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import pytest
 
 from raftd.testing.local_cluster import wait_for
 from raftd.work.abandoned import MAX_ABANDONED, STUCK_STATUS
-from tests.work.harness import Worker
+from tests.work.harness import Worker, has_exited
 
 #: A command that starts a child process and waits for it. The body is its trap for SIGTERM.
 SHELL = """sh -c 'trap "$(cat)" TERM; sleep 600 & echo $! >pid; echo begun >>notes; wait'"""
-
-
-def has_exited(pid):
-    try:
-        return " Z " in Path(f"/proc/{pid}/stat").read_text()
-    except (FileNotFoundError, ProcessLookupError):
-        return True
 
 
 def test_cancelled_job_is_done_only_if_its_function_succeeds(function, queue, workers):
@@ -104,11 +95,11 @@ def put_stuck_jobs(queue, workers, body, count=1):
 
 
 @pytest.mark.load
-def test_process_with_too_many_stuck_threads_exits(queue, workers):
+def test_process_with_too_many_stuck_threads_is_replaced(queue, workers):
     put_stuck_jobs(queue, workers, "wait forever", MAX_ABANDONED)
     options = "--threads", str(MAX_ABANDONED), "--stop-timeout", "0"
-    status, log = workers.wait(workers.start("tasks:work", *options))
-    assert status == STUCK_STATUS
+    process = workers.start("tasks:work", *options)
+    log = process.read_until(f"exited with status {STUCK_STATUS}; restarting it")
     assert f"{MAX_ABANDONED} functions have not returned; exiting with status 75" in log
 
 

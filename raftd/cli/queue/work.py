@@ -7,6 +7,7 @@ import sys
 from typing import TYPE_CHECKING, Any
 
 import click
+from msgspec.structs import replace
 
 from raftd.cli.support.cluster_options import ClusterClient, cluster_options
 from raftd.cli.support.errors import handle_errors
@@ -15,8 +16,12 @@ from raftd.client.errors import Refused
 from raftd.errors import CommandRefused, describe_linux_requirement
 
 if TYPE_CHECKING:
+    from raftd.work.heartbeat import Heartbeat
     from raftd.work.options import WorkOptions
 
+#: A key of the context's `meta`. If it is set, another program has invoked the command and must
+#: not be forked, unless an option requires that.
+IS_EMBEDDED = "raftd.work.is_embedded"
 _MAX_PROCESSES = 256
 _MAX_THREADS = 1_000
 #: Seconds allowed for exit handlers if a stuck function can prevent a normal exit.
@@ -60,6 +65,16 @@ _EXIT_TIMEOUT_S = 3.0
     help="Number of processes, each running --threads jobs.",
 )
 @click.option(
+    "--max-jobs",
+    type=click.IntRange(1),
+    help="Number of jobs after which a process is replaced.",
+)
+@click.option(
+    "--max-memory",
+    type=click.IntRange(1),
+    help="Peak resident memory in MiB above which a process is replaced.",
+)
+@click.option(
     "--retry-delay",
     type=SECONDS,
     default=1.0,
@@ -93,6 +108,8 @@ def work(
     threads: int,
     prefetch: int | None,
     processes: int,
+    max_jobs: int | None,
+    max_memory: int | None,
     retry_delay: float,
     grace: float,
     stop_timeout: float,
@@ -116,10 +133,14 @@ def work(
     to finish. After this time, or after a second signal, unfinished jobs are released without
     counting a failed attempt.
 
-    Exit with status 0 if no job was interrupted, 1 if jobs were interrupted after --grace, 75 if
-    stuck functions require a restart, or 128 plus the signal number after a second signal.
+    Jobs run in child processes. A child process is replaced if it crashes, freezes, receives
+    SIGTERM, or reaches --max-jobs or --max-memory.
+
+    Exit with status 0 if no job was interrupted, 1 if jobs were interrupted after --grace, or 128
+    plus the signal number after a second signal.
     """
     from raftd.client.calls.jobs import check_subscription
+    from raftd.work.heartbeat import Heartbeat
     from raftd.work.options import WorkOptions
 
     if not function and command is None:
@@ -141,38 +162,51 @@ def work(
     cluster.find_credentials()  # report unreadable credentials before any worker starts
     # The client reads $RAFTD_URL later, because importing the worker's module may set it.
     url = cluster.url if is_specified("url") or is_specified("config") else None
+    options = WorkOptions(
+        url=url,
+        tubes=tubes,
+        retry_delay_s=retry_delay,
+        concurrency=threads,
+        prefetch=max_reserved,
+        grace_s=grace,
+        log_tracebacks=traceback,
+        stop_timeout_s=stop_timeout,
+        is_burst=burst,
+        name=name or "",
+        max_jobs=max_jobs,
+        max_memory_mib=max_memory,
+    )
 
-    def run(suffix: str) -> int:
-        options = WorkOptions(
-            url=url,
-            tubes=tubes,
-            retry_delay_s=retry_delay,
-            concurrency=threads,
-            prefetch=max_reserved,
-            grace_s=grace,
-            log_tracebacks=traceback,
-            stop_timeout_s=stop_timeout,
-            is_burst=burst,
-            name=name + suffix if name else "",
-        )
-        return _run(options, names, command)
-
-    def run_child() -> int:
+    def run_child(heartbeat: Heartbeat) -> int:
+        suffix = f":{os.getpid()}" if name and processes > 1 else ""
         # A child process does not return to `main`, so it must report its own errors.
         with handle_errors():
             try:
-                return run(f":{os.getpid()}")
+                return _run(replace(options, name=options.name + suffix), names, command, heartbeat)
             except click.UsageError as error:
                 error.show()
                 return error.exit_code
 
-    if processes == 1:
-        raise SystemExit(run(""))
-    if sys.platform == "win32":
-        raise CommandRefused(describe_linux_requirement("--processes"))
+    if not _needs_supervisor(processes, options):
+        raise SystemExit(_run(options, names, command, Heartbeat(threads)))
     from raftd.work.processes import Processes
 
-    raise SystemExit(Processes(processes, run_child, burst).run())
+    raise SystemExit(Processes(processes, run_child, options).run())
+
+
+def _needs_supervisor(processes: int, options: WorkOptions) -> bool:
+    """Return whether jobs run in child processes. Raises CommandRefused on Windows."""
+    for flag, is_set in (
+        ("--processes", processes > 1),
+        ("--max-jobs", options.max_jobs),
+        ("--max-memory", options.max_memory_mib),
+    ):
+        if is_set:
+            if sys.platform == "win32":
+                raise CommandRefused(describe_linux_requirement(flag))
+            return True
+    # The system libraries of macOS can crash in a forked process.
+    return sys.platform == "linux" and not click.get_current_context().meta.get(IS_EMBEDDED)
 
 
 def _assign_functions(arguments: tuple[str, ...], tubes: tuple[str, ...]) -> dict[str, str]:
@@ -192,7 +226,9 @@ def _assign_functions(arguments: tuple[str, ...], tubes: tuple[str, ...]) -> dic
     return names
 
 
-def _run(options: WorkOptions, names: dict[str, str], command: str | None) -> int:
+def _run(
+    options: WorkOptions, names: dict[str, str], command: str | None, heartbeat: Heartbeat
+) -> int:
     import logging
 
     from raftd.work.options import exit_later, exit_now, is_async
@@ -220,14 +256,14 @@ def _run(options: WorkOptions, names: dict[str, str], command: str | None) -> in
     if not all(map(is_async, functions.values())):
         from raftd.work.threads import Threads
 
-        threads = Threads(options, functions)
+        threads = Threads(options, functions, heartbeat)
         return end(threads.run(), threads.has_stuck_calls)
     import asyncio
 
     from raftd.work.command import CommandRunner
     from raftd.work.tasks import Tasks
 
-    tasks = Tasks(options)
+    tasks = Tasks(options, heartbeat)
     if argv:
         functions = dict.fromkeys(options.tubes, CommandRunner(argv, tasks.policies))
     with asyncio.Runner() as runner:

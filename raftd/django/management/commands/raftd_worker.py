@@ -11,7 +11,7 @@ from django.core.management.base import BaseCommand, CommandError
 from django.db import connections
 from django.utils.log import RequireDebugTrue
 
-from raftd.cli.queue.work import work
+from raftd.cli.queue.work import IS_EMBEDDED, work
 from raftd.cli.support.errors import handle_errors
 from raftd.client.url import url_or_default
 from raftd.django.api import signals, task_backends
@@ -31,6 +31,12 @@ _WORK_OPTIONS = {
 
 class Command(BaseCommand):
     help = "Run tasks until the worker receives SIGTERM or Ctrl-C. See `raftd docs django`."
+    #: Whether a program, such as a test, runs the command with `call_command`.
+    _is_embedded = True
+
+    def run_from_argv(self, argv: list[str]) -> None:
+        self._is_embedded = False
+        super().run_from_argv(argv)
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         parser.add_argument("--backend", default="default", help="Name of the backend in TASKS.")
@@ -61,6 +67,7 @@ class Command(BaseCommand):
         _close_connections()
         try:
             with handle_errors(), work.make_context("raftd_worker", arguments) as context:
+                context.meta[IS_EMBEDDED] = self._is_embedded
                 work.invoke(context)
         except click.UsageError as error:
             raise CommandError(error.format_message(), returncode=error.exit_code) from None

@@ -1,0 +1,70 @@
+"""The state of a worker process, in memory that its supervisor can read.
+
+A function that holds the GIL stops all other threads of its process, which can then neither enforce
+a time limit nor report the problem. Each call is therefore recorded before it begins.
+"""
+
+from __future__ import annotations
+
+import mmap
+import time
+from math import inf
+from struct import Struct
+
+from raftd.work.outcome import Attempt
+
+#: Offsets of the flags.
+_BEAT, _HAS_RUN_JOBS, _IS_RETIRING = range(3)
+_FLAG_BYTES = 8
+#: A running call: the id of its job, or 0, and the monotonic time at which its time limit expires.
+_CALL = Struct("Qd")
+
+
+class Heartbeat:
+    """The flags and the running calls of one process. Create it before the fork."""
+
+    def __init__(self, max_calls: int) -> None:
+        self._memory = mmap.mmap(-1, _FLAG_BYTES + max_calls * _CALL.size)
+        self._free_offsets = list(range(_FLAG_BYTES, len(self._memory), _CALL.size))
+        self._offsets: dict[Attempt, int] = {}
+
+    # -- the worker process -------------------------------------------------------------------
+
+    def beat(self) -> None:
+        self._memory[_BEAT] = True
+
+    def retire(self) -> None:
+        """Ask the supervisor to replace this process when it exits."""
+        self._memory[_IS_RETIRING] = True
+
+    def call_started(self, attempt: Attempt) -> None:
+        job, offset = attempt.job, self._free_offsets.pop()
+        self._offsets[attempt] = offset
+        _CALL.pack_into(self._memory, offset, job.id, time.monotonic() + (job.time_limit or inf))
+        self._memory[_HAS_RUN_JOBS] = True
+
+    def call_ended(self, attempt: Attempt) -> None:
+        """Remove a call that has returned or was abandoned."""
+        offset = self._offsets.pop(attempt)
+        _CALL.pack_into(self._memory, offset, 0, 0)
+        self._free_offsets.append(offset)
+
+    # -- the supervisor -----------------------------------------------------------------------
+
+    @property
+    def has_run_jobs(self) -> bool:
+        return bool(self._memory[_HAS_RUN_JOBS])
+
+    @property
+    def is_retiring(self) -> bool:
+        return bool(self._memory[_IS_RETIRING])
+
+    def take_beat(self) -> bool:
+        """Return whether `beat` was called since the last call of this method."""
+        has_beat = bool(self._memory[_BEAT])
+        self._memory[_BEAT] = False
+        return has_beat
+
+    def read_calls(self) -> dict[int, float]:
+        """Return the ends of the time limits by job id. The process must be frozen."""
+        return {id: end_s for id, end_s in _CALL.iter_unpack(self._memory[_FLAG_BYTES:]) if id}

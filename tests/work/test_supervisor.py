@@ -1,0 +1,157 @@
+"""The supervisor of `raftd work` replaces frozen and worn-out processes."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+from collections import Counter
+
+import pytest
+
+from raftd.testing.local_cluster import wait_for
+from tests.paths import ROOT
+from tests.work.harness import are_deleted, count_workers, has_exited
+
+HANDLERS = """
+import asyncio, ctypes, os, signal
+import tasks
+
+leak = []
+signal.signal(signal.SIGUSR1, lambda *_: tasks.note("signalled"))
+
+def work(job):
+    tasks.note(f"pid {os.getpid()}")
+    if job.text.startswith("freeze"):
+        ctypes.PyDLL(None).sleep(int(job.text.split()[1]))  # holds the GIL without using the CPU
+    if job.text == "leak":
+        leak.append(b"x" * (200 << 20))
+    tasks.work(job)
+
+async def work_async(job):
+    await asyncio.to_thread(work, job)
+"""
+
+
+@pytest.fixture
+def handlers(workers):
+    (workers.directory / "handlers.py").write_text(HANDLERS)
+
+
+@pytest.fixture(params=["work", "work_async"])
+def function(request, handlers):
+    return f"handlers:{request.param}"
+
+
+def list_pids(workers):
+    """Return the process id of each attempt."""
+    return [int(line[4:]) for line in workers.notes().splitlines() if line.startswith("pid ")]
+
+
+@pytest.mark.load
+def test_process_that_is_frozen_after_a_time_limit_is_replaced(function, queue, workers):
+    queue.set_policy(workers.tube, {"max_attempts": 1})
+    poison = queue.put(workers.tube, "freeze 600", time_limit=0.5)
+    queue.put(workers.tube, "healthy")
+    process = workers.start(function, "--stop-timeout", "0")
+    workers.wait_for("done healthy")
+    status, log = workers.stop(process)
+    assert status == 0, log
+    assert f"and job {poison} has exceeded its time limit; killing it" in log
+    assert 'handlers.py", line 11 in work' in log
+    assert has_exited(list_pids(workers)[0])
+
+
+@pytest.mark.load
+def test_frozen_process_is_killed_after_the_grace_period(handlers, queue, workers):
+    job = queue.put(workers.tube, "freeze 600")
+    process = workers.start("handlers:work", "--grace", "1")
+    (pid,) = wait_for(lambda: list_pids(workers), 20, "the job runs")
+    status, log = workers.stop(process)
+    assert status == 1, log
+    assert f"while running job {job}, and the grace period has ended; killing it" in log
+    assert has_exited(pid)
+
+
+@pytest.mark.load
+def test_frozen_process_is_killed_only_if_its_job_has_no_time_left(handlers, queue, workers):
+    """The limit of an earlier job does not apply, and a job's own limit replaces the default."""
+    queue.set_policy(workers.tube, {"max_attempts": 1})
+    queue.put(workers.tube, "first", time_limit=0.5)
+    queue.put(workers.tube, "freeze 4", time_limit=600)
+    unlimited = queue.put(workers.tube, "freeze 600")
+    code = (
+        "from raftd.cli.main import main; from raftd.work import processes; "
+        "processes._MAX_FROZEN_S = 0; main()"
+    )
+    options = "--tube", workers.tube, "--url", workers.url, "--stop-timeout", "0", "--burst"
+    log = subprocess.run(
+        [sys.executable, "-c", code, "work", "handlers:work", *options],
+        cwd=workers.directory,
+        env=os.environ | {"PYTHONPATH": str(ROOT)},
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=True,
+    ).stderr
+    assert "done freeze 4" in workers.notes()
+    assert f"while running job {unlimited}; killing it" in log
+
+
+@pytest.mark.parametrize("options", [("--prefetch", "8"), ("--burst",)])
+def test_process_is_replaced_after_max_jobs(options, function, queue, workers):
+    ids = queue.put_many(workers.tube, ["a"] * 7)
+    workers.start(function, "--max-jobs", "3", "--threads", "2", *options)
+    wait_for(lambda: are_deleted(queue, *ids), 20, "all jobs are deleted")
+    assert list(Counter(list_pids(workers)).values()) == [3, 3, 1]
+
+
+def test_grace_period_does_not_limit_the_last_job_of_a_process(function, queue, workers):
+    job = queue.put(workers.tube, "wait a")
+    process = workers.start(function, "--max-jobs", "1", "--grace", "0")
+    process.read_until("reached --max-jobs 1")
+    wait_for(lambda: count_workers(queue, workers) == 0, 20, "the process stops reserving")
+    workers.note("go a")
+    process.read_until("exited with status 0; replacing it")
+    assert are_deleted(queue, job)
+    assert len(list_pids(workers)) == 1
+
+
+def test_process_is_replaced_above_max_memory(function, queue, workers):
+    ids = queue.put_many(workers.tube, ["a", "leak", "b", "c"])
+    process = workers.start(function, "--max-memory", "200", "--prefetch", "4")
+    wait_for(lambda: are_deleted(queue, *ids), 20, "all jobs are deleted")
+    assert list(Counter(list_pids(workers)).values()) == [2, 2]
+    assert "exceeded --max-memory 200 with " in workers.stop(process)[1]
+
+
+@pytest.mark.parametrize("processes", ["1", "2"])
+def test_process_finishes_its_job_after_sigterm(processes, function, queue, workers):
+    job = queue.put(workers.tube, "wait a")
+    process = workers.start(function, "--processes", processes)
+    workers.wait_for("begun wait a")
+    (pid,) = list_pids(workers)
+    os.kill(pid, signal.SIGTERM)
+    process.read_until("stopping: waiting")
+    workers.note("go a")
+    process.read_until(f"worker process {pid} exited with status 0; replacing it")
+    assert are_deleted(queue, job)
+    wait_for(lambda: count_workers(queue, workers) == int(processes), 20, "the process is replaced")
+    assert (workers.stop(process)[0], list_pids(workers)) == (0, [pid])
+
+
+def test_only_process_receives_the_signals_of_its_supervisor(handlers, queue, workers):
+    queue.put(workers.tube, "wait a")
+    process = workers.start("handlers:work", "--grace", "600")
+    workers.wait_for("begun wait a")
+    process.send_signal(signal.SIGUSR1)
+    workers.wait_for("signalled")
+    process.kill()
+    wait_for(lambda: has_exited(list_pids(workers)[0]), 20, "the process exits")
+
+
+def test_error_of_the_only_process_ends_the_worker(workers):
+    (workers.directory / "broken.py").write_text("print(undefined)")
+    status, log = workers.wait(workers.start("broken:work"))
+    assert (status, log.splitlines()[-1]) == (1, "NameError: name 'undefined' is not defined")
