@@ -6,7 +6,6 @@ import asyncio
 import json
 import os
 import re
-import signal
 import sys
 from asyncio.subprocess import PIPE
 from contextlib import suppress
@@ -17,8 +16,10 @@ from msgspec.structs import asdict
 from raftd.client.asynchronous import AsyncJob
 from raftd.client.calls.tracing import current_headers
 from raftd.limits import MAX_JOB_BYTES_CEILING, MAX_TRACEBACK_LENGTH
+from raftd.work.guard import Guard
 from raftd.work.outcome import CommandFailed
 from raftd.work.policies import PolicyReader
+from raftd.work.process_trees import MARKER, ProcessTree
 from raftd.work.signals import signal_name
 
 #: Seconds between SIGTERM and SIGKILL when a reservation expires or the worker shuts down.
@@ -38,32 +39,64 @@ class CommandRunner:
     def __init__(self, argv: list[str], policies: PolicyReader) -> None:
         self._argv = argv
         self._policies = policies
+        self._guard = Guard()
 
     async def __call__(self, job: AsyncJob) -> bytes | None:
         policy = await self._policies.read(job.tube)
         may_retain = policy is None or policy.retain_s is not None
-        # The command runs in a new session, so that Ctrl-C in the terminal does not interrupt it.
-        _, process = await asyncio.get_running_loop().subprocess_exec(
-            lambda: _Process(job.body),
-            *self._argv,
-            stdout=PIPE if may_retain else None,
-            env=_build_environment(job),
-            start_new_session=True,
-        )
-        try:
-            await process.exited.wait()
-        except asyncio.CancelledError:
-            # After a cancellation or a time limit, `Tasks` cancels again at the stop timeout.
-            is_timed = job.cancelled or job.timed_out
-            await process.terminate(None if is_timed else _TERMINATE_TIMEOUT_S)
-            if not job.cancelled or process.status:
-                raise
+        with self._guard.watch() as tree:
+            process = await self._run(job, tree, may_retain)
         with suppress(TimeoutError, asyncio.CancelledError):  # only the exit status counts now
             async with asyncio.timeout(_OUTPUT_TIMEOUT_S):
                 await process.closed.wait()
         if process.status:
             raise self._describe_failure(process)
         return bytes(process.output) or None
+
+    async def _run(self, job: AsyncJob, tree: ProcessTree, has_output: bool) -> _Process:
+        """Start the command, and wait until it exits."""
+        process = _Process(job.body)
+        try:
+            # In a new session, Ctrl-C in the terminal does not interrupt the command.
+            transport, _ = await asyncio.get_running_loop().subprocess_exec(
+                lambda: process,
+                *self._argv,
+                stdout=PIPE if has_output else None,
+                env={**_build_environment(job), MARKER: tree.marker},
+                start_new_session=True,
+            )
+        except asyncio.CancelledError:  # asyncio has killed only the process itself
+            if sys.platform != "win32":
+                await self._guard.signal(tree, kill=True)
+            raise
+        self._guard.command_started(tree, transport.get_pid())
+        try:
+            await process.exited.wait()
+        except asyncio.CancelledError:
+            # After a cancellation or a time limit, `Tasks` cancels again at the stop timeout.
+            is_timed = job.cancelled or job.timed_out
+            await self._terminate(process, tree, None if is_timed else _TERMINATE_TIMEOUT_S)
+            if not job.cancelled or process.status:
+                raise
+        return process
+
+    async def _terminate(
+        self, process: _Process, tree: ProcessTree, timeout_s: float | None
+    ) -> None:
+        """Terminate all processes of a command. Kill them when it exits, or after `timeout_s`.
+
+        If cancelled, kill them immediately.
+        """
+        if sys.platform == "win32":  # only the process itself can be terminated
+            await process.kill()
+            return
+        try:
+            await self._guard.signal(tree, kill=False)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(timeout_s):
+                    await process.exited.wait()
+        finally:
+            await self._guard.signal(tree, kill=True)
 
     def _describe_failure(self, process: _Process) -> CommandFailed:
         status, output = process.status, process.errors.decode(errors="replace").rstrip()
@@ -133,22 +166,7 @@ class _Process(asyncio.SubprocessProtocol):
         self._transport.close()
         self.closed.set()
 
-    async def terminate(self, timeout_s: float | None) -> None:
-        """Terminate the process group. Kill it when the process exits, or after `timeout_s`.
-
-        If cancelled, kill the group immediately.
-        """
-        if not hasattr(os, "killpg"):  # on Windows, only the process itself can be terminated
-            with suppress(ProcessLookupError):
-                self._transport.kill()
-            await self.exited.wait()
-            return
-        try:
-            with suppress(ProcessLookupError):
-                os.killpg(self._transport.get_pid(), signal.SIGTERM)
-            with suppress(TimeoutError):
-                async with asyncio.timeout(timeout_s):
-                    await self.exited.wait()
-        finally:
-            with suppress(ProcessLookupError):
-                os.killpg(self._transport.get_pid(), signal.SIGKILL)
+    async def kill(self) -> None:
+        with suppress(ProcessLookupError):
+            self._transport.kill()
+        await self.exited.wait()

@@ -279,11 +279,7 @@ def test_failed_process_is_restarted(queue, workers):
     [
         ("tasks:work",),
         ("tasks:work_async",),
-        (
-            "--exec",
-            "sh -c 'read text; echo begun $text >> notes; until grep -q end notes; do sleep 1; "
-            "done'",
-        ),
+        ("--exec", "sh -c 'read text; echo begun $text >> notes; sleep 60'"),
     ],
 )
 def test_killed_worker_fails_only_running_jobs(arguments, queue, workers):
@@ -292,7 +288,6 @@ def test_killed_worker_fails_only_running_jobs(arguments, queue, workers):
     wait_for(lambda: queue.stats(workers.tube).reserved == 8, 20, "all jobs are prefetched")
     wait_for(lambda: workers.notes().count("begun") == 2, 20, "two jobs are running")
     process.kill()
-    workers.note("end")  # for the commands, which are still running
     wait_for(lambda: queue.stats(workers.tube).ready == 8, 20, "all jobs are ready again")
     assert [queue.peek(id).attempts for id in ids] == [1, 1, 0, 0, 0, 0, 0, 0]
 

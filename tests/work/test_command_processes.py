@@ -1,0 +1,87 @@
+"""No process of a command outlives the attempt that is stopped."""
+
+from __future__ import annotations
+
+import os
+import signal
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from raftd.testing.local_cluster import wait_for
+from tests.work.harness import has_exited
+
+#: Each process ignores SIGTERM, and can be found in only one way.
+FAMILY = """
+member='trap "" TERM; echo $$ >>pids; echo begun >>notes; exec sleep 60'
+env -i setsid /bin/sh -c "$member" &                # by its parent
+(setsid sh -c "$member" &)                          # by its environment
+env -i /bin/bash -mc '/bin/sh -c "$0" &' "$member"  # by its session
+echo $$ >>pids; echo begun >>notes; wait
+"""
+
+
+@pytest.fixture
+def start_family(queue, workers):
+    """A function that starts a worker, and returns it with its job and the command's processes."""
+    pids = []
+
+    def start(**options):
+        queue.set_policy(workers.tube, {"max_attempts": 1})
+        job = queue.put(workers.tube, FAMILY, **options)
+        process = workers.start("--exec", "sh", "--stop-timeout", "0.05", "--grace", "0")
+        workers.wait_for("begun", times=4)
+        pids.extend(map(int, (workers.directory / "pids").read_text().split()))
+        return process, job, pids
+
+    yield start
+    for pid in pids:
+        if not has_exited(pid):
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+
+
+def wait_for_exit(pids):
+    wait_for(lambda: all(map(has_exited, pids)), 20, "all processes of the command exit")
+
+
+def list_children(pid):
+    return [int(word) for word in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
+
+
+@pytest.mark.parametrize("target", ["supervisor", "process", "group"])
+def test_command_ends_when_its_worker_is_killed(target, start_family):
+    process, _, pids = start_family()
+    (child,) = list_children(process.pid)
+    targets = {"supervisor": process.pid, "process": child, "group": -process.pid}
+    os.kill(targets[target], signal.SIGKILL)
+    wait_for_exit(pids)
+
+
+@pytest.mark.parametrize("cause", ["cancellation", "shutdown"])
+def test_all_processes_end_with_their_command(cause, start_family, queue):
+    process, job, pids = start_family()
+    if cause == "shutdown":
+        process.terminate()
+    else:
+        queue.cancel(job)
+    wait_for_exit(pids)
+
+
+@pytest.mark.load
+def test_all_processes_end_at_the_time_limit(start_family):
+    wait_for_exit(start_family(time_limit=3)[2])
+
+
+def test_killed_guard_is_replaced(queue, workers):
+    process = workers.start("--exec", "sh")
+    queue.wait(queue.put(workers.tube, "true"), 20)
+    (child,) = list_children(process.pid)
+    (guard,) = list_children(child)
+    os.kill(guard, signal.SIGKILL)
+    wait_for_exit([guard])
+    queue.put(workers.tube, "echo $$ >pid; echo begun >>notes; exec sleep 60")
+    workers.wait_for("begun")
+    process.kill()
+    wait_for_exit([int((workers.directory / "pid").read_text())])
