@@ -25,16 +25,17 @@ JobFunction = Callable[[Any], Any]
 class WorkOptions(msgspec.Struct, frozen=True):
     """Options for `raftd work`.
 
-    `retry_delay_s` is the delay before a failed job is retried, and `grace_s` is the grace period
-    after a stop signal. `concurrency` limits the number of running jobs. `prefetch` limits the
-    number of reserved jobs and must be at least `concurrency`. `stop_timeout_s` is the time that a
-    function has to return after a cancellation or a time limit. With `is_burst`, the worker exits
-    when no job is ready. A process is replaced after `max_jobs` jobs or `max_memory_mib`.
+    `retry_delay_s` is the delay before a failed job is retried, or None for a growing delay.
+    `grace_s` is the grace period after a stop signal. `concurrency` limits the number of running
+    jobs. `prefetch` limits the number of reserved jobs and must be at least `concurrency`.
+    `stop_timeout_s` is the time that a function has to return after a cancellation or a time limit.
+    With `is_burst`, the worker exits when no job is ready. A process is replaced after `max_jobs`
+    jobs, or above `max_memory_mib`.
     """
 
     url: str | None
     tubes: tuple[str, ...]
-    retry_delay_s: float
+    retry_delay_s: float | None
     concurrency: int
     prefetch: int
     grace_s: float

@@ -33,6 +33,10 @@ OutcomeName = Literal["done", "snoozed", "failed", "buried", "dead-lettered", "c
 _warned_tubes: set[str] = set()
 #: The delays between the deletes of a job for whose result the cluster has no room.
 _DELETE_BACKOFF = Backoff(initial_s=0.2, longest_s=5.0)
+#: The default delay of a failing job in seconds. It doubles after `_QUICK_RETRIES` failures.
+_FIRST_RETRY_DELAY_S = 1.0
+_MAX_RETRY_DELAY_S = 300.0
+_QUICK_RETRIES = 3
 
 
 class CommandFailed(Exception):
@@ -135,9 +139,15 @@ class Attempt:
         if self.task is not None:
             self.task.cancel()
 
-    def conclude(self, retry_delay_s: float, has_returned: bool = True) -> None:
-        """Determine the outcome. `retry_delay_s` applies if the error does not specify a delay."""
+    def conclude(self, retry_delay_s: float | None, has_returned: bool = True) -> None:
+        """Determine the outcome.
+
+        `retry_delay_s` applies if the error does not specify a delay. None selects a delay that
+        grows with the number of failed attempts.
+        """
         self._ended_s, job = time.monotonic(), self.job
+        if retry_delay_s is None:
+            retry_delay_s = _choose_retry_delay_s(job.attempts + 1)
         is_success = has_returned and self.error is None
         if self.error is None and not job.is_held and not job.lost:
             self.was_finished_by_function = True
@@ -304,6 +314,11 @@ def _check_value(value: object) -> object:
         f"the function returned a {type(value).__name__} object that will never be run; "
         "generators and synchronously wrapped `async def` functions are not supported"
     )
+
+
+def _choose_retry_delay_s(failures: int) -> float:
+    doublings = min(max(0, failures - _QUICK_RETRIES), 32)
+    return min(_FIRST_RETRY_DELAY_S * (1 << doublings), _MAX_RETRY_DELAY_S)
 
 
 def _determine_outcome(error: BaseException | None, retry_delay_s: float) -> AttemptOutcome:

@@ -273,6 +273,15 @@ def are_deleted(queue: Client, *jobs: int) -> bool:
     return all(queue.peek(job) is None for job in jobs)
 
 
+def put_failed_job(queue: Client, tube: str, body: str, failures: int) -> int:
+    """Put a job with `failures` failed attempts. It is delayed until it is kicked."""
+    id = queue.put(tube, body)
+    for _ in range(failures):
+        queue.reserve(tube).fail()
+    queue.reserve(tube).release(600)
+    return id
+
+
 def has_exited(pid: int) -> bool:
     try:
         return " Z " in Path(f"/proc/{pid}/stat").read_text()

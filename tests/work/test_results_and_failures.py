@@ -10,7 +10,7 @@ from raftd.client import Client
 from raftd.testing.local_cluster import LocalCluster
 from tests import forks
 from tests.client.harness import url
-from tests.work.harness import are_deleted
+from tests.work.harness import Worker, are_deleted, put_failed_job
 
 
 @pytest.mark.parametrize("name", ["evaluate", "evaluate_async"])
@@ -134,3 +134,26 @@ def test_worker_with_only_the_work_right(tmp_path, workers):
             assert (queue.result(done).text, queue.peek(dead).state) == ("result\n", "buried")
         assert log.count("without the read right") == 1
         assert cluster.log(1).count("not authorized") == 1
+
+
+@pytest.mark.parametrize(
+    ("options", "policy", "delays"),
+    [
+        ((), {}, [300, 256, 2, 1, 1]),
+        (("--retry-delay", "1"), {}, [1] * 5),
+        ((), {"backoff": [50]}, [pytest.approx(50, rel=0.11)] * 5),
+    ],
+)
+def test_default_retry_delay_grows(options, policy, delays, queue, workers):
+    # A job that is retried before the test has read its delay is buried, which keeps the delay.
+    ids = [
+        put_failed_job(queue, workers.tube, f"1 / 0 if job.attempts == {n} else job.bury()", n)
+        for n in (12, 10, 3, 2, 0)
+    ]
+    queue.kick(workers.tube, len(ids))
+    queue.set_policy(workers.tube, policy or None)
+    place = "--tube", workers.tube, "--url", workers.url
+    worker = Worker("tasks:evaluate", *place, *options, cwd=workers.directory)
+    workers.processes.append(worker)
+    worker.read_until(f"job {ids[-1]} in tube {workers.tube}: failed")
+    assert [queue.peek(id).delay for id in ids] == delays

@@ -77,8 +77,8 @@ _EXIT_TIMEOUT_S = 3.0
 @click.option(
     "--retry-delay",
     type=SECONDS,
-    default=1.0,
-    help="Time in seconds before a failed job is retried.",
+    help="Time in seconds before a failed job is retried, unless its tube has a backoff.  "
+    "[default: 1 for three retries, then doubling up to 300]",
 )
 @click.option(
     "--grace",
@@ -110,7 +110,7 @@ def work(
     processes: int,
     max_jobs: int | None,
     max_memory: int | None,
-    retry_delay: float,
+    retry_delay: float | None,
     grace: float,
     stop_timeout: float,
     burst: bool,
