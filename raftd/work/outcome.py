@@ -84,8 +84,6 @@ class Attempt:
         self.was_finished_by_function = False
         #: Number of deletes that were rejected because there was no room for the result.
         self._rejections = 0
-        #: The last such rejection, if the worker has stopped waiting and released the job.
-        self.final_rejection: RaftdError | None = None
 
     @property
     def is_overdue(self) -> bool:
@@ -232,21 +230,18 @@ class Attempt:
         self._result, self._result_problem = b"", problem
         return True
 
-    async def commit(self, stopping: asyncio.Event | None = None) -> RaftdError | None:
+    async def commit(self, waits_for_room: bool = False) -> RaftdError | None:
         """Report the outcome, and wait for its commit. Return the error that prevented it.
 
-        If there is no room for the result, repeat the report until `stopping` is set, and then
-        release the job. Without `stopping`, release it immediately.
+        If there is no room for the result, repeat the report, or else release the job.
         """
         while (problem := await self._try_report()) is not None:
             if self.needs_room(problem):
-                if stopping is None or stopping.is_set():
-                    self.final_rejection = problem
+                if not waits_for_room:
                     with suppress(RaftdError):
                         await resolve(self.job.release())
                     break
-                with suppress(TimeoutError):
-                    await asyncio.wait_for(stopping.wait(), self.delete_rejected(problem))
+                await asyncio.sleep(self.delete_rejected(problem))
             elif self.drop_result(problem):
                 try:
                     await resolve(self.job.delete())

@@ -64,8 +64,6 @@ class Tasks:
         self._stopping = asyncio.Event()
         self._second_signal = asyncio.Event()
         self._signals: list[int] = []
-        #: Whether a job was released because there was no room for its result.
-        self._has_released_jobs = False
 
     @property
     def has_stuck_calls(self) -> bool:
@@ -108,7 +106,7 @@ class Tasks:
             return 128 + self._signals[1]
         if self._abandoned.is_full and not self._signals:
             return STUCK_STATUS
-        return 1 if self._tasks or self._has_released_jobs else 0
+        return 1 if self._tasks else 0
 
     def _signal(self, loop: asyncio.AbstractEventLoop, number: int) -> None:
         """Notify the event loop, and schedule a forced exit in case the loop is blocked."""
@@ -204,8 +202,11 @@ class Tasks:
 
     async def _report(self, attempt: Attempt, has_returned: bool) -> None:
         attempt.conclude(self._options.retry_delay_s, has_returned)
-        problem = await attempt.commit(self._stopping)
-        self._has_released_jobs |= attempt.final_rejection is not None
+        try:
+            problem = await attempt.commit(waits_for_room=True)
+        except asyncio.CancelledError:
+            attempt.warn("released because the worker is stopping")
+            raise
         if attempt.log_outcome(problem, self._options.log_tracebacks):
             await self.policies.log_consequences([attempt])
 

@@ -70,8 +70,6 @@ class Threads:
         self._deadlines_s: dict[Attempt, float] = {}
         #: Times at which the deletes are repeated for whose results the cluster had no room.
         self._repeats_s: dict[Attempt, float] = {}
-        #: Whether a job was released because there was no room for its result.
-        self._has_released_jobs = False
         self._abandoned = AbandonedCalls()
         self._log_slots = threading.Semaphore(_MAX_UNLOGGED)
         self._events: SimpleQueue[_Event] = SimpleQueue()
@@ -166,12 +164,10 @@ class Threads:
                     self._outcome_reported(attempt, problem)
 
     def _outcome_reported(self, attempt: Attempt, problem: RaftdError | None) -> None:
-        if attempt.final_rejection is not None:  # the release has ended
-            problem = attempt.final_rejection
-        elif problem is not None and attempt.needs_room(problem):
-            self._result_rejected(attempt, problem)
+        if problem is not None and attempt.needs_room(problem):
+            self._repeats_s[attempt] = time.monotonic() + attempt.delete_rejected(problem)
             return
-        elif attempt.drop_result(problem):
+        if attempt.drop_result(problem):
             attempt.job.delete(wait=False)  # its `on_finished` callback runs again
             return
         if attempt.log_outcome(problem, self._options.log_tracebacks):
@@ -179,16 +175,9 @@ class Threads:
         self._running.discard(attempt)
         self._log_slots.release()
 
-    def _result_rejected(self, attempt: Attempt, problem: RaftdError) -> None:
-        if self._is_stopping:
-            attempt.final_rejection, self._has_released_jobs = problem, True
-            attempt.job.release(wait=False)  # its `on_finished` callback runs again
-        else:
-            self._repeats_s[attempt] = time.monotonic() + attempt.delete_rejected(problem)
-
     def _repeat_deletes(self, now_s: float) -> None:
         for attempt, due_s in list(self._repeats_s.items()):
-            if now_s >= due_s or self._is_stopping:
+            if now_s >= due_s:
                 del self._repeats_s[attempt]
                 try:
                     attempt.report(wait=False)  # the job's `on_finished` callback runs again
@@ -218,7 +207,7 @@ class Threads:
             return 128 + self._signals[1]
         if self._abandoned.is_full and not self._signals:
             return STUCK_STATUS
-        return 1 if self._running or self._has_released_jobs else 0
+        return 1 if self._running else 0
 
     def _log_consequences(self) -> None:
         """Read policies in this thread, because the main thread must not wait for the cluster."""

@@ -67,11 +67,23 @@ def test_rejected_result_is_stored_later(suffix, queue, workers, cause, text):
     assert text in log
 
 
-def test_wait_for_room_ends_at_sigterm(suffix, queue, workers):
+def test_wait_for_room_continues_after_sigterm(suffix, queue, workers):
     id = queue.put(workers.tube, "memory")
     worker = workers.start(f"limited:echo{suffix}", "--grace", "600")
     worker.read_until("waiting for room for the result")
+    worker.terminate()
+    worker.read_until("stopping: waiting")
+    workers.wait_for("rejected", times=workers.notes().count("rejected") + 1)
+    workers.note("room")
+    assert workers.wait(worker)[0] == 0
+    assert (queue.result(id).text, workers.notes().count("ran")) == ("memory", 1)
+
+
+def test_wait_for_room_ends_with_the_grace_period(suffix, queue, workers):
+    id = queue.put(workers.tube, "memory")
+    worker = workers.start(f"limited:echo{suffix}", "--grace", "0.1")
+    worker.read_until("waiting for room for the result")
     status, log = workers.stop(worker)
     assert status == 1
-    assert "the job may run again" in log
+    assert "released because the worker is stopping" in log
     assert (queue.peek(id).state, queue.peek(id).attempts) == ("ready", 0)
