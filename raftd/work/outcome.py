@@ -322,9 +322,9 @@ def _determine_outcome(error: BaseException | None, retry_delay_s: float) -> Att
         case None:
             return AttemptOutcome("done")
         case Snooze(seconds=seconds):
-            return AttemptOutcome("snoozed", "", limit_delay_s(seconds))
+            return AttemptOutcome("snoozed", "", float(limit_delay_s(seconds)))
         case Retry(seconds=seconds, error=reason):
-            return AttemptOutcome("failed", reason, limit_delay_s(seconds))
+            return AttemptOutcome("failed", reason, float(limit_delay_s(seconds)))
         case DeadLetter(error=reason):
             return AttemptOutcome("dead-lettered", reason)
         case Bury(error=reason):

@@ -16,6 +16,7 @@ from tests.forks import ForkedProcess
 TASKS = """
 import asyncio, functools, multiprocessing, os, signal, subprocess, sys, time
 from concurrent.futures import ThreadPoolExecutor
+from decimal import Decimal
 from pathlib import Path
 from raftd.client import Client, Successor
 from raftd.work import Dead, DeadLetter, Retry, Snooze
@@ -106,6 +107,10 @@ def odd(verb):
         raise Snooze(-0.5)
     if verb == "past-retry":
         raise Retry(-1, "it is past")
+    if verb == "decimal":
+        raise Snooze(Decimal("0.01"))
+    if verb == "decimal-retry":
+        raise Retry(Decimal("0.01"), "not a float")
     if verb == "surrogate":
         raise ValueError("no file " + os.fsdecode(b"\\xff.txt"))
     if verb == "odd":

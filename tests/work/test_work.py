@@ -134,6 +134,8 @@ def test_second_signal_stops_immediately(function, queue, workers):
     [
         ("past", ""),
         ("past-retry", "it is past"),
+        ("decimal", ""),
+        ("decimal-retry", "not a float"),
         ("surrogate", "ValueError: no file \\udcff.txt"),
         ("odd", "Odd"),
         ("odd-end", "OddEnd"),
