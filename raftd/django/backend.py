@@ -15,6 +15,7 @@ from django.core import checks
 
 from raftd.client import Client, Refused
 from raftd.client.brokers.attempts import mark_broker_puts
+from raftd.client.brokers.support import TASK_TTR_S
 from raftd.client.calls import arguments
 from raftd.client.calls.jobs import PRIORITY
 from raftd.client.tls import parse_tls_files
@@ -81,6 +82,7 @@ class RaftdBackend(BaseTaskBackend):
                 task.queue_name,
                 encode(call),
                 run_at=run_at,
+                ttr=TASK_TTR_S,
                 priority=PRIORITY - _PRIORITY_STEP * call.priority,
                 **find_job_options(task),
             )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import time
 from inspect import iscoroutinefunction
 from traceback import format_exception
@@ -87,6 +88,8 @@ def _call(task: Task, job: Job, args: list[Any], kwargs: dict[str, Any]) -> Any:
     else:
         value = task.func(*args, **kwargs)
     try:
-        return normalize_json(value)
+        value = normalize_json(value)
+        json.dumps(value)  # rejects more values, such as very large integers
+        return value
     except (TypeError, ValueError, RecursionError) as error:
         raise Bury(error) from error  # a retry would repeat the work, and fail again
