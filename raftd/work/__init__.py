@@ -21,10 +21,10 @@ Invariants:
 - A stopping worker releases unfinished jobs without counting a failed attempt.
 
 Read `options.py` and `outcome.py`, then `threads.py` or `tasks.py`, which run ordinary and
-`async def` functions, and `abandoned.py` for functions that do not return. `command.py` runs a
-program for each job, which `guard.py` and `process_trees.py` end. `processes.py` supervises worker
-processes (`child.py`) through their `heartbeat.py`; `signals.py` and `recycling.py` stop them.
-`burst.py` and `dependencies.py` decide when a burst ends.
+`async def` functions, and `abandoned.py` for functions that do not return. `commands/` runs a
+program for each job. `processes.py` supervises worker processes (`child.py`) through their
+`heartbeat.py`; `signals.py` and `recycling.py` stop them. `burst.py` and `dependencies.py` decide
+when a burst ends.
 """
 
 from __future__ import annotations

@@ -260,7 +260,7 @@ def _run(
         return end(threads.run(), threads.has_stuck_calls)
     import asyncio
 
-    from raftd.work.command import CommandRunner
+    from raftd.work.commands.runner import CommandRunner
     from raftd.work.tasks import Tasks
 
     tasks = Tasks(options, heartbeat)

@@ -16,10 +16,10 @@ from msgspec.structs import asdict
 from raftd.client.asynchronous import AsyncJob
 from raftd.client.calls.tracing import current_headers
 from raftd.limits import MAX_JOB_BYTES_CEILING, MAX_TRACEBACK_LENGTH
-from raftd.work.guard import Guard
+from raftd.work.commands.guard import Guard
+from raftd.work.commands.process_trees import MARKER, ProcessTree
 from raftd.work.outcome import CommandFailed
 from raftd.work.policies import PolicyReader
-from raftd.work.process_trees import MARKER, ProcessTree
 from raftd.work.signals import signal_name
 
 #: Seconds between SIGTERM and SIGKILL when a reservation expires or the worker shuts down.

@@ -10,8 +10,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from secrets import token_hex
 
-from raftd.work import process_trees
-from raftd.work.process_trees import ProcessTree, kill_trees, terminate_trees
+from raftd.work.commands import process_trees
+from raftd.work.commands.process_trees import ProcessTree, kill_trees, terminate_trees
 
 
 class Guard:
