@@ -106,3 +106,20 @@ def test_node_ends_with_a_killed_test_process(tmp_path):
             return connection.connect_ex(("127.0.0.1", port)) != 0
 
     assert wait_for(is_closed, 20, "the node to exit")
+
+
+def test_pytest_does_not_warn_if_raftd_is_already_imported(tmp_path):
+    """kombu imports raftd's entry point as soon as a program creates a Celery application."""
+    (tmp_path / "test_application.py").write_text("def test_nothing(): pass")
+    # pytest makes this call for the package of each installed plugin.
+    (tmp_path / "conftest.py").write_text("import pytest; pytest.register_assert_rewrite('raftd')")
+    code = "import raftd, pytest; raise SystemExit(pytest.main(['-Werror']))"
+    result = subprocess.run(
+        [sys.executable, "-c", code],
+        cwd=tmp_path,
+        env={**os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
+        capture_output=True,
+        text=True,
+        timeout=120,
+    )
+    assert result.returncode == 0, result.stdout + result.stderr
