@@ -84,6 +84,11 @@ def parse_tls_files(url: str) -> TlsFiles | None:
     return TlsFiles(**files)
 
 
+def to_server_name(host: str) -> str:
+    """Return the name to check in a node's certificate, where names have no final dot."""
+    return host.removesuffix(".")
+
+
 def open_connection(
     address: tuple[str, int], timeout_s: float, files: TlsFiles | None
 ) -> socket.socket:
@@ -93,7 +98,7 @@ def open_connection(
     if context is None:
         return plain
     try:
-        return context.wrap_socket(plain, server_hostname=address[0])
+        return context.wrap_socket(plain, server_hostname=to_server_name(address[0]))
     except BaseException:
         plain.close()
         raise
@@ -152,7 +157,7 @@ class SecureSocket:
 
     def __init__(self, plain: socket.socket, context: ssl.SSLContext, host: str) -> None:
         self._socket = context.wrap_socket(
-            plain, server_hostname=host, do_handshake_on_connect=False
+            plain, server_hostname=to_server_name(host), do_handshake_on_connect=False
         )
         #: Whether the handshake is waiting to send rather than to receive.
         self.wants_to_write = False

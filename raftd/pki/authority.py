@@ -83,7 +83,9 @@ def new_node(
     A key is generated unless `key` is given. Raises RaftdError.
     """
     names: list[x509.GeneralName] = [x509.UniformResourceIdentifier(node_uri(cluster, node))]
-    for host in dict.fromkeys([*hosts, "localhost", "127.0.0.1", "::1"]):
+    # RFC 5280 does not allow the final dot of an absolute name, and some versions of Go reject it.
+    relative = (host.removesuffix(".") for host in hosts)
+    for host in dict.fromkeys([*relative, "localhost", "127.0.0.1", "::1"]):
         try:
             names.append(x509.IPAddress(ipaddress.ip_address(host)))
         except ValueError:

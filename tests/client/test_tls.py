@@ -6,18 +6,27 @@ import select
 import socket
 import ssl
 import threading
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
+from unittest.mock import Mock
+from urllib.parse import urlencode
 
 import pytest
+from cryptography import x509
+from twisted.internet._resolver import GAIResolver
+from twisted.internet.epollreactor import EPollReactor
 from twisted.internet.protocol import Factory, Protocol
 from twisted.internet.testing import StringTransport
 
+from raftd.client.admin_connection import AdminConnection
 from raftd.client.drivers.twisted import build_tls_wrapper
 from raftd.client.tls import SecureSocket, TlsFiles, parse_tls_files, tunnel
 from raftd.client.url import parse_addresses
 from raftd.pki.authority import new_authority, new_client, new_node, save
 from raftd.testing.local_cluster import wait_for
+from raftd.testing.secure_cluster import SecureCluster
+from raftd.wire.client import Members, MembersRequest
+from tests.client.variants import VARIANTS
 
 
 @pytest.fixture(scope="module")
@@ -188,3 +197,26 @@ def test_twisted_client_uses_no_deprecated_functions(directory):
         None
     )
     connection.makeConnection(StringTransport())
+
+
+def test_names_in_a_certificate_have_no_final_dot():
+    hosts = ["a.example.", "a.example", "b.example."]
+    extensions = new_node(new_authority("t", 9), "t", 1, hosts, 9).certificate.extensions
+    names = extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    assert names.get_values_for_type(x509.DNSName) == ["a.example", "b.example", "localhost"]
+
+
+def test_absolute_host_name_matches_the_certificate(tmp_path, monkeypatch):
+    with SecureCluster(tmp_path, 1) as cluster:
+        cluster.leader()
+        ip, port = cluster.address(1, "client")
+        resolve = Mock(return_value=socket.getaddrinfo(ip, port, type=socket.SOCK_STREAM))
+        monkeypatch.setattr(socket, "getaddrinfo", resolve)
+        resolver = property(lambda reactor: GAIResolver(reactor, getaddrinfo=resolve))
+        monkeypatch.setattr(EPollReactor, "nameResolver", resolver)
+        url = f"raftds://localhost.:{port}?{urlencode(cluster.tls._asdict())}"
+        for create in VARIANTS.values():
+            with closing(create(url, timeout=10)) as queue:
+                assert queue.put("absolute", "a")
+        with AdminConnection(("localhost.", port), 10, cluster.tls) as connection:
+            assert isinstance(connection.send_request(MembersRequest(1)).reply, Members)

@@ -154,14 +154,10 @@ def renew(config: str, directory: Path | None, days: int, node: tuple[int, ...])
 
 
 def _find_hosts(config: Config, node: int) -> list[str]:
-    """Return the host names and addresses that clients use to reach a node.
-
-    Some clients remove the final dot of an absolute name before they check a certificate.
-    """
+    """Return the host names and addresses that clients use to reach a node."""
     from raftd.web.auth.csrf import host_name
 
-    host = config.address(node).host
-    return [host.removesuffix("."), host, *filter(None, map(host_name, config.http_names))]
+    return [config.address(node).host, *filter(None, map(host_name, config.http_names))]
 
 
 def _print_expiry(directory: Path, name: str, signed: CertifiedKey, note: str = "") -> None:

@@ -12,7 +12,7 @@ from raftd.client.calls.base import Call, T
 from raftd.client.core.reservations import Reservation, Subscription
 from raftd.client.drivers.loop import CONNECT_TIMEOUT_S, Cancellable, LoopDriver
 from raftd.client.errors import Unreachable
-from raftd.client.tls import describe_connection_error
+from raftd.client.tls import describe_connection_error, to_server_name
 from raftd.common.addresses import format_address
 
 
@@ -126,7 +126,7 @@ class AsyncDriver(LoopDriver):
                         ip or host,
                         port,
                         ssl=context,
-                        server_hostname=host if context else None,
+                        server_hostname=to_server_name(host) if context else None,
                     )
             except (OSError, ValueError) as error:
                 self._drop(f"{format_address(host, port)}: {_describe_failure(error)}")

@@ -17,7 +17,7 @@ from raftd.client.core.reservations import Reservation, Subscription
 from raftd.client.drivers.loop import CONNECT_TIMEOUT_S, Cancellable, LoopDriver
 from raftd.client.errors import Refused
 from raftd.client.retry import Duration, Retry
-from raftd.client.tls import TlsFiles
+from raftd.client.tls import TlsFiles, to_server_name
 from raftd.common.textfile import read_bytes
 
 
@@ -215,7 +215,9 @@ def build_tls_wrapper(files: TlsFiles, reactor: Any = None) -> Callable[[Any, st
 
     def wrap_factory(factory: Any, host: str) -> Any:
         try:
-            options = ssl.optionsForClientTLS(host, trusted, extraCertificateOptions=identity)
+            options = ssl.optionsForClientTLS(
+                to_server_name(host), trusted, extraCertificateOptions=identity
+            )
         except Exception as error:  # OpenSSL and Twisted raise many exception types
             raise ValueError(
                 f"cannot set up TLS for {files.certificate or host}: {error}"
