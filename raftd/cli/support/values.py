@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import math
 import os
 from collections.abc import Callable
@@ -11,6 +12,7 @@ from typing import Any, BinaryIO, cast
 import click
 from click.core import ParameterSource
 
+from raftd.cli.support.errors import warn
 from raftd.client.url import HostPort
 from raftd.client.url_parameters import without_secrets
 from raftd.common.addresses import parse_address
@@ -60,9 +62,25 @@ def describe_input(path: str) -> str:
 
 
 def read_input(path: str) -> bytes:
-    """Return the contents of an `INPUT`. Raises OSError, or TextFileError if it is too large."""
+    """Return the job body in an `INPUT`. Raises OSError, or TextFileError if it is too large."""
+    name = describe_input(path)
     with click.open_file(path, "rb") as file:
-        return read_all(cast(BinaryIO, file), describe_input(path))
+        body = read_all(cast(BinaryIO, file), name)
+    if (encoding := json.detect_encoding(body)) != "utf-8" and _is_json(body):
+        form = "with a byte order mark" if encoding == "utf-8-sig" else f"in {encoding.upper()}"
+        warn(
+            f"{name} contains JSON {form}, which is stored unchanged and which `job.json` cannot "
+            "decode: save it as UTF-8 without a byte order mark"
+        )
+    return body
+
+
+def _is_json(data: bytes) -> bool:
+    try:
+        json.loads(data)
+    except (ValueError, RecursionError):
+        return False
+    return True
 
 
 def read_secret(option: str, path: str) -> bytes:

@@ -98,6 +98,14 @@ def test_put_lines_reads_windows_text_files(raftd, queue, tube, tmp_path, encodi
     assert [queue.peek(id).text for id in ids] == ["größer", "2"]
 
 
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-le"])
+def test_put_warns_about_json_that_is_not_plain_utf_8(raftd, queue, tube, tmp_path, encoding):
+    (tmp_path / "body").write_bytes(body := '{"size": "größer"}'.encode(encoding))
+    result = run("put", tube, "--file", str(tmp_path / "body"))
+    assert "save it as UTF-8 without a byte order mark" in result.stderr
+    assert queue.peek(int(result.stdout)).body == body
+
+
 def test_put_lines_warns_about_blank_lines_at_the_end(raftd, queue, tube):
     result = run("put", tube, "--lines", "-", input="a\n\n \n")
     assert [queue.peek(int(id)).text for id in result.stdout.split()] == ["a", "", " "]
