@@ -611,7 +611,7 @@ class AsyncClient(AsyncDriver):
 
         The job becomes ready when the block and all children have ended. It is removed if the block
         has not succeeded within `timeout` seconds. See `put` for the other arguments."""
-        body = arguments.body("body", body, json)
+        body = arguments.optional_body(body, json)
         return AsyncParentJob(self, workflows.open_parent(tube, body, timeout, parent, options))
 
     async def open_parent(
@@ -627,7 +627,7 @@ class AsyncClient(AsyncDriver):
         """Put a parent job without a `with` block, and return its id. See `parent`.
 
         Add children with `put(..., parent=id)`, and then call `close_parent`."""
-        body = arguments.body("body", body, json)
+        body = arguments.optional_body(body, json)
         call = workflows.open_parent(tube, body, timeout, parent, options)
         return await self._call(trace_put(call))
 

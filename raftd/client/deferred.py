@@ -646,7 +646,7 @@ class TwistedClient(TwistedDriver):
 
         The job becomes ready when the block and all children have ended. It is removed if the block
         has not succeeded within `timeout` seconds. See `put` for the other arguments."""
-        body = arguments.body("body", body, json)
+        body = arguments.optional_body(body, json)
         return TwistedParentJob(self, workflows.open_parent(tube, body, timeout, parent, options))
 
     def open_parent(
@@ -662,7 +662,7 @@ class TwistedClient(TwistedDriver):
         """Put a parent job without a `with` block, and return its id. See `parent_job`.
 
         Add children with `put(..., parent=id)`, and then call `close_parent`."""
-        body = arguments.body("body", body, json)
+        body = arguments.optional_body(body, json)
         call = workflows.open_parent(tube, body, timeout, parent, options)
         return self._call(trace_put(call))
 

@@ -197,3 +197,12 @@ def test_children_and_successors_continue_the_trace(cluster, tube, spans):
 def test_invalid_arguments_are_rejected_without_a_request(call, message, unreachable_url):
     with Client(unreachable_url) as queue, pytest.raises(Refused, match=message):
         call(queue)
+
+
+def test_parent_needs_no_body(queue, tube):
+    queue.close_parent(queue.open_parent(tube))
+    name = "parent_job" if isinstance(getattr(queue, "inner", None), TwistedClient) else "parent"
+    with entered(queue, lambda client: getattr(client, name)(tube)) as outer:
+        with entered(outer, lambda parent: parent.parent(tube)):
+            pass
+    assert [job.body for job in queue.find(tube)] == [b""] * 3

@@ -237,6 +237,11 @@ def body(name: str, value: Body | None, json: object = msgspec.UNSET) -> bytes:
     return text(name, value).encode()
 
 
+def optional_body(value: Body | None, json: object) -> bytes:
+    """Return the body of a parent job, which is empty by default. See `body`."""
+    return body("body", b"" if value is None and json is msgspec.UNSET else value, json)
+
+
 def result(value: Body, json: object) -> bytes:
     """Return the result of a job as bytes. See `body`."""
     return body("result", value if json is msgspec.UNSET else value or None, json)
