@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from typing import Self, TypeVar
 
 from raftd.client.credentials import CredentialFiles, parse_credentials
+from raftd.client.errors import SLOW_PASSWORD_CHECK
 from raftd.client.tls import TlsFiles, describe_connection_error, open_connection
 from raftd.client.url import HostPort, url_or_default
 from raftd.common.addresses import format_address
@@ -73,7 +74,8 @@ class AdminConnection:
                 raise
             reason = str(error) if tls else f"{error} (if the node requires TLS, use raftds://)"
             if isinstance(error, ReplyTimedOut):
-                reason = f"handshake timed out after {hello_timeout_s:g} s; is this a client port?"
+                hint = SLOW_PASSWORD_CHECK if values.password else "is this a client port?"
+                reason = f"handshake timed out after {hello_timeout_s:g} s; {hint}"
             raise NodeUnreachable(reason) from None
         self._decoder.raise_size_limit()
 

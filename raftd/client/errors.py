@@ -80,6 +80,8 @@ ALLOWANCE_USED_UP = (
     "the cluster is low on memory or disk space, and the allowance for running tasks is used up "
     "(raise max_memory_bytes, free disk space, or delete jobs; see `raftd docs operations memory`)"
 )
+#: A possible reason for the timeout of a handshake with a password.
+SLOW_PASSWORD_CHECK = "the node may be too busy to check the password in time (a token is faster)"
 
 
 def version_conflict(name: str, version: int) -> Conflict:

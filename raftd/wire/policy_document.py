@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import re
-from typing import Annotated, Any, Literal, TypeVar, get_args
+from datetime import UTC, datetime
+from typing import Annotated, Any, Literal, TypeVar, get_args, get_origin
 
 import msgspec
 from msgspec import Meta, Struct
@@ -186,11 +187,34 @@ def parse_document(value: Any) -> PolicyDocument:
 
 
 def convert(value: Any, kind: type[_Document]) -> _Document:
-    """Call `msgspec.convert`. Raises ValueError with a user-friendly message."""
+    """Call `msgspec.convert`. Raises ValueError with a user-friendly message.
+
+    An instance of `kind` is validated too, because its constructor accepts any value.
+    """
+    if isinstance(value, kind):
+        convert(_to_decoded(value), kind)
+        return value
     try:
         return msgspec.convert(value, kind)
     except msgspec.ValidationError as error:
         raise ValueError(_simplify(str(error), kind, value)) from None
+
+
+def _to_decoded(value: object) -> object:
+    """Return a value from a program's document in the form that a decoder would produce.
+
+    A program can pass 0 or "" for an unset field, 3.0 for an integer, and a time without a zone.
+    """
+    if isinstance(value, Struct):
+        return {
+            item.name: _to_decoded(given)
+            for item in msgspec.structs.fields(value)
+            if (given := getattr(value, item.name)) is not item.default
+            and not (item.default is None and given in (0, "", []))
+        }
+    if isinstance(value, datetime):
+        return value if value.tzinfo else value.replace(tzinfo=UTC)
+    return int(value) if isinstance(value, float) and value.is_integer() else value
 
 
 def _simplify(text: str, kind: type[Struct], value: object) -> str:
@@ -209,11 +233,17 @@ def _simplify(text: str, kind: type[Struct], value: object) -> str:
     for name, plain in _TYPES.items():
         text = re.sub(rf"`{name}( \| null)?`", plain, text)
     if "enum value" in text and field is not None:
-        choices = [
-            item.type for item in msgspec.structs.fields(kind) if item.encode_name == field[1]
-        ]
-        text = f"{text}; expected {' or '.join(get_args(choices[0]))}" if choices else text
+        text += _describe_choices(kind, field[1])
     return f"{prefix}{text[:1].lower()}{text[1:]}"
+
+
+def _describe_choices(kind: type[Struct], name: str) -> str:
+    """Return the valid values of a field as the end of an error message."""
+    for item in msgspec.structs.fields(kind):
+        if item.encode_name == name:
+            literal = get_args(item.type)[0] if get_origin(item.type) is Annotated else item.type
+            return f"; expected {' or '.join(get_args(literal))}"
+    return ""
 
 
 def to_policy(document: PolicyDocument) -> Policy:

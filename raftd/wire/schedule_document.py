@@ -154,7 +154,7 @@ def parse_document(value: Any) -> ScheduleDocument:
 
 def to_plan(document: ScheduleDocument) -> Plan:
     """Convert a schedule to its log format. Raises ValueError if its fields conflict."""
-    if [document.cron, document.every_s, document.at].count(None) != 2:
+    if sum(map(bool, (document.cron, document.every_s, document.at))) != 1:
         raise ValueError("cron, every_s, at: exactly one is required")
     if document.zone is not None and document.cron is None:
         raise ValueError("zone: requires cron to be set")
@@ -165,7 +165,7 @@ def to_plan(document: ScheduleDocument) -> Plan:
         cron=document.cron or "",
         zone=document.zone or "UTC",
         every_ms=round((document.every_s or 0) * 1000),
-        at_ms=max(1, round(document.at.timestamp() * 1000)) if document.at is not None else 0,
+        at_ms=max(1, round(document.at.timestamp() * 1000)) if document.at else 0,
         puts_missed=document.catch_up == "one",
         skips_overlap=document.overlap == "skip",
         takes_default_pri=document.priority is _DEFAULT_PRIORITY,

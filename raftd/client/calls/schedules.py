@@ -26,12 +26,7 @@ def set_schedule(
     name, version = text("name", name), whole_number_or_none("version", version)
     schedule = with_seconds(schedule)
     try:
-        document = (
-            schedule
-            if schedule is None or isinstance(schedule, ScheduleDocument)
-            else parse_schedule(schedule)
-        )
-        plan = to_plan(document) if document is not None else None
+        plan = to_plan(parse_schedule(schedule)) if schedule is not None else None
     except ValueError as error:
         raise Refused(f"invalid schedule {name!r}: {error}") from None
     operation = operations.SetSchedule(name, plan, version)

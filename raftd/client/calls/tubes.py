@@ -112,12 +112,7 @@ def set_policies(policies: Policies, versions: Mapping[str, int]) -> Call[int]:
     for name, given in arguments.mapping("policies", policies).items():
         tube, policy = text("tube", name), arguments.with_seconds(given)
         try:
-            document = (
-                policy
-                if policy is None or isinstance(policy, PolicyDocument)
-                else parse_document(policy)
-            )
-            new = to_policy(document) if document is not None else None
+            new = to_policy(parse_document(policy)) if policy is not None else None
         except ValueError as error:
             raise Refused(f"invalid policy for tube {tube!r}: {error}") from None
         changes.append(PolicyChange(tube, new, whole_number_or_none("version", versions.get(tube))))

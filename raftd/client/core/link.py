@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from random import Random
 
 from raftd.client.core.nodes import Nodes
+from raftd.client.errors import SLOW_PASSWORD_CHECK
 from raftd.client.retry import Retry
 from raftd.client.url import HostPort
 from raftd.common.addresses import format_address
@@ -40,7 +41,8 @@ class Link:
         self._failures = 0
         self._connect_at_s = 0.0
         self._decoder: FrameDecoder | None = None  # None while disconnected
-        self._hello_timeout_s = self._hello_until_s = 0.0
+        self._hello_until_s = 0.0
+        self._hello_problem = ""  # to report if the hello times out
         self._hello: w.AttachedHello | None = None  # the node's reply on this connection
         self._has_replied = False  # since the hello
         #: Time at which data last arrived.
@@ -76,8 +78,13 @@ class Link:
     def connected(self, now_s: float, hello: w.SessionHello) -> None:
         self._decoder = FrameDecoder()
         self.received_s = self._sent_s = now_s
-        self._hello_timeout_s = _PASSWORD_HELLO_TIMEOUT_S if hello.password else _HELLO_TIMEOUT_S
-        self._hello_until_s = now_s + self._hello_timeout_s
+        timeout_s, reason = _HELLO_TIMEOUT_S, "the port is not a client listener"
+        if hello.password:
+            timeout_s, reason = _PASSWORD_HELLO_TIMEOUT_S, SLOW_PASSWORD_CHECK
+        self._hello_until_s = now_s + timeout_s
+        self._hello_problem = (
+            f"handshake timed out after {timeout_s:g} s: the node has no quorum, or {reason}"
+        )
         self._out = [w.encode_hello(hello)]
 
     def lost(self, now_s: float, reason: str) -> None:
@@ -158,10 +165,7 @@ class Link:
         if not self.is_open:
             return True
         if not self.is_attached:
-            self.problem = (
-                f"handshake timed out after {self._hello_timeout_s:g} s: "
-                "the node has no quorum, or the port is not a client listener"
-            )
+            self.problem = self._hello_problem
             return now_s < self._hello_until_s
         # A stalled process neither sends pings nor reads replies, so the node is not at fault.
         self._stalled_s += max(0.0, now_s - max(self._last_tick_s, self.next_tick()) - _STALL_S)
