@@ -17,19 +17,19 @@ All methods are idempotent. Times are in seconds, and a `ttl` of None means no e
 from __future__ import annotations
 
 import asyncio
+import queue
+import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
 from hashlib import blake2b
 from itertools import islice
 from math import inf
-from queue import Empty, SimpleQueue
-from time import monotonic, sleep
+from time import monotonic
 from typing import TYPE_CHECKING, Any
 
 from raftd.client.calls import jobs as job_calls
 from raftd.client.calls.base import Call
-from raftd.client.calls.tracing import trace_put
 from raftd.client.errors import CONNECTION_ERRORS, NotFound, ResultGone, TimedOut
 from raftd.client.results import UniquePutResult
 from raftd.limits import MAX_UNIQUE_KEY_LENGTH
@@ -90,9 +90,7 @@ def _put(
     is_pinned: bool = False,
 ) -> Call[UniquePutResult]:
     options: dict[str, Any] = {"delay": _NEVER_S, "ttl": ttl, "is_pinned": is_pinned}
-    return trace_put(
-        job_calls.put_unique(tube, value, unique, "deleted", None, replace=replace, **options)
-    )
+    return job_calls.put_unique(tube, value, unique, "deleted", None, replace=replace, **options)
 
 
 def _read(tube: str, key: str, raise_if_evicted: bool) -> Call[bytes | None]:
@@ -178,7 +176,8 @@ class ResultStore:
         """
         until_s = monotonic() + (inf if timeout is None else timeout)
         interval_s = monotonic() + interval
-        changed: SimpleQueue[str] = SimpleQueue()
+        # gevent can patch `queue` and `time` after this module is imported.
+        changed: queue.SimpleQueue[str] = queue.SimpleQueue()
         waits: dict[str, Callable[[Any], None]] = {}
         seen: dict[str, bytes | None] = dict.fromkeys(keys)
         read_s: dict[str, float] = {}  # the time of the last read that found no change
@@ -197,9 +196,9 @@ class ResultStore:
                     if (
                         pause_s := read_s.pop(key, -inf) + _MIN_SIGNAL_INTERVAL_S - monotonic()
                     ) > 0:
-                        sleep(pause_s)
+                        time.sleep(pause_s)
                     value = self._read_and_wait(key, is_final, changed, waits)
-                except Empty:
+                except queue.Empty:
                     if monotonic() >= until_s:
                         return
                     continue
@@ -223,7 +222,7 @@ class ResultStore:
         self,
         key: str,
         is_final: IsFinal,
-        changed: SimpleQueue[str],
+        changed: queue.SimpleQueue[str],
         waits: dict[str, Callable[[Any], None]],
     ) -> bytes | None:
         """Return a value. Unless it is final, arrange that its next change is put in `changed`."""

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import atexit
 import os
+import queue
 import socket
 import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
 from math import inf
-from queue import Empty, SimpleQueue
 from typing import Any, Self
 
 from raftd.client.calls.base import Call, T
@@ -20,7 +20,7 @@ from raftd.client.drivers.base import Driver
 from raftd.client.drivers.polling import READ, WRITE, wait_until_ready
 from raftd.client.retry import Duration, Retry
 from raftd.client.tls import SecureSocket, describe_connection_error
-from raftd.client.url import HostPort
+from raftd.client.url import HostPort, url_or_default
 from raftd.common.addresses import format_address
 
 #: malloc() would allocate a larger buffer with mmap(), which is slow.
@@ -31,8 +31,8 @@ _MIN_WAIT_S = 0.001
 
 ThreadSubscription = Subscription
 
-#: Clients that `ThreadDriver.shared` has returned, by process id and arguments.
-_shared: dict[tuple[int, str | None, int, Duration | None], Any] = {}
+#: Clients that `ThreadDriver.shared` has returned, by process id, arguments and $RAFTD_TOKEN.
+_shared: dict[tuple[int, str, int, Duration | None, str | None], Any] = {}
 
 
 class ThreadDriver(Driver):
@@ -59,6 +59,9 @@ class ThreadDriver(Driver):
             cluster=cluster,
             silence_limit=silence_limit,
         )
+        # gevent can patch these classes after this module is imported. The queues must be of the
+        # same kind as the lock and the thread.
+        self._new_queue: Callable[[], queue.SimpleQueue[Any]] = queue.SimpleQueue
         self._lock = threading.RLock()
         self._changed = threading.Condition(self._lock)
         self._wake_in, self._wake_out = socket.socketpair()
@@ -80,8 +83,10 @@ class ThreadDriver(Driver):
 
         It is closed when the process exits. A forked child process gets a new client. Each `number`
         selects a different client, for programs that exceed the per-session subscription limit.
+        Each call uses the current values of $RAFTD_URL and $RAFTD_TOKEN.
         """
-        key = os.getpid(), url, number, silence_limit
+        url = url_or_default(url)
+        key = os.getpid(), url, number, silence_limit, os.environ.get("RAFTD_TOKEN")
         client: Self | None = _shared.get(key)
         if client is None or client.core.is_closed:
             client = _shared[key] = cls(url, silence_limit=silence_limit)
@@ -102,14 +107,14 @@ class ThreadDriver(Driver):
         """End the session. Return the reply, or None if no reply arrived."""
         if os.getpid() != self._pid:
             return None
-        replies: SimpleQueue[object] = SimpleQueue()
+        replies = self._new_queue()
         with self._lock:
             if self.core.is_closed:
                 return None
             timeout_s = self._start_close(keeps_jobs, replies.put)
         try:
             return replies.get(timeout=min(timeout_s, threading.TIMEOUT_MAX))
-        except Empty:
+        except queue.Empty:
             return None
         finally:
             self._stop()
@@ -137,7 +142,7 @@ class ThreadDriver(Driver):
         if threading.current_thread() is self._thread:
             raise RuntimeError("cannot call client methods from a client callback")
         self._check_process()
-        completed: SimpleQueue[None] = SimpleQueue()  # much faster than an Event
+        completed = self._new_queue()  # much faster than an Event
         result: list[Any] = []
 
         def done(reply: Any) -> None:
@@ -218,6 +223,7 @@ class ThreadDriver(Driver):
 
     def _serve(self) -> None:
         while True:
+            self._block_if_forked()
             if self.core.wants_connection(self._now_s):
                 self._connect(*self.core.nodes.current)
             with self._lock:
@@ -233,6 +239,7 @@ class ThreadDriver(Driver):
                 if self._socket is not None:
                     events[self._socket.fileno()] = self._events(self._socket)
             ready = wait_until_ready(events, wait_s + _MIN_WAIT_S)
+            self._block_if_forked()
             with self._lock:
                 if self._wake_in.fileno() in ready:
                     with suppress(BlockingIOError):
@@ -248,6 +255,14 @@ class ThreadDriver(Driver):
                     self._drop(describe_connection_error(error))
         self._wake_in.close()
         self._wake_out.close()
+
+    def _block_if_forked(self) -> None:
+        """Suspend a greenlet that has survived a fork, so that the parent keeps its session.
+
+        It cannot end, because `threading` has forgotten it and would raise KeyError.
+        """
+        if os.getpid() != self._pid:
+            threading.Event().wait()
 
     def _events(self, current: socket.socket | SecureSocket) -> int:
         """Return the events to wait for."""

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import socket
+import subprocess
+import sys
 import threading
 from collections.abc import Iterator
 
@@ -89,3 +91,41 @@ def test_slow_name_resolution_does_not_block_other_threads(cluster, monkeypatch)
         resumed.set()
         queue.connect()
     assert in_time[0]
+
+
+def test_shared_client_follows_the_environment(cluster, unreachable_url, monkeypatch):
+    monkeypatch.setenv("RAFTD_URL", unreachable_url)
+    monkeypatch.setenv("RAFTD_TOKEN", "of another cluster")
+    with Client.shared() as first:
+        monkeypatch.setenv("RAFTD_URL", url(cluster))
+        with Client.shared() as second:
+            monkeypatch.delenv("RAFTD_TOKEN")
+            with Client.shared() as third:
+                assert len({first, second, third}) == 3
+                assert third.put("environment", "a")
+                assert Client.shared() is third
+
+
+FORK_WITH_GEVENT = """
+from gevent import monkey
+monkey.patch_all()
+import logging, os, sys, time
+from raftd.client import Client
+
+with Client(sys.argv[1]) as queue:
+    queue.connect()
+    logging.basicConfig(level="INFO")
+    if (child := os.fork()) == 0:
+        time.sleep(2.5)  # longer than the interval of pings
+        os._exit(0)
+    os.waitpid(child, 0)
+    queue.put("gevent", "a")
+"""
+
+
+@pytest.mark.load
+def test_greenlet_in_a_forked_process_does_not_take_over_the_session(cluster):
+    command = [sys.executable, "-c", FORK_WITH_GEVENT, url(cluster)]
+    log = subprocess.run(command, check=True, capture_output=True, text=True, timeout=60).stderr
+    assert "taken over" not in log
+    assert "Traceback" not in log
