@@ -13,7 +13,7 @@ from uuid import uuid4
 
 import msgspec
 import pytest
-from opentelemetry import trace
+from opentelemetry import context, trace
 from opentelemetry.trace import SpanKind, StatusCode
 
 import raftd.client
@@ -29,6 +29,7 @@ from raftd.client import (
     TimedOut,
     TooLarge,
 )
+from raftd.client.brokers.store import ResultStore
 from raftd.client.calls.tracing import ProcessSpan
 from raftd.limits import MAX_FOUND_JOBS, MAX_HEADERS, MAX_HEADERS_LENGTH, MAX_WAITS
 from raftd.testing.local_cluster import LocalCluster, wait_for
@@ -402,3 +403,46 @@ def test_active_trace_is_propagated_without_a_provider(cluster, tube):
         assert queue.peek(queue.put(tube, "a")).headers == {}
         with trace.use_span(remote):
             assert "abc-" in queue.peek(queue.put(tube, "a")).headers["traceparent"]
+
+
+def test_run_after_a_snooze_is_only_linked_to_the_put(queue, tube, spans):
+    queue.put(tube, "a")
+    for _ in range(2):
+        process(queue.reserve(tube), raising(Snooze(0)))
+    put, first, second = spans()
+    assert (first.parent.span_id, second.parent) == (put.context.span_id, None)
+    assert [link.context.span_id for link in second.links] == [put.context.span_id]
+
+
+def test_span_names_have_no_generated_ids(cluster, spans):
+    tube = f"{uuid4()}.0a1b2c3d.reply.celery.pidbox"
+    template = "{id}.{id}.reply.celery.pidbox"
+    with Client(url(cluster)) as queue:
+        queue.put(tube, "a")
+        process(queue.reserve(tube), lambda job: None)
+    assert [span.name for span in spans()] == [f"send {template}", f"process {template}"]
+    for span in spans():
+        assert span.attributes["messaging.destination.name"] == tube
+        assert span.attributes["messaging.destination.template"] == template
+
+
+def test_results_of_frameworks_have_no_spans(cluster, tube, spans):
+    with Client(url(cluster)) as queue:
+        store = ResultStore(queue, tube)
+        assert store.wait("task", 0.01) is None
+        store.set("task", b"result", 60)
+    assert spans() == ()
+
+
+@pytest.mark.parametrize(
+    "key",
+    [context._SUPPRESS_INSTRUMENTATION_KEY, "suppress_instrumentation"],
+    ids=["SDK", "instrumentation"],
+)
+def test_instrumentation_can_be_suppressed(cluster, tube, spans, key):
+    with Client(url(cluster)) as queue, ExitStack() as stack:
+        stack.callback(context.detach, context.attach(context.set_value(key, True)))
+        queue.put(tube, "a")
+        with queue.reserve(tube) as job:
+            assert job.headers == {}
+    assert spans() == ()

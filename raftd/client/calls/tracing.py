@@ -6,6 +6,7 @@ through this module, even if it is installed.
 
 from __future__ import annotations
 
+import re
 import sys
 from collections.abc import Callable
 from functools import cache
@@ -28,6 +29,12 @@ if TYPE_CHECKING:
 
 #: The key of the job that is being processed, in OpenTelemetry's context.
 _CURRENT_JOB = "raftd-job"
+#: The start of the context keys that suppress instrumentation. The API appends a random suffix.
+_SUPPRESSION_KEY = "suppress_instrumentation"
+#: The generated parts of a tube name: a UUID, or the owner of a private Celery mailbox.
+_GENERATED = re.compile(
+    r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}|(?<=\.)[0-9a-f]{8}(?=\..*pidbox$)"
+)
 #: The tracer of each provider.
 _tracers: dict[object, Tracer] = {}
 
@@ -38,19 +45,24 @@ def may_trace() -> bool:
 
 
 @cache
-def _import_trace() -> Any:
-    """Return OpenTelemetry's `trace` module. An import statement in each call would be slower."""
-    return import_module("opentelemetry.trace")
+def _import(name: str) -> Any:
+    """Return a module of OpenTelemetry. An import statement in each call would be slower."""
+    return import_module(f"opentelemetry.{name}")
 
 
 def _find_tracer() -> Tracer | None:
-    """Return the tracer, or None if the program has neither a provider nor an active trace."""
+    """Return the tracer, or None without a provider or an active trace, or if it is suppressed."""
     if not may_trace():
         return None
-    trace = _import_trace()
+    trace = _import("trace")
     provider = trace.get_tracer_provider()
     is_default = type(provider) in (trace.ProxyTracerProvider, trace.NoOpTracerProvider)
     if is_default and not trace.get_current_span().get_span_context().is_valid:
+        return None
+    context = _import("context").get_current()
+    if any(
+        context[key] and key.startswith(_SUPPRESSION_KEY) for key in context if type(key) is str
+    ):
         return None
     if provider not in _tracers:
         _tracers[provider] = provider.get_tracer("raftd")
@@ -67,13 +79,19 @@ def current_headers() -> dict[str, str]:
     return headers
 
 
-def _describe(operation: str, tube: str) -> dict[str, Any]:
-    return {
+def _describe(operation: str, tube: str | None) -> tuple[str, dict[str, Any]]:
+    """Return the name and the attributes of a span. Tracing systems group spans by their names."""
+    attributes = {
         "messaging.system": "raftd",
         "messaging.operation.name": operation,
         "messaging.operation.type": operation,
-        "messaging.destination.name": tube,
     }
+    if tube is None:
+        return operation, attributes
+    attributes["messaging.destination.name"] = tube
+    if (template := _GENERATED.sub("{id}", tube)) != tube:
+        attributes["messaging.destination.template"] = template
+    return f"{operation} {template}", attributes
 
 
 def _record_error(span: Span, error: BaseException) -> None:
@@ -115,10 +133,8 @@ def trace_put(call: Call[T]) -> Call[T]:
     operation = call.operation
     assert isinstance(operation, operations.Put | operations.DeleteAndPut)
     puts = [operation] if isinstance(operation, operations.Put) else operation.puts
-    name, attributes = f"send {puts[0].tube}", _describe("send", puts[0].tube)
-    if any(put.tube != puts[0].tube for put in puts):
-        name = "send"
-        del attributes["messaging.destination.name"]
+    has_one_tube = all(put.tube == puts[0].tube for put in puts)
+    name, attributes = _describe("send", puts[0].tube if has_one_tube else None)
     if (count := sum(len(put.jobs) for put in puts)) > 1:
         attributes["messaging.batch.message_count"] = count
     span = tracer.start_span(name, None, trace.SpanKind.PRODUCER, attributes)
@@ -150,8 +166,9 @@ def _add_headers(put: operations.Put, context: dict[str, str]) -> operations.Put
 class ProcessSpan:
     """A context manager that runs its block in a consumer span for `job`.
 
-    The span links to the span of the put, which is also the parent of a first attempt. A retry can
-    be hours later, so it is not part of that trace. Nested blocks for the same job share a span.
+    The span links to the span of the put, which is also the parent of the first run. A run after a
+    failure or a snooze can be hours later, so it is not part of that trace. Nested blocks for the
+    same job share a span.
     """
 
     __slots__ = ("_detach", "_job", "_span")
@@ -172,15 +189,16 @@ class ProcessSpan:
         parent = propagate.extract(job.headers)
         producer = trace.get_current_span(parent).get_span_context()
         links = [producer]
-        if job.attempts or not producer.is_valid:
+        if job.attempts or job.reserves > 1 or not producer.is_valid:
             parent = trace.set_span_in_context(ambient, parent)
         else:
             links.append(ambient.get_span_context())
+        name, attributes = _describe("process", job.tube)
         self._span = tracer.start_span(
-            f"process {job.tube}",
+            name,
             parent,
             trace.SpanKind.CONSUMER,
-            _describe("process", job.tube)
+            attributes
             | {"messaging.message.id": str(job.id), "messaging.raftd.attempts": job.attempts},
             [trace.Link(link) for link in links if link.is_valid],
         )
