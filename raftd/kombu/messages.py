@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from contextlib import suppress
-from datetime import datetime
+from datetime import UTC, datetime
 from typing import Any
 
 from kombu.utils.json import dumps
@@ -71,6 +71,6 @@ def _parse_eta(headers: dict[str, Any]) -> datetime | None:
     """Return the time at which a message's task is due, or None if it is due now."""
     with suppress(TypeError, ValueError):
         eta = datetime.fromisoformat(headers.get("eta") or "")
-        # Without a time zone, only the worker can interpret the time, so the job is not delayed.
-        return eta if eta.tzinfo is not None else None
+        # Celery's worker reads a time without a zone as UTC, regardless of its settings.
+        return eta if eta.tzinfo is not None else eta.replace(tzinfo=UTC)
     return None
